@@ -6,13 +6,23 @@ Read it in this order:
 - `context`: what all parts share.
 - `crew`: starts the threads, watches them, and ends them.
 - `feeder` polls for work on the claimer's thread, and `claimer` leases it, lane by lane (`lanes`).
-- `runner` runs jobs on threads, `loop` as coroutines, `atomic` in one transaction with their end.
+- `runner` runs jobs on threads, `loop` as coroutines, `atomic` in one transaction with their ack.
   `timeouts` ends those that run for too long.
 - `settler` takes what has ended, `verdicts` decides what becomes of it, `settlements` writes that.
 - `keeper` renews leases and does the `chores`. One of them, `Reap`, ends expired leases.
 
 `link` is how each thread uses the database, and `supervisor` the parent of several processes.
 `speedups` only makes workers faster, and can be skipped.
+
+Terms:
+
+- settle: write a job's outcome, which ends its lease.
+- release: put an unstarted job back, without using up an attempt.
+- slot: room for one running job. A worker has `concurrency` slots.
+- lane: the ready jobs of one queue with the same priority and number of lost leases.
+- solo job: one that has lost a lease, so may have crashed a worker. It stops prefetching while it
+  is held, but other jobs still run beside it.
+- notice: a PostgreSQL NOTIFY that tells workers of new jobs, or that a lane is empty.
 """
 
 from __future__ import annotations
@@ -53,7 +63,7 @@ _before: dict[int, Any] = {}
 
 
 def exit_on_signals() -> None:
-    """End the process with 0 at a signal until a worker runs: there is nothing to wait for."""
+    """Make SIGINT and SIGTERM exit with code 0, until a worker installs its own handlers."""
     for number in STOPPING:
         _before[number] = signal.signal(number, lambda number, frame: sys.exit(0))
 
@@ -126,7 +136,7 @@ class Worker:
     def serving(
         cls, options: WorkerOptions, handler: Any = None, *, using: str | None = None
     ) -> Worker:
-        """Return a worker for several queues, with all the limits there are."""
+        """Return a worker built from WorkerOptions, which allow several queues and more limits."""
         worker = cls.__new__(cls)
         worker._set_up(options, handler, sql.database(using), None)
         return worker
@@ -236,7 +246,7 @@ class Worker:
             context.stop(at_once=len(received) > 1)
 
         for number in STOPPING:
-            # Those from before exit_on_signals(), if it was called.
+            # If exit_on_signals() has saved the original handlers, keep those.
             _before.setdefault(number, signal.signal(number, receive))
         try:
             yield
@@ -245,5 +255,5 @@ class Worker:
 
 
 def new_identity() -> str:
-    """Return who works: host, process, and a word that no other start has."""
+    """Return a unique worker id: host, pid and a random suffix."""
     return f"{clean(socket.gethostname(), 100)}:{os.getpid()}:{uuid.uuid4().hex[:8]}"

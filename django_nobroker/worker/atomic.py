@@ -1,4 +1,4 @@
-"""Runs the handlers of `@policy(atomic=True)`, each in one transaction with the end of its job.
+"""Runs the handlers of `@policy(atomic=True)`, each in one transaction with the ack of its job.
 
 If the job was settled elsewhere meanwhile, all that the handler wrote is rolled back.
 """
@@ -24,16 +24,15 @@ from .link import write_lock
 # A job that is released while it waits for the write lock is reported twice, and the first report
 # counts. If that is the one from here, the job is tried again after this many seconds.
 RELEASED_PAUSE = 1.0
-# Other processes try for the write lock of SQLite up to 0.1 s apart, and would never find it free
-# while atomic handlers follow each other without a pause. So it is left free once a second, for at
-# least GAP seconds. All workers do so at the same time, up to GAP_UNTIL, or one would take it from
-# the others.
+# Other processes retry SQLite's write lock up to 0.1 s apart, so back-to-back atomic handlers would
+# starve them. Once a second the lock is left free for at least GAP seconds, and at least until
+# GAP_UNTIL past the full second. That makes the gaps of all workers overlap.
 GAP = 0.1
 GAP_UNTIL = 0.2
 
 
 class _Turn:
-    """Atomic handlers that follow each other without a pause.
+    """Leaves the gaps between back-to-back atomic handlers on SQLite.
 
     Only the thread that has the write lock uses it, so it needs no lock of its own.
     """
@@ -70,7 +69,7 @@ def run_atomic(held: Held, args: Sequence[Any], kwargs: Mapping[str, Any]) -> No
         async_to_sync(held.handler.function) if held.handler.is_async else held.handler.function
     )
     _open(connection, held)
-    # Where only one can write, the others wait. That is no part of their run.
+    # On SQLite, waiting for the write lock does not count towards the time limit.
     holdings = held.holdings if sql.dialect(connection).has_single_writer else None
     if holdings is not None:
         holdings.await_lock(held)

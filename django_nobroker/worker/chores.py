@@ -34,7 +34,7 @@ class Chore:
     """Runs every `every` seconds, or once in each poll interval if that is longer."""
 
     every: float
-    # Whether it also runs in a database of another environment, which may be a copy.
+    # Whether it also runs if the database belongs to another ENVIRONMENT: see `formats`.
     is_harmless = False
 
     def __init__(self, context: Context, link: Link) -> None:
@@ -66,6 +66,9 @@ class Reap(Chore):
     holder had a whole visibility timeout without an outage to renew it: either this worker has
     watched the database for at least that long, or some worker marked the lease as expired at least
     that long ago.
+
+    `transitions.reap` chooses between retry and dead letter. Neither `verdicts` nor the handler's
+    policy is consulted: the backoff is the queue's.
     """
 
     every = 1.0
@@ -78,7 +81,7 @@ class Reap(Chore):
         # When the next query for expired leases should be answered. An answer that comes 40 seconds
         # late shows an outage of 40 seconds: this process or the database stood still.
         self.answer_due_at = math.inf
-        # For each visibility timeout, when the last outage ended that was longer.
+        # For each visibility timeout, the end of the last outage that lasted at least as long.
         self.outage_ended: dict[float, float] = {}
 
     def run(self) -> None:
@@ -100,7 +103,7 @@ class Reap(Chore):
                 break
 
     def connection_lost(self) -> None:
-        """Note an outage that ends with the next answer, however long it was: for all leases."""
+        """Have the next answer count as the end of an outage longer than any lease."""
         self.answer_due_at = -math.inf
 
     def _reap_queue(self, queue: str, until: float) -> None:
@@ -113,7 +116,7 @@ class Reap(Chore):
             reaped = self._reap_batch(queue, timeout)
             if reaped:
                 self.context.poll_now()
-            # On a busy machine it may be over already: one batch is done all the same.
+            # Checked last, so that one batch is reaped even if the time budget is already spent.
             if monotonic() > until:
                 return
 
@@ -134,8 +137,8 @@ class Reap(Chore):
             )
         except transitions.HeldUp:
             # Renewals may have waited for the same lock: for the holders that is an outage too. A
-            # lease renewed in time has over a quarter left (PATIENCE), so a wait of 5 seconds ends
-            # none of more than 20.
+            # lease renewed in time has over a quarter left (PATIENCE), so a wait of N seconds can
+            # only have expired leases with a visibility timeout of up to 4 * N.
             held_up = monotonic() - asked
             self._note_outage(max(timeout, held_up / transitions.PATIENCE))
             return 0
@@ -145,14 +148,14 @@ class Reap(Chore):
         self._announcer.put_expired(reaped)
 
     def _in_touch(self, timeout: float) -> float:
-        """Return for how many seconds this worker would have noticed an outage of `timeout`."""
+        """Return the seconds since the first answer; 0 if an outage of `timeout` may be missed."""
         if self.first_answer_at is None or self.interval > max(timeout, self.every):
             # Between two queries so far apart, an outage could begin and end.
             return 0.0
         return monotonic() - self.first_answer_at
 
     def _noted_for(self, timeout: float) -> float:
-        """Return for how many seconds an expired lease must have been marked in any case.
+        """Return the minimum seconds between marking a lease as expired and reaping it.
 
         On SQLite one transaction keeps all others from writing, and so from renewing: leases may
         have expired because of it. Marking them needs the same lock, and so shows that it is free.
@@ -240,7 +243,7 @@ class ForgetWorkers(Chore):
 
 
 class ForgetMinutes(Chore):
-    """Deletes old minutes of the charts."""
+    """Deletes the charts' per-minute counts after a week."""
 
     every = 60.0
 
@@ -281,7 +284,7 @@ class DeclareSchedules(Chore):
 
     @property
     def interval(self) -> float:
-        # Settings are held in force until after the next run, which must not be a poll interval.
+        # Ignore a long poll interval: declared schedules stay in force until after the next run.
         return self.every
 
     def run(self) -> None:
@@ -305,7 +308,7 @@ class DeclareSchedules(Chore):
 class RunSchedules(Chore):
     """Enqueues periodic jobs when they are due.
 
-    It sleeps until the next slot that it knows, and looks every 10 seconds for what has changed.
+    It sleeps until the next scheduled time, and polls every 10 seconds for changed schedules.
     """
 
     every = 10.0
@@ -356,7 +359,7 @@ class RunSchedules(Chore):
 
     def _refuse(self, schedule: Schedule, error: Exception) -> None:
         self.refused[schedule.name] = schedule.revision
-        # That of a driver may show the whole row.
+        # A driver's error text may show the whole row.
         said = "see its row" if isinstance(error, STATEMENT_ERRORS) else error
         problem = f"{type(error).__name__}: {said}"
         if self._problems.get(schedule.name) == problem:

@@ -30,13 +30,12 @@ MOMENT = 0.01
 # A retry is searched for among this many delayed jobs of a lane.
 RETRIES_AMONG = 1000
 # Strays are jobs that are leased in this worker's name without its knowledge: the lease was
-# committed, but the connection broke before the answer came. After a break they are searched for
-# this often, with this many seconds between. It takes that long because the database may carry out
-# such a lease late, when a lock on the table is released.
+# committed, but the connection broke before the answer came. After a break, check for them
+# 60 times, at least a second apart: a claim that waits for a table lock may commit much later.
 STRAY_CHECKS = 60
 STRAYS_EVERY = 1.0
-# If jobs wait here although slots are free, nothing is leased for this many seconds. The pause is
-# doubled each time, up to the second number.
+# Seconds without leasing after jobs have waited here although slots were free. Doubled each time,
+# up to LONGEST_BACKOFF.
 FIRST_BACKOFF = 0.1
 LONGEST_BACKOFF = 1.0
 
@@ -154,7 +153,7 @@ class Claimer:
     def empty_lanes(self) -> list[str] | None:
         """The lanes whose notices other workers can ignore: the last poll left no job there.
 
-        None if this worker cannot take all jobs there are: then others have to.
+        None if the poll may have left due jobs for others, as when it had no room or no handler.
         """
         if self._emptied is None:
             return None
@@ -188,7 +187,7 @@ class Claimer:
                 self._speedups.pace.reset()
                 return False
             leased += got
-            # A search for tasks alone may take several polls.
+            # A queue without a handler is scanned for tasks, which may take several polls.
             if not got and self._speedups.scans.goes_on(lane):
                 self.has_more_to_scan = True
                 continue

@@ -49,7 +49,7 @@ class Context:
         self.on_beat: Callable[[], None] = lambda: None
         # Called by the main thread before the worker ends because a part of it stands still.
         self.on_standstill: Callable[[], None] = lambda: None
-        # Whether the keeper has tried its chores once, and so to enqueue the periodic jobs due.
+        # Whether the keeper has finished its first beat, in which it enqueues due periodic jobs.
         self.has_kept = False
         self.is_stopping = False
         # Whether to leave at once, whatever runs.

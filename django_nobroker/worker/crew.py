@@ -31,7 +31,7 @@ logger = logging.getLogger("django_nobroker")
 # Seconds in which all threads have to end: usually, and when the worker is to leave at once.
 PART_GRACE = 5.0
 HARD_GRACE = 1.0
-# Seconds that the keeper has in any case, to write the last minutes and remove the worker's row.
+# Seconds that the keeper always gets, to flush the chart counts and remove the worker's row.
 SIGN_OFF_GRACE = 1.0
 # Seconds between two checks of the main thread: usually, and of a worker that holds no job.
 NAP = 0.1
@@ -67,7 +67,7 @@ class Crew:
             context, self._claimer, self._runner, self._loop, self._settler.put, self._listener
         )
         own = (context.crash, context.alias)
-        # The log calls it the claimer, which has its connection.
+        # The feeder's thread is named after the claimer, which runs on it.
         self._feeding = WorkerThread("nobroker-claimer", self._feeder.run, *own)
         self._settling = WorkerThread("nobroker-settler", self._settler.run, *own)
         self._keeping = WorkerThread("nobroker-keeper", self._keeper.run, *own)
@@ -115,7 +115,7 @@ class Crew:
         self.context.on_beat()
         standstill = self._standstill_watch.check(cut_overdue())
         if standstill is not None:
-            # The log may be what hangs.
+            # Before crash(), which logs: logging may be what hangs.
             self.context.on_standstill()
             self.context.crash(standstill)
         self._announcer.warn_if_stuck()

@@ -101,7 +101,7 @@ class Feeder:
             self._claimer.connection_lost()
             # These were leased before the connection broke.
             self._hand_out(self._context.holdings.take_new())
-            # By its time or memory: whether there is work, only the database knows.
+            # Check only the time and memory limits, which need no database.
             self.stop_if_due(busy=True)
             self._context.work_event.wait(link.retry_delay)
             return

@@ -71,7 +71,7 @@ class Runnable(Protocol):
 
 
 class HeldDefaults:
-    """What becomes of a job while it is held.
+    """The fields of `Held` that change while a job is held.
 
     Defaults, kept on the class because most jobs never change them.
     """
@@ -79,7 +79,7 @@ class HeldDefaults:
     # When the handler began and ended, by the monotonic clock. None: it has not begun.
     started: float | None = None
     ended: float = 0.0
-    # Whether its thread waits for the only write lock, which an atomic handler needs to begin.
+    # Whether its thread waits for SQLite's write lock, which an atomic handler needs to begin.
     awaits_lock: bool = False
     # Whether its long run has been logged.
     warned: bool = False
@@ -112,15 +112,15 @@ class HeldDefaults:
     cancel: Callable[[], Any] | None = None
     # What the event loop runs for it.
     task: asyncio.Task[Any] | None = None
-    # When `Timeouts` acts next, by the monotonic clock: at its time limit, and once more after the
-    # time that it has to end then. None: it has no limit.
+    # When `Timeouts` acts next, by the monotonic clock: at the time limit, then at the end of the
+    # grace period. None: the attempt has no limit.
     times_out_at: float | None = None
     # The thread that runs it, and the connections of that thread, for whoever must end it.
     thread: int | None = None
     sessions: Sessions | None = None
     # Where it is held.
     holdings: Holdings | None = None
-    # Its time limit is over.
+    # The error to fail the attempt with, set once it has exceeded its time limit.
     timed_out: JobTimeout | None = None
 
 
@@ -134,13 +134,14 @@ class Held(HeldDefaults):
     # When the lease expires, by the monotonic clock. It is counted from before the claim was sent,
     # so it is never later than the time in the row.
     deadline: float
+    # Whether the job has lost a lease before: see `Holdings.has_solo`.
     solo: bool
     # Tells leases apart: a worker may lease a job again while it still holds an earlier lease of
     # the same job.
     key: tuple[int, int] = field(init=False)
     # When the lease was taken, by the monotonic clock.
     leased_at: float = field(init=False)
-    # When this worker got the job; later, when it began to wait for its start again.
+    # Since when the job has waited to start, by the monotonic clock. `wait_again` resets it.
     since: float = field(default_factory=monotonic)
 
     def __post_init__(self) -> None:
@@ -158,9 +159,9 @@ class Held(HeldDefaults):
         return self.job.lease_lost or monotonic() > self.deadline
 
     def final_error(self, error: BaseException | None) -> BaseException | None:
-        """Return how the attempt ended, whose handler raised this or returned.
+        """Return the attempt's error, given what the handler raised (None if it returned).
 
-        What comes after the time limit does not count, unless its own transaction is committed.
+        After a timeout that is always JobTimeout, unless an atomic handler has committed.
         """
         if self.timed_out is None or self.is_settled:
             return error
@@ -204,8 +205,8 @@ class Holdings:
         self._stuck: dict[tuple[int, int], Held] = {}
         # The leases of jobs whose outcome the database refuses. They are left to expire.
         self._left_to_expire: set[tuple[int, int]] = set()
-        # Jobs that run and have a time limit. Under the lock it is decided whether a handler ended
-        # before its limit or not.
+        # Running jobs with a time limit. `clock_lock` decides the race between a handler that ends
+        # and `Timeouts` cancelling it.
         self.limited: dict[tuple[int, int], Held] = {}
         self.clock_lock = threading.Lock()
         # Jobs that no runner was given yet.
@@ -218,8 +219,8 @@ class Holdings:
         self.wake_at = 0
         # Whether it is also woken whenever a job is settled.
         self.wake_when_settled = False
-        # Whether a solo job waits for a slot. Its slot is free when another job is settled, not
-        # when a handler has ended: only the first wakes the feeder then.
+        # Whether a solo job waits for a slot. It gets one only when another job is settled, so
+        # the end of a handler does not wake the feeder meanwhile.
         self.solo_waits = False
 
     def add(self, held: Sequence[Held]) -> None:
@@ -246,8 +247,8 @@ class Holdings:
     def begin(self, held: Held) -> bool:
         """Mark a job as started, just before its handler is called; return whether it may be.
 
-        It may not if the job was withdrawn, or if its lease has expired. The main thread releases a
-        job of the second kind a little later.
+        It may not if the job was withdrawn, or if its lease has expired. If it has expired, the
+        main thread releases the job a little later.
         """
         with self._lock:
             now = monotonic()
@@ -273,12 +274,12 @@ class Holdings:
                 self.limited.pop(held.key, None)
 
     def await_lock(self, held: Held) -> None:
-        """Mark a job as not started while its thread waits for the only write lock.
+        """Mark a job as not started while its thread waits for SQLite's write lock.
 
         Until `begin_locked` is called it has no time limit, and is released if the worker stops.
         """
         self.stop_clock(held)
-        # If its limit was over just before, that was no time of its handler's.
+        # Discard a timeout that has just fired: the handler has not been called yet.
         held.timed_out = None
         with self._lock:
             held.started, held.awaits_lock = None, True
@@ -308,7 +309,7 @@ class Holdings:
     def withdraw(self, *, at_lock: bool = True) -> list[Held]:
         """Return the jobs that have not been begun; no runner will begin them any more.
 
-        Those whose threads wait for the write lock can be left out: they keep these threads.
+        `at_lock=False` skips jobs that wait for the write lock: releasing them frees no thread.
         """
         with self._lock:
             waiting = [

@@ -1,7 +1,8 @@
 """Renews the leases of this worker, and does its chores.
 
-It has a thread and a connection of its own, so that no handler and no commit can hold it up. Chores
-share them with the renewals, so each of their statements must be short.
+It has a thread and a connection of its own, so no handler or commit holds it up, except through
+SQLite's write lock. Each turn of its loop, a beat, renews leases and then runs the due chores, so
+a chore's statements must be short.
 """
 
 from __future__ import annotations
@@ -55,7 +56,7 @@ class Keeper:
         self._context = context
         self._alias = context.alias
         self._stopped = threading.Event()
-        # What was logged last of a database of another environment.
+        # The last value of `PausedQueues.refusal`, so that only changes are logged.
         self._refusal: str | None = None
         self.link = Link(context.alias, "keeper")
         self.reap = Reap(context, self.link, announcer)
@@ -72,7 +73,7 @@ class Keeper:
         )
 
     def run(self) -> None:
-        """Beat until stopped; then write the last minutes and remove this worker's row."""
+        """Beat until stopped; then flush the chart counts and remove this worker's row."""
         while not self._is_stopped_within(self.beat()):
             pass
         until = monotonic() + SIGN_OFF_FOR
@@ -124,10 +125,10 @@ class Keeper:
             logger.error("The keeper's sweep failed: %s; it tries again.", type(error).__name__)
 
     def _look_at_owner(self) -> None:
-        """Learn before the first chore whether this worker may run any; log it when it changes."""
+        """Check that the database belongs to this ENVIRONMENT; log when that changes."""
         paused = self._context.paused
         if not paused.is_known or formats.own():
-            # A worker that is full asks for no jobs, and so does not read it.
+            # The claimer reads this too, but not while all slots are busy.
             self.link.run(paused.renew)
         before, self._refusal = self._refusal, paused.refusal
         if self._refusal == before:
@@ -164,7 +165,7 @@ class Keeper:
         self._mark_lost(missing)
 
     def sign_off(self) -> bool:
-        """Release strays, write the last minutes of the charts, and remove this worker's row.
+        """Release strays, flush the chart counts, and remove this worker's row.
 
         Return False if it has to be called again for that.
         """

@@ -24,7 +24,7 @@ from .speedups.watermarks import Watermarks
 
 # The names of the paused queues are never used for longer than this many seconds.
 PAUSED_MAX_AGE = 0.5
-# A due lane that gave no job is skipped for this many seconds, doubled each time up to the second.
+# A due lane that gave no job is skipped for this many seconds, doubled each time up to a limit.
 SKIPPED_FOR = 0.01
 SKIPPED_AT_MOST = 1.0
 # If the lanes were read less than this many seconds ago and nothing was due, a lane that a notice
@@ -38,14 +38,15 @@ MARGIN = 0.002
 class PausedQueues:
     """The names of the paused queues, at most half a second old.
 
-    All are paused in a database of another environment: see `formats`.
+    All queues count as paused if the database belongs to another ENVIRONMENT, such as a copy of
+    production on staging: see `formats`.
     """
 
     def __init__(self, alias: str) -> None:
         self._alias = alias
         self._names: frozenset[str] = frozenset()
         self._read_at = -math.inf
-        # Why all queues are paused, if they are.
+        # The message to log if the database does not belong to this ENVIRONMENT, else None.
         self.refusal: str | None = None
 
     def __contains__(self, queue: str) -> bool:
@@ -84,7 +85,7 @@ class PausedQueues:
 def paused_and_owners(alias: str) -> sql.Repeated:
     """Return the query for the paused queues, and for the environments of a database.
 
-    It is one query, so that the guard costs none.
+    A UNION, so that the ENVIRONMENT check costs no extra query.
     """
     paused = QueueControl.objects.using(alias).values_list("queue", flat=True)
     owners = formats.owner_rows(alias).values_list("key", flat=True)

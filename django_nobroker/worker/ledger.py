@@ -141,7 +141,7 @@ class Ledger:
         dialect = sql.dialect(connections[alias])
         try:
             with transaction.atomic(using=alias):
-                # The other one may stand still, and all workers need these rows.
+                # All workers update these rows, and the one that has locked them may hang.
                 dialect.limit_lock_wait(connections[alias])
                 self._add_batch(alias, identity)
         except Error as error:

@@ -145,8 +145,8 @@ async def _caught(held: Held, holdings: Holdings) -> BaseException | None:
             # This thread ends before the handler runs.
             async with OwnThread():
                 args, kwargs = await sync_to_async(_prepare)(held, holdings)
-            # It was marked as waiting again, as the loop may have been blocked meanwhile. So it may
-            # have been released, although task_started was sent: that needs the thread.
+            # `_prepare` marked the job as waiting again, in case the loop is blocked. It may have
+            # been released by now, even though task_started was sent.
             if not holdings.begin(held):
                 return None
         else:
@@ -174,7 +174,7 @@ def _prepare(held: Held, holdings: Holdings) -> tuple[Sequence[Any], Mapping[str
 
 
 class OwnThread:
-    """Gives the sync code that is called inside a thread of its own, with its own connections.
+    """Runs the block's sync_to_async calls on a dedicated thread, and closes its connections.
 
     It is a class, as a generator that outlives its loop would be closed on another thread.
     """

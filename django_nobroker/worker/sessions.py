@@ -93,13 +93,13 @@ class Sessions:
         before, self._checked_at = self._checked_at, monotonic()
         has_broken = link.last_break() >= before
         if not has_broken and self._checked_at - before < IDLE:
-            # Too soon to ask the server, which may have ended a session all the same.
+            # Too soon for a ping. But unread data on a socket most likely means a closed session.
             for connection, (session, _) in list(self._numbers.items()):
                 if connection.connection is session and sql.has_spoken(session):
                     self._replace(connection.alias)
             return
         for connection in self._open():
-            # After a break they are not asked: it may be long until one that is dead says nothing.
+            # After a break, replace without a ping: on a dead connection it is slow to time out.
             if has_broken or not self._is_usable(connection):
                 self._replace(connection.alias)
 
@@ -126,7 +126,8 @@ class Sessions:
     def each_open(self, call: OnSession) -> Callable[[], bool]:
         """Return a function that makes this call for each connection that is open now.
 
-        On another thread: this one may run another job by then. It returns whether none failed.
+        The list is taken now because the function runs later, on another thread, when the runner
+        may have begun its next job. The function returns whether all calls succeeded.
         """
         found = list(self._numbers.items())
 
@@ -204,7 +205,7 @@ def report_needs(connection: Any, concurrency: int) -> None:
             needed,
         )
     with contextlib.suppress(Error):
-        # No start is to wait for a connection because of this.
+        # Only if already connected: this hint must not delay start-up.
         if connection.connection is not None and sql.has_pooler(connection):
             logger.info(
                 "The database %r is behind a pooler. In session mode it needs %s connections for "

@@ -46,11 +46,11 @@ class Status(Enum):
     SETTLED = auto()
     # The job was no longer held by this worker, so nothing was written.
     LOST = auto()
-    # The database refuses the outcome. The job runs again when its lease has expired.
+    # The database refuses the outcome. The lease is left to expire, as a failed attempt.
     REFUSED = auto()
 
 
-# Not frozen, as Verdict: one is made for each job.
+# Not frozen: the writer updates it.
 @dataclass(slots=True)
 class Settlement:
     """A job whose handler has ended, and what becomes of it."""
@@ -181,7 +181,7 @@ class SettlementWriter:
         return Status.LOST
 
     def _written_before(self, one: Settlement) -> settle.Verdict | None:
-        """Return how this lease was settled already: by its handler, or without an answer."""
+        """Return the verdict already written, by the handler or by an unanswered commit, if any."""
         job = one.held.job
         is_broken = one.in_doubt or isinstance(one.error, InterfaceError | OperationalError)
         # An ack by the handler itself, by hand or in its transaction. A missing row counts as done

@@ -36,9 +36,8 @@ logger = logging.getLogger("django_nobroker")
 # A commit has at most this many jobs, and bytes of results and errors.
 MAX_JOBS = 1000
 MAX_BYTES = 8 * 1024 * 1024
-# While other jobs run, outcomes wait for more after each commit, for REST times as long as it took,
-# but for at most PAUSE seconds. A commit for each short job would cost a busy machine more than the
-# job itself.
+# While other jobs run, outcomes are batched for REST times as long as the last commit took, up to
+# PAUSE seconds. A commit for each short job would cost a busy machine more than the job itself.
 REST = 5
 PAUSE = 0.03
 # Seconds between two polls of the outbox while outcomes wait.
@@ -198,7 +197,7 @@ class Settler:
         """Write outcomes; remove the jobs from the holdings, count and announce them."""
         self._writer.write(batch, link)
         settled = [one for one in batch if one.status is Status.SETTLED]
-        # Mostly none. One that is still open was abandoned.
+        # Usually empty. A status is still OPEN only if `abandon` was called.
         others = [one for one in batch if one.status is not Status.SETTLED]
         if locked := [one for one in others if one.status is Status.LOCKED]:
             self._locked += locked
@@ -228,7 +227,7 @@ class Settler:
         )
 
     def _give_up_locked(self, locked: Sequence[Settlement]) -> None:
-        """Stop waiting for jobs whose rows have been locked for long; log each once."""
+        """Set aside and log jobs whose rows stay locked. Their writes are still retried."""
         now, stuck = monotonic(), []
         for one in locked:
             one.locked_since = min(one.locked_since, now)
@@ -258,7 +257,7 @@ class Settler:
         try:
             outcome = verdict(held, error, interruptions.get(held.job.id, 0))
         except BaseException as problem:
-            # An exception class of the user's own may do anything when it is asked.
+            # An exception class of the user's own may raise when it is inspected.
             logger.exception("%s: its error cannot be judged.", held.job, extra=about(held.job))
             delay = wait_after(held.options.backoff, held.job.attempts)
             outcome = settle.nacked(held.job, Failure.of(problem), delay)

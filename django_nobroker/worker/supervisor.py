@@ -256,7 +256,7 @@ class Parent:
                 self._socket.send(b".", socket.MSG_DONTWAIT)
 
     def watch(self, worker: Worker) -> None:
-        """Stop a worker when the parent says so, or when it dies: then at once after seconds."""
+        """Stop a worker when the parent says so or dies. If it dies, jobs get 5 s to finish."""
 
         def wait() -> None:
             while message := self._message():

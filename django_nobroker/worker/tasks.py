@@ -1,7 +1,7 @@
 """Which function runs a job whose row names a task, and what it is called with.
 
-A task that this worker does not know may belong to another release: its jobs are released
-untried until UNKNOWN_GRACE is over. What is no Task is never called.
+A task that this worker does not know may belong to another release: its jobs are postponed,
+without using up attempts, until UNKNOWN_GRACE is over. Anything but a Task is never called.
 """
 
 from __future__ import annotations
@@ -137,7 +137,7 @@ class TaskHandler:
 class Forwarder:
     """Hands a task to another backend, where another worker would run it.
 
-    It has no policy of its own: that of the task is for the run. What the queue says holds here.
+    It has no policy of its own: the hand-over follows the queue's options, not the task's policy.
     """
 
     task: Task[..., Any]
@@ -156,7 +156,7 @@ class Forwarder:
         """
         from django.tasks import task_backends
 
-        # What is wrong with it, the job finds out.
+        # The job will meet the same error, and report it.
         with suppress(Exception):
             task_backends[self.alias]
 
@@ -257,7 +257,7 @@ def read_call(held: Held) -> calls.Call:
 
 
 def log_unknown(error: UnknownTask, path: str) -> None:
-    """Log why jobs of a task are released; once for each task and worker."""
+    """Log why jobs of a task are postponed; once for each task and worker."""
     logger.warning(
         "%s Such jobs wait until UNKNOWN_GRACE is over, for a worker whose release knows them.",
         error,

@@ -1,9 +1,11 @@
 """Ends attempts that take longer than their time limit.
 
-An async handler is cancelled. For one on a thread, the statement that it waits for is cancelled:
-that ends most handlers that hang. One that still runs five seconds later is given up. Its job
-fails, its database sessions are ended so that no lock stays, and the worker stops, because only the
-end of the process ends a thread.
+The limit is per attempt: the policy's `timeout`, else the queue's. `Holdings.start_clock` sets it.
+
+A handler on the event loop is cancelled. For one on a thread, as all atomic ones are, its running
+SQL statement is cancelled: that ends most handlers that hang. One that still runs five seconds
+later is given up. Its attempt fails, a thread's database sessions are ended to free their locks,
+and the worker stops, because only the end of the process ends a thread.
 """
 
 from __future__ import annotations
@@ -66,7 +68,7 @@ class Timeouts:
                 self._give_up(held, now, done)
 
     def _end(self, held: Held, now: float, on_session: OnSession) -> Event:
-        """Cancel a handler, or end its database sessions; return what is set once that is done."""
+        """Cancel a handler, or end its database sessions; return an event set on completion."""
         done = Event()
         if held.timed_out is None:
             seconds = now - (held.started or now)
@@ -106,7 +108,7 @@ class Timeouts:
         self._context.holdings.finished(held)
         self._settle(Ended(held, held.timed_out, now - (held.started or now)))
         # Nothing else can end beside a coroutine that blocks the event loop, or an atomic handler
-        # that keeps the only write lock.
+        # that keeps SQLite's write lock.
         dialect = sql.dialect(connections[self._context.alias])
         has_lock = held.handler.policy.atomic and dialect.has_single_writer
         if has_lock and ended.wait(LOCK_GRACE):

@@ -1,4 +1,7 @@
-"""What becomes of a job, by how its handler ended."""
+"""What becomes of a job, by how its handler ended.
+
+Expired leases do not pass through here: see `transitions.reap`.
+"""
 
 from __future__ import annotations
 
@@ -14,14 +17,14 @@ from ..outcomes import Reject, Retry, Snooze
 from ..transitions import settle
 from .holdings import Fault, Held
 
-# How often a job whose transaction lost against another is given its attempt back, and the
-# seconds after which it is tried again.
+# After a conflict a job is snoozed for a random CONFLICT_PAUSE seconds, which costs no attempt,
+# until it has CONFLICTS snoozes. Snoozes that its handler asked for count too.
 CONFLICTS = 50
 CONFLICT_PAUSE = (0.05, 0.5)
-# The same where the database had no session left for the handler.
+# The pause if the database had no connection left for the handler.
 CROWDED_PAUSE = (1.0, 5.0)
-# Seconds after which a job whose task is unknown is tried again: a part of the time for which it
-# has been, between these bounds.
+# A job whose task is unknown is postponed by a quarter of the time that it has been unknown, kept
+# within UNKNOWN_PAUSE seconds before jitter.
 UNKNOWN_PART = 0.25
 UNKNOWN_PAUSE = (2.0, 60.0)
 # How often a job may be interrupted by the end of a worker before that counts as a failed attempt:
@@ -58,8 +61,8 @@ def verdict(held: Held, error: BaseException | None, interruptions: int = 0) -> 
 
 
 def _excused(held: Held, error: BaseException) -> tuple[float, float] | None:
-    """Return the pause after an attempt that counts for nothing, or None if it counts."""
-    # The handler may have begun: a job that must not be repeated is not.
+    """Return the range of seconds to snooze if this error costs no attempt, else None."""
+    # The handler may have begun, and a job with max_attempts=1 must not run twice.
     if held.job.max_attempts > 1 and sql.is_crowded(error):
         return CROWDED_PAUSE
     return CONFLICT_PAUSE if held.fault is Fault.CONFLICT else None

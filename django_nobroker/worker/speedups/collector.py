@@ -4,15 +4,15 @@ from __future__ import annotations
 
 import gc
 
-# New objects after which it looks for the first time.
+# The threshold of the youngest generation: net allocations between two collections.
 YOUNG_OBJECTS = 20_000
 
 
 def spare_collector() -> None:
-    """Have the collector pass by what lives as long as this process.
+    """Exempt all existing objects from garbage collection, and collect less often.
 
-    And have it look less often: the jobs of one claim are thousands of objects that end together,
-    and each look in between would find all of them in use.
+    The jobs of one claim are thousands of objects that are freed together: a collection before
+    then would find all of them in use.
     """
     gc.freeze()
     often, *seldom = gc.get_threshold()

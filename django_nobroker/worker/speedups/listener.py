@@ -81,7 +81,7 @@ class Listener:
                 self._hear(session)
         finally:
             self.is_listening = False
-            # Its end is not that of the server's session if there is a pooler in between.
+            # Behind a pooler the server's session outlives this connection, and would still listen.
             with contextlib.suppress(Error), self._answer_timeout.on(session):
                 session.unlisten()
             session.close()

@@ -80,12 +80,12 @@ class Readings:
         return found
 
     def expire(self) -> None:
-        """Read again at the next question. From any thread."""
+        """Read again at the next call of `renew`. From any thread."""
         self._fresh_until = 0.0
         self._expired += 1
 
     def expire_if_cheap(self) -> None:
-        """Read again at the next question, unless that is slow."""
+        """Read again at the next call of `renew`, unless that is slow."""
         if self._took < CHEAP or self._clock() < self._spared_until:
             self.expire()
 
@@ -98,7 +98,7 @@ class Readings:
 
 
 class ReadEveryTime(Readings):
-    """Disabled: all lanes are read at every question."""
+    """Disabled: all lanes are read at every call."""
 
     def renew(self) -> list[Lane]:
         return self._read_all()

@@ -59,7 +59,7 @@ class TaskScans:
         return start, dialect.mark_ahead(connection, lane, start, WINDOW)
 
     def found_none(self, lane: sql.Lane, until: sql.Mark | None) -> None:
-        """Go on behind a mark: there was no task up to it. None: that was the end of the lane."""
+        """Record that there is no task up to `until`; None is the end of the lane."""
         now = monotonic()
         if until is not None:
             self._scans.setdefault(lane, Scan(began=self._asked_at)).since = until

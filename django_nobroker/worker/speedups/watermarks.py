@@ -1,4 +1,4 @@
-"""Where in its lane a claim starts: behind the jobs leased since the lane was last read.
+"""Where in its lane a claim starts: after the jobs leased since the lane was last read.
 
 PostgreSQL and MySQL keep the index entries of leased jobs for as long as an open snapshot can see
 them, that of a dump or a long report. A claim from the start of a lane would read them all. A job
@@ -39,7 +39,7 @@ class Watermarks:
                 self._set(lane, sql.Mark(lane.begins_at - ahead))
 
     def taken(self, lane: sql.Lane, last: Job) -> None:
-        """Move the mark behind the last job that was leased.
+        """Move the mark past the last job that was leased.
 
         Its id is part of the mark: 100,000 jobs that were enqueued together are due together.
         """
