@@ -3,11 +3,11 @@
 Nothing that comes out of a row is trusted: all of it is escaped, and what looks like a secret is
 masked. `JobsAboutIt` is for the project's own admin.
 
-Each page has a module: `dead_letters`, `jobs` and the `job_page` of one, `groups` of either by
-error, `queues`, `schedules`, `workers`, `action_log`. The two lists of jobs are made of `lists`,
-`change_list`, `filters` and `searching`. What is done to jobs is in `operations`: `actions` does it
-to many, `job_actions` to one, and `journal` notes it. Texts come from `figures`, `cells`, `texts`
-and `reasons`, and none without `masked`.
+Each page has a module: `dead_letters`, `jobs`, `job_page`, `groups` (jobs by error), `queues`,
+`schedules`, `workers`, `action_log`. The two job changelists share `lists`, `change_list`,
+`filters` and `searching`. `operations` defines the changes to jobs: `actions` applies them in bulk,
+`job_actions` to one job, and `journal` logs them. `figures`, `cells`, `texts` and `reasons` format
+values for display; `masked` hides secrets.
 
 The templates extend `admin/base_site.html` and `admin/change_list.html`, and use nothing else of
 Django's: a theme may replace all the rest.

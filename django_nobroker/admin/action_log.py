@@ -1,6 +1,6 @@
-"""What people did to jobs, queues and periodic jobs: one list, from Django's log of admin actions.
+"""The audit log of jobs, queues and periodic jobs, read from Django's LogEntry.
 
-An action on many jobs has an entry for each. They are one line here, and each is shown on request.
+A bulk action has one entry per job. They are collapsed into one line, which can be expanded.
 """
 
 from __future__ import annotations
@@ -26,12 +26,12 @@ if TYPE_CHECKING:
     from .job_page import JobPage
 
 LOGGED = (Job, QueueControl, Schedule)
-# Entries that are read for a page, and the lines that it has.
+# Maximum entries read, and lines shown, per page.
 MOST_READ = 10_000
 LINES = 100
-# Of an action on many jobs, so many are named.
+# A bulk action's line names up to N jobs.
 NAMED = 3
-# The steps of one action are no further apart.
+# Maximum gap between two entries of the same action.
 PAUSE = timedelta(minutes=1)
 COLUMNS = (
     "pk",
@@ -47,7 +47,7 @@ COLUMNS = (
 
 @dataclass(slots=True)
 class Line:
-    """What one person did at once. `newest` and `oldest` are ids of its entries."""
+    """One action by one user. `newest` and `oldest` are LogEntry ids."""
 
     entry: LogEntry
     newest: int
@@ -55,25 +55,25 @@ class Line:
     since: datetime
     objects: list[LogEntry]
     count: int = 1
-    # More entries of it may have been left unread.
+    # Whether MOST_READ may have cut off some of its entries.
     has_more: bool = False
 
     @property
     def what(self) -> str:
-        """All that is known of an action on one job, and what was done to many."""
-        # Of what is deleted on its own form, Django notes no more than that.
+        """The change message; only its first sentence for a bulk action."""
+        # Django's delete view logs no message.
         message = self.entry.get_change_message() or _("Deleted.")
         return message if self.count == 1 else message.partition(". ")[0]
 
     @property
     def others(self) -> str:
-        """How many jobs are not named; nothing if all are."""
+        """The number of jobs not named, or "" if there are none."""
         left = self.count - len(self.objects)
         return number(left, or_more=self.has_more) if left else ""
 
     @property
     def query(self) -> str:
-        """What of an address leads to each of its entries."""
+        """The query string that lists its entries individually."""
         return urlencode({"each": "yes", "before": self.newest + 1})
 
     def takes(self, entry: LogEntry) -> bool:
@@ -90,7 +90,7 @@ class Line:
 def log_view(pages: JobPage, request: HttpRequest) -> HttpResponse:
     """Show who did what, the latest first."""
     pages.check_access(request)
-    # A site of the project may have no pages of periodic jobs.
+    # A custom AdminSite may not have Schedule registered.
     models = [one for one in LOGGED if pages.admin_site.is_registered(one)]
     types = ContentType.objects.get_for_models(*models)
     entries = LogEntry.objects.filter(content_type__in=types.values()).order_by("-pk")
@@ -136,7 +136,7 @@ def _kind(entry: LogEntry) -> tuple[Any, ...]:
 
 
 def _named(pages: JobPage, lines: list[Line], models: dict[Any, str]) -> list[dict[str, Any]]:
-    """Return the lines with the names of people, and the addresses of what they did it to."""
+    """Return the lines with their users and the URLs of their objects."""
     people = get_user_model()._default_manager.in_bulk({line.entry.user_id for line in lines})
 
     def address(entry: LogEntry) -> str:

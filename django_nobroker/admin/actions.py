@@ -1,7 +1,7 @@
-"""The actions of the lists. Each asks first, is done in steps, and says what it did.
+"""Changelist actions. Each asks for confirmation, runs in steps, and reports the result.
 
-A step ends before a web server loses patience; the page of each goes on to the next, by itself
-where there is JavaScript. What a step did is committed and in the log, whatever comes after it.
+A step is one request, short enough to avoid web server timeouts. The progress page submits the next
+step, automatically with JavaScript. Each step is committed and logged even if a later one fails.
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ def retry(pages: Any, request: HttpRequest, jobs: Any) -> HttpResponse | None:
 
 @admin.action(description=gettext_lazy("Run selected jobs now"), permissions=["retry"])
 def run_now(pages: Any, request: HttpRequest, jobs: Any) -> HttpResponse | None:
-    """Make jobs due that wait for their time or for a retry."""
+    """Make delayed jobs and pending retries due now."""
     return act(pages, request, jobs, RUN_NOW)
 
 
@@ -49,7 +49,7 @@ def discard(pages: Any, request: HttpRequest, jobs: Any) -> HttpResponse | None:
 
 
 def act(pages: Any, request: HttpRequest, jobs: Any, operation: Operation) -> HttpResponse | None:
-    """Ask, take a step, or say what was done, depending on what the person has answered."""
+    """Ask for confirmation, run a step, or report the result, depending on the POST data."""
     jobs = in_states(jobs, operation.states).filter(operation.among)
     if FIELD not in request.POST:
         return _ask(pages, request, jobs, operation)
@@ -71,13 +71,13 @@ def act(pages: Any, request: HttpRequest, jobs: Any, operation: Operation) -> Ht
 
 
 def answer_fields(request: HttpRequest, action: str, **more: str) -> list[tuple[str, str]]:
-    """Return what a form must send to come back to the same action with the same jobs."""
+    """Return the hidden fields that resubmit this action with the same selection."""
     across = request.POST.get("select_across") == "1"
     selected = request.POST.getlist(ACTION_CHECKBOX_NAME)
     return [
         ("action", action),
         ("select_across", str(int(across))),
-        # Of all that match, one is enough for Django to call the action.
+        # With select_across, Django needs only one selected id to call the action.
         *((ACTION_CHECKBOX_NAME, pk) for pk in (selected[:1] if across else selected)),
         *more.items(),
     ]
@@ -120,7 +120,7 @@ def _question(
 
 
 def _progress(pages: Any, request: HttpRequest, operation: Operation, plan: Plan) -> HttpResponse:
-    """Show how far it has come, and go on."""
+    """Render the progress page, which submits the next step."""
     context = {
         "title": operation.label,
         "plan": plan,

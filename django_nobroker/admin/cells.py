@@ -1,4 +1,4 @@
-"""What stands in the cells of the lists: names that may break, and two lines where one is short."""
+"""HTML for changelist cells: names that wrap, and two-line cells."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ _BETWEEN_WORDS = re.compile(r"(?<=[._])(?=[^._])|(?<=[a-z])(?=[A-Z])")
 
 
 def breakable(name: str) -> SafeString:
-    """Return a dotted name that a narrow column breaks between its words, and not within one."""
+    """Return a dotted name with <wbr> between its words, so that it wraps there."""
     return format_html_join(MAY_BREAK, "{}", ((part,) for part in _BETWEEN_WORDS.split(name)))
 
 
@@ -26,16 +26,16 @@ def work(task: str, queue: str) -> SafeString:
 
 
 def two_lines(first: Any, second: Any) -> SafeString:
-    """Return a cell whose second line is there for those who look for it."""
+    """Return a cell with a small, muted second line."""
     return format_html('{}<br><span class="small quiet">{}</span>', first, second)
 
 
 def when(moment: Moment) -> SafeString:
-    """Return how far from now an instant is, and when it is."""
+    """Return a cell with the relative and the absolute time."""
     return two_lines(moment.away, moment.short)
 
 
 def error(job: Any) -> SafeString:
-    """Return what a job raised last, and the first line of what that said."""
+    """Return the class of a job's last error and the first line of its message."""
     name = breakable(job.error_class.rpartition(".")[2])
     return format_html("<strong>{}</strong><br>{}", name, job.error_line)

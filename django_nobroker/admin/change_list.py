@@ -1,4 +1,4 @@
-"""A list of jobs that looks no further back than it says, and counts no more than it looks at."""
+"""The job changelist. It limits the rows that it scans and counts, and displays that limit."""
 
 from __future__ import annotations
 
@@ -19,11 +19,11 @@ if TYPE_CHECKING:
 
 
 class JobList(ChangeList):
-    """A list that looks no further back than it says."""
+    """A ChangeList that scans only the newest jobs where no index applies."""
 
     model_admin: ListPages
 
-    # Whether older jobs than those looked through were left out, or more than a search lists.
+    # Whether the scan limit, or the limit on search results, was reached.
     is_cut = False
     is_full = False
 
@@ -42,7 +42,7 @@ class JobList(ChangeList):
         return found
 
     def get_ordering(self, request: HttpRequest, queryset: Any) -> Any:
-        # By nothing that the address asks for: no index would have it.
+        # Ignore the ordering in the URL: no index supports it.
         return list(self.model_admin.get_ordering(request))
 
     def get_ordering_field_columns(self) -> Any:
@@ -50,23 +50,23 @@ class JobList(ChangeList):
 
     def get_results(self, request: HttpRequest) -> None:
         if request.POST.get("action"):
-            # The answer is another page: none of the list is counted or read for it.
+            # An action renders another page, so skip the list's queries.
             self.queryset = self.queryset.none()
         super().get_results(request)
-        # Looking for what is not there takes longest. Of the rows before a page, the index tells
-        # the ids; all else is read of those alone that are on the page.
+        # Skip the query if nothing matches: that is the slowest case. Paginate over ids, which the
+        # index covers, then fetch only the rows of this page.
         found = self.result_list.values_list("pk", flat=True) if self.result_count else ()
         rows = self.root_queryset.filter(pk__in=list(found)).order_by(*self.queryset.query.order_by)
         self.result_list = self.model_admin.read(request, rows)
 
     @property
     def url_of_all(self) -> str:
-        """The address of the same list that looks through everything."""
+        """The URL of this list without the scan limit."""
         return self.get_query_string({DEPTH: "all"})
 
     @property
     def in_digits(self) -> dict[str, str]:
-        """For people: how many there are, were looked through, and are listed by a search."""
+        """The result count, scan limit and search limit, formatted for display."""
         return {
             "count": number(self.result_count),
             "looked_through": number(windows.LOOKED_THROUGH),
@@ -74,11 +74,11 @@ class JobList(ChangeList):
         }
 
     def _sifts(self) -> bool:
-        """Return whether rows are read only to find out that they are not wanted."""
+        """Return whether an active filter has no index and needs a scan."""
         return any(spec.value() is not None and not spec.by_index for spec in self._filters())
 
     def _search(self, request: HttpRequest, found: Any, word: str) -> Any:
-        """Return what has this number, key or subject, wherever it is, and the newest texts."""
+        """Search all jobs by id, key and subject, and the newest ones by text."""
         if (plan := plan_in(request)) and plan.ids:
             return found.filter(pk__in=plan.ids)
         ids = searching.named(found.db, word)
@@ -89,9 +89,9 @@ class JobList(ChangeList):
         return found.filter(pk__in=ids)
 
     def _looked_through(self, request: HttpRequest, found: Any) -> Any:
-        """Return those of the jobs that a page has the time for."""
+        """Restrict the queryset to the scan window."""
         if plan := plan_in(request):
-            # The newest may be others by now than those that the person saw.
+            # The window may have moved since the user saw the list.
             return plan.narrowed(found)
         if windows.looks_at_all(request):
             return found

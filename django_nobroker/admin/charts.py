@@ -1,8 +1,8 @@
 """Charts as inline SVG, from numbers alone.
 
-What they are called is data, and is escaped. Colours come from `nobroker/charts.css`, so that
-they follow the theme and a strict Content-Security-Policy holds. Texts stand beside the drawing:
-in it they would shrink with it.
+Labels are untrusted and escaped. Colours come from `nobroker/charts.css`, so they follow the theme
+and work under a strict Content-Security-Policy. Text stays outside the SVG so that it is not
+scaled.
 """
 
 from __future__ import annotations
@@ -18,16 +18,16 @@ from . import figures
 
 SPARK_HEIGHT = 20
 SPARK_STEP = 4
-# Drawn in units of its own, and stretched to the room there is.
+# In viewBox units; the SVG stretches to fit its container.
 HEIGHT = 100
 STEP = 10
-# The time is written below the first step of each of so many parts.
+# Number of labels on the time axis.
 TICKS = 4
 
 
 @dataclass(frozen=True, slots=True)
 class Series:
-    """One row of values; None where there is nothing to tell. `style` is a class of charts.css."""
+    """A data series, with None for missing values. `style` is a class of charts.css."""
 
     name: str
     style: str
@@ -40,16 +40,16 @@ class Chart:
 
     title: str
     drawing: SafeString
-    # What the upper edge stands for.
+    # The label of the y-axis maximum.
     top: str
     series: Sequence[Series]
     ticks: Sequence[str]
 
 
 def sparkline(values: Sequence[float], label: str) -> SafeString:
-    """Return a row of small bars, one for each value, the highest as high as the line.
+    """Return one small bar per value, scaled to the largest.
 
-    `label` says in words what they show: it is read out, and shown when pointed at.
+    `label` is the tooltip and the text for screen readers.
     """
     top = max(values, default=0) or 1
     return format_html(
@@ -63,7 +63,7 @@ def sparkline(values: Sequence[float], label: str) -> SafeString:
 
 
 def bars(title: str, labels: Sequence[str], series: Sequence[Series]) -> Chart:
-    """Return a chart of counts, one bar for each label, the series one above the other."""
+    """Return a stacked bar chart of counts, one bar per label."""
     below = [0.0] * len(labels)
     stacked = []
     for one in series:
@@ -76,7 +76,7 @@ def bars(title: str, labels: Sequence[str], series: Sequence[Series]) -> Chart:
 
 
 def steps(title: str, labels: Sequence[str], series: Sequence[Series]) -> Chart:
-    """Return a chart of durations in seconds, each series a line that goes in steps."""
+    """Return a step chart of durations in seconds, one line per series."""
     known = [value for one in series for value in one.values if value is not None]
     top = _round_up(max(known, default=0.0))
     paths = [" ".join(_line(one.values, HEIGHT / top)) for one in series]
@@ -91,7 +91,7 @@ def _chart(
     top: float,
     written: Callable[[float], str],
 ) -> Chart:
-    """Return a chart of these paths; each label is told with its values when pointed at."""
+    """Return a chart of these paths, with a tooltip of values for each label."""
     told = []
     for place, label in enumerate(labels):
         values = [(one.name, one.values[place]) for one in series]
@@ -117,7 +117,7 @@ def _chart(
 def _bars(
     below: Sequence[float], values: Sequence[float], scale: float, height: int, width: int
 ) -> str:
-    """Return the path of a row of bars; one that is there is never too low to be seen."""
+    """Return the SVG path of a row of bars; non-zero bars are at least 1 unit high."""
     return "".join(
         f"M{place * width} {height - base * scale:.1f}v-{max(1.0, value * scale):.1f}"
         f"h{width - 1}V{height - base * scale:.1f}z"
@@ -127,7 +127,7 @@ def _bars(
 
 
 def _line(values: Sequence[float | None], scale: float) -> Iterator[str]:
-    """Return the parts of a line: level for each value, and broken where there is none."""
+    """Yield the path segments of a step line, with gaps for None."""
     before: float | None = None
     for place, value in enumerate(values):
         if value is not None:
@@ -137,7 +137,7 @@ def _line(values: Sequence[float | None], scale: float) -> Iterator[str]:
 
 
 def _round_up(value: float) -> float:
-    """Return the next round number: 1, 2 or 5 with zeros."""
+    """Round up to 1, 2 or 5 times a power of ten."""
     if value <= 0:
         return 1.0
     power = 10.0 ** math.floor(math.log10(value))

@@ -1,4 +1,4 @@
-"""The dead letters: what failed for good, why, and what may be done about it."""
+"""The dead letter changelist: jobs that failed permanently, their errors, and actions."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ class DeadLetterPages(ListPages):
     def changelist_view(
         self, request: HttpRequest, extra_context: dict[str, Any] | None = None
     ) -> HttpResponse:
-        """Offer to retry all that match, without a way through the boxes of each page."""
+        """Add a button that retries all matching jobs without selecting them."""
         context = {"for_all": RETRY if self.has_retry_permission(request) else None}
         return super().changelist_view(request, {**context, **(extra_context or {})})
 
@@ -54,15 +54,15 @@ class DeadLetterPages(ListPages):
         return [groups, *super().get_urls()]
 
     def groups_view(self, request: HttpRequest) -> HttpResponse:
-        """Show the dead letters by what failed and how."""
+        """Show the dead letters grouped by error."""
         return dead_view(self, request)
 
     def change_view(self, request: HttpRequest, object_id: str, *args: Any, **kwargs: Any) -> Any:
-        """Lead to the page of the job that a dead letter is."""
+        """Redirect to the job's page."""
         return redirect(self.address("change", object_id, model="job") + way_back.kept(request))
 
     def history_view(self, request: HttpRequest, object_id: str, *args: Any, **kwargs: Any) -> Any:
-        """Lead to the history of the job."""
+        """Redirect to the job's history."""
         return redirect(self.address("history", object_id, model="job"))
 
     def tools(self) -> list[tuple[str, str]]:
@@ -70,10 +70,10 @@ class DeadLetterPages(ListPages):
 
     @admin.display(description=gettext_lazy("error"))
     def error(self, job: Any) -> SafeString:
-        """What was raised, and the first line of what it said."""
+        """The error class and the first line of its message."""
         return cells.error(job)
 
     @admin.display(description=gettext_lazy("died"))
     def died(self, job: Any) -> SafeString:
-        """How long ago it was given up, and when."""
+        """When it died, as relative and absolute time."""
         return self.when(job)

@@ -1,4 +1,4 @@
-"""What an edit changes, line by line, for a person to look at before it is saved."""
+"""A line diff, to preview an edit before it is saved."""
 
 from __future__ import annotations
 
@@ -7,14 +7,14 @@ import re
 from collections.abc import Iterator
 from typing import NamedTuple
 
-# Lines around each change, and lines that are shown at most.
+# Context lines around each change, and the maximum lines shown.
 AROUND = 3
 SHOWN = 1000
 _PLACE = re.compile(r"@@ -(\d+)(?:,\d+)? \+(\d+)")
 
 
 class Line(NamedTuple):
-    """A line of the old text, of the new one, or of both; of neither: some were left out."""
+    """A diff line with its old and new line numbers. Both None marks omitted lines."""
 
     old: int | None
     new: int | None
@@ -22,7 +22,7 @@ class Line(NamedTuple):
 
 
 def differences(before: str, after: str) -> list[Line]:
-    """Return the lines that differ, with some around them; nothing for texts that are the same."""
+    """Return the changed lines with context, or [] if the texts are equal."""
     found = []
     for line in _lines(before, after):
         found.append(line)
@@ -37,7 +37,7 @@ def _lines(before: str, after: str) -> Iterator[Line]:
     for number, line in enumerate(compared):
         place = _PLACE.match(line)
         if number < 2:
-            # The names of the two files, which there are not.
+            # Skip the ---/+++ file headers.
             continue
         if place:
             old, new = int(place[1]), int(place[2])

@@ -1,4 +1,4 @@
-"""Jobs as a JSON file: of each all that this user may see, and no secret that is masked."""
+"""Exports jobs as a JSON file, with secrets masked according to the user's permissions."""
 
 from __future__ import annotations
 
@@ -17,10 +17,10 @@ from .figures import counted, number
 from .masked import Sight, sees_secrets
 from .plans import plan_for
 
-# Jobs, and bytes, of one file. All of it is made while the browser waits.
+# Limits per file, which is built within one request.
 MOST_JOBS = 10_000
 MOST_BYTES = 64 * 1024 * 1024
-# Few: each may be as large as a payload can be.
+# A small batch size, because payloads can be large.
 AT_ONCE = 20
 
 PLAIN = (
@@ -40,7 +40,7 @@ TIMES = ("created_at", "available_at", "started_at", "finished_at")
 
 @admin.action(description=gettext_lazy("Export selected jobs as JSON"), permissions=["view"])
 def export(pages: Any, request: HttpRequest, jobs: Any) -> HttpResponse:
-    """Ask, then give the jobs as a file, without what this user may not see."""
+    """Ask for confirmation, then return the jobs as a download."""
     if "confirmed" in request.POST:
         return _file(request, jobs)
     count = plan_for("export", jobs).count
@@ -80,7 +80,7 @@ def _file(request: HttpRequest, jobs: Any) -> HttpResponse:
 
 
 def _described(request: HttpRequest, alias: str, ids: list[int]) -> Iterator[str]:
-    """Return each job as JSON, in the order of the ids; without those that are gone by now."""
+    """Yield each job as JSON, in the order of `ids`; skip deleted jobs."""
     for start in range(0, len(ids), AT_ONCE):
         batch = ids[start : start + AT_ONCE]
         found = {job.pk: job for job in Job.objects.using(alias).filter(pk__in=batch).iterator()}
@@ -90,7 +90,7 @@ def _described(request: HttpRequest, alias: str, ids: list[int]) -> Iterator[str
 
 
 def described(request: HttpRequest, job: Job) -> dict[str, Any]:
-    """Return what of a job this user may see."""
+    """Return the exported fields of a job, masked for this user."""
     values = {name: getattr(job, name) for name in PLAIN}
     times = {name: getattr(job, name) for name in TIMES}
     sight = Sight(job, all_of_it=sees_secrets(request))
@@ -104,7 +104,7 @@ def described(request: HttpRequest, job: Job) -> dict[str, Any]:
 
 
 def _json(text: str) -> Any:
-    """Return the value of a JSON text, or the text itself if it is none."""
+    """Decode JSON; return the text unchanged if it is invalid."""
     try:
         return json.loads(text)
     except (ValueError, RecursionError):

@@ -1,4 +1,4 @@
-"""Numbers, durations and instants as people read them, in their language and time zone."""
+"""Formats numbers, durations and datetimes in the user's locale and time zone."""
 
 from __future__ import annotations
 
@@ -15,13 +15,13 @@ DAY = 24 * HOUR
 
 
 def number(value: float, decimals: int = 0, *, or_more: bool = False) -> str:
-    """Return a number with its thousands set apart; `or_more` if it was counted no further."""
+    """Format a number with thousands separators; `or_more` appends "+" to a capped count."""
     text = str(formats.number_format(value, decimals, use_l10n=True, force_grouping=True))
     return f"{text}+" if or_more else text
 
 
 def rate(value: float) -> str:
-    """Return how many a minute: with a digit after the point where that tells something."""
+    """Format a per-minute rate, with one decimal if it is below 10."""
     return number(value, 1 if 0 < value < 10 else 0)
 
 
@@ -51,25 +51,25 @@ def clock(instant: datetime) -> str:
 
 
 def instant(when: datetime) -> str:
-    """Return the day and time of an instant, and the name of the zone, which is the user's."""
+    """Format a datetime in the user's time zone, with the zone's name."""
     local = timezone.localtime(when)
     day, time = formats.date_format(local, "DATE_FORMAT"), formats.time_format(local, "H:i:s")
     return f"{day}, {time} {local.tzname()}"
 
 
 def as_of_now() -> str:
-    """Return when a page was made: an instant also where USE_TZ is off, and Django's is none."""
+    """Format the current time. Avoids timezone.now(), which is naive without USE_TZ."""
     return instant(datetime.now(UTC))
 
 
 def counted(text: Any, count: int, **more: str) -> str:
-    """Return a text of `ngettext_lazy` that goes by `number` and has it, for people, as `count`."""
+    """Interpolate an `ngettext_lazy` text: `number` selects the plural, `count` is displayed."""
     return str(text % {"number": count, "count": number(count), **more})
 
 
 @dataclass(frozen=True, slots=True)
 class Moment:
-    """An instant, and the time of the database when it was looked at."""
+    """A datetime, and the database's current time when it was read."""
 
     instant: datetime
     now: datetime
@@ -79,22 +79,22 @@ class Moment:
 
     @property
     def short(self) -> str:
-        """The day and the time for a narrow column: in digits, and in one order everywhere."""
+        """A compact, locale-independent date and time."""
         return f"{timezone.localtime(self.instant):%Y-%m-%d %H:%M}"
 
     @property
     def iso(self) -> str:
-        """The instant for programs."""
+        """The datetime in ISO 8601."""
         return self.instant.isoformat()
 
     @property
     def away(self) -> str:
-        """How far from now it is."""
+        """The relative time, such as "5 s ago"."""
         seconds = round((self.instant - self.now).total_seconds())
         told = {"time": duration(abs(seconds))}
         return (_("in %(time)s") if seconds > 0 else _("%(time)s ago")) % told
 
 
 def moment(instant: datetime | None, now: datetime) -> Moment | None:
-    """Return an instant as people read it, or None."""
+    """Return a Moment, or None for None."""
     return None if instant is None else Moment(instant, now)

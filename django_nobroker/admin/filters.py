@@ -1,4 +1,4 @@
-"""The filters beside the lists. No choice of theirs is found by reading the whole table."""
+"""Changelist filters. None of them scans the whole table to build its choices."""
 
 from __future__ import annotations
 
@@ -25,11 +25,11 @@ from ..reports.failing import Failing, failing
 from . import windows
 from .cells import breakable
 
-# Jobs whose queues, tasks and errors are offered; others are found by the grouped view.
+# Choices come from the newest N jobs; the grouped view finds the others.
 GLANCE = 2000
 MOST_CHOICES = 50
 DAYS = 7
-# What the list of jobs offers beside the states: parts of those that are ready.
+# Extra choices of the state filter: subsets of the ready jobs.
 DELAYED = "delayed"
 FAILING = "failing"
 
@@ -37,14 +37,14 @@ Seen = set[tuple[str, str, str]]
 
 
 class JobFilter(SimpleListFilter):
-    """A filter of jobs; `by_index` tells that an index goes straight to what it is for."""
+    """A job filter; `by_index` is true if an index supports it."""
 
     by_index = False
-    # Whether it left out jobs that it did not look at.
+    # Whether its scan limit was reached.
     is_cut = False
 
     def value(self) -> str | None:
-        """Return what was chosen; a NUL is in no column, and PostgreSQL cannot be asked for it."""
+        """Return the chosen value. Reject NUL, which PostgreSQL refuses in a query."""
         chosen: str | None = super().value()
         if chosen is not None and "\0" in chosen:
             raise IncorrectLookupParameters
@@ -52,7 +52,7 @@ class JobFilter(SimpleListFilter):
 
 
 class OneOf(JobFilter):
-    """A filter by a column, with what the newest jobs have in it."""
+    """A column filter whose choices are the values found in the newest jobs."""
 
     column = ""
     place = 0
@@ -65,11 +65,11 @@ class OneOf(JobFilter):
         return [(name, self.label(name)) for name in sorted(names)]
 
     def known(self) -> set[str]:
-        """Return what is to be offered whatever the newest jobs are."""
+        """Return choices to offer in addition to those of the newest jobs."""
         return set()
 
     def label(self, name: str) -> str:
-        """Return what a choice is called."""
+        """Return the label of a choice."""
         return breakable(name) if name else _("None")
 
     def queryset(self, request: HttpRequest, queryset: Any) -> Any:
@@ -87,14 +87,14 @@ class ByQueue(OneOf):
         value = self.value()
         if value is None:
             return queryset
-        # Not the bare column: by an index of it MariaDB would read all jobs of the queue, where the
-        # few that the list looks through are found by another.
+        # Coalesce keeps MariaDB off the index on queue, with which it would read the whole queue
+        # instead of only the scan window.
         name = Coalesce("queue", Value(""), output_field=CharField())
         return queryset.alias(queue_name=name).filter(queue_name=value)
 
 
 class ByAnyQueue(ByQueue):
-    """By queue, those of the settings and those with ready jobs among them."""
+    """By queue; also offers configured queues and those with ready jobs."""
 
     def known(self) -> set[str]:
         connection = connections[sql.database()]
@@ -123,7 +123,7 @@ class ByError(OneOf):
 
 
 class ByState(JobFilter):
-    """By state, each by the index that holds its jobs; or by what those that are ready wait for."""
+    """By state, using that state's index; also offers "delayed" and "failing"."""
 
     title = gettext_lazy("state")
     parameter_name = "state"
@@ -147,7 +147,7 @@ class ByState(JobFilter):
         return in_states(queryset, (state,))
 
     def _failing(self, request: HttpRequest, alias: str) -> Q:
-        """Return the condition for those that fail, looked for once."""
+        """Return the condition for failing jobs, cached."""
         if self._found is None:
             self._found = failing(alias, windows.most_for(request))
             self.is_cut = self._found.is_cut
@@ -178,7 +178,7 @@ class ByDay(JobFilter):
 
 
 def in_states(jobs: Any, states: Sequence[str]) -> Any:
-    """Return the jobs in these states, by an index where all of them are in one."""
+    """Filter by states, in a form that can use the partial indexes."""
     if set(states) <= set(SETTLED):
         jobs = jobs.filter(WrittenOut("state", SETTLED))
     return jobs.filter(WrittenOut("state", tuple(states)))
@@ -195,7 +195,7 @@ def _day(text: str) -> date:
 
 
 def _seen(request: HttpRequest, pages: Any) -> Seen:
-    """Return queue, task and error of the newest jobs of a list, read once for a request."""
+    """Return (queue, task, error class) of the newest jobs, cached per request."""
     kept: dict[str, Seen] = request.__dict__.setdefault("_nobroker_seen", {})
     if pages.opts.model_name not in kept:
         jobs = pages.get_queryset(request).order_by(*pages.ordering)

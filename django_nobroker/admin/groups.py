@@ -1,7 +1,7 @@
-"""Jobs in groups by error: the dead letters, and what fails at present.
+"""Dead letters and currently failing jobs, grouped by error.
 
-A group is what is alike in queue, task and error class. It shows what its newest job said, leads to
-the list of its jobs, and has a button for all of them.
+A group's jobs share queue, task and error class. Its row shows the newest job's error message,
+links to the filtered list, and has a bulk action button.
 """
 
 from __future__ import annotations
@@ -33,17 +33,17 @@ from .windows import DEPTH
 if TYPE_CHECKING:
     from .lists import ListPages
 
-# Into so many periods the database counts the whole time; the chart of a group has the few bars
-# that its own time is worth.
+# The query splits the whole time range into SLOTS buckets. A group's chart merges the buckets that
+# it spans into at most BARS bars.
 SLOTS = 240
 BARS = 24
-# Rows of the page; the rarest are left out.
+# Maximum rows per page; the smallest groups are omitted.
 MOST_GROUPS = 200
 
 
 @dataclass(kw_only=True)
 class Group:
-    """Jobs alike in queue, task and error class, as they were found at an instant."""
+    """A snapshot of the jobs with the same queue, task and error class."""
 
     queue: str
     task: str
@@ -51,18 +51,18 @@ class Group:
     first: datetime
     last: datetime
     now: datetime
-    # The id of one of them, and the first line of its error.
+    # The newest job's id, and the first line of its error.
     newest: int = 0
     sample: str = ""
 
     @property
     def error(self) -> SafeString:
-        """The class of the error, which need not be known."""
+        """The error class, or "None" if it is unknown."""
         return cells.breakable(self.error_class or _("None"))
 
     @property
     def work(self) -> SafeString:
-        """What ran them, and the queue that they are in."""
+        """The task or handler, and the queue."""
         return cells.two_lines(cells.work(self.task, self.queue), self.queue)
 
     @property
@@ -77,7 +77,7 @@ class Group:
 
     @property
     def query(self) -> str:
-        """What of an address leads to their list."""
+        """The query string that filters the changelist to this group."""
         return urlencode({"queue": self.queue, "task": self.task, "error": self.error_class})
 
 
@@ -94,7 +94,7 @@ class DeadGroup(Group):
 
     @property
     def bars(self) -> list[int]:
-        """How many died in each part of the time from the first to the last."""
+        """The counts per bar, from the group's first bucket to its last."""
         begin = min(self.slots)
         length = max(self.slots) + 1 - begin
         bars = [0] * min(BARS, length)
@@ -104,7 +104,7 @@ class DeadGroup(Group):
 
     @property
     def spark(self) -> SafeString:
-        """When they died, drawn and in words."""
+        """A sparkline of when they died, with a text alternative."""
         told = {"counts": ", ".join(map(str, self.bars))}
         return sparkline(self.bars, _("From the first to the last: %(counts)s") % told)
 
@@ -135,7 +135,7 @@ def dead_view(pages: ListPages, request: HttpRequest) -> HttpResponse:
 
 
 def failing_view(pages: ListPages, request: HttpRequest) -> HttpResponse:
-    """Show the jobs that wait for another attempt after an error in groups, the largest first."""
+    """Show the jobs awaiting a retry, grouped by error, the largest group first."""
     pages.check_access(request)
     jobs: Any = pages.get_queryset(request)
     found = failing(jobs.db, windows.most_for(request))
@@ -165,7 +165,7 @@ def _show(
     lines = {job.pk: job.error_line for job in pages.read(request, newest)}
     for group in shown:
         group.sample = lines.get(group.newest, "")
-    # A list that a group leads to looks as far back as this page.
+    # Links to the changelist keep this page's scan limit.
     kept = {"state": context.get("state"), DEPTH: request.GET.get(DEPTH)}
     given = {
         "list_url": pages.address("changelist"),

@@ -1,7 +1,7 @@
-"""What may be done to one job from its page.
+"""Actions on a single job, from its page.
 
-By POST alone. The job must still be in the state that the person saw: to cancel one that waits is
-not to cancel one that runs.
+POST only. The job must still be in the state that the user saw: someone who cancels a waiting job
+may not want to cancel a running one.
 """
 
 from __future__ import annotations
@@ -39,7 +39,7 @@ def offered(request: HttpRequest, job: Any) -> list[Operation]:
 
 
 def act(page: JobPage, request: HttpRequest, pk: int, name: str) -> HttpResponse:
-    """Do what was asked for, or ask first; then show the job again, and what became of it."""
+    """Run the operation, after confirmation if it is destructive; report and redirect."""
     operation = OPERATIONS.get(name)
     if operation is None:
         raise Http404

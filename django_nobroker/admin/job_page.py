@@ -1,4 +1,4 @@
-"""The page of one job: everything that is known of it, and what may be done to it."""
+"""The detail page of a job, with its actions."""
 
 from __future__ import annotations
 
@@ -27,12 +27,12 @@ from .timeline import timeline
 
 
 class JobPage(QueuePages):
-    """What is shown at the address of a job, and what may be done to it there."""
+    """The views for a single job."""
 
     styles: Sequence[str] = ("job",)
 
     def get_urls(self) -> list[URLPattern]:
-        """Put the addresses of one job before Django's own, one of which takes all that is left."""
+        """Add the per-job URLs before Django's, which end in a catch-all."""
         name, wrap = f"nobroker_{self.opts.model_name}", self.admin_site.admin_view
         return [
             path("<int:pk>/do/<slug:action>/", wrap(self.act_view), name=f"{name}_act"),
@@ -48,7 +48,7 @@ class JobPage(QueuePages):
         form_url: str = "",
         extra_context: dict[str, Any] | None = None,
     ) -> HttpResponse:
-        """Show the job. There is no form to save: whatever changes it has an address of its own."""
+        """Show the job read-only. Each change has its own URL."""
         self.check_access(request)
         if request.method not in {"GET", "HEAD"}:
             raise PermissionDenied
@@ -59,7 +59,7 @@ class JobPage(QueuePages):
         return self.show(request, job, "job", context)
 
     def act_view(self, request: HttpRequest, pk: int, action: str) -> HttpResponse:
-        """Do one thing to the job, after a question where something would be lost."""
+        """Run an operation on the job; destructive ones ask for confirmation."""
         return job_actions.act(self, request, pk, action)
 
     def payload_view(self, request: HttpRequest, pk: int) -> HttpResponse:
@@ -67,7 +67,7 @@ class JobPage(QueuePages):
         return payload_editing.edit(self, request, pk)
 
     def text_view(self, request: HttpRequest, pk: int, which: str) -> HttpResponse:
-        """Give a text of the job that is too long for its page, as a file."""
+        """Return a text that is too long for the page as a download."""
         self.check_access(request)
         job = self.find(request, str(pk))
         text = whole_text(job, Sight(job, all_of_it=sees_secrets(request)), which) if job else None
@@ -79,12 +79,12 @@ class JobPage(QueuePages):
         return response
 
     def find(self, request: HttpRequest, object_id: str) -> Any:
-        """Return the job, with `now`, the time of its database; None if it is not there."""
+        """Return the job annotated with `now`, the database's time, or None."""
         pk = whole_number_in(object_id)
         return self.get_queryset(request).annotate(now=Now()).filter(pk=pk).first()
 
     def missing(self, request: HttpRequest, object_id: Any) -> HttpResponse:
-        """Say that there is no such job, as Django says it of any object."""
+        """Redirect with Django's standard "doesn't exist" message."""
         told = self._get_obj_does_not_exist_redirect  # type: ignore[attr-defined]
         response: HttpResponse = told(request, self.opts, str(object_id))
         return response
@@ -105,11 +105,11 @@ class JobPage(QueuePages):
         return self.render(request, template, {**given, **context})
 
     def address_of(self, request: HttpRequest, page: str, *args: Any) -> str:
-        """Return the address of a page of a job, from which the way back is that from here."""
+        """Return the URL of a job's page, preserving the changelist filters."""
         return self.address(page, *args) + way_back.kept(request)
 
     def list_before(self, request: HttpRequest) -> tuple[str, str]:
-        """Return the address of the list that a job was opened from, and what it is called."""
+        """Return the URL and label of the list that the job was opened from."""
         model, filters = way_back.list_of(request)
         name = (
             _("Back to the filtered list") if filters else capfirst(self.opts.verbose_name_plural)
@@ -117,7 +117,7 @@ class JobPage(QueuePages):
         return self.address("changelist", model=model) + filters, str(name)
 
     def _known_of(self, request: HttpRequest, job: Any) -> dict[str, Any]:
-        """Return all that the page tells of a job."""
+        """Return the template context for a job."""
         now, sight = job.now, Sight(job, all_of_it=sees_secrets(request))
         before = whole_number_in(request.GET.get("before", ""))
 

@@ -1,4 +1,4 @@
-"""The list of all jobs, in whatever state, and those that fail at present in groups."""
+"""The changelist of all jobs, and the grouped view of failing ones."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ from .operations import RUN_NOW
 
 @admin.register(Job)
 class JobPages(ListPages, JobPage):
-    """All jobs, the newest first; in a state that ends a job, those that ended last."""
+    """All jobs, newest first; ordered by finish time when filtered by a final state."""
 
     styles = ("lists", "job")
     list_display = ("job", "work", "shown_state", "priority", "tries", "when")
@@ -44,14 +44,14 @@ class JobPages(ListPages, JobPage):
         ]
 
     def get_ordering(self, request: HttpRequest) -> Any:
-        """Return the order of the index that has the jobs of this state."""
+        """Return the ordering that matches the index for the selected state."""
         is_settled = request.GET.get("state") in SETTLED
         return ("-finished_at", "-id") if is_settled else self.ordering
 
     def changelist_view(
         self, request: HttpRequest, extra_context: dict[str, Any] | None = None
     ) -> HttpResponse:
-        """Offer to run all now where those are listed that wait, and to search texts elsewhere."""
+        """Add "Run all now" for waiting jobs, and a link to the dead letters' text search."""
         waits = request.GET.get("state") in {DELAYED, FAILING}
         context: dict[str, Any] = {}
         if waits and self.has_retry_permission(request):
@@ -62,7 +62,7 @@ class JobPages(ListPages, JobPage):
         return super().changelist_view(request, {**context, **(extra_context or {})})
 
     def failing_view(self, request: HttpRequest) -> HttpResponse:
-        """Show what waits for another attempt, by what failed and how."""
+        """Show the jobs awaiting a retry, grouped by error."""
         return failing_view(self, request)
 
     def log_view(self, request: HttpRequest) -> HttpResponse:

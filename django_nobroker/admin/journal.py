@@ -1,4 +1,4 @@
-"""Writes what was done in the admin into Django's own log, where each job's history shows it."""
+"""Records admin actions as Django LogEntry rows, which each job's history shows."""
 
 from __future__ import annotations
 
@@ -13,8 +13,8 @@ from django.db.models import Model
 from django.http import HttpRequest
 
 BATCH = 500
-# The error of MySQL and MariaDB for a character that is not in the character set of a column.
-# Django's tables may have utf8mb3, without emoji, or an older set, where ours have all characters.
+# MySQL/MariaDB error code for a character outside the column's character set. Unlike ours, Django's
+# tables may use utf8mb3 (no emoji) or an older set.
 CANNOT_HOLD = 1366
 # The same for a character in a parameter that is compared with such a column.
 CANNOT_COMPARE = 1267
@@ -22,10 +22,10 @@ HARD_TO_STORE = (re.compile("[\U00010000-\U0010ffff]"), re.compile("[^\0-\x7f]")
 
 
 def record(request: HttpRequest, done: Iterable[tuple[Model, str]], *, flag: int = CHANGE) -> None:
-    """Note for each object what this user did to it: what it was before, what it is now.
+    """Log one entry per object for this user; the message has the old and new values.
 
-    The message is shown to all who may see the history: it holds nothing of a payload that is
-    masked. A dead letter is noted as the job that it is, whichever page it was changed on.
+    Anyone who may view the history sees the message, so it must contain no masked values. Dead
+    letters are logged as Job, whichever page they were changed on.
     """
     _write(
         LogEntry(
@@ -41,7 +41,7 @@ def record(request: HttpRequest, done: Iterable[tuple[Model, str]], *, flag: int
 
 
 def _write(given: Iterable[LogEntry]) -> None:
-    """Store the entries in the first form that the table can hold."""
+    """Save the entries; retry with escapes if the table's character set rejects them."""
     entries = list(given)
     longest = LogEntry._meta.get_field("object_repr").max_length
     for characters in (None, *HARD_TO_STORE):
@@ -52,7 +52,7 @@ def _write(given: Iterable[LogEntry]) -> None:
                     setattr(entry, field, characters.sub(_escaped, getattr(entry, field)))
             entry.object_repr = entry.object_repr[:longest]
         try:
-            # Within a savepoint, so that what was done to the jobs is not undone.
+            # Use a savepoint, so that a failure does not roll back the changes to the jobs.
             with transaction.atomic(using=router.db_for_write(LogEntry)):
                 LogEntry.objects.bulk_create(entries, batch_size=BATCH)
             return
@@ -62,14 +62,14 @@ def _write(given: Iterable[LogEntry]) -> None:
 
 
 def as_logged(name: str) -> Iterator[str]:
-    """Yield a name in each form that the log may have it in: the last one fits into any table."""
+    """Yield each form in which a name may be logged; the last one is pure ASCII."""
     yield name
     for characters in HARD_TO_STORE:
         yield characters.sub(_escaped, name)
 
 
 def as_written(name: str) -> str:
-    """Return the name that was logged in one of these forms."""
+    """Undo the escaping of `as_logged`."""
     return re.sub(r"\\U[0-9a-f]{8}|\\[ux][0-9a-f]{2,4}", _character, name)
 
 

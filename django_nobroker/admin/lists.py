@@ -1,6 +1,6 @@
-"""What the lists of jobs have in common: what is read for a row, searched, filtered and counted.
+"""The base of the job changelists: columns, search, filters and counts.
 
-A list sorts by an index or not at all, and counts no more than it looks through.
+A list sorts only by an index, and counts only the rows in its scan window.
 """
 
 from __future__ import annotations
@@ -54,17 +54,17 @@ class ListPages(QueuePages):
     list_display_links = None
     sortable_by = ()
     list_per_page = 50
-    # For the form to be there: `JobList` does the searching.
+    # Only enables the search box; `JobList` does the searching.
     search_fields = ("pk",)
     show_facets = admin.ShowFacets.NEVER
-    # Whether an index counts the jobs of this list, and whether it searches payloads and errors.
+    # Whether an index can count all its jobs, and whether it searches payloads and errors.
     counts_all = False
     searches_texts = False
 
     def get_urls(self) -> list[URLPattern]:
-        """Let what is done to many jobs commit batch by batch, also where ATOMIC_REQUESTS is on.
+        """Exempt the changelist from ATOMIC_REQUESTS, so that bulk actions commit per batch.
 
-        Else workers wait for a whole step of it, and on SQLite all who write do.
+        Otherwise a step would block workers until it ends, and on SQLite all writers.
         """
         urls: list[URLPattern] = super().get_urls()
         for url in urls:
@@ -77,13 +77,13 @@ class ListPages(QueuePages):
         return JobList
 
     def get_changelist_instance(self, request: HttpRequest) -> Any:
-        """Say beside the search what it looks at, which may depend on who searches."""
+        """Set the search help text, which may depend on the user."""
         found = super().get_changelist_instance(request)
         found.search_help_text = self.search_help(request)
         return found
 
     def search_help(self, request: HttpRequest) -> str:
-        """Return what the search of this list looks at."""
+        """Return the help text of the search box."""
         return gettext("A number, key or subject, whole.")
 
     def get_search_results(
@@ -94,7 +94,7 @@ class ListPages(QueuePages):
     def changelist_view(
         self, request: HttpRequest, extra_context: dict[str, Any] | None = None
     ) -> HttpResponse:
-        """Show the list; refuse what this user may not do, rather than not to know it."""
+        """Show the list. Raise PermissionDenied for a forbidden action instead of ignoring it."""
         asked = set(request.POST.getlist("action")) - {""}
         if not self.has_view_permission(request) or asked - set(self.get_actions(request)):
             raise PermissionDenied
@@ -104,7 +104,7 @@ class ListPages(QueuePages):
         return super().changelist_view(request, {**context, **(extra_context or {})})
 
     def tools(self) -> list[tuple[str, str]]:
-        """Return the addresses of other views of jobs, each with what it is called."""
+        """Return (URL, label) pairs for the related views."""
         return [
             (self.address("failing", model="job"), gettext("Failing now")),
             (self.address("log", model="job"), gettext("Who did what")),
@@ -123,7 +123,7 @@ class ListPages(QueuePages):
         return may(request, DISCARD.permission)
 
     def read(self, request: HttpRequest, rows: Any) -> Any:
-        """Return the rows of a page, with what is shown of them and no more."""
+        """Fetch the rows of a page, with only the displayed columns."""
         jobs = with_error_lines(request, rows.only(*READ).annotate(now=Now()))
         for job in jobs:
             job.way_back = way_back.from_list(request, str(self.opts.model_name))
@@ -143,10 +143,10 @@ class ListPages(QueuePages):
 
     @admin.display(description=_("attempts"))
     def tries(self, job: Job) -> str:
-        """How many attempts were made, of how many."""
+        """Attempts used and allowed."""
         return f"{job.attempts}/{job.max_attempts}"
 
     @admin.display(description=_("ended or due"))
     def when(self, job: Any) -> SafeString:
-        """When it ended, or is due, and how far that is from now by the clock of the database."""
+        """The finish or due time, absolute and relative to the database's clock."""
         return cells.when(Moment(job.finished_at or job.available_at, job.now))

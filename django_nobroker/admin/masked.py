@@ -1,4 +1,4 @@
-"""What a user may see of payloads: all of it, or all but what looks like a secret."""
+"""Masks secrets in payloads, results and errors for users without `unmask_job`."""
 
 from __future__ import annotations
 
@@ -15,12 +15,12 @@ from ..exceptions import SerializationError
 from ..models import Job, Schedule
 from .pages import may
 
-# Halves of characters, which cannot be sent, and characters that hide or turn others around:
-# what is read must be what is there.
+# Surrogates, which cannot be encoded, and invisible or bidirectional control characters, which
+# could mislead the reader.
 _UNSEEN = re.compile(
     "[\x7f-\x9f\u061c\u200b\u200e\u200f\u2028-\u202e\u2060-\u2069\ud800-\udfff\ufeff]"
 )
-# Characters of JSON over which laying it out takes too long.
+# JSON longer than N characters is too slow to pretty-print.
 LONG = 500_000
 
 
@@ -30,9 +30,9 @@ def sees_secrets(request: HttpRequest) -> bool:
 
 
 class Sight:
-    """What may be seen of one job. Its secrets are looked up once, for however many texts.
+    """A user's view of one job's texts. The secrets are extracted once and cached.
 
-    Or of a periodic job, which has a payload as well.
+    Also accepts a Schedule, which has a payload too.
     """
 
     def __init__(self, job: Job | Schedule, *, all_of_it: bool) -> None:
@@ -42,7 +42,7 @@ class Sight:
 
     @property
     def payload(self) -> str:
-        """The payload, laid out as JSON, or the text that is not JSON."""
+        """The pretty-printed payload, or the raw text if it is not JSON."""
         try:
             value = self.value
         except SerializationError:
@@ -56,15 +56,15 @@ class Sight:
 
     @cached_property
     def value(self) -> Any:
-        """The payload as a value; raises SerializationError for one that cannot be walked."""
+        """The decoded payload; raises SerializationError if it is invalid or too deep."""
         if payloads.is_too_deep(self.job.payload_text):
             raise SerializationError("The payload is nested too deeply.")
         return self.job.payload
 
     def text(self, text: str, *, is_cut: bool = False) -> str:
-        """Return a text that may repeat the payload, without the secrets.
+        """Return the text with the payload's secrets masked.
 
-        `is_cut`: it is the beginning of a longer one, and may end in the middle of a secret.
+        `is_cut`: the text is truncated, possibly in the middle of a secret.
         """
         if self.all_of_it:
             return sendable(text)
@@ -74,7 +74,7 @@ class Sight:
         return sendable(masks.hide(text, words, is_cut=is_cut))
 
     def json(self, text: str) -> str:
-        """Return a JSON text that a job left, such as its result, without secrets."""
+        """Return a JSON text, such as the job's result, with secrets masked."""
         try:
             if payloads.is_too_deep(text):
                 return self.text(text)
@@ -91,7 +91,7 @@ class Sight:
 
 
 def laid_out(value: Any, *, is_long: bool = False) -> str:
-    """Return a JSON value over several lines, a long one on one line; read back it is the same."""
+    """Return JSON that round-trips: indented, or on one line if `is_long`."""
     return sendable(_lines_of(value, is_long=is_long))
 
 
@@ -100,5 +100,5 @@ def _lines_of(value: Any, *, is_long: bool) -> str:
 
 
 def sendable(text: str) -> str:
-    """Return a text with the escape of JSON for each character that could not be seen or sent."""
+    """Replace invisible and unencodable characters with JSON escapes."""
     return _UNSEEN.sub(lambda found: f"\\u{ord(found[0]):04x}", text)

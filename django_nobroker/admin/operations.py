@@ -1,4 +1,4 @@
-"""What people can do to jobs: to which, how, and how it is told. To one job it is as to many."""
+"""Operations on jobs: their states, transitions and messages, for single and bulk actions."""
 
 from __future__ import annotations
 
@@ -19,13 +19,13 @@ from ..models import SETTLED, Job, JobQuerySet, State
 from . import journal
 from .figures import counted
 
-# Seconds of work in one request. Web servers give up after 30, people sooner.
+# Seconds of work per request, well below the usual web server timeout of 30.
 STEP = 5.0
 YEAR = 366 * 24 * 60
 
 
 class Times(forms.Form):
-    """When jobs are to run that are retried: in minutes for people, and in seconds for us."""
+    """The delay and spread of a retry, entered in minutes and cleaned to seconds."""
 
     delay = forms.FloatField(
         label=_("Start in how many minutes"),
@@ -56,40 +56,40 @@ class Priority(forms.Form):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Operation:
-    """One thing that is done to jobs. `question` and `done` are told with their number."""
+    """An operation on jobs. `question` and `done` are interpolated with the job count."""
 
     name: str
     permission: str
     states: Sequence[str]
     run: Callable[..., Any]
     label: Any
-    # What the log says that a job is now.
+    # The job's new state, for the log.
     became: Any
     done: Any
     question: Any = ""
-    # What it means for a job.
+    # Shown on the confirmation page.
     explanation: Any = ""
-    # What the person may choose: the arguments of `run`.
+    # Its cleaned data are the keyword arguments of `run`.
     form: type[forms.Form] = forms.Form
-    # Whether something is lost by it that no other operation brings back.
+    # Whether it is destructive: no other operation fully undoes it.
     loses: bool = False
     flag: int = CHANGE
-    # Of the jobs in these states, those for which it would change anything.
+    # Narrows the jobs in `states` to those that it would change.
     among: Q = field(default_factory=Q)
     # Whether workers run the jobs next, unless their queue is paused.
     starts: bool = False
-    # What to choose instead for jobs that it does not fit.
+    # A hint for jobs that it does not apply to.
     instead: Any = ""
 
     @property
     def action(self) -> str:
-        """The name of the action of the lists, which is that of a function."""
+        """The name of the changelist action function."""
         return self.name.replace("-", "_")
 
     def do(
         self, request: HttpRequest, jobs: JobQuerySet, chosen: Mapping[str, Any], *, after: int = 0
     ) -> transitions.Round:
-        """Do it for as long as one request may take, and note each job in the log."""
+        """Run the operation for about STEP seconds at most, and log each changed job."""
 
         def change(batch: JobQuerySet) -> None:
             self.run(batch, **chosen)
@@ -101,7 +101,7 @@ class Operation:
         return transitions.change_for(STEP, jobs, change, note, after=after)
 
     def asked(self, count: int) -> dict[str, Any]:
-        """Return what the page says that asks before it is done."""
+        """Return the context of the confirmation page."""
         return {
             "title": self.label,
             "question": counted(self.question, count),

@@ -1,4 +1,4 @@
-"""What all pages of the queue have in common: who sees them, and how they are shown."""
+"""The base ModelAdmin of all pages: permissions and rendering."""
 
 from __future__ import annotations
 
@@ -32,13 +32,13 @@ def may(request: HttpRequest, permission: str) -> bool:
 
 
 def choose_again(request: HttpRequest, address: str) -> HttpResponse:
-    """Answer a GET for what is done by POST alone, as after a login in between."""
+    """Handle a GET to a POST-only view, such as the redirect after a login."""
     messages.warning(request, _("Nothing was done. Choose it again."))
     return redirect(address)
 
 
 class ActionForm(helpers.ActionForm):
-    """The choice of an action. Under django-unfold its button waits for this attribute."""
+    """The action selector. django-unfold needs `x-model` to show its submit button."""
 
     def __init__(self, *args: Any, **kwargs: Any) -> None:
         super().__init__(*args, **kwargs)
@@ -48,10 +48,10 @@ class ActionForm(helpers.ActionForm):
 class QueuePages(_Base):
     """Pages that show rows. Django's own add, change and delete are off.
 
-    They save a row as a form had it, past `transitions`, and so past what a worker did meanwhile.
+    They would bypass `transitions` and overwrite concurrent changes by workers.
     """
 
-    # Style sheets of these pages, beside the one of all.
+    # Style sheets in addition to pages.css.
     styles: Sequence[str] = ()
     action_form = ActionForm
     # Counting all rows of a large table takes longer than showing a page of them.
@@ -68,20 +68,20 @@ class QueuePages(_Base):
         return [f"nobroker/{name}.css" for name in ("pages", *self.styles)]
 
     def get_queryset(self, request: HttpRequest) -> QuerySet[Any]:
-        """Return the rows where the jobs are: not on a replica, and not where a router reads."""
+        """Read from the jobs' database, never from a router's read replica."""
         rows: QuerySet[Any] = self.model._default_manager.using(sql.database())
         return rows.order_by(*self.get_ordering(request))
 
     def get_object(
         self, request: HttpRequest, object_id: str, from_field: str | None = None
     ) -> Any:
-        """Return the row, or None; PostgreSQL cannot be asked for a NUL."""
+        """Return the row, or None. PostgreSQL refuses NUL in a query."""
         return None if "\0" in object_id else super().get_object(request, object_id, from_field)
 
     def lookup_allowed(self, lookup: str, value: str, request: HttpRequest) -> bool:
-        """Allow the filters beside the list alone.
+        """Allow only the lookups of `list_filter`.
 
-        Any other would be an oracle for what is masked: `?payload_text__contains=`.
+        Others could leak masked values, as `?payload_text__contains=` would.
         """
         filters: Any = self.get_list_filter(request)
         return lookup in {each.parameter_name for each in filters}
@@ -102,23 +102,23 @@ class QueuePages(_Base):
         return False
 
     def check_access(self, request: HttpRequest, *permissions: str) -> None:
-        """Refuse who may not see these pages, or lacks one of these permissions."""
+        """Raise PermissionDenied unless the user has `view_job` and all of `permissions`."""
         if not (
             self.has_view_permission(request) and all(may(request, each) for each in permissions)
         ):
             raise PermissionDenied
 
     def address(self, page: str, *args: Any, model: str = "") -> str:
-        """Return the address of a page of this site, such as `changelist`: ours, or a model's."""
+        """Reverse an admin URL, such as `changelist`, for this model or for `model`."""
         name = f"admin:nobroker_{model or self.opts.model_name}_{page}"
         return reverse(name, args=args, current_app=self.admin_site.name)
 
     def render(
         self, request: HttpRequest, template: str, context: Mapping[str, Any]
     ) -> HttpResponse:
-        """Show a page of ours with the context that every page of the admin has.
+        """Render a template with the standard admin context.
 
-        A page about one object has it as `original`, and a link to its history.
+        Pass an object as `original` to get a link to its history.
         """
         request.current_app = self.admin_site.name
         given = {
@@ -131,7 +131,7 @@ class QueuePages(_Base):
         return TemplateResponse(request, f"admin/nobroker/{template}.html", given)
 
     def ways_from(self, original: Any) -> list[tuple[str, Any]]:
-        """Return the addresses beside a page of ours, each with what it is called."""
+        """Return (URL, label) pairs for a page's object tools."""
         ways = [(self.address("changelist"), capfirst(self.opts.verbose_name_plural))]
         if original is not None:
             ways.append((self.address("history", quote(original.pk)), _("History")))

@@ -1,7 +1,7 @@
-"""Editing the payload of a job that waits or is dead: a form, the difference, then the row.
+"""Edits the payload of a ready or dead job: form, diff preview, save.
 
-What a mask stands for is put back. If the job is no longer as the form showed it, nothing is
-written, and what the person typed stays on the page.
+Masks left in the text are restored to their original values. If the job has changed since the form
+was shown, nothing is saved and the form keeps the user's input.
 """
 
 from __future__ import annotations
@@ -26,24 +26,24 @@ from .pages import may
 if TYPE_CHECKING:
     from .job_page import JobPage
 
-# Characters of a payload over which a browser is no place to edit it.
+# Maximum length of a payload that can be edited in the browser.
 MOST_EDITED = 500_000
-# Characters of a difference that are kept in the log.
+# Maximum length of the logged diff.
 MOST_NOTED = 2_000
 
 
 @dataclass(slots=True)
 class Edit:
-    """A payload as a person has it in the form."""
+    """A payload edit in progress."""
 
     job: Job
     text: str
-    # Tells whether the job is still as it was when the form was shown.
+    # `state_of(job)` when the form was shown, to detect concurrent changes.
     seen: str
     error: str = ""
     changed_meanwhile: bool = False
     differences: list[Line] | None = None
-    # The payload to store, and what the log may tell of it.
+    # The payload to store, and its masked form for the log.
     stored: str = ""
     noted: str = ""
 
@@ -75,9 +75,9 @@ def edit(page: JobPage, request: HttpRequest, pk: int) -> HttpResponse:
 
 
 def state_of(job: Job) -> str:
-    """Return a word for all of a job that must not have changed when its edit is saved.
+    """Return a digest of the fields that must be unchanged when the edit is saved.
 
-    Keyed, for it goes to people who may not see the secrets that it is made of.
+    It is an HMAC because it is sent to users who may not see the secrets in those fields.
     """
     seen = "\n".join(str(getattr(job, name)) for name in transitions.SEEN)
     return salted_hmac("django_nobroker.payload", seen, algorithm="sha256").hexdigest()
@@ -97,7 +97,7 @@ def _form(page: JobPage, request: HttpRequest, job: Job) -> HttpResponse:
 
 
 def _check(edited: Edit, *, all_of_it: bool) -> None:
-    """Find out what would be stored and what that changes, or what is wrong with it."""
+    """Validate the edit; set its payload and diff, or its error."""
     job, keys = edited.job, conf.current().secret_keys
     if not constant_time_compare(edited.seen, state_of(job)):
         edited.changed_meanwhile = True
@@ -114,7 +114,7 @@ def _check(edited: Edit, *, all_of_it: bool) -> None:
     if all_of_it:
         noted = masks.compared(typed, original, keys, mark)
     else:
-        # By what was typed alone: compared with the secrets, it would tell a right guess.
+        # Use only the input: comparing it with the secrets would confirm a correct guess.
         noted = masks.marked(typed, keys, mark)
     edited.noted = laid_out(noted)
     shown = laid_out(typed) if all_of_it else edited.noted
@@ -130,7 +130,7 @@ def _value_of(job: Job) -> Any:
 
 
 def _changes(edited: Edit) -> str:
-    """Return what the edit changes, for a log that is read by those who may see no secret."""
+    """Return the diff for the log, with secrets masked."""
     signs = {(False, True): "+", (True, False): "-"}
     return " ".join(
         f"{signs[line.old is not None, line.new is not None]} {line.text.strip()}"

@@ -1,7 +1,7 @@
-"""What a person has confirmed: which jobs, how many, and how far it has come.
+"""The state of a bulk action: its jobs, their count, and its progress.
 
-It goes with the form from one request to the next, signed. No more jobs are in it than matched
-when the person was asked: those that match later ended later, or are newer.
+It is passed between requests in a signed form field. Ranges of ids and finish times exclude jobs
+that only began to match after the confirmation page was shown.
 """
 
 from __future__ import annotations
@@ -17,13 +17,13 @@ from django.http import HttpRequest
 
 FIELD = "plan"
 SALT = "django_nobroker.admin.plans"
-# As many as a search finds: to look for a text again would find others.
+# Large enough for any search result: repeating a text search could find other jobs.
 EXACT = 5000
 
 
 @dataclass(frozen=True, slots=True)
 class Plan:
-    """An operation on `count` jobs, and what has been done of it."""
+    """An operation on `count` jobs, and its progress."""
 
     operation: str
     count: int
@@ -32,17 +32,17 @@ class Plan:
     # When the first and the last of them ended, in ISO format; None for jobs that have not.
     first_end: str | None = None
     last_end: str | None = None
-    # The ids, of no more than EXACT jobs; none for more.
+    # Empty if there are more than EXACT jobs.
     ids: Sequence[int] = ()
-    # What the person chose, such as a delay; None until the question is answered.
+    # The user's options, such as a delay; None until confirmed.
     chosen: Mapping[str, Any] | None = None
-    # The last id that was come to, and how many jobs were changed until there.
+    # The last id processed, and the number of jobs changed so far.
     after: int = 0
     done: int = 0
 
     @property
     def left_alone(self) -> int:
-        """How many jobs had changed when their turn came, or were gone."""
+        """The number of jobs skipped because they had changed or were deleted."""
         return max(0, self.count - self.done)
 
     def signed(self) -> str:
@@ -50,7 +50,7 @@ class Plan:
         return signing.dumps(asdict(self), salt=SALT, compress=True)
 
     def narrowed(self, jobs: Any) -> Any:
-        """Return those of the jobs that can have matched when the person was asked."""
+        """Restrict `jobs` to those that could have matched when the plan was made."""
         jobs = jobs.filter(pk__gte=self.first_id, pk__lte=self.last_id)
         if self.ids:
             jobs = jobs.filter(pk__in=self.ids)

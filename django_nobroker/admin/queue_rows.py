@@ -1,4 +1,4 @@
-"""What is shown of a queue: its figures in words, and its charts."""
+"""The formatted statistics and charts of a queue."""
 
 from __future__ import annotations
 
@@ -18,12 +18,12 @@ from . import charts, figures
 from .charts import Chart, Series
 from .filters import DELAYED
 
-# Minutes that are one bar of the line in the list.
+# Minutes per bar of the sparkline.
 SPARK = 5
 
 
 class Period(NamedTuple):
-    """A stretch of time: its charts, and the same as a table."""
+    """The charts of a period, and their data as a table."""
 
     name: str
     charts: Sequence[Chart]
@@ -49,7 +49,7 @@ class QueueRow:
         self.is_paused = queue.control is not None
         self.at_present = _at_present(queue)
         self.lately = _lately(queue)
-        # What keeps its jobs from running. That it is paused is told with by whom.
+        # Why its jobs are not running. The note for a pause names the user.
         self.notes = [_paused(queue.control)] if queue.control else []
         self.notes += [str(one.label) for one in queue.hindrances if one != Hindrance.PAUSED]
         self._hour = [step.done for step in queue.hour]
@@ -96,7 +96,7 @@ def _paused(control: QueueControl) -> str:
 
 
 def charted(name: str, steps: Sequence[Activity]) -> Period:
-    """Return the charts of a stretch of time, and the same as a table, the latest first."""
+    """Return the charts of a period, and their data as a table, newest first."""
     labels = [figures.clock(step.begins) for step in steps]
     again = [max(0, step.failed - step.dead) for step in steps]
 

@@ -1,4 +1,4 @@
-"""The queues: how much waits in each, how fast it moves, what holds it up, and its brake."""
+"""The queue pages: backlog, throughput, obstacles, and pause/resume."""
 
 from __future__ import annotations
 
@@ -25,12 +25,12 @@ from .queue_rows import QueueRow, charted
 
 @admin.register(QueueControl)
 class QueueControlPages(QueuePages):
-    """A row for each queue, paused or not, and a page for each with what it did of late."""
+    """A list of all queues, paused or not, and a page of recent activity for each."""
 
     styles = ("charts", "queues")
 
     def get_urls(self) -> list[Any]:
-        """Return the addresses of Django's own pages, and of the two buttons."""
+        """Add the pause and resume URLs."""
         own = [
             path(
                 f"<path:object_id>/{name}/",
@@ -91,7 +91,7 @@ class QueueControlPages(QueuePages):
         return self._show(request, "queue", context | (extra_context or {}))
 
     def pause_view(self, request: HttpRequest, object_id: str) -> HttpResponse:
-        """Pause a queue, unless somebody else was first."""
+        """Pause a queue, unless it is already paused."""
         name, alias = self._to_steer(request, object_id), sql.database()
         with transaction.atomic(using=alias):
             done = transitions.pause(alias, name, by=request.user.get_username()[:KEY_LENGTH])
@@ -104,7 +104,7 @@ class QueueControlPages(QueuePages):
         return self._back(request, name, done, text, _("The queue %(name)s is already paused."))
 
     def resume_view(self, request: HttpRequest, object_id: str) -> HttpResponse:
-        """Let workers go on with a queue."""
+        """Resume a paused queue."""
         name, alias = self._to_steer(request, object_id), sql.database()
         with transaction.atomic(using=alias):
             done = transitions.resume(alias, name)
@@ -137,7 +137,7 @@ class QueueControlPages(QueuePages):
     def _back(
         self, request: HttpRequest, name: str, is_done: bool, done: str, not_done: str
     ) -> HttpResponse:
-        """Say what was done, and return to the page that the button was on."""
+        """Report the result, and redirect to the page that the button was on."""
         if is_done:
             messages.success(request, done % {"name": name})
         else:

@@ -16,7 +16,7 @@ from .figures import Moment
 
 
 def reasons(job: Job, now: datetime) -> list[str]:
-    """Return what keeps a job from running or from being finished, the plainest first."""
+    """Return why a job is not running or not finished, the most obvious reason first."""
     return [SENTENCES[found.why](job, found, now) for found in obstacles(job, now)]
 
 

@@ -1,6 +1,6 @@
 """The periodic jobs: when each runs next, how the last one went, what was skipped and why.
 
-Those of the settings can be paused and run here. All others are also added, changed and deleted.
+Those defined in settings can only be paused and run. Others can also be added, changed and deleted.
 """
 
 from __future__ import annotations
@@ -48,15 +48,15 @@ WRITTEN = (
     "timezone",
     "overlap",
 )
-# What a task decides.
+# Columns whose defaults come from the task.
 TERMS = ("queue", "priority", "max_attempts")
-# For those who may not change it.
+# Fields of the read-only view.
 READ = ("name", "task", "queue", "payload", "priority", "when", "overlap", "from_settings")
 STATE = ("next_slot", "last_run", "skips", "jobs")
 
 
 class ScheduleForm(_Form):
-    """A periodic job, with a message at the field for whatever no worker could run."""
+    """Validates that a worker could run the periodic job, with errors per field."""
 
     # Set for each request.
     sees_secrets = False
@@ -102,9 +102,9 @@ class ScheduleForm(_Form):
 
     def __init__(self, *args: Any, **kwargs: Any) -> None:
         super().__init__(*args, **kwargs)
-        # What a task decides, beside the fields.
+        # The values of TERMS, resolved from the task and the form.
         self.terms: Columns = {}
-        # What to say of a task that was saved although it cannot be checked here.
+        # Shown after saving if this process cannot import the task.
         self.warning = ""
         self.original = self.instance.payload_text if self.instance.pk else "null"
         if self.instance.pk:
@@ -118,7 +118,7 @@ class ScheduleForm(_Form):
         return name
 
     def validate_unique(self) -> None:
-        """Do nothing: `clean_name` has asked the jobs' database. Django may ask another one."""
+        """Do nothing: `clean_name` checks the jobs' database; Django might query another."""
 
     def clean_queue(self) -> Any:
         name = self.cleaned_data["queue"]
@@ -132,7 +132,7 @@ class ScheduleForm(_Form):
         return _checked(lambda: checked_timezone(self.cleaned_data["timezone"], _("This")))
 
     def clean_payload_text(self) -> Any:
-        """Return the payload to store, with what a mask stands for put back."""
+        """Return the payload to store, with masked values restored."""
         text = self.cleaned_data["payload_text"]
 
         def stored() -> str:
@@ -183,7 +183,7 @@ class ScheduleForm(_Form):
 
 
 def _checked(check: Any) -> Any:
-    """Return what a check returns, and its error as one of the field."""
+    """Return `check()`, converting its errors to ValidationError."""
     try:
         return check()
     except (QueueError, SerializationError) as error:
@@ -192,7 +192,7 @@ def _checked(check: Any) -> Any:
 
 @admin.register(Schedule)
 class SchedulePages(QueuePages):
-    """A list with the next and the last run of each, and a form for those made here."""
+    """Lists periodic jobs with their next and last runs; edits those not in settings."""
 
     form = ScheduleForm
     styles = ("lists",)
@@ -207,14 +207,14 @@ class SchedulePages(QueuePages):
     def get_object(
         self, request: HttpRequest, object_id: str, from_field: str | None = None
     ) -> Any:
-        """Return a periodic job by its name, or by that which the log has of it."""
+        """Return a periodic job by its name, which may be escaped as in the log."""
         found = super().get_object(request, object_id, from_field)
         if found is None and "\\" in object_id:
             return super().get_object(request, journal.as_written(object_id), from_field)
         return found
 
     def history_view(self, request: HttpRequest, object_id: str, *args: Any, **kwargs: Any) -> Any:
-        """Show what was logged under the name in the form that the table can hold."""
+        """Show the history, escaping the name if the log's character set requires it."""
         for name in journal.as_logged(unquote(object_id)):
             try:
                 return super().history_view(request, quote(name), *args, **kwargs)
@@ -226,7 +226,7 @@ class SchedulePages(QueuePages):
     def changelist_view(
         self, request: HttpRequest, extra_context: dict[str, Any] | None = None
     ) -> HttpResponse:
-        """Show the list under its own name."""
+        """Show the list with a custom title."""
         return super().changelist_view(
             request, {"title": _("Periodic jobs"), **(extra_context or {})}
         )
@@ -256,7 +256,7 @@ class SchedulePages(QueuePages):
     def get_readonly_fields(self, request: HttpRequest, obj: Any = None) -> Any:
         if obj is None:
             return ()
-        # Its jobs are known by its name.
+        # The name is read-only because its jobs refer to it.
         return ("name", *STATE) if self.has_change_permission(request, obj) else (*READ, *STATE)
 
     def get_changeform_initial_data(self, request: HttpRequest) -> dict[str, Any]:
@@ -271,11 +271,11 @@ class SchedulePages(QueuePages):
         return form
 
     def save_model(self, request: HttpRequest, obj: Any, form: Any, change: bool) -> None:
-        """Write it by the transition that plans the next slot."""
+        """Save through `transitions.periodic`, which computes the next slot."""
         alias, columns = sql.database(), form.columns
         with transaction.atomic(using=alias):
             if change:
-                # As it is now: a worker may have taken a slot since.
+                # Reload it: a worker may have enqueued a slot meanwhile.
                 row = Schedule.objects.using(alias).select_for_update().get(pk=obj.pk)
                 periodic.change_schedule(row, columns)
             else:
@@ -284,7 +284,7 @@ class SchedulePages(QueuePages):
             messages.warning(request, form.warning)
 
     def log_addition(self, request: HttpRequest, obj: Any, message: Any) -> Any:
-        """Note it by `journal`, as what is done to jobs: the name may have any character."""
+        """Log through `journal`, which escapes characters that the table cannot store."""
         journal.record(request, [(obj, json.dumps(message))], flag=ADDITION)
 
     def log_change(self, request: HttpRequest, obj: Any, message: Any) -> Any:
@@ -315,14 +315,14 @@ class SchedulePages(QueuePages):
 
     @admin.action(description=gettext_lazy("Resume"), permissions=["pause"])
     def resume(self, request: HttpRequest, queryset: Any) -> None:
-        """Let them go on with their next slots."""
+        """Resume them from their next slots."""
         resume = periodic.resume_schedule
         self._do(request, queryset, resume, _("Resumed"), _("Not paused"))
 
     def _do(
         self, request: HttpRequest, queryset: Any, change: Any, done: str, not_done: str
     ) -> None:
-        """Do it to each, note it in the log, and say what was done and what was not."""
+        """Apply `change` to each schedule, log it, and report the changed and the skipped."""
         alias = sql.database()
         changed: list[str] = []
         left: list[str] = []
@@ -364,7 +364,7 @@ class SchedulePages(QueuePages):
 
     @admin.display(description=gettext_lazy("last"))
     def last_run(self, schedule: Any) -> str:
-        """The last job, what became of it, and its slot."""
+        """The last job's state and slot."""
         if schedule.last_job is None:
             return "–"
         when = Moment(schedule.last_at, schedule.now).short if schedule.last_at else ""
@@ -376,7 +376,7 @@ class SchedulePages(QueuePages):
 
     @admin.display(description=gettext_lazy("skipped"))
     def skips(self, schedule: Any) -> str:
-        """How many slots did not run, and why the last of them did not."""
+        """The number of skipped slots, and the reason for the last skip."""
         if schedule.skipped_at is None:
             return "–"
         when = Moment(schedule.skipped_at, schedule.now).short

@@ -1,4 +1,4 @@
-"""What a question says of the jobs that it is about: their queues, errors and pauses."""
+"""The summary on a confirmation page: the jobs' queues and errors, and paused queues."""
 
 from __future__ import annotations
 
@@ -11,13 +11,13 @@ from django.utils.translation import gettext as _
 from ..models import QueueControl
 from . import figures
 
-# Groups that a question lists; of more, the largest.
+# Only the N largest groups are listed.
 MOST = 10
 
 
 @dataclass(frozen=True, slots=True)
 class Part:
-    """The jobs of a question that are alike in queue, task and last error."""
+    """The selected jobs with the same queue, task and error class."""
 
     queue: str
     task: str
@@ -26,12 +26,12 @@ class Part:
 
     @property
     def count(self) -> str:
-        """How many there are, for people."""
+        """The formatted count."""
         return figures.number(self.number)
 
 
 def scope(jobs: Any, *, names_pauses: bool) -> dict[str, Any]:
-    """Return the largest groups of jobs, whether there are more, and the pauses that hold them."""
+    """Return the largest groups, whether there are more, and notes on their paused queues."""
     found = jobs.order_by().values_list("queue", "task", "error_class").annotate(number=Count("pk"))
     groups = [Part(*row) for row in found.order_by("-number", "queue")[: MOST + 1]]
     controls = QueueControl.objects.using(jobs.db).filter(queue__in={one.queue for one in groups})

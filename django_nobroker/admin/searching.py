@@ -1,4 +1,4 @@
-"""Finds jobs by a word: by number, key or subject anywhere, by text among a few."""
+"""Job search: by id, key or subject in all jobs, and by text within the scan window."""
 
 from __future__ import annotations
 
@@ -10,9 +10,9 @@ from django.db.models import Q
 from .. import sql
 from ..models import Job, JobQuerySet
 
-# Jobs with one subject, one key or one text; more are not listed.
+# Maximum matches per subject, key or text.
 MOST_FOUND = 1000
-# A longer payload or error is not searched: reading a few of them takes longer than all others.
+# Longer payloads and errors are skipped: a few of them would dominate the search time.
 MOST_BYTES = 64 * 1024
 LARGEST_ID = 2**63 - 1
 
@@ -29,14 +29,14 @@ def named(alias: str, word: str) -> list[int]:
 
 
 def with_text(jobs: JobQuerySet, word: str, *, sees_secrets: bool) -> list[int]:
-    """Return the ids of jobs whose error class has this text in it, or whose error or payload has.
+    """Return the ids of jobs whose error class, error or payload contains `word`.
 
-    The last two are for those alone who see secrets: others could guess them letter by letter.
+    Errors and payloads require `sees_secrets`: other users could guess secrets letter by letter.
     """
     found = Q(error_class__icontains=word)
     if sees_secrets:
         found |= _short("last_error") & Q(last_error__icontains=word)
-        # As it is in JSON, where most characters but those of ASCII are escaped.
+        # Also try the JSON form, in which non-ASCII characters are escaped.
         for form in {word, json.dumps(word)[1:-1]}:
             found |= _short("payload_text") & Q(payload_text__icontains=form)
     sizes = {f"{name}_bytes": sql.Bytes(name) for name in ("last_error", "payload_text")}
@@ -48,7 +48,7 @@ def _short(name: str) -> Q:
 
 
 def whole_number_in(text: str) -> int | None:
-    """Return the number that a person, or an address, gave as a text; None if it can be no id."""
-    # Python refuses to read thousands of digits.
+    """Parse an id from user input or a URL; return None if it is invalid."""
+    # int() raises ValueError for thousands of digits.
     number = int(text) if text.isdecimal() and len(text) < 20 else LARGEST_ID + 1
     return number if number <= LARGEST_ID else None

@@ -1,4 +1,4 @@
-"""What a job is about: the way from a job to its subject's own page, and back again."""
+"""Links between a job and the admin page of its subject, in both directions."""
 
 from __future__ import annotations
 
@@ -30,12 +30,12 @@ FIELD = "jobs_about_it"
 
 
 class JobsAboutIt(_Base):
-    """Shows on the page of an object the jobs that were enqueued with `subject=` that object.
+    """Lists, on an object's change page, the jobs enqueued with it as `subject`.
 
-    A mixin for a project's ModelAdmin. Who may not view jobs sees nothing of it.
+    A mixin for a project's ModelAdmin. The list is hidden from users without `view_job`.
     """
 
-    # So many are shown, the newest first.
+    # Show the newest N jobs.
     jobs_shown = 10
 
     def get_readonly_fields(self, request: HttpRequest, obj: Any = None) -> Any:
@@ -43,7 +43,7 @@ class JobsAboutIt(_Base):
         return [*fields, FIELD] if _shows_jobs(request, obj) else fields
 
     def get_fieldsets(self, request: HttpRequest, obj: Any = None) -> Any:
-        """Put the jobs below all that the project shows."""
+        """Add the jobs as the last fieldset."""
         fieldsets = [*super().get_fieldsets(request, obj)]
         placed = [
             (name, {**options, "fields": [each for each in options["fields"] if each != FIELD]})
@@ -72,7 +72,7 @@ class JobsAboutIt(_Base):
 
 
 def address(site: admin.AdminSite, model: type[Model], pk: Any) -> str:
-    """Return the address of an object's page on a site, or nothing if it has none there."""
+    """Return the URL of an object's change page, or "" if the site has none."""
     name = f"admin:{model._meta.app_label}_{model._meta.model_name}_change"
     try:
         return reverse(name, args=[quote(pk)], current_app=site.name)
@@ -81,7 +81,7 @@ def address(site: admin.AdminSite, model: type[Model], pk: Any) -> str:
 
 
 def subject_url(request: HttpRequest, site: admin.AdminSite, subject: str | None) -> str:
-    """Return the address of the subject's own page, if it has one and this user may see it."""
+    """Return the URL of the subject's change page, if it has one and the user may view it."""
     label, colon, pk = (subject or "").partition(":")
     try:
         model = apps.get_model(label)

@@ -1,4 +1,4 @@
-"""The long texts of jobs, as much as there is room for: a line, a beginning, or all in a file."""
+"""Long texts of jobs, as a first line, an excerpt or a full download."""
 
 from __future__ import annotations
 
@@ -15,18 +15,18 @@ from ..models import Attempt, Job
 from .masked import Sight, sees_secrets
 from .searching import whole_number_in
 
-# Characters on a page. The tracebacks that workers write are shorter, and so are shown whole.
+# Maximum excerpt length. Tracebacks saved by workers are shorter, so they are shown in full.
 SHOWN = 40_000
-# Characters of an error that are read for its first line, and that are shown of it.
+# Characters of an error fetched to find its first line, and characters of that line shown.
 READ = 1000
 LINE = 150
-# Bytes of a payload that is read for the sake of the secrets that its error may repeat.
+# Maximum bytes of payload plus error that a list fetches in order to mask the error.
 SMALL = 16 * 1024
 
 
 @dataclass(frozen=True, slots=True)
 class Excerpt:
-    """What is shown of a text; `url` leads to the whole of one that is cut."""
+    """A text for display; if it is truncated, `url` links to the full text."""
 
     text: str
     left_out: int = 0
@@ -37,7 +37,7 @@ class Excerpt:
 
 
 def excerpt(text: str | None, url: str, *, size: int | None = None) -> Excerpt:
-    """Return what is shown of a text; `size` is the length of the whole if this is a part of it."""
+    """Return an excerpt; `size` is the full length if `text` is already truncated."""
     text = text or ""
     size = len(text) if size is None else size
     shown = text[:SHOWN]
@@ -64,8 +64,8 @@ def whole_text(job: Job, sight: Sight, which: str) -> str | None:
 def with_error_lines(request: HttpRequest, jobs: Any) -> list[Any]:
     """Return the jobs, each with the first line of its error as `error_line`.
 
-    Who may not see secrets gets an error only with the payload that tells which they are, and so
-    none of a job whose payload is too long to read for it.
+    Masking an error requires the payload. If the two are too large to fetch, users who may not see
+    secrets get no error message.
     """
     if sees_secrets(request):
         start = Substr("last_error", 1, READ, output_field=RawTextField())
@@ -79,7 +79,7 @@ def with_error_lines(request: HttpRequest, jobs: Any) -> list[Any]:
             job.error_start = Sight(seen, all_of_it=False).text(job.error_start or "")
     for job in found:
         line = (job.error_start or "").strip().partition("\n")[0]
-        # Errors begin with the name of their class, which stands above.
+        # Strip the class name, which the cell already shows.
         line = line.removeprefix(f"{job.error_class.rpartition('.')[2]}: ")
         job.error_line = line if len(line) <= LINE else f"{line[:LINE]}…"
     return found

@@ -1,4 +1,4 @@
-"""What happened to a job, the newest first: a page of its failed attempts, and the ends of its way.
+"""A job's timeline, newest first: its start, its end, and a page of failed attempts.
 
 Only the beginning of long texts is read: a job may have a thousand attempts, and another program
 may have written megabytes into each.
@@ -20,13 +20,13 @@ from .masked import Sight
 from .texts import SHOWN, Excerpt, excerpt
 
 ATTEMPTS = 10
-# The address of a whole text, by its name.
+# Maps the name of a text to its download URL.
 Address = Callable[[str], str]
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Event:
-    """One thing that happened, with what a failure left behind."""
+    """A timeline entry; failures have a message and a traceback."""
 
     when: Moment | None
     what: str
@@ -40,7 +40,7 @@ class Event:
 
 @dataclass(frozen=True, slots=True)
 class Timeline:
-    """What is shown of a job's way. `before` is where the next older attempts begin, if any do."""
+    """One page of a timeline. `before` is the cursor for older attempts, or None."""
 
     recent: list[Event]
     first: list[Event]
@@ -48,7 +48,7 @@ class Timeline:
 
 
 def timeline(job: Job, now: datetime, sight: Sight, url: Address, before: int | None) -> Timeline:
-    """Return the way of a job: all of it, or from the attempts before a fence on."""
+    """Return the newest page of a job's timeline, or the page before the fence `before`."""
     found = _attempts(job, before)
     events = [_failure(attempt, now, sight, url) for attempt in found[:ATTEMPTS]]
     if before is None:
@@ -60,8 +60,7 @@ def timeline(job: Job, now: datetime, sight: Sight, url: Address, before: int | 
 def _attempts(job: Job, before: int | None) -> list[Attempt]:
     """Return the newest failed attempts, one more than is shown.
 
-    In the order of their fences: by their ids, a planner that expects to find them soon would
-    read the attempts of all jobs from the end.
+    Order by fence: ordered by id, the planner might scan the attempts of all jobs backwards.
     """
     attempts = Attempt.objects.using(job._state.db).filter(job=job.pk)
     if before is not None:
@@ -103,7 +102,7 @@ def _failure(attempt: Attempt, now: datetime, sight: Sight, url: Address) -> Eve
 
 
 def _last(job: Job, now: datetime) -> Iterator[Event]:
-    """Return how a job ended, and who has or had it."""
+    """Yield the latest events: the job's end or due time, and its last lease."""
     ends = {State.DONE: _("Done"), State.DEAD: _("Dead"), State.CANCELLED: _("Cancelled")}
     if job.state in ends:
         end = ends[State(job.state)]

@@ -1,6 +1,6 @@
-"""The way from a job back to the filtered list that it was opened from, whatever is done to it.
+"""Preserves changelist filters across a job's pages, for the link back to the list.
 
-The addresses of a job's pages have the filters in the parameter in which Django keeps them.
+The filters are passed in Django's own `_changelist_filters` parameter.
 """
 
 from __future__ import annotations
@@ -10,13 +10,13 @@ from urllib.parse import parse_qsl, urlencode
 from django.http import HttpRequest
 
 FILTERS = "_changelist_filters"
-# The list that they are of, where it is not that of all jobs.
+# Names the originating changelist, unless it is the list of all jobs.
 LIST = "_changelist"
 LETTERS = "deadletter"
 
 
 def from_list(request: HttpRequest, model: str) -> str:
-    """Return what the links of a list add to the addresses of its jobs; nothing if unfiltered."""
+    """Return the query string for links from a list to its jobs; "" if unfiltered."""
     filters = request.GET.urlencode()
     if not filters:
         return ""
@@ -24,7 +24,7 @@ def from_list(request: HttpRequest, model: str) -> str:
 
 
 def kept(request: HttpRequest) -> str:
-    """Return the same for the links from one page of a job to another."""
+    """Return the query string for links between the pages of a job."""
     return _query({name: request.GET.get(name, "") for name in (FILTERS, LIST)})
 
 

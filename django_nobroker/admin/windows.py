@@ -1,7 +1,6 @@
-"""How far back a list looks: no page reads a million rows to find a few.
+"""The scan window of a list: no page reads a million rows to find a few.
 
-What an index finds by itself is found wherever it is. For all else the newest rows are looked
-through, and the page says so.
+Indexed lookups cover the whole table. All others scan only the newest rows, and the page says so.
 """
 
 from __future__ import annotations
@@ -13,19 +12,19 @@ from django.http import HttpRequest
 
 from ..models import JobQuerySet
 
-# MariaDB looks so many scattered rows up in a tenth of a second, PostgreSQL in a third of that.
+# Fetching this many scattered rows takes 0.1 s on MariaDB, and a third of that on PostgreSQL.
 LOOKED_THROUGH = 10_000
-# The parameter by which a page looks through all that there is.
+# The query parameter that lifts the limit.
 DEPTH = "depth"
 
 
 def looks_at_all(request: HttpRequest) -> bool:
-    """Return whether a page was asked to look through everything."""
+    """Return whether the request asks for a full scan."""
     return request.GET.get(DEPTH) == "all"
 
 
 def most_for(request: HttpRequest) -> int | None:
-    """Return how many rows a page looks through; None for all."""
+    """Return the scan limit in rows, or None for no limit."""
     return None if looks_at_all(request) else LOOKED_THROUGH
 
 
@@ -39,5 +38,5 @@ def newest(jobs: JobQuerySet, most: int) -> Q | None:
     [(value, pk)] = after
     if name != "finished_at":
         return Q(pk__gt=pk)
-    # The range is what the index goes by; the rest tells those apart that have the same time.
+    # The range uses the index; the rest breaks ties by id.
     return Q(finished_at__gte=value) & (Q(finished_at__gt=value) | Q(pk__gt=pk))

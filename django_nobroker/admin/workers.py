@@ -1,4 +1,4 @@
-"""The workers: who is up, what each is at, and what becomes of the jobs of one that is gone."""
+"""The worker list: status, running jobs, and what happens to the jobs of dead workers."""
 
 from __future__ import annotations
 
@@ -24,10 +24,10 @@ from .pages import QueuePages
 
 
 class WorkerList(ChangeList):
-    """Tells each worker of a page what it holds: counted now, for its row is some seconds old."""
+    """Adds a live count of leases to each worker, whose own row is some seconds old."""
 
     def get_results(self, request: HttpRequest) -> None:
-        """Read the page, and what its workers hold."""
+        """Fetch the page and the lease counts."""
         super().get_results(request)
         held = overview.held_by(sql.database())
         for worker in self.result_list:
@@ -36,7 +36,7 @@ class WorkerList(ChangeList):
 
 @admin.register(WorkerProcess)
 class WorkerPages(QueuePages):
-    """Who works, where, on what, and when it was last heard of."""
+    """Lists workers with their host, queues and last heartbeat."""
 
     change_list_template = "admin/nobroker/workers.html"
     styles = ("lists",)
@@ -53,25 +53,25 @@ class WorkerPages(QueuePages):
     fields = ("identity", "name", "host", "pid", "queues", "concurrency", "versions")
 
     def get_queryset(self, request: HttpRequest) -> QuerySet[Any]:
-        """Return the workers, each with the time that it is by the clock of its database."""
+        """Return the workers annotated with `now`, the database's time."""
         workers: QuerySet[Any] = super().get_queryset(request).annotate(now=Now())
         return workers
 
     def get_changelist(self, request: HttpRequest, **kwargs: Any) -> type[ChangeList]:
-        """Return the list that knows what each worker holds."""
+        """Return the ChangeList that counts leases."""
         return WorkerList
 
     def changelist_view(
         self, request: HttpRequest, extra_context: dict[str, Any] | None = None
     ) -> HttpResponse:
-        """Show the list, and as of when it is."""
+        """Show the list with an "as of" timestamp."""
         shown = {"title": _("Workers"), "as_of": figures.as_of_now(), **(extra_context or {})}
         return super().changelist_view(request, shown)
 
     @admin.display(description=gettext_lazy("worker"), ordering="host")
     def worker(self, worker: Any) -> str:
-        """Return its name if it was given one, where it runs, and by what jobs know it."""
-        # The number as the system writes it, without marks.
+        """Return its name, host and pid, and the identity stored in `leased_by`."""
+        # No thousands separators in a pid.
         place = _("%(host)s, process %(pid)s") % {"host": worker.host, "pid": str(worker.pid)}
         return cells.two_lines(
             format_html("<strong>{}</strong> {}", worker.name, place), worker.identity
@@ -79,7 +79,7 @@ class WorkerPages(QueuePages):
 
     @admin.display(description=gettext_lazy("last sign of life"), ordering="heartbeat_at")
     def status(self, worker: Any) -> str:
-        """Return how long ago it was heard of; of one that is gone, what that means."""
+        """Return the heartbeat's age and, for a dead worker, what happens to its jobs."""
         silent = figures.duration(round(overview.silence(worker, worker.now)))
         if not overview.is_gone(worker, worker.now):
             return _("Up. Heard of %(time)s ago.") % {"time": silent}
@@ -92,7 +92,7 @@ class WorkerPages(QueuePages):
 
     @admin.display(description=gettext_lazy("running now"))
     def running_now(self, worker: Any) -> str:
-        """Return how many jobs it runs, of how many it can; more may be leased ahead."""
+        """Return its running jobs, its concurrency, and any prefetched jobs."""
         if overview.is_gone(worker, worker.now):
             return "–"
         running = min(worker.holding.count, worker.concurrency)
@@ -110,11 +110,11 @@ class WorkerPages(QueuePages):
 
     @admin.display(description=gettext_lazy("queues"))
     def served(self, worker: Any) -> str:
-        """Return the queues that it serves, in words where that is all of them."""
+        """Return the queues that it serves, with `*` and `!name` spelled out."""
         names = worker.queues.split(", ")
         left_out = ", ".join(name[1:] for name in names if name.startswith("!"))
         asked = ", ".join(name for name in names if not name.startswith("!"))
-        # One that may run nothing, in a copy of the database, serves none.
+        # A worker in another environment's database serves no queues.
         asked = _("all") if asked == "*" else asked or _("none")
         if not left_out:
             return asked

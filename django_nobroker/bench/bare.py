@@ -1,7 +1,7 @@
-"""The least SQL that does a step of the queue: the limit that a measurement is compared with.
+"""Minimal SQL for each queue operation: the baseline of the measurements.
 
-No fence, no priorities, no retries, no history: nothing but rows that go in, are taken and are
-marked as done, on the same connection and in the same table as the queue's own.
+No fencing, priorities, retries or history. Rows are only inserted, claimed and marked done, on the
+same connection and table that the queue uses.
 """
 
 from __future__ import annotations
@@ -25,13 +25,13 @@ FINISH = """UPDATE {table} SET state = 'done', finished_at = {now}, fence = fenc
 
 
 class Bare:
-    """Statements for one queue on one connection, on databases that return what they update."""
+    """Statements for one queue on one connection, for databases with UPDATE ... RETURNING."""
 
     # How the ids of a subquery are compared, and how its rows are locked.
     among = "IN ("
     close = ")"
     lock = ""
-    # What opens a transaction that sees nothing newer than its first look.
+    # Statements that open a snapshot transaction.
     snapshot: tuple[str, ...] = ("BEGIN",)
 
     def __init__(self, connection: Any, queue: str) -> None:
@@ -44,7 +44,7 @@ class Bare:
         self._words["deadline"], self._deadline = compile_expression(connection, Ahead(30.0))
 
     def insert(self, text: str) -> None:
-        """Insert one job, in a commit of its own outside of a transaction."""
+        """Insert one job; outside a transaction, that is one commit."""
         self.insert_many([text])
 
     def insert_many(self, texts: Sequence[str]) -> None:
@@ -72,7 +72,7 @@ class Bare:
         return rows[0] if rows else None
 
     def hold_snapshot(self) -> None:
-        """Open a transaction on this connection that goes on seeing the jobs as they are now."""
+        """Open a transaction on this connection and hold its snapshot."""
         for statement in self.snapshot:
             self._run(statement, [])
         self._rows("SELECT COUNT(*) FROM {table} WHERE id > %s", [0])
@@ -97,7 +97,7 @@ class PostgreSQLBare(Bare):
 
 
 class MySQLBare(Bare):
-    """Two statements to a claim: an UPDATE returns nothing."""
+    """A claim takes two statements, because UPDATE has no RETURNING."""
 
     snapshot = (
         "SET TRANSACTION ISOLATION LEVEL REPEATABLE READ",

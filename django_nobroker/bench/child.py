@@ -1,8 +1,7 @@
 """The process of one measurement: `python -m django_nobroker.bench.child TASK ANSWER`.
 
-TASK is JSON, ANSWER the number of a file descriptor for the JSON of the answer. It works in the
-project's code and settings, but in a database of its own: nothing that it does reaches the
-project's.
+TASK is JSON; ANSWER is the file descriptor for the JSON result. The process uses the project's code
+and settings, but a scratch database: it never touches the project's data.
 """
 
 from __future__ import annotations
@@ -15,14 +14,14 @@ import threading
 
 
 def main() -> None:
-    """Set up Django, do the work, and answer."""
-    # Another's end: the pipe from whoever started this process is closed, or never was one.
+    """Set up Django, run the measurement, and write the result."""
+    # Exit at EOF on stdin, which is a pipe from the parent.
     threading.Thread(target=end_with_parent, name="nobroker-bench-parent", daemon=True).start()
     task, answer = json.loads(sys.argv[1]), int(sys.argv[2])
     from django import setup
 
     setup()
-    # What the project makes of a log is not to be measured.
+    # Keep the project's log handlers out of the measurement.
     logging.disable()
     from ..worker.speedups.collector import spare_collector
     from .scene import Scene
@@ -38,7 +37,7 @@ def main() -> None:
 
 
 def end_with_parent() -> None:
-    """Wait until the process that started this one is gone, then leave at once."""
+    """Block until the parent process exits, then exit immediately."""
     while os.read(0, 1):
         pass
     os._exit(1)

@@ -1,6 +1,6 @@
-"""Processes that measure: started with a description as JSON, they answer with JSON.
+"""Child processes that run measurements, with JSON input and output.
 
-A process ends by itself when the one that started it is gone, however that ended.
+A child exits when its parent does, even if the parent is killed.
 """
 
 from __future__ import annotations
@@ -18,23 +18,23 @@ from typing import Any
 
 from .errors import Broken
 
-# Seconds between two looks at whether the end was asked for.
+# Seconds between checks for an interrupt.
 LOOK_EVERY = 0.1
-# Characters of what a failed process said that are told.
+# Report the last N characters of a failed child's output.
 TOLD = 3000
 
 
 def environment() -> dict[str, str]:
-    """Return the variables under which a process finds what this one has imported."""
+    """Return the environment for a child, with this process's sys.path."""
     path = os.pathsep.join(place or os.getcwd() for place in sys.path)
     return {**os.environ, "PYTHONPATH": path}
 
 
 class Child:
-    """One process at its work.
+    """A running child process.
 
-    `leads` makes it the leader of a group of processes that is killed with it. It then hears
-    nothing of the terminal: what Ctrl-C does is its parent's business.
+    With `leads` it starts a new session, and its process group is killed with it. It then gets no
+    signals from the terminal: the parent handles Ctrl-C.
     """
 
     def __init__(self, task: Mapping[str, Any], *, leads: bool = False) -> None:
@@ -51,7 +51,7 @@ class Child:
         try:
             self._process = subprocess.Popen(
                 command,
-                # Kept open and never written to: it ends with this process.
+                # Never written to: the child sees EOF when this process exits.
                 stdin=subprocess.PIPE,
                 stdout=self._said,
                 stderr=self._said,
@@ -65,8 +65,8 @@ class Child:
     def answer(self, check: Callable[[], None] = lambda: None) -> Any:
         """Wait for the answer, and return it.
 
-        `check` is called ten times a second, and may raise. Raises Broken for a process that
-        ended without an answer, with what it said.
+        `check` is called ten times a second, and may raise. Raises Broken, with the child's output,
+        if it exits without a result.
         """
         try:
             if said := self._read(check):
@@ -76,7 +76,7 @@ class Child:
             self.kill()
 
     def kill(self) -> None:
-        """End the process at once, if it has not ended, with all that it leads."""
+        """Kill the process if it is running, and its group if it is the leader."""
         pipe: Any = self._process.stdin
         if pipe.closed:
             return
@@ -85,7 +85,7 @@ class Child:
                 os.killpg(self._process.pid, signal.SIGKILL)
             else:
                 self._process.kill()
-        # Not before the group is killed: until then its number is nobody else's.
+        # Reap only after killing the group, so that the pid cannot be reused before.
         self._process.wait()
         pipe.close()
         os.close(self._answer)

@@ -24,7 +24,7 @@ _PLAIN = {"queue": QUEUE, "payload_text": PAYLOAD}
 # The columns of each kind of job that a table is filled with.
 KINDS: dict[str, dict[str, Any]] = {
     "plain": _PLAIN,
-    # However often its worker is killed.
+    # Enough attempts to survive every kill.
     "lasting": {**_PLAIN, "max_attempts": 1000},
     "task": {
         "queue": QUEUE,
@@ -32,7 +32,7 @@ KINDS: dict[str, dict[str, Any]] = {
         "backend": "default",
         "payload_text": calls.stored(calls.Call()),
     },
-    # Ahead of the jobs that are measured by priority, and not due.
+    # Higher priority than the measured jobs, but not due.
     "future": {**_PLAIN, "priority": 10, "available_at": Ahead(YEAR)},
     "done": {**_PLAIN, "state": "done", "attempts": 1, "fence": 2, "finished_at": Now()},
     "dead": {
@@ -50,7 +50,7 @@ KINDS: dict[str, dict[str, Any]] = {
 
 
 def add(connection: Any, kind: str, count: int) -> None:
-    """Add so many jobs of a kind to the table."""
+    """Insert `count` jobs of a kind."""
     fill(connection, KINDS[kind], count)
 
 
@@ -60,7 +60,7 @@ def nothing(job: Job) -> None:
 
 @policy(atomic=True)
 def nothing_atomic(job: Job) -> None:
-    """Do nothing, in one transaction with the end of the job."""
+    """Do nothing, in the same transaction as the ack."""
 
 
 def leave_effect(job: Job) -> None:
@@ -69,7 +69,7 @@ def leave_effect(job: Job) -> None:
 
 
 class Scales:
-    """A handler that weighs its process at one of its jobs, and then at the last."""
+    """A handler that samples resident memory at jobs number `first` and `last`."""
 
     def __init__(self, first: int, last: int) -> None:
         self._count = itertools.count(1)
@@ -83,7 +83,7 @@ class Scales:
 
 
 class Clock:
-    """A handler that notes when each job began, by the clock that all processes share."""
+    """A handler that records each job's start on the system-wide monotonic clock."""
 
     def __init__(self) -> None:
         self.began: dict[int, float] = {}

@@ -1,6 +1,6 @@
-"""Whole databases, made beside the project's own on the same server and dropped again.
+"""Creates and drops scratch databases on the project's database server.
 
-Nothing here touches a database that it has not been given the name of by `name_beside`.
+Only databases named by `name_beside` are touched.
 """
 
 from __future__ import annotations
@@ -10,7 +10,7 @@ import tempfile
 from pathlib import Path
 from typing import Any
 
-# What SQLite leaves beside a file.
+# Suffixes of SQLite's auxiliary files.
 COMPANIONS = ("-wal", "-shm", "-journal")
 
 
@@ -19,13 +19,13 @@ class Databases:
 
     # Whether a database is a file, and needs no server to make it.
     in_files = False
-    # In bytes, how long the name of a database may be.
+    # Maximum length of a database name, in bytes.
     longest_name = 63
-    # What to tell someone who may not make databases; {user} and {names}, a pattern, are filled in.
+    # Hint for a user who may not create databases. Formatted with {user} and the pattern {names}.
     advice = ""
 
     def name_beside(self, connection: Any, suffix: str) -> str:
-        """Return a name for a database beside the one of this connection."""
+        """Return a scratch database name derived from this connection's NAME."""
         own = str(connection.settings_dict["NAME"] or "default")
         room = self.longest_name - len(suffix)
         return own.encode()[:room].decode(errors="ignore") + suffix
@@ -35,7 +35,7 @@ class Databases:
         self._execute(connection, f"CREATE DATABASE {connection.ops.quote_name(name)}")
 
     def drop(self, connection: Any, name: str) -> None:
-        """Drop a database, whoever is still connected to it; one that is gone is no error."""
+        """Drop a database if it exists, even with open connections."""
         self._execute(connection, f"DROP DATABASE IF EXISTS {connection.ops.quote_name(name)}")
 
     def _execute(self, connection: Any, statement: str) -> None:
@@ -49,7 +49,7 @@ class PostgreSQLDatabases(Databases):
     advice = "ALTER ROLE {user} CREATEDB gives that right."
 
     def create(self, connection: Any, name: str) -> None:
-        # template1 may hold tables of somebody's own, and cannot be copied while it is in use.
+        # template1 may contain user tables, and cannot be copied while it is in use.
         quoted = connection.ops.quote_name(name)
         self._execute(connection, f"CREATE DATABASE {quoted} TEMPLATE template0")
 
@@ -69,7 +69,7 @@ class MySQLDatabases(Databases):
 
 
 class SQLiteDatabases(Databases):
-    """Files beside the project's own, or among the temporary ones if it works in memory."""
+    """Files next to the project's database, or in the temp directory if that is in memory."""
 
     in_files = True
     longest_name = 200
@@ -83,7 +83,7 @@ class SQLiteDatabases(Databases):
         return str(own.with_name(f"{own.stem}{suffix}.sqlite3"))
 
     def create(self, connection: Any, name: str) -> None:
-        # Not one that is there already: it would be somebody else's.
+        # Fail if the file exists: it is not ours.
         os.close(os.open(name, os.O_CREAT | os.O_EXCL | os.O_RDWR, 0o600))
 
     def drop(self, connection: Any, name: str) -> None:
@@ -99,5 +99,5 @@ _DATABASES: dict[str, Databases] = {
 
 
 def databases(connection: Any) -> Databases | None:
-    """Return how databases are made on this connection's server, or None if that is not known."""
+    """Return the implementation for this connection's vendor, or None if unsupported."""
     return _DATABASES.get(connection.vendor)

@@ -1,4 +1,4 @@
-"""How fast jobs come out: a worker, or bare SQL, until so many of them are done.
+"""Drain throughput: how fast a worker, or bare SQL, finishes N jobs.
 
 Both are timed by the database's clock, from the first lease to the last acknowledgement.
 """
@@ -19,9 +19,9 @@ from .plan import CONCURRENCY
 from .scene import Scene
 
 BARE_BATCH = 100
-# Seconds without work after which a worker gives up on jobs that never came.
+# The worker's idle timeout in seconds, in case jobs are missing.
 PATIENCE = 30.0
-# The kind of jobs that are drained, and what the worker runs them with.
+# Name -> (kind of job, handler).
 HANDLERS: dict[str, tuple[str, Any]] = {
     "plain": ("plain", nothing),
     "task": ("task", nothing),
@@ -41,7 +41,7 @@ def drain(
 ) -> Figures:
     """Measure a worker with no-op jobs, perhaps among `rows` jobs of the kind `beside`.
 
-    `snapshot` holds one open on another connection meanwhile.
+    With `snapshot`, another connection holds a snapshot open meanwhile.
     """
     if beside is not None:
         add(scene.connection, beside, rows)
@@ -58,7 +58,7 @@ def drain(
 
 
 def drain_bare(scene: Scene, *, jobs: int) -> Figures:
-    """Measure the bare way: take a hundred, mark a hundred as done, until none is left."""
+    """Measure the baseline: claim and ack batches of 100 until none is left."""
     add(scene.connection, "plain", jobs)
     limit = bare(scene.connection, QUEUE)
     while ids := limit.claim(BARE_BATCH):
@@ -80,7 +80,7 @@ def memory(scene: Scene, *, jobs: int) -> Figures:
 
 
 def work(jobs: int, handler: Any) -> None:
-    """Run a worker until it has done so many jobs."""
+    """Run a worker until it has processed `jobs` jobs."""
     options = WorkerOptions.checked(
         queues=[QUEUE],
         concurrency=CONCURRENCY,
@@ -93,11 +93,11 @@ def work(jobs: int, handler: Any) -> None:
 
 def timed(scene: Scene, jobs: int) -> dict[str, float]:
     """Return the figures of jobs that have just been done; raise Broken if some were not."""
-    # What the table was filled with was never started.
+    # Filler rows have no started_at.
     ran = Job.objects.using(scene.alias).filter(started_at__isnull=False)
     done = ran.filter(state=State.DONE).count()
     if done != jobs:
         raise Broken(f"Of {jobs} jobs {done} were done.")
     took = ran.aggregate(first=Min("started_at"), last=Max("finished_at"))
-    # SQLite's clock goes by the millisecond.
+    # SQLite's clock has millisecond resolution.
     return rate(jobs, max((took["last"] - took["first"]).total_seconds(), 0.001))

@@ -1,6 +1,6 @@
-"""A table of what handlers have done, one row for each run: it tells lost jobs from repeated ones.
+"""A table with one row per handler run, to detect lost and repeated jobs.
 
-Only a database made for a measurement has it.
+It exists only in scratch databases.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ def add(connection: Any, job: int) -> None:
 
 
 def counts(connection: Any) -> tuple[int, int, int]:
-    """Return how many runs there were, of how many jobs, and how many jobs ran more than once."""
+    """Return the numbers of runs, of distinct jobs, and of jobs that ran more than once."""
     with connection.cursor() as cursor:
         cursor.execute(COUNTS)
         runs, jobs, repeated = cursor.fetchone()

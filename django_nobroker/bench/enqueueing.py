@@ -1,4 +1,4 @@
-"""How fast jobs go in: one by one and by the thousand, each beside the bare INSERT."""
+"""Enqueue throughput, single and batched, compared with a bare INSERT."""
 
 from __future__ import annotations
 
@@ -13,12 +13,12 @@ from .scene import Scene
 
 Figures = dict[str, dict[str, float]]
 VALUE = {"to": 1}
-# Turns in which the ways alternate.
+# The variants alternate for N turns.
 TURNS = 10
 
 
 def enqueue(scene: Scene, *, jobs: int) -> Figures:
-    """Measure enqueueing payloads and tasks with a commit to each job."""
+    """Measure enqueueing payloads and tasks, one commit per job."""
     queue, limit = Queue(QUEUE), bare(scene.connection, QUEUE)
     ways: dict[str, Callable[[], object]] = {
         "ours": lambda: queue.enqueue(VALUE),
@@ -32,7 +32,7 @@ def enqueue(scene: Scene, *, jobs: int) -> Figures:
 
 
 def enqueue_many(scene: Scene, *, jobs: int, batch: int) -> Figures:
-    """Measure enqueueing with so many jobs to a call."""
+    """Measure enqueueing `batch` jobs per call."""
     queue, limit = Queue(QUEUE), bare(scene.connection, QUEUE)
     batch = min(jobs, batch)
     values, texts = [VALUE] * batch, [PAYLOAD] * batch
@@ -45,10 +45,10 @@ def enqueue_many(scene: Scene, *, jobs: int, batch: int) -> Figures:
 
 
 def _side_by_side(ways: Mapping[str, Callable[[], object]], calls: int, jobs: int) -> Figures:
-    """Time each way in alternating turns of `calls` calls, each of which writes `jobs` jobs."""
+    """Time the variants in alternating turns of `calls` calls; a call writes `jobs` jobs."""
     seconds = dict.fromkeys(ways, 0.0)
     for call in ways.values():
-        call()  # once, for what is compiled or prepared but once
+        call()  # warm up compiled and prepared statements
     for _ in range(TURNS):
         for name, call in ways.items():
             began = time.perf_counter()
@@ -60,5 +60,5 @@ def _side_by_side(ways: Mapping[str, Callable[[], object]], calls: int, jobs: in
 
 
 def rate(jobs: int, seconds: float) -> dict[str, float]:
-    """Return the figures of so many jobs in so many seconds."""
+    """Return the job count, the duration and the jobs per second."""
     return {"jobs": jobs, "seconds": round(seconds, 4), "rate": round(jobs / seconds, 1)}

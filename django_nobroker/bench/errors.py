@@ -8,7 +8,7 @@ from ..exceptions import NobrokerError
 
 
 class BenchError(NobrokerError):
-    """What can keep a measurement from its end."""
+    """The base class of benchmark errors."""
 
 
 class Refused(BenchError):
@@ -24,7 +24,7 @@ class Broken(BenchError):
 
 
 class Interrupted(BenchError):
-    """A signal asked for the end."""
+    """A signal interrupted the benchmark."""
 
     def __init__(self, number: int) -> None:
         super().__init__(

@@ -15,7 +15,7 @@ Round = Mapping[str, Mapping[str, float]]
 
 @dataclass(frozen=True, slots=True)
 class Spread:
-    """The middle and the ends of some figures."""
+    """The median, minimum and maximum of some values."""
 
     median: float
     least: float
@@ -43,7 +43,7 @@ class Comparison:
 
 @dataclass(frozen=True, slots=True)
 class Line:
-    """Which two figures of a measurement are compared, as `part.figure`, and how it is told."""
+    """A report line: its labels, and the two figures to compare, as `part.figure`."""
 
     measurement: str
     what: str
@@ -84,6 +84,6 @@ def compared(line: Line, pairs: Sequence[tuple[float, float]]) -> Comparison:
 
 
 def slowest(line: Line, rounds: Sequence[Round]) -> Comparison | None:
-    """Return the slowest round beside the median one, or None of fewer than two."""
+    """Compare the slowest round with the median; None with fewer than two rounds."""
     rates = [rate for found in rounds if (rate := figure(found, line.ours)) is not None]
     return compared(line, [(min(rates), median(rates))]) if len(rates) > 1 else None

@@ -15,18 +15,18 @@ from .errors import Broken
 from .plan import CONCURRENCY
 from .scene import Scene
 
-# Seconds between two looks at how far they are, and without any progress until it is given up.
+# Poll interval and timeout, in seconds, when waiting for a worker's progress.
 LOOK_EVERY = 0.01
 PATIENCE = 60.0
 
 
 def kill(scene: Scene, *, jobs: int, kills: int) -> Figures:
-    """Kill a worker again and again while it works; let the last one finish, and count."""
+    """Kill `kills` busy workers in turn, let another finish, and count the runs."""
     began = time.monotonic()
     effects.make(scene.connection)
     add(scene.connection, "lasting", jobs)
     for number in range(kills):
-        # Somewhere within its part of the jobs.
+        # Kill at a random point in this worker's share of the jobs.
         mark = jobs * (number + random.uniform(0.2, 0.8)) / (kills + 1)
         worker = scene.start("serve")
         try:
@@ -58,11 +58,11 @@ def serve(scene: Scene) -> None:
 
 
 def _await_runs(scene: Scene, worker: Child, mark: float) -> None:
-    """Wait until so many handlers have run."""
+    """Wait until `mark` handlers have run."""
     until = time.monotonic() + PATIENCE
     while effects.counts(scene.connection)[0] < mark:
         if not worker.is_running():
-            worker.answer()  # which says why
+            worker.answer()  # raises Broken if it failed
             return
         if time.monotonic() > until:
             raise Broken("A worker came to a standstill after another one was killed.")

@@ -1,4 +1,4 @@
-"""How long an idle worker takes to start a job, from the commit that brought it.
+"""Latency from the commit of a job to its start on an idle worker.
 
 The commits are those of another process. Both read the monotonic clock, which the processes of
 a machine share.
@@ -21,17 +21,17 @@ from .enqueueing import Figures
 from .errors import Broken
 from .scene import Scene
 
-# Seconds between two commits: uneven, so that they do not keep time with the worker's looks.
+# Range of seconds between commits: random, so that they do not synchronize with the worker's polls.
 GAPS = (0.01, 0.1)
 BARE_GAPS = (0.005, 0.02)
-# Seconds until the first commit, for the one who waits to have come to rest.
+# Seconds before the first commit, to let the consumer become idle.
 REST = 0.5
-# Seconds for which no job is to be seen, after which none will come.
+# Give up after N seconds without a job.
 PATIENCE = 30.0
 
 
 def latency(scene: Scene, *, jobs: int) -> Figures:
-    """Measure a worker, then a connection that does nothing but look."""
+    """Measure a worker, then a busy-polling connection."""
     return {
         "ours": _measured(scene, jobs, GAPS, _by_worker),
         "bare": _measured(scene, jobs, BARE_GAPS, _by_looking),
@@ -64,7 +64,7 @@ def _measured(
         committed = producer.answer()["found"]
     finally:
         producer.kill()
-    # A server may show a row before it has answered the COMMIT: nobody has waited for that one.
+    # A row may be visible before COMMIT returns: count that as no wait.
     waits = [max(0.0, 1000 * (began[number] - at)) for number, at in enumerate(committed)]
     return {
         "jobs": jobs,
@@ -96,5 +96,5 @@ def _by_looking(scene: Scene, jobs: int) -> dict[int, float]:
 
 
 def percentile(values: list[float], part: float) -> float:
-    """Return the least value that so large a part of the values does not exceed."""
+    """Return the nearest-rank percentile; `part` is from 0 to 1."""
     return sorted(values)[math.ceil(part * len(values)) - 1]

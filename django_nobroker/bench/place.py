@@ -1,4 +1,4 @@
-"""A database of the measurement's own, made beside the project's and dropped in every case."""
+"""The scratch database of a measurement, which is dropped even after an error."""
 
 from __future__ import annotations
 
@@ -14,13 +14,13 @@ from .errors import Broken, Refused, Unreachable
 
 
 class Place:
-    """Where the database of an alias is, and how others are made beside it.
+    """Creates scratch databases on the server of an alias.
 
-    Raises Refused for a kind of database on which that is not known.
+    Raises Refused for an unsupported vendor.
     """
 
     def __init__(self, alias: str) -> None:
-        # A copy: what happens to it is nothing to whoever uses the project's own connection.
+        # Use a copy, to leave the project's connection untouched.
         self._connection: Any = connections[alias].copy()
         found = databases(self._connection)
         if found is None:
@@ -35,7 +35,7 @@ class Place:
 
     @contextmanager
     def made(self) -> Iterator[str]:
-        """Make the database, and drop it in the end; gives its name."""
+        """Create the database, yield its name, and drop it on exit."""
         self._create()
         try:
             yield self.name

@@ -1,7 +1,7 @@
 """What is measured, in which steps and at which sizes.
 
-A step is one process on one fresh database. The steps of a measurement that are compared with
-each other belong to the same round, so that whatever else the machine does meets them alike.
+A step is one process on one fresh database. Steps that are compared run in the same round, so that
+background load affects them equally.
 """
 
 from __future__ import annotations
@@ -14,7 +14,8 @@ from ..tasks import SUPPORTED
 
 BATCH = 1000
 CONCURRENCY = 4
-# A killed worker's jobs come back after a second, and soon again if that befalls them once more.
+# A short lease and backoff, so that a killed worker's jobs return quickly, even after several
+# kills.
 KILL_SETTINGS = {"VISIBILITY_TIMEOUT": 1.0, "BACKOFF": {"base": 0.05, "max_delay": 0.1}}
 
 
@@ -23,7 +24,7 @@ class Sizes:
     """How often and how much is measured."""
 
     rounds: int
-    # Of the measurement that tells of fresh tables, which is nothing in a single round.
+    # Separate from `rounds`: comparing the slowest drain with the median needs at least two.
     drain_rounds: int
     jobs: int
     rows: int
@@ -38,7 +39,7 @@ class Sizes:
 
     @property
     def atomic_jobs(self) -> int:
-        """Jobs to a drain with a transaction for each of them, which takes its time."""
+        """Jobs in the atomic drain: fewer, because each needs a transaction."""
         return max(self.jobs // 4, 10)
 
     @property
@@ -74,12 +75,12 @@ QUICK = Sizes(
 
 @dataclass(frozen=True, slots=True)
 class Step:
-    """What one process is to do: a name in `work.WORK`, and what that is given."""
+    """The work of one process: a name in `work.WORK`, and its arguments."""
 
     label: str
     work: str
     given: Mapping[str, Any] = field(default_factory=dict)
-    # What the setting NOBROKER says beside the database.
+    # Extra keys for the NOBROKER setting.
     settings: Mapping[str, Any] = field(default_factory=dict)
 
 
@@ -153,8 +154,7 @@ MEASUREMENTS: dict[str, Callable[[Sizes], list[Step]]] = {
 def schedule(sizes: Sizes, names: Sequence[str]) -> Iterator[tuple[int, str, Step]]:
     """Yield every step with the number of its round, from 1, and its measurement.
 
-    Every other round goes through the steps of a measurement backwards: what grows slower or
-    faster with time then favours none of them.
+    Even rounds run a measurement's steps in reverse, so that drift over time favours none of them.
     """
     for number in range(1, max(sizes.rounds, sizes.drain_rounds) + 1):
         for name in names:

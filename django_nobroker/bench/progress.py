@@ -1,4 +1,4 @@
-"""How far the measurements are: a bar on a terminal, a line for each step elsewhere."""
+"""Progress output: a bar on a terminal, otherwise one line per step."""
 
 from __future__ import annotations
 
@@ -9,14 +9,14 @@ CLEAR = "\r\x1b[K"
 
 
 class Progress:
-    """Writes to standard error, so that what is found stays alone on standard output."""
+    """Writes to standard error, so that standard output has only the results."""
 
     def __init__(self, write: Callable[[str], object], *, is_terminal: bool) -> None:
         self._write = write
         self._is_terminal = is_terminal
 
     def tell(self, position: int, total: int, what: str) -> None:
-        """Say which step begins, counted from 1."""
+        """Report the start of a step, counted from 1."""
         if not self._is_terminal:
             self._write(f"{position}/{total} {what}\n")
             return
@@ -25,6 +25,6 @@ class Progress:
         self._write(f"{CLEAR}[{bar}] {position}/{total} {what}")
 
     def end(self) -> None:
-        """Take the bar away."""
+        """Clear the bar."""
         if self._is_terminal:
             self._write(CLEAR)

@@ -1,4 +1,4 @@
-"""What was found, for people as a table and for programs as one JSON document."""
+"""Renders the results as a table or as a JSON document."""
 
 from __future__ import annotations
 
@@ -61,14 +61,14 @@ FRESH = Line("drain", "drain, slowest round", "median round", "jobs/s", "plain.r
 
 
 def comparisons(findings: Findings, sizes: Sizes) -> list[Comparison]:
-    """Return all that could be compared."""
+    """Return the comparisons for which both figures were measured."""
     found = [line.compared(findings.rounds.get(line.measurement, [])) for line in lines(sizes)]
     found.append(slowest(FRESH, findings.rounds.get("drain", [])))
     return [comparison for comparison in found if comparison is not None]
 
 
 def table(findings: Findings, sizes: Sizes) -> str:
-    """Return the report for people."""
+    """Return the report as text."""
     versions = findings.about["versions"]
     head = (
         f"django-nobroker {versions['django_nobroker']} on {versions['server']}, "
@@ -80,7 +80,7 @@ def table(findings: Findings, sizes: Sizes) -> str:
 
 
 def aligned(rows: Sequence[Sequence[str]]) -> list[str]:
-    """Return the rows with their columns under each other, numbers to the right."""
+    """Return the rows in aligned columns, with numbers right-aligned."""
     widths = [max(map(len, column)) for column in zip(*rows, strict=True)]
     numbers = {HEADER.index(name) for name in ("ours", "other", "ratio")}
     return [
@@ -109,12 +109,12 @@ def cells(found: Comparison) -> tuple[str, ...]:
 
 
 def number(value: float) -> str:
-    """Return a figure with as many digits as it is worth."""
+    """Format a number, with fewer decimals for larger values."""
     return f"{value:,.0f}" if value >= 100 else f"{value:.1f}" if value >= 10 else f"{value:.2f}"
 
 
 def notes(findings: Findings) -> list[str]:
-    """Return what a table cannot tell."""
+    """Return the notes below the table."""
     told = [
         "kill -9, {jobs:,} jobs, {kills} workers killed: {done:,} done, {lost:,} lost, "
         "{twice:,} run more than once".format(**found["kill"])
@@ -126,7 +126,7 @@ def notes(findings: Findings) -> list[str]:
 
 
 def document(findings: Findings, sizes: Sizes, options: dict[str, Any]) -> dict[str, Any]:
-    """Return the report for programs."""
+    """Return the report for JSON output."""
     return {
         "format": FORMAT,
         "date": datetime.now(UTC).isoformat(timespec="seconds"),

@@ -13,20 +13,20 @@ from .place import Place
 from .plan import Sizes, Step, schedule
 from .signals import heeded
 
-# Called before each step with its number, how many there are, and what it is.
+# Progress callback, called before each step with (position, total, label).
 Tell = Callable[[int, int, str], None]
 
 
 @dataclass(slots=True)
 class Findings:
-    """Every figure of every round, and what it was that was measured."""
+    """The results of all rounds, with the versions and warnings in `about`."""
 
-    # For each measurement its rounds, each with its parts and their figures.
+    # Indexed as rounds[measurement][round][part][figure].
     rounds: dict[str, list[dict[str, dict[str, float]]]] = field(default_factory=dict)
     about: dict[str, Any] = field(default_factory=dict)
 
     def add(self, number: int, name: str, answer: dict[str, Any]) -> None:
-        """Add what a step of a round, counted from 1, has found."""
+        """Add a step's result to round `number`, counted from 1."""
         rounds = self.rounds.setdefault(name, [])
         if len(rounds) < number:
             rounds.append({})
@@ -35,10 +35,10 @@ class Findings:
 
 
 def run(alias: str, sizes: Sizes, names: Sequence[str], tell: Tell) -> Findings:
-    """Measure what is named on the server of a database alias; return all figures.
+    """Run the named measurements on the server of a database alias; return the results.
 
-    Raises Refused or Unreachable where it cannot be done, Broken for a measurement that failed,
-    Interrupted after a signal. In every case nothing is left of what it made.
+    Raises Refused or Unreachable if it cannot start, Broken if a measurement fails, and Interrupted
+    after a signal. It drops its scratch databases in every case.
     """
     require_settings_module()
     place, findings = Place(alias), Findings()
@@ -51,7 +51,7 @@ def run(alias: str, sizes: Sizes, names: Sequence[str], tell: Tell) -> Findings:
 
 
 def measured(alias: str, place: Place, step: Step, check: Callable[[], None]) -> dict[str, Any]:
-    """Return the answer of a step, from a process of its own in a database of its own."""
+    """Run a step in a child process and a scratch database; return its result."""
     check()
     with place.made() as name:
         task = {
@@ -67,7 +67,7 @@ def measured(alias: str, place: Place, step: Step, check: Callable[[], None]) ->
 
 
 def require_settings_module() -> None:
-    """Raise Refused if a process of its own could not find the project's settings."""
+    """Raise Refused if a child process could not find the project's settings."""
     if not os.environ.get("DJANGO_SETTINGS_MODULE"):
         raise Refused(
             "Each measurement runs in a process of its own, which finds the settings by the "

@@ -1,7 +1,7 @@
-"""What a measuring process stands in: the alias, turned to the database made for it.
+"""The set-up of a child process: points the database alias at the scratch database.
 
-From `Scene()` on, no connection, setting or router of the process leads to the project's own
-database, and nothing is in it before that.
+After `Scene()`, no connection, setting or router of the process leads to the project's database.
+The benchmark writes nothing before that.
 """
 
 from __future__ import annotations
@@ -19,13 +19,13 @@ from django.test.utils import override_settings
 from .. import __version__, conf, sql
 from .children import Child
 
-# Where a driver's package is named otherwise than its module.
+# Drivers whose distribution name differs from the module name.
 DISTRIBUTIONS = {"MySQLdb": "mysqlclient"}
 TASKS = {"default": {"BACKEND": "django_nobroker.backend.NobrokerBackend", "QUEUES": []}}
 
 
 class Scene:
-    """The database of one measurement, under the alias of the project's."""
+    """The scratch database of one measurement, under the project's alias."""
 
     def __init__(self, task: Mapping[str, Any]) -> None:
         self._task = dict(task)
@@ -44,7 +44,7 @@ class Scene:
         return Child({**self._task, "work": work, "given": given, "is_new": False})
 
     def about(self) -> dict[str, Any]:
-        """Return what was measured, by version, and what of its settings voids a promise."""
+        """Return the versions in use, and warnings about unsafe server settings."""
         connection = self.connection
         problems = sql.dialect(connection).server_problems(connection)
         return {
@@ -64,7 +64,7 @@ class Scene:
         connections.close_all()
 
     def _enter(self) -> None:
-        # What the project's apps did while they were set up was done on its own database.
+        # Connections opened during app loading point at the project's database.
         connections.close_all()
         before: Any = connections[self.alias]
         if hasattr(before, "close_pool"):
@@ -93,5 +93,5 @@ def driver_of(connection: Any) -> str:
     try:
         return f"{name} {version(DISTRIBUTIONS.get(name, name))}"
     except PackageNotFoundError:
-        # Python's own.
+        # Part of the standard library.
         return str(name)

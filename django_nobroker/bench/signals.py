@@ -1,4 +1,4 @@
-"""Ctrl-C and SIGTERM while it measures: noted, and heeded where nothing is left half made."""
+"""Defers Ctrl-C and SIGTERM to points where the benchmark can clean up."""
 
 from __future__ import annotations
 
@@ -17,10 +17,9 @@ ENDING = tuple(
 
 @contextmanager
 def heeded() -> Iterator[Callable[[], None]]:
-    """Give a function that raises Interrupted once a signal has come; a second one ends at once.
+    """Yield a function that raises Interrupted after a signal; a second signal is not deferred.
 
-    Elsewhere than in the main thread, signals are left as they are; so is one that is ignored, as
-    SIGHUP is under nohup.
+    Installs no handlers outside the main thread, or for ignored signals such as SIGHUP under nohup.
     """
     received: list[int] = []
     before: dict[int, Any] = {}

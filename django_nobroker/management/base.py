@@ -1,6 +1,6 @@
-"""What all verbs share: options, tables and JSON, questions, progress, and how they end.
+"""The base class of verbs: options, table and JSON output, prompts, progress and exit codes.
 
-Texts that come from jobs are written without control characters, which could steer a terminal.
+Text from jobs is printed without control characters, to prevent terminal escape injection.
 """
 
 from __future__ import annotations
@@ -28,10 +28,10 @@ from django_nobroker.models import JobQuerySet
 from .database import BAD_USAGE, NO_DATABASE, add_database, require_database
 from .progress import bar, interruptions_late
 
-# What was asked for is not there, or a question was answered with no.
+# Exit code: not found, or the user declined.
 NOT_DONE = 1
 INTERRUPTED = 130
-# By the state of what a line of a table is about.
+# The style of a table row, by state.
 COLOURS = {"dead": "ERROR", "gone": "ERROR", "leased": "WARNING", "done": "SUCCESS"}
 
 
@@ -41,7 +41,7 @@ class Verb(BaseCommand):
     requires_system_checks: list[str] = []
     # Whether it ends at once if the database or its tables are missing.
     needs_tables = True
-    # What to say if the verb is interrupted.
+    # The message to print if the verb is interrupted.
     done = "Nothing was changed."
 
     def add_arguments(self, parser: ArgumentParser) -> None:
@@ -50,10 +50,10 @@ class Verb(BaseCommand):
         parser.add_argument("--json", action="store_true", help="Print JSON instead of text.")
 
     def add_options(self, parser: ArgumentParser) -> None:
-        """Add what only this verb takes."""
+        """Add this verb's own options."""
 
     def run(self, alias: str, options: dict[str, Any]) -> None:
-        """Do it. Errors of the queue become messages and exit codes."""
+        """Run the verb. Queue errors are converted to messages and exit codes."""
         raise NotImplementedError
 
     def handle(self, *args: Any, **options: Any) -> None:
@@ -86,17 +86,17 @@ class Verb(BaseCommand):
         return getattr(self, "_called_from_command_line", False)
 
     def _end_quietly(self) -> None:
-        """End as `| head` wants it, but say what was changed."""
+        """Exit quietly on a broken pipe (`| head`), but report any changes on stderr."""
         if self.done != type(self).done:
             self.stderr.write(self.done, lambda plain: plain)
         if self._is_program:
-            # Python would try once more to write what is left, and complain.
+            # Otherwise Python's flush at exit would fail again.
             os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())
 
-    # What is printed
+    # Output
 
     def say(self, text: str, **values: Any) -> None:
-        """Print a sentence, or with --json the values that it tells."""
+        """Print `text`, or `values` with --json."""
         self.done = text
         self.stdout.write(json.dumps(values, default=plain) if self.options["json"] else text)
 
@@ -107,7 +107,7 @@ class Verb(BaseCommand):
     def print_table(
         self, header: Sequence[str], rows: Iterable[dict[str, Any]], nothing: str
     ) -> None:
-        """Print what each row has under these names, in columns; with --json all that it has."""
+        """Print the columns in `header` as a table, or whole rows with --json."""
         if self.options["json"]:
             self._print_list(rows)
             return
@@ -122,7 +122,7 @@ class Verb(BaseCommand):
         columns = list(zip(*lines, strict=True))
         widths = [max(map(len, column)) for column in columns]
         aligned = [str.rjust if is_numeric(column[1:]) else str.ljust for column in columns]
-        # What does not fit into a terminal would break the columns.
+        # Truncate to the terminal's width: wrapped lines would break the columns.
         room = shutil.get_terminal_size().columns if self.stdout.isatty() else None
         for line, style in zip(lines, styles, strict=True):
             parts = zip(aligned, line, widths, strict=True)
@@ -135,24 +135,24 @@ class Verb(BaseCommand):
         return getattr(self.style, name) if name else None
 
     def _print_list(self, rows: Iterable[dict[str, Any]]) -> None:
-        """Print a JSON array, one row a line, without holding all of it."""
+        """Stream a JSON array, one row per line."""
         begin = "["
         for row in rows:
             self.stdout.write(f"{begin}{json.dumps(row, default=plain)}", ending="")
             begin = ",\n "
         self.stdout.write("[]" if begin == "[" else "]")
 
-    # What is asked and changed
+    # Confirmation and bulk changes
 
     def ask(self, question: str) -> None:
-        """Return if a person agrees, or has by --yes; else end the command."""
+        """Ask for confirmation unless --yes is given; raise CommandError without it."""
         if self.options["yes"]:
             return
         if not sys.stdin.isatty():
             raise CommandError(
                 f"{question} Nobody can answer here: add --yes.", returncode=BAD_USAGE
             )
-        # Standard output may go to a file.
+        # Prompt on stderr: stdout may be redirected.
         self._whisper(f"{question} [y/N] ")
         try:
             answer = input()
@@ -169,7 +169,7 @@ class Verb(BaseCommand):
         became: str,
         what: str,
     ) -> None:
-        """Ask, change these jobs in batches, and say how many; Ctrl-C ends it after a batch."""
+        """Confirm, change the jobs in batches, and print the count; Ctrl-C stops after a batch."""
         total = jobs.count()
         if not total:
             self.say(f"No {what} matches: nothing was {became}.", **{became: 0})
@@ -193,7 +193,7 @@ class Verb(BaseCommand):
             return change(jobs, tell=tell)
 
     def progress(self, total: int) -> AbstractContextManager[Callable[[int], None]]:
-        """Show how far it is, on a terminal only."""
+        """Show a progress bar, on a terminal only."""
         if self.stderr.isatty() and self.options["verbosity"]:
             return bar(self._whisper, total)
         return nullcontext(lambda position: None)
@@ -209,17 +209,17 @@ def counted(number: int, what: str = "job") -> str:
 
 
 def plain(value: Any) -> str:
-    """Return an instant for JSON."""
+    """Serialize a value for JSON: datetimes as ISO 8601, others with str()."""
     return value.isoformat() if isinstance(value, datetime) else str(value)
 
 
 def is_numeric(texts: Iterable[str]) -> bool:
-    """Return whether a column has numbers, or nothing."""
+    """Return whether all non-empty cells of a column are numbers."""
     return all(text.replace(",", "").replace("/", "").isdecimal() for text in texts if text)
 
 
 def cell(value: Any) -> str:
-    """Return a value as it stands in a table."""
+    """Format a value for a table cell."""
     if value is None:
         return ""
     if isinstance(value, datetime):

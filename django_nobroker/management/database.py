@@ -1,4 +1,4 @@
-"""What every command asks of the database before it starts, and how it ends without it."""
+"""The database checks that commands run at startup, and their exit codes."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ UNKNOWN_FORMAT = 5
 
 
 def add_database(parser: ArgumentParser) -> None:
-    """Add the choice of a database."""
+    """Add the --database option."""
     parser.add_argument(
         "--database",
         metavar="ALIAS",
@@ -28,7 +28,7 @@ def add_database(parser: ArgumentParser) -> None:
 
 
 def require_database(alias: str, *, newest: bool = True) -> None:
-    """Raise CommandError, with the exit code that is documented for it, unless all is there.
+    """Raise CommandError, with the documented exit code, unless the database is ready.
 
     Without `newest`, migrations of this release may be missing.
     """
@@ -50,5 +50,5 @@ def require_database(alias: str, *, newest: bool = True) -> None:
 
 
 def unusable(alias: str, error: Error) -> CommandError:
-    """Return how a command ends that cannot use its database at the start."""
+    """Return the error for a database that is unusable at startup."""
     return CommandError(f"The database {alias!r} cannot be used: {error}", returncode=NO_DATABASE)

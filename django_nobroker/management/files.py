@@ -1,7 +1,7 @@
 """Reads payloads from JSON Lines and CSV, as people and spreadsheets save them.
 
-What a file tells is found out: its encoding, its separator, where its header is, how its numbers
-are written. What it leaves open is refused, with the line, the value and the option that decides.
+The encoding, separator, header row and number format are detected. Ambiguous input is rejected with
+the line, the value and the option that resolves it.
 """
 
 from __future__ import annotations
@@ -28,14 +28,14 @@ MARKS = (
     (codecs.BOM_UTF16_BE, "utf-16"),
 )
 SEPARATORS = ",;\t|"
-# Rows in which the separator and the header are looked for.
+# Detect the separator and the header from the first N rows.
 GLANCE = 50
-# Longer ones are codes, such as the numbers of accounts and parcels.
+# Longer values are identifiers, such as account or tracking numbers, and stay strings.
 MOST_DIGITS = 17
-# A whole number that begins with 0 is a code too.
+# So do integers with a leading zero.
 WHOLE = r"-?(?:0|[1-9]\d*)"
 GROUPED = r"-?[1-9]\d{{0,2}}(?:{0}\d{{3}})+"
-# As spreadsheets write it: 1E5 is a code.
+# Only the exponent form of spreadsheets (1E+05); 1E5 stays a string.
 POWER = r"(?:E[+-]\d\d)?"
 NUMBERS = {
     ".": re.compile(rf"(?:{WHOLE}|{GROUPED.format(',')})(?:\.\d+)?{POWER}\Z", re.ASCII),
@@ -60,10 +60,10 @@ class Source:
         decimal: str | None = None,
         is_text: bool = False,
     ) -> None:
-        """`is_csv`: what its name tells. `decimal`: the sign of CSV. `is_text`: no numbers."""
+        """`is_csv`: by extension. `decimal`: decimal separator. `is_text`: parse no numbers."""
         self._file = file
         self.encoding = encoding or _encoding(file)
-        # Of the payload that was read last.
+        # The line number of the last payload read.
         self.line = 0
         self._sheet: Sheet | None = None
         self._open: io.TextIOWrapper | None = None
@@ -81,7 +81,7 @@ class Source:
             raise QueueError(f"The file is not CSV: {error}.") from None
 
     def _counted(self) -> int:
-        """Read all, and return how many there are."""
+        """Validate all payloads, and return their count."""
         count, first = 0, None
         for value in self:
             payloads.encode(value, f"Line {self.line}")
@@ -94,7 +94,7 @@ class Source:
 
     @property
     def notes(self) -> list[str]:
-        """What a person should know of how a CSV file was read."""
+        """Warnings about how a CSV file was interpreted."""
         if self._sheet is None:
             return []
         found = [f"Left out above the header: {self._sheet.title}"] if self._sheet.title else []
@@ -116,7 +116,7 @@ class Source:
             yield value
 
     def _is_csv(self, told: bool | None) -> bool:
-        """Return whether it is CSV: by its name, unless it begins as JSON does, or its content."""
+        """Detect CSV: by extension if known and the file starts with no "{", else by content."""
         first = next((line.strip() for line in self._text() if line.strip()), "")
         if told is not None and not first.startswith("{"):
             return told
@@ -131,7 +131,7 @@ class Source:
     def _text(self, newline: str | None = None) -> io.TextIOWrapper:
         """Return the file from its beginning, as text."""
         if self._open is not None:
-            # It would close the file when it is thrown away.
+            # The old wrapper would close the file when garbage-collected.
             self._open.detach()
         self._file.seek(0)
         self._open = io.TextIOWrapper(self._file, encoding=self.encoding, newline=newline)
@@ -159,7 +159,7 @@ def _encoding(file: BinaryIO) -> str:
     for mark, name in MARKS:
         if start.startswith(mark):
             return name
-    # Without a mark: what a file begins with is ASCII, of which UTF-16 makes every other byte 0.
+    # No BOM: assume that the file starts with ASCII, where every other byte of UTF-16 is 0.
     if start[1:2] == b"\0":
         return "utf-16-le"
     return "utf-16-be" if start[:1] == b"\0" else "utf-8"
@@ -192,14 +192,14 @@ def _value(line: str, where: str) -> Any:
 
 @dataclass(slots=True)
 class Column:
-    """A column: its name, and how its numbers are written, if all that is in it are numbers."""
+    """A CSV column: its name and, if all values are numeric, their format."""
 
     name: str
-    # The decimal signs with which all values are numbers.
+    # The decimal separators with which every value parses as a number.
     signs: set[str] = field(default_factory=lambda: {*NUMBERS})
-    # The first value that is another number with the other sign, and its line.
+    # The first value whose meaning depends on the decimal separator, and its line.
     doubtful: tuple[str, int] | None = None
-    # How many values are numbers, how many are none, and the first of those, with its line.
+    # Counts of numeric and other values, and the first non-numeric value with its line.
     numbers: int = 0
     others: int = 0
     odd: tuple[str, int] | None = None
@@ -226,7 +226,7 @@ class Column:
             self.doubtful = (value, line)
 
     def value(self, text: str) -> Any:
-        """Return what a cell holds."""
+        """Convert a cell to a number, a string or None."""
         if self.is_empty or not self.signs:
             return text
         if not text:
@@ -249,7 +249,7 @@ class Sheet:
 
     @classmethod
     def seen_in(cls, text: io.TextIOWrapper) -> Sheet:
-        """Find the separator that cuts most of the first rows into equally many cells."""
+        """Pick the separator that gives the most consistent column count in the first rows."""
         lines = list(islice(text, GLANCE))
         if lines and (told := re.match(r"sep=(.)\s*\Z", lines[0], re.IGNORECASE)):
             return cls(told[1], _width(lines[1:], told[1])[1])
@@ -258,7 +258,7 @@ class Sheet:
         return cls(separator, width)
 
     def read_columns(self, text: io.TextIOWrapper, decimal: str | None, *, is_text: bool) -> None:
-        """Read the header, and all values for how numbers are written."""
+        """Read the header, then scan all values to detect the number formats."""
         rows = self._rows(text)
         for line, cells in rows:
             filled = [cell for cell in cells if cell]
@@ -291,11 +291,11 @@ class Sheet:
                 )
 
     def _decide(self, decimal: str | None) -> None:
-        """Leave each column of numbers one decimal sign: its own, that of the file or the given."""
+        """Pick each numeric column's decimal separator: `decimal`, its own, or the file's."""
         numbers = [column for column in self.columns if column.signs and not column.is_empty]
         told = {sign for column in numbers if len(column.signs) == 1 for sign in column.signs}
         if self.separator == "," and not told:
-            # Where people write 1,5 spreadsheets separate by semicolons.
+            # Locales with a decimal comma separate cells with semicolons.
             told = {"."}
         for column in numbers:
             if decimal:
@@ -343,6 +343,6 @@ class Sheet:
 
 
 def _width(lines: Sequence[str], separator: str) -> tuple[int, int]:
-    """Return how many rows have the most common number of cells over one, and that number."""
+    """Return (row count, width) for the most common row width above 1."""
     widths = Counter(len(cells) for cells in csv.reader(lines, delimiter=separator) if any(cells))
     return max(((count, width) for width, count in widths.items() if width > 1), default=(0, 1))

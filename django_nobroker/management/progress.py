@@ -1,4 +1,4 @@
-"""How far a long verb is, and how Ctrl-C ends it between two steps."""
+"""A progress bar for long verbs, and deferral of Ctrl-C to the end of a batch."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ CLEAR = "\r\x1b[K"
 
 @contextmanager
 def bar(write: Callable[[str], None], total: int) -> Iterator[Callable[[int], None]]:
-    """Draw a bar on a terminal while the body runs, which says how much is done."""
+    """Yield a function that draws a progress bar; clear the bar on exit."""
 
     def tell(position: int) -> None:
         done = WIDTH * min(position, total) // max(total, 1)
@@ -28,7 +28,7 @@ def bar(write: Callable[[str], None], total: int) -> Iterator[Callable[[int], No
 
 @contextmanager
 def interruptions_late() -> Iterator[Callable[[], bool]]:
-    """Tell of a first Ctrl-C instead of raising it; a second one is raised at once."""
+    """Yield a function that returns whether Ctrl-C was pressed; a second Ctrl-C raises."""
     if threading.current_thread() is not threading.main_thread():
         yield lambda: False
         return

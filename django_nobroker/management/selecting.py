@@ -12,7 +12,7 @@ from .base import Verb
 
 
 def add_filters(parser: ArgumentParser) -> None:
-    """Add what most jobs are chosen by."""
+    """Add --queue, --task and --error."""
     parser.add_argument("-q", "--queue", help="Only jobs of this queue.")
     parser.add_argument("--task", metavar="PATH", help="Only jobs of this task.")
     parser.add_argument(
@@ -23,7 +23,7 @@ def add_filters(parser: ArgumentParser) -> None:
 
 
 def add_yes(parser: ArgumentParser) -> None:
-    """Add the option of what asks first."""
+    """Add --yes, for verbs that ask for confirmation."""
     parser.add_argument("--yes", action="store_true", help="Do not ask for confirmation.")
 
 
@@ -40,7 +40,7 @@ def warn_of_unknown(verb: Verb, alias: str, *queues: str | None) -> None:
 
 
 def add_state(parser: ArgumentParser) -> None:
-    """Add the choice of a state."""
+    """Add --state."""
     states = ", ".join(selection.STATES)
     parser.add_argument(
         "--state",
@@ -52,14 +52,14 @@ def add_state(parser: ArgumentParser) -> None:
 
 
 def add_limit(parser: ArgumentParser, what: str) -> None:
-    """Add how much is listed."""
+    """Add --limit."""
     parser.add_argument(
         "--limit", type=number, default=50, metavar="N", help=f"List up to N {what}. Default: 50."
     )
 
 
 def number(text: str) -> int:
-    """Return a whole number from 1, for argparse."""
+    """Parse a positive integer, for argparse."""
     if not (text.isascii() and text.isdecimal() and 0 < int(text[:19]) < 2**62):
         raise ArgumentTypeError(f"{text!r:.80} is no whole number from 1")
     return int(text)

@@ -71,8 +71,8 @@ class JobQuerySet(models.QuerySet["Job"]):
     def about(self, subject: str) -> JobQuerySet:
         """Return the jobs that have this subject, the newest first.
 
-        As a range, for which only the index of subjects has this order: for a single value in the
-        order of the ids, PostgreSQL may scan all jobs from the end.
+        A range filter with this ordering forces the subject index. With equality and ORDER BY id,
+        PostgreSQL may scan the whole table backwards.
         """
         about = self.filter(subject__gte=subject, subject__lte=subject)
         return about.order_by("-subject", "-pk")
@@ -125,7 +125,7 @@ class Job(models.Model):
     subject = KeyField(max_length=KEY_LENGTH, null=True, blank=True)
     error_class = KeyField(max_length=200, db_default="", blank=True)
     last_error = RawTextField(null=True, blank=True)
-    # Since when no worker that leased it has known its task.
+    # When a worker first failed to resolve its task; null while the task is known.
     unknown_since = UTCDateTimeField(null=True, blank=True)
     progress = models.FloatField(null=True, blank=True)
     progress_note = KeyField(max_length=200, db_default="", blank=True)
@@ -239,7 +239,7 @@ class Job(models.Model):
         return f"job {self.pk}{key} in queue {self.queue}"
 
     def __getstate__(self) -> Any:
-        # Django copies __dict__, where it must be.
+        # Create the lazy _state first: Django expects it in __dict__.
         self._state  # noqa: B018
         return super().__getstate__()
 
@@ -250,7 +250,7 @@ class Job(models.Model):
         from_queryset: models.QuerySet[Job] | None = None,
     ) -> None:
         """Read the row again, or its deferred columns, from its own database, not a replica."""
-        # Django would take columns that are not converted yet for deferred ones.
+        # Convert lazy columns first, or Django would treat them as deferred.
         for name in self._late[0]:
             getattr(self, name)
         super().refresh_from_db(using or self._state.db, fields, from_queryset)

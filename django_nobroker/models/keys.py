@@ -1,4 +1,4 @@
-"""The key of a job, and what it is about: texts that every database can hold."""
+"""Validates job keys and subjects, so that every database can store them."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ def subject_of(subject: Any) -> str | None:
             raise QueueError(f"The subject {subject!r:.80} has no primary key yet; save it first.")
         subject = f"{subject._meta.label_lower}:{subject.pk}"
     elif subject is not None and not isinstance(subject, str):
-        # The class of what a lazy object stands for, such as `request.user`.
+        # Unlike type(), __class__ sees through lazy objects such as `request.user`.
         kind = subject.__class__.__name__
         raise QueueError(f"subject must be a string or a saved model, not {kind}.")
     return checked_key(subject, "subject")

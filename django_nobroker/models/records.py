@@ -15,11 +15,11 @@ from ..fields import KeyField, RawTextField, UncheckedTimeField, UTCDateTimeFiel
 from .job import KEY_LENGTH, QUEUE_LENGTH, Job
 
 FORMAT_VERSION = 1
-# Seconds between the heartbeats of a worker, and after which one without a heartbeat is gone.
+# Seconds between heartbeats, and seconds without one before a worker counts as gone.
 HEARTBEAT_EVERY = 10.0
 GONE_AFTER = 3 * HEARTBEAT_EVERY
 LARGEST = 2**31 - 1
-# The sum for all jobs of one minute, which may be due since 1970: large, but finite.
+# Upper bound for a minute's summed seconds. Large, because jobs may have been due since 1970.
 MOST_SECONDS = 10**18
 
 
@@ -88,7 +88,7 @@ class WorkerQuerySet(models.QuerySet["WorkerProcess"]):
 
 
 class WorkerProcess(models.Model):
-    """A worker that is up. Only monitoring and the charts depend on this row, no recovery."""
+    """A running worker. Used for monitoring and charts only; recovery does not depend on it."""
 
     identity = KeyField(max_length=KEY_LENGTH, primary_key=True)
     name = KeyField(max_length=KEY_LENGTH, db_default="", blank=True)
@@ -102,7 +102,7 @@ class WorkerProcess(models.Model):
     heartbeat_at = UTCDateTimeField(db_default=Now())
     # No heartbeat is expected before this. Only a worker with a long poll interval sets it.
     quiet_until = UncheckedTimeField(null=True, blank=True)
-    # The sequence number of the batch of counts that it added last to the minutes and totals.
+    # Sequence number of the last batch of counts that it added to Minute and Total.
     charted = models.BigIntegerField(null=True, blank=True)
 
     objects = WorkerQuerySet.as_manager()

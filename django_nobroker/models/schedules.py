@@ -1,4 +1,4 @@
-"""The tables of periodic jobs. A job's key names its schedule and slot, so jobs have no column."""
+"""The tables of periodic jobs. A job's key encodes its schedule and slot, with no extra column."""
 
 from __future__ import annotations
 
@@ -27,32 +27,32 @@ class ScheduleQuerySet(models.QuerySet["Schedule"]):
 
 
 class Schedule(models.Model):
-    """A job that comes again and again: what to enqueue, and when."""
+    """A periodic job: what to enqueue, and when."""
 
     name = KeyField(max_length=NAME_LENGTH, primary_key=True)
-    # As in the row of its jobs.
+    # Copied to each job.
     queue = KeyField(max_length=QUEUE_LENGTH, db_default="default")
     task = KeyField(max_length=255, db_default="", blank=True)
     payload_text = RawTextField(db_column="payload")
     priority = models.SmallIntegerField(db_default=0)
-    # Null: that of the queue.
+    # Null: the queue's MAX_ATTEMPTS.
     max_attempts = models.SmallIntegerField(null=True, blank=True)
-    # One of the two.
+    # Exactly one of `every` and `cron` is set.
     every = models.IntegerField(null=True, blank=True)
     cron = KeyField(max_length=CRON_LENGTH, db_default="", blank=True)
     timezone = KeyField(max_length=ZONE_LENGTH, db_default="UTC")
     # Whether a slot also runs while the last job is unfinished.
     overlap = models.BooleanField(db_default=False)
     from_settings = models.BooleanField(db_default=False)
-    # Counts the changes of this row: a slot is taken by whoever changes the row that he has read.
+    # Optimistic lock: a worker claims a slot with an UPDATE conditional on the revision it read.
     revision = models.BigIntegerField(db_default=0)
     # Null while it is paused.
     next_at = UTCDateTimeField(null=True, blank=True)
     last_at = UTCDateTimeField(null=True, blank=True)
     last_job = models.BigIntegerField(null=True, blank=True)
     skipped = models.IntegerField(db_default=0)
-    # The last slot that was skipped, after an outage the first of them; and the job that was
-    # unfinished then, null if no worker was up.
+    # The last skipped slot (after an outage, the first missed one), and the unfinished job that
+    # caused the skip (null if no worker was up).
     skipped_at = UTCDateTimeField(null=True, blank=True)
     skipped_for = models.BigIntegerField(null=True, blank=True)
     paused_at = UTCDateTimeField(null=True, blank=True)
@@ -64,7 +64,7 @@ class Schedule(models.Model):
         db_table = "nobroker_schedule"
         verbose_name = _("periodic job")
         verbose_name_plural = _("periodic jobs")
-        # Who may view jobs sees them.
+        # Viewing requires `view_job`.
         default_permissions = ("add", "change", "delete")
         permissions = (
             ("pause_schedule", "Can pause and resume periodic jobs"),
@@ -98,12 +98,12 @@ class Schedule(models.Model):
 
     @property
     def when(self) -> str:
-        """When it is due, for people."""
+        """The schedule, formatted for display."""
         return f"every {self.every} s" if self.every else f"{self.cron} {self.timezone}"
 
     @property
     def payload(self) -> Any:
-        """What its jobs are about; raises SerializationError for broken JSON."""
+        """The decoded payload; raises SerializationError for broken JSON."""
         return payloads.decode(self.payload_text, lambda: f"payload of {self.name}")
 
     @property
@@ -113,13 +113,13 @@ class Schedule(models.Model):
 
 
 class PeriodicSetting(models.Model):
-    """The one row for the PERIODIC setting in force: that of the newest release that has run."""
+    """A single row for the active PERIODIC setting, from the newest release that has run."""
 
     id = models.SmallIntegerField(primary_key=True, db_default=1)
     fingerprint = KeyField(max_length=64)
     # The fingerprints of the settings that it replaced, the latest first.
     former = RawTextField(null=True, blank=True)
-    # Workers with this setting extend it. Until then none of the former settings comes back.
+    # No former setting is reapplied before this time. Workers with the active setting extend it.
     held_until = UTCDateTimeField(db_default=Now())
 
     class Meta:

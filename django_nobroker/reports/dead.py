@@ -1,4 +1,4 @@
-"""Dead letters, counted by what they failed with."""
+"""Dead letters, counted by error."""
 
 from __future__ import annotations
 

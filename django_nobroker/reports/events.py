@@ -12,7 +12,7 @@ from typing import Any, NamedTuple
 from ..models import SETTLED, Attempt, Job, State
 from .selection import select
 
-# Failed attempts of one job that are read, the latest.
+# Read only the latest N failed attempts of a job.
 MOST_ATTEMPTS = 50
 LOOKED_THROUGH = 5000
 _IN_ROW = (
@@ -47,7 +47,7 @@ def of_job(job: Job, attempts: list[Attempt]) -> list[Event]:
         Event(attempt.ended_at, "failed", *about, attempt.worker, attempt.error_class)
         for attempt in attempts
     ]
-    # A job ends with its last attempt, which may be written a moment later.
+    # The last attempt may be written just after the job's end, so sort the end last.
     found += _in_row([getattr(job, name) for name in _IN_ROW])
     return sorted(found, key=lambda event: (event.event in SETTLED, event.at))
 
@@ -66,7 +66,7 @@ def latest(alias: str, count: int, queue: str | None = None) -> list[Event]:
     """
     attempts = Attempt.objects.using(alias).order_by("-pk")
     if queue is not None:
-        # No index has the queue of an attempt: those of a queue are among the newest of all.
+        # Attempts have no index by queue, so scan only the newest LOOKED_THROUGH.
         before = attempts.values_list("pk", flat=True)[LOOKED_THROUGH : LOOKED_THROUGH + 1]
         attempts = attempts.filter(pk__gt=next(iter(before), 0), job__queue=queue)
     found: set[Event] = set()
@@ -81,7 +81,7 @@ def latest(alias: str, count: int, queue: str | None = None) -> list[Event]:
 
 
 def _in_row(row: Sequence[Any]) -> Iterator[Event]:
-    """Return the events that the row of a job tells, from its columns _IN_ROW."""
+    """Yield the events derived from a job's _IN_ROW columns."""
     pk, queue, task, state, worker, created_at, leased_at, finished_at = row
     about = (pk, queue, task)
     yield Event(created_at, "enqueued", *about)

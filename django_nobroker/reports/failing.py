@@ -1,7 +1,7 @@
-"""What fails at present: jobs that wait for another attempt after an error.
+"""Failing jobs: those that await a retry after an error.
 
-No index has them. They are among the jobs that are delayed, and among those of the latest failed
-attempts, which are few however many jobs wait.
+No index covers them. Candidates are the delayed jobs and the jobs of the latest failed attempts,
+which stay few however large the backlog is.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from ..models import Attempt, Job, State
 
 
 class Failing(NamedTuple):
-    """The condition for the jobs that fail at present, and whether some were not looked at."""
+    """The condition for failing jobs, and whether the scan limit was reached."""
 
     condition: Q
     is_cut: bool
@@ -25,9 +25,9 @@ class Failing(NamedTuple):
 def failing(alias: str, most: int | None = None) -> Failing:
     """Return which jobs wait for another attempt after an error.
 
-    Looks through the newest `most` delayed jobs and failed attempts; None: through all jobs.
+    Scans the newest `most` delayed jobs and failed attempts, or all jobs if `most` is None.
     """
-    # A job that a person has retried begins anew, and keeps its last error until it runs.
+    # A requeued job has 0 attempts but keeps its last error until it runs; it is not failing.
     has_failed = Q(attempts__gt=0) | Q(unknown_since__isnull=False)
     waiting = Job.objects.using(alias).filter(WrittenOut("state", (State.READY,)))
     failed = waiting.filter(has_failed).exclude(error_class="")

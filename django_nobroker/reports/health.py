@@ -21,7 +21,7 @@ MOST_NAMED = 10
 
 @dataclass(slots=True)
 class WorkerHealth:
-    """One worker and its last sign of life."""
+    """One worker and its last heartbeat."""
 
     identity: str
     name: str
@@ -35,7 +35,7 @@ class WorkerHealth:
 
 @dataclass(slots=True)
 class Health:
-    """What was found. Without an answer from the database everything but `problems` is empty."""
+    """The result of a health check. If the database is down, it has only `problems`."""
 
     database: str
     problems: list[str] = field(default_factory=list)
@@ -46,7 +46,7 @@ class Health:
     workers: list[WorkerHealth] = field(default_factory=list)
     # The queue whose first due job has waited longest, and for how many seconds.
     oldest_due: dict[str, Any] | None = None
-    # Queues with jobs that no worker which is up serves.
+    # Queues that have jobs but no live worker.
     unserved: list[str] = field(default_factory=list)
     # Periodic jobs whose time has come, and that no worker has enqueued.
     late: list[str] = field(default_factory=list)
@@ -58,7 +58,7 @@ class Health:
 
     @property
     def can_enqueue(self) -> bool:
-        """Whether this process can enqueue jobs, whatever becomes of them."""
+        """Whether this process can enqueue jobs, even if no worker would run them."""
         return self.format == FORMAT_VERSION
 
     def as_dict(self) -> dict[str, Any]:
@@ -67,7 +67,7 @@ class Health:
 
 
 def check(alias: str) -> Health:
-    """Look at the database and the workers. An error is a problem of the answer, and not raised."""
+    """Check the database and the workers. Errors are returned in `problems`, not raised."""
     health = Health(alias)
     try:
         health.format = formats.version(alias)

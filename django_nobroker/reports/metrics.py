@@ -1,4 +1,4 @@
-"""What Prometheus reads, in its text format: the queues and workers as the database has them.
+"""Queue and worker metrics from the database, in the Prometheus text format.
 
 Any process can answer, and all give the same numbers. The counters are in `Total`, where nothing is
 deleted, so they never fall.
@@ -17,12 +17,12 @@ from ..models import QueueControl, State, Total, WorkerProcess
 from . import schedules, stats
 
 CONTENT_TYPE = "text/plain; version=0.0.4; charset=utf-8"
-# Up to this many waiting jobs are counted in each priority of a queue, so that a scrape stays quick
-# beside a million of them.
+# Count up to N waiting jobs per queue and priority, so that a scrape stays fast with a large
+# backlog.
 MOST = 10_000
 # Up to this many queues have series of their own; the rest are summed up as OTHERS.
 MOST_QUEUES = 500
-# Not a valid queue name. Those need no escaping.
+# Cannot collide with a valid queue name. Queue names need no escaping in labels.
 OTHERS = "(others)"
 # The columns of Total, with the name of each counter and what it counts.
 COUNTERS = {
@@ -39,7 +39,7 @@ COUNTERS = {
     ),
 }
 
-# Labels as they are written, and the value.
+# (formatted labels, value)
 Sample = tuple[str, float]
 
 
@@ -128,8 +128,8 @@ def _totals(alias: str) -> dict[str, Mapping[str, Any]]:
 def _with_series(totals: Iterable[str], found: Iterable[Iterable[str]]) -> list[str]:
     """Return the queues that have series of their own.
 
-    Those in `totals` come first: a queue that joined or left the others later would take its counts
-    along, and a counter would fall. The rest have counters of 0, so that alerts see them rise.
+    Queues in `totals` come first: moving one into or out of OTHERS would make a counter decrease.
+    The rest start with counters of 0, so that alerts see their first increase.
     """
     known = sorted({queue for queues in found for queue in queues})
     queues = dict.fromkeys([*totals, *current().queues, *known])

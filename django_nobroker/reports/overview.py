@@ -25,7 +25,7 @@ from .stats import Hindrance, Waiting
 MOST = 100_000
 # Rates and mean times are those of the last 5 complete minutes.
 RECENT_MINUTES = 5
-# What a list of workers tells of each.
+# The columns of the worker list.
 WORKER = (
     "worker",
     "name",
@@ -57,7 +57,7 @@ class QueueOverview:
         return activity.total(self.hour[-RECENT_MINUTES - 1 : -1])
 
     def a_minute(self, what: str) -> float:
-        """Return how many jobs per minute were lately `done`, `failed` or `dead`."""
+        """Return the recent per-minute rate of `done`, `failed` or `dead`."""
         return float(getattr(self.recent, what)) / RECENT_MINUTES
 
 
@@ -100,7 +100,7 @@ def held_by(alias: str) -> dict[str, Holding]:
 
 
 def workers(alias: str) -> list[dict[str, Any]]:
-    """Return each worker that is known, and each other holder of leases, as a row of a list."""
+    """Return a row for each registered worker and each other lease holder."""
     held = held_by(alias)
     known: Any = WorkerProcess.objects.using(alias).annotate(now=Now()).order_by("identity")
     rows = [

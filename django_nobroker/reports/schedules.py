@@ -30,8 +30,8 @@ class ScheduleReport:
     last_job: int | None
     # The state of that job; None if it was deleted since.
     last_state: str | None
-    # How many slots have not run, the last of them, and the job that was unfinished then: None if
-    # no worker was up.
+    # The number of skipped slots, the last one, and the unfinished job that caused the skip (None
+    # if no worker was up).
     skipped: int
     skipped_at: datetime | None
     skipped_for: int | None
@@ -54,7 +54,7 @@ def late(alias: str) -> list[str]:
 
 
 def is_late(schedule: Any) -> bool:
-    """Return whether a slot waits for a worker, for a schedule that `with_last` returned."""
+    """Return whether the next slot is overdue. The schedule must come from `with_last`."""
     if schedule.next_at is None:
         return False
     return bool((schedule.now - schedule.next_at).total_seconds() > LATE_AFTER)

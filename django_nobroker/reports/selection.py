@@ -1,4 +1,4 @@
-"""Finds jobs by what a person knows of them, each state by the index that holds it."""
+"""Selects jobs by id, key or filters, using the index of each state."""
 
 from __future__ import annotations
 
@@ -19,9 +19,9 @@ from .failing import failing
 
 DELAYED = "delayed"
 FAILING = "failing"
-# What people ask for: the states, and two parts of those that are ready.
+# Choices of the state filter: the states, and two subsets of `ready`.
 STATES = (*State.values, DELAYED, FAILING)
-# What is listed of a job: nothing large.
+# Columns fetched for a list; no large ones.
 LISTED = (
     "id",
     "state",
@@ -77,15 +77,15 @@ def _in_state(alias: str, state: str | None) -> JobQuerySet:
 
 
 def listed(jobs: JobQuerySet, limit: int) -> Iterator[dict[str, Any]]:
-    """Return what is listed of the first `limit` jobs, with the short name of their error."""
+    """Yield the LISTED columns of the first `limit` jobs, with the error's short name."""
     for row in jobs.values(*LISTED)[:limit].iterator():
         yield {**row, "error": row["error_class"].rpartition(".")[2]}
 
 
 def named(alias: str, names: Iterable[str], queue: str | None = None) -> list[int]:
-    """Return the ids of jobs that are named by id or key; raise JobNotFound for the first missing.
+    """Resolve ids or keys to job ids; raise JobNotFound for the first missing one.
 
-    A number is an id before it is a key. A key that several queues have needs `queue`.
+    A number is tried as an id first. A key that exists in several queues needs `queue`.
     """
     return [_named(alias, name, queue) for name in names]
 

@@ -43,7 +43,7 @@ class Obstacle:
     why: Why
     when: datetime | None = None
     who: str = ""
-    # More than MOST_AHEAD if there are more.
+    # Capped at MOST_AHEAD + 1.
     ahead: int = 0
 
 

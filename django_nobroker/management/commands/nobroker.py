@@ -22,7 +22,7 @@ PREFIX = "nobroker_"
 
 
 class Usual(BaseCommand):
-    """A command with the options of all commands, and no other."""
+    """A command with only Django's standard options."""
 
     requires_system_checks: list[str] = []
 
@@ -33,7 +33,7 @@ class Command(BaseCommand):
     help = "Shows and changes the jobs of all queues. `nobroker VERB --help` explains a verb."
     requires_system_checks: list[str] = []
 
-    # The verb of a command line, if it comes first: the others need not be loaded.
+    # The verb, if it is the first argument: then only its module is imported.
     named = ""
 
     def run_from_argv(self, argv: list[str]) -> None:
@@ -61,19 +61,19 @@ class Command(BaseCommand):
 
     def handle(self, *args: Any, **options: Any) -> None:
         command = self.verbs[options.pop("verb")]
-        # Only the options of some commands have it.
+        # Only commands with system checks define this option.
         options.setdefault("skip_checks", False)
         command._called_from_command_line = getattr(self, "_called_from_command_line", False)
         try:
             command.execute(*args, **options)
         except (DatabaseError, ConnectionDoesNotExist):
-            # Not every command asks first whether the database and its tables are there.
+            # Not every command checks the database and its tables first.
             require_database(sql.database(options.get("database")))
             raise
 
 
 def found(named: str = "") -> dict[str, Any]:
-    """Return a command for each verb, or for one that is named."""
+    """Return the commands by verb; only `named` if that is a verb."""
     modules = {
         module.name.removeprefix(PREFIX): f"{package.__name__}.{module.name}"
         for package in (commands, verbs)

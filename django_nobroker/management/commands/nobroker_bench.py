@@ -21,7 +21,7 @@ from django_nobroker.bench.rounds import Findings, run
 from django_nobroker.exceptions import QueueError
 from django_nobroker.management.database import BAD_USAGE, NO_DATABASE
 
-# What a shell makes of a program that a signal has ended.
+# By shell convention, the exit code after a signal is 128 + its number.
 SIGNALLED = 128
 SIZES = ("rounds", "jobs", "rows", "snapshot_jobs", "memory_jobs")
 

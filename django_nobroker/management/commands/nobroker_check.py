@@ -1,4 +1,4 @@
-"""manage.py nobroker_check: before a deploy, what of the queued jobs this release could not run."""
+"""manage.py nobroker_check: before a deploy, list queued jobs that this release cannot run."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ FOUND = 1
 
 
 class Command(BaseCommand):
-    """Parse, look, render."""
+    """Parse, check, render."""
 
     help = (
         "Lists queued jobs whose task is gone from this release, or whose arguments no longer fit "
@@ -30,7 +30,7 @@ class Command(BaseCommand):
         if not tasks.SUPPORTED:
             raise CommandError("Tasks need Django 6.0 or newer.", returncode=BAD_USAGE)
         alias = sql.database(options["database"])
-        # It is for the new code before a deploy, which also migrates.
+        # This runs before the deploy, so the new migrations may not be applied yet.
         require_database(alias, newest=False)
         jobs = 0
         for found in readiness.unrunnable(alias):

@@ -35,11 +35,10 @@ from django_nobroker.worker.supervisor import Parent, Supervisor
 
 logger = logging.getLogger("django_nobroker")
 
-# The exit codes after a handler that ignored its time limit, and after a part of the worker that
-# stood still.
+# Exit codes: a handler ignored its time limit; a part of the worker stalled.
 STUCK = 6
 STOOD_STILL = 7
-# Seconds that a worker has to end when a part of it stands still.
+# Seconds before a stalled worker is forced to exit.
 LEAVE_WITHIN = 20.0
 # Seconds that a worker has to stop before --reload starts another.
 STOP_FOR = 5.0
@@ -145,7 +144,7 @@ class Command(BaseCommand):
             parent.watch(worker)
         require_database(worker.alias)
         if options["verbosity"]:
-            # Not before a signal would be heeded: what reads the line may send one at once.
+            # Print only once signal handlers are installed: a reader may send a signal at once.
             worker.on_start = lambda: self._announce(worker)
         warn_of_unknown_queues(worker)
         # A restart of --reload ends the process while the worker is on another thread.
@@ -160,7 +159,7 @@ class Command(BaseCommand):
         self._leave_behind(worker, STUCK if worker.limit_was_ignored else 0)
 
     def _work_until_reload(self, **options: Any) -> None:
-        """Work in the process that Django's reloader starts anew after each change."""
+        """Run the worker in the child process of Django's autoreloader."""
         try:
             self.handle(**options)
         except CommandError as error:
@@ -211,15 +210,15 @@ class Command(BaseCommand):
             raise
 
     def _leave_behind(self, worker: Worker, code: int) -> None:
-        """End the process now if it would otherwise wait for handlers that were given up."""
+        """Exit now if the process would otherwise wait for abandoned handlers."""
         if worker.gave_up and self._is_program:
             leave(code)
 
     @property
     def _is_program(self) -> bool:
-        """Whether this process is the worker's own: not that of call_command() or of --reload.
+        """Whether the worker owns this process; false under call_command() and --reload.
 
-        The latter has its own exit codes, and runs the worker on another thread.
+        The autoreloader has its own exit codes, and runs the worker on another thread.
         """
         is_main = threading.current_thread() is threading.main_thread()
         return is_main and getattr(self, "_called_from_command_line", False)
@@ -272,7 +271,7 @@ def names(text: str) -> list[str]:
 
 
 def stop_and_wait(worker: Worker) -> None:
-    """Give back what a worker runs, so that it need not wait for the end of its lease."""
+    """Stop the worker and release its jobs, so that they need not wait for lease expiry."""
     worker.stop(at_once=True)
     until = monotonic() + STOP_FOR
     while worker.is_running and monotonic() < until:
@@ -282,7 +281,7 @@ def stop_and_wait(worker: Worker) -> None:
 def number_of_processes(text: str) -> int:
     """Return how many processes an option asks for."""
     if text == "auto":
-        # Those that this process may use, where the system tells.
+        # Respect CPU affinity where the platform supports it.
         cores = getattr(os, "sched_getaffinity", lambda pid: range(os.cpu_count() or 1))
         return len(cores(0))
     if not text.isdecimal() or int(text) < 1:
@@ -291,7 +290,7 @@ def number_of_processes(text: str) -> int:
 
 
 def show_log(verbosity: int) -> None:
-    """Print the queue's log unless the project's LOGGING has made other arrangements."""
+    """Log to stderr unless the project's LOGGING already provides a handler."""
     logger = logging.getLogger("django_nobroker")
     if logger.hasHandlers() or verbosity == 0:
         return
@@ -302,7 +301,7 @@ def show_log(verbosity: int) -> None:
 
 
 def keep_open(*streams: TextIO | None) -> None:
-    """Let no handler close what the log is written to, for all others and the worker itself."""
+    """Keep job handlers from closing the streams that the whole process logs to."""
     for stream in streams:
         if stream is not None:
             stream.close = stream.flush  # type: ignore[method-assign]

@@ -14,7 +14,7 @@ from django_nobroker.models import UNFINISHED, Job
 
 
 class Command(Verb):
-    """Show what waits, ask, cancel it, and write whose database it is."""
+    """List unfinished jobs, confirm, cancel them, and record the new environment."""
 
     help = (
         "Lets workers run jobs in a database that was copied from another ENVIRONMENT. First it "

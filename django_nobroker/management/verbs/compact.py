@@ -12,7 +12,7 @@ from django_nobroker.reports import selection
 
 
 class Command(Verb):
-    """Ask, delete, say what it gave."""
+    """Confirm, delete, report the space reclaimed."""
 
     help = (
         "Deletes done and cancelled jobs now, and returns their space to the database. Workers "

@@ -1,4 +1,4 @@
-"""nobroker dlq: the dead letters: what failed for good, and its second chance or its end."""
+"""nobroker dlq: list, requeue or delete dead letters."""
 
 from __future__ import annotations
 

@@ -29,7 +29,7 @@ from django_nobroker.tasks.signatures import check_arguments
 # Jobs that are in memory at a time.
 BATCH = 500
 CSV = {".csv": True, ".tsv": True, ".jsonl": False, ".ndjson": False, ".json": False}
-# Of a task: positional ones, and those by name.
+# A task's args and kwargs.
 Arguments = tuple[list[Any], dict[str, Any]]
 # The id of a job, its queue, and whether it is new.
 Written = tuple[Any, str, bool]
@@ -146,7 +146,7 @@ class Command(Verb):
             raise QueueError("--args takes a list, '[1, 2]', and --kwargs an object, '{\"a\": 1}'.")
         return args, kwargs
 
-    # Where they are written
+    # Writers
 
     def _queue(self, alias: str, options: dict[str, Any]) -> Write:
         queue = Queue(options["queue"] or "default", using=alias)
@@ -162,7 +162,7 @@ class Command(Verb):
         return write
 
     def _task(self, alias: str, options: dict[str, Any]) -> tuple[str, Write]:
-        """Return the database of the task's jobs, and what writes them."""
+        """Return the task's database alias, and a function that enqueues it."""
         if not tasks.SUPPORTED:
             raise CommandError("Tasks need Django 6.0 or newer.", returncode=BAD_USAGE)
         from django.tasks.exceptions import InvalidTask
@@ -255,7 +255,7 @@ class Command(Verb):
 
 
 def decoded(text: str, name: str, hint: str = "") -> Any:
-    """Return the value of an argument; raise QueueError if it is no JSON."""
+    """Decode a JSON argument; raise QueueError if it is invalid."""
     try:
         return payloads.decode(text, lambda: name)
     except ValueError as error:
@@ -263,7 +263,7 @@ def decoded(text: str, name: str, hint: str = "") -> Any:
 
 
 def call_of(value: Any) -> Arguments:
-    """Return the arguments that a line holds: a list has them in order, an object by name."""
+    """Return (args, kwargs) for a line: a list is positional, an object is keywords."""
     if isinstance(value, dict):
         return [], value
     return (value if isinstance(value, list) else [value]), {}

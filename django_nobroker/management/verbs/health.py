@@ -13,13 +13,13 @@ from django_nobroker.reports import health
 
 
 class Command(Verb):
-    """Look, print, and end with 1 if there is a problem."""
+    """Check, print, and exit with 1 if there is a problem."""
 
     help = (
         "Says whether jobs can run: the database, its tables, the workers, the oldest due job and "
         "queues without a worker. Exit code 1 if there is a problem."
     )
-    # What is missing is a problem like others, and --json tells it too.
+    # Missing tables are reported like any other problem, also with --json.
     needs_tables = False
 
     def run(self, alias: str, options: dict[str, Any]) -> None:
@@ -34,7 +34,7 @@ class Command(Verb):
 
 
 def lines(known: dict[str, Any]) -> Iterator[str]:
-    """Return what was found, for people; the problems are the error of the command."""
+    """Yield the report's lines, except the problems, which go into the CommandError."""
     for name, value in known.items():
         if name == "problems" or value in (None, [], ""):
             continue
@@ -45,7 +45,7 @@ def lines(known: dict[str, Any]) -> Iterator[str]:
 
 
 def told(value: Any) -> str:
-    """Return a value, or those that an object has, with their names."""
+    """Format a value; a dictionary becomes "name value" pairs."""
     if isinstance(value, bool):
         return "yes" if value else "no"
     if isinstance(value, dict):

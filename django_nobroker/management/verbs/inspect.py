@@ -13,13 +13,13 @@ from django_nobroker.management.selecting import add_limit, warn_of_unknown
 from django_nobroker.reports import events
 from django_nobroker.reports.events import Event
 
-# Seconds between two looks, and the events that each finds again or anew.
+# With --follow: seconds between polls, and events fetched per poll.
 EVERY = 1.0
 AGAIN = 500
 
 
 class Command(Verb):
-    """Print the latest events, and with --follow those that come."""
+    """Print the latest events; with --follow, poll for new ones."""
 
     help = (
         "Prints the latest events, one a line, the oldest first: jobs that were enqueued, leased, "
@@ -41,10 +41,10 @@ class Command(Verb):
         seen = set(found)
         while options["follow"]:
             time.sleep(EVERY)
-            # Older ones come back where newer ones were deleted.
+            # Skip old events that re-enter the window when newer ones are deleted.
             since = found[0].at if len(found) >= AGAIN else None
             found = events.latest(alias, AGAIN, options["queue"])
-            # Transactions may commit in another order than that of their times.
+            # Transactions may commit out of timestamp order.
             new = [event for event in found if event not in seen]
             self._print([event for event in new if since is None or event.at >= since])
             seen = set(found)

@@ -1,4 +1,4 @@
-"""nobroker pause: let workers start nothing more of a queue."""
+"""nobroker pause: stop workers from starting a queue's jobs."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ class Command(Verb):
 
 
 def user() -> str:
-    """Return the name of who runs this; containers may have none."""
+    """Return the OS user name, or "" if there is none, as in some containers."""
     try:
         return getpass.getuser()[:190]
     except (ImportError, KeyError, OSError):

@@ -11,7 +11,7 @@ from django_nobroker.management.base import NOT_DONE, Verb, counted
 
 
 class Command(Verb):
-    """End them, say what became of the jobs."""
+    """Reap expired leases, and report the outcome."""
 
     help = (
         "Takes back the jobs of dead workers, once their leases have expired. Workers do so by "
@@ -32,7 +32,7 @@ class Command(Verb):
 
 
 def told(ready: list[int], dead: list[int]) -> str:
-    """Return what became of the jobs; dead ones by their ids."""
+    """Return a summary, with the ids of dead jobs."""
     if not (ready or dead):
         return "No lease has expired."
     text = f"{counted(len(ready))} went back to the queue."

@@ -1,4 +1,4 @@
-"""nobroker schedules: the periodic jobs, and how they go."""
+"""nobroker schedules: list the periodic jobs and their status."""
 
 from __future__ import annotations
 

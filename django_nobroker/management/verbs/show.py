@@ -112,7 +112,7 @@ class Sight:
         self._words = masks.words_of(job.payload_text, self._keys)
 
     def value(self, text: str | None) -> Any:
-        """Return the value of a JSON text, or a text that is none."""
+        """Return the decoded and masked JSON, or the masked text if it is invalid."""
         if text is None or self._words is None or payloads.is_too_deep(text):
             return self.text(text)
         try:
@@ -121,7 +121,7 @@ class Sight:
             return self.text(text)
 
     def text(self, text: str | None) -> str | None:
-        """Return a text that may repeat the payload."""
+        """Return the text with the payload's secrets masked."""
         if not text or not self._keys:
             return text
         return masks.MASK if self._words is None else masks.hide(text, self._words)
@@ -138,7 +138,7 @@ def reason(job: Job, found: Obstacle) -> str:
 
 
 def lines(known: dict[str, Any]) -> Iterator[str]:
-    """Return what is known of a job, for people."""
+    """Yield the lines of the text output."""
     yield (
         f"Job {known['id']} in queue {known['queue']}: {known['state']}, "
         f"{known['attempts']} of {known['max_attempts']} attempts"
