@@ -100,7 +100,7 @@ class Child:
         is_short = now - self._started_at < SETTLED_AFTER and not is_planned
         self._pause = min(max(2 * self._pause, FIRST_PAUSE), LONGEST_PAUSE) if is_short else 0.0
         self.starts_at = now + self._pause
-        self._process = None
+        self._process = self.heard_at = None
         if self._socket is not None:
             self._socket.close()
         return code

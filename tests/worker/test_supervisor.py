@@ -6,7 +6,7 @@ from unittest import mock
 from django.test import SimpleTestCase, tag
 
 from django_nobroker.clock import monotonic
-from django_nobroker.worker.supervisor import Child, Supervisor
+from django_nobroker.worker.supervisor import SILENT_FOR, Child, Supervisor
 
 
 @tag("any-database")
@@ -22,6 +22,18 @@ class ExitCodeTests(SimpleTestCase):
             supervisor._told = 1
             with self.subTest(ends):
                 self.assertEqual(supervisor.run(), expected)
+
+
+@tag("any-database")
+class SilenceTests(SimpleTestCase):
+    def test_a_child_that_has_ended_is_not_reported_as_hanging(self):
+        supervisor = Supervisor(1, replaces=False)
+        [child] = supervisor._children
+        child._process = mock.Mock(poll=lambda: 0)
+        child.heard_at = monotonic() - 2 * SILENT_FOR
+        with self.assertNoLogs("django_nobroker"):
+            supervisor._turn()
+            supervisor._turn()
 
 
 @tag("any-database")
