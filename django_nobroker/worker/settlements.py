@@ -170,7 +170,9 @@ class SettlementWriter:
         A success still counts if nothing but leases and expiries has happened to the job since.
         """
         if (verdict := self._written_before(one)) is not None:
-            one.verdict, one.error = verdict, None
+            if verdict is not one.verdict:
+                # The handler settled the job itself: what it raised afterwards does not count.
+                one.verdict, one.error = verdict, None
             return Status.SETTLED
         if one.verdict.move is moves.ACK:
             if settle.ack_late(self._alias, one.verdict, skip_locked=self.skips_locked):

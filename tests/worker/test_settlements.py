@@ -181,7 +181,8 @@ class UnheardTests(Quiet, TransactionTestCase):
         self.assertEqual(calls, [{held.job.id}, set()])
         self.assertNotIn("too late", "\n".join(log.output))
         self.assertEqual((bench.ledger.stats.lost_leases, len(bench.holdings)), (0, 0))
-        [(_, verdict, _)] = bench.finished
+        [(_, verdict, reported)] = bench.finished
+        self.assertIs(reported, error)
         return verdict.move.name, bench.ledger.stats
 
     def test_each_outcome(self):
