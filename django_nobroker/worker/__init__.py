@@ -180,8 +180,7 @@ class Worker:
         context = Context(
             self.alias, self._process(), self.options, self._handlers, self._queue_options
         )
-        context.on_beat, context.on_standstill = self.on_beat, self.on_standstill
-        crew = self._crew = Crew(context)
+        crew = self._crew = Crew(context, self.on_beat, self.on_standstill)
         if self._stop_asked:
             context.stop()
         try:

@@ -45,10 +45,6 @@ class Context:
         reader = LaneReader(alias, options.queues, self.paused, self.speedups.watermarks)
         readings = self.speedups.readings(reader.read_all, reader.read_some)
         self.lanes = Lanes(options, readings, self.speedups.peers)
-        # Called by the main thread several times a second.
-        self.on_beat: Callable[[], None] = lambda: None
-        # Called by the main thread before the worker ends because a part of it stands still.
-        self.on_standstill: Callable[[], None] = lambda: None
         # Whether the keeper has finished its first beat, in which it enqueues due periodic jobs.
         self.has_kept = False
         self.is_stopping = False

@@ -51,8 +51,13 @@ class Crew:
     every signal, whatever a connection is waiting for.
     """
 
-    def __init__(self, context: Context) -> None:
+    def __init__(
+        self, context: Context, on_beat: Callable[[], None], on_standstill: Callable[[], None]
+    ) -> None:
         self.context = context
+        # See the attributes of Worker with these names.
+        self._on_beat = on_beat
+        self._on_standstill = on_standstill
         self.holdings = context.holdings
         self.ledger = context.ledger
         self._announcer = Announcer(context)
@@ -112,11 +117,11 @@ class Crew:
     def _watch(self, seconds: float = NAP) -> None:
         """Wait a moment, and do what other threads cannot do while they are blocked."""
         self.context.stop_event.wait(seconds)
-        self.context.on_beat()
+        self._on_beat()
         standstill = self._standstill_watch.check(cut_overdue())
         if standstill is not None:
             # Before crash(), which logs: logging may be what hangs.
-            self.context.on_standstill()
+            self._on_standstill()
             self.context.crash(standstill)
         self._announcer.warn_if_stuck()
         self._release_waiting()
