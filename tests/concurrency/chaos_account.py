@@ -2,6 +2,7 @@
 
 import collections
 import itertools
+import math
 from dataclasses import dataclass
 
 from django.contrib.admin.models import LogEntry
@@ -28,7 +29,9 @@ class Kill:
     """What ended a process: when it came, and when the process was gone at the latest."""
 
     time: float
-    gone: float
+    # Only for a worker that has to end by itself. Between a fatal signal and its effect, other
+    # threads may still finish jobs.
+    gone: float = math.inf
 
 
 class Account:

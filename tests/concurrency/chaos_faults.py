@@ -102,8 +102,7 @@ class WorkerFaults:
             self.test.note(f"{pid} is killed, which has a parent")
             with suppress(ProcessLookupError):
                 os.kill(pid, signal.SIGKILL)
-                now = time.time()
-                self.killed[pid] = Kill(now, now)
+                self.killed[pid] = Kill(time.time())
             return
         self.test.note(f"{pid} stands still for {seconds:.1f} s")
         with suppress(ProcessLookupError):
@@ -122,12 +121,11 @@ class WorkerFaults:
     def kill(self, worker):
         self.test.note(f"{worker.process.pid} is killed")
         worker.kill()
-        # Afterwards: until then it may have finished another job.
         now = time.time()
         # Without their parent the children have a while to end, once they have noticed.
         gone = now + ORPHANED_FOR + REFUSED_FOR
         killed = dict.fromkeys(self.children([worker]), Kill(now, gone))
-        killed[worker.process.pid] = Kill(now, now)
+        killed[worker.process.pid] = Kill(now)
         # Some of its children may have been killed before.
         self.killed = killed | self.killed
 

@@ -61,8 +61,7 @@ class ChaosTests(ProcessTestCase):
         memory = workers.most_memory()
         codes, bad = workers.end_all()
         crashes = {
-            int(pid): Kill(float(moment), float(moment))
-            for pid, moment in map(str.split, self.marks("crashes"))
+            int(pid): Kill(float(moment)) for pid, moment in map(str.split, self.marks("crashes"))
         }
         killed = workers.killed | crashes
         marks = self.marks("runs")
