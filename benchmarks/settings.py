@@ -5,6 +5,7 @@ BENCHMARK_NAME      the name of the database, or the path of the file
 BENCHMARK_APP       the app that is measured
 BENCHMARK_BACKEND   the backend for Django's tasks, if it has one
 BENCHMARK_NOBROKER  JSON: settings of django-nobroker, beside the handlers
+BENCHMARK_LOGGING   "default" leaves the logging as a new project has it
 """
 
 import json
@@ -37,5 +38,7 @@ LOGGING = {
     # Django's own says INFO, and logs a line when a task begins and when it ends.
     "loggers": {"django": {"level": "ERROR"}},
 }
+if env("BENCHMARK_LOGGING") == "default":
+    LOGGING = {}
 SECRET_KEY = "for the benchmarks only"
 USE_TZ = True

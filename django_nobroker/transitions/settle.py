@@ -67,7 +67,7 @@ class Verdict:
 
 def acked(job: Job, result: str | None = None, *, forget: bool = False) -> Verdict:
     """Leased -> done; `forget` deletes the row instead."""
-    return Verdict(job, ACK, values={"result": result}, forget=forget)
+    return Verdict(job, ACK, None, {"result": result}, forget)
 
 
 def nacked(job: Job, failure: Failure, delay: float, *, losses: int = 0) -> Verdict:

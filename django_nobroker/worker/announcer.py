@@ -18,8 +18,9 @@ from ..clock import monotonic
 from ..logs import about
 from ..models import Job
 from ..signals import job_enqueued
+from ..sql import Move
 from ..tasks import SUPPORTED
-from ..tasks.signals import LOG_OF_TASKS, is_received
+from ..tasks.signals import is_received, is_written
 from ..transitions import moves, settle
 from ..transitions.sweep import error_of
 from . import sentry
@@ -50,16 +51,21 @@ TRIES = 5
 logger = logging.getLogger("django_nobroker")
 
 
-def is_announced(held: Held, outcome: settle.Verdict | None) -> bool:
-    """Return whether a task has ended for good, and anybody would receive the signal or log it."""
-    if held.is_forwarded and (outcome is None or outcome.move is moves.ACK):
-        # It goes on at the other backend.
-        return False
-    if outcome is None:
-        return is_received(task_finished)
-    if outcome.move not in LEVELS:
-        return False
-    return LOG_OF_TASKS.isEnabledFor(LEVELS[outcome.move]) or is_received(task_finished)
+def announced_tasks(finished: Sequence[Finished]) -> list[Finished]:
+    """Return the tasks that have ended for good, if anybody would receive the signal or log it."""
+    if not SUPPORTED:
+        # A worker on Django 5.2 ends the expired leases of tasks too.
+        return []
+    wanted: list[Move | None] = [*LEVELS, None]
+    if not is_received(task_finished):
+        wanted = [move for move, level in LEVELS.items() if is_written(level)]
+    found = []
+    for held, outcome, error in finished:
+        move = None if outcome is None else outcome.move
+        # A task that was forwarded goes on at the other backend.
+        if move in wanted and held.job.task and (move is moves.BURY or not held.is_forwarded):
+            found.append((held, outcome, error))
+    return found
 
 
 class Announcer:
@@ -93,18 +99,13 @@ class Announcer:
         if is_heard():
             for held, outcome, error in finished:
                 news += events(held.job, outcome, error)
-        news += [one for one in finished if one[0].job.task and is_announced(*one[:2])]
+        news += announced_tasks(finished)
         self._put_news(news)
 
     def put_expired(self, reaped: Sequence[settle.Verdict]) -> None:
         """Have it announced what became of jobs whose worker vanished."""
         news: list[Finished | Event] = list(events_of_expired(reaped)) if is_heard() else []
-        for outcome in reaped:
-            # A worker on Django 5.2 ends the leases of tasks too.
-            if SUPPORTED and outcome.job.task:
-                held = self._as_held(outcome.job)
-                if is_announced(held, outcome):
-                    news.append((held, outcome, error_of(outcome)))
+        news += announced_tasks([(self._as_held(one.job), one, error_of(one)) for one in reaped])
         self._put_news(news)
 
     def put_enqueued(self, jobs: Sequence[Job]) -> None:

@@ -38,6 +38,8 @@ STRAYS_EVERY = 1.0
 # up to LONGEST_BACKOFF.
 FIRST_BACKOFF = 0.1
 LONGEST_BACKOFF = 1.0
+# The handler of a task's job until the feeder has looked the task up.
+UNASSIGNED = NoHandler("")
 
 
 class NeedsFreeSlot(Exception):
@@ -233,19 +235,8 @@ class Claimer:
             traced=telemetry.is_on(),
         )
         jobs = transitions.lease(self.alias, claim)
-        solo = lane.solo
-        self._holdings.add(
-            [
-                Held(
-                    job,
-                    handler or NoHandler(job.task),
-                    options,
-                    deadline=deadline,
-                    solo=solo,
-                )
-                for job in jobs
-            ]
-        )
+        runnable, solo = handler or UNASSIGNED, lane.solo
+        self._holdings.add([Held(job, runnable, options, deadline, solo) for job in jobs])
         if jobs:
             self._record(lane, jobs)
         elif not free and self._is_last_attempt(claim):

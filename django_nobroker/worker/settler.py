@@ -315,7 +315,7 @@ def log_lost(held: Held, outcome: settle.Verdict, seconds: float) -> None:
         "%s: %s by %s came too late, after %.1f s: its lease was lost. Nothing changed.",
         held.job,
         outcome.move.name,
-        held.handler.name,
+        held.job.task or held.handler.name,
         seconds,
         extra=about(held.job),
     )

@@ -32,12 +32,13 @@ class Senders(dict[str, type]):
         return self[alias]
 
 
-def log_state(signal: Any, job: Job, state: str, error: BaseException | None = None) -> None:
-    """Write the line that Django's own receiver of a signal writes, without the signal."""
+def log_state(signal: Any, job: Job, state: str, error: BaseException | None = None) -> bool:
+    """Log the line of Django's own receiver, without the signal; return False if it has none."""
     level = logging.ERROR if state == FAILED else logging.INFO
-    if is_logged(signal, level):
-        line = "Task id=%s path=%s state=%s"
-        LOG_OF_TASKS.log(level, line, job.id, job.task, state, exc_info=error)
+    if not is_logged(signal, level):
+        return False
+    LOG_OF_TASKS.log(level, "Task id=%s path=%s state=%s", job.id, job.task, state, exc_info=error)
+    return True
 
 
 def send_signal(signal: Any, sender: type, result: Any) -> None:

@@ -57,8 +57,10 @@ class TaskHandler:
     # Whether it was logged that the arguments of some job do not fit.
     is_misfit_logged: bool = False
     # Calls that are known to fit: the number of positional arguments, and the names of the others.
-    _fitting: set[tuple[int, frozenset[str]]] = field(default_factory=set)
+    _fitting: set[tuple[object, ...]] = field(default_factory=set)
     _senders: Senders = field(default_factory=Senders)
+    # The time of the last claim whose tasks need no log line: that is checked once per claim.
+    _unlogged_claim: float | None = None
 
     @property
     def function(self) -> Callable[..., Any]:
@@ -84,7 +86,8 @@ class TaskHandler:
         call = read_call(held)
         self._bind(held, call)
         if not (self.task.takes_context or is_received(task_started) or is_received(task_finished)):
-            log_state(task_started, held.job, "RUNNING")
+            if held.leased_at != self._unlogged_claim:
+                self._log_start(held)
             return call.args, call.kwargs
         try:
             # After a failed attempt this reads the earlier ones from the database.
@@ -112,12 +115,16 @@ class TaskHandler:
                 value.close()
             raise
 
+    def _log_start(self, held: Held) -> None:
+        if not log_state(task_started, held.job, "RUNNING"):
+            self._unlogged_claim = held.leased_at
+
     @cached_property
     def _signature(self) -> inspect.Signature:
         return tasks.signature_of(self.task)
 
     def _bind(self, held: Held, call: calls.Call) -> None:
-        shape = (len(call.args), frozenset(call.kwargs))
+        shape = (len(call.args), *call.kwargs)
         if shape in self._fitting:
             return
         try:

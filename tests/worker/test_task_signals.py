@@ -1,10 +1,12 @@
 """Django's signals of tasks, as a worker sends them."""
 
 import logging
+from logging.handlers import BufferingHandler
 from unittest import mock, skipUnless
 
 from django.contrib.auth.models import Group
 from django.test import TestCase, TransactionTestCase
+from django.utils.log import RequireDebugTrue
 
 from django_nobroker import Queue, transitions
 from django_nobroker.models import Job
@@ -17,6 +19,9 @@ if SUPPORTED:
 
     from django_nobroker.tasks import results
     from tests import task_samples as samples
+
+# From before the tests of Sentry, which replaces it for good.
+CALL_HANDLERS = logging.Logger.callHandlers
 
 
 class SignalMixin(Quiet):
@@ -152,3 +157,50 @@ class ThreadedSignalTests(SignalMixin, TransactionTestCase):
             samples.add.enqueue(1)
         self.assertEqual(drain().succeeded, 3)
         self.assertFalse(Group.objects.exists())
+
+
+@skipUnless(SUPPORTED, "django.tasks came with Django 6.0")
+class DefaultLoggingTests(TestCase):
+    """Django enables INFO, and by default shows it only with DEBUG."""
+
+    BOTH = ["RUNNING", "SUCCESSFUL"]
+
+    def setUp(self):
+        self.log = logging.getLogger("django.tasks")
+        self.console = BufferingHandler(10)
+        self.console.addFilter(RequireDebugTrue())
+        handlers = [self.console, logging.NullHandler(logging.ERROR)]
+        self.enterContext(mock.patch.object(logging.getLogger("django"), "handlers", handlers))
+        self.enterContext(mock.patch.object(logging.root, "handlers", []))
+        self.enterContext(mock.patch.object(logging.Logger, "callHandlers", CALL_HANDLERS))
+
+    def records(self):
+        """Run a task; return the states for which a record was created."""
+        samples.add.enqueue(1)
+        with mock.patch.object(self.log, "handle", wraps=self.log.handle) as handle:
+            self.assertEqual(drain().succeeded, 1)
+        return [call.args[0].args[-1] for call in handle.call_args_list]
+
+    def test_no_record_is_created_that_nobody_gets(self):
+        self.assertTrue(self.log.isEnabledFor(logging.INFO))
+        self.assertEqual(self.records(), [])
+
+    def test_the_console_with_debug(self):
+        with self.settings(DEBUG=True):
+            self.assertEqual(self.records(), self.BOTH)
+        self.assertEqual(len(self.console.buffer), 2)
+
+    def test_a_handler_of_the_root_logger(self):
+        logging.root.addHandler(BufferingHandler(10))
+        self.assertEqual(self.records(), self.BOTH)
+        with mock.patch.object(self.log, "propagate", False):
+            self.assertEqual(self.records(), [])
+
+    def test_a_filter_that_comes_first(self):
+        for owner in (self.log, self.console):
+            with self.subTest(owner), mock.patch.object(owner, "filters", [bool, *owner.filters]):
+                self.assertEqual(self.records(), self.BOTH)
+
+    def test_an_error_tracker_that_patches_logging(self):
+        with mock.patch.object(logging.Logger, "callHandlers", lambda logger, record: None):
+            self.assertEqual(self.records(), self.BOTH)
