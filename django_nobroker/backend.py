@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Iterable, Mapping, Sequence
-from contextlib import nullcontext
 from typing import TYPE_CHECKING, Any
 
 from asgiref.sync import sync_to_async
@@ -15,7 +14,6 @@ from django.apps import apps
 from django.conf import settings
 from django.core.checks import CheckMessage, Error
 from django.core.exceptions import ImproperlyConfigured
-from django.db import connections, transaction
 from django.db.models import Exists, OuterRef
 
 from . import conf
@@ -131,13 +129,12 @@ class NobrokerBackend(BaseTaskBackend):
         self.validate_task(task)
         made = []
         for given in arguments:
-            call = calls.encoded(*_pair(given), task.run_after)
+            args, kwargs = _pair(given)
+            call = calls.encoded(args, kwargs, task.run_after)
             check_arguments(task, call.args, call.kwargs)
             made.append(call)
         jobs = self._write(task, made)
-        found = [
-            enqueued(job, task, call, self.alias) for job, call in zip(jobs, made, strict=True)
-        ]
+        found = [enqueued(job, task, made[index], self.alias) for index, job in enumerate(jobs)]
         if is_received(task_enqueued) or is_logged(task_enqueued, logging.DEBUG):
             for job, result in zip(jobs, found, strict=True):
                 if job.created:
@@ -218,25 +215,16 @@ class NobrokerBackend(BaseTaskBackend):
             )
 
     def _write(self, task: Task[..., Any], made: Sequence[calls.Call]) -> list[Job]:
-        from django_nobroker.transitions.enqueue import enqueue_text, enqueue_texts, load_times
+        from django_nobroker.transitions.enqueue import enqueue_with_times
 
         terms = self._terms(task)
-        alias = self.database
         if terms.job_id is not None:
             if len(made) > 1:
                 raise QueueError(
                     "A job_id is the key of one job: enqueue these tasks one by one, or without it."
                 )
             return [self._write_keyed(task, call, terms) for call in made]
-        connection = connections[alias]
-        if len(made) == 1 and connection.features.can_return_columns_from_insert:
-            return [enqueue_text(alias, made[0].text, terms)]
-        # A refusal would mark the caller's own transaction for rollback.
-        with nullcontext() if connection.in_atomic_block else transaction.atomic(using=alias):
-            jobs = enqueue_texts(alias, [call.text for call in made], terms)
-            # Before anybody can have run and deleted them.
-            load_times(alias, jobs)
-        return jobs
+        return enqueue_with_times(self.database, [call.text for call in made], terms)
 
     def _write_keyed(self, task: Task[..., Any], call: calls.Call, terms: Terms) -> Job:
         """Write the job, or return the one that has its key; raise QueueError if that is another's.
@@ -301,9 +289,10 @@ class NobrokerBackend(BaseTaskBackend):
 
 def _pair(given: Any) -> Arguments:
     """Return the args and kwargs of one call; raise TypeError for anything else."""
-    if isinstance(given, tuple | list) and len(given) == 2:
+    if isinstance(given, (tuple, list)) and len(given) == 2:
         args, kwargs = given
-        if isinstance(args, Iterable) and isinstance(kwargs, Mapping):
+        # The usual types first: a check for an abstract class is slow.
+        if isinstance(args, (tuple, Iterable)) and isinstance(kwargs, (dict, Mapping)):
             return args, kwargs  # type: ignore[return-value]
     raise TypeError(
         f"enqueue_many() takes a pair of args and kwargs for each call, such as ([7], {{}}), not "

@@ -122,7 +122,7 @@ _INSTEAD: tuple[tuple[Any, str], ...] = (
 
 def _depth(text: str) -> int:
     """Return how deep the arrays and objects of this JSON text are nested."""
-    if text.count("[") + text.count("{") <= MAX_DEPTH:
+    if len(text) <= MAX_DEPTH or text.count("[") + text.count("{") <= MAX_DEPTH:
         return 0
     deepest = level = 0
     for character in _STRING.sub("", text):

@@ -30,7 +30,7 @@ from .policies import checked_attempts
 from .reports import stats
 from .reports.stats import QueueStats
 from .transitions import CompactionResult, settle
-from .transitions.enqueue import Terms
+from .transitions.enqueue import Terms, terms_of
 
 Seconds = float | timedelta
 # How often lease() scans for expired leases, as a part of the visibility timeout.
@@ -152,7 +152,7 @@ class Queue:
 
     def _terms(self, *, max_attempts: int | None, **given: Any) -> Terms:
         attempts = self.options.max_attempts if max_attempts is None else max_attempts
-        return Terms(queue=self.name, max_attempts=attempts, **given)
+        return terms_of(queue=self.name, max_attempts=attempts, **given)
 
     def get(self, job_id: str | None = None, *, id: int | None = None) -> Job:
         """Return one job by its key or its id; raises JobNotFound."""

@@ -36,19 +36,16 @@ def silence() -> AbstractContextManager[None]:
     return silenced
 
 
-def send(columns: dict[str, Any], write: Callable[[], list[Job]]) -> list[Job]:
-    """Return the new jobs that `write` inserts with these columns; record that as a span."""
-    if not is_on():
-        return write()
+def send(queue: str, write: Callable[[str | None], list[Job]]) -> list[Job]:
+    """Record an enqueue as a span: call `write` with its traceparent, and return the new jobs."""
     from opentelemetry.trace import SpanKind
     from opentelemetry.trace.propagation.tracecontext import TraceContextTextMapPropagator
 
-    with span("send", columns["queue"], kind=SpanKind.PRODUCER) as current:
+    with span("send", queue, kind=SpanKind.PRODUCER) as current:
         # Not by the project's own propagators: it is read by this one.
         headers: dict[str, str] = {}
         TraceContextTextMapPropagator().inject(headers)
-        columns["traceparent"] = headers.get("traceparent")
-        jobs = write()
+        jobs = write(headers.get("traceparent"))
         if len(jobs) > 1:
             current.set_attribute("messaging.batch.message_count", len(jobs))
         elif jobs[0].id is not None:

@@ -136,7 +136,7 @@ class ImmediateBackend(NobrokerBackend):
             run_after=task.run_after,
             job_id=getattr(task, "job_id", None),
             subject=getattr(task, "subject", None),
-        ).new(texts)
+        ).new
         now = datetime.now(UTC)
         jobs = [
             Job(

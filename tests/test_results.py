@@ -1,5 +1,6 @@
 """What a TaskResult says of its job."""
 
+import dataclasses
 from unittest import skipIf, skipUnless
 
 from django.db import connection, transaction
@@ -11,7 +12,7 @@ from django_nobroker.tasks import SUPPORTED
 from tests.rows import insert
 
 if SUPPORTED:
-    from django.tasks import TaskResultStatus, default_task_backend, task_backends
+    from django.tasks import TaskResult, TaskResultStatus, default_task_backend, task_backends
     from django.tasks.exceptions import TaskResultDoesNotExist
 
     from tests import task_samples as samples
@@ -21,6 +22,14 @@ BACKEND = "django_nobroker.backend.NobrokerBackend"
 
 @skipUnless(SUPPORTED, "django.tasks came with Django 6.0")
 class ResultTests(TestCase):
+    def test_it_is_what_djangos_constructor_makes(self):
+        new = samples.add.enqueue(1)
+        for result in (new, samples.add.get_result(new.id)):
+            self.assertIs(type(result), TaskResult)
+            self.assertEqual(dataclasses.replace(result), result)
+            with self.assertRaises(dataclasses.FrozenInstanceError):
+                result.id = "7"
+
     def test_ids_that_are_none(self):
         payload_job = Queue().enqueue(1)
         result = samples.add.enqueue(1)

@@ -7,7 +7,7 @@ its fence still is what the caller saw, and the return value says which jobs wer
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from datetime import datetime
 from operator import itemgetter
 from typing import Any, NamedTuple
@@ -26,15 +26,20 @@ from .moves import Move, Row
 Change = Callable[[list[int]], int]
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(slots=True)
 class NewJobs:
-    """Jobs to insert that differ only in their payloads."""
+    """What jobs to insert have in common: everything but their payloads."""
 
-    payloads: Sequence[str]
     columns: dict[str, Any]
     # At most one of the two: seconds from now, or an instant.
     delay: float = 0.0
     run_after: datetime | None = None
+    # The INSERT of one such job, by alias. Cached, since a task is enqueued many times.
+    inserts: dict[str, RowInsert] = field(default_factory=dict, init=False)
+
+    def traced(self, traceparent: str | None) -> NewJobs:
+        """Return a copy for jobs that belong to a trace."""
+        return NewJobs({**self.columns, "traceparent": traceparent}, self.delay, self.run_after)
 
     @property
     def available_at(self) -> Any:
@@ -43,6 +48,18 @@ class NewJobs:
             asked = Value(self.run_after, output_field=UTCDateTimeField())
             return Greatest(asked, Now(), output_field=UTCDateTimeField())
         return Ahead(self.delay) if self.delay > 0 else None
+
+
+@dataclass(slots=True)
+class RowInsert:
+    """The INSERT of one job, complete but for its payload."""
+
+    sql: str
+    # The parameters that follow the payload.
+    params: list[Any]
+    # The columns that are known before the INSERT, and where the others are in the row it returns.
+    known: dict[str, Any]
+    returned: dict[str, int]
 
 
 class Problem(NamedTuple):
@@ -77,12 +94,13 @@ class Dialect:
 
     # Enqueueing
 
-    def insert(self, connection: Any, new: NewJobs) -> list[Job]:
-        """Insert the jobs; return them in the order of their payloads."""
+    def insert(self, connection: Any, new: NewJobs, texts: Sequence[str]) -> list[Job]:
+        """Insert a job for each payload, all or none; return them in the same order."""
         with transaction.atomic(using=connection.alias, savepoint=False):
-            return [self._insert_one(connection, new, text) for text in new.payloads]
+            return [self.insert_one(connection, new, text) for text in texts]
 
-    def _insert_one(self, connection: Any, new: NewJobs, text: str) -> Job:
+    def insert_one(self, connection: Any, new: NewJobs, text: str) -> Job:
+        """Insert one job. If it has a key, that must be free."""
         job = Job(payload_text=text, **new.columns)
         if new.available_at is not None:
             job.available_at = new.available_at
@@ -93,11 +111,11 @@ class Dialect:
                 del job.__dict__[name]
         return job
 
-    def insert_keyed(self, connection: Any, new: NewJobs) -> Job | None:
+    def insert_keyed(self, connection: Any, new: NewJobs, text: str) -> Job | None:
         """Insert one job with a key; return None if the key is taken in its queue."""
         try:
             with transaction.atomic(using=connection.alias):
-                return self._insert_one(connection, new, new.payloads[0])
+                return self.insert_one(connection, new, text)
         except IntegrityError:
             if not self.is_taken(connection, new):
                 raise

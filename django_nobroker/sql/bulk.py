@@ -13,10 +13,10 @@ from typing import Any, TypeVar
 
 from ..fields import LATE, UTCDateTimeField
 from ..models import Job
-from .base import Dialect, NewJobs
+from .base import Dialect, NewJobs, RowInsert
 from .claims import Claim, Lane, Mark, Start
 from .moves import GivenColumn, GivenParameter, Move, assignments, compile_expression, filled
-from .rows import LEASED, instance, layout, read, values_of
+from .rows import LEASED, instance, layout, read
 
 Item = TypeVar("Item")
 # SQL for the end of a WHERE clause, and its parameters.
@@ -57,6 +57,8 @@ PLAIN = re.compile(r"[A-Za-z0-9_.-]+")
 RETURNED = ("id", "created_at")
 RETURNED_IF_DELAYED = (*RETURNED, "available_at")
 SAME_TIME = {"created_at": 1, "available_at": 1}
+TWO_TIMES = {"created_at": 1, "available_at": 2}
+UNLESS_TAKEN = " ON CONFLICT (queue, job_id) WHERE job_id IS NOT NULL DO NOTHING"
 
 # Sorts leased rows into the order of their lane.
 IN_LANE = itemgetter(LEASED.index("available_at"), LEASED.index("id"))
@@ -82,11 +84,6 @@ def shared_columns(*values: Any) -> tuple[list[str], list[str], list[Any]]:
             parts.append("%s")
             params.append(value)
     return names, parts, params
-
-
-def insert_sql(table: str, names: list[str], parts: list[str]) -> str:
-    """Return the INSERT of one row."""
-    return f"INSERT INTO {table} ({', '.join(names)}) VALUES ({', '.join(parts)})"
 
 
 def parts(
@@ -115,6 +112,9 @@ class BatchDialect(Dialect):
     """One statement for many rows. Each database fills in the SQL that differs."""
 
     now = "?"
+    # What the INSERT of one row begins with: the columns and values that `row_params` is for.
+    row_columns = "payload"
+    row_values = "%s"
     # How a time column is selected: in UTC and without a zone.
     time = "{}"
     # How a payload is selected, with NULL for one of over 32 KB.
@@ -142,37 +142,58 @@ class BatchDialect(Dialect):
 
     # Enqueueing
 
-    def insert(self, connection: Any, new: NewJobs) -> list[Job]:
-        if len(new.payloads) == 1:
-            returned = self.insert_row(connection, new)
-            return [self._job(connection, new, new.payloads[0], returned)]
-        ids = self.insert_many(connection, new)
+    def insert(self, connection: Any, new: NewJobs, texts: Sequence[str]) -> list[Job]:
+        if len(texts) == 1:
+            return [self.insert_one(connection, new, texts[0])]
+        ids = self.insert_many(connection, new, texts)
+        known = DEFAULTS | new.columns
         return [
-            self._job(connection, new, text, (pk,))
-            for pk, text in zip(sorted(ids), new.payloads, strict=True)
+            instance(connection.alias, {**known, "id": pk, "payload_text": text})
+            for pk, text in zip(sorted(ids), texts, strict=True)
         ]
 
-    def insert_keyed(self, connection: Any, new: NewJobs) -> Job | None:
-        clause = " ON CONFLICT (queue, job_id) WHERE job_id IS NOT NULL DO NOTHING"
-        returned = self.insert_row(connection, new, clause)
-        return self._job(connection, new, new.payloads[0], returned) if returned else None
+    def insert_one(self, connection: Any, new: NewJobs, text: str) -> Job:
+        insert = new.inserts.get(connection.alias)
+        if insert is None:
+            insert = new.inserts[connection.alias] = self._compile_insert(connection, new)
+        job: Job = self._run_insert(connection, insert, text)
+        return job
 
-    def insert_row(self, connection: Any, new: NewJobs, clause: str = "") -> Any:
-        """Insert one row; return its RETURNED columns or its id alone, None if it was left out."""
-        sql, params = self.insertion(connection, new)
-        names = RETURNED if new.available_at is None else RETURNED_IF_DELAYED
-        returning = layout(connection.alias, names, self.time).select
-        with connection.cursor() as cursor:
-            cursor.execute(f"{sql}{clause} RETURNING {returning}", params)
-            return cursor.fetchone()
+    def insert_keyed(self, connection: Any, new: NewJobs, text: str) -> Job | None:
+        insert = self._compile_insert(connection, new, UNLESS_TAKEN)
+        job: Job | None = self._run_insert(connection, insert, text)
+        return job
 
-    def insertion(self, connection: Any, new: NewJobs) -> tuple[str, list[Any]]:
-        """Return the INSERT of one row, and its parameters."""
+    def _compile_insert(self, connection: Any, new: NewJobs, clause: str = "") -> RowInsert:
         names, parts, params = self.column_values(connection, new)
-        sql = insert_sql(self.table(connection), ["payload", *names], ["%s", *parts])
-        return sql, [new.payloads[0], *params]
+        sql = (
+            f"INSERT INTO {self.table(connection)} ({self.row_columns}, {', '.join(names)})"
+            f" VALUES ({self.row_values}, {', '.join(parts)}){clause}"
+        )
+        returned: dict[str, int] = {}
+        if connection.features.can_return_columns_from_insert:
+            is_delayed = "available_at" in names
+            columns = RETURNED_IF_DELAYED if is_delayed else RETURNED
+            returned = TWO_TIMES if is_delayed else SAME_TIME
+            sql += f" RETURNING {layout(connection.alias, columns, self.time).select}"
+        return RowInsert(sql, params, DEFAULTS | new.columns, returned)
 
-    def insert_many(self, connection: Any, new: NewJobs) -> list[int]:
+    def _run_insert(self, connection: Any, insert: RowInsert, text: str) -> Any:
+        """Return the new Job, or None if an ON CONFLICT clause left it out."""
+        with connection.cursor() as cursor:
+            cursor.execute(insert.sql, self.row_params(text) + insert.params)
+            row = cursor.fetchone() if insert.returned else (cursor.lastrowid,)
+        if row is None:
+            return None
+        values = insert.known.copy()
+        values["id"], values["payload_text"], values[LATE] = row[0], text, (insert.returned, row)
+        return instance(connection.alias, values)
+
+    def row_params(self, text: str) -> list[Any]:
+        """Return the parameters of `row_values` for a payload."""
+        return [text]
+
+    def insert_many(self, connection: Any, new: NewJobs, texts: Sequence[str]) -> list[int]:
         """Insert one row for each payload; return their ids, in any order."""
         raise NotImplementedError
 
@@ -192,16 +213,6 @@ class BatchDialect(Dialect):
             parts.append(sql)
             params.extend(given)
         return names, parts, params
-
-    def _job(self, connection: Any, new: NewJobs, text: str, returned: Sequence[Any]) -> Job:
-        values: dict[str, Any] = {"id": returned[0]}
-        if len(returned) == len(RETURNED):
-            values[LATE] = (SAME_TIME, returned)
-        elif len(returned) > 1:
-            values = values_of(layout(connection.alias, RETURNED_IF_DELAYED, self.time), returned)
-        return instance(
-            connection.alias, {**DEFAULTS, **new.columns, **values, "payload_text": text}
-        )
 
     # Finding due jobs
 

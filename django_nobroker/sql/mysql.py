@@ -59,42 +59,35 @@ class MySQL(BatchDialect):
 
     # Enqueueing
 
-    def insert(self, connection: Any, new: NewJobs) -> list[Job]:
-        self._make_room(connection, new)
-        return super().insert(connection, new)
+    def insert_one(self, connection: Any, new: NewJobs, text: str) -> Job:
+        self._make_room(connection, new, text)
+        return super().insert_one(connection, new, text)
 
-    def insert_keyed(self, connection: Any, new: NewJobs) -> Job | None:
+    def insert_keyed(self, connection: Any, new: NewJobs, text: str) -> Job | None:
         # Check first: an INSERT that fails keeps a lock on the gap before the key, and two
         # transactions that hold such a lock may deadlock.
         if self.is_taken(connection, new):
             return None
-        self._make_room(connection, new)
+        self._make_room(connection, new, text)
         try:
             with key_lock(connection, new), transaction.atomic(using=connection.alias):
-                [job] = self.insert(connection, new)
-                return job
+                return self.insert_one(connection, new, text)
         except IntegrityError as error:
             if error.args[0] != DUPLICATE_KEY:
                 raise
             return None
 
-    def insert_row(self, connection: Any, new: NewJobs, clause: str = "") -> Any:
-        if connection.features.can_return_columns_from_insert:
-            return super().insert_row(connection, new, clause)
-        with connection.cursor() as cursor:
-            cursor.execute(*self.insertion(connection, new))
-            return (cursor.lastrowid,)
-
-    def insert_many(self, connection: Any, new: NewJobs) -> list[int]:
+    def insert_many(self, connection: Any, new: NewJobs, texts: Sequence[str]) -> list[int]:
+        self._make_room(connection, new, max(texts, key=escaped_size))
         names, values, params = self.column_values(connection, new)
         head = f"INSERT INTO {self.table(connection)} ({', '.join(['payload', *names])}) VALUES "
         row = f"({', '.join(['%s', *values])})"
         ids: list[int] = []
         with transaction.atomic(using=connection.alias), connection.cursor() as cursor:
-            for texts in packets(new.payloads, SMALL):
-                sql = head + ", ".join([row] * len(texts))
-                given = [value for text in texts for value in (text, *params)]
-                ids.extend(self._insert_ids(connection, cursor, sql, given, len(texts)))
+            for batch in packets(texts, SMALL):
+                sql = head + ", ".join([row] * len(batch))
+                given = [value for text in batch for value in (text, *params)]
+                ids.extend(self._insert_ids(connection, cursor, sql, given, len(batch)))
         return ids
 
     def _insert_ids(
@@ -120,19 +113,18 @@ class MySQL(BatchDialect):
         if escaped_size(text) > SMALL:
             refuse(text, what, asked(connection, f"SELECT @@GLOBAL.{PACKET}"))
 
-    def _make_room(self, connection: Any, new: NewJobs) -> None:
+    def _make_room(self, connection: Any, new: NewJobs, text: str) -> None:
         """Raise SerializationError if a payload does not fit into a statement.
 
         A session keeps the limit with which it began. So if the server's has been raised, the
         session is replaced: at once, or after the transaction that it is in.
         """
-        largest = max(new.payloads, key=escaped_size)
-        if (size := escaped_size(largest)) <= SMALL:
+        if (size := escaped_size(text)) <= SMALL:
             return
         what = f"A payload for queue {new.columns['queue']}"
         limit = session_value(connection, f"SELECT @@{PACKET}")
         if size > limit - OVERHEAD:
-            refuse(largest, what, asked(connection, f"SELECT @@GLOBAL.{PACKET}"))
+            refuse(text, what, asked(connection, f"SELECT @@GLOBAL.{PACKET}"))
             if connection.in_atomic_block or not connection.get_autocommit():
                 # Django closes it at the end of the request, and a worker at that of the job.
                 connection.close_at, connection.errors_occurred = 0.0, True

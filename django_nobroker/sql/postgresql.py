@@ -59,15 +59,15 @@ class PostgreSQL(BatchDialect):
 
     # Enqueueing
 
-    def insert_keyed(self, connection: Any, new: NewJobs) -> Job | None:
+    def insert_keyed(self, connection: Any, new: NewJobs, text: str) -> Job | None:
         if not connection.in_atomic_block:
-            return super().insert_keyed(connection, new)
+            return super().insert_keyed(connection, new, text)
         # Above READ COMMITTED, a key written by a newer transaction is an error, which would abort
         # the caller's transaction.
         with transaction.atomic(using=connection.alias):
-            return super().insert_keyed(connection, new)
+            return super().insert_keyed(connection, new, text)
 
-    def insert_many(self, connection: Any, new: NewJobs) -> list[int]:
+    def insert_many(self, connection: Any, new: NewJobs, texts: Sequence[str]) -> list[int]:
         names, parts, params = self.column_values(connection, new)
         # A VALUES list would infer the types of parameters; a SELECT needs them.
         types = {"available_at": "", "priority": "::smallint", "max_attempts": "::smallint"}
@@ -79,7 +79,7 @@ class PostgreSQL(BatchDialect):
             " ORDER BY batch.position RETURNING id"
         )
         with connection.cursor() as cursor:
-            cursor.execute(sql, [*params, list(new.payloads)])
+            cursor.execute(sql, [*params, list(texts)])
             return [pk for (pk,) in cursor.fetchall()]
 
     # Leasing

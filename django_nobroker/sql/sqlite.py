@@ -12,7 +12,7 @@ from django.db import Error
 
 from ..models import Job
 from .base import NewJobs, Problem
-from .bulk import BatchDialect, Condition, insert_sql
+from .bulk import BatchDialect, Condition
 from .claims import Mark, time_parameter
 from .moves import Move
 
@@ -42,13 +42,13 @@ class SQLite(BatchDialect):
     small_payload = "CASE WHEN LENGTH({0}) <= 32768 THEN {0} END"
     now = "STRFTIME('%%Y-%%m-%%d %%H:%%M:%%f', 'NOW')"
     due_in = "(julianday(job.available_at) - julianday('now')) * 86400.0"
+    row_columns = "id, payload"
+    row_values = f"{NEXT_ID}, %s"
 
-    def insertion(self, connection: Any, new: NewJobs) -> tuple[str, list[Any]]:
-        names, parts, params = self.column_values(connection, new)
-        sql = insert_sql(self.table(connection), ["id", "payload", *names], [NEXT_ID, "%s", *parts])
-        return sql, [microseconds(), new.payloads[0], *params]
+    def row_params(self, text: str) -> list[Any]:
+        return [microseconds(), text]
 
-    def insert_many(self, connection: Any, new: NewJobs) -> list[int]:
+    def insert_many(self, connection: Any, new: NewJobs, texts: Sequence[str]) -> list[int]:
         names, parts, params = self.column_values(connection, new)
         sql = (
             f"INSERT INTO {self.table(connection)} ({', '.join(['id', 'payload', *names])})"
@@ -56,7 +56,7 @@ class SQLite(BatchDialect):
             " FROM json_each(%s) AS batch WHERE 1 ORDER BY batch.key RETURNING id"
         )
         with connection.cursor() as cursor:
-            cursor.execute(sql, [microseconds(), *params, json.dumps(list(new.payloads))])
+            cursor.execute(sql, [microseconds(), *params, json.dumps(list(texts))])
             return [pk for (pk,) in cursor.fetchall()]
 
     def lanes_query(self, table: str, count: int) -> str:

@@ -10,7 +10,7 @@ from dataclasses import dataclass, fields, replace
 from datetime import datetime
 from typing import TYPE_CHECKING, Any, Self
 
-from django.tasks import Task
+from django.tasks import Task, task_backends
 from django.tasks.exceptions import InvalidTask
 
 if TYPE_CHECKING:
@@ -63,6 +63,10 @@ class JobTask(Task):  # type: ignore[type-arg]
                 f"not {run_after!r:.80}."
             )
         return object.__new__(cls)
+
+    def get_backend(self) -> Any:
+        """Return the backend, as Django does, but without an import at each enqueue."""
+        return task_backends[self.backend]
 
     def using(
         self, *, job_id: str | None = None, subject: str | Model | None = None, **given: Any

@@ -34,8 +34,29 @@ STATUS = {
 }
 
 
-# The fields of a TaskResult, except for the one that is set later.
-_GIVEN = {field.name for field in fields(TaskResult)} - {"_return_value"}
+class _Draft(TaskResult):  # type: ignore[type-arg]
+    """A TaskResult whose fields can be set; `_frozen` makes it an ordinary one.
+
+    Django's constructor converts the arguments, which are plain JSON values already, and takes as
+    long as leasing the job.
+    """
+
+    __slots__ = ()
+    __setattr__ = object.__setattr__
+    __delattr__ = object.__delattr__
+
+    def __init__(self: Any, task: Task[..., Any], id: str, call: Call, backend: str) -> None:
+        self.task, self.id, self.backend = task, id, backend
+        self.args, self.kwargs = call.args, call.kwargs
+        self.status = TaskResultStatus.READY
+        self.enqueued_at = self.started_at = self.finished_at = self.last_attempted_at = None
+        self.errors, self.worker_ids, self._return_value = [], [], None
+
+
+def _frozen(draft: Any) -> TaskResult[..., Any]:
+    draft.__class__ = TaskResult
+    result: TaskResult[..., Any] = draft
+    return result
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -63,25 +84,12 @@ class AttemptError(TaskError):  # type: ignore[misc]  # stubs do not know it is 
 
 def enqueued(job: Job, task: Task[..., Any], call: Call, backend: str) -> TaskResult[..., Any]:
     """Return the result of a job that has just been enqueued, or that has had its key before."""
-    if not job.created and job.holds("created_at"):
-        return read(job)
-    # If the caller's transaction is too old to see that job, only its key is known.
-    return _new_result(
-        {
-            "task": task,
-            "id": str(job.id) if job.created else "",
-            "status": TaskResultStatus.READY,
-            "enqueued_at": _local(job.created_at) if job.created else None,
-            "started_at": None,
-            "finished_at": None,
-            "last_attempted_at": None,
-            "args": call.args,
-            "kwargs": call.kwargs,
-            "backend": backend,
-            "errors": [],
-            "worker_ids": [],
-        }
-    )
+    if not job.created:
+        # If the caller's transaction is too old to see that job, only its key is known.
+        return read(job) if job.holds("created_at") else _frozen(_Draft(task, "", call, backend))
+    draft: Any = _Draft(task, str(job.id), call, backend)
+    draft.enqueued_at = _local(job.created_at)
+    return _frozen(draft)
 
 
 def running(job: Job, task: Task[..., Any], call: Call) -> TaskResult[..., Any]:
@@ -162,45 +170,16 @@ def _result(
     current = [leased_by] if leased_by else []
     failed = max(job.attempts - len(current), 0)
     workers = [attempt.worker for attempt in history[len(history) - failed :]] if failed else []
-    times = {
-        "enqueued_at": job.created_at,
-        "started_at": job.started_at,
-        # A leased job has none, and a worker does not load the column.
-        "finished_at": None if state == State.LEASED else job.finished_at,
-        "last_attempted_at": leased_at or (history[-1].started_at if history else None),
-    }
-    if not settings.USE_TZ:
-        times = {name: _local(instant) for name, instant in times.items()}
-    return _new_result(
-        {
-            "task": task,
-            "id": str(job.id),
-            "status": STATUS.get(state, TaskResultStatus.READY),
-            **times,
-            "args": call.args,
-            "kwargs": call.kwargs,
-            "backend": backend,
-            "errors": [_error(attempt) for attempt in history],
-            "worker_ids": [*workers, *current],
-        }
-    )
-
-
-def _new_result(values: dict[str, Any]) -> TaskResult[..., Any]:
-    """Return a TaskResult without its constructor.
-
-    That would convert the arguments, which are plain JSON values already, and take as long as
-    leasing the job.
-    """
-    if values.keys() != _GIVEN:
-        # Another version of Django has other fields.
-        return TaskResult(**values)
-    result: TaskResult[..., Any] = object.__new__(TaskResult)
-    put = object.__setattr__
-    for name, value in values.items():
-        put(result, name, value)
-    put(result, "_return_value", None)
-    return result
+    draft: Any = _Draft(task, str(job.id), call, backend)
+    draft.status = STATUS.get(state, TaskResultStatus.READY)
+    draft.enqueued_at = _local(job.created_at)
+    draft.started_at = _local(job.started_at)
+    # A leased job has none, and a worker does not load the column.
+    draft.finished_at = None if state == State.LEASED else _local(job.finished_at)
+    draft.last_attempted_at = _local(leased_at or (history[-1].started_at if history else None))
+    draft.errors = [_error(attempt) for attempt in history]
+    draft.worker_ids = [*workers, *current]
+    return _frozen(draft)
 
 
 def _error(attempt: Attempt) -> AttemptError:

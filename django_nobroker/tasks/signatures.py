@@ -76,7 +76,7 @@ def _signature(function: Callable[..., Any]) -> inspect.Signature:
 
 
 def _surely_fit(function: Any, count: int, kwargs: Mapping[str, Any]) -> bool:
-    """Return True if so many positional arguments and these by name fit; False if in doubt.
+    """Return True if `count` positional arguments and these by name fit; False if in doubt.
 
     About ten times as fast as making a Signature and binding to it.
     """

@@ -7,10 +7,12 @@ usable.
 from __future__ import annotations
 
 import logging
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
+from contextlib import nullcontext
 from dataclasses import dataclass
 from datetime import datetime, timedelta
-from functools import cached_property, partial
+from functools import cached_property, lru_cache, partial
+from types import NoneType
 from typing import Any
 
 from django.conf import settings
@@ -47,22 +49,16 @@ class Terms:
     task: str = ""
     backend: str = ""
 
-    @property
+    @cached_property
     def notice(self) -> str:
         """The name to notify of: the lane of jobs that are due at once, else the queue."""
         if self.delay or self.run_after is not None:
             return self.queue
         return lane_name(self.queue, self.priority)
 
-    def new(self, texts: list[str]) -> sql.NewJobs:
-        """Return the rows to insert, one for each payload text; raise QueueError for bad terms."""
-        columns, delay, run_after = self._checked
-        # A copy: where spans are recorded, each enqueue adds its own.
-        return sql.NewJobs(texts, {**columns}, delay, run_after)
-
     @cached_property
-    def _checked(self) -> tuple[dict[str, Any], float, datetime | None]:
-        """The columns that the rows share, the delay and the time; raises QueueError."""
+    def new(self) -> sql.NewJobs:
+        """The rows to insert, without their payloads; raises QueueError for bad terms."""
         delay = seconds_of(self.delay, "delay")
         if self.run_after is not None and delay:
             raise QueueError("Give delay or run_after, not both.")
@@ -75,7 +71,19 @@ class Terms:
             "job_id": checked_key(self.job_id, "job_id"),
             "subject": subject_of(self.subject),
         }
-        return columns, delay, _checked_time(self.run_after)
+        return sql.NewJobs(columns, delay, _checked_time(self.run_after))
+
+
+_cached_terms = lru_cache(typed=True)(Terms)
+
+
+def terms_of(**given: Any) -> Terms:
+    """Return these terms, cached with their checks and their INSERT if they are plain values."""
+    is_plain = {*map(type, given.values())} <= {str, int, float, NoneType}
+    return _cached_terms(**given) if is_plain else Terms(**given)
+
+
+Write = Callable[[Any, Terms, sql.NewJobs, list[str]], list[Job]]
 
 
 def enqueue(alias: str, payload: Any, terms: Terms) -> Job:
@@ -94,35 +102,11 @@ def enqueue_text(
     Without `signal` the caller sends `job_enqueued`. `is_free`: the caller knows that no job has
     the key, and that nobody else writes one.
     """
-    new = terms.new([text])
-    is_new = is_free or terms.job_id is None
-    [job] = telemetry.send(new.columns, lambda: [_enqueue_new(alias, new, terms, is_free=is_new)])
+    write = _write if is_free or terms.job_id is None else _write_keyed
+    [job] = _traced(write, connections[alias], terms, [text])
     if signal and job.created:
         _signal(alias, [job])
     return job
-
-
-def _enqueue_new(alias: str, new: sql.NewJobs, terms: Terms, *, is_free: bool) -> Job:
-    connection = connections[alias]
-    dialect = sql.dialect(connection)
-    if is_free:
-        job = dialect.insert(connection, new)[0]
-        announce(connection, [terms.notice])
-        return job
-    for _ in range(MAX_TRIES):
-        if created := _insert_keyed(connection, new):
-            announce(connection, [terms.notice])
-            return created
-        if found := _existing(alias, terms):
-            return found
-        # The job with this key was deleted in between; or it is newer than our snapshot, which will
-        # never show it.
-    if connection.in_atomic_block:
-        return _unseen(alias, terms)
-    raise QueueError(
-        f"The key {terms.job_id!r} in queue {terms.queue} is taken and freed faster than it "
-        "can be read; enqueue again."
-    )
 
 
 def enqueue_many(alias: str, values: Iterable[Any], terms: Terms) -> list[Job]:
@@ -133,20 +117,65 @@ def enqueue_many(alias: str, values: Iterable[Any], terms: Terms) -> list[Job]:
 
 def enqueue_texts(alias: str, texts: list[str], terms: Terms) -> list[Job]:
     """Write jobs, as `enqueue_many` does, whose payloads are JSON text from `payloads.encode`."""
-    new = terms.new(texts)
-    if not texts:
-        return []
-    connection = connections[alias]
-    dialect = sql.dialect(connection)
-    jobs = telemetry.send(new.columns, lambda: dialect.insert(connection, new))
-    announce(connection, [terms.notice])
+    jobs = _traced(_write, connections[alias], terms, texts)
     _signal(alias, jobs)
     return jobs
 
 
+def enqueue_with_times(alias: str, texts: list[str], terms: Terms) -> list[Job]:
+    """Write jobs as `enqueue_texts` does, and return them with `created_at` loaded."""
+    connection = connections[alias]
+    if len(texts) == 1 and connection.features.can_return_columns_from_insert:
+        jobs = _traced(_write, connection, terms, texts)
+        _signal(alias, jobs)
+        return jobs
+    # A refusal inside atomic() would mark the caller's own transaction for rollback.
+    with nullcontext() if connection.in_atomic_block else transaction.atomic(using=alias):
+        jobs = enqueue_texts(alias, texts, terms)
+        # Before anybody can have run and deleted them.
+        load_times(alias, jobs)
+    return jobs
+
+
+def _traced(write: Write, connection: Any, terms: Terms, texts: list[str]) -> list[Job]:
+    """Check the terms and call `write`, in a span if the project records spans."""
+    new = terms.new
+    if not texts:
+        return []
+    if not telemetry.is_on():
+        return write(connection, terms, new, texts)
+    return telemetry.send(
+        terms.queue, lambda traceparent: write(connection, terms, new.traced(traceparent), texts)
+    )
+
+
+def _write(connection: Any, terms: Terms, new: sql.NewJobs, texts: list[str]) -> list[Job]:
+    jobs = sql.dialect(connection).insert(connection, new, texts)
+    announce(connection, [terms.notice])
+    return jobs
+
+
+def _write_keyed(connection: Any, terms: Terms, new: sql.NewJobs, texts: list[str]) -> list[Job]:
+    alias = connection.alias
+    for _ in range(MAX_TRIES):
+        if created := _insert_keyed(connection, new, texts[0]):
+            announce(connection, [terms.notice])
+            return [created]
+        if found := _existing(alias, terms):
+            return [found]
+        # The job with this key was deleted in between; or it is newer than our snapshot, which will
+        # never show it.
+    if connection.in_atomic_block:
+        return [_unseen(alias, terms)]
+    raise QueueError(
+        f"The key {terms.job_id!r} in queue {terms.queue} is taken and freed faster than it "
+        "can be read; enqueue again."
+    )
+
+
 def _signal(alias: str, jobs: Sequence[Job]) -> None:
     """Send `job_enqueued` for new jobs once they are committed, if anybody receives it."""
-    if not job_enqueued.receivers:
+    if not job_enqueued.receivers or not jobs:
         return
     connection = connections[alias]
     # With autocommit switched off by hand, nobody learns of the commit.
@@ -171,11 +200,11 @@ def load_times(alias: str, jobs: Sequence[Job]) -> None:
             job.created_at, job.available_at = times[job.id]
 
 
-def _insert_keyed(connection: Any, new: sql.NewJobs) -> Job | None:
+def _insert_keyed(connection: Any, new: sql.NewJobs, text: str) -> Job | None:
     """Insert; return None if the key is taken, even by a job that our snapshot does not show."""
     dialect = sql.dialect(connection)
     try:
-        return repeated(connection.alias, lambda: dialect.insert_keyed(connection, new))
+        return repeated(connection.alias, lambda: dialect.insert_keyed(connection, new, text))
     except DatabaseError as error:
         # The other job is newer than our snapshot.
         if dialect.is_newer_row(error):

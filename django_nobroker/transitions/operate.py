@@ -108,7 +108,7 @@ def edit(
     if priority is not None or available_at is not None:
         checked = Terms(
             queue="edit", max_attempts=1, priority=priority or 0, run_after=available_at
-        ).new([])
+        ).new
         if priority is not None:
             values["priority"] = checked.columns["priority"]
         if available_at is not None:

@@ -42,6 +42,19 @@ class EnqueueTests(TestCase):
         wait = stored.available_at - stored.created_at
         self.assertAlmostEqual(wait.total_seconds(), 3600, delta=1)
 
+    def test_jobs_with_the_same_terms_share_nothing_else(self):
+        first = Queue().enqueue("a", delay=60)
+        first.priority = 9
+        second = Queue().enqueue("b", delay=60)
+        self.assertEqual((first.payload, second.payload, second.priority), ("a", "b", 0))
+        self.assertEqual(second.available_at, Job.objects.get(pk=second.pk).available_at)
+
+    def test_a_bad_value_is_refused_after_an_equal_good_one(self):
+        Queue().enqueue(1, priority=1)
+        for priority in (True, [1]):
+            with self.subTest(priority), self.assertRaises(QueueError):
+                Queue().enqueue(1, priority=priority)
+
     def test_names_with_any_characters(self):
         terms = Terms(queue="a", task="büro.tasks.o'neill", backend="50 %s '\\", max_attempts=5)
         enqueue_many("default", [1, 2], terms)
