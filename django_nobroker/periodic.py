@@ -34,7 +34,7 @@ EVERY_HOUR = ("*", "*/1", "0-23")
 
 @dataclass(frozen=True, slots=True)
 class Times:
-    """When a schedule is due: `every` so many seconds, or by a cron expression in a time zone.
+    """When a schedule is due: `every` N seconds, or by a cron expression in a time zone.
 
     `every` counts from 1970 in UTC, so 3600 is due on the full hour. A cron expression for every
     hour goes by the time that passes. Any other names local times: one that the clocks skip is due

@@ -19,7 +19,7 @@ from typing import Any
 from .errors import Broken
 
 # Seconds between checks for an interrupt.
-LOOK_EVERY = 0.1
+POLL_INTERVAL = 0.1
 # Report the last N characters of a failed child's output.
 TOLD = 3000
 
@@ -99,7 +99,7 @@ class Child:
         parts: list[bytes] = []
         while True:
             check()
-            if select.select([self._answer], [], [], LOOK_EVERY)[0]:
+            if select.select([self._answer], [], [], POLL_INTERVAL)[0]:
                 part = os.read(self._answer, 65536)
                 if not part:
                     return b"".join(parts)

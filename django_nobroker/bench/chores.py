@@ -68,7 +68,7 @@ def leave_effect(job: Job) -> None:
     effects.add(connections[str(job._state.db)], job.id)
 
 
-class Scales:
+class MemoryProbe:
     """A handler that samples resident memory at jobs number `first` and `last`."""
 
     def __init__(self, first: int, last: int) -> None:

@@ -12,7 +12,7 @@ from django.db.models import Max, Min
 from ..models import Job, State
 from ..worker import Worker, WorkerOptions
 from .bare import bare
-from .chores import QUEUE, Scales, add, nothing, nothing_atomic
+from .chores import QUEUE, MemoryProbe, add, nothing, nothing_atomic
 from .enqueueing import Figures, rate
 from .errors import Broken
 from .plan import CONCURRENCY
@@ -20,7 +20,7 @@ from .scene import Scene
 
 BARE_BATCH = 100
 # The worker's idle timeout in seconds, in case jobs are missing.
-PATIENCE = 30.0
+TIMEOUT = 30.0
 # Name -> (kind of job, handler).
 HANDLERS: dict[str, tuple[str, Any]] = {
     "plain": ("plain", nothing),
@@ -69,13 +69,13 @@ def drain_bare(scene: Scene, *, jobs: int) -> Figures:
 def memory(scene: Scene, *, jobs: int) -> Figures:
     """Measure a worker's memory after a tenth of the jobs and at the end of all."""
     first = max(jobs // 10, 1)
-    scales = Scales(first, jobs)
+    probe = MemoryProbe(first, jobs)
     add(scene.connection, "plain", jobs)
-    work(jobs, scales)
+    work(jobs, probe)
     timed(scene, jobs)
     return {
-        "tenth": {"jobs": first, "mib": scales.mebibytes[first]},
-        "end": {"jobs": jobs, "mib": scales.mebibytes[jobs]},
+        "tenth": {"jobs": first, "mib": probe.mebibytes[first]},
+        "end": {"jobs": jobs, "mib": probe.mebibytes[jobs]},
     }
 
 
@@ -85,7 +85,7 @@ def work(jobs: int, handler: Any) -> None:
         queues=[QUEUE],
         concurrency=CONCURRENCY,
         max_jobs=jobs,
-        idle_timeout=PATIENCE,
+        idle_timeout=TIMEOUT,
         handle_signals=False,
     )
     Worker.serving(options, handler).run()

@@ -16,8 +16,8 @@ from .plan import CONCURRENCY
 from .scene import Scene
 
 # Poll interval and timeout, in seconds, when waiting for a worker's progress.
-LOOK_EVERY = 0.01
-PATIENCE = 60.0
+POLL_INTERVAL = 0.01
+TIMEOUT = 60.0
 
 
 def kill(scene: Scene, *, jobs: int, kills: int) -> Figures:
@@ -59,11 +59,11 @@ def serve(scene: Scene) -> None:
 
 def _await_runs(scene: Scene, worker: Child, mark: float) -> None:
     """Wait until `mark` handlers have run."""
-    until = time.monotonic() + PATIENCE
+    until = time.monotonic() + TIMEOUT
     while effects.counts(scene.connection)[0] < mark:
         if not worker.is_running():
             worker.answer()  # raises Broken if it failed
             return
         if time.monotonic() > until:
             raise Broken("A worker came to a standstill after another one was killed.")
-        time.sleep(LOOK_EVERY)
+        time.sleep(POLL_INTERVAL)

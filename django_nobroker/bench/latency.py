@@ -27,14 +27,14 @@ BARE_GAPS = (0.005, 0.02)
 # Seconds before the first commit, to let the consumer become idle.
 REST = 0.5
 # Give up after N seconds without a job.
-PATIENCE = 30.0
+TIMEOUT = 30.0
 
 
 def latency(scene: Scene, *, jobs: int) -> Figures:
     """Measure a worker, then a busy-polling connection."""
     return {
         "ours": _measured(scene, jobs, GAPS, _by_worker),
-        "bare": _measured(scene, jobs, BARE_GAPS, _by_looking),
+        "bare": _measured(scene, jobs, BARE_GAPS, _by_polling),
     }
 
 
@@ -79,17 +79,17 @@ def _by_worker(scene: Scene, jobs: int) -> dict[int, float]:
     return clock.began
 
 
-def _by_looking(scene: Scene, jobs: int) -> dict[int, float]:
+def _by_polling(scene: Scene, jobs: int) -> dict[int, float]:
     limit = bare(scene.connection, QUEUE)
     began: dict[int, float] = {}
-    until = time.monotonic() + PATIENCE
+    until = time.monotonic() + TIMEOUT
     while len(began) < jobs:
         found = limit.look()
         now = time.monotonic()
         if found is not None:
             began[int(found[1])] = now
             limit.ack([found[0]])
-            until = now + PATIENCE
+            until = now + TIMEOUT
         elif now > until:
             raise Broken(f"Of {jobs} jobs {len(began)} were seen.")
     return began

@@ -11,10 +11,10 @@ from .children import Child
 from .errors import Refused
 from .place import Place
 from .plan import Sizes, Step, schedule
-from .signals import heeded
+from .signals import deferred_signals
 
 # Progress callback, called before each step with (position, total, label).
-Tell = Callable[[int, int, str], None]
+OnStep = Callable[[int, int, str], None]
 
 
 @dataclass(slots=True)
@@ -34,7 +34,7 @@ class Findings:
         self.about = answer["about"]
 
 
-def run(alias: str, sizes: Sizes, names: Sequence[str], tell: Tell) -> Findings:
+def run(alias: str, sizes: Sizes, names: Sequence[str], on_step: OnStep) -> Findings:
     """Run the named measurements on the server of a database alias; return the results.
 
     Raises Refused or Unreachable if it cannot start, Broken if a measurement fails, and Interrupted
@@ -43,9 +43,9 @@ def run(alias: str, sizes: Sizes, names: Sequence[str], tell: Tell) -> Findings:
     require_settings_module()
     place, findings = Place(alias), Findings()
     steps = list(schedule(sizes, names))
-    with heeded() as check:
+    with deferred_signals() as check:
         for position, (number, name, step) in enumerate(steps, start=1):
-            tell(position, len(steps), f"round {number}: {step.label}")
+            on_step(position, len(steps), f"round {number}: {step.label}")
             findings.add(number, name, measured(alias, place, step, check))
     return findings
 

@@ -16,7 +16,7 @@ ENDING = tuple(
 
 
 @contextmanager
-def heeded() -> Iterator[Callable[[], None]]:
+def deferred_signals() -> Iterator[Callable[[], None]]:
     """Yield a function that raises Interrupted after a signal; a second signal is not deferred.
 
     Installs no handlers outside the main thread, or for ignored signals such as SIGHUP under nohup.

@@ -153,7 +153,7 @@ class Verb(BaseCommand):
                 f"{question} Nobody can answer here: add --yes.", returncode=BAD_USAGE
             )
         # Prompt on stderr: stdout may be redirected.
-        self._whisper(f"{question} [y/N] ")
+        self._write_stderr(f"{question} [y/N] ")
         try:
             answer = input()
         except EOFError:
@@ -195,10 +195,10 @@ class Verb(BaseCommand):
     def progress(self, total: int) -> AbstractContextManager[Callable[[int], None]]:
         """Show a progress bar, on a terminal only."""
         if self.stderr.isatty() and self.options["verbosity"]:
-            return bar(self._whisper, total)
+            return bar(self._write_stderr, total)
         return nullcontext(lambda position: None)
 
-    def _whisper(self, text: str) -> None:
+    def _write_stderr(self, text: str) -> None:
         self.stderr.write(text, lambda plain: plain, ending="")
         self.stderr.flush()
 

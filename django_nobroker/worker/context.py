@@ -46,7 +46,7 @@ class Context:
         readings = self.speedups.readings(reader.read_all, reader.read_some)
         self.lanes = Lanes(options, readings, self.speedups.peers)
         # Whether the keeper has finished its first beat, in which it enqueues due periodic jobs.
-        self.has_kept = False
+        self.has_run_chores = False
         self.is_stopping = False
         # Whether to leave at once, whatever runs.
         self.is_aborting = False

@@ -173,12 +173,12 @@ class Crew:
 
     def _end(self) -> None:
         """End all threads. Jobs whose handlers still run are interrupted: no result counts."""
-        is_through = not self.holdings.unfinished
+        all_finished = not self.holdings.unfinished
         self.limit_was_ignored = self._timeouts.limit_was_ignored
-        self.gave_up = self.limit_was_ignored or not is_through
+        self.gave_up = self.limit_was_ignored or not all_finished
         is_late = self._shutdown_deadline is not None and monotonic() > self._shutdown_deadline
         # If only settling is left when --shutdown-timeout is over, it gets no more than a moment.
-        grace = HARD_GRACE if self.context.is_aborting or (is_late and is_through) else PART_GRACE
+        grace = HARD_GRACE if self.context.is_aborting or (is_late and all_finished) else PART_GRACE
         until = monotonic() + grace
 
         def left() -> float:
@@ -186,7 +186,7 @@ class Crew:
 
         def left_if_idle() -> float:
             # A handler that still runs is not waited for any more, nor is its thread.
-            return left() if is_through and not self.limit_was_ignored else 0.0
+            return left() if all_finished and not self.limit_was_ignored else 0.0
 
         steps: tuple[Callable[[], object], ...] = (
             self.context.stop,
@@ -203,7 +203,7 @@ class Crew:
             self._settler.abandon,
             self._announcer.stop,
             lambda: self._wait_while(
-                lambda: is_through and self._announcer.is_busy, self._shutdown_deadline
+                lambda: all_finished and self._announcer.is_busy, self._shutdown_deadline
             ),
             lambda: self._announcer.join(left()),
             self._keeper.stop,

@@ -70,7 +70,7 @@ class Feeder:
 
     def stop_if_due(self, busy: bool) -> None:
         """Stop the worker if it has reached one of its limits."""
-        if self._context.options.burst and not self._context.has_kept:
+        if self._context.options.burst and not self._context.has_run_chores:
             # The keeper may be about to enqueue periodic jobs. Until then only the limits of time
             # and memory count.
             busy = True

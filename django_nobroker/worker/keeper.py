@@ -97,15 +97,15 @@ class Keeper:
         pause = min(LONGEST_BEAT, min(visibility_timeouts(self._context)) / BEATS_PER_TIMEOUT)
         try:
             self._attempt(lambda: self.link.run(self.renew))
-            self._attempt(self._look_at_owner)
+            self._attempt(self._check_environment)
             for chore in self.chores:
                 self._attempt(chore.run_if_due)
             # A periodic job starts when it is due, and not up to a second later.
             pause = min(pause, max(0.0, self.schedules.due_at - monotonic()))
         except Unreachable:
             self.reap.connection_lost()
-        if not self._context.has_kept:
-            self._context.has_kept = True
+        if not self._context.has_run_chores:
+            self._context.has_run_chores = True
             if self._context.options.burst:
                 # The feeder waits for this before it ends.
                 self._context.work_event.wake()
@@ -124,7 +124,7 @@ class Keeper:
         except STATEMENT_ERRORS as error:
             logger.error("The keeper's sweep failed: %s; it tries again.", type(error).__name__)
 
-    def _look_at_owner(self) -> None:
+    def _check_environment(self) -> None:
         """Check that the database belongs to this ENVIRONMENT; log when that changes."""
         paused = self._context.paused
         if not paused.is_known or formats.own():

@@ -77,7 +77,7 @@ class Command(BaseCommand):
             raise CommandError("nobroker_bench does not run on Windows.", returncode=BAD_USAGE)
         sizes = self._sizes(options)
         names = [name for name in MEASUREMENTS if name in (options["only"] or MEASUREMENTS)]
-        progress = Progress(self._whisper, is_terminal=self.stderr.isatty())
+        progress = Progress(self._write_stderr, is_terminal=self.stderr.isatty())
         try:
             findings = self._found(options["database"], sizes, names, progress)
         finally:
@@ -114,6 +114,6 @@ class Command(BaseCommand):
             given["drain_rounds"] = given["rounds"]
         return replace(sizes, **given)
 
-    def _whisper(self, text: str) -> None:
+    def _write_stderr(self, text: str) -> None:
         self.stderr.write(text, lambda plain: plain, ending="")
         self.stderr.flush()

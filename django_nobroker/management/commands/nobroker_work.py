@@ -82,7 +82,7 @@ class Command(BaseCommand):
             type=float,
             metavar="SECONDS",
             help="Time between two polls for new jobs. Default: 0.1, or 0.4 on SQLite and "
-            "where PostgreSQL notifies the worker.",
+            "where PostgreSQL notifies the worker. Beside other workers: 0.4 and 0.8.",
         )
         add("--max-jobs", type=int, metavar="N", help="Stop after N jobs.")
         add("--max-time", type=float, metavar="SECONDS", help="Stop after this time.")
