@@ -63,9 +63,11 @@ def parse():
     parser.add_argument(
         "--parallel", type=int, metavar="N", help="processes; default: one per core"
     )
-    parser.add_argument(
+    half = parser.add_mutually_exclusive_group()
+    half.add_argument(
         "--quick", action="store_true", help="leave out the tests that start programs and kill them"
     )
+    half.add_argument("--slow", action="store_true", help="run only what --quick leaves out")
     parser.add_argument(
         "--durations",
         type=int,
@@ -134,6 +136,7 @@ def run_here(options, directory):
         interactive=False,
         failfast=options.failfast,
         test_name_patterns=name_patterns(options),
+        tags=["alone"] if options.slow else None,
         exclude_tags=excluded(options),
         parallel=parallel,
         durations=options.durations,
@@ -198,6 +201,7 @@ def run_leg(options, database, sql):
     command += ["--django", options.django] if options.django else []
     command += ["--parallel", str(options.parallel)] if options.parallel else []
     command += ["--quick"] if options.quick else []
+    command += ["--slow"] if options.slow else []
     command += ["--no-speedups"] if options.no_speedups else []
     command += ["--durations", str(options.durations)] if options.durations else []
     command += ["--failfast"] if options.failfast else []
