@@ -32,7 +32,7 @@ LINES = 100
 # A bulk action's line names up to N jobs.
 NAMED = 3
 # Maximum gap between two entries of the same action.
-PAUSE = timedelta(minutes=1)
+MAX_GAP = timedelta(minutes=1)
 COLUMNS = (
     "pk",
     "action_time",
@@ -76,9 +76,9 @@ class Line:
         """The query string that lists its entries individually."""
         return urlencode({"each": "yes", "before": self.newest + 1})
 
-    def takes(self, entry: LogEntry) -> bool:
+    def merge(self, entry: LogEntry) -> bool:
         """Return whether an older entry belongs to the same action, and count it if it does."""
-        if _kind(entry) != _kind(self.entry) or self.since - entry.action_time > PAUSE:
+        if _kind(entry) != _kind(self.entry) or self.since - entry.action_time > MAX_GAP:
             return False
         self.count += 1
         self.oldest, self.since = entry.pk, entry.action_time
@@ -120,7 +120,7 @@ def log_view(pages: JobPage, request: HttpRequest) -> HttpResponse:
 def _lines(entries: Iterable[LogEntry], *, is_each: bool) -> Iterator[Line]:
     line: Line | None = None
     for entry in entries:
-        if line is not None and not is_each and line.takes(entry):
+        if line is not None and not is_each and line.merge(entry):
             continue
         if line is not None:
             yield line

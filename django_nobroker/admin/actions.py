@@ -66,7 +66,7 @@ def act(pages: Any, request: HttpRequest, jobs: Any, operation: Operation) -> Ht
     plan = replace(plan, after=step.after, done=plan.done + step.changed)
     if not step.is_over:
         return _progress(pages, request, operation, plan)
-    _tell(request, operation, plan)
+    _report(request, operation, plan)
     return redirect(request.get_full_path())
 
 
@@ -133,13 +133,13 @@ def _progress(pages: Any, request: HttpRequest, operation: Operation, plan: Plan
     return shown
 
 
-def _tell(request: HttpRequest, operation: Operation, plan: Plan) -> None:
+def _report(request: HttpRequest, operation: Operation, plan: Plan) -> None:
     if plan.done:
         messages.success(request, counted(operation.done, plan.done))
-    if plan.left_alone:
+    if plan.skipped:
         text = ngettext_lazy(
             "One job was left alone: it has changed meanwhile.",
             "%(count)s jobs were left alone: they have changed meanwhile.",
             "number",
         )
-        messages.warning(request, counted(text, plan.left_alone))
+        messages.warning(request, counted(text, plan.skipped))

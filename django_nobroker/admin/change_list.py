@@ -32,9 +32,9 @@ class JobList(ChangeList):
         word = self.query.strip().replace("\0", "")
         if word:
             return self._search(request, found, word)
-        if self.model_admin.counts_all and not self._sifts():
+        if self.model_admin.counts_all and not self._needs_scan():
             return found
-        return self._looked_through(request, found)
+        return self._in_scan_window(request, found)
 
     def get_filters_params(self, params: Any = None) -> Any:
         found = super().get_filters_params(params)
@@ -73,7 +73,7 @@ class JobList(ChangeList):
             "listed": number(searching.MOST_FOUND),
         }
 
-    def _sifts(self) -> bool:
+    def _needs_scan(self) -> bool:
         """Return whether an active filter has no index and needs a scan."""
         return any(spec.value() is not None and not spec.by_index for spec in self._filters())
 
@@ -83,17 +83,17 @@ class JobList(ChangeList):
             return found.filter(pk__in=plan.ids)
         ids = searching.named(found.db, word)
         if self.model_admin.searches_texts:
-            near = self._looked_through(request, found)
+            near = self._in_scan_window(request, found)
             ids += searching.with_text(near, word, sees_secrets=sees_secrets(request))
         self.is_full = len(ids) >= searching.MOST_FOUND
         return found.filter(pk__in=ids)
 
-    def _looked_through(self, request: HttpRequest, found: Any) -> Any:
+    def _in_scan_window(self, request: HttpRequest, found: Any) -> Any:
         """Restrict the queryset to the scan window."""
         if plan := plan_in(request):
             # The window may have moved since the user saw the list.
             return plan.narrowed(found)
-        if windows.looks_at_all(request):
+        if windows.is_full_scan(request):
             return found
         scope: Any = self.root_queryset
         for spec in self._filters():

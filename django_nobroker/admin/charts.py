@@ -89,14 +89,14 @@ def _chart(
     series: Sequence[Series],
     paths: Sequence[str],
     top: float,
-    written: Callable[[float], str],
+    format_value: Callable[[float], str],
 ) -> Chart:
     """Return a chart of these paths, with a tooltip of values for each label."""
-    told = []
+    tooltips = []
     for place, label in enumerate(labels):
         values = [(one.name, one.values[place]) for one in series]
-        words = [f"{name} {written(value)}" for name, value in values if value is not None]
-        told.append((place * STEP, STEP, HEIGHT, f"{label}: {', '.join(words) or '–'}"))
+        words = [f"{name} {format_value(value)}" for name, value in values if value is not None]
+        tooltips.append((place * STEP, STEP, HEIGHT, f"{label}: {', '.join(words) or '–'}"))
     drawing = format_html(
         '<svg class="nobroker-chart" role="img" viewBox="0 0 {} {}" preserveAspectRatio="none">'
         "<title>{}</title>{}{}</svg>",
@@ -108,10 +108,12 @@ def _chart(
             '<path class="nobroker-{}" d="{}"/>',
             ((one.style, path) for one, path in zip(series, paths, strict=True)),
         ),
-        format_html_join("", '<rect x="{}" width="{}" height="{}"><title>{}</title></rect>', told),
+        format_html_join(
+            "", '<rect x="{}" width="{}" height="{}"><title>{}</title></rect>', tooltips
+        ),
     )
     ticks = labels[:: max(1, len(labels) // TICKS)][:TICKS]
-    return Chart(title, drawing, written(top), series, ticks)
+    return Chart(title, drawing, format_value(top), series, ticks)
 
 
 def _bars(

@@ -8,9 +8,9 @@ from collections.abc import Iterator
 from typing import NamedTuple
 
 # Context lines around each change, and the maximum lines shown.
-AROUND = 3
+CONTEXT_LINES = 3
 SHOWN = 1000
-_PLACE = re.compile(r"@@ -(\d+)(?:,\d+)? \+(\d+)")
+_HUNK_HEADER = re.compile(r"@@ -(\d+)(?:,\d+)? \+(\d+)")
 
 
 class Line(NamedTuple):
@@ -33,9 +33,11 @@ def differences(before: str, after: str) -> list[Line]:
 
 def _lines(before: str, after: str) -> Iterator[Line]:
     old = new = 0
-    compared = difflib.unified_diff(before.split("\n"), after.split("\n"), n=AROUND, lineterm="")
+    compared = difflib.unified_diff(
+        before.split("\n"), after.split("\n"), n=CONTEXT_LINES, lineterm=""
+    )
     for number, line in enumerate(compared):
-        place = _PLACE.match(line)
+        place = _HUNK_HEADER.match(line)
         if number < 2:
             # Skip the ---/+++ file headers.
             continue

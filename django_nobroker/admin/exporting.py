@@ -14,14 +14,14 @@ from django.utils.translation import gettext_lazy, ngettext_lazy
 from ..models import Job
 from .actions import answer_fields
 from .figures import counted, number
-from .masked import Sight, sees_secrets
+from .masked import JobTexts, sees_secrets
 from .plans import plan_for
 
 # Limits per file, which is built within one request.
 MOST_JOBS = 10_000
 MOST_BYTES = 64 * 1024 * 1024
 # A small batch size, because payloads can be large.
-AT_ONCE = 20
+BATCH = 20
 
 PLAIN = (
     "id",
@@ -81,8 +81,8 @@ def _file(request: HttpRequest, jobs: Any) -> HttpResponse:
 
 def _described(request: HttpRequest, alias: str, ids: list[int]) -> Iterator[str]:
     """Yield each job as JSON, in the order of `ids`; skip deleted jobs."""
-    for start in range(0, len(ids), AT_ONCE):
-        batch = ids[start : start + AT_ONCE]
+    for start in range(0, len(ids), BATCH):
+        batch = ids[start : start + BATCH]
         found = {job.pk: job for job in Job.objects.using(alias).filter(pk__in=batch).iterator()}
         for pk in batch:
             if pk in found:
@@ -93,13 +93,13 @@ def described(request: HttpRequest, job: Job) -> dict[str, Any]:
     """Return the exported fields of a job, masked for this user."""
     values = {name: getattr(job, name) for name in PLAIN}
     times = {name: getattr(job, name) for name in TIMES}
-    sight = Sight(job, all_of_it=sees_secrets(request))
+    job_texts = JobTexts(job, with_secrets=sees_secrets(request))
     return {
         **values,
         **{name: time and time.isoformat() for name, time in times.items()},
-        "payload": _json(sight.payload),
-        "error": job.last_error and sight.text(job.last_error),
-        "result": job.result and _json(sight.json(job.result)),
+        "payload": _json(job_texts.payload),
+        "error": job.last_error and job_texts.text(job.last_error),
+        "result": job.result and _json(job_texts.json(job.result)),
     }
 
 

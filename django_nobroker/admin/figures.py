@@ -91,8 +91,8 @@ class Moment:
     def away(self) -> str:
         """The relative time, such as "5 s ago"."""
         seconds = round((self.instant - self.now).total_seconds())
-        told = {"time": duration(abs(seconds))}
-        return (_("in %(time)s") if seconds > 0 else _("%(time)s ago")) % told
+        params = {"time": duration(abs(seconds))}
+        return (_("in %(time)s") if seconds > 0 else _("%(time)s ago")) % params
 
 
 def moment(instant: datetime | None, now: datetime) -> Moment | None:

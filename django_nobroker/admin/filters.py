@@ -26,14 +26,14 @@ from . import windows
 from .cells import breakable
 
 # Choices come from the newest N jobs; the grouped view finds the others.
-GLANCE = 2000
+SAMPLE_SIZE = 2000
 MOST_CHOICES = 50
 DAYS = 7
 # Extra choices of the state filter: subsets of the ready jobs.
 DELAYED = "delayed"
 FAILING = "failing"
 
-Seen = set[tuple[str, str, str]]
+Sample = set[tuple[str, str, str]]
 
 
 class JobFilter(SimpleListFilter):
@@ -58,7 +58,7 @@ class OneOf(JobFilter):
     place = 0
 
     def lookups(self, request: HttpRequest, model_admin: Any) -> list[tuple[str, str]]:
-        names = {row[self.place] for row in _seen(request, model_admin)} | self.known()
+        names = {row[self.place] for row in _sample(request, model_admin)} | self.known()
         names = set(sorted(names)[:MOST_CHOICES])
         if (chosen := self.value()) is not None:
             names.add(chosen)
@@ -149,7 +149,7 @@ class ByState(JobFilter):
     def _failing(self, request: HttpRequest, alias: str) -> Q:
         """Return the condition for failing jobs, cached."""
         if self._found is None:
-            self._found = failing(alias, windows.most_for(request))
+            self._found = failing(alias, windows.scan_limit(request))
             self.is_cut = self._found.is_cut
         return self._found.condition
 
@@ -194,10 +194,12 @@ def _day(text: str) -> date:
     return day
 
 
-def _seen(request: HttpRequest, pages: Any) -> Seen:
+def _sample(request: HttpRequest, pages: Any) -> Sample:
     """Return (queue, task, error class) of the newest jobs, cached per request."""
-    kept: dict[str, Seen] = request.__dict__.setdefault("_nobroker_seen", {})
+    kept: dict[str, Sample] = request.__dict__.setdefault("_nobroker_seen", {})
     if pages.opts.model_name not in kept:
         jobs = pages.get_queryset(request).order_by(*pages.ordering)
-        kept[pages.opts.model_name] = set(jobs.values_list("queue", "task", "error_class")[:GLANCE])
+        kept[pages.opts.model_name] = set(
+            jobs.values_list("queue", "task", "error_class")[:SAMPLE_SIZE]
+        )
     return kept[pages.opts.model_name]

@@ -105,8 +105,8 @@ class DeadGroup(Group):
     @property
     def spark(self) -> SafeString:
         """A sparkline of when they died, with a text alternative."""
-        told = {"counts": ", ".join(map(str, self.bars))}
-        return sparkline(self.bars, _("From the first to the last: %(counts)s") % told)
+        params = {"counts": ", ".join(map(str, self.bars))}
+        return sparkline(self.bars, _("From the first to the last: %(counts)s") % params)
 
 
 @dataclass(kw_only=True)
@@ -121,7 +121,7 @@ def dead_view(pages: ListPages, request: HttpRequest) -> HttpResponse:
     pages.check_access(request)
     dead: Any = pages.get_queryset(request)
     whole = dead.order_by().aggregate(count=Count("pk"))["count"]
-    most = windows.most_for(request)
+    most = windows.scan_limit(request)
     condition = None if most is None else windows.newest(dead, most)
     context = {
         "title": _("Dead letters by error"),
@@ -138,7 +138,7 @@ def failing_view(pages: ListPages, request: HttpRequest) -> HttpResponse:
     """Show the jobs awaiting a retry, grouped by error, the largest group first."""
     pages.check_access(request)
     jobs: Any = pages.get_queryset(request)
-    found = failing(jobs.db, windows.most_for(request))
+    found = failing(jobs.db, windows.scan_limit(request))
     groups = waiting(jobs.filter(found.condition))
     whole = sum(group.count for group in groups)
     context = {

@@ -65,7 +65,7 @@ def act(page: JobPage, request: HttpRequest, pk: int, name: str) -> HttpResponse
     messages.success(request, counted(operation.done, 1))
     is_gone = operation.flag == DELETION
     return redirect(
-        page.list_before(request)[0] if is_gone else page.address_of(request, "change", pk)
+        page.originating_list(request)[0] if is_gone else page.address_of(request, "change", pk)
     )
 
 

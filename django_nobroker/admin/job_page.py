@@ -17,7 +17,7 @@ from ..models import Job
 from ..reports import waiting
 from . import job_actions, payload_editing, way_back
 from .figures import moment
-from .masked import Sight, sees_secrets
+from .masked import JobTexts, sees_secrets
 from .pages import QueuePages, may
 from .reasons import reasons
 from .searching import whole_number_in
@@ -55,7 +55,7 @@ class JobPage(QueuePages):
         job = self.find(request, object_id)
         if job is None:
             return self.missing(request, object_id)
-        context = {**self._known_of(request, job), **(extra_context or {})}
+        context = {**self._context(request, job), **(extra_context or {})}
         return self.show(request, job, "job", context)
 
     def act_view(self, request: HttpRequest, pk: int, action: str) -> HttpResponse:
@@ -70,7 +70,11 @@ class JobPage(QueuePages):
         """Return a text that is too long for the page as a download."""
         self.check_access(request)
         job = self.find(request, str(pk))
-        text = whole_text(job, Sight(job, all_of_it=sees_secrets(request)), which) if job else None
+        text = (
+            whole_text(job, JobTexts(job, with_secrets=sees_secrets(request)), which)
+            if job
+            else None
+        )
         if text is None:
             raise Http404
         response = HttpResponse(text, content_type="text/plain; charset=utf-8")
@@ -85,8 +89,8 @@ class JobPage(QueuePages):
 
     def missing(self, request: HttpRequest, object_id: Any) -> HttpResponse:
         """Redirect with Django's standard "doesn't exist" message."""
-        told = self._get_obj_does_not_exist_redirect  # type: ignore[attr-defined]
-        response: HttpResponse = told(request, self.opts, str(object_id))
+        redirect_missing = self._get_obj_does_not_exist_redirect  # type: ignore[attr-defined]
+        response: HttpResponse = redirect_missing(request, self.opts, str(object_id))
         return response
 
     def show(
@@ -99,7 +103,7 @@ class JobPage(QueuePages):
             "job": job,
             "job_url": self.address_of(request, "change", job.pk),
             "payload_url": self.address_of(request, "payload", job.pk),
-            "tools": [self.list_before(request), *self.ways_from(job)[1:]],
+            "tools": [self.originating_list(request), *self.object_tools(job)[1:]],
             "way_back": way_back.kept(request),
         }
         return self.render(request, template, {**given, **context})
@@ -108,7 +112,7 @@ class JobPage(QueuePages):
         """Return the URL of a job's page, preserving the changelist filters."""
         return self.address(page, *args) + way_back.kept(request)
 
-    def list_before(self, request: HttpRequest) -> tuple[str, str]:
+    def originating_list(self, request: HttpRequest) -> tuple[str, str]:
         """Return the URL and label of the list that the job was opened from."""
         model, filters = way_back.list_of(request)
         name = (
@@ -116,9 +120,9 @@ class JobPage(QueuePages):
         )
         return self.address("changelist", model=model) + filters, str(name)
 
-    def _known_of(self, request: HttpRequest, job: Any) -> dict[str, Any]:
+    def _context(self, request: HttpRequest, job: Any) -> dict[str, Any]:
         """Return the template context for a job."""
-        now, sight = job.now, Sight(job, all_of_it=sees_secrets(request))
+        now, texts = job.now, JobTexts(job, with_secrets=sees_secrets(request))
         before = whole_number_in(request.GET.get("before", ""))
 
         def text_url(which: str) -> str:
@@ -135,9 +139,9 @@ class JobPage(QueuePages):
             "handler": conf.current().options(job.queue).handler,
             "subject_url": subject_url(request, self.admin_site, job.subject),
             "available": moment(job.available_at, now),
-            "payload": excerpt(sight.payload, text_url("payload")),
-            "error": excerpt(sight.text(job.last_error or ""), text_url("error")),
-            "result": excerpt(sight.json(job.result or ""), text_url("result")),
-            "progress_note": sight.text(job.progress_note),
-            "timeline": timeline(job, now, sight, text_url, before),
+            "payload": excerpt(texts.payload, text_url("payload")),
+            "error": excerpt(texts.text(job.last_error or ""), text_url("error")),
+            "result": excerpt(texts.json(job.result or ""), text_url("result")),
+            "progress_note": texts.text(job.progress_note),
+            "timeline": timeline(job, now, texts, text_url, before),
         }

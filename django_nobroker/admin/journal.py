@@ -15,10 +15,10 @@ from django.http import HttpRequest
 BATCH = 500
 # MySQL/MariaDB error code for a character outside the column's character set. Unlike ours, Django's
 # tables may use utf8mb3 (no emoji) or an older set.
-CANNOT_HOLD = 1366
+CANNOT_STORE = 1366
 # The same for a character in a parameter that is compared with such a column.
 CANNOT_COMPARE = 1267
-HARD_TO_STORE = (re.compile("[\U00010000-\U0010ffff]"), re.compile("[^\0-\x7f]"))
+UNSTORABLE = (re.compile("[\U00010000-\U0010ffff]"), re.compile("[^\0-\x7f]"))
 
 
 def record(request: HttpRequest, done: Iterable[tuple[Model, str]], *, flag: int = CHANGE) -> None:
@@ -44,7 +44,7 @@ def _write(given: Iterable[LogEntry]) -> None:
     """Save the entries; retry with escapes if the table's character set rejects them."""
     entries = list(given)
     longest = LogEntry._meta.get_field("object_repr").max_length
-    for characters in (None, *HARD_TO_STORE):
+    for characters in (None, *UNSTORABLE):
         for entry in entries:
             if characters is not None:
                 # The name of a periodic job is its id.
@@ -57,14 +57,14 @@ def _write(given: Iterable[LogEntry]) -> None:
                 LogEntry.objects.bulk_create(entries, batch_size=BATCH)
             return
         except DatabaseError as error:
-            if error.args[:1] != (CANNOT_HOLD,) or characters is HARD_TO_STORE[-1]:
+            if error.args[:1] != (CANNOT_STORE,) or characters is UNSTORABLE[-1]:
                 raise
 
 
 def as_logged(name: str) -> Iterator[str]:
     """Yield each form in which a name may be logged; the last one is pure ASCII."""
     yield name
-    for characters in HARD_TO_STORE:
+    for characters in UNSTORABLE:
         yield characters.sub(_escaped, name)
 
 

@@ -17,7 +17,7 @@ from .pages import may
 
 # Surrogates, which cannot be encoded, and invisible or bidirectional control characters, which
 # could mislead the reader.
-_UNSEEN = re.compile(
+_INVISIBLE = re.compile(
     "[\x7f-\x9f\u061c\u200b\u200e\u200f\u2028-\u202e\u2060-\u2069\ud800-\udfff\ufeff]"
 )
 # JSON longer than N characters is too slow to pretty-print.
@@ -29,15 +29,15 @@ def sees_secrets(request: HttpRequest) -> bool:
     return may(request, "unmask_job")
 
 
-class Sight:
+class JobTexts:
     """A user's view of one job's texts. The secrets are extracted once and cached.
 
     Also accepts a Schedule, which has a payload too.
     """
 
-    def __init__(self, job: Job | Schedule, *, all_of_it: bool) -> None:
+    def __init__(self, job: Job | Schedule, *, with_secrets: bool) -> None:
         self.job = job
-        self.all_of_it = all_of_it
+        self.with_secrets = with_secrets
         self._keys = conf.current().secret_keys
 
     @property
@@ -46,11 +46,11 @@ class Sight:
         try:
             value = self.value
         except SerializationError:
-            if self.all_of_it:
-                return sendable(str(self.job.payload_text))
+            if self.with_secrets:
+                return printable(str(self.job.payload_text))
             return _("Not JSON. Only who may see masked values sees the text.")
-        return laid_out(
-            value if self.all_of_it else masks.mask(value, self._keys),
+        return pretty_json(
+            value if self.with_secrets else masks.mask(value, self._keys),
             is_long=len(self.job.payload_text) > LONG,
         )
 
@@ -66,12 +66,12 @@ class Sight:
 
         `is_cut`: the text is truncated, possibly in the middle of a secret.
         """
-        if self.all_of_it:
-            return sendable(text)
+        if self.with_secrets:
+            return printable(text)
         words = self._words
         if words is None:
             return _("Not shown: it may repeat secrets of the payload.")
-        return sendable(masks.hide(text, words, is_cut=is_cut))
+        return printable(masks.hide(text, words, is_cut=is_cut))
 
     def json(self, text: str) -> str:
         """Return a JSON text, such as the job's result, with secrets masked."""
@@ -81,24 +81,24 @@ class Sight:
             value = payloads.decode(text)
         except SerializationError:
             return self.text(text)
-        if not self.all_of_it:
+        if not self.with_secrets:
             value = masks.mask(value, self._keys)
-        return self.text(_lines_of(value, is_long=len(text) > LONG))
+        return self.text(_dumps(value, is_long=len(text) > LONG))
 
     @cached_property
     def _words(self) -> list[str] | None:
         return masks.words_of(self.job.payload_text, self._keys)
 
 
-def laid_out(value: Any, *, is_long: bool = False) -> str:
+def pretty_json(value: Any, *, is_long: bool = False) -> str:
     """Return JSON that round-trips: indented, or on one line if `is_long`."""
-    return sendable(_lines_of(value, is_long=is_long))
+    return printable(_dumps(value, is_long=is_long))
 
 
-def _lines_of(value: Any, *, is_long: bool) -> str:
+def _dumps(value: Any, *, is_long: bool) -> str:
     return json.dumps(value, indent=None if is_long else 2, ensure_ascii=False)
 
 
-def sendable(text: str) -> str:
+def printable(text: str) -> str:
     """Replace invisible and unencodable characters with JSON escapes."""
-    return _UNSEEN.sub(lambda found: f"\\u{ord(found[0]):04x}", text)
+    return _INVISIBLE.sub(lambda found: f"\\u{ord(found[0]):04x}", text)

@@ -94,11 +94,11 @@ class Operation:
         def change(batch: JobQuerySet) -> None:
             self.run(batch, **chosen)
 
-        def note(before: Sequence[Job]) -> None:
-            done = [(job, self._noted(job, chosen)) for job in before]
+        def log(before: Sequence[Job]) -> None:
+            done = [(job, self._log_message(job, chosen)) for job in before]
             journal.record(request, done, flag=self.flag)
 
-        return transitions.change_for(STEP, jobs, change, note, after=after)
+        return transitions.change_for(STEP, jobs, change, log, after=after)
 
     def asked(self, count: int) -> dict[str, Any]:
         """Return the context of the confirmation page."""
@@ -109,8 +109,8 @@ class Operation:
             "loses": self.loses,
         }
 
-    def _noted(self, job: Job, chosen: Mapping[str, Any]) -> str:
-        told = {
+    def _log_message(self, job: Job, chosen: Mapping[str, Any]) -> str:
+        params = {
             "what": self.label,
             "state": job.get_state_display(),
             "priority": job.priority,
@@ -122,7 +122,7 @@ class Operation:
             "%(what)s. Before: %(state)s, priority %(priority)s, attempts %(attempts)s, "
             "due %(due)s. After: %(after)s."
         )
-        return text % told
+        return text % params
 
 
 RETRY = Operation(

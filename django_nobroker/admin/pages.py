@@ -125,14 +125,14 @@ class QueuePages(_Base):
             **self.admin_site.each_context(request),
             "opts": self.opts,
             "sheets": self.sheets,
-            "tools": self.ways_from(context.get("original")),
+            "tools": self.object_tools(context.get("original")),
             **context,
         }
         return TemplateResponse(request, f"admin/nobroker/{template}.html", given)
 
-    def ways_from(self, original: Any) -> list[tuple[str, Any]]:
+    def object_tools(self, original: Any) -> list[tuple[str, Any]]:
         """Return (URL, label) pairs for a page's object tools."""
-        ways = [(self.address("changelist"), capfirst(self.opts.verbose_name_plural))]
+        links = [(self.address("changelist"), capfirst(self.opts.verbose_name_plural))]
         if original is not None:
-            ways.append((self.address("history", quote(original.pk)), _("History")))
-        return ways
+            links.append((self.address("history", quote(original.pk)), _("History")))
+        return links

@@ -20,7 +20,7 @@ from ..exceptions import SerializationError
 from ..models import Job
 from . import journal
 from .differences import Line, differences
-from .masked import Sight, laid_out, sees_secrets
+from .masked import JobTexts, pretty_json, sees_secrets
 from .pages import may
 
 if TYPE_CHECKING:
@@ -29,7 +29,7 @@ if TYPE_CHECKING:
 # Maximum length of a payload that can be edited in the browser.
 MOST_EDITED = 500_000
 # Maximum length of the logged diff.
-MOST_NOTED = 2_000
+MOST_LOGGED = 2_000
 
 
 @dataclass(slots=True)
@@ -45,7 +45,7 @@ class Edit:
     differences: list[Line] | None = None
     # The payload to store, and its masked form for the log.
     stored: str = ""
-    noted: str = ""
+    logged: str = ""
 
 
 def edit(page: JobPage, request: HttpRequest, pk: int) -> HttpResponse:
@@ -58,13 +58,13 @@ def edit(page: JobPage, request: HttpRequest, pk: int) -> HttpResponse:
     if request.method != "POST":
         return _form(page, request, job)
     edited = Edit(job, request.POST.get("payload", ""), request.POST.get("seen", ""))
-    _check(edited, all_of_it=sees_secrets(request))
+    _check(edited, with_secrets=sees_secrets(request))
     if edited.error or edited.changed_meanwhile or "back" in request.POST:
         return _show(page, request, edited, "payload_form")
     if not (retry or "save" in request.POST):
         return _show(page, request, edited, "payload_difference")
     done = _("Payload edited and job retried.") if retry else _("Payload edited.")
-    note = f"{done} {_changes(edited)}"[:MOST_NOTED]
+    note = f"{done} {_changes(edited)}"[:MOST_LOGGED]
     if not transitions.correct(
         job, edited.stored, retry=retry, witness=lambda: journal.record(request, [(job, note)])
     ):
@@ -92,11 +92,11 @@ def _form(page: JobPage, request: HttpRequest, job: Job) -> HttpResponse:
     if problem:
         messages.warning(request, problem)
         return redirect(page.address_of(request, "change", job.pk))
-    text = Sight(job, all_of_it=sees_secrets(request)).payload
+    text = JobTexts(job, with_secrets=sees_secrets(request)).payload
     return _show(page, request, Edit(job, text, state_of(job)), "payload_form")
 
 
-def _check(edited: Edit, *, all_of_it: bool) -> None:
+def _check(edited: Edit, *, with_secrets: bool) -> None:
     """Validate the edit; set its payload and diff, or its error."""
     job, keys = edited.job, conf.current().secret_keys
     if not constant_time_compare(edited.seen, state_of(job)):
@@ -105,20 +105,20 @@ def _check(edited: Edit, *, all_of_it: bool) -> None:
     try:
         typed = payloads.decode(edited.text, lambda: "The text")
         original = _value_of(job)
-        value = typed if all_of_it else masks.unmask(typed, original, keys)
+        value = typed if with_secrets else masks.unmask(typed, original, keys)
         edited.stored = payloads.encode(value, "The payload")
     except SerializationError as error:
         edited.error = str(error)
         return
     mark = _("new value, not shown")
-    if all_of_it:
-        noted = masks.compared(typed, original, keys, mark)
+    if with_secrets:
+        logged = masks.compared(typed, original, keys, mark)
     else:
         # Use only the input: comparing it with the secrets would confirm a correct guess.
-        noted = masks.marked(typed, keys, mark)
-    edited.noted = laid_out(noted)
-    shown = laid_out(typed) if all_of_it else edited.noted
-    edited.differences = differences(Sight(job, all_of_it=all_of_it).payload, shown)
+        logged = masks.marked(typed, keys, mark)
+    edited.logged = pretty_json(logged)
+    shown = pretty_json(typed) if with_secrets else edited.logged
+    edited.differences = differences(JobTexts(job, with_secrets=with_secrets).payload, shown)
 
 
 def _value_of(job: Job) -> Any:
@@ -134,7 +134,7 @@ def _changes(edited: Edit) -> str:
     signs = {(False, True): "+", (True, False): "-"}
     return " ".join(
         f"{signs[line.old is not None, line.new is not None]} {line.text.strip()}"
-        for line in differences(Sight(edited.job, all_of_it=False).payload, edited.noted)
+        for line in differences(JobTexts(edited.job, with_secrets=False).payload, edited.logged)
         if (line.old is None) != (line.new is None)
     )
 

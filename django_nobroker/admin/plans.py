@@ -18,7 +18,7 @@ from django.http import HttpRequest
 FIELD = "plan"
 SALT = "django_nobroker.admin.plans"
 # Large enough for any search result: repeating a text search could find other jobs.
-EXACT = 5000
+MOST_IDS = 5000
 
 
 @dataclass(frozen=True, slots=True)
@@ -32,7 +32,7 @@ class Plan:
     # When the first and the last of them ended, in ISO format; None for jobs that have not.
     first_end: str | None = None
     last_end: str | None = None
-    # Empty if there are more than EXACT jobs.
+    # Empty if there are more than MOST_IDS jobs.
     ids: Sequence[int] = ()
     # The user's options, such as a delay; None until confirmed.
     chosen: Mapping[str, Any] | None = None
@@ -41,7 +41,7 @@ class Plan:
     done: int = 0
 
     @property
-    def left_alone(self) -> int:
+    def skipped(self) -> int:
         """The number of jobs skipped because they had changed or were deleted."""
         return max(0, self.count - self.done)
 
@@ -73,8 +73,8 @@ def plan_for(operation: str, jobs: Any) -> Plan:
         found[name] = found[name] and found[name].isoformat()
     for name in ("first_id", "last_id"):
         found[name] = found[name] or 0
-    if found["count"] <= EXACT:
-        found["ids"] = list(jobs.order_by("pk").values_list("pk", flat=True)[:EXACT])
+    if found["count"] <= MOST_IDS:
+        found["ids"] = list(jobs.order_by("pk").values_list("pk", flat=True)[:MOST_IDS])
     return Plan(operation, **found)
 
 

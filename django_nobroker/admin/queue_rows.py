@@ -89,10 +89,10 @@ def _lately(queue: QueueOverview) -> list[Figure]:
 
 def _paused(control: QueueControl) -> str:
     """Return by whom and since when a queue is paused."""
-    told = {"user": control.paused_by, "since": figures.instant(control.paused_at)}
+    params = {"user": control.paused_by, "since": figures.instant(control.paused_at)}
     if control.paused_by:
-        return _("Paused by %(user)s since %(since)s.") % told
-    return _("Paused since %(since)s.") % told
+        return _("Paused by %(user)s since %(since)s.") % params
+    return _("Paused since %(since)s.") % params
 
 
 def charted(name: str, steps: Sequence[Activity]) -> Period:

@@ -92,11 +92,11 @@ class QueueControlPages(QueuePages):
 
     def pause_view(self, request: HttpRequest, object_id: str) -> HttpResponse:
         """Pause a queue, unless it is already paused."""
-        name, alias = self._to_steer(request, object_id), sql.database()
+        name, alias = self._authorized_name(request, object_id), sql.database()
         with transaction.atomic(using=alias):
             done = transitions.pause(alias, name, by=request.user.get_username()[:KEY_LENGTH])
             if done:
-                self._note(request, name, _("Paused; it was running before."))
+                self._log(request, name, _("Paused; it was running before."))
         text = _(
             "The queue %(name)s is paused: workers start no more of its jobs, and finish those "
             "that run. It still accepts jobs."
@@ -105,11 +105,11 @@ class QueueControlPages(QueuePages):
 
     def resume_view(self, request: HttpRequest, object_id: str) -> HttpResponse:
         """Resume a paused queue."""
-        name, alias = self._to_steer(request, object_id), sql.database()
+        name, alias = self._authorized_name(request, object_id), sql.database()
         with transaction.atomic(using=alias):
             done = transitions.resume(alias, name)
             if done:
-                self._note(request, name, _("Resumed; it was paused before."))
+                self._log(request, name, _("Resumed; it was paused before."))
         text = _("The queue %(name)s is resumed.")
         return self._back(request, name, done, text, _("The queue %(name)s is not paused."))
 
@@ -121,7 +121,7 @@ class QueueControlPages(QueuePages):
 
         return by_post
 
-    def _to_steer(self, request: HttpRequest, object_id: str) -> str:
+    def _authorized_name(self, request: HttpRequest, object_id: str) -> str:
         self.check_access(request, "pause_queue")
         return self._named(object_id)
 
@@ -131,7 +131,7 @@ class QueueControlPages(QueuePages):
         except QueueError as error:
             raise Http404(_("There is no such queue.")) from error
 
-    def _note(self, request: HttpRequest, name: str, what: str) -> None:
+    def _log(self, request: HttpRequest, name: str, what: str) -> None:
         journal.record(request, [(QueueControl(queue=name), what)])
 
     def _back(

@@ -28,25 +28,25 @@ def _when(found: Obstacle, now: datetime) -> str:
 
 
 def _leased(job: Job, found: Obstacle, now: datetime) -> str:
-    told = {"who": found.who, "when": _when(found, now)}
-    return _("Leased by %(who)s until %(when)s.") % told
+    params = {"who": found.who, "when": _when(found, now)}
+    return _("Leased by %(who)s until %(when)s.") % params
 
 
 def _expired(job: Job, found: Obstacle, now: datetime) -> str:
-    told = {"who": found.who, "when": _when(found, now)}
+    params = {"who": found.who, "when": _when(found, now)}
     return (
         _(
             "The lease of %(who)s expired at %(when)s and was not renewed: a worker will end it, "
             "and the job is taken up again."
         )
-        % told
+        % params
     )
 
 
 def _unknown_task(job: Job, found: Obstacle, now: datetime) -> str:
     grace = timedelta(seconds=conf.current().options(job.queue).unknown_grace)
     since = found.when or now
-    told = {
+    params = {
         "task": job.task,
         "since": _when(found, now),
         "next": Moment(job.available_at, now),
@@ -57,22 +57,22 @@ def _unknown_task(job: Job, found: Obstacle, now: datetime) -> str:
             "No worker that leased it knows the task %(task)s, since %(since)s. It is tried again "
             "at %(next)s, and is dead if that still fails after %(end)s."
         )
-        % told
+        % params
     )
 
 
 def _delayed(job: Job, found: Obstacle, now: datetime) -> str:
-    told = {"when": _when(found, now), "number": job.attempts, "most": job.max_attempts}
+    params = {"when": _when(found, now), "number": job.attempts, "most": job.max_attempts}
     if job.attempts > 0:
-        return _("Attempt %(number)s of %(most)s failed; the next one is due at %(when)s.") % told
-    return _("Delayed until %(when)s.") % told
+        return _("Attempt %(number)s of %(most)s failed; the next one is due at %(when)s.") % params
+    return _("Delayed until %(when)s.") % params
 
 
 def _paused(job: Job, found: Obstacle, now: datetime) -> str:
-    told = {"queue": job.queue, "who": found.who, "when": _when(found, now)}
+    params = {"queue": job.queue, "who": found.who, "when": _when(found, now)}
     if found.who:
-        return _("Queue %(queue)s has been paused by %(who)s since %(when)s.") % told
-    return _("Queue %(queue)s has been paused since %(when)s.") % told
+        return _("Queue %(queue)s has been paused by %(who)s since %(when)s.") % params
+    return _("Queue %(queue)s has been paused since %(when)s.") % params
 
 
 def _no_worker(job: Job, found: Obstacle, now: datetime) -> str:
@@ -92,8 +92,8 @@ def _no_handler(job: Job, found: Obstacle, now: datetime) -> str:
 
 def _behind(job: Job, found: Obstacle, now: datetime) -> str:
     if found.ahead > MOST_AHEAD:
-        told = {"count": figures.number(MOST_AHEAD)}
-        return _("Behind more than %(count)s jobs of its queue.") % told
+        params = {"count": figures.number(MOST_AHEAD)}
+        return _("Behind more than %(count)s jobs of its queue.") % params
     text = ngettext_lazy(
         "Behind one job of its queue.", "Behind %(count)s jobs of its queue.", "number"
     )

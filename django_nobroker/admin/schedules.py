@@ -29,7 +29,7 @@ from ..tasks.periodic import Columns, terms_of
 from ..transitions import periodic
 from . import cells, figures, journal
 from .figures import Moment
-from .masked import Sight, sees_secrets
+from .masked import JobTexts, sees_secrets
 from .pages import QueuePages, may
 
 if TYPE_CHECKING:
@@ -108,8 +108,8 @@ class ScheduleForm(_Form):
         self.warning = ""
         self.original = self.instance.payload_text if self.instance.pk else "null"
         if self.instance.pk:
-            sight = Sight(self.instance, all_of_it=self.sees_secrets)
-            self.initial["payload_text"] = sight.payload
+            texts = JobTexts(self.instance, with_secrets=self.sees_secrets)
+            self.initial["payload_text"] = texts.payload
 
     def clean_name(self) -> Any:
         name = _checked(lambda: checked_name(self.cleaned_data["name"]))
@@ -350,7 +350,7 @@ class SchedulePages(QueuePages):
     @admin.display(description=gettext_lazy("payload"))
     def payload(self, schedule: Any) -> str:
         """The payload without its secrets."""
-        return format_html("<pre>{}</pre>", Sight(schedule, all_of_it=False).payload)
+        return format_html("<pre>{}</pre>", JobTexts(schedule, with_secrets=False).payload)
 
     @admin.display(description=gettext_lazy("next"))
     def next_slot(self, schedule: Any) -> str:
@@ -383,8 +383,8 @@ class SchedulePages(QueuePages):
         why = _("%(when)s: no worker was up")
         if schedule.skipped_for is not None:
             why = _("%(when)s: job %(job)s was unfinished")
-        told = why % {"when": when, "job": str(schedule.skipped_for)}
-        return cells.two_lines(figures.number(schedule.skipped), told)
+        reason = why % {"when": when, "job": str(schedule.skipped_for)}
+        return cells.two_lines(figures.number(schedule.skipped), reason)
 
     @admin.display(description=gettext_lazy("jobs"))
     def jobs(self, schedule: Schedule) -> str:

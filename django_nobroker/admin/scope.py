@@ -43,7 +43,7 @@ def scope(jobs: Any, *, names_pauses: bool) -> dict[str, Any]:
 
 
 def _pause(control: QueueControl) -> str:
-    told = {"queue": control.queue, "who": control.paused_by}
+    params = {"queue": control.queue, "who": control.paused_by}
     if control.paused_by:
-        return _("%(who)s has paused queue %(queue)s: its jobs wait until it is resumed.") % told
-    return _("Queue %(queue)s is paused: its jobs wait until it is resumed.") % told
+        return _("%(who)s has paused queue %(queue)s: its jobs wait until it is resumed.") % params
+    return _("Queue %(queue)s is paused: its jobs wait until it is resumed.") % params

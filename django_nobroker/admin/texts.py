@@ -12,7 +12,7 @@ from django.http import HttpRequest
 from .. import sql
 from ..fields import RawTextField
 from ..models import Attempt, Job
-from .masked import Sight, sees_secrets
+from .masked import JobTexts, sees_secrets
 from .searching import whole_number_in
 
 # Maximum excerpt length. Tracebacks saved by workers are shorter, so they are shown in full.
@@ -44,21 +44,21 @@ def excerpt(text: str | None, url: str, *, size: int | None = None) -> Excerpt:
     return Excerpt(shown, size - len(shown), url) if size > SHOWN else Excerpt(text)
 
 
-def whole_text(job: Job, sight: Sight, which: str) -> str | None:
+def whole_text(job: Job, texts: JobTexts, which: str) -> str | None:
     """Return a text by its name, such as `payload` or `traceback-17`; None if there is none."""
     if which == "payload":
-        return sight.payload
+        return texts.payload
     if which == "error":
-        return sight.text(job.last_error or "")
+        return texts.text(job.last_error or "")
     if which == "result":
-        return sight.json(job.result or "")
+        return texts.json(job.result or "")
     name, _, number = which.partition("-")
     pk = whole_number_in(number)
     if name not in {"message", "traceback"} or pk is None:
         return None
     attempts = Attempt.objects.using(job._state.db).filter(job=job.pk, pk=pk)
     found = attempts.values_list(name, flat=True).first()
-    return None if found is None else sight.text(found)
+    return None if found is None else texts.text(found)
 
 
 def with_error_lines(request: HttpRequest, jobs: Any) -> list[Any]:
@@ -76,7 +76,7 @@ def with_error_lines(request: HttpRequest, jobs: Any) -> list[Any]:
         found = list(jobs.annotate(bytes=size).annotate(**starts))
         for job in found:
             seen = Job(payload_text=job.payload_seen or "")
-            job.error_start = Sight(seen, all_of_it=False).text(job.error_start or "")
+            job.error_start = JobTexts(seen, with_secrets=False).text(job.error_start or "")
     for job in found:
         line = (job.error_start or "").strip().partition("\n")[0]
         # Strip the class name, which the cell already shows.

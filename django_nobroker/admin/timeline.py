@@ -16,7 +16,7 @@ from django.utils.translation import gettext as _
 from ..fields import RawTextField
 from ..models import Attempt, Job, State
 from .figures import Moment, duration, moment
-from .masked import Sight
+from .masked import JobTexts
 from .texts import SHOWN, Excerpt, excerpt
 
 ATTEMPTS = 10
@@ -47,10 +47,12 @@ class Timeline:
     before: int | None
 
 
-def timeline(job: Job, now: datetime, sight: Sight, url: Address, before: int | None) -> Timeline:
+def timeline(
+    job: Job, now: datetime, texts: JobTexts, url: Address, before: int | None
+) -> Timeline:
     """Return the newest page of a job's timeline, or the page before the fence `before`."""
     found = _attempts(job, before)
-    events = [_failure(attempt, now, sight, url) for attempt in found[:ATTEMPTS]]
+    events = [_failure(attempt, now, texts, url) for attempt in found[:ATTEMPTS]]
     if before is None:
         events = [*_last(job, now), *events]
     more = found[ATTEMPTS - 1].fence if len(found) > ATTEMPTS else None
@@ -81,10 +83,10 @@ def _attempts(job: Job, before: int | None) -> list[Attempt]:
     return sorted(read, key=lambda attempt: (attempt.fence, attempt.pk), reverse=True)
 
 
-def _failure(attempt: Attempt, now: datetime, sight: Sight, url: Address) -> Event:
+def _failure(attempt: Attempt, now: datetime, texts: JobTexts, url: Address) -> Event:
     def part(name: str) -> Excerpt:
         start, size = getattr(attempt, f"{name}_start"), getattr(attempt, f"{name}_size") or 0
-        seen = sight.text(start or "", is_cut=size > SHOWN)
+        seen = texts.text(start or "", is_cut=size > SHOWN)
         return excerpt(seen, url(f"{name}-{attempt.pk}"), size=max(size, len(seen)))
 
     took = ""

@@ -18,14 +18,14 @@ LOOKED_THROUGH = 10_000
 DEPTH = "depth"
 
 
-def looks_at_all(request: HttpRequest) -> bool:
+def is_full_scan(request: HttpRequest) -> bool:
     """Return whether the request asks for a full scan."""
     return request.GET.get(DEPTH) == "all"
 
 
-def most_for(request: HttpRequest) -> int | None:
+def scan_limit(request: HttpRequest) -> int | None:
     """Return the scan limit in rows, or None for no limit."""
-    return None if looks_at_all(request) else LOOKED_THROUGH
+    return None if is_full_scan(request) else LOOKED_THROUGH
 
 
 def newest(jobs: JobQuerySet, most: int) -> Q | None:

@@ -80,14 +80,14 @@ class WorkerPages(QueuePages):
     @admin.display(description=gettext_lazy("last sign of life"), ordering="heartbeat_at")
     def status(self, worker: Any) -> str:
         """Return the heartbeat's age and, for a dead worker, what happens to its jobs."""
-        silent = figures.duration(round(overview.silence(worker, worker.now)))
+        heartbeat_age = figures.duration(round(overview.silence(worker, worker.now)))
         if not overview.is_gone(worker, worker.now):
-            return _("Up. Heard of %(time)s ago.") % {"time": silent}
+            return _("Up. Heard of %(time)s ago.") % {"time": heartbeat_age}
         return format_html(
             '<strong class="nobroker-gone">{}</strong> {} {}',
             _("Gone."),
-            _("Not heard of for %(time)s.") % {"time": silent},
-            _left_behind(worker.holding, worker.now),
+            _("Not heard of for %(time)s.") % {"time": heartbeat_age},
+            _orphaned_jobs(worker.holding, worker.now),
         )
 
     @admin.display(description=gettext_lazy("running now"))
@@ -126,7 +126,7 @@ class WorkerPages(QueuePages):
         return cells.when(Moment(worker.started_at, worker.now))
 
 
-def _left_behind(holding: Holding, now: datetime) -> str:
+def _orphaned_jobs(holding: Holding, now: datetime) -> str:
     """Return what becomes of the jobs that a worker held when it vanished."""
     if not holding.count or holding.until is None:
         return _("It holds no job.")
