@@ -7,6 +7,7 @@ receivers only write a line to the log.
 from __future__ import annotations
 
 import logging
+from types import FunctionType, MethodType
 from typing import Any
 
 from django.conf import settings
@@ -49,9 +50,10 @@ def is_written(level: int) -> bool:
     """
     if not LOG_OF_TASKS.isEnabledFor(level):
         return False
-    # Error trackers such as Sentry replace callHandlers(), and so get records without a handler.
-    is_tapped = getattr(LOG_OF_TASKS.callHandlers, "__globals__", None) is not vars(logging)
-    if level > logging.INFO or LOG_OF_TASKS.filters or is_tapped:
+    if level > logging.INFO or LOG_OF_TASKS.filters:
+        return True
+    # Error trackers and monitoring agents patch these, and so get records without a handler.
+    if _is_patched(LOG_OF_TASKS.callHandlers) or _is_patched(LOG_OF_TASKS.handle):
         return True
     logger: logging.Logger | None = LOG_OF_TASKS
     while logger is not None:
@@ -60,6 +62,13 @@ def is_written(level: int) -> bool:
                 return True
         logger = logger.parent if logger.propagate else None
     return False
+
+
+def _is_patched(method: Any) -> bool:
+    """Return whether a method of a logger is not that of the standard library."""
+    # By type(): a proxy, as made by wrapt, has the attributes and the __class__ of the original.
+    function = method.__func__ if type(method) is MethodType else None
+    return type(function) is not FunctionType or function.__globals__ is not logging.__dict__
 
 
 def _is_off(handler: logging.Handler) -> bool:

@@ -177,9 +177,9 @@ class DefaultLoggingTests(TestCase):
     def records(self):
         """Run a task; return the states for which a record was created."""
         samples.add.enqueue(1)
-        with mock.patch.object(self.log, "handle", wraps=self.log.handle) as handle:
+        with mock.patch.object(self.log, "makeRecord", wraps=self.log.makeRecord) as make:
             self.assertEqual(drain().succeeded, 1)
-        return [call.args[0].args[-1] for call in handle.call_args_list]
+        return [call.args[5][-1] for call in make.call_args_list]
 
     def test_no_record_is_created_that_nobody_gets(self):
         self.assertTrue(self.log.isEnabledFor(logging.INFO))
@@ -202,5 +202,12 @@ class DefaultLoggingTests(TestCase):
                 self.assertEqual(self.records(), self.BOTH)
 
     def test_an_error_tracker_that_patches_logging(self):
-        with mock.patch.object(logging.Logger, "callHandlers", lambda logger, record: None):
+        for name in ("callHandlers", "handle"):
+            with self.subTest(name), mock.patch.object(logging.Logger, name, lambda *args: None):
+                self.assertEqual(self.records(), self.BOTH)
+
+    def test_a_patch_that_passes_for_the_original(self):
+        proxy = mock.Mock(spec=self.log.callHandlers)
+        proxy.__func__, proxy.__globals__ = CALL_HANDLERS, vars(logging)
+        with mock.patch.object(self.log, "callHandlers", proxy):
             self.assertEqual(self.records(), self.BOTH)
