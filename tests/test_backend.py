@@ -181,6 +181,12 @@ class EnqueueManyTests(TestCase):
                 self.assertFalse(Job.objects.exists())
         self.assertFalse(Job.objects.exists())
 
+    def test_args_from_an_iterator(self):
+        [result] = default_task_backend.enqueue_many(samples.add, [(iter([(1, 2), (3,)]), {})])
+        self.assertEqual(samples.add.get_result(result.id).args, [[1, 2], [3]])
+        with self.assertRaisesMessage(TypeError, "in args[0]; make it a list"):
+            default_task_backend.enqueue_many(samples.add, [(iter([{1}]), {})])
+
     def test_what_is_no_pair_of_args_and_kwargs(self):
         for given in (1, (1, 2), "ab", [(1,)], ((1,), {}, 3)):
             with self.subTest(given=given), self.assertRaisesRegex(TypeError, "takes a pair"):

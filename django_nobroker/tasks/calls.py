@@ -56,7 +56,8 @@ def encoded(args: Sequence[Any], kwargs: Mapping[str, Any], run_after: datetime 
         # Nearly all arguments are plain JSON, and need no second walk through them.
         call.text, plain = payloads.encode_and_read(call.payload)
     except SerializationError:
-        call = made(args, kwargs, run_after)
+        # From the copy: `args` may be an iterator, which is exhausted.
+        call = made(call.args, call.kwargs, run_after)
         call.text, plain = payloads.encode_and_read(call.payload)
     call.args, call.kwargs = plain["args"], plain["kwargs"]
     return call
