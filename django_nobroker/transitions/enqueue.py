@@ -79,6 +79,9 @@ _cached_terms = lru_cache(typed=True)(Terms)
 
 def terms_of(**given: Any) -> Terms:
     """Return these terms, cached with their checks and their INSERT if they are plain values."""
+    if given.get("job_id") is not None or given.get("subject") is not None:
+        # These rarely repeat, and would evict the terms that do.
+        return Terms(**given)
     is_plain = {*map(type, given.values())} <= {str, int, float, NoneType}
     return _cached_terms(**given) if is_plain else Terms(**given)
 
