@@ -123,7 +123,8 @@ RETURNING {table}.id"""
         return "locked" in str(error) or "busy" in str(error)
 
     def is_full(self, error: Error) -> bool:
-        return "disk is full" in str(error)
+        # SQLite reports a quota, or a limit on the size of files, as an I/O error.
+        return "disk is full" in str(error) or "disk I/O error" in str(error)
 
     def session_is_idle(self, connection: Any) -> bool:
         return not connection.connection.in_transaction
