@@ -85,7 +85,8 @@ def _limited(options: Mapping[str, Any], limits: Mapping[str, int]) -> dict[str,
 def descriptor(session: Any) -> int | None:
     """Return the file descriptor of a session's socket, or None if it has none."""
     try:
-        return int(session.fileno())
+        # PyMySQL has no fileno(), and no public name for its socket.
+        return int(getattr(session, "_sock", session).fileno())
     except Exception:
         return None
 

@@ -1,10 +1,12 @@
 """The worker's own connections use the project's settings, and have timeouts."""
 
+import socket
 import threading
+from types import SimpleNamespace
 from unittest import mock
 
 from django.db import OperationalError, connection
-from django.test import TransactionTestCase
+from django.test import SimpleTestCase, TransactionTestCase
 
 from django_nobroker import sql
 from django_nobroker.sql import own_sessions
@@ -73,3 +75,17 @@ class OwnConnectionTests(TransactionTestCase):
         # psycopg_pool is neither used nor needed.
         own.ensure_connection()
         self.assertTrue(own.is_usable())
+
+
+class SocketTests(SimpleTestCase):
+    def test_a_session_of_pymysql_that_the_server_ends(self):
+        client, server = socket.socketpair()
+        session = SimpleNamespace(_sock=client)
+        with client, server:
+            self.assertEqual(sql.descriptor(session), client.fileno())
+            self.assertFalse(sql.has_spoken(session))
+            server.close()
+            self.assertTrue(sql.has_spoken(session))
+
+    def test_a_session_of_pymysql_that_is_closed(self):
+        self.assertIsNone(sql.descriptor(SimpleNamespace(_sock=None)))
