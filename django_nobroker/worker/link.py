@@ -178,6 +178,13 @@ class Link:
                 self.alias,
                 one_line(error),
             )
+            if sql.is_crowded(error):
+                logger.warning(
+                    "A worker process uses up to 2 connections for each --concurrency and %s more. "
+                    "Allow that many in the database %r, or lower --concurrency or --processes.",
+                    sql.OWN + 1,
+                    self.alias,
+                )
         discard(self.alias)
 
     def _up(self) -> None:

@@ -82,6 +82,15 @@ class LinkTests(Quiet, TransactionTestCase):
                 self.assertEqual(self.link.run(Group.objects.count), 0)
                 self.assertEqual(self.link.retry_delay, 0.0)
 
+    def test_says_once_how_many_connections_a_full_server_must_allow(self):
+        error = OperationalError('FATAL: too many connections for role "shop"')
+        with self.assertLogs("django_nobroker", "WARNING") as logs:
+            for _ in range(2):
+                with self.assertRaises(Unreachable):
+                    self.link.run(Failing(error))
+        [_, hint] = logs.output
+        self.assertIn("2 connections for each --concurrency and 6 more", hint)
+
     def test_one_that_is_closed_under_it(self):
         connection.ensure_connection()
         connection.connection.close()
