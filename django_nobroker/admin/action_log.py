@@ -15,6 +15,7 @@ from django.contrib.admin.models import DELETION, LogEntry
 from django.contrib.admin.utils import quote
 from django.contrib.auth import get_user_model
 from django.contrib.contenttypes.models import ContentType
+from django.core.exceptions import ValidationError
 from django.http import HttpRequest, HttpResponse
 from django.utils.translation import gettext as _
 
@@ -94,7 +95,8 @@ def log_view(pages: JobPage, request: HttpRequest) -> HttpResponse:
     models = [one for one in LOGGED if pages.admin_site.is_registered(one)]
     types = ContentType.objects.get_for_models(*models)
     entries = LogEntry.objects.filter(content_type__in=types.values()).order_by("-pk")
-    before, user = (whole_number_in(request.GET.get(name, "")) for name in ("before", "user"))
+    before = whole_number_in(request.GET.get("before", ""))
+    user = _user_id(request.GET.get("user", ""))
     if before is not None:
         entries = entries.filter(pk__lt=before)
     if user is not None:
@@ -115,6 +117,17 @@ def log_view(pages: JobPage, request: HttpRequest) -> HttpResponse:
         "is_part": before is not None or user is not None,
     }
     return pages.render(request, "action_log", context)
+
+
+def _user_id(text: str) -> Any:
+    """Parse a user's primary key, which may be a UUID or a string; None if it is invalid."""
+    if not text or "\0" in text:
+        return None
+    try:
+        pk = get_user_model()._meta.pk.to_python(text)
+    except ValidationError:
+        return None
+    return whole_number_in(text) if isinstance(pk, int) else pk
 
 
 def _lines(entries: Iterable[LogEntry], *, is_each: bool) -> Iterator[Line]:

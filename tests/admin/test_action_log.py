@@ -1,8 +1,10 @@
 """The list of what people did: complete, in few lines, and escaped."""
 
 from unittest import mock
+from uuid import uuid4
 
 from django.contrib.auth.models import User
+from django.db.models import CharField, UUIDField
 from django.test import TestCase, override_settings
 from django.urls import reverse
 
@@ -67,6 +69,13 @@ class ActionLogTests(AskingMixin, TestCase):
         self.assertEqual(len(self.rows()), 2)
         [row] = self.rows(user=ada.pk)
         self.assertEqual(row["user"], ada)
+
+    def test_a_user_whose_primary_key_is_no_number(self):
+        for field, pk in ((UUIDField(), uuid4()), (CharField(), "007")):
+            with self.subTest(pk=pk), mock.patch.object(User._meta, "pk", field):
+                self.assertEqual(action_log._user_id(str(pk)), pk)
+                self.assertIsNone(action_log._user_id(""))
+                self.assertIsNone(action_log._user_id("\0"))
 
     def test_older_ones_are_on_the_next_page(self):
         jobs = dead(7)
