@@ -12,9 +12,10 @@ from django_nobroker.admin import (
     DeadLetterPages,
     JobPages,
     QueueControlPages,
+    SchedulePages,
     WorkerPages,
 )
-from django_nobroker.models import DeadLetter, Job, QueueControl, WorkerProcess
+from django_nobroker.models import DeadLetter, Job, QueueControl, Schedule, WorkerProcess
 
 from .letters import dead
 
@@ -22,6 +23,7 @@ site = admin.AdminSite(name="operations")
 site.register(DeadLetter, DeadLetterPages)
 site.register(Job, JobPages)
 site.register(QueueControl, QueueControlPages)
+site.register(Schedule, SchedulePages)
 site.register(WorkerProcess, WorkerPages)
 urlpatterns = [path("admin/", admin.site.urls), path("operations/", site.urls)]
 
@@ -47,6 +49,10 @@ class SiteTests(TestCase):
             ("job_history", pk),
             ("queuecontrol_changelist",),
             ("queuecontrol_change", "emails"),
+            ("job_failing",),
+            ("job_log",),
+            ("schedule_changelist",),
+            ("schedule_add",),
             ("workerprocess_changelist",),
         ):
             with self.subTest(page=name):
