@@ -149,7 +149,7 @@ class ScheduleForm(_Form):
         """Check what depends on more than one field."""
         super().clean()
         given = self.cleaned_data
-        if not self.errors and (given["every"] is None) == (not given["cron"]):
+        if {"every", "cron"} <= given.keys() and (given["every"] is None) == (not given["cron"]):
             self.add_error(
                 "every", _("Give a number of seconds or a cron expression, one of the two.")
             )
@@ -200,6 +200,8 @@ class SchedulePages(QueuePages):
     ordering = ("name",)
     sortable_by = ()
     actions = ("run_now", "pause", "resume")
+    # django-unfold shows its "Add" button only with this.
+    show_add_link = True
 
     def get_queryset(self, request: HttpRequest) -> Any:
         return super().get_queryset(request).with_last()  # type: ignore[attr-defined]

@@ -139,6 +139,11 @@ class FormTests(TestCase):
                 self.assertEqual([*errors], [field])
                 self.assertIn(said, errors[field][0])
 
+    def test_a_missing_interval_is_explained_beside_other_errors(self):
+        errors = self.errors(name="", every="")
+        self.assertEqual([*errors], ["name", "every"])
+        self.assertIn("one of the two", errors["every"][0])
+
     def test_a_name_is_looked_up_in_the_database_of_the_jobs(self):
         add("taken")
         # Django finds nothing where its own check looks, as in a database without the jobs.

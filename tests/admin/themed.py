@@ -35,10 +35,12 @@ def find_faults():
     from django.test import Client
 
     from .letters import dead
+    from .test_schedules import add
 
     client = Client()
     client.force_login(User.objects.create_superuser("root"))
     letters = dead(3)
+    add("sync")
     for path, *texts in pages(letters[0]):
         response = client.get(f"/admin/nobroker/{path}")
         body = response.content.decode()
@@ -66,6 +68,9 @@ def pages(letter):
         ("queuecontrol/", "emails", "Pause"),
         ("queuecontrol/emails/change/", "The last hour", 'history/">History<'),
         ("queuecontrol/emails/history/",),
+        ("schedule/", "sync", "Add periodic job"),
+        ("schedule/add/", "Payload as JSON"),
+        ("schedule/sync/change/", "All its jobs"),
         ("workerprocess/", "No worker is up"),
     ]
 
