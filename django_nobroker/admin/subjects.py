@@ -8,6 +8,7 @@ from django.apps import apps
 from django.contrib import admin
 from django.contrib.admin.utils import quote
 from django.db.models import Model
+from django.forms import Media
 from django.http import HttpRequest
 from django.template.loader import render_to_string
 from django.urls import NoReverseMatch, reverse
@@ -37,6 +38,11 @@ class JobsAboutIt(_Base):
 
     # Show the newest N jobs.
     jobs_shown = 10
+
+    @property
+    def media(self) -> Media:
+        """Add the style sheet of the table."""
+        return super().media + Media(css={"all": ["nobroker/subjects.css"]})
 
     def get_readonly_fields(self, request: HttpRequest, obj: Any = None) -> Any:
         fields = [*super().get_readonly_fields(request, obj)]

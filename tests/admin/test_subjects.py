@@ -27,6 +27,9 @@ class JobsAboutItTests(TestCase):
         self.assertLess(text.index(page(second)), text.index(page(first)))
         self.assertNotIn(page(other), text)
 
+    def test_the_table_has_its_style_sheet(self):
+        self.assertContains(self.client.get(self.address), "nobroker/subjects.css")
+
     def test_a_bounded_number_with_no_query_for_each(self):
         Queue("a").enqueue({}, subject=self.order)
         self.client.get(self.address)
