@@ -23,7 +23,7 @@ from ..tasks import SUPPORTED
 from ..tasks.signals import is_received, is_written
 from ..transitions import moves, settle
 from ..transitions.sweep import error_of
-from . import sentry
+from . import admin_mail, sentry
 from .context import Context
 from .holdings import Held
 from .job_signals import Event, events, events_of_expired, is_heard
@@ -68,6 +68,17 @@ def announced_tasks(finished: Sequence[Finished]) -> list[Finished]:
     return found
 
 
+def mailed_deaths(finished: Sequence[Finished]) -> list[Finished]:
+    """Return the payload jobs that have died, if ADMINS are to be mailed."""
+    if not admin_mail.handlers():
+        return []
+    return [
+        (held, outcome, error)
+        for held, outcome, error in finished
+        if outcome is not None and outcome.move is moves.BURY and not held.job.task
+    ]
+
+
 class Announcer:
     """Takes what became of jobs, and sends the signals that have receivers."""
 
@@ -99,13 +110,14 @@ class Announcer:
         if is_heard():
             for held, outcome, error in finished:
                 news += events(held.job, outcome, error)
-        news += announced_tasks(finished)
+        news += announced_tasks(finished) + mailed_deaths(finished)
         self._put_news(news)
 
     def put_expired(self, reaped: Sequence[settle.Verdict]) -> None:
         """Have it announced what became of jobs whose worker vanished."""
         news: list[Finished | Event] = list(events_of_expired(reaped)) if is_heard() else []
-        news += announced_tasks([(self._as_held(one.job), one, error_of(one)) for one in reaped])
+        finished = [(self._as_held(one.job), one, error_of(one)) for one in reaped]
+        news += announced_tasks(finished) + mailed_deaths(finished)
         self._put_news(news)
 
     def put_enqueued(self, jobs: Sequence[Job]) -> None:
@@ -212,8 +224,10 @@ class Announcer:
         try:
             if isinstance(finished, Event):
                 self._send_event(finished)
-            else:
+            elif job.task:
                 self._finish(finished)
+            else:
+                self._mail(job, finished[2])
         except BaseException as problem:
             is_away = isinstance(problem, Unreachable)
             name = type(problem).__name__
@@ -235,6 +249,13 @@ class Announcer:
         self._current = event.job, monotonic(), event.name
         try:
             event.send()
+        finally:
+            self._current = None
+
+    def _mail(self, job: Job, error: BaseException | None) -> None:
+        self._current = job, monotonic(), "the mail to ADMINS"
+        try:
+            admin_mail.send(job, error)
         finally:
             self._current = None
 
