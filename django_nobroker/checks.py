@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from contextlib import suppress
 from typing import Any
 
 from django.apps import apps
@@ -25,20 +26,35 @@ def check_settings(**kwargs: Any) -> list[CheckMessage]:
 
 
 def check_router(**kwargs: Any) -> list[CheckMessage]:
-    """Return a warning if a router, and no setting, puts the jobs into a database of their own."""
+    """Return a warning if a router separates the jobs from data, and no setting confirms that."""
     if conf.problems() or conf.current().database is not None:
         return []
     alias = router.db_for_write(apps.get_model("nobroker", "Job"))
-    if alias == DEFAULT_DB_ALIAS:
+    if alias != DEFAULT_DB_ALIAS:
+        what, other = f"the jobs into the database {alias!r}", DEFAULT_DB_ALIAS
+    elif routed := _routed_model():
+        label, other = routed
+        what = f"{label} into the database {other!r}, and the jobs into {alias!r}"
+    else:
         return []
     return [
         Warning(
-            f"A router puts the jobs into the database {alias!r}: a rollback on "
-            f"{DEFAULT_DB_ALIAS!r} does not take back what was enqueued meanwhile.",
+            f"A router puts {what}: a rollback on {other!r} does not take back what was enqueued "
+            "meanwhile.",
             hint=f"Enqueue in on_commit(), and set NOBROKER['DATABASE'] to {alias!r}.",
             id="nobroker.W008",
         )
     ]
+
+
+def _routed_model() -> tuple[str, str] | None:
+    """Return label and alias of a managed model that is not written to the default database."""
+    for model in apps.get_models():
+        # A router may need a request or an instance.
+        with suppress(Exception):
+            if model._meta.managed and (alias := router.db_for_write(model)) != DEFAULT_DB_ALIAS:
+                return model._meta.label, alias
+    return None
 
 
 def check_handlers(**kwargs: Any) -> list[CheckMessage]:
@@ -68,5 +84,5 @@ def _fault(path: str) -> str | None:
         found = find_function(path)
     except (Exception, SystemExit) as error:
         # Whatever the module does while it is imported.
-        return f"cannot be imported: {type(error).__name__}: {error!s:.300}"
+        return f"cannot be imported: {type(error).__name__}: {error!s:.300}".rstrip(".")
     return None if callable(found) else f"is a {type(found).__name__}, not a function"

@@ -69,7 +69,22 @@ class JobsApart:
         return "jobs" if model._meta.app_label == "nobroker" else None
 
 
+class UsersApart:
+    """A router that moves the users, and cannot route the admin's log without an instance."""
+
+    def db_for_write(self, model, **hints):
+        if model._meta.app_label == "admin":
+            return hints["instance"].shard
+        return "users" if model._meta.model_name == "user" else None
+
+
 class RouterTests(SimpleTestCase):
+    @override_settings(DATABASE_ROUTERS=[f"{__name__}.UsersApart"])
+    def test_a_router_that_moves_the_data(self):
+        [warning] = run_checks()
+        self.assertEqual(warning.id, "nobroker.W008")
+        self.assertIn("auth.User into the database 'users'", warning.msg)
+
     @override_settings(DATABASE_ROUTERS=[f"{__name__}.JobsApart"])
     def test_a_router_that_splits_jobs_from_data(self):
         [warning] = run_checks()
