@@ -79,7 +79,7 @@ class PostgreSQL(BatchDialect):
             " ORDER BY batch.position RETURNING id"
         )
         with connection.cursor() as cursor:
-            cursor.execute(sql, [*params, list(texts)])
+            cursor.execute(sql, [*params, array("text", texts)])
             return [pk for (pk,) in cursor.fetchall()]
 
     # Leasing
@@ -353,11 +353,14 @@ def literal(text: str) -> str:
     return "E'" + text.replace("\\", "\\\\").replace("'", "''") + "'"
 
 
-def array(kind: str, values: Sequence[Any]) -> Any:
-    """Return an array as a parameter: numbers as text, which spares the driver's conversion."""
-    if kind == "text" and any(value is not None for value in values):
-        return list(values)
-    return "{" + ",".join("NULL" if value is None else repr(value) for value in values) + "}"
+def array(kind: str, values: Sequence[Any]) -> str:
+    """Return an array as one text parameter: the driver converts lists slowly, quote by quote."""
+    item = _quoted if kind == "text" else repr
+    return "{" + ",".join("NULL" if value is None else item(value) for value in values) + "}"
+
+
+def _quoted(text: str) -> str:
+    return '"' + text.replace("\\", "\\\\").replace('"', '\\"') + '"'
 
 
 def sqlstate(error: Error) -> str | None:

@@ -7,7 +7,7 @@ from unittest import skipUnless
 
 from django.db import OperationalError, connection
 from django.test import SimpleTestCase, TestCase, override_settings
-from hypothesis import given
+from hypothesis import example, given
 from hypothesis import settings as limits
 from hypothesis import strategies as st
 from hypothesis.extra.django import TestCase as HypothesisTestCase
@@ -184,6 +184,7 @@ class BatchTests(TestCase):
 
 class TextTests(HypothesisTestCase):
     @given(st.lists(st.text(st.characters(codec="utf-8", exclude_characters="\x00")), max_size=8))
+    @example(["NULL", "", " ", '"', "\\", '\\"', "{a,b}", "'%s"])
     @limits(max_examples=50, deadline=None)
     def test_texts(self, texts):
         Queue().enqueue_many(texts)
