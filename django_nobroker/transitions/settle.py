@@ -177,10 +177,11 @@ def lease_lost(alias: str, job: Job) -> LeaseLost:
     connection: Any = connections[alias]
     if connection.in_atomic_block and not connection.atomic_blocks[-1]._from_testcase:
         transaction.set_rollback(True, using=alias)
+    hint = "" if job.held_fence is not None else " This instance did not come from Queue.lease()."
     return LeaseLost(
         f"The lease of {job} with fence {job.lease_fence} has ended: the job was settled, "
         "cancelled, or given to another worker after its deadline. Nothing was changed; raise "
-        "VISIBILITY_TIMEOUT or extend the lease if handlers run longer."
+        f"VISIBILITY_TIMEOUT or extend the lease if handlers run longer.{hint}"
     )
 
 

@@ -179,6 +179,10 @@ class NotLeasedTests(TestCase):
     def test_a_job_just_enqueued(self):
         self.assertNothingHappens(Queue().enqueue({}))
 
+    def test_the_error_says_why(self):
+        with self.assertRaisesMessage(LeaseLost, "did not come from Queue.lease()"):
+            Queue().progress(Queue().enqueue({}), 0.5)
+
     def test_a_job_looked_up(self):
         for name in ("ack", "nack", "reject", "cancel"):
             Queue().enqueue({})

@@ -186,7 +186,8 @@ class Command(BaseCommand):
         """Run the worker in several processes, and end with their exit code."""
         if not self._is_program or not hasattr(os, "fork"):
             raise CommandError(
-                "--processes needs a program of its own, on Linux or macOS: start it from a shell.",
+                "--processes needs a program of its own, on Linux or macOS: start it from a shell."
+                " On Windows, start several workers instead.",
                 returncode=BAD_USAGE,
             )
         is_short = options["burst"] or options["idle_timeout"] is not None

@@ -76,7 +76,7 @@ class Command(Verb):
 
 def described(job: Any, *, with_secrets: bool) -> dict[str, Any]:
     """Return all that is known of a job, without the secrets of its payload."""
-    sight = Sight(job, with_secrets=with_secrets)
+    texts = JobTexts(job, with_secrets=with_secrets)
     attempts = events.attempts_of(job)
     return {
         "id": job.pk,
@@ -85,10 +85,10 @@ def described(job: Any, *, with_secrets: bool) -> dict[str, Any]:
         "attempts": job.attempts,
         "max_attempts": job.max_attempts,
         **{name: getattr(job, name) for name in FIELDS},
-        "progress_note": sight.text(job.progress_note),
-        "payload": sight.value(job.payload_text),
-        "result": sight.value(job.result),
-        "error": sight.text(job.last_error),
+        "progress_note": texts.text(job.progress_note),
+        "payload": texts.value(job.payload_text),
+        "result": texts.value(job.result),
+        "error": texts.text(job.last_error),
         "why": [reason(job, found) for found in waiting.obstacles(job, job.now)],
         "events": [event._asdict() for event in events.of_job(job, attempts)],
         "failures": [
@@ -96,15 +96,15 @@ def described(job: Any, *, with_secrets: bool) -> dict[str, Any]:
                 "attempt": attempt.number,
                 "at": attempt.ended_at,
                 "worker": attempt.worker,
-                "message": sight.text(attempt.message),
-                "traceback": sight.text(attempt.traceback),
+                "message": texts.text(attempt.message),
+                "traceback": texts.text(attempt.traceback),
             }
             for attempt in attempts
         ],
     }
 
 
-class Sight:
+class JobTexts:
     """The texts of a job, with the secrets of its payload masked."""
 
     def __init__(self, job: Job, *, with_secrets: bool) -> None:
