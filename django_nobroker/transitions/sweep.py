@@ -138,8 +138,8 @@ def _reap(
     # After the commit: until then none of it has happened.
     for verdict in reaped:
         job = verdict.job
-        # As for any death: error trackers and mail to ADMINS hear of it. A worker reports that of a
-        # task in Django's own log.
+        # As for any death: an ERROR, for error trackers. A worker reports the death of a task
+        # in Django's own log.
         is_death = verdict.move is BURY and not (job.task and is_reported)
         logger.log(
             logging.ERROR if is_death else logging.WARNING,

@@ -21,8 +21,8 @@ from ..transitions import settle
 from .holdings import Fault, Held
 from .link import write_lock
 
-# A job that is released while it waits for the write lock is reported twice, and the first report
-# counts. If that is the one from here, the job is tried again after this many seconds.
+# Seconds to snooze a job that was released while it waited for the write lock. Used only if this
+# report reaches the settler before the release does.
 RELEASED_PAUSE = 1.0
 # Other processes retry SQLite's write lock up to 0.1 s apart, so back-to-back atomic handlers would
 # starve them. Once a second the lock is left free for at least GAP seconds, and at least until

@@ -148,9 +148,11 @@ class Reap(Chore):
         self._announcer.put_expired(reaped)
 
     def _in_touch(self, timeout: float) -> float:
-        """Return the seconds since the first answer; 0 if an outage of `timeout` may be missed."""
+        """Return the seconds since the first successful query.
+
+        0 if queries are too far apart to detect an outage of `timeout` seconds.
+        """
         if self.first_answer_at is None or self.interval > max(timeout, self.every):
-            # Between two queries so far apart, an outage could begin and end.
             return 0.0
         return monotonic() - self.first_answer_at
 

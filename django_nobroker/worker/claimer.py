@@ -27,7 +27,7 @@ logger = logging.getLogger("django_nobroker")
 
 # With --burst a worker does not stop if a job becomes due within this many seconds.
 MOMENT = 0.01
-# A retry is searched for among this many delayed jobs of a lane.
+# Scan at most this many delayed jobs per lane for a pending retry.
 RETRIES_AMONG = 1000
 # Strays are jobs that are leased in this worker's name without its knowledge: the lease was
 # committed, but the connection broke before the answer came. After a break, check for them
@@ -174,7 +174,7 @@ class Claimer:
     def _lease_from(self, lanes: Sequence[Lane], room: int) -> bool:
         """Lease up to `room` jobs; return False if the next one has to wait for a free slot.
 
-        Nothing is leased before that job: it would take the slot.
+        Stop at that job: one from a later lane would take the slot that it waits for.
         """
         leased = 0
         emptied: list[Lane] = []
@@ -266,7 +266,7 @@ class Claimer:
         if self._stray_checks and monotonic() >= self._stray_check_at:
             identity = self._context.process.identity
             transitions.return_strays(self.alias, identity, self._holdings.has_lease)
-            # A number of checks and not a time, as the worker may wait for a lock in between.
+            # Count checks, not seconds: one long wait for a lock could use up all the time.
             self._stray_checks -= 1
             self._stray_check_at = monotonic() + STRAYS_EVERY
 

@@ -159,7 +159,7 @@ class Crew:
         if running := self.holdings.running:
             logger.info("Worker waits for %s running job(s).", running)
         self._wait_while(lambda: self.holdings.unfinished > 0, until)
-        # Without a timeout, a job whose row another session keeps locked is not waited for.
+        # Wait for the settler. Jobs with locked rows count only if a timeout bounds the wait.
         self._wait_while(
             lambda: len(self.holdings) > 0 or (until is not None and bool(self.holdings.all())),
             until,

@@ -95,7 +95,7 @@ class HeldDefaults:
     is_settled: bool = False
     # Whether the payload was too large to be read with the lease.
     is_large: bool = False
-    # Whether another backend has the task: it ends there.
+    # Whether the task was forwarded to another backend, which reports its result.
     is_forwarded: bool = False
     fault: Fault | None = None
     # The value that a task returned, as JSON.

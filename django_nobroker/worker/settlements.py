@@ -186,8 +186,8 @@ class SettlementWriter:
         """Return the verdict already written, by the handler or by an unanswered commit, if any."""
         job = one.held.job
         is_broken = one.in_doubt or isinstance(one.error, InterfaceError | OperationalError)
-        # An ack by the handler itself, by hand or in its transaction. A missing row counts as done
-        # only after a break.
+        # Check whether the handler settled the job itself. With KEEP_DONE 0, a missing row counts
+        # as done only after a connection error.
         forget = is_broken and one.held.options.keep_done == 0
         asked = [job.verdict_by_hand or settle.acked(job, one.held.result, forget=forget)]
         if one.in_doubt:

@@ -36,8 +36,8 @@ logger = logging.getLogger("django_nobroker")
 # A commit has at most this many jobs, and bytes of results and errors.
 MAX_JOBS = 1000
 MAX_BYTES = 8 * 1024 * 1024
-# While other jobs run, outcomes are batched for REST times as long as the last commit took, up to
-# PAUSE seconds. A commit for each short job would cost a busy machine more than the job itself.
+# While other jobs run, wait REST × the duration of the last commit, at most PAUSE seconds, to batch
+# outcomes. A commit for each short job would cost a busy machine more than the job itself.
 REST = 5
 PAUSE = 0.03
 # Seconds between two polls of the outbox while outcomes wait.

@@ -30,8 +30,7 @@ logger = logging.getLogger("django_nobroker")
 VARIABLE = "NOBROKER_WORKER_CHILD"
 # Exit codes that no new start mends: bad usage, missing tables, unknown format.
 FATAL = (2, 4, 5)
-# Exit codes at a stop that are no error: one child was starting and had no database yet, or had to
-# leave a handler behind.
+# Exit codes that are no error during shutdown. 3: no database yet; 6: a handler was abandoned.
 HARMLESS = (0, 3, 6)
 # Seconds between two reports of a child, and without one until it is killed.
 REPORT_EVERY = 1.0

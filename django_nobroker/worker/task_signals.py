@@ -33,7 +33,7 @@ class Senders(dict[str, type]):
 
 
 def log_state(signal: Any, job: Job, state: str, error: BaseException | None = None) -> bool:
-    """Log the line of Django's own receiver, without the signal; return False if it has none."""
+    """Log what Django's own receiver of a signal would; return whether anything was logged."""
     level = logging.ERROR if state == FAILED else logging.INFO
     if not is_logged(signal, level):
         return False
