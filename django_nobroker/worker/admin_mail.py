@@ -31,6 +31,12 @@ def send(job: Job, error: BaseException | None) -> None:
     record = logger.makeRecord(
         logger.name, logging.ERROR, __file__, 0, "%s is dead.", (job,), exc_info, extra=about(job)
     )
+    # The project's filters may drop the record or remove secrets from it.
+    passed: object = logger.filter(record)
+    if not passed:
+        return
+    if isinstance(passed, logging.LogRecord):
+        record = passed
     for handler in handlers():
         if handler.level <= record.levelno:
             handler.handle(record)

@@ -68,6 +68,10 @@ class AdminMailTests(TransactionTestCase):
         with mock.patch.object(logger, "propagate", False):
             self.assertEqual(self.mails_after_a_death(), [])
 
+    def test_none_that_a_filter_drops(self):
+        with mock.patch.object(logger, "filters", [lambda record: not record.exc_info]):
+            self.assertEqual(self.mails_after_a_death(), [])
+
     def test_no_second_one_if_our_log_is_mailed_already(self):
         with mock.patch.object(logger, "handlers", [AdminEmailHandler()]):
             self.assertEqual(len(self.mails_after_a_death()), 1)
