@@ -45,7 +45,9 @@ class StopConditions:
         timeout = self._options.idle_timeout
         if timeout is None or now - self._busy_at < timeout:
             return None
-        if self._claimer.has_due_or_retry() or self._claimer.has_leased():
+        claimer = self._claimer
+        # Leases before and after: a job may be reaped, or leased, between two queries.
+        if claimer.has_leased() or claimer.has_due_or_retry() or claimer.has_leased():
             self._busy_at = now
             return None
         return f"idle for {timeout:g} s"

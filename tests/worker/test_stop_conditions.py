@@ -2,6 +2,7 @@
 
 import mmap
 import sys
+from itertools import product
 from unittest import mock
 
 from django.db import transaction
@@ -9,6 +10,7 @@ from django.test import TestCase, TransactionTestCase, skipUnlessDBFeature
 
 from django_nobroker import Queue, tasks, transitions
 from django_nobroker.models import Job
+from django_nobroker.transitions import settle
 from django_nobroker.worker.stop_conditions import resident_bytes
 from tests.rows import HOUR, alter, bring_forward, insert
 from tests.work import Background, Quiet, elsewhere, states, worker
@@ -103,6 +105,31 @@ class IdleTests(Quiet, TestCase):
 
     def test_with_nothing(self):
         self.assertTrue(self.is_idle())
+
+    def test_not_when_a_job_changes_its_state_between_two_queries(self):
+        def change():
+            if leased := Job.objects.filter(state="leased").first():
+                settle.apply("default", [settle.released(leased)])
+            else:
+                Queue().lease_one()
+
+        for is_leased, query in product((False, True), ("has_leased", "has_due_or_retry")):
+            Queue().purge()
+            Queue().enqueue(1)
+            if is_leased:
+                change()
+            bench = Bench(idle_timeout=60)
+            bench.stop_conditions._busy_at -= HOUR
+            ask = getattr(bench.claimer, query)
+
+            def ask_then_change(ask=ask):
+                found = ask()
+                change()
+                return found
+
+            setattr(bench.claimer, query, ask_then_change)
+            with self.subTest(is_leased=is_leased, after=query):
+                self.assertIsNone(bench.stop_conditions.reached(busy=False, leased=0))
 
     def test_not_at_once(self):
         self.assertIsNone(Bench(idle_timeout=60).stop_conditions.reached(busy=False, leased=0))
