@@ -24,4 +24,4 @@ def dead(count=1, **columns):
     ]
     for job in jobs:
         job.save(force_insert=True)
-    return [Job.objects.get(pk=job.pk) for job in jobs]
+    return list(Job.objects.filter(pk__in=[job.pk for job in jobs]).order_by("pk"))

@@ -125,9 +125,8 @@ class PairTests(TestCase):
         self.assertEqual(held, job)
         return held
 
-    def assertSecond(self, first, second, job, may):
+    def assertSecond(self, first, second, job, before, may):
         """Apply the second one; compare every column of the row and of its attempts."""
-        before = snapshot(job)
         point = connection.savepoint()
         with self.subTest(first=first, second=second):
             self.assertEqual(EVERY[second](job), second in may)
@@ -141,8 +140,9 @@ class PairTests(TestCase):
                 (EVERY | {"bring_forward": bring_forward})[step](job)
             for settled in rows(job).exclude(finished_at=None):
                 age(settled)
+            before = snapshot(job)
             for second in seconds:
-                self.assertSecond(first, second, job, may)
+                self.assertSecond(first, second, job, before, may)
             Queue().purge()
 
     def expired(self, **terms):
