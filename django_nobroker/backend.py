@@ -1,4 +1,4 @@
-"""The backend for Django's tasks framework (Django 6.0 and newer): a task is a job.
+"""The backend for Django's tasks framework: a task is a job.
 
 Imported by `@task`, before the apps are ready: models are imported inside functions.
 """
@@ -18,25 +18,29 @@ from django.db.models import Exists, OuterRef
 
 from . import conf
 from .exceptions import QueueError
-from .tasks import SUPPORTED, calls, forwarding, why_unfindable
+from .tasks import INSTALL_BACKPORT, SUPPORTED, calls, forwarding, why_unfindable
 from .tasks.signals import is_logged, is_received
 from .tasks.signatures import check_arguments
 
 if TYPE_CHECKING:
-    from django.tasks import Task
-    from django.tasks.backends.base import BaseTaskBackend
-    from django.tasks.exceptions import InvalidTask, TaskResultDoesNotExist
-    from django.tasks.signals import task_enqueued
-
     from .models import Job
+    from .tasks.framework import (
+        BaseTaskBackend,
+        InvalidTask,
+        Task,
+        TaskResultDoesNotExist,
+        task_enqueued,
+    )
     from .tasks.job_task import JobTask
     from .transitions.enqueue import Terms
 elif SUPPORTED:
-    from django.tasks import Task
-    from django.tasks.backends.base import BaseTaskBackend
-    from django.tasks.exceptions import InvalidTask, TaskResultDoesNotExist
-    from django.tasks.signals import task_enqueued
-
+    from .tasks.framework import (
+        BaseTaskBackend,
+        InvalidTask,
+        Task,
+        TaskResultDoesNotExist,
+        task_enqueued,
+    )
     from .tasks.job_task import JobTask
 else:
 
@@ -44,10 +48,7 @@ else:
         """Replaces the class that Django 5.2 does not have."""
 
         def __init__(self, alias: str, params: Mapping[str, Any]) -> None:
-            raise ImproperlyConfigured(
-                "django_nobroker.backend.NobrokerBackend needs django.tasks, which came with "
-                "Django 6.0: upgrade Django, or use django_nobroker.Queue."
-            )
+            raise ImproperlyConfigured(INSTALL_BACKPORT)
 
 
 NAME = "django_nobroker.backend.NobrokerBackend"
@@ -301,14 +302,14 @@ def _pair(given: Any) -> Arguments:
 
 
 def check_django(**kwargs: Any) -> list[CheckMessage]:
-    """Return an error for TASKS that name our backend where Django has no django.tasks."""
+    """Return an error for TASKS that name our backend without a tasks framework."""
     configured = getattr(settings, "TASKS", None)
     if SUPPORTED or not isinstance(configured, Mapping):
         return []
     return [
         Error(
-            f"TASKS[{alias!r}] needs django.tasks, which came with Django 6.0.",
-            hint="Upgrade Django, or use django_nobroker.Queue and remove TASKS.",
+            f"TASKS[{alias!r}] needs Django's tasks framework, which is not installed.",
+            hint=INSTALL_BACKPORT,
             id="nobroker.E023",
         )
         for alias, options in configured.items()

@@ -22,7 +22,7 @@ from .tasks import SUPPORTED, calls
 from .worker import Worker, WorkerOptions, WorkerStats
 
 if TYPE_CHECKING:
-    from django.tasks import Task
+    from .tasks.framework import Task
 
 __all__ = ["ImmediateBackend", "JobAssertions", "enqueued", "run_due"]
 
@@ -173,18 +173,15 @@ class ImmediateBackend(NobrokerBackend):
 
     def get_result(self, result_id: str) -> Any:
         """Return the result with this id, of this thread."""
-        from django.tasks.exceptions import TaskResultDoesNotExist
+        from .tasks.framework import TaskResultDoesNotExist
 
         if result_id not in self._results:
             raise TaskResultDoesNotExist(result_id)
         return self._results[result_id]
 
     def _run(self, result: Any) -> None:
-        from django.tasks import TaskResultStatus
-        from django.tasks.base import TaskError
-        from django.tasks.signals import task_finished, task_started
-
         from .tasks import results
+        from .tasks.framework import TaskError, TaskResultStatus, task_finished, task_started
 
         def put(**values: Any) -> None:
             for name, value in values.items():
@@ -219,7 +216,7 @@ def _databases() -> set[str]:
     """Return the aliases of all databases that jobs or tasks are written to."""
     found = {sql.database()}
     if SUPPORTED:
-        from django.tasks import task_backends
+        from .tasks.framework import task_backends
 
         backends = [task_backends[alias] for alias in task_backends]
         found |= {each.database for each in backends if isinstance(each, NobrokerBackend)}

@@ -10,8 +10,6 @@ import os
 import tempfile
 from pathlib import Path
 
-import django
-
 env = os.environ.get
 
 
@@ -105,8 +103,7 @@ TEMPLATES = [
 ROOT_URLCONF = "tests.admin.urls"
 STATIC_URL = "/static/"
 
-if django.VERSION >= (6, 0):
-    TASKS = {"default": {"BACKEND": "django_nobroker.backend.NobrokerBackend", "QUEUES": []}}
+TASKS = {"default": {"BACKEND": "django_nobroker.backend.NobrokerBackend", "QUEUES": []}}
 
 DEFAULT_AUTO_FIELD = "django.db.models.BigAutoField"
 PASSWORD_HASHERS = ["django.contrib.auth.hashers.MD5PasswordHasher"]

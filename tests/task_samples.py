@@ -5,10 +5,10 @@ import functools
 from datetime import timedelta
 
 from django.contrib.auth.models import Group
-from django.tasks import task
 from django.utils import timezone
 
 from django_nobroker import Reject, Retry, Snooze, policy
+from django_nobroker.tasks.framework import task
 
 
 @task

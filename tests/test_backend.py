@@ -19,22 +19,25 @@ from django.utils import timezone
 from django_nobroker import Queue, QueueError, SerializationError
 from django_nobroker.models import Job
 from django_nobroker.sql.rows import instance
-from django_nobroker.tasks import SUPPORTED
+from django_nobroker.tasks import FRAMEWORK, SUPPORTED
 from django_nobroker.testing import run_due
 from tests.rows import insert
 from tests.work import Quiet
 
 if SUPPORTED:
-    from django.tasks import TaskResultStatus, default_task_backend
-    from django.tasks.exceptions import InvalidTask, TaskResultDoesNotExist
-    from django.tasks.signals import task_enqueued
-
+    from django_nobroker.tasks.framework import (
+        InvalidTask,
+        TaskResultDoesNotExist,
+        TaskResultStatus,
+        default_task_backend,
+        task_enqueued,
+    )
     from tests import task_samples as samples
 
 BACKEND = "django_nobroker.backend.NobrokerBackend"
 
 
-@skipUnless(SUPPORTED, "django.tasks came with Django 6.0")
+@skipUnless(SUPPORTED, "needs a tasks framework")
 class EnqueueTests(TestCase):
     def test_writes_one_job(self):
         result = samples.add.using(priority=7, queue_name="sums").enqueue(1, b=2)
@@ -138,7 +141,7 @@ class EnqueueTests(TestCase):
                 samples.add.using(queue_name=name)
 
 
-@skipUnless(SUPPORTED, "django.tasks came with Django 6.0")
+@skipUnless(SUPPORTED, "needs a tasks framework")
 class EnqueueManyTests(TestCase):
     def test_in_order(self):
         calls = [((number,), {"b": number}) for number in range(50)]
@@ -242,7 +245,7 @@ class EnqueueManyTests(TestCase):
             self.assertEqual(Job.objects.filter(task=path).count(), 2)
 
 
-@skipUnless(SUPPORTED, "django.tasks came with Django 6.0")
+@skipUnless(SUPPORTED, "needs a tasks framework")
 class KeyTests(Quiet, TestCase):
     """`job_id` and `subject` of tasks, as payload jobs have them."""
 
@@ -291,7 +294,7 @@ class KeyTests(Quiet, TestCase):
         self.assertEqual(heard, [[1]])
 
     def test_django_logs_what_is_enqueued(self):
-        with self.assertLogs("django.tasks", "DEBUG") as log:
+        with self.assertLogs(FRAMEWORK, "DEBUG") as log:
             result = samples.add.enqueue(1)
         self.assertIn(f"id={result.id} ", log.output[0])
 
@@ -349,7 +352,7 @@ class KeyTests(Quiet, TestCase):
             samples.add.using(run_after=dt.timedelta(minutes=5))
 
 
-@skipUnless(SUPPORTED, "django.tasks came with Django 6.0")
+@skipUnless(SUPPORTED, "needs a tasks framework")
 class CheckTests(SimpleTestCase):
     def ids(self, **params):
         with override_settings(TASKS={"default": {"BACKEND": BACKEND, **params}}):
@@ -372,7 +375,7 @@ class WithoutTasksTests(SimpleTestCase):
 
         from django_nobroker.backend import NobrokerBackend
 
-        with self.assertRaisesMessage(ImproperlyConfigured, "Django 6.0"):
+        with self.assertRaisesMessage(ImproperlyConfigured, "django-nobroker[backport]"):
             NobrokerBackend("default", {})
 
     def test_so_does_a_check(self):

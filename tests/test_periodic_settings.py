@@ -3,14 +3,13 @@
 import unittest
 from datetime import timedelta
 
-import django
 from django.test import SimpleTestCase, override_settings
 
 from django_nobroker.checks import check_settings
+from django_nobroker.tasks import SUPPORTED
 from django_nobroker.tasks.periodic import check_periodic, wanted
 
 GOOD = {"queue": "sync", "payload": {"all": True}, "every": 300}
-HAS_TASKS = django.VERSION >= (6, 0)
 
 
 def setting(schedules):
@@ -80,7 +79,7 @@ class PeriodicSettingTests(SimpleTestCase):
         with setting({"a": GOOD}):
             self.assertNotEqual(wanted().fingerprint, first)
 
-    @unittest.skipUnless(HAS_TASKS, "django.tasks came with Django 6.0")
+    @unittest.skipUnless(SUPPORTED, "needs a tasks framework")
     def test_tasks(self):
         for entry, found in (
             ({"task": "tests.task_samples.add", "args": [1]}, None),
@@ -98,7 +97,7 @@ class PeriodicSettingTests(SimpleTestCase):
                     self.assertEqual(messages[0][0], f"nobroker.{found[0]}")
                     self.assertIn(found[1], messages[0][1])
 
-    @unittest.skipIf(HAS_TASKS, "Django has tasks")
-    def test_tasks_need_django_6(self):
+    @unittest.skipIf(SUPPORTED, "Django has tasks")
+    def test_tasks_need_the_backport(self):
         [(_, message)] = self.check({"task": "tests.task_samples.add", "every": 60})
-        self.assertIn("upgrade Django", message)
+        self.assertIn("django-nobroker[backport]", message)

@@ -12,15 +12,19 @@ from django_nobroker.tasks import SUPPORTED
 from tests.rows import insert
 
 if SUPPORTED:
-    from django.tasks import TaskResult, TaskResultStatus, default_task_backend, task_backends
-    from django.tasks.exceptions import TaskResultDoesNotExist
-
+    from django_nobroker.tasks.framework import (
+        TaskResult,
+        TaskResultDoesNotExist,
+        TaskResultStatus,
+        default_task_backend,
+        task_backends,
+    )
     from tests import task_samples as samples
 
 BACKEND = "django_nobroker.backend.NobrokerBackend"
 
 
-@skipUnless(SUPPORTED, "django.tasks came with Django 6.0")
+@skipUnless(SUPPORTED, "needs a tasks framework")
 class ResultTests(TestCase):
     def test_it_is_what_djangos_constructor_makes(self):
         new = samples.add.enqueue(1)

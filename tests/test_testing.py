@@ -17,9 +17,12 @@ from django_nobroker.testing import JobAssertions, enqueued, run_due
 from tests.work import Quiet
 
 if SUPPORTED:
-    from django.tasks import TaskResultStatus, default_task_backend
-    from django.tasks.exceptions import InvalidTask, TaskResultDoesNotExist
-
+    from django_nobroker.tasks.framework import (
+        InvalidTask,
+        TaskResultDoesNotExist,
+        TaskResultStatus,
+        default_task_backend,
+    )
     from tests import task_samples as samples
 
 IMMEDIATE = {"default": {"BACKEND": "django_nobroker.testing.ImmediateBackend", "QUEUES": []}}
@@ -114,7 +117,7 @@ class AssertionTests(JobAssertions, TestCase):
         with self.assertRaises(AssertionError):
             self.assertEnqueued("default", None, count=2)
 
-    @skipUnless(SUPPORTED, "django.tasks came with Django 6.0")
+    @skipUnless(SUPPORTED, "needs a tasks framework")
     def test_tasks(self):
         samples.add.enqueue((1,), b=[2])
         samples.add.enqueue(3)
@@ -127,7 +130,7 @@ class AssertionTests(JobAssertions, TestCase):
         self.assertEqual(len(enqueued(samples.add, state=None)), 2)
 
 
-@skipUnless(SUPPORTED, "django.tasks came with Django 6.0")
+@skipUnless(SUPPORTED, "needs a tasks framework")
 @override_settings(TASKS=IMMEDIATE)
 class ImmediateTests(Quiet, SimpleTestCase):
     """Without a database at all."""
@@ -188,7 +191,7 @@ class ImmediateTests(Quiet, SimpleTestCase):
         self.assertEqual(result.status, TaskResultStatus.SUCCESSFUL)
 
 
-@skipUnless(SUPPORTED, "django.tasks came with Django 6.0")
+@skipUnless(SUPPORTED, "needs a tasks framework")
 class SameAsTheRealOneTests(Quiet, TestCase):
     """The same calls end in the same values."""
 

@@ -1,5 +1,6 @@
 """Settings of a project that makes measuring hard: two databases, a router, DEBUG and much log."""
 
+from django_nobroker.tasks import FRAMEWORK
 from tests.settings import *  # noqa: F403
 from tests.settings import DATABASES
 
@@ -10,7 +11,7 @@ DATABASES = {
 }
 DATABASE_ROUTERS = ["tests.workbench_settings.Nowhere"]
 NOBROKER = {"DATABASE": "jobs", "QUEUES": {"bench": {"HANDLER": "tests.workbench_settings.nosuch"}}}
-TASKS = {"default": {"BACKEND": "django.tasks.backends.dummy.DummyBackend"}}
+TASKS = {"default": {"BACKEND": f"{FRAMEWORK}.backends.dummy.DummyBackend"}}
 LOGGING = {
     "version": 1,
     "disable_existing_loggers": False,

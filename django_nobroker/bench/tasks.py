@@ -1,9 +1,8 @@
-"""The task that is measured. Imported in a measuring process only, and from Django 6.0 on."""
+"""The task that is measured. Imported in a measuring process only."""
 
 from __future__ import annotations
 
-from django.tasks import task
-
+from ..tasks.framework import task
 from .chores import QUEUE
 
 

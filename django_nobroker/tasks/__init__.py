@@ -15,18 +15,34 @@ from types import FunctionType
 from typing import TYPE_CHECKING, Any
 
 import django
+from django.utils.version import get_version_tuple
 
 from ..exceptions import NotATask, UnknownTask
 from ..failures import Failure
 from .signatures import signature_of
 
 if TYPE_CHECKING:
-    from django.tasks import Task
+    from .framework import Task
 
-__all__ = ["SUPPORTED", "find", "signature_of", "why_unfindable"]
+__all__ = ["FRAMEWORK", "INSTALL_BACKPORT", "SUPPORTED", "find", "signature_of", "why_unfindable"]
 
-# Whether this Django has `django.tasks`.
-SUPPORTED = django.VERSION >= (6, 0)
+
+def _has_backport() -> bool:
+    """Return whether django-tasks is installed in a version that has the API of Django 6.0."""
+    try:
+        backport = importlib.import_module("django_tasks")
+    except ImportError:
+        return False
+    return get_version_tuple(getattr(backport, "__version__", "0")) >= (0, 12)
+
+
+# The name of the tasks framework's package, and of its logger.
+FRAMEWORK = "django.tasks" if django.VERSION >= (6, 0) else "django_tasks"
+# Whether that package is available.
+SUPPORTED = django.VERSION >= (6, 0) or _has_backport()
+INSTALL_BACKPORT = (
+    "On Django 5.2, tasks need django-tasks 0.12 or newer: install django-nobroker[backport]."
+)
 # What functions name as their module that were defined in a program's own file, in a process
 # that `multiprocessing` started, by `runpy`, or in a shell.
 NOT_IMPORTABLE = ("__main__", "__mp_main__", "<run_path>", None)
@@ -38,7 +54,7 @@ def find(path: str) -> Task[..., Any]:
     Raises UnknownTask if the path cannot be imported, whatever its module raises, and NotATask if
     it is something else. The standard library has no tasks, and is never imported for a job.
     """
-    from django.tasks import Task
+    from .framework import Task
 
     module, _, name = path.rpartition(".")
     parts = path.split(".")

@@ -101,7 +101,7 @@ def stored_result(value: Any) -> str:
 
 def _plain(value: Any, where: str) -> Any:
     """Return a value as plain JSON values; an error names the place that has none."""
-    from django.utils.json import normalize_json
+    from .framework import normalize_json
 
     try:
         return normalize_json(value)
@@ -117,7 +117,7 @@ def _plain(value: Any, where: str) -> Any:
 
 def _refused(value: Any, where: str) -> tuple[str, Any]:
     """Return the innermost value that normalize_json() refuses, after its place."""
-    from django.utils.json import normalize_json
+    from .framework import normalize_json
 
     inside: Iterable[tuple[Any, Any]] = ()
     if isinstance(value, Mapping):

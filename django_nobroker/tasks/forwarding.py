@@ -18,9 +18,8 @@ from ..policies import Policy, policy_of
 from .calls import Call
 
 if TYPE_CHECKING:
-    from django.tasks import Task, TaskResult
-
     from ..models import Job
+    from .framework import Task, TaskResult
 
 OPTION = "FORWARD_TO"
 # The keys of a result that is none yet, and what is before its JSON. What a task returns is stored
@@ -52,7 +51,7 @@ def target(task: Task[..., Any], alias: str, option: str | None) -> str | None:
 
 def targets(task: Task[..., Any]) -> dict[str, str]:
     """Return the backends that the jobs of a task are handed to, by the alias in their rows."""
-    from django.tasks import task_backends
+    from .framework import task_backends
 
     found = {
         alias: wanted
@@ -85,7 +84,7 @@ def as_taken_by(alias: str, task: Task[..., Any]) -> Task[..., Any]:
 
     Raises whatever the other backend raises for a task that it does not take at all.
     """
-    from django.tasks import DEFAULT_TASK_QUEUE_NAME, task_backends
+    from .framework import DEFAULT_TASK_QUEUE_NAME, task_backends
 
     backend: Any = task_backends[alias]
     # It has waited for its time in our table.
@@ -105,8 +104,7 @@ def check_task(task: Task[..., Any], alias: str) -> None:
 
     This costs no request. Some backends also learn here which tasks there are.
     """
-    from django.tasks import task_backends
-    from django.tasks.exceptions import InvalidTask
+    from .framework import InvalidTask, task_backends
 
     _forwarded[task.module_path] = task
     try:
@@ -147,8 +145,7 @@ def follow(job: Job, result: TaskResult[..., Any]) -> TaskResult[..., Any]:
     Raises TaskResultDoesNotExist if that backend has no result any more, and whatever else it
     raises if it cannot be asked.
     """
-    from django.tasks import TaskResultStatus, task_backends
-    from django.tasks.exceptions import TaskResultDoesNotExist
+    from .framework import TaskResultDoesNotExist, TaskResultStatus, task_backends
 
     place = place_of(job.result)
     if place is None or place[0] not in task_backends.settings:
@@ -171,7 +168,7 @@ def follow(job: Job, result: TaskResult[..., Any]) -> TaskResult[..., Any]:
 
 def check(backend: Any) -> list[CheckMessage]:
     """Return what is wrong with where a backend of ours hands tasks to, and what is lost there."""
-    from django.tasks import task_backends
+    from .framework import task_backends
 
     if fault := _fault(backend.alias):
         where = f"TASKS[{backend.alias!r}]['OPTIONS'][{OPTION!r}]"
@@ -192,7 +189,7 @@ def check(backend: Any) -> list[CheckMessage]:
 
 def _fault(alias: str) -> str | None:
     """Return what is wrong with FORWARD_TO of a backend, or None."""
-    from django.tasks import task_backends
+    from .framework import task_backends
 
     entries = task_backends.settings
     way = [alias]

@@ -10,8 +10,7 @@ from dataclasses import dataclass, fields, replace
 from datetime import datetime
 from typing import TYPE_CHECKING, Any, Self
 
-from django.tasks import Task, task_backends
-from django.tasks.exceptions import InvalidTask
+from .framework import InvalidTask, Task, task_backends
 
 if TYPE_CHECKING:
     from django.db.models import Model

@@ -19,7 +19,7 @@ from .. import conf, payloads
 from ..arguments import whole_number
 from ..exceptions import NotATask, QueueError, SerializationError, UnknownTask
 from ..periodic import checked_cron, checked_every, checked_name, checked_timezone
-from . import SUPPORTED, calls, find, forwarding
+from . import INSTALL_BACKPORT, SUPPORTED, calls, find, forwarding
 from .signatures import check_arguments
 
 KEYS = (
@@ -126,10 +126,7 @@ def terms_of(columns: Columns, where: str) -> Columns:
     if not path:
         return {}
     if not SUPPORTED:
-        raise QueueError(
-            f"{where}['task'] needs django.tasks, which came with Django 6.0: upgrade Django, or "
-            "write 'queue' and 'payload'."
-        )
+        raise QueueError(f"{where}: {INSTALL_BACKPORT}")
     try:
         task = find(path)
         call = calls.read(columns["payload_text"], lambda: "The payload")

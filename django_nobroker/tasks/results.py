@@ -14,8 +14,6 @@ from types import FunctionType
 from typing import Any
 
 from django.conf import settings
-from django.tasks import Task, TaskContext, TaskResult, TaskResultStatus
-from django.tasks.base import TaskError
 from django.utils import timezone
 
 from .. import payloads, tasks
@@ -23,6 +21,7 @@ from ..exceptions import NotATask, SerializationError, UnknownTask
 from ..models import Attempt, Job, State
 from . import calls, forwarding
 from .calls import Call
+from .framework import Task, TaskContext, TaskError, TaskResult, TaskResultStatus
 from .job_task import JobTask
 
 STATUS = {

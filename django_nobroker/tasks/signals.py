@@ -13,13 +13,13 @@ from typing import Any
 from django.conf import settings
 from django.utils.log import RequireDebugTrue
 
-from . import SUPPORTED
+from . import FRAMEWORK, SUPPORTED
 
 if SUPPORTED:
-    from django.tasks import signals
+    from .framework import signals
 
 # Where Django's own receivers write, and their ids.
-LOG_OF_TASKS = logging.getLogger("django.tasks")
+LOG_OF_TASKS = logging.getLogger(FRAMEWORK)
 LOGGING = (
     {id(signals.log_task_enqueued), id(signals.log_task_started), id(signals.log_task_finished)}
     if SUPPORTED

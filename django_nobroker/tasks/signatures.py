@@ -13,7 +13,7 @@ from types import FunctionType
 from typing import TYPE_CHECKING, Any
 
 if TYPE_CHECKING:
-    from django.tasks import Task
+    from .framework import Task
 
 # What is set with using(), and often given to enqueue() instead.
 TERMS = ("job_id", "subject", "priority", "queue_name", "run_after", "backend")

@@ -34,7 +34,7 @@ from .tasks import NoHandler
 from .threads import WorkerThread
 
 if SUPPORTED:
-    from django.tasks.signals import task_finished
+    from ..tasks.framework import task_finished
 
 # A job, what became of it, and the error of its handler. Without a verdict the worker no longer
 # held the job: it may have been cancelled.

@@ -21,6 +21,7 @@ from ..failures import Failure
 from ..logs import about
 from ..outcomes import Snooze
 from ..sql.bulk import parts
+from ..tasks import FRAMEWORK
 from ..transitions import announce, moves, settle
 from . import sentry
 from .announcer import Announcer
@@ -53,7 +54,7 @@ BACK_TO_READY = (*DUE_AT_ONCE, moves.RETRY, moves.SNOOZE, moves.POSTPONE)
 # One line of the log names at most this many jobs.
 MAX_NAMED = 20
 # What a worker logs to.
-LOGGERS = ("django_nobroker", "django.tasks")
+LOGGERS = ("django_nobroker", FRAMEWORK)
 
 
 class Settler:

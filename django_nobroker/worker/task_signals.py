@@ -14,7 +14,7 @@ from ..tasks import SUPPORTED
 from ..tasks.signals import LOG_OF_TASKS, is_logged
 
 if SUPPORTED:
-    from django.tasks import task_backends
+    from ..tasks.framework import task_backends
 
 logger = logging.getLogger("django_nobroker")
 FAILED = "FAILED"

@@ -26,12 +26,11 @@ from .holdings import Fault, Held
 from .task_signals import Senders, log_state, send_signal
 
 if tasks.SUPPORTED:
-    from django.tasks.signals import task_finished, task_started
-
     from ..tasks import forwarding, results
+    from ..tasks.framework import task_finished, task_started
 
 if TYPE_CHECKING:
-    from django.tasks import Task
+    from ..tasks.framework import Task
 
 logger = logging.getLogger("django_nobroker")
 
@@ -161,7 +160,7 @@ class Forwarder:
         Each job runs in a copy of the thread's context. What is created in the copy is gone after
         the job, and so is its connection to a broker.
         """
-        from django.tasks import task_backends
+        from ..tasks.framework import task_backends
 
         # The job will meet the same error, and report it.
         with suppress(Exception):

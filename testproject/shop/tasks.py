@@ -1,14 +1,18 @@
-"""Tasks of Django's own framework: they need Django 6.0, and run beside the jobs of `jobs`."""
+"""Tasks of Django's own framework: they run beside the jobs of `jobs`."""
 
 import logging
 
 from django.core.mail import send_mail
 from django.db.models import F
-from django.tasks import TaskContext, task
 
 from django_nobroker import policy
 
 from .models import OrderLine
+
+try:
+    from django.tasks import TaskContext, task
+except ImportError:  # Django 5.2
+    from django_tasks import TaskContext, task
 
 logger = logging.getLogger(__name__)
 

@@ -3,7 +3,6 @@
 import unittest
 from unittest import mock
 
-import django
 from django.contrib.admin.models import LogEntry
 from django.contrib.auth.models import User
 from django.test import TestCase
@@ -11,6 +10,7 @@ from django.urls import reverse
 
 from django_nobroker.clock import Ahead
 from django_nobroker.models import Job, Schedule
+from django_nobroker.tasks import SUPPORTED
 from django_nobroker.transitions import periodic
 
 from .test_pages import staff
@@ -150,7 +150,7 @@ class FormTests(TestCase):
         with mock.patch.object(Schedule, "validate_unique"):
             self.assertIn("already exists", self.errors(name="taken")["name"][0])
 
-    @unittest.skipIf(django.VERSION < (6, 0), "django.tasks came with Django 6.0")
+    @unittest.skipUnless(SUPPORTED, "needs a tasks framework")
     def test_a_task_and_its_arguments(self):
         task = {"task": "tests.task_samples.add", "queue": ""}
         self.assertIn("missing a required", self.errors(**task, payload_text="{}")["task"][0])
@@ -158,7 +158,7 @@ class FormTests(TestCase):
         self.client.post(ADD, filled(**task, payload_text='{"args": [1]}'))
         self.assertEqual(Schedule.objects.get().queue, "default")
 
-    @unittest.skipIf(django.VERSION < (6, 0), "django.tasks came with Django 6.0")
+    @unittest.skipUnless(SUPPORTED, "needs a tasks framework")
     def test_a_task_that_only_workers_can_import(self):
         task = {"task": "tests.broken.task", "payload_text": '{"args": [1]}', "queue": ""}
         shown = self.client.post(ADD, filled(**task), follow=True)

@@ -16,12 +16,11 @@ from tests.rows import bring_forward, insert
 from tests.work import Background, Quiet, eventually, work, worker
 
 if SUPPORTED:
-    from django.tasks import TaskResultStatus, default_task_backend
-
+    from django_nobroker.tasks.framework import TaskResultStatus, default_task_backend
     from tests import task_samples as samples
 
 UNKNOWN = "django_nobroker.exceptions.UnknownTask"
-HEAD = "from django.tasks import task\n\n\n"
+HEAD = "from django_nobroker.tasks.framework import task\n\n\n"
 PACKAGE = "nobroker_release"
 
 
@@ -56,7 +55,7 @@ class ReleaseMixin(Quiet):
         return Job.objects.filter(state="ready", error_class=UNKNOWN)
 
 
-@skipUnless(SUPPORTED, "django.tasks came with Django 6.0")
+@skipUnless(SUPPORTED, "needs a tasks framework")
 class RenameTests(ReleaseMixin, TestCase):
     OLD = f"{HEAD}@task\ndef old(number):\n    return number\n"
     NEW = f"{HEAD}@task\ndef renamed(number):\n    return number + 1000\n"
@@ -109,7 +108,7 @@ class RenameTests(ReleaseMixin, TestCase):
         self.assert_all_done()
 
 
-@skipUnless(SUPPORTED, "django.tasks came with Django 6.0")
+@skipUnless(SUPPORTED, "needs a tasks framework")
 @tag("any-database")
 class RunningWorkerTests(ReleaseMixin, TransactionTestCase):
     """The files change under a worker that is not started again."""

@@ -22,9 +22,11 @@ from tests.rows import insert
 from tests.work import Quiet, work
 
 if SUPPORTED:
-    from django.tasks import TaskResultStatus, default_task_backend
-    from django.tasks.exceptions import TaskResultMismatch
-
+    from django_nobroker.tasks.framework import (
+        TaskResultMismatch,
+        TaskResultStatus,
+        default_task_backend,
+    )
     from tests import task_samples as samples
 
 IMMEDIATE = {"default": {"BACKEND": "django_nobroker.testing.ImmediateBackend", "QUEUES": []}}
@@ -73,7 +75,7 @@ REFUSED = (
 )  # fmt: skip
 
 
-@skipUnless(SUPPORTED, "django.tasks came with Django 6.0")
+@skipUnless(SUPPORTED, "needs a tasks framework")
 class TypeTests(Quiet, TestCase):
     def immediate(self, *args, **kwargs):
         with override_settings(TASKS=IMMEDIATE):
@@ -104,7 +106,7 @@ class TypeTests(Quiet, TestCase):
         self.assertFalse(Job.objects.exists())
 
 
-@skipUnless(SUPPORTED, "django.tasks came with Django 6.0")
+@skipUnless(SUPPORTED, "needs a tasks framework")
 class SizeTests(Quiet, TransactionTestCase):
     def test_whole_or_refused(self):
         sizes = (70_000, 1_000_000, 4_000_000)
@@ -134,7 +136,7 @@ class SizeTests(Quiet, TransactionTestCase):
         self.assertLess(len(result.errors[0].traceback), 100_000)
 
 
-@skipUnless(SUPPORTED, "django.tasks came with Django 6.0")
+@skipUnless(SUPPORTED, "needs a tasks framework")
 class ErrorTests(Quiet, TestCase):
     def test_an_exception_that_holds_anything(self):
         for text in (FILE_NAME, "\x00"):
@@ -160,7 +162,7 @@ class ErrorTests(Quiet, TestCase):
         self.assertIn("OddError", result.errors[0].traceback)
 
 
-@skipUnless(SUPPORTED, "django.tasks came with Django 6.0")
+@skipUnless(SUPPORTED, "needs a tasks framework")
 class RemovedTests(Quiet, TestCase):
     """Results of a task that this release does not have any more."""
 

@@ -1,7 +1,8 @@
 """A task and a handler for a project in which there are no apps but the queue."""
 
 from django.apps import apps
-from django.tasks import task
+
+from django_nobroker.tasks.framework import task
 
 
 @task

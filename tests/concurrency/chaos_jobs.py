@@ -11,9 +11,9 @@ import time
 
 from django.contrib.admin.models import CHANGE, LogEntry
 from django.db import transaction
-from django.tasks import task
 
 from django_nobroker import Queue, policy
+from django_nobroker.tasks.framework import task
 
 from . import scene
 

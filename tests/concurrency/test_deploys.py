@@ -15,11 +15,13 @@ from .stage import ProcessTestCase
 if SUPPORTED:
     from tests import task_samples as samples
 
-RELEASE = "from django.tasks import task\n\n\n@task\ndef {}():\n    return {!r}\n"
+RELEASE = (
+    "from django_nobroker.tasks.framework import task\n\n\n@task\ndef {}():\n    return {!r}\n"
+)
 
 
 @tag("any-database")
-@skipUnless(SUPPORTED, "django.tasks came with Django 6.0")
+@skipUnless(SUPPORTED, "needs a tasks framework")
 class ToolTests(ProcessTestCase):
     """Warnings are errors in all of these: they would be seen in what the worker says."""
 
@@ -66,7 +68,7 @@ class ToolTests(ProcessTestCase):
 
 
 @tag("any-database")
-@skipUnless(SUPPORTED, "django.tasks came with Django 6.0")
+@skipUnless(SUPPORTED, "needs a tasks framework")
 class BareProjectTests(ProcessTestCase):
     def run_bare(self, *args, code=0):
         env = environment() | {"DJANGO_SETTINGS_MODULE": "tests.bare"}
@@ -79,7 +81,7 @@ class BareProjectTests(ProcessTestCase):
         self.run_bare("-m", "django", "check", "--database", "default")
         enqueue = (
             "import django; django.setup(); from django.db import transaction\n"
-            "from django.tasks import task, default_task_backend\n"
+            "from django_nobroker.tasks.framework import task, default_task_backend\n"
             "from django_nobroker import Queue\n"
             "from tests.concurrency.bare_tasks import double\n"
             "with transaction.atomic():\n"
@@ -95,7 +97,7 @@ class BareProjectTests(ProcessTestCase):
 
 
 @tag("any-database")
-@skipUnless(SUPPORTED, "django.tasks came with Django 6.0")
+@skipUnless(SUPPORTED, "needs a tasks framework")
 class SwapTests(ProcessTestCase):
     """`current` is a link to the directory of a release, as many deploys have it."""
 

@@ -20,13 +20,18 @@ from django.core.checks import run_checks
 from django.test import override_settings
 
 from django_nobroker.signals import job_dead
-from django_nobroker.tasks import SUPPORTED
+from django_nobroker.tasks import FRAMEWORK, SUPPORTED
 
 FLAGS = doctest.ELLIPSIS | doctest.NORMALIZE_WHITESPACE
 # Marks of a Python block that is shown, but stands for something that cannot run here.
 SHOWN_ONLY = "not-run"
 # Mark of one that runs only where Django has `django.tasks`.
 NEEDS_TASKS = "tasks"
+
+
+def for_this_django(source):
+    """Change the imports as the pages tell readers on Django 5.2 to."""
+    return source.replace("django.tasks", FRAMEWORK)
 
 
 class Play(contextlib.ExitStack):
@@ -67,7 +72,7 @@ class Play(contextlib.ExitStack):
 
     def _execute(self, block, namespace):
         # Padded, so that a traceback names the line of the page.
-        source = "\n" * (block.line - 1) + block.text
+        source = "\n" * (block.line - 1) + for_this_django(block.text)
         exec(compile(source, self.page.path, "exec"), namespace)
 
     def _set(self, block):
@@ -85,7 +90,9 @@ class Play(contextlib.ExitStack):
 
     def _compare(self, block):
         name = f"{self.page.name}, line {block.line}"
-        test = doctest.DocTestParser().get_doctest(block.text, {}, name, self.page.name, block.line)
+        test = doctest.DocTestParser().get_doctest(
+            for_this_django(block.text), {}, name, self.page.name, block.line
+        )
         test.globs = self.main
         said = []
         runner = doctest.DocTestRunner(optionflags=FLAGS)

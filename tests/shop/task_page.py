@@ -1,7 +1,6 @@
 """What the page of Django's documentation on tasks defines, beside what is in the shop."""
 
-from django.tasks import task
-
+from django_nobroker.tasks.framework import task
 from testproject.shop.models import Order
 
 

@@ -17,8 +17,12 @@ from django_nobroker.testing import JobAssertions, run_due
 from tests.shop.scene import Shop
 
 if SUPPORTED:
-    from django.tasks import Task, TaskResultStatus, default_task_backend, task_backends
-
+    from django_nobroker.tasks.framework import (
+        Task,
+        TaskResultStatus,
+        default_task_backend,
+        task_backends,
+    )
     from testproject.shop.tasks import add_to_order, email_users
     from tests.shop.task_page import double_dictionary, my_task, process_data
 
@@ -29,7 +33,7 @@ MAIL = {
 }
 
 
-@skipUnless(SUPPORTED, "django.tasks came with Django 6.0")
+@skipUnless(SUPPORTED, "needs a tasks framework")
 class PageTests(JobAssertions, Shop, TestCase):
     def test_retrieving_backends(self):
         self.assertEqual(task_backends["default"], default_task_backend)
@@ -102,7 +106,7 @@ class PageTests(JobAssertions, Shop, TestCase):
         self.assertEqual((result.return_value, line.quantity), (5, 5))
 
 
-@skipUnless(SUPPORTED, "django.tasks came with Django 6.0")
+@skipUnless(SUPPORTED, "needs a tasks framework")
 class TransactionTests(Shop, TransactionTestCase):
     """No on_commit() is needed, and none does harm."""
 

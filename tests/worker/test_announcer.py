@@ -10,7 +10,7 @@ from django.test.utils import CaptureQueriesContext
 from django_nobroker import Queue
 from django_nobroker.clock import Ahead
 from django_nobroker.models import Job
-from django_nobroker.tasks import SUPPORTED
+from django_nobroker.tasks import FRAMEWORK, SUPPORTED
 from django_nobroker.transitions import settle
 from django_nobroker.worker import announcer, settler
 from django_nobroker.worker.link import Link, Unreachable
@@ -19,8 +19,7 @@ from tests.work import DEADLINE, Quiet, fresh, work
 from tests.worker.test_tasks import drain
 
 if SUPPORTED:
-    from django.tasks import signals
-
+    from django_nobroker.tasks.framework import signals
     from tests import task_samples as samples
 
 
@@ -50,7 +49,7 @@ class WithoutTasksTests(TestCase):
         self.assertEqual(fresh(job).state, "dead")
 
 
-@skipUnless(SUPPORTED, "django.tasks came with Django 6.0")
+@skipUnless(SUPPORTED, "needs a tasks framework")
 class ThreadedTests(EndsCase, TransactionTestCase):
     def test_a_receiver_that_wants_to_end_the_process(self):
         for error in (SystemExit(3), KeyboardInterrupt()):
@@ -102,7 +101,7 @@ class ThreadedTests(EndsCase, TransactionTestCase):
         self.assertEqual(len(self.ends), 30)
 
 
-@skipUnless(SUPPORTED, "django.tasks came with Django 6.0")
+@skipUnless(SUPPORTED, "needs a tasks framework")
 class InlineTests(EndsCase, TestCase):
     def test_an_outcome_that_the_database_refuses(self):
         result = samples.add.enqueue(1)
@@ -213,7 +212,7 @@ class InlineTests(EndsCase, TestCase):
         alter(held, max_attempts=1)
         expire(held)
         seen_expired(held, seconds=31)
-        with self.assertLogs("django.tasks", "ERROR") as logs:
+        with self.assertLogs(FRAMEWORK, "ERROR") as logs:
             drain()
         self.assertEqual(self.ends, [(result.id, "FAILED", 1)])
         self.assertIn("lease expired", logs.output[0])
@@ -235,7 +234,7 @@ class InlineTests(EndsCase, TestCase):
         self.assertEqual(started[0], (1, 1))
 
     def test_the_times_of_many_are_read_by_one_query(self):
-        from django.tasks import default_task_backend
+        from django_nobroker.tasks.framework import default_task_backend
 
         with CaptureQueriesContext(connection) as queries:
             default_task_backend.enqueue_many(samples.add, [((n,), {}) for n in range(50)])

@@ -14,11 +14,17 @@ from django_nobroker.testing import run_due
 from tests.work import Quiet, work
 
 if SUPPORTED:
-    from django.tasks import TaskResultStatus, default_task_backend, task, task_backends
-    from django.tasks.backends.dummy import DummyBackend
-    from django.tasks.exceptions import InvalidTask, TaskResultDoesNotExist
-    from django.tasks.signals import task_finished, task_started
-
+    from django_nobroker.tasks.framework import (
+        DummyBackend,
+        InvalidTask,
+        TaskResultDoesNotExist,
+        TaskResultStatus,
+        default_task_backend,
+        task,
+        task_backends,
+        task_finished,
+        task_started,
+    )
     from tests import task_samples as samples
 
     class Shelf(DummyBackend):
@@ -53,7 +59,7 @@ def to(other):
     return override_settings(TASKS={"default": forwarding, "broker": other})
 
 
-@skipUnless(SUPPORTED, "django.tasks came with Django 6.0")
+@skipUnless(SUPPORTED, "needs a tasks framework")
 class ForwardingTests(Quiet, TestCase):
     def choosy(self):
         """Return a task that can only be defined where there is a backend `broker`."""
@@ -170,7 +176,7 @@ class ForwardingTests(Quiet, TestCase):
             self.assertRegex(text, pattern)
 
 
-@skipUnless(SUPPORTED, "django.tasks came with Django 6.0")
+@skipUnless(SUPPORTED, "needs a tasks framework")
 class ThreadedTests(TransactionTestCase):
     @to({"BACKEND": "tests.worker.test_forwarding.CountedShelf"})
     def test_a_thread_keeps_its_connection_to_the_broker(self):

@@ -6,13 +6,13 @@ import unittest
 from datetime import timedelta
 from unittest import mock
 
-import django
 from django.test import TestCase, TransactionTestCase, override_settings
 
 from django_nobroker import Queue
 from django_nobroker.clock import Ahead, Now, monotonic
 from django_nobroker.models import Job, PeriodicSetting, Schedule
 from django_nobroker.signals import job_enqueued
+from django_nobroker.tasks import SUPPORTED
 from django_nobroker.transitions import periodic
 from tests.rows import SELDOM
 from tests.work import Quiet, work
@@ -191,7 +191,7 @@ class TogetherTests(Quiet, TransactionTestCase):
             thread.join()
 
 
-@unittest.skipIf(django.VERSION < (6, 0), "django.tasks came with Django 6.0")
+@unittest.skipUnless(SUPPORTED, "needs a tasks framework")
 class TaskTests(Quiet, TestCase):
     def run_slot(self, **entry):
         with setting(task={"every": SELDOM, **entry}):

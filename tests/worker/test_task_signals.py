@@ -10,14 +10,13 @@ from django.utils.log import RequireDebugTrue
 
 from django_nobroker import Queue, transitions
 from django_nobroker.models import Job
-from django_nobroker.tasks import SUPPORTED
+from django_nobroker.tasks import FRAMEWORK, SUPPORTED
 from tests.work import Quiet
 from tests.worker.test_tasks import drain
 
 if SUPPORTED:
-    from django.tasks import signals
-
     from django_nobroker.tasks import results
+    from django_nobroker.tasks.framework import signals
     from tests import task_samples as samples
 
 # From before the tests of Sentry, which replaces it for good.
@@ -39,7 +38,7 @@ class SignalMixin(Quiet):
         return heard
 
     def test_a_result_is_made_only_where_somebody_hears_of_it(self):
-        log = logging.getLogger("django.tasks")
+        log = logging.getLogger(FRAMEWORK)
         self.addCleanup(log.setLevel, log.level)
         log.setLevel(logging.ERROR)
         with mock.patch.object(results, "running", wraps=results.running) as running:
@@ -50,7 +49,7 @@ class SignalMixin(Quiet):
             samples.add.enqueue(1)
             drain()
             self.assertEqual((running.call_count, len(heard)), (1, 1))
-        with self.assertLogs("django.tasks", "INFO") as told:
+        with self.assertLogs(FRAMEWORK, "INFO") as told:
             samples.add.enqueue(1)
             drain()
         self.assertEqual(
@@ -102,7 +101,7 @@ class SignalMixin(Quiet):
         self.assertEqual(drain().succeeded, 3)
 
     def test_djangos_own_log(self):
-        with self.assertLogs("django.tasks", "DEBUG") as log:
+        with self.assertLogs(FRAMEWORK, "DEBUG") as log:
             samples.fail.enqueue("to be seen")
             Job.objects.update(max_attempts=1)
             drain()
@@ -110,12 +109,12 @@ class SignalMixin(Quiet):
         self.assertIn("ValueError: to be seen", log.output[2])
 
 
-@skipUnless(SUPPORTED, "django.tasks came with Django 6.0")
+@skipUnless(SUPPORTED, "needs a tasks framework")
 class InlineSignalTests(SignalMixin, TestCase):
     pass
 
 
-@skipUnless(SUPPORTED, "django.tasks came with Django 6.0")
+@skipUnless(SUPPORTED, "needs a tasks framework")
 class ThreadedSignalTests(SignalMixin, TransactionTestCase):
     def test_a_running_task_that_is_cancelled_has_ended(self):
         heard = self.heard("task_started", "task_finished")
@@ -159,14 +158,14 @@ class ThreadedSignalTests(SignalMixin, TransactionTestCase):
         self.assertFalse(Group.objects.exists())
 
 
-@skipUnless(SUPPORTED, "django.tasks came with Django 6.0")
+@skipUnless(SUPPORTED, "needs a tasks framework")
 class DefaultLoggingTests(TestCase):
     """Django enables INFO, and by default shows it only with DEBUG."""
 
     BOTH = ["RUNNING", "SUCCESSFUL"]
 
     def setUp(self):
-        self.log = logging.getLogger("django.tasks")
+        self.log = logging.getLogger(FRAMEWORK)
         self.console = BufferingHandler(10)
         self.console.addFilter(RequireDebugTrue())
         handlers = [self.console, logging.NullHandler(logging.ERROR)]

@@ -13,9 +13,8 @@ from tests.rows import insert
 from tests.work import Quiet
 
 if SUPPORTED:
-    from django.tasks import TaskResultStatus
-
     from django_nobroker.tasks import results
+    from django_nobroker.tasks.framework import TaskResultStatus
     from tests import task_samples as samples
 
 CALL = '{"args": [], "kwargs": {}}'
@@ -103,11 +102,11 @@ class RunMixin(Quiet):
         self.assertEqual(good.return_value, 1)
 
 
-@skipUnless(SUPPORTED, "django.tasks came with Django 6.0")
+@skipUnless(SUPPORTED, "needs a tasks framework")
 class InlineTests(RunMixin, TestCase):
     pass
 
 
-@skipUnless(SUPPORTED, "django.tasks came with Django 6.0")
+@skipUnless(SUPPORTED, "needs a tasks framework")
 class ThreadedTests(RunMixin, TransactionTestCase):
     pass

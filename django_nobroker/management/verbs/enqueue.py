@@ -165,9 +165,9 @@ class Command(Verb):
         """Return the task's database alias, and a function that enqueues it."""
         if not tasks.SUPPORTED:
             raise CommandError("Tasks need Django 6.0 or newer.", returncode=BAD_USAGE)
-        from django.tasks.exceptions import InvalidTask
-
         from django_nobroker.backend import NobrokerBackend
+
+        from ...tasks.framework import InvalidTask
 
         task: Any = tasks.find(options["task"])
         backend = task.get_backend()
