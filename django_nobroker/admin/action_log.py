@@ -20,11 +20,11 @@ from django.http import HttpRequest, HttpResponse
 from django.utils.translation import gettext as _
 
 from ..models import Job, QueueControl, Schedule
-from .figures import number
-from .searching import whole_number_in
+from ..reports.figures import number
+from .changelist.searching import whole_number_in
 
 if TYPE_CHECKING:
-    from .job_page import JobPage
+    from .detail.job_page import JobPage
 
 LOGGED = (Job, QueueControl, Schedule)
 # Maximum entries read, and lines shown, per page.

@@ -13,13 +13,15 @@ from django.utils.translation import gettext as _
 from django.utils.translation import gettext_lazy
 
 from ..models import DeadLetter, State
-from . import actions, cells, way_back
-from .exporting import export
-from .filters import ByDay, ByError, ByQueue, ByTask, in_states
-from .groups import dead_view
-from .lists import ListPages
-from .masked import sees_secrets
+from .changelist import actions
+from .changelist.exporting import export
+from .changelist.filters import ByDay, ByError, ByQueue, ByTask, in_states
+from .changelist.groups import dead_view
+from .changelist.lists import ListPages
+from .detail import way_back
+from .display import cells
 from .operations import RETRY
+from .pages import sees_secrets
 
 
 @admin.register(DeadLetter)

@@ -15,13 +15,14 @@ from django.utils.translation import gettext as _
 from django.utils.translation import gettext_lazy
 
 from ..models import SETTLED, Job
-from . import actions, cells
 from .action_log import log_view
-from .exporting import export
-from .filters import DELAYED, FAILING, ByAnyQueue, ByError, ByState, ByTask
-from .groups import failing_view
-from .job_page import JobPage
-from .lists import ListPages
+from .changelist import actions
+from .changelist.exporting import export
+from .changelist.filters import DELAYED, FAILING, ByAnyQueue, ByError, ByState, ByTask
+from .changelist.groups import failing_view
+from .changelist.lists import ListPages
+from .detail.job_page import JobPage
+from .display import cells
 from .operations import RUN_NOW
 
 

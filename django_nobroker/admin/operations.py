@@ -16,8 +16,8 @@ from django.utils.translation import gettext_lazy as _
 from .. import transitions
 from ..clock import Now
 from ..models import SETTLED, Job, JobQuerySet, State
+from ..reports.figures import counted
 from . import journal
-from .figures import counted
 
 # Seconds of work per request, well below the usual web server timeout of 30.
 STEP = 5.0

@@ -31,6 +31,11 @@ def may(request: HttpRequest, permission: str) -> bool:
     return request.user.has_perm(f"nobroker.{permission}")
 
 
+def sees_secrets(request: HttpRequest) -> bool:
+    """Return whether this user may see what is masked."""
+    return may(request, "unmask_job")
+
+
 def choose_again(request: HttpRequest, address: str) -> HttpResponse:
     """Handle a GET to a POST-only view, such as the redirect after a login."""
     messages.warning(request, _("Nothing was done. Choose it again."))

@@ -17,10 +17,10 @@ from django.utils.translation import gettext as _
 from .. import conf, formats, sql, transitions
 from ..exceptions import QueueError
 from ..models import KEY_LENGTH, QueueControl
-from ..reports import activity, overview
-from . import figures, journal
+from ..reports import activity, figures, overview
+from . import journal
+from .display.queue_rows import QueueRow, charted
 from .pages import QueuePages, choose_again, may
-from .queue_rows import QueueRow, charted
 
 
 @admin.register(QueueControl)

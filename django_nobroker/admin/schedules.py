@@ -24,13 +24,15 @@ from .. import conf, masks, payloads, sql
 from ..exceptions import QueueError, SerializationError, UnknownTask
 from ..models import KEY_LENGTH, Schedule, State
 from ..periodic import MOST_SECONDS, checked_cron, checked_name, checked_timezone
+from ..reports import figures
+from ..reports.figures import Moment
 from ..reports.schedules import is_late
+from ..reports.texts import JobTexts
 from ..tasks.periodic import Columns, terms_of
 from ..transitions import periodic
-from . import cells, figures, journal
-from .figures import Moment
-from .masked import JobTexts, sees_secrets
-from .pages import QueuePages, may
+from . import journal
+from .display import cells
+from .pages import QueuePages, may, sees_secrets
 
 if TYPE_CHECKING:
     _Form = forms.ModelForm[Schedule]

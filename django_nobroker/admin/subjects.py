@@ -19,7 +19,7 @@ from .. import sql
 from ..clock import Now
 from ..models import Job
 from ..models.keys import subject_of
-from .figures import moment
+from ..reports.figures import moment
 from .pages import may
 
 if TYPE_CHECKING:

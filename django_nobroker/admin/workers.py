@@ -16,10 +16,10 @@ from django.utils.translation import gettext_lazy, ngettext_lazy
 from .. import sql
 from ..clock import Now
 from ..models import WorkerProcess
-from ..reports import overview
+from ..reports import figures, overview
+from ..reports.figures import Moment, counted
 from ..reports.overview import Holding
-from . import cells, figures
-from .figures import Moment, counted
+from .display import cells
 from .pages import QueuePages
 
 

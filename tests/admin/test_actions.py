@@ -9,7 +9,8 @@ from django.test import TestCase, TransactionTestCase
 from django.urls import reverse
 
 from django_nobroker import Queue, transitions
-from django_nobroker.admin import operations, searching
+from django_nobroker.admin import operations
+from django_nobroker.admin.changelist import searching
 from django_nobroker.models import Job
 from django_nobroker.transitions import rounds
 

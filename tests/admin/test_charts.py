@@ -5,7 +5,7 @@ from xml.etree import ElementTree
 
 from django.test import SimpleTestCase
 
-from django_nobroker.admin import charts
+from django_nobroker.admin.display import charts
 
 EVIL = "</title><script>alert(1)</script>\"'&"
 

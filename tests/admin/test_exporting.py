@@ -7,7 +7,7 @@ from django.contrib.auth.models import User
 from django.test import TestCase
 from django.urls import reverse
 
-from django_nobroker.admin import exporting
+from django_nobroker.admin.changelist import exporting
 
 from .letters import dead
 from .test_pages import staff

@@ -7,7 +7,7 @@ from django.test import TestCase
 from django.urls import reverse
 
 from django_nobroker import Queue, transitions
-from django_nobroker.admin import windows
+from django_nobroker.admin.changelist import windows
 from django_nobroker.models import Job
 
 from ..rows import alter, bring_forward

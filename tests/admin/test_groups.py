@@ -7,7 +7,7 @@ from django.contrib.auth.models import User
 from django.test import TestCase
 from django.urls import reverse
 
-from django_nobroker.admin import windows
+from django_nobroker.admin.changelist import windows
 
 from ..rows import alter
 from .letters import EVIL, dead

@@ -9,7 +9,7 @@ from django.test.utils import CaptureQueriesContext
 from django.urls import reverse
 
 from django_nobroker import Queue
-from django_nobroker.admin.timeline import ATTEMPTS
+from django_nobroker.admin.detail.timeline import ATTEMPTS
 from django_nobroker.clock import Ahead
 from django_nobroker.models import Attempt, Job
 from tests.rows import alter, insert

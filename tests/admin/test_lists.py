@@ -9,7 +9,7 @@ from django.test.utils import CaptureQueriesContext
 from django.urls import reverse
 
 from django_nobroker import Queue
-from django_nobroker.admin import searching, windows
+from django_nobroker.admin.changelist import searching, windows
 from django_nobroker.models import Job
 
 from .letters import EVIL, dead

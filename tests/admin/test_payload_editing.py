@@ -6,7 +6,7 @@ from django.contrib.admin.models import LogEntry
 from django.test import TestCase
 
 from django_nobroker import Queue, transitions
-from django_nobroker.admin import payload_editing
+from django_nobroker.admin.detail import payload_editing
 from django_nobroker.models import Job
 from tests.rows import alter, insert
 from tests.work import fresh

@@ -3,7 +3,7 @@
 from django.apps import apps
 from django.test import SimpleTestCase
 
-from django_nobroker.admin import windows
+from django_nobroker.admin.changelist import windows
 
 from .pages import DOCS, page, pages
 

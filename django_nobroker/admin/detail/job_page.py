@@ -11,18 +11,18 @@ from django.urls import URLPattern, path
 from django.utils.text import capfirst
 from django.utils.translation import gettext as _
 
-from .. import conf, transitions
-from ..clock import Now
-from ..models import Job
-from ..reports import waiting
+from ... import conf, transitions
+from ...clock import Now
+from ...models import Job
+from ...reports import waiting
+from ...reports.figures import moment
+from ...reports.reasons import reasons
+from ...reports.texts import JobTexts
+from ..changelist.searching import whole_number_in
+from ..pages import QueuePages, may, sees_secrets
+from ..subjects import subject_url
 from . import job_actions, payload_editing, way_back
-from .figures import moment
-from .masked import JobTexts, sees_secrets
-from .pages import QueuePages, may
-from .reasons import reasons
-from .searching import whole_number_in
-from .subjects import subject_url
-from .texts import excerpt, whole_text
+from .excerpts import excerpt, whole_text
 from .timeline import timeline
 
 

@@ -17,13 +17,13 @@ from django.utils.formats import date_format
 from django.utils.translation import gettext as _
 from django.utils.translation import gettext_lazy
 
-from .. import conf, sql
-from ..clock import Now
-from ..indexes import WrittenOut
-from ..models import SETTLED, State
-from ..reports.failing import Failing, failing
+from ... import conf, sql
+from ...clock import Now
+from ...indexes import WrittenOut
+from ...models import SETTLED, State
+from ...reports.failing import Failing, failing
+from ..display.cells import breakable
 from . import windows
-from .cells import breakable
 
 # Choices come from the newest N jobs; the grouped view finds the others.
 SAMPLE_SIZE = 2000

@@ -21,15 +21,16 @@ from django.utils.text import capfirst
 from django.utils.translation import gettext
 from django.utils.translation import gettext_lazy as _
 
-from ..clock import Now
-from ..models import Job
-from . import cells, way_back
+from ...clock import Now
+from ...models import Job
+from ...reports.figures import Moment
+from ..detail import way_back
+from ..detail.excerpts import with_error_lines
+from ..display import cells
+from ..operations import CANCEL, DISCARD, RETRY
+from ..pages import QueuePages, may
 from .change_list import JobList
-from .figures import Moment
-from .operations import CANCEL, DISCARD, RETRY
-from .pages import QueuePages, may
 from .searching import whole_number_in
-from .texts import with_error_lines
 
 READ = (
     "queue",

@@ -11,10 +11,11 @@ from django.http import HttpRequest, HttpResponse
 from django.utils.translation import gettext as _
 from django.utils.translation import gettext_lazy, ngettext_lazy
 
-from ..models import Job
+from ...models import Job
+from ...reports.figures import counted, number
+from ...reports.texts import JobTexts
+from ..pages import sees_secrets
 from .actions import answer_fields
-from .figures import counted, number
-from .masked import JobTexts, sees_secrets
 from .plans import plan_for
 
 # Limits per file, which is built within one request.

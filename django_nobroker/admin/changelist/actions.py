@@ -17,9 +17,9 @@ from django.shortcuts import redirect
 from django.utils.translation import gettext as _
 from django.utils.translation import gettext_lazy, ngettext_lazy
 
-from .figures import counted, number
+from ...reports.figures import counted, number
+from ..operations import CANCEL, DISCARD, RETRY, RUN_NOW, Operation
 from .filters import in_states
-from .operations import CANCEL, DISCARD, RETRY, RUN_NOW, Operation
 from .plans import FIELD, Plan, plan_for, plan_in
 from .scope import scope
 

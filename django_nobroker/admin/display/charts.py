@@ -14,7 +14,7 @@ from dataclasses import dataclass
 from django.utils.html import format_html, format_html_join
 from django.utils.safestring import SafeString
 
-from . import figures
+from ...reports import figures
 
 SPARK_HEIGHT = 20
 SPARK_STEP = 4

@@ -8,8 +8,8 @@ from typing import Any
 from django.utils.html import format_html, format_html_join
 from django.utils.safestring import SafeString
 
-from .. import conf
-from .figures import Moment
+from ... import conf
+from ...reports.figures import Moment
 
 MAY_BREAK = SafeString("<wbr>")
 _BETWEEN_WORDS = re.compile(r"(?<=[._])(?=[^._])|(?<=[a-z])(?=[A-Z])")

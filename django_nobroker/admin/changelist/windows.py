@@ -10,7 +10,7 @@ from typing import Any
 from django.db.models import Q
 from django.http import HttpRequest
 
-from ..models import JobQuerySet
+from ...models import JobQuerySet
 
 # Fetching this many scattered rows takes 0.1 s on MariaDB, and a third of that on PostgreSQL.
 LOOKED_THROUGH = 10_000

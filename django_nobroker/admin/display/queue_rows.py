@@ -10,13 +10,14 @@ from django.contrib.admin.utils import quote
 from django.utils.safestring import SafeString
 from django.utils.translation import gettext as _
 
-from ..models import QueueControl, State
-from ..reports.activity import Activity
-from ..reports.overview import QueueOverview
-from ..reports.stats import Hindrance
-from . import charts, figures
+from ...models import QueueControl, State
+from ...reports import figures
+from ...reports.activity import Activity
+from ...reports.overview import QueueOverview
+from ...reports.stats import Hindrance
+from ..changelist.filters import DELAYED
+from . import charts
 from .charts import Chart, Series
-from .filters import DELAYED
 
 # Minutes per bar of the sparkline.
 SPARK = 5

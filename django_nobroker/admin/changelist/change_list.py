@@ -7,10 +7,10 @@ from typing import TYPE_CHECKING, Any
 from django.contrib.admin.views.main import ChangeList
 from django.http import HttpRequest
 
+from ...reports.figures import number
+from ..pages import sees_secrets
 from . import searching, windows
-from .figures import number
 from .filters import JobFilter
-from .masked import sees_secrets
 from .plans import plan_in
 from .windows import DEPTH
 

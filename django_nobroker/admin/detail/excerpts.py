@@ -9,11 +9,12 @@ from django.db.models import Case, F, Value, When
 from django.db.models.functions import Substr
 from django.http import HttpRequest
 
-from .. import sql
-from ..fields import RawTextField
-from ..models import Attempt, Job
-from .masked import JobTexts, sees_secrets
-from .searching import whole_number_in
+from ... import sql
+from ...fields import RawTextField
+from ...models import Attempt, Job
+from ...reports.texts import JobTexts
+from ..changelist.searching import whole_number_in
+from ..pages import sees_secrets
 
 # Maximum excerpt length. Tracebacks saved by workers are shorter, so they are shown in full.
 SHOWN = 40_000

@@ -8,8 +8,8 @@ from typing import Any
 from django.db.models import Count
 from django.utils.translation import gettext as _
 
-from ..models import QueueControl
-from . import figures
+from ...models import QueueControl
+from ...reports import figures
 
 # Only the N largest groups are listed.
 MOST = 10

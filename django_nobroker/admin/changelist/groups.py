@@ -19,15 +19,16 @@ from django.http import HttpRequest, HttpResponse
 from django.utils.safestring import SafeString
 from django.utils.translation import gettext as _
 
-from .. import sql
-from ..clock import Now
-from ..reports.failing import failing
-from . import cells, windows
-from .charts import sparkline
-from .figures import Moment, number
+from ... import sql
+from ...clock import Now
+from ...reports.failing import failing
+from ...reports.figures import Moment, number
+from ..display import cells
+from ..display.charts import sparkline
+from ..operations import RETRY, RUN_NOW, Operation
+from ..pages import may
+from . import windows
 from .filters import FAILING
-from .operations import RETRY, RUN_NOW, Operation
-from .pages import may
 from .windows import DEPTH
 
 if TYPE_CHECKING:

@@ -15,10 +15,10 @@ from django.shortcuts import redirect
 from django.utils.text import capfirst
 from django.utils.translation import gettext as _
 
-from ..models import Job
-from .figures import counted
-from .operations import CANCEL, DISCARD, PRIORITY, RETRY, RUN_NOW, Operation
-from .pages import choose_again, may
+from ...models import Job
+from ...reports.figures import counted
+from ..operations import CANCEL, DISCARD, PRIORITY, RETRY, RUN_NOW, Operation
+from ..pages import choose_again, may
 
 if TYPE_CHECKING:
     from .job_page import JobPage

@@ -7,8 +7,8 @@ import json
 from django.db import connections
 from django.db.models import Q
 
-from .. import sql
-from ..models import Job, JobQuerySet
+from ... import sql
+from ...models import Job, JobQuerySet
 
 # Maximum matches per subject, key or text.
 MOST_FOUND = 1000

@@ -7,13 +7,11 @@ import re
 from functools import cached_property
 from typing import Any
 
-from django.http import HttpRequest
 from django.utils.translation import gettext as _
 
 from .. import conf, masks, payloads
 from ..exceptions import SerializationError
 from ..models import Job, Schedule
-from .pages import may
 
 # Surrogates, which cannot be encoded, and invisible or bidirectional control characters, which
 # could mislead the reader.
@@ -22,11 +20,6 @@ _INVISIBLE = re.compile(
 )
 # JSON longer than N characters is too slow to pretty-print.
 LONG = 500_000
-
-
-def sees_secrets(request: HttpRequest) -> bool:
-    """Return whether this user may see what is masked."""
-    return may(request, "unmask_job")
 
 
 class JobTexts:

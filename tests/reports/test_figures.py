@@ -5,7 +5,7 @@ from datetime import UTC, datetime
 from django.test import SimpleTestCase, override_settings
 from django.utils import timezone, translation
 
-from django_nobroker.admin import figures
+from django_nobroker.reports import figures
 
 
 class FigureTests(SimpleTestCase):

@@ -10,9 +10,9 @@ from django.utils.translation import ngettext_lazy
 
 from .. import conf
 from ..models import Job
-from ..reports.waiting import MOST_AHEAD, Obstacle, Why, obstacles
 from . import figures
 from .figures import Moment
+from .waiting import MOST_AHEAD, Obstacle, Why, obstacles
 
 
 def reasons(job: Job, now: datetime) -> list[str]:

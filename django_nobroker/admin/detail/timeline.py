@@ -13,11 +13,11 @@ from datetime import datetime
 from django.db.models.functions import Left, Length
 from django.utils.translation import gettext as _
 
-from ..fields import RawTextField
-from ..models import Attempt, Job, State
-from .figures import Moment, duration, moment
-from .masked import JobTexts
-from .texts import SHOWN, Excerpt, excerpt
+from ...fields import RawTextField
+from ...models import Attempt, Job, State
+from ...reports.figures import Moment, duration, moment
+from ...reports.texts import JobTexts
+from .excerpts import SHOWN, Excerpt, excerpt
 
 ATTEMPTS = 10
 # Maps the name of a text to its download URL.

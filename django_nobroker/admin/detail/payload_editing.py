@@ -15,13 +15,13 @@ from django.shortcuts import redirect
 from django.utils.crypto import constant_time_compare, salted_hmac
 from django.utils.translation import gettext as _
 
-from .. import conf, masks, payloads, transitions
-from ..exceptions import SerializationError
-from ..models import Job
-from . import journal
+from ... import conf, masks, payloads, transitions
+from ...exceptions import SerializationError
+from ...models import Job
+from ...reports.texts import JobTexts, pretty_json
+from .. import journal
+from ..pages import may, sees_secrets
 from .differences import Line, differences
-from .masked import JobTexts, pretty_json, sees_secrets
-from .pages import may
 
 if TYPE_CHECKING:
     from .job_page import JobPage

@@ -1,0 +1,1 @@
+"""HTML building blocks shared by the pages: table cells and charts."""
