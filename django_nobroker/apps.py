@@ -20,12 +20,14 @@ class NobrokerConfig(AppConfig):
 
     def ready(self) -> None:
         from . import backend, checks
+        from .middleware.chain import check_middleware
         from .sql import checks as database_checks
         from .tasks.periodic import check_periodic
 
         django_checks.register(checks.check_settings)
         django_checks.register(checks.check_handlers)
         django_checks.register(checks.check_router)
+        django_checks.register(check_middleware)
         django_checks.register(check_periodic)
         django_checks.register(backend.check_django)
         django_checks.register(database_checks.check_databases, django_checks.Tags.database)

@@ -51,6 +51,7 @@ class Settings:
     # Where this process runs, such as production; see `formats`.
     environment: str | None = None
     notify: bool = True
+    middleware: tuple[str, ...] = ()
     secret_keys: tuple[str, ...] = SECRET_KEYS
     # What a monitor must send to read metrics and health without a user; None: no token does.
     metrics_token: str | None = field(default=None, repr=False)
@@ -141,6 +142,7 @@ def _parsed() -> tuple[Settings, list[Problem]]:
         "DATABASE",
         "ENVIRONMENT",
         "NOTIFY",
+        "MIDDLEWARE",
         "SECRET_KEYS",
         "METRICS_TOKEN",
         "QUEUES",
@@ -152,6 +154,7 @@ def _parsed() -> tuple[Settings, list[Problem]]:
             database=_database(raw.get("DATABASE"), found),
             environment=_environment(raw.get("ENVIRONMENT"), found),
             notify=_notify(raw.get("NOTIFY", True), found),
+            middleware=_middleware(raw.get("MIDDLEWARE", ()), found),
             secret_keys=_secret_keys(raw.get("SECRET_KEYS", SECRET_KEYS), found),
             metrics_token=_metrics_token(raw.get("METRICS_TOKEN"), found),
             defaults=defaults,
@@ -238,6 +241,13 @@ def _notify(value: Any, found: list[Problem]) -> bool:
         return value
     found.append(Problem("nobroker.E007", f"NOBROKER['NOTIFY'] must be a boolean, not {value!r}."))
     return True
+
+
+def _middleware(value: Any, found: list[Problem]) -> tuple[str, ...]:
+    if isinstance(value, list | tuple) and all(isinstance(path, str) for path in value):
+        return tuple(value)
+    found.append(Problem("nobroker.E012", "NOBROKER['MIDDLEWARE'] must be a list of dotted paths."))
+    return ()
 
 
 def _secret_keys(value: Any, found: list[Problem]) -> tuple[str, ...]:

@@ -146,9 +146,14 @@ class UncheckedTimeField(UTCDateTimeField):
         # In SQL, since a driver fails the whole result for one value that it cannot convert. The
         # condition repeats the column, so this leaves out expressions with parameters.
         if not params and not compiler.query.subquery:
-            valid, _ = compiler.compile(ValidTime(RawSQL(sql, ())))
-            sql = f"CASE WHEN {valid} THEN {sql} END"
+            sql = self.null_if_invalid(compiler, sql)
         return super().select_format(compiler, sql, params)
+
+    @staticmethod
+    def null_if_invalid(compiler: Any, sql: str) -> str:
+        """Return SQL for the value of a column, or NULL if that is not a valid time."""
+        valid, _ = compiler.compile(ValidTime(RawSQL(sql, ())))
+        return f"CASE WHEN {valid} THEN {sql} END"
 
 
 def seconds_between(instance: models.Model, first: str, second: str) -> float:

@@ -11,12 +11,13 @@ from collections.abc import Iterable, Sequence
 
 from django.apps import apps
 from django.db import connections, transaction
-from django.db.models import F, QuerySet
+from django.db.models import F, QuerySet, Value
+from django.db.models.lookups import Exact
 from django.db.utils import Error
 
 from .conf import current
 from .exceptions import DatabaseNotReady
-from .models import FORMAT_VERSION, Format, WorkerProcess
+from .models import FORMAT_VERSION, Format
 
 KEY = "format"
 # The key of a row that names an environment begins with this. No queue has such a name.
@@ -45,8 +46,10 @@ def version(alias: str, *, newest: bool = True) -> int:
         found = Format.objects.using(alias).filter(key=KEY).values_list("version", flat=True)
         stored = found.first() or FORMAT_VERSION
         if newest:
-            # What the latest migration added.
-            WorkerProcess.objects.using(alias).values_list("charted").first()
+            # Select every column of this release, but no row.
+            for model in apps.get_app_config("nobroker").get_models():
+                if not model._meta.proxy:
+                    list(model._base_manager.using(alias).filter(Exact(Value(0), 1)))
     except Error as error:
         if missing := _missing(alias):
             raise DatabaseNotReady(

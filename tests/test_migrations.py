@@ -50,7 +50,7 @@ class UpgradeTests(TransactionTestCase):
 
     def test_columns_are_only_added(self):
         # Anything else would read or copy all rows, and enqueueing would wait.
-        for migration, count in (("0003", 2), ("0006", 1), ("0007", 1)):
+        for migration, count in (("0003", 2), ("0006", 1), ("0007", 1), ("0008", 3)):
             out = io.StringIO()
             call_command("sqlmigrate", "nobroker", migration, stdout=out, no_color=True)
             changes = [line for line in out.getvalue().splitlines() if "nobroker_" in line]

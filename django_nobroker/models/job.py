@@ -10,9 +10,10 @@ from django.db import models
 from django.db.models import F, Q, Value
 from django.utils.translation import gettext_lazy as _
 
-from .. import payloads
+from .. import metadata, payloads
 from ..clock import Now
 from ..constraints import Between, ValidName, ValidTime
+from ..exceptions import SerializationError
 from ..fields import (
     AsciiField,
     KeyField,
@@ -132,6 +133,11 @@ class Job(models.Model):
     result = RawTextField(null=True, blank=True)
     # The span that enqueued it, as in the HTTP header of this name.
     traceparent = AsciiField(max_length=55, null=True, blank=True)
+    metadata_text = RawTextField(db_column="metadata", null=True, blank=True)
+    # The job is cancelled if it has not started by then.
+    expires_at = UncheckedTimeField(null=True, blank=True)
+    # Whether gates decide when it is due.
+    gated = models.BooleanField(null=True, blank=True)
     created_at = UTCDateTimeField(db_default=Now())
     finished_at = UTCDateTimeField(null=True, blank=True)
 
@@ -294,6 +300,22 @@ class Job(models.Model):
             value = payloads.decode(text, lambda: f"payload of {self}")
             cached = self.__dict__["_payload"] = (text, value)
         return cached[1]
+
+    @property
+    def metadata(self) -> dict[str, Any]:
+        """What middleware stored when the job was enqueued. Read-only.
+
+        Raises SerializationError if another program wrote anything but a JSON object.
+        """
+        return metadata.decode(self.metadata_text, self)[0]
+
+    @property
+    def system_metadata(self) -> dict[str, Any]:
+        """The queue's own part of the metadata; empty if the column is invalid."""
+        try:
+            return metadata.decode(self.metadata_text, self)[1]
+        except SerializationError:
+            return {}
 
 
 def fence_after() -> Any:

@@ -16,6 +16,7 @@ from django.db import Error, IntegrityError, connections, transaction
 from django.db.models import Expression, Min, Q, Value
 from django.db.models.functions import Greatest
 
+from .. import compat
 from ..clock import Ahead, Now
 from ..fields import UTCDateTimeField
 from ..models import Attempt, Job, JobQuerySet, State
@@ -37,9 +38,9 @@ class NewJobs:
     # The INSERT of one such job, by alias. Cached, since a task is enqueued many times.
     inserts: dict[str, RowInsert] = field(default_factory=dict, init=False)
 
-    def traced(self, traceparent: str | None) -> NewJobs:
-        """Return a copy for jobs that belong to a trace."""
-        return NewJobs({**self.columns, "traceparent": traceparent}, self.delay, self.run_after)
+    def with_columns(self, **values: Any) -> NewJobs:
+        """Return a copy that also sets these fields."""
+        return NewJobs({**self.columns, **values}, self.delay, self.run_after)
 
     @property
     def available_at(self) -> Any:
@@ -277,9 +278,8 @@ class Dialect:
     def delete(self, jobs: JobQuerySet, ids: Sequence[int]) -> int:
         """Delete those of the jobs with these ids, and their attempts; return how many jobs."""
         jobs = self.with_ids(jobs, ids).order_by()
-        Attempt.objects.using(jobs.db).filter(job__in=jobs)._raw_delete(jobs.db)
-        # None when no row can meet the conditions.
-        return jobs._raw_delete(jobs.db) or 0
+        compat.raw_delete(Attempt.objects.using(jobs.db).filter(job__in=jobs))
+        return compat.raw_delete(jobs)
 
     # Errors and sessions
 
@@ -356,6 +356,9 @@ class Dialect:
 
     def tune(self, schema_editor: Any) -> None:
         """Set the storage of the job table for many short-lived rows, where there is a choice."""
+
+    def allow_wide_rows(self, schema_editor: Any) -> None:
+        """Make room for more text columns in the job table, if its row format limits them."""
 
     def table_bytes(self, connection: Any) -> int | None:
         """Return the size of the job table with its indexes, if the database knows it."""

@@ -44,12 +44,15 @@ DEFAULTS: dict[str, Any] = {
     "progress_note": "",
     "result": None,
     "traceparent": None,
+    "metadata_text": None,
+    "expires_at": None,
+    "gated": None,
     "finished_at": None,
 }
 # The columns that all jobs of a task share, and those that a job may have for itself.
 SHARED = ("queue", "task", "backend", "priority", "max_attempts")
 SHARED_VALUES = itemgetter(*SHARED)
-OWN = ("job_id", "subject", "traceparent")
+OWN = ("job_id", "subject", "traceparent", "metadata_text", "expires_at", "gated")
 # Text that needs no escaping in SQL.
 PLAIN = re.compile(r"[A-Za-z0-9_.-]+")
 # Those that only the database knows. A job that is due at once has one time for both: its place in
@@ -204,9 +207,10 @@ class BatchDialect(Dialect):
         names, parts, params = map(list, shared_columns(*SHARED_VALUES(new.columns)))
         for name in OWN:
             if (value := new.columns.get(name)) is not None:
-                names.append(name)
+                field: Any = Job._meta.get_field(name)
+                names.append(field.column)
                 parts.append("%s")
-                params.append(value)
+                params.append(field.get_db_prep_value(value, connection))
         if new.available_at is not None:
             sql, given = compile_expression(connection, new.available_at)
             names.append("available_at")

@@ -84,7 +84,7 @@ class MySQL(BatchDialect):
         row = f"({', '.join(['%s', *values])})"
         ids: list[int] = []
         with transaction.atomic(using=connection.alias), connection.cursor() as cursor:
-            for batch in packets(texts, SMALL):
+            for batch in packets(texts, SMALL, new.columns.get("metadata_text") or ""):
                 sql = head + ", ".join([row] * len(batch))
                 given = [value for text in batch for value in (text, *params)]
                 ids.extend(self._insert_ids(connection, cursor, sql, given, len(batch)))
@@ -334,6 +334,17 @@ SET {sets}"""
 
     # Storage and settings
 
+    def allow_wide_rows(self, schema_editor: Any) -> None:
+        connection = schema_editor.connection
+        row_format = asked(
+            connection,
+            "SELECT UPPER(row_format) FROM information_schema.tables"
+            f" WHERE table_schema = DATABASE() AND table_name = '{Job._meta.db_table}'",
+        )
+        # These keep 768 bytes of every text column in the row, which is limited to 8 KB.
+        if row_format in {"COMPACT", "REDUNDANT"}:
+            schema_editor.execute(f"ALTER TABLE {self.table(connection)} ROW_FORMAT=DYNAMIC")
+
     def table_bytes(self, connection: Any) -> int | None:
         with connection.cursor() as cursor:
             cursor.execute(
@@ -445,10 +456,11 @@ def escaped_size(text: str) -> int:
     return len(text) + text.count('"') + text.count("\\") + text.count("'")
 
 
-def packets(texts: Sequence[str], limit: int) -> Iterator[list[str]]:
+def packets(texts: Sequence[str], limit: int, metadata: str = "") -> Iterator[list[str]]:
     """Cut payloads into batches that fit into `limit` bytes, or hold a single payload."""
     # A row has other columns too.
-    return parts(texts, [escaped_size(text) + 512 for text in texts], limit)
+    rest = 512 + escaped_size(metadata)
+    return parts(texts, [escaped_size(text) + rest for text in texts], limit)
 
 
 def row_size(row: Row) -> int:

@@ -12,6 +12,7 @@ from typing import Any
 from django.db import Error, connections, transaction
 from django.db.models import BooleanField, F, Func
 
+from .. import compat
 from ..models import Attempt, Job, JobQuerySet
 from .base import Change, NewJobs, Problem
 from .bulk import BatchDialect, Condition
@@ -70,7 +71,13 @@ class PostgreSQL(BatchDialect):
     def insert_many(self, connection: Any, new: NewJobs, texts: Sequence[str]) -> list[int]:
         names, parts, params = self.column_values(connection, new)
         # A VALUES list would infer the types of parameters; a SELECT needs them.
-        types = {"available_at": "", "priority": "::smallint", "max_attempts": "::smallint"}
+        types = {
+            "available_at": "",
+            "priority": "::smallint",
+            "max_attempts": "::smallint",
+            "expires_at": "",
+            "gated": "",
+        }
         typed = [part + types.get(name, "::text") for name, part in zip(names, parts, strict=True)]
         sql = (
             f"INSERT INTO {self.table(connection)} ({', '.join(['payload', *names])})"
@@ -203,8 +210,8 @@ SELECT job.queue, job.priority, job.lease_losses, {self.due_in}, {self.begins_at
         # Not joined to the jobs: without statistics the planner expects many attempts for each, and
         # would scan the table.
         if ids:
-            Attempt.objects.using(jobs.db).filter(AmongIds(ids, "job_id"))._raw_delete(jobs.db)
-        return self.with_ids(Job.objects.using(jobs.db), ids)._raw_delete(jobs.db) or 0
+            compat.raw_delete(Attempt.objects.using(jobs.db).filter(AmongIds(ids, "job_id")))
+        return compat.raw_delete(self.with_ids(Job.objects.using(jobs.db), ids))
 
     # Errors and sessions
 

@@ -14,7 +14,7 @@ from typing import Any
 from django.db import connections
 from django.db.models import Value
 
-from ..fields import FROM, LATE
+from ..fields import FROM, LATE, UncheckedTimeField
 from ..models import Job
 from .moves import GivenParameter, Move, compile_expression, job_compiler
 
@@ -31,6 +31,8 @@ AT_ONCE = (
     "fence",
     "lease_losses",
     "snoozes",
+    "metadata_text",
+    "gated",
 )
 LATER = (
     "backend",
@@ -45,6 +47,7 @@ LATER = (
     "subject",
     "error_class",
     "created_at",
+    "expires_at",
 )
 LEASED = AT_ONCE + LATER
 
@@ -87,6 +90,8 @@ def layout(alias: str, names: tuple[str, ...], time: str, payload: str = "{0}") 
 
 def _selected(compiler: Any, field: Any, sql: str, time: str) -> str:
     """Return the SQL that selects a column, or an expression of its type."""
+    if isinstance(field, UncheckedTimeField):
+        sql = field.null_if_invalid(compiler, sql)
     if not getattr(field, "is_text", True):
         return time.format(sql)
     formatted: str = field.select_format(compiler, sql, ())[0]

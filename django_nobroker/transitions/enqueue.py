@@ -7,7 +7,7 @@ usable.
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import nullcontext
 from dataclasses import dataclass
 from datetime import datetime, timedelta
@@ -19,9 +19,10 @@ from django.conf import settings
 from django.db import DatabaseError, connections, models, transaction
 from django.utils import timezone
 
-from .. import payloads, sql, telemetry
+from .. import metadata, payloads, sql, telemetry
 from ..arguments import EARLIEST, LATEST, seconds_of, whole_number
-from ..exceptions import QueueError
+from ..exceptions import QueueError, SerializationError
+from ..middleware import chain
 from ..models import Job, State
 from ..models.keys import checked_key, subject_of
 from ..policies import checked_attempts
@@ -48,6 +49,9 @@ class Terms:
     subject: str | models.Model | None = None
     task: str = ""
     backend: str = ""
+    # None: ask the middleware at each enqueue.
+    metadata: Mapping[str, Any] | None = None
+    system_metadata: Mapping[str, Any] | None = None
 
     @cached_property
     def notice(self) -> str:
@@ -146,10 +150,25 @@ def _traced(write: Write, connection: Any, terms: Terms, texts: list[str]) -> li
     if not texts:
         return []
     if not telemetry.is_on():
-        return write(connection, terms, new, texts)
+        return write(connection, terms, _with_metadata(new, terms), texts)
     return telemetry.send(
-        terms.queue, lambda traceparent: write(connection, terms, new.traced(traceparent), texts)
+        terms.queue,
+        lambda traceparent: write(
+            connection,
+            terms,
+            _with_metadata(new.with_columns(traceparent=traceparent), terms),
+            texts,
+        ),
     )
+
+
+def _with_metadata(new: sql.NewJobs, terms: Terms) -> sql.NewJobs:
+    values = chain.collect_metadata() if terms.metadata is None else terms.metadata
+    try:
+        text = metadata.encode(values, terms.system_metadata)
+    except SerializationError as error:
+        raise SerializationError(f"Nothing was enqueued in queue {terms.queue}: {error}") from None
+    return new if text is None else new.with_columns(metadata_text=text)
 
 
 def _write(connection: Any, terms: Terms, new: sql.NewJobs, texts: list[str]) -> list[Job]:

@@ -9,7 +9,7 @@ from django.db import connections
 from django.db.models import F
 from django.db.models.functions import Coalesce, Least
 
-from .. import sql
+from .. import compat, sql
 from ..clock import Ahead, Now
 from ..exceptions import LeaseInTransaction
 from ..fields import UTCDateTimeField
@@ -49,8 +49,7 @@ def lease(alias: str, claim: sql.Claim) -> list[Job]:
 
 def refuse_transaction(connection: Any) -> None:
     """Raise LeaseInTransaction where `atomic(durable=True)` refuses, and without autocommit."""
-    blocks = connection.atomic_blocks
-    nested = bool(blocks) and not blocks[-1]._from_testcase
+    nested = compat.in_atomic_block(connection)
     if nested or not (connection.in_atomic_block or connection.get_autocommit()):
         raise LeaseInTransaction(
             f"Jobs cannot be leased inside a transaction on {connection.alias!r}: the lease must "

@@ -25,6 +25,11 @@ _GIVE_BACK = {"attempts": Greatest(F("attempts") - 1, 0)}
 _ERROR = {"error_class": "text", "last_error": "text", "losses": "integer"}
 
 
+def ending(state: State) -> dict[str, Any]:
+    """Return the columns that every job gets when it ends."""
+    return {**_LEAVE, "state": state.value, "finished_at": Now()}
+
+
 def _error(given: Given) -> dict[str, Any]:
     return {
         "error_class": given("error_class"),
@@ -37,10 +42,8 @@ ACK = Move(
     "ack",
     lambda given: {
         # leased_by and leased_at stay: a success writes no Attempt.
-        **_LEAVE,
+        **ending(State.DONE),
         **_KNOWN,
-        "state": State.DONE.value,
-        "finished_at": Now(),
         "result": given("result"),
         "error_class": "",
         "last_error": None,
@@ -64,8 +67,7 @@ BURY = Move(
         **_FREE,
         **_KNOWN,
         **_error(given),
-        "state": State.DEAD.value,
-        "finished_at": Now(),
+        **ending(State.DEAD),
     },
     _ERROR,
 )
@@ -119,6 +121,9 @@ PROGRESS = Move(
     lambda given: {"progress": given("progress"), "progress_note": given("note")},
     {"progress": "float", "note": "text"},
 )
+
+# The moves that end a job.
+ENDINGS = {ACK.name: State.DONE, BURY.name: State.DEAD}
 
 
 @lru_cache

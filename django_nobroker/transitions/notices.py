@@ -18,7 +18,7 @@ from typing import Any, NamedTuple
 
 from django.db import connections, transaction
 
-from .. import conf, sql
+from .. import compat, conf, sql
 from ..clock import monotonic
 
 logger = logging.getLogger("django_nobroker")
@@ -86,7 +86,7 @@ def announce(connection: Any, queues: Iterable[str]) -> None:
         if connection.autocommit:
             send(connection.alias, queues)
         return
-    if not _has_notices(connection) or connection.atomic_blocks[0]._from_testcase:
+    if not _has_notices(connection) or compat.in_test_case(connection):
         # A test's transaction is never committed, and the test may count the hooks.
         return
     notice = connection.__dict__.get(ATTRIBUTE)

@@ -6,7 +6,7 @@ each batch `tell` is called with the number of jobs changed so far: what it rais
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from datetime import datetime
 from functools import partial
 from typing import Any, NamedTuple
@@ -19,7 +19,8 @@ from .. import payloads, sql
 from ..arguments import seconds_of
 from ..clock import Ahead, Now
 from ..exceptions import QueueError
-from ..models import JobQuerySet, QueueControl, State, fence_after
+from ..models import JobQuerySet, QueueControl, State
+from . import endings
 from .enqueue import Terms
 from .notices import EVERY_QUEUE, announce
 from .repeats import repeated
@@ -48,14 +49,8 @@ class CompactionResult(NamedTuple):
 
 def cancel(jobs: JobQuerySet, *, tell: Tell | None = None) -> int:
     """ready, leased -> cancelled; return how many. A later ack changes nothing."""
-    return _in_batches(
-        jobs.filter(state__in=[State.READY, State.LEASED]),
-        tell,
-        state=State.CANCELLED.value,
-        finished_at=Now(),
-        lease_expires_at=None,
-        fence=fence_after(),
-    )
+    jobs = jobs.filter(state__in=[State.READY, State.LEASED])
+    return _by_ids(jobs, partial(endings.cancel, jobs), tell)
 
 
 def requeue(
@@ -129,8 +124,7 @@ def delete(
     """Delete jobs in these states, or in any, and their attempts; return how many jobs."""
     if states is not None:
         jobs = jobs.filter(state__in=states)
-    dialect = sql.dialect(connections[jobs.db])
-    return _by_ids(jobs, lambda ids: dialect.delete(jobs, ids), tell)
+    return _by_ids(jobs, partial(endings.delete, jobs), tell)
 
 
 def compact(alias: str, jobs: JobQuerySet) -> CompactionResult:
@@ -173,18 +167,18 @@ def _by_ids(jobs: JobQuerySet, change: Callable[[list[int]], int], tell: Tell | 
     """Change jobs in batches, each in its own transaction, repeated after a conflict."""
     dialect = sql.dialect(connections[jobs.db])
     changed = 0
-    after = 0
-    while ids := _next(jobs, after):
-        after = ids[-1]
-        for start in range(0, len(ids), BATCH):
-            batch = ids[start : start + BATCH]
-            changed += repeated(jobs.db, partial(dialect.change_locked, jobs, batch, change))
-            if tell is not None:
-                tell(changed)
+    for batch, _ in batches(jobs):
+        changed += repeated(jobs.db, partial(dialect.change_locked, jobs, batch, change))
+        if tell is not None:
+            tell(changed)
     return changed
 
 
-def _next(jobs: JobQuerySet, after: int) -> list[int]:
-    """Return the next ids; going by id, no row is read twice."""
-    ids = jobs.filter(pk__gt=after).order_by("pk").values_list("pk", flat=True)[:READ_AHEAD]
-    return list(ids)
+def batches(jobs: JobQuerySet, after: int = 0) -> Iterator[tuple[list[int], bool]]:
+    """Yield the ids above `after` in ascending batches, and whether each is the last one known."""
+    ordered = jobs.order_by("pk").values_list("pk", flat=True)
+    while ids := list(ordered.filter(pk__gt=after)[:READ_AHEAD]):
+        after = ids[-1]
+        for start in range(0, len(ids), BATCH):
+            batch = ids[start : start + BATCH]
+            yield batch, len(ids) < READ_AHEAD and batch[-1] == after

@@ -15,7 +15,7 @@ from django.db import connections
 from .. import sql
 from ..clock import monotonic
 from ..models import Job, JobQuerySet
-from .operate import BATCH, READ_AHEAD
+from .operate import batches
 from .repeats import repeated
 
 # The columns that a witness gets.
@@ -52,15 +52,11 @@ def change_for(
     """
     until = monotonic() + seconds
     changed = 0
-    ahead = jobs.order_by("pk").values_list("pk", flat=True)
-    while ids := list(ahead.filter(pk__gt=after)[:READ_AHEAD]):
-        for start in range(0, len(ids), BATCH):
-            batch = ids[start : start + BATCH]
-            changed += change_batch(jobs, batch, change, witness)
-            after = batch[-1]
-            if monotonic() >= until:
-                is_over = len(ids) < READ_AHEAD and after == ids[-1]
-                return Round(changed, after, is_over)
+    for batch, is_last in batches(jobs, after):
+        changed += change_batch(jobs, batch, change, witness)
+        after = batch[-1]
+        if monotonic() >= until:
+            return Round(changed, after, is_last)
     return Round(changed, after, is_over=True)
 
 

@@ -14,15 +14,17 @@ from typing import Any
 from django.db import connections, transaction
 from django.db.models import Count
 
-from .. import sql
+from .. import compat, sql
 from ..exceptions import Interrupted, LeaseLost
 from ..failures import Failure
 from ..logs import about
 from ..models import FENCE_LIMIT, Attempt, Job, State
 from ..sql import Move
+from . import endings
 from .moves import (
     ACK,
     BURY,
+    ENDINGS,
     EXTEND,
     INTERRUPT,
     POSTPONE,
@@ -117,7 +119,8 @@ def apply(alias: str, verdicts: Iterable[Verdict], *, skip_locked: bool = False)
     for verdict in verdicts:
         groups[verdict.move.name].append(verdict)
     if list(groups) == [ACK.name] and not any(verdict.forget for verdict in groups[ACK.name]):
-        return _move(alias, ACK, groups[ACK.name], skip_locked)
+        # One statement needs no transaction.
+        return _apply(alias, groups[ACK.name], skip_locked)
     settled: set[int] = set()
     with transaction.atomic(using=alias):
         if len(groups) > 1 and not skip_locked:
@@ -134,6 +137,9 @@ def _apply(alias: str, verdicts: list[Verdict], skip_locked: bool) -> set[int]:
     failed = [verdict for verdict in verdicts if verdict.has_attempt and verdict.job.id in moved]
     if failed:
         Attempt.objects.using(alias).bulk_create(map(_attempt, failed), batch_size=ATTEMPTS)
+    if state := ENDINGS.get(verdicts[0].move.name):
+        held = [verdict.job for verdict in verdicts if verdict.job.id in moved]
+        endings.ended(alias, state, list(moved), held)
     forgotten = [v.job.id for v in verdicts if v.forget and v.job.id in moved]
     if forgotten:
         sql.dialect(connections[alias]).delete(Job.objects.using(alias), forgotten)
@@ -174,8 +180,7 @@ def apply_one(alias: str, verdict: Verdict) -> None:
 
 def lease_lost(alias: str, job: Job) -> LeaseLost:
     """Mark the caller's transaction for rollback; return the error to raise."""
-    connection: Any = connections[alias]
-    if connection.in_atomic_block and not connection.atomic_blocks[-1]._from_testcase:
+    if compat.in_atomic_block(connections[alias]):
         transaction.set_rollback(True, using=alias)
     hint = "" if job.held_fence is not None else " This instance did not come from Queue.lease()."
     return LeaseLost(
@@ -270,7 +275,9 @@ def only_expired(alias: str, job: Job) -> Job | None:
     None if a person has cancelled, requeued or edited it, or if it was settled.
     """
     rows = Job.objects.using(alias).filter(pk=job.id)
-    row = rows.only("fence", "state", "attempts", "lease_losses", "payload_text").first()
+    row = rows.only(
+        "fence", "state", "attempts", "lease_losses", "payload_text", "metadata_text", "gated"
+    ).first()
     if row is None or row.payload_hash != job.payload_hash:
         return None
     # Each move adds one to the fence, each expiry to the losses, each lease to the attempts. A

@@ -46,6 +46,8 @@ _REAPED = (
     "available_at",
     "leased_by",
     "leased_at",
+    "metadata_text",
+    "gated",
 )
 
 

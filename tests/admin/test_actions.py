@@ -12,7 +12,7 @@ from django_nobroker import Queue, transitions
 from django_nobroker.admin import operations
 from django_nobroker.admin.changelist import searching
 from django_nobroker.models import Job
-from django_nobroker.transitions import rounds
+from django_nobroker.transitions import operate, rounds
 
 from ..rows import age, alter
 from .letters import EVIL, dead
@@ -134,7 +134,7 @@ class RetryTests(Asking):
 
     def test_steps_that_end_before_the_work_does(self):
         jobs = dead(5)
-        with mock.patch.object(operations, "STEP", 0), mock.patch.object(rounds, "BATCH", 2):
+        with mock.patch.object(operations, "STEP", 0), mock.patch.object(operate, "BATCH", 2):
             page = self.answer(self.ask("retry", jobs[:1], across=True), delay=10)
             for done in (2, 4):
                 self.assertContains(page, f"{done} of 5 jobs done so far")
@@ -150,7 +150,7 @@ class RetryTests(Asking):
         with (
             mock.patch.object(searching, "MOST_FOUND", 3),
             mock.patch.object(operations, "STEP", 0),
-            mock.patch.object(rounds, "BATCH", 2),
+            mock.patch.object(operate, "BATCH", 2),
         ):
             page = self.answer(self.ask("retry", dead(), url, across=True))
             page = self.answer(page)

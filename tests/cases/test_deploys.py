@@ -131,8 +131,17 @@ class NewerTablesTests(Quiet, TransactionTestCase):
 class RowFormatTests(TransactionTestCase):
     """Where rows are compact, no column of an index may have more than 767 bytes."""
 
-    def test_every_table_can_be_compact(self):
-        tables = [model._meta.db_table for model in apps.get_app_config("nobroker").get_models()]
+    def test_compact_job_table_is_converted_by_the_migration(self):
+        Queue("compact").enqueue("kept")
+        call_command("migrate", "nobroker", "0007", verbosity=0)
+        execute("ALTER TABLE nobroker_job ROW_FORMAT=COMPACT, FORCE")
+        call_command("migrate", "nobroker", verbosity=0)
+        self.assertIn("ROW_FORMAT=DYNAMIC", execute("SHOW CREATE TABLE nobroker_job")[0][1])
+        self.assertEqual(Queue("compact").lease_one().payload, "kept")
+
+    def test_every_other_table_can_be_compact(self):
+        models = apps.get_app_config("nobroker").get_models()
+        tables = {model._meta.db_table for model in models} - {"nobroker_job"}
         for table in tables:
             for form in ("COMPACT", "REDUNDANT", "DYNAMIC"):
                 with self.subTest(table=table, form=form):

@@ -110,6 +110,7 @@ PROJECT = {
     "DATABASE",
     "ENVIRONMENT",
     "NOTIFY",
+    "MIDDLEWARE",
     "SECRET_KEYS",
     "PERIODIC",
     "QUEUES",
@@ -133,7 +134,7 @@ class NameTests(SimpleTestCase):
 
     def test_job_fields(self):
         columns = {field.attname for field in Job._meta.concrete_fields} - {"payload_text"}
-        extras = {"payload", "payload_text", "created", "lease_lost", "failed_attempts"}
+        extras = {"payload", "payload_text", "created", "metadata", "lease_lost", "failed_attempts"}
         extras.add("scheduled_for")
         self.assertEqual(set(page("docs/reference/job.md").first_cells), columns | extras)
 

@@ -45,7 +45,7 @@ class TableTests(SimpleTestCase):
         for field in job._meta.concrete_fields:
             kind = field.get_internal_type()
             if isinstance(field, UncheckedTimeField):
-                self.assertNotIn(field.name, checks)
+                self.assertNotRegex(checks, rf"\b{field.name}")
             elif kind in {"SmallIntegerField", "IntegerField", "FloatField", "DateTimeField"}:
                 self.assertIn(field.name, checks)
 

@@ -6,7 +6,7 @@ from django.test import TestCase
 
 from django_nobroker import Queue, transitions
 from django_nobroker.models import Job
-from django_nobroker.transitions import rounds
+from django_nobroker.transitions import operate, rounds
 
 
 class RoundTests(TestCase):
@@ -27,7 +27,7 @@ class RoundTests(TestCase):
         self.assertEqual(Queue().stats().cancelled, 5)
 
     def test_one_batch_at_least(self):
-        with mock.patch.object(rounds, "BATCH", 2):
+        with mock.patch.object(operate, "BATCH", 2):
             self.assertEqual(self.cancel(0.0), (2, self.ids[1], False))
             self.assertEqual(self.cancel(0.0, after=self.ids[1]), (2, self.ids[3], False))
             self.assertEqual(self.cancel(0.0, after=self.ids[3]), (1, self.ids[4], True))

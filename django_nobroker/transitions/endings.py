@@ -1,0 +1,35 @@
+"""The one step through which every job ends: done, dead, cancelled or deleted.
+
+Whatever must follow from an ending is written by `ended`, in the same transaction.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from django.db import connections
+
+from .. import sql
+from ..models import Job, JobQuerySet, State
+from .moves import ending
+
+
+def cancel(jobs: JobQuerySet, ids: Sequence[int]) -> int:
+    """Cancel a batch that `Dialect.change_locked` has locked; return how many jobs."""
+    count = sql.dialect(connections[jobs.db]).update(jobs, ids, ending(State.CANCELLED))
+    ended(jobs.db, State.CANCELLED, ids)
+    return count
+
+
+def delete(jobs: JobQuerySet, ids: Sequence[int]) -> int:
+    """Delete a batch that `Dialect.change_locked` has locked; return how many jobs."""
+    count = sql.dialect(connections[jobs.db]).delete(jobs, ids)
+    ended(jobs.db, None, ids)
+    return count
+
+
+def ended(alias: str, state: State | None, ids: Sequence[int], held: Sequence[Job] = ()) -> None:
+    """Write the consequences of jobs having reached `state`, or None if they were deleted.
+
+    `held` has the instances if the jobs were leased and are being settled.
+    """
