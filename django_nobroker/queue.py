@@ -6,9 +6,6 @@ be settled only with the instance that lease() returned: one that was only read 
 
 from __future__ import annotations
 
-import contextlib
-import os
-import socket
 from collections.abc import Iterable
 from dataclasses import replace
 from datetime import datetime, timedelta
@@ -16,15 +13,15 @@ from typing import Any, Self
 
 from asgiref.sync import sync_to_async
 from django.core.exceptions import SynchronousOnlyOperation
-from django.db import Error, connections, models
+from django.db import connections, models
 
 from . import conf, sql, transitions
 from .arguments import seconds_of, whole_number
 from .backoff import BackoffPolicy, checked_backoff, wait_after
-from .clock import monotonic
 from .exceptions import JobNotFound, QueueError
 from .failures import Failure, clean
-from .models import Job, JobQuerySet, QueueControl, State
+from .leasing import Leaser, process_name
+from .models import Job, JobQuerySet, State
 from .models.keys import checked_key
 from .policies import checked_attempts
 from .reports import stats
@@ -33,8 +30,6 @@ from .transitions import CompactionResult, settle
 from .transitions.enqueue import Terms, terms_of
 
 Seconds = float | timedelta
-# How often lease() scans for expired leases, as a part of the visibility timeout.
-SCAN_EVERY = 0.25
 
 
 class Queue:
@@ -44,9 +39,6 @@ class Queue:
     database alias; None takes that of the settings or the router. Durations are seconds or
     timedeltas. Raises QueueError for a bad name or value.
     """
-
-    # When lease() last scanned for expired leases, by the monotonic clock.
-    _scanned_at = 0.0
 
     def __init__(
         self,
@@ -69,6 +61,7 @@ class Queue:
         if backoff is not None:
             own["backoff"] = checked_backoff(backoff, "backoff")
         self._own = own
+        self._leaser = Leaser(self.name)
 
     def __repr__(self) -> str:
         return f"<Queue {self.name!r}>"
@@ -202,52 +195,14 @@ class Queue:
         seconds = options.visibility_timeout
         if visibility_timeout is not None:
             seconds = seconds_of(visibility_timeout, "visibility_timeout", at_least=0.1)
-        connection = connections[self.alias]
-        transitions.refuse_transaction(connection)
-        self._reap(options)
-        lanes = self._lanes(connection)
-        paused = QueueControl.objects.using(self.alias).filter(queue=self.name)
-        return [] if lanes and paused.exists() else self._lease_from(lanes, count, seconds)
+        return self._leaser.lease(
+            self.alias, options, count=count, seconds=seconds, holder=process_name()
+        )
 
     def lease_one(self, *, visibility_timeout: Seconds | None = None) -> Job | None:
         """Lease one due job, or return None."""
         jobs = self.lease(1, visibility_timeout=visibility_timeout)
         return jobs[0] if jobs else None
-
-    def _reap(self, options: conf.QueueOptions) -> None:
-        """End leases that were seen expired a visibility timeout ago: a live holder had renewed."""
-        now = monotonic()
-        if now - self._scanned_at < options.visibility_timeout * SCAN_EVERY:
-            return
-        self._scanned_at = now
-        queues = transitions.queues_with_expired(self.alias, [self.name])
-        with contextlib.suppress(transitions.HeldUp):
-            transitions.reap(
-                self.alias, lambda name: options, in_touch=0.0, queues=queues, asked=now
-            )
-        transitions.note_expired(self.alias, queues)
-
-    def _lanes(self, connection: Any) -> list[sql.Lane]:
-        lanes = sql.dialect(connection).lanes(connection, [self.name])
-        due = [lane for lane in lanes if lane.due_in <= 0]
-        return sorted(due, key=lambda lane: (-lane.priority, lane.due_in))
-
-    def _lease_from(self, lanes: list[sql.Lane], count: int, seconds: float) -> list[Job]:
-        jobs: list[Job] = []
-        for lane in lanes:
-            if lane.solo and jobs:
-                break
-            wanted = 1 if lane.solo else count - len(jobs)
-            try:
-                jobs += transitions.lease(self.alias, sql.Claim(lane, wanted, _holder(), seconds))
-            except Error:
-                if not jobs:
-                    raise
-                # Jobs that are leased must reach the caller; the next call raises the error.
-                break
-            if len(jobs) >= count or (jobs and lane.solo):
-                break
-        return jobs
 
     def ack(self, job: Job) -> None:
         """Settle a leased job as done, in the caller's transaction if there is one.
@@ -352,8 +307,3 @@ def _checked_limit(limit: Any) -> int | None:
     if limit is None or (isinstance(limit, int) and not isinstance(limit, bool) and limit >= 0):
         return limit
     raise QueueError(f"limit must be a whole number from 0, or None, not {limit!r:.80}.")
-
-
-def _holder() -> str:
-    """Return the name of this process as a worker: its host and process id."""
-    return f"{clean(socket.gethostname(), 120)}:{os.getpid()}"

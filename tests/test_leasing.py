@@ -162,7 +162,7 @@ class ReapingByHandTests(TestCase):
         seen_expired(self.job, seconds=31)
         queue.lease_one()
         self.assertEqual(queue.get(id=self.job.id).state, "leased")
-        queue._scanned_at -= 7.5
+        queue._leaser._scanned_at -= 7.5
         queue.lease_one()
         self.assertEqual(queue.get(id=self.job.id).state, "ready")
 

@@ -15,6 +15,7 @@ from django.db.models import Q
 
 from .. import sql, tasks, telemetry, transitions
 from ..clock import Now, monotonic
+from ..leasing import lease_lanes
 from ..models import Job, JobQuerySet, State
 from ..sql import Lane
 from .announcer import Announcer
@@ -43,9 +44,9 @@ UNASSIGNED = NoHandler("")
 
 
 class NeedsFreeSlot(Exception):
-    """The next job is on its last attempt, so it is never prefetched.
+    """The next job is never prefetched: it is in a solo lane, or on its last attempt.
 
-    A crash while it waits for its start would make it a dead letter that never ran.
+    A crash while it waits for its last attempt would make it a dead letter that never ran.
     """
 
 
@@ -176,44 +177,42 @@ class Claimer:
 
         Stop at that job: one from a later lane would take the slot that it waits for.
         """
-        leased = 0
         emptied: list[Lane] = []
-        for lane in lanes:
-            if lane.solo and len(self._holdings) >= self._options.concurrency:
-                self._holdings.solo_waits = True
-                return False
-            wanted = 1 if lane.solo else room - leased
-            try:
-                got = self._lease(lane, wanted)
-            except NeedsFreeSlot:
-                self._speedups.pace.reset()
-                return False
-            leased += got
+
+        def lease(lane: Lane, wanted: int) -> list[Job]:
+            jobs = self._lease(lane, wanted)
             # A queue without a handler is scanned for tasks, which may take several polls.
-            if not got and self._speedups.scans.goes_on(lane):
+            if not jobs and self._speedups.scans.goes_on(lane):
                 self.has_more_to_scan = True
-                continue
-            if not got:
-                self.lanes.mark_empty(lane)
-                self._log_missing_handler(lane)
-            if got < wanted:
+            elif len(jobs) < wanted:
                 emptied.append(lane)
-            if leased >= room or (lane.solo and got):
-                break
-        else:
-            self._emptied = emptied if room else None
-        if lanes and leased < room:
-            self.lanes.expire()
+                if not jobs:
+                    self.lanes.mark_empty(lane)
+                    self._log_missing_handler(lane)
+            return jobs
+
+        try:
+            jobs = list(lease_lanes(lanes, room, lease))
+        except NeedsFreeSlot:
+            return False
+        if len(jobs) < room:
+            # The lanes behind a solo job were not tried.
+            self._emptied = None if jobs and jobs[-1].lease_losses else emptied
+            if lanes:
+                self.lanes.expire()
         return True
 
-    def _lease(self, lane: Lane, count: int) -> int:
-        """Lease up to `count` jobs of a lane into the holdings; return how many.
+    def _lease(self, lane: Lane, count: int) -> list[Job]:
+        """Lease up to `count` jobs of a lane into the holdings.
 
         Raises NeedsFreeSlot if the first job may not be prefetched.
         """
+        if lane.solo and len(self._holdings) >= self._options.concurrency:
+            self._holdings.solo_waits = True
+            raise NeedsFreeSlot
         handler = self._handlers.of_queue(lane.queue)
         if handler is None and not tasks.SUPPORTED:
-            return 0
+            return []
         since, until = self._speedups.watermarks[lane], None
         if handler is None:
             # Only tasks can run, which may be far apart: they are searched for piece by piece.
@@ -240,10 +239,11 @@ class Claimer:
         if jobs:
             self._record(lane, jobs)
         elif not free and self._is_last_attempt(claim):
+            self._speedups.pace.reset()
             raise NeedsFreeSlot
         elif handler is None:
             self._speedups.scans.found_none(lane, until)
-        return len(jobs)
+        return jobs
 
     def _is_last_attempt(self, claim: sql.Claim) -> bool:
         connection = connections[self.alias]

@@ -9,13 +9,12 @@ from __future__ import annotations
 
 import math
 from collections.abc import Iterable, Sequence
-from functools import lru_cache
 
 from django.db import connections
 
 from .. import formats, sql
 from ..clock import monotonic
-from ..models import QueueControl
+from ..leasing import paused_and_owners
 from ..sql import Lane
 from .options import WorkerOptions
 from .speedups.peers import Peers
@@ -79,17 +78,6 @@ class PausedQueues:
             self._names = frozenset(paused_and_owners(self._alias).texts())
             self.refusal = formats.refusal(self._alias, formats.names_in(self._names))
             self._read_at = now
-
-
-@lru_cache
-def paused_and_owners(alias: str) -> sql.Repeated:
-    """Return the query for the paused queues, and for the environments of a database.
-
-    A UNION, so that the ENVIRONMENT check costs no extra query.
-    """
-    paused = QueueControl.objects.using(alias).values_list("queue", flat=True)
-    owners = formats.owner_rows(alias).values_list("key", flat=True)
-    return sql.Repeated.of(paused.union(owners, all=True))
 
 
 class LaneReader:

@@ -1,0 +1,130 @@
+"""The way from due lanes to leased jobs, shared by workers, Queue.lease() and the HTTP API.
+
+All of them divide a claim between lanes with `lease_lanes`, and write it with `transitions.lease`.
+A worker keeps its queues moving from other threads; a `Leaser` does that before it leases.
+"""
+
+from __future__ import annotations
+
+import math
+import os
+import socket
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import suppress
+from functools import lru_cache
+from itertools import takewhile
+
+from django.db import Error, connections
+
+from . import formats, sql, transitions
+from .clock import monotonic
+from .conf import QueueOptions
+from .failures import clean
+from .models import Job, QueueControl
+from .sql import Lane
+from .transitions.settle import Verdict
+
+# How often a Leaser scans for expired leases, as a fraction of the visibility timeout.
+SCAN_EVERY = 0.25
+
+
+def lease_lanes(
+    lanes: Iterable[Lane], count: int, lease: Callable[[Lane, int], list[Job]]
+) -> Iterator[Job]:
+    """Yield up to `count` jobs, calling `lease(lane, wanted)` for one lane after the other.
+
+    A job from a solo lane may have crashed its last worker, so nothing is leased after it.
+    """
+    for lane in lanes:
+        jobs = lease(lane, 1 if lane.solo else count)
+        yield from jobs
+        count -= len(jobs)
+        if count <= 0 or (jobs and lane.solo):
+            return
+
+
+@lru_cache
+def paused_and_owners(alias: str) -> sql.Repeated:
+    """Return the query for the paused queues, and for the environments of a database.
+
+    A UNION, so that the ENVIRONMENT check costs no extra query.
+    """
+    paused = QueueControl.objects.using(alias).values_list("queue", flat=True)
+    owners = formats.owner_rows(alias).values_list("key", flat=True)
+    return sql.Repeated.of(paused.union(owners, all=True))
+
+
+def process_name() -> str:
+    """Return the host name and the id of this process."""
+    return f"{clean(socket.gethostname(), 120)}:{os.getpid()}"
+
+
+class Leaser:
+    """Leases the jobs of one queue where no worker may be running. Threads can share one."""
+
+    # Whether tasks are leased as well as payload jobs.
+    leases_tasks = True
+
+    def __init__(self, queue: str) -> None:
+        self.queue = queue
+        self._scanned_at = -math.inf
+
+    def lease(
+        self, alias: str, options: QueueOptions, *, count: int, seconds: float, holder: str
+    ) -> list[Job]:
+        """Lease up to `count` due jobs for `seconds`, highest priority first."""
+        transitions.refuse_transaction(connections[alias])
+        controls = paused_and_owners(alias).texts()
+        if not self.runs_in(alias, formats.names_in(controls)):
+            return []
+        self.maintain(alias, options)
+        if self.queue in controls:
+            return []
+        jobs: list[Job] = []
+
+        def lease(lane: Lane, wanted: int) -> list[Job]:
+            claim = sql.Claim(lane, wanted, holder, seconds, tasks=self.leases_tasks)
+            return transitions.lease(alias, claim)
+
+        # The caller may run its jobs together, so one from a solo lane must come alone.
+        lanes = takewhile(lambda lane: not (lane.solo and jobs), self._due_lanes(alias))
+        try:
+            for job in lease_lanes(lanes, count, lease):
+                jobs.append(job)  # noqa: PERF402
+        except Error:
+            # Jobs that are leased must reach the caller; the next call raises the error.
+            if not jobs:
+                raise
+        return jobs
+
+    def runs_in(self, alias: str, environments: list[str]) -> bool:
+        """Return whether to touch a database that belongs to these environments."""
+        return True
+
+    def maintain(self, alias: str, options: QueueOptions) -> None:
+        """Do for this queue what a worker does in the background. Called before each lease."""
+        now = monotonic()
+        if now - self._scanned_at >= options.visibility_timeout * SCAN_EVERY:
+            self._scanned_at = now
+            self.reap(alias, options)
+
+    def reap(
+        self,
+        alias: str,
+        options: QueueOptions,
+        report: Callable[[Sequence[Verdict]], None] | None = None,
+    ) -> None:
+        """End the leases that were seen expired a visibility timeout ago, and mark new ones."""
+        asked = monotonic()
+        queues = transitions.queues_with_expired(alias, [self.queue])
+        with suppress(transitions.HeldUp):
+            transitions.reap(
+                alias, lambda name: options, in_touch=0.0, queues=queues, asked=asked, report=report
+            )
+        transitions.note_expired(alias, queues)
+
+    def _due_lanes(self, alias: str) -> list[Lane]:
+        connection = connections[alias]
+        lanes = sql.dialect(connection).lanes(connection, [self.queue])
+        due = [lane for lane in lanes if lane.due_in <= 0]
+        return sorted(due, key=lambda lane: (-lane.priority, lane.due_in))
