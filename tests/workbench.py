@@ -6,10 +6,10 @@ from django_nobroker import conf
 from django_nobroker.models import Job, WorkerProcess
 from django_nobroker.worker.claimer import Claimer
 from django_nobroker.worker.context import Context
-from django_nobroker.worker.handlers import Handlers
+from django_nobroker.worker.execution.handlers import Handlers
 from django_nobroker.worker.keeper import Keeper
-from django_nobroker.worker.link import Link
 from django_nobroker.worker.options import WorkerOptions
+from django_nobroker.worker.runtime.link import Link
 from django_nobroker.worker.settler import Settler
 from django_nobroker.worker.stop_conditions import StopConditions
 

@@ -49,10 +49,10 @@ from ..queue import Queue
 from ..transitions import refuse_transaction
 from .context import Context
 from .crew import Crew
-from .handlers import Handlers
-from .ledger import WorkerStats
+from .execution.handlers import Handlers
 from .options import WorkerOptions
-from .sessions import report_needs
+from .reporting.ledger import WorkerStats
+from .runtime.sessions import report_needs
 
 __all__ = ["Worker", "WorkerOptions", "WorkerStats"]
 

@@ -17,10 +17,10 @@ from ..clock import Ahead, Now, monotonic
 from ..models import GONE_AFTER, HEARTBEAT_EVERY, Schedule, WorkerProcess
 from ..tasks.periodic import wanted
 from ..transitions import periodic, settle
-from .announcer import Announcer
 from .context import Context
-from .ledger import forget_minutes
-from .link import STATEMENT_ERRORS, Link, Unreachable
+from .reporting.announcer import Announcer
+from .reporting.ledger import forget_minutes
+from .runtime.link import STATEMENT_ERRORS, Link, Unreachable
 
 logger = logging.getLogger("django_nobroker")
 

@@ -18,11 +18,11 @@ from ..clock import Now, monotonic
 from ..leasing import lease_lanes
 from ..models import Job, JobQuerySet, State
 from ..sql import Lane
-from .announcer import Announcer
 from .context import Context
+from .execution.tasks import NoHandler
 from .holdings import Held
+from .reporting.announcer import Announcer
 from .speedups.pace import AHEAD
-from .tasks import NoHandler
 
 logger = logging.getLogger("django_nobroker")
 

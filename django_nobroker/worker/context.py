@@ -8,13 +8,13 @@ from collections.abc import Callable, Sequence
 from .. import conf
 from ..models import WorkerProcess
 from ..sql import Lane
-from .handlers import Handlers
+from .execution.handlers import Handlers
 from .holdings import Holdings
 from .lanes import LaneReader, Lanes, PausedQueues
-from .ledger import Ledger
 from .options import WorkerOptions
+from .reporting.ledger import Ledger
+from .runtime.waker import Waker
 from .speedups import Speedups
-from .waker import Waker
 
 logger = logging.getLogger("django_nobroker")
 

@@ -8,23 +8,23 @@ from collections.abc import Callable
 from ..clock import monotonic
 from ..exceptions import Interrupted
 from ..logs import about
-from .announcer import Announcer
-from .answer_timeout import cut_overdue
 from .claimer import Claimer
 from .context import Context
+from .execution.inline import Inline
+from .execution.loop import LoopRunner
+from .execution.runner import Runner
+from .execution.timeouts import Timeouts
 from .feeder import Feeder
 from .holdings import Ended, unstarted
-from .inline import Inline
 from .keeper import Keeper
-from .ledger import WorkerStats
-from .link import Link
-from .loop import LoopRunner
-from .runner import Runner
+from .reporting.announcer import Announcer
+from .reporting.ledger import WorkerStats
+from .runtime.answer_timeout import cut_overdue
+from .runtime.link import Link
+from .runtime.standstill import StandstillWatch
+from .runtime.threads import WorkerThread
 from .settler import Settler, named
 from .speedups import choose_listener
-from .standstill import StandstillWatch
-from .threads import WorkerThread
-from .timeouts import Timeouts
 
 logger = logging.getLogger("django_nobroker")
 

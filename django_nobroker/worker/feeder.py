@@ -12,14 +12,14 @@ from django.db import connections
 from .. import sql
 from .claimer import Claimer
 from .context import Context
+from .execution.loop import LoopRunner
+from .execution.runner import Runner
+from .execution.tasks import Tasks
 from .holdings import Ended, Held
-from .link import STATEMENT_ERRORS, Link, Unreachable
-from .loop import LoopRunner
-from .runner import Runner
+from .runtime.link import STATEMENT_ERRORS, Link, Unreachable
+from .runtime.standstill import waiting
 from .speedups.listener import Listener, NoListener, Watcher
-from .standstill import waiting
 from .stop_conditions import StopConditions
-from .tasks import Tasks
 
 logger = logging.getLogger("django_nobroker")
 

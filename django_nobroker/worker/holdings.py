@@ -19,7 +19,7 @@ from ..conf import QueueOptions
 from ..exceptions import JobTimeout
 from ..models import Job
 from ..policies import Policy
-from .sessions import Sessions
+from .runtime.sessions import Sessions
 
 # With more finished jobs than this still to be settled, no more are leased. It is twice what one
 # commit settles. All of them run again if the worker is killed.

@@ -18,7 +18,6 @@ from ..logs import about
 from ..models import WorkerProcess
 from ..reports.waiting import LONG_RUN
 from ..transitions import settle
-from .announcer import Announcer
 from .chores import (
     ChartMinutes,
     DeclareSchedules,
@@ -32,8 +31,9 @@ from .chores import (
 )
 from .context import Context
 from .holdings import Held
-from .link import STATEMENT_ERRORS, Link, Unreachable
-from .standstill import waiting
+from .reporting.announcer import Announcer
+from .runtime.link import STATEMENT_ERRORS, Link, Unreachable
+from .runtime.standstill import waiting
 
 logger = logging.getLogger("django_nobroker")
 

@@ -24,7 +24,7 @@ from ..logs import about
 from ..models import Job
 from ..transitions import moves, settle
 from .holdings import Held
-from .link import Link, Unreachable
+from .runtime.link import Link, Unreachable
 
 logger = logging.getLogger("django_nobroker")
 

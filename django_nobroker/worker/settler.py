@@ -23,13 +23,13 @@ from ..outcomes import Snooze
 from ..sql.bulk import parts
 from ..tasks import FRAMEWORK
 from ..transitions import announce, moves, settle
-from . import sentry
-from .announcer import Announcer
 from .context import Context
 from .holdings import Ended, Fault, Held
-from .link import Link, Unreachable
+from .reporting import sentry
+from .reporting.announcer import Announcer
+from .runtime.link import Link, Unreachable
+from .runtime.standstill import waiting
 from .settlements import Settlement, SettlementWriter, Status
-from .standstill import waiting
 from .verdicts import is_interruption, verdict
 
 logger = logging.getLogger("django_nobroker")

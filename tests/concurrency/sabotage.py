@@ -61,7 +61,7 @@ def die_claiming():
 def stand_still():
     """Never come back from the first claim; let the worker notice that soon."""
     from django_nobroker import transitions
-    from django_nobroker.worker import standstill
+    from django_nobroker.worker.runtime import standstill
 
     standstill.LIMIT = 1.0
     transitions.lease = lambda alias, claim: time.sleep(600)
@@ -72,7 +72,7 @@ def hang_in_the_log():
     import logging
 
     from django_nobroker.management.commands import nobroker_work
-    from django_nobroker.worker import standstill
+    from django_nobroker.worker.runtime import standstill
 
     class Hanging(logging.Handler):
         def emit(self, record):

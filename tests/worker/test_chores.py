@@ -9,7 +9,7 @@ from django_nobroker import Queue, sql, transitions
 from django_nobroker.clock import Ahead
 from django_nobroker.models import Job
 from django_nobroker.worker import chores
-from django_nobroker.worker.link import Unreachable
+from django_nobroker.worker.runtime.link import Unreachable
 from tests.rows import HOUR, age, alter, expire, seen_expired
 from tests.work import Quiet, fresh, states, work
 from tests.workbench import Bench

@@ -18,8 +18,8 @@ from django_nobroker.transitions import settle
 from django_nobroker.worker import crew, settler
 from django_nobroker.worker.claimer import Claimer
 from django_nobroker.worker.keeper import Keeper
+from django_nobroker.worker.runtime.threads import WorkerThread
 from django_nobroker.worker.settler import Settler
-from django_nobroker.worker.threads import WorkerThread
 from tests.work import DEADLINE, Background, Quiet, eventually, fresh, states, work, worker
 
 

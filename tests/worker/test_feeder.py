@@ -11,7 +11,7 @@ from django_nobroker import Queue, tasks
 from django_nobroker.models import Job
 from django_nobroker.worker import crew, feeder
 from django_nobroker.worker.claimer import Claimer
-from django_nobroker.worker.link import Unreachable
+from django_nobroker.worker.runtime.link import Unreachable
 from django_nobroker.worker.speedups.listener import NoListener
 from django_nobroker.worker.speedups.peers import Peers
 from tests.rows import insert

@@ -6,7 +6,7 @@ from django.test import SimpleTestCase
 
 from django_nobroker.conf import QueueOptions
 from django_nobroker.models import Job
-from django_nobroker.worker.handlers import Handler
+from django_nobroker.worker.execution.handlers import Handler
 from django_nobroker.worker.holdings import Held, Holdings
 
 LONG_AGO, NEVER = 0.0, float("inf")

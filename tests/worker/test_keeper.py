@@ -12,7 +12,7 @@ from django_nobroker.clock import Ahead, Now
 from django_nobroker.models import Job, Minute, WorkerProcess
 from django_nobroker.reports.overview import is_gone
 from django_nobroker.worker import keeper
-from django_nobroker.worker.link import Unreachable
+from django_nobroker.worker.runtime.link import Unreachable
 from tests.rows import HOUR, alter, expire, seen_expired
 from tests.work import Quiet, fresh, states
 from tests.workbench import Bench

@@ -7,7 +7,7 @@ from django.test import SimpleTestCase, TransactionTestCase
 
 from django_nobroker import Queue, sql
 from django_nobroker.transitions import EVERY_QUEUE, notices
-from django_nobroker.worker.link import Link
+from django_nobroker.worker.runtime.link import Link
 from django_nobroker.worker.speedups.peers import RECHECK_FOR, Peers, PendingNotices, Rechecks
 
 DIALECT = sql.dialect(connection)

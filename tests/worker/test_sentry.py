@@ -18,7 +18,7 @@ from django_nobroker import Queue, Snooze
 from django_nobroker.tasks import SUPPORTED
 from tests.rows import HOUR
 from tests.work import states, work
-from tests.worker.test_tasks import drain
+from tests.worker.execution.test_tasks import drain
 
 if SUPPORTED:
     from tests import task_samples as samples

@@ -12,8 +12,9 @@ from django_nobroker import BackoffPolicy, Queue, Reject, Snooze, Worker, sql, t
 from django_nobroker.exceptions import Interrupted, UnknownTask
 from django_nobroker.models import Attempt, Job
 from django_nobroker.transitions import settle
-from django_nobroker.worker import link, settlements
+from django_nobroker.worker import settlements
 from django_nobroker.worker.holdings import Fault
+from django_nobroker.worker.runtime import link
 from tests.rows import HOUR, expire
 from tests.work import Quiet, fresh, states, work
 from tests.workbench import Bench

@@ -10,7 +10,8 @@ from django_nobroker import Queue, Reject, Snooze, transitions
 from django_nobroker.exceptions import Interrupted
 from django_nobroker.models import Attempt, Job
 from django_nobroker.transitions import settle
-from django_nobroker.worker import link, settlements, settler
+from django_nobroker.worker import settlements, settler
+from django_nobroker.worker.runtime import link
 from tests.elsewhere import Elsewhere
 from tests.rows import HOUR, expire
 from tests.work import Quiet, eventually, fresh, states

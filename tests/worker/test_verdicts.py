@@ -11,7 +11,7 @@ from django_nobroker.exceptions import Interrupted
 from django_nobroker.models import Job
 from django_nobroker.transitions import moves
 from django_nobroker.transitions.settle import INTERRUPTED
-from django_nobroker.worker.handlers import Handler
+from django_nobroker.worker.execution.handlers import Handler
 from django_nobroker.worker.holdings import Held
 from django_nobroker.worker.verdicts import verdict
 

@@ -30,8 +30,8 @@ from django_nobroker.management.database import (
 )
 from django_nobroker.reports import stats
 from django_nobroker.worker import Worker, WorkerOptions, WorkerStats, exit_on_signals
+from django_nobroker.worker.runtime.supervisor import Parent, Supervisor
 from django_nobroker.worker.speedups.collector import spare_collector
-from django_nobroker.worker.supervisor import Parent, Supervisor
 
 logger = logging.getLogger("django_nobroker")
 

@@ -19,9 +19,9 @@ from django.db import Error, connections
 from ... import sql
 from ...clock import monotonic
 from ...transitions import lane_of
-from ..answer_timeout import AnswerTimeout
-from ..link import discard, one_line
-from ..standstill import note_step
+from ..runtime.answer_timeout import AnswerTimeout
+from ..runtime.link import discard, one_line
+from ..runtime.standstill import note_step
 from .peers import Peers, PendingNotices
 
 logger = logging.getLogger("django_nobroker")

@@ -11,7 +11,7 @@ from collections.abc import Callable, Iterable, Sequence
 
 from ... import transitions
 from ...clock import monotonic
-from ..link import Link
+from ..runtime.link import Link
 
 # Seconds between two groups: a little more than the first worker needs to lease a job and to notify
 # the others. It needs longer the more of them there are, since they share the processors.

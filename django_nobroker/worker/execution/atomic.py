@@ -1,0 +1,161 @@
+"""Runs the handlers of `@policy(atomic=True)`, each in one transaction with the ack of its job.
+
+If the job was settled elsewhere meanwhile, all that the handler wrote is rolled back.
+"""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import contextmanager, nullcontext
+from typing import Any
+
+from asgiref.sync import async_to_sync
+from django.db import Error, connections, transaction
+
+from ... import sql
+from ...clock import monotonic
+from ...exceptions import QueueError
+from ...outcomes import Snooze
+from ...transitions import settle
+from ..holdings import Fault, Held
+from ..runtime.link import write_lock
+
+# Seconds to snooze a job that was released while it waited for the write lock. Used only if this
+# report reaches the settler before the release does.
+RELEASED_PAUSE = 1.0
+# Other processes retry SQLite's write lock up to 0.1 s apart, so back-to-back atomic handlers would
+# starve them. Once a second the lock is left free for at least GAP seconds, and at least until
+# GAP_UNTIL past the full second. That makes the gaps of all workers overlap.
+GAP = 0.1
+GAP_UNTIL = 0.2
+
+
+class _Turn:
+    """Leaves the gaps between back-to-back atomic handlers on SQLite.
+
+    Only the thread that has the write lock uses it, so it needs no lock of its own.
+    """
+
+    # By the monotonic clock, which all processes of a machine share.
+    second = 0
+    ended_at = 0.0
+
+    @contextmanager
+    def take(self) -> Iterator[None]:
+        """Run a handler within the block; if it is the first in this second, leave a gap before."""
+        now = monotonic()
+        if int(now) != self.second and now - self.ended_at < GAP:
+            time.sleep(max(GAP, int(now) + GAP_UNTIL - now))
+        self.second = int(now)
+        try:
+            yield
+        finally:
+            self.ended_at = monotonic()
+
+
+_turn = _Turn()
+
+
+def run_atomic(held: Held, args: Sequence[Any], kwargs: Mapping[str, Any]) -> None:
+    """Call the handler and settle its job as done, in one transaction on the job's database.
+
+    Raises what the handler raises, and then has written nothing. An async handler runs on an
+    event loop of its own; its sync parts come back to this thread, and to its transaction.
+    """
+    alias = held.job._state.db or ""
+    connection = connections[alias]
+    function = (
+        async_to_sync(held.handler.function) if held.handler.is_async else held.handler.function
+    )
+    _open(connection, held)
+    # On SQLite, waiting for the write lock does not count towards the time limit.
+    holdings = held.holdings if sql.dialect(connection).has_single_writer else None
+    if holdings is not None:
+        holdings.await_lock(held)
+    try:
+        turn = nullcontext() if holdings is None else _turn.take()
+        with write_lock(alias), turn, transaction.atomic(using=alias):
+            if holdings is not None and not holdings.begin_locked(held):
+                raise Snooze(RELEASED_PAUSE)
+            if len(connection.atomic_blocks) == 1:
+                # This runs before the handler's own on_commit hooks. If one of those fails, the
+                # job is done all the same.
+                transaction.on_commit(lambda: _mark_settled(held), using=alias)
+            _lock_if_needed(connection, held)
+            _call(alias, held, lambda: function(*args, **kwargs))
+            _ack(alias, held)
+        _mark_settled(held)
+    except Error as error:
+        if held.started is None or sql.dialect(connection).is_rollback(error):
+            held.fault = Fault.CONFLICT
+        raise
+    finally:
+        held.is_locked = False
+
+
+def _open(connection: Any, held: Held) -> None:
+    """Open the connection; if that fails, the handler was not called."""
+    try:
+        connection.ensure_connection()
+    except Error:
+        held.fault = Fault.CONFLICT
+        raise
+
+
+def _call(alias: str, held: Held, call: Callable[[], Any]) -> None:
+    # The savepoint shows whether our transaction is still open. If the handler sent a COMMIT, or
+    # took no notice when the database rolled back, the savepoint is gone: its release fails, and
+    # the job is not marked as done.
+    with transaction.atomic(using=alias):
+        depth = len(connections[alias].atomic_blocks)
+        held.result = held.handler.stored(held, call())
+        if len(connections[alias].atomic_blocks) > depth:
+            # Ours would never be committed.
+            raise transaction.TransactionManagementError(
+                f"{held.handler.name} entered an atomic() block and did not leave it: write "
+                "`with transaction.atomic():`."
+            )
+        if connections[alias].needs_rollback:
+            # Django would roll back to the savepoint without an error.
+            raise transaction.TransactionManagementError(
+                f"{held.handler.name} caught an error of the database, or marked its transaction "
+                "for rollback: put what may fail into an atomic() block of its own, inside the try."
+            )
+
+
+def _lock_if_needed(connection: Any, held: Held) -> None:
+    """Lock the job's row first, where a renewal of its lease would make the final write fail.
+
+    The keeper renews leases in transactions of its own. A transaction that sees one snapshot from
+    start to end cannot write to a row that has changed meanwhile.
+    """
+    if not sql.dialect(connection).has_one_snapshot(connection):
+        return
+    if not settle.lock(connection.alias, held.job):
+        _mark_lost(held)
+        raise settle.lease_lost(connection.alias, held.job)
+    # While the row is locked, nobody can renew the lease or take the job.
+    held.is_locked = True
+
+
+def _ack(alias: str, held: Held) -> None:
+    job = held.job
+    if job.verdict_by_hand is not None:
+        job.verdict_by_hand = None
+        raise QueueError(
+            f"{job}: an atomic handler must not settle its own job, which is settled with the "
+            "handler's transaction. Raise Reject, Retry or Snooze to choose otherwise."
+        )
+    verdict = settle.acked(job, held.result, forget=held.options.keep_done == 0)
+    if not (settle.apply(alias, [verdict]) or settle.ack_late(alias, verdict)):
+        _mark_lost(held)
+        raise settle.lease_lost(alias, job)
+
+
+def _mark_lost(held: Held) -> None:
+    held.is_lost = held.job.lease_lost = True
+
+
+def _mark_settled(held: Held) -> None:
+    held.is_settled = True

@@ -1,0 +1,1 @@
+"""Reports what became of jobs: log, signals, mail and counters."""

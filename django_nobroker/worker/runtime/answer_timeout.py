@@ -1,0 +1,137 @@
+"""Bounds how long the worker's own sessions wait for an answer, whatever OPTIONS say.
+
+After a failover an old connection may be neither answered nor reset, and its driver waits for many
+minutes. So the main thread watches how long each call waits, and cuts the connection of one that is
+overdue. That call fails, and is repeated on a new connection.
+"""
+
+from __future__ import annotations
+
+import math
+import threading
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, nullcontext
+from typing import Any
+
+from django.db import InterfaceError, OperationalError
+
+from ... import sql
+from ...clock import monotonic
+from .standstill import note_step
+
+# Seconds that an answer may take. Doubled with each cut up to the longest, so that a slow server is
+# not cut for ever, and back to the first when there was no cut for a while.
+FIRST = 8.0
+LONGEST = 60.0
+FORGET_AFTER = 600.0
+# Between two checks at most this many seconds count. If the process stood still for longer, the
+# answer may have arrived meanwhile.
+LONGEST_CHECK = 0.5
+
+
+class AnswerTimeout:
+    """How many seconds one thread of the worker waits for an answer of the database."""
+
+    def __init__(self) -> None:
+        self._seconds = FIRST
+        self._cut_at = -math.inf
+
+    @contextmanager
+    def on(self, connection: Any) -> Iterator[None]:
+        """Bound each wait on a connection within the block, and open it if need be.
+
+        It is a Django connection or the session of the listener. Raises OperationalError for an
+        answer that took too long.
+        """
+        note_step()
+        if _watch.now - self._cut_at > FORGET_AFTER:
+            self._seconds = FIRST
+        wait = _Wait(connection, self, self._seconds)
+        # The session of the listener has no execute_wrapper(), and needs none: in each block it
+        # waits once.
+        wrapped = getattr(connection, "execute_wrapper", nullcontext)
+        try:
+            if connection.connection is None:
+                sql.open_connection(connection, wait.begin)
+            else:
+                wait.begin(connection.connection)
+            with wrapped(wait.execute):
+                yield
+        except (OperationalError, InterfaceError) as error:
+            if wait.is_cut:
+                # The driver's own text says that the server closed the connection.
+                raise OperationalError(f"no answer for {wait.seconds:g} s") from error
+            raise
+        finally:
+            # The main thread holds this lock while it cuts. Meanwhile this connection cannot be
+            # closed, and its file descriptor cannot go to another one.
+            with _watch.lock:
+                _watch.waits.discard(wait)
+
+    def note_cut(self) -> None:
+        """Give the next call longer."""
+        self._cut_at = _watch.now
+        self._seconds = min(LONGEST, 2 * self._seconds)
+
+
+class _Wait:
+    """A call that waits for an answer on one connection."""
+
+    def __init__(self, connection: Any, timeout: AnswerTimeout, seconds: float) -> None:
+        self.connection = connection
+        self.timeout = timeout
+        self.seconds = seconds
+        self.is_cut = False
+
+    def begin(self, session: Any) -> None:
+        """Watch a driver's session, unless it has no network connection that could be cut."""
+        # Asked here, as some drivers give the descriptor only to the thread that uses the session.
+        descriptor = sql.descriptor(session)
+        if descriptor is not None:
+            self.session, self.descriptor = session, descriptor
+            self.restart()
+            _watch.waits.add(self)
+
+    def restart(self) -> None:
+        """Give the next answer the whole time."""
+        self.until = _watch.now + self.seconds
+
+    def execute(self, execute: Callable[..., Any], *given: Any) -> Any:
+        """Bound each statement by itself, and the commit after it: an execute wrapper."""
+        note_step()
+        self.restart()
+        result = execute(*given)
+        self.restart()
+        return result
+
+
+class _Watch:
+    """All calls that wait in this process, and a clock that stops while the process does."""
+
+    def __init__(self) -> None:
+        self.waits: set[_Wait] = set()
+        self.lock = threading.Lock()
+        self.now = 0.0
+        self.looked_at = monotonic()
+
+
+_watch = _Watch()
+
+
+def cut_overdue() -> float:
+    """Cut each connection whose answer is overdue. To be called several times a second.
+
+    Return the time by a clock that stands still while the process does.
+    """
+    with _watch.lock:
+        now = monotonic()
+        _watch.now += min(LONGEST_CHECK, now - _watch.looked_at)
+        _watch.looked_at = now
+        for wait in _watch.waits.copy():
+            # If the session was closed meanwhile, another connection may have its descriptor.
+            if wait.until < _watch.now and wait.connection.connection is wait.session:
+                wait.is_cut = True
+                wait.timeout.note_cut()
+                _watch.waits.discard(wait)
+                sql.cut(wait.descriptor)
+        return _watch.now

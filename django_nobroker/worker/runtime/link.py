@@ -1,0 +1,223 @@
+"""The database connection of one worker thread: kept open, and replaced when it breaks."""
+
+from __future__ import annotations
+
+import logging
+import math
+import random
+import threading
+import time
+from collections.abc import Callable, Iterator
+from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
+from typing import Any, TypeVar
+
+from django.db import DataError, Error, IntegrityError, connections
+from django.db.utils import NotSupportedError
+
+from ... import sql
+from ...clock import monotonic
+from .answer_timeout import AnswerTimeout
+from .standstill import waiting
+
+logger = logging.getLogger("django_nobroker")
+Result = TypeVar("Result")
+
+FIRST_PAUSE = 0.1
+LONGEST_PAUSE = 5.0
+CONFLICT_TRIES = 20
+# Seconds after which a conflict counts as an outage: on SQLite each try waits for the lock.
+CONFLICT_FOR = 10.0
+# Errors of the statement, which another connection would not mend.
+STATEMENT_ERRORS = (IntegrityError, DataError, NotSupportedError)
+# On SQLite only one connection can write. The threads of a worker wait for this lock, which is
+# quicker than SQLite's own waiting by sleeps.
+_write_lock = threading.Lock()
+# The id of the thread that has it. In a set, since each item can be removed only once: the thread
+# itself and the one that finds it hanging may both release the lock.
+_writers: set[int] = set()
+_last_break = -math.inf
+
+
+class _Thread(threading.local):
+    """Whether the connection of the calling thread is one of the worker's own."""
+
+    is_own = False
+
+
+_thread = _Thread()
+
+
+def take_own(alias: str) -> None:
+    """Give the calling thread a connection of the worker's own, from no pool."""
+    _thread.is_own = True
+    connections[alias] = sql.own_connection(alias)
+
+
+def last_break() -> float:
+    """Return when a connection of the worker's own broke last, by the monotonic clock."""
+    return _last_break
+
+
+def write_lock(alias: str) -> AbstractContextManager[object]:
+    """Return a lock for writing, or one that does nothing if the database lets several write."""
+    return _write_alone() if sql.dialect(connections[alias]).has_single_writer else nullcontext()
+
+
+@contextmanager
+def _write_alone() -> Iterator[None]:
+    thread = threading.get_ident()
+    if thread in _writers:
+        yield
+        return
+    # An atomic handler holds the lock for as long as it runs.
+    with waiting():
+        _write_lock.acquire()
+    _writers.add(thread)
+    try:
+        yield
+    finally:
+        release_write_lock(thread)
+
+
+def release_write_lock(thread: int) -> None:
+    """Let others write, if this thread has the lock: it has ended its transaction, or it hangs."""
+    with suppress(KeyError):
+        _writers.remove(thread)
+        _write_lock.release()
+
+
+class Unreachable(Exception):
+    """The database could not be used just now; the connection has been dropped."""
+
+
+class Link:
+    """Runs the database work of one thread of a worker, on that thread's connection."""
+
+    def __init__(self, alias: str, name: str) -> None:
+        self.alias = alias
+        # What the log calls its thread.
+        self.name = name
+        self._answer_timeout = AnswerTimeout()
+        self._pause = 0.0
+        self._down_since: float | None = None
+
+    def run(self, work: Callable[[], Result]) -> Result:
+        """Return `work()`; repeat it when it lost against another transaction.
+
+        Raises Unreachable, after dropping the connection, when the database is not to be used;
+        errors of the statement itself pass through.
+        """
+        until = monotonic() + CONFLICT_FOR
+        for attempt in range(1, CONFLICT_TRIES + 1):
+            try:
+                result = self._once(work)
+            except STATEMENT_ERRORS:
+                raise
+            except Error as error:
+                if connections[self.alias].in_atomic_block:
+                    # The transaction belongs to a test: it cannot be repeated or dropped here.
+                    raise
+                may_repeat = attempt < CONFLICT_TRIES and monotonic() < until
+                if may_repeat and self._is_conflict(error):
+                    # Jitter; not for anything secret.
+                    time.sleep(random.random() * 0.005 * attempt)
+                    continue
+                self._drop(error)
+                raise Unreachable(str(error)) from error
+            if connections[self.alias].connection is not None:
+                # Without a connection the work sent no query: the database may still be away.
+                self._up()
+            return result
+        raise AssertionError("the last attempt returns or raises")
+
+    def accepts_writes(self, work: Callable[[], Result]) -> bool:
+        """Return whether the database accepts a write; log nothing if it does not."""
+        try:
+            self._once(work)
+        except Error:
+            discard(self.alias)
+            return False
+        return True
+
+    @property
+    def retry_delay(self) -> float:
+        """Seconds to wait before the next try: 0, or longer with each failure, up to 5."""
+        return self._pause * (0.5 + random.random() / 2)
+
+    def close(self) -> None:
+        """Close this thread's connection, unless it is in a transaction of the caller's."""
+        connection = connections[self.alias]
+        if not connection.in_atomic_block:
+            connection.close()
+
+    def _once(self, work: Callable[[], Result]) -> Result:
+        connection = connections[self.alias]
+        if connection.queries_logged:
+            # With DEBUG on, Django keeps every statement until a request ends.
+            connection.queries_log.clear()
+        # Some errors of a driver come through Django's own code unwrapped.
+        with (
+            write_lock(self.alias),
+            self._answer_timeout.on(connection),
+            connection.wrap_database_errors,
+        ):
+            return work()
+
+    def _is_conflict(self, error: Error) -> bool:
+        return sql.dialect(connections[self.alias]).is_conflict(error)
+
+    def _drop(self, error: Exception) -> None:
+        global _last_break
+        _last_break = monotonic()
+        self._pause = min(LONGEST_PAUSE, max(FIRST_PAUSE, self._pause * 2))
+        if self._down_since is None:
+            self._down_since = monotonic()
+            logger.warning(
+                "The %s cannot use the database %r: %s. It tries again until it can.",
+                self.name,
+                self.alias,
+                one_line(error),
+            )
+            if sql.is_crowded(error):
+                logger.warning(
+                    "A worker process uses up to 2 connections for each --concurrency and %s more. "
+                    "Allow that many in the database %r, or lower --concurrency or --processes.",
+                    sql.OWN + 1,
+                    self.alias,
+                )
+        discard(self.alias)
+
+    def _up(self) -> None:
+        if self._down_since is not None:
+            logger.warning(
+                "The %s uses the database %r again, after %.1f s.",
+                self.name,
+                self.alias,
+                monotonic() - self._down_since,
+            )
+        self._pause = 0.0
+        self._down_since = None
+
+
+def one_line(error: Exception) -> str:
+    """Return the text of a driver's error in one line, without a full stop."""
+    return " ".join(str(error).split()).rstrip(".?! ") or type(error).__name__
+
+
+def discard(alias: str) -> None:
+    """Drop this thread's connection whatever state it is in; the next use opens a new one."""
+    connection: Any = connections[alias]
+    try:
+        if connection.connection is not None:
+            # The driver's own first: a pool would keep the session for somebody else.
+            connection.connection.close()
+    except Exception:
+        logger.debug("The driver could not close a connection of %r.", alias)
+    try:
+        connection.close()
+    except Exception:
+        # Broken beyond closing.
+        connection.connection = None
+    del connections[alias]
+    if _thread.is_own:
+        take_own(alias)

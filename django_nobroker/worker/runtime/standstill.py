@@ -1,0 +1,94 @@
+"""Notices a part of the worker that stands still, whatever the reason: a lock, a driver, a bug.
+
+Each thread counts its steps, which are turns of its loop and statements, and says when it only
+waits. The main thread compares the counts.
+"""
+
+from __future__ import annotations
+
+import sys
+import threading
+import traceback
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
+from typing import TYPE_CHECKING
+
+from ...exceptions import Standstill
+
+if TYPE_CHECKING:
+    from .threads import WorkerThread
+
+# Seconds without a step. No answer of a database and no pause takes as long.
+LIMIT = 300.0
+
+
+class Steps:
+    """How many steps a thread has made, and whether it waits."""
+
+    def __init__(self) -> None:
+        self.count = 0
+        self.is_waiting = False
+
+
+class _Caller(threading.local):
+    def __init__(self) -> None:
+        self.steps = Steps()
+
+
+_caller = _Caller()
+
+
+def own_steps() -> Steps:
+    """Return the steps of the calling thread, for another one to compare."""
+    return _caller.steps
+
+
+def note_step() -> None:
+    """Note that the calling thread does not stand still."""
+    _caller.steps.count += 1
+
+
+@contextmanager
+def waiting() -> Iterator[None]:
+    """Wait within the block for what may never come: work, or a lock that a handler holds."""
+    steps = _caller.steps
+    steps.is_waiting = True
+    try:
+        yield
+    finally:
+        steps.count += 1
+        steps.is_waiting = False
+
+
+class StandstillWatch:
+    """Compares the steps of some threads. For the main thread."""
+
+    def __init__(self, threads: Sequence[WorkerThread]) -> None:
+        self._threads = threads
+        # The steps of each thread, and when it was last seen to make one or to wait.
+        self._seen: dict[WorkerThread, tuple[int, float]] = {}
+
+    def check(self, now: float) -> Standstill | None:
+        """Return an error if a thread has made no step for too long.
+
+        `now` is by a clock that stands still while the process does.
+        """
+        for thread in self._threads:
+            steps = thread.steps
+            if steps is None or not thread.is_alive():
+                continue
+            count, since = self._seen.get(thread, (-1, now))
+            if steps.is_waiting or steps.count != count:
+                self._seen[thread] = steps.count, now
+            elif now - since > LIMIT:
+                return Standstill(
+                    f"{thread.name} has stood still for {LIMIT:g} s. Start the worker again. It "
+                    f"stands here:\n{stack_of(thread)}"
+                )
+        return None
+
+
+def stack_of(thread: WorkerThread) -> str:
+    """Return where a thread is, as a traceback shows it."""
+    frame = sys._current_frames().get(thread.ident or 0)
+    return "".join(traceback.format_stack(frame)).rstrip()

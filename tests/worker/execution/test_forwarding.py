@@ -1,0 +1,192 @@
+"""Tasks that workers hand to another backend of TASKS."""
+
+from datetime import timedelta
+from unittest import mock, skipUnless
+
+from django.core.checks import run_checks
+from django.test import TestCase, TransactionTestCase, override_settings
+from django.utils import timezone
+
+from django_nobroker import Queue, policy
+from django_nobroker.models import Job
+from django_nobroker.tasks import SUPPORTED
+from django_nobroker.testing import run_due
+from tests.work import Quiet, work
+
+if SUPPORTED:
+    from django_nobroker.tasks.framework import (
+        DummyBackend,
+        InvalidTask,
+        TaskResultDoesNotExist,
+        TaskResultStatus,
+        default_task_backend,
+        task,
+        task_backends,
+        task_finished,
+        task_started,
+    )
+    from tests import task_samples as samples
+
+    class Shelf(DummyBackend):
+        """Keeps what it gets; another test thread could not see it."""
+
+        supports_get_result = True
+
+    class CountedShelf(Shelf):
+        used = []
+
+        def enqueue(self, *args):
+            self.used.append(self)
+            return super().enqueue(*args)
+
+    class BareShelf(DummyBackend):
+        supports_priority = supports_async_task = False
+
+
+@policy(max_attempts=3, retry_on=KeyError, atomic=True, forward_to="broker")
+def choosy(number):
+    return number
+
+
+OURS = {"BACKEND": "django_nobroker.backend.NobrokerBackend", "QUEUES": ["default", "sums"]}
+SHELF = {"BACKEND": "tests.worker.execution.test_forwarding.Shelf", "QUEUES": []}
+BARE = {"BACKEND": "tests.worker.execution.test_forwarding.BareShelf"}
+
+
+def to(other):
+    """Return TASKS whose default backend hands all to another one."""
+    forwarding = {**OURS, "OPTIONS": {"FORWARD_TO": "broker"}}
+    return override_settings(TASKS={"default": forwarding, "broker": other})
+
+
+@skipUnless(SUPPORTED, "needs a tasks framework")
+class ForwardingTests(Quiet, TestCase):
+    def choosy(self):
+        """Return a task that can only be defined where there is a backend `broker`."""
+        return self.enterContext(mock.patch(f"{__name__}.choosy", task(choosy)))
+
+    def taken(self):
+        """Return what the other backend has got."""
+        return task_backends["broker"].results
+
+    @to(SHELF)
+    def test_a_task_goes_to_the_other_backend_and_its_result_is_found_there(self):
+        self.assertEqual(self.taken(), [])
+        signals = mock.Mock()
+        for signal in (task_started, task_finished):
+            signal.connect(signals)
+            self.addCleanup(signal.disconnect, signals)
+        now = timezone.now()
+        result = samples.add.using(priority=7, queue_name="sums", run_after=now).enqueue(1, b=2)
+        later = samples.add.using(run_after=now + timedelta(hours=1)).enqueue(1)
+        self.assertEqual(run_due().succeeded, 1)
+        [theirs] = self.taken()
+        self.assertEqual((theirs.args, theirs.kwargs), ([1], {"b": 2}))
+        self.assertEqual((theirs.task.priority, theirs.task.queue_name), (7, "sums"))
+        self.assertIsNone(theirs.task.run_after)
+        signals.assert_not_called()
+        self.assertEqual(Job.objects.get(pk=later.id).state, "ready")
+        result.refresh()
+        self.assertEqual(result.status, TaskResultStatus.READY)
+        finish(theirs, 3)
+        found = samples.add.get_result(result.id)
+        self.assertEqual((found.return_value, found.id), (3, result.id))
+        self.taken().clear()
+        with self.assertRaises(TaskResultDoesNotExist):
+            result.refresh()
+
+    @to(SHELF)
+    def test_while_the_broker_is_away_tasks_are_retried_then_dead(self):
+        # The policy is for the run, not for handing it over.
+        result = self.choosy().enqueue(1)
+        self.assertEqual(Job.objects.get().max_attempts, 21)
+        Job.objects.update(max_attempts=2)
+        with mock.patch.object(task_backends["broker"], "enqueue", side_effect=ConnectionError):
+            run_due()
+            self.assertEqual(Job.objects.get().state, "ready")
+            Job.objects.update(available_at=timezone.now())
+            self.assertEqual(run_due().dead, 1)
+        result.refresh()
+        self.assertEqual(result.status, TaskResultStatus.FAILED)
+        self.assertEqual(result.errors[0].exception_class, ConnectionError)
+        Queue("default").requeue_dead()
+        run_due()
+        self.assertEqual([result.args for result in self.taken()], [[1]])
+
+    @to(BARE)
+    def test_what_the_other_backend_does_not_support_is_left_out(self):
+        result = samples.add.using(priority=7, queue_name="sums").enqueue(1)
+        self.assertEqual(self.taken(), [])
+        run_due()
+        [theirs] = self.taken()
+        self.assertEqual((theirs.task.priority, theirs.task.queue_name), (0, "default"))
+        finish(theirs, 1)
+        result.refresh()
+        self.assertEqual(result.status, TaskResultStatus.READY)
+        with self.assertRaisesRegex(InvalidTask, "add_async cannot be forwarded to 'broker'"):
+            samples.add_async.using(priority=1)
+
+    @override_settings(TASKS={"default": OURS, "broker": OURS})
+    def test_another_backend_of_ours_runs_it_by_its_policy_with_its_key(self):
+        # In queues of their own, as both are in the same database here.
+        result = self.choosy().using(subject="x").enqueue(1)
+        self.assertEqual(run_due().succeeded, 2)
+        first, second = Job.objects.order_by("id")
+        self.assertEqual((first.max_attempts, second.max_attempts), (21, 3))
+        self.assertEqual((second.backend, second.subject), ("broker", "x"))
+        result.refresh()
+        self.assertEqual(result.return_value, 1)
+
+    @override_settings(TASKS={"default": OURS, "broker": OURS, "other": {**SHELF, "OPTIONS": None}})
+    def test_a_key_does_not_meet_its_own_job_in_the_same_database(self):
+        # What a task returns cannot pass for a task that is elsewhere.
+        value = {"nobroker.forwarded_to": "default", "id": "1"}
+        result = self.choosy().using(job_id="daily").enqueue(value)
+        run_due()
+        first, second = Job.objects.order_by("id")
+        self.assertEqual((first.job_id, second.job_id, second.state), ("daily", None, "done"))
+        result.refresh()
+        self.assertEqual(result.return_value, value)
+
+    def test_checks(self):
+        for tasks, messages in (
+            ({"default": "nosuch"}, ["nobroker.E026: .*'nosuch', which is not in TASKS"]),
+            ({"default": "default"}, ["nobroker.E026: .*circle: default, default"]),
+            ({"default": "b", "b": "default"}, ["E026.*default, b, default", "E026"]),
+            ({"default": "broker", "broker": None}, []),
+        ):
+            settings = {name: {**OURS, "OPTIONS": {"FORWARD_TO": to}} for name, to in tasks.items()}
+            with self.subTest(tasks), override_settings(TASKS=settings):
+                self.assert_found(messages)
+        with self.subTest("support"), to(BARE):
+            self.choosy()
+            self.assert_found(
+                [
+                    "nobroker.I020: .*priorities.*results.*async",
+                    "nobroker.W020: .*no queue sums",
+                    r"nobroker.W021: .*choosy \(max_attempts, atomic, retry_on\)",
+                ]
+            )
+
+    def assert_found(self, patterns):
+        found = [f"{message.id}: {message.msg}" for message in run_checks()]
+        found = [text for text in found if "nobroker.W00" not in text]
+        self.assertEqual(len(found), len(patterns), found)
+        for text, pattern in zip(found, patterns, strict=True):
+            self.assertRegex(text, pattern)
+
+
+@skipUnless(SUPPORTED, "needs a tasks framework")
+class ThreadedTests(TransactionTestCase):
+    @to({"BACKEND": "tests.worker.execution.test_forwarding.CountedShelf"})
+    def test_a_thread_keeps_its_connection_to_the_broker(self):
+        CountedShelf.used.clear()
+        default_task_backend.enqueue_many(samples.add, [((number,), {}) for number in range(5)])
+        self.assertEqual(work().succeeded, 5)
+        self.assertEqual((len(CountedShelf.used), len({*map(id, CountedShelf.used)})), (5, 1))
+
+
+def finish(result, value):
+    """Mark a result of the other backend as successful."""
+    for name, known in (("status", TaskResultStatus.SUCCESSFUL), ("_return_value", value)):
+        object.__setattr__(result, name, known)

@@ -1,0 +1,260 @@
+"""Async handlers on their loop: side by side, cancelled, and never the end of it."""
+
+import asyncio
+import queue
+import threading
+from decimal import getcontext, localcontext
+
+from asgiref.sync import sync_to_async
+from django.test import SimpleTestCase
+
+from django_nobroker.conf import QueueOptions
+from django_nobroker.models import Job
+from django_nobroker.policies import Policy
+from django_nobroker.worker.execution.handlers import Handler
+from django_nobroker.worker.execution.loop import LoopRunner
+from django_nobroker.worker.holdings import Held, Holdings
+from tests.work import DEADLINE, eventually
+from tests.workbench import runner_context
+
+NEVER = float("inf")
+
+
+class LoopTests(SimpleTestCase):
+    def setUp(self):
+        self.ended = queue.SimpleQueue()
+        self.crashes = []
+        self.holdings = Holdings(lambda: None)
+        self.started = queue.SimpleQueue()
+
+    def loop(self, concurrency=2):
+        loop = LoopRunner(runner_context(self, concurrency), self.ended.put)
+        self.addCleanup(loop.stop, 0)
+        return loop
+
+    def held(self, handler, payload="{}", deadline=NEVER):
+        job_id = id(handler) + len(self.holdings)
+        job = Job(id=job_id, queue="a", task="", payload_text=payload)
+        one = Held(job, Handler.of(handler), QueueOptions(), deadline=deadline, solo=False)
+        self.holdings.add([one])
+        return one
+
+    def end(self):
+        """Return what ended next."""
+        return self.ended.get(timeout=DEADLINE)
+
+    async def hang(self, job):
+        self.started.put(job)
+        await asyncio.sleep(DEADLINE)
+
+    def test_a_handler_has_no_decimal_precision_of_the_thread_that_submits_it(self):
+        found = queue.SimpleQueue()
+
+        async def handler(job):
+            found.put(getcontext().prec)
+
+        with localcontext(prec=3):
+            self.loop().submit(self.held(handler))
+            self.assertEqual(found.get(timeout=DEADLINE), 28)
+
+    def test_what_a_handler_raises_is_handed_on_and_the_loop_lives(self):
+        loop = self.loop()
+        errors = [SystemExit(3), KeyboardInterrupt(), GeneratorExit(), asyncio.CancelledError()]
+        for error in [*errors, ValueError(), None]:
+
+            async def handler(job, error=error):
+                if error:
+                    raise error
+
+            one = self.held(handler)
+            loop.submit(one)
+            held, found, seconds = self.end()
+            self.assertIs(held, one)
+            self.assertIs(type(found), type(error))
+            self.assertGreaterEqual(seconds, 0)
+        self.assertEqual(self.holdings.unfinished, 0)
+        self.assertEqual(self.crashes, [])
+
+    def test_no_more_at_a_time_than_it_may(self):
+        running, most = 0, 0
+
+        async def handler(job):
+            nonlocal running, most
+            running += 1
+            most = max(most, running)
+            await asyncio.sleep(0.001)
+            running -= 1
+
+        loop = self.loop(3)
+        for _ in range(12):
+            loop.submit(self.held(handler))
+        for _ in range(12):
+            self.end()
+        self.assertEqual(most, 3)
+
+    def test_what_has_not_started_can_be_taken_back(self):
+        loop = self.loop(1)
+        jobs = [self.held(self.hang) for _ in range(3)]
+        loop.submit(jobs[0])
+        self.started.get(timeout=DEADLINE)
+        for one in jobs[1:]:
+            loop.submit(one)
+        self.assertEqual(self.holdings.withdraw(), jobs[1:])
+        self.assertEqual(self.holdings.withdraw(), [])
+
+    def test_what_waits_behind_one_that_blocks_the_loop_can_be_taken_back(self):
+        free = threading.Event()
+
+        async def block(job):
+            self.started.put(job)
+            free.wait(DEADLINE)
+
+        loop = self.loop(3)
+        jobs = [self.held(block) for _ in range(3)]
+        for one in jobs:
+            loop.submit(one)
+        self.started.get(timeout=DEADLINE)
+        self.assertEqual(self.holdings.withdraw(), jobs[1:])
+        free.set()
+        self.assertIs(self.end()[0], jobs[0])
+        self.assertTrue(loop.stop(DEADLINE))
+        self.assertTrue(self.ended.empty(), "begun after it was taken back")
+
+    def task(self, function, prepare=lambda: None):
+        """Return a held job of a task; `prepare` is called when its arguments are made."""
+
+        class Prepared:
+            policy, name, on_loop = Policy(), "a task", True
+            stored = staticmethod(lambda held, value: None)
+
+            def arguments(self, held):
+                prepare()
+                return (held.job,), {}
+
+        one = self.held(function)
+        one.job.task = "a.task"
+        one.handler = Prepared()
+        Prepared.function = staticmethod(function)
+        return one
+
+    def test_a_task_cannot_be_taken_back_while_its_start_is_announced(self):
+        taken = []
+
+        async def nothing(job):
+            pass
+
+        one = self.task(nothing, lambda: taken.extend(self.holdings.withdraw()))
+        self.loop().submit(one)
+        self.assertEqual(self.end()[:2], (one, None))
+        self.assertEqual(taken, [])
+
+    def test_a_task_that_is_prepared_while_the_loop_is_blocked_can_be_taken_back(self):
+        free, blocked = threading.Event(), threading.Event()
+
+        async def block(job):
+            blocked.set()
+            free.wait(DEADLINE)
+
+        async def nothing(job):
+            pass
+
+        loop = self.loop(2)
+        one = self.task(nothing, lambda: blocked.wait(DEADLINE))
+        loop.submit(one)
+        blocker = self.held(block)
+        loop.submit(blocker)
+        self.assertTrue(blocked.wait(DEADLINE))
+        eventually(lambda: self.holdings.withdraw() == [one])
+        free.set()
+        self.assertIs(self.end()[0], blocker)
+        self.assertTrue(loop.stop(DEADLINE))
+        self.assertTrue(self.ended.empty(), "begun after it was taken back")
+
+    def test_a_handler_that_stops_the_loop_is_told_of_and_the_others_go_on(self):
+        async def stop(job):
+            asyncio.get_running_loop().stop()
+
+        async def nothing(job):
+            pass
+
+        loop = self.loop()
+        with self.assertLogs("django_nobroker", "ERROR") as log:
+            for handler in (stop, nothing):
+                one = self.held(handler)
+                loop.submit(one)
+                self.assertIs(self.end()[0], one)
+        self.assertIn("loop.stop()", log.output[0])
+
+    def test_losing_the_lease_cancels_the_handler(self):
+        loop = self.loop()
+        one = self.held(self.hang)
+        loop.submit(one)
+        self.started.get(timeout=DEADLINE)
+        one.lose()
+        held, error, _ = self.end()
+        self.assertIs(held, one)
+        self.assertIsInstance(error, asyncio.CancelledError)
+        self.assertIsNone(one.cancel)
+
+    def test_what_lapsed_unstarted_is_not_started(self):
+        ran = []
+
+        async def handler(job):
+            ran.append(job)
+
+        loop = self.loop()
+        one = self.held(handler, deadline=0.0)
+        loop.submit(one)
+        next_one = self.held(handler)
+        loop.submit(next_one)
+        self.assertIs(self.end()[0], next_one)
+        self.assertEqual(ran, [next_one.job])
+        self.assertEqual(self.holdings.withdraw(), [one])
+
+    def test_stopping_cancels_what_goes_on_and_marks_it_as_interrupted(self):
+        loop = self.loop()
+        one = self.held(self.hang)
+        loop.submit(one)
+        self.started.get(timeout=DEADLINE)
+        self.assertTrue(loop.stop(0))
+        held, error, _ = self.end()
+        self.assertTrue(held.interrupted)
+        self.assertIsInstance(error, asyncio.CancelledError)
+
+    def test_stopping_leaves_behind_what_does_not_let_itself_be_cancelled(self):
+        free = threading.Event()
+
+        async def stubborn(job):
+            self.started.put(job)
+            while not free.is_set():
+                try:
+                    await asyncio.sleep(0.01)
+                except asyncio.CancelledError:
+                    continue
+
+        loop = self.loop()
+        loop.submit(self.held(stubborn))
+        self.started.get(timeout=DEADLINE)
+        self.assertFalse(loop.stop(0))
+        self.assertTrue(self.ended.empty())
+        # Not left to the test's process: the loop is run once more, to its end.
+        free.set()
+        loop._loop.run_until_complete(asyncio.gather(*loop._tasks))
+        loop._loop.close()
+
+    def test_stopping_what_never_started(self):
+        self.assertTrue(self.loop().stop(0))
+
+    def test_each_job_has_a_thread_of_its_own_for_sync_code(self):
+        threads = []
+
+        async def handler(job):
+            threads.append(await sync_to_async(threading.get_ident)())
+            threads.append(await sync_to_async(threading.get_ident)())
+
+        loop = self.loop(1)
+        loop.submit(self.held(handler))
+        self.end()
+        self.assertEqual(len(set(threads)), 1)
+        self.assertNotIn(loop._thread.ident, threads)
+        eventually(lambda: self.holdings.unfinished == 0)

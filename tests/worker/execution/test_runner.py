@@ -1,0 +1,218 @@
+"""Plain handlers on their threads."""
+
+import queue
+import threading
+from unittest import mock, skipIf
+
+from django.db import OperationalError, connection
+from django.test import SimpleTestCase, TransactionTestCase
+
+from django_nobroker.conf import QueueOptions
+from django_nobroker.exceptions import SerializationError
+from django_nobroker.models import Job
+from django_nobroker.outcomes import Snooze
+from django_nobroker.worker.execution import runner
+from django_nobroker.worker.execution.handlers import Handler
+from django_nobroker.worker.execution.runner import Runner
+from django_nobroker.worker.holdings import Fault, Held, Holdings
+from tests.work import DEADLINE
+from tests.workbench import runner_context
+
+
+class RunnerMixin:
+    def setUp(self):
+        self.ended = queue.SimpleQueue()
+        self.crashes = []
+        self.numbers = iter(range(1, 1000))
+        self.holdings = Holdings(lambda: None)
+
+    def runner(self, concurrency=1):
+        runner = Runner(runner_context(self, concurrency), self.ended.put)
+        self.addCleanup(runner.stop, DEADLINE)
+        return runner
+
+    def held(self, handler, payload="{}", deadline=float("inf")):
+        job = Job(id=next(self.numbers), queue="a", payload_text=payload)
+        one = Held(job, Handler.of(handler), QueueOptions(), deadline=deadline, solo=False)
+        self.holdings.add([one])
+        return one
+
+    def end(self):
+        """Return what ended next."""
+        return self.ended.get(timeout=DEADLINE)
+
+    def unread(self, read):
+        """Return a held job whose payload is still to be read; `read` is called when it is."""
+        one = self.held(lambda job: None)
+        del one.job.payload_text
+
+        def refresh(*args, **kwargs):
+            read()
+            one.job.payload_text = "{}"
+
+        one.job.refresh_from_db = refresh
+        return one
+
+
+class RunnerTests(RunnerMixin, SimpleTestCase):
+    def test_in_the_order_handed_over(self):
+        seen = []
+        runner = self.runner()
+        for payload in "123":
+            runner.submit(self.held(lambda job: seen.append(job.payload), payload))
+        for _ in range(3):
+            _, error, seconds = self.end()
+            self.assertIsNone(error)
+            self.assertGreaterEqual(seconds, 0)
+        self.assertEqual(seen, [1, 2, 3])
+        self.assertEqual(self.holdings.unfinished, 0)
+
+    def test_a_large_payload_is_let_go_of_when_its_handler_is_through(self):
+        runner = self.runner()
+        small, large = (self.held(lambda job: job.payload, '"x"') for _ in range(2))
+        large.is_large = True
+        for held in (small, large):
+            runner.submit(held)
+            self.assertIsNone(self.end()[1])
+        self.assertTrue(small.job.holds("payload_text"))
+        self.assertFalse(large.job.holds("payload_text"))
+        self.assertEqual(large.job.payload_hash, small.job.payload_hash)
+
+    def test_the_payload_of_a_job_that_was_given_back_is_not_read(self):
+        runner = self.runner()
+        large = self.held(lambda job: None)
+        del large.job.__dict__["payload_text"]
+        self.holdings.withdraw()
+        small = self.held(lambda job: None)
+        for held in (large, small):
+            runner.submit(held)
+        self.assertIs(self.end()[0], small)
+        self.assertFalse(large.is_large)
+
+    def test_what_a_handler_raises_is_handed_on_and_the_thread_lives(self):
+        threads = []
+        runner = self.runner()
+        for error in (SystemExit(3), KeyboardInterrupt(), GeneratorExit(), ValueError()):
+
+            def handler(job, error=error):
+                threads.append(threading.get_ident())
+                raise error
+
+            runner.submit(self.held(handler))
+            _, found, _ = self.end()
+            self.assertIs(found, error)
+        self.assertEqual(len(set(threads)), 1)
+        self.assertEqual(self.crashes, [])
+
+    def test_no_more_threads_than_it_may_and_none_before_they_are_needed(self):
+        before = threading.active_count()
+        runner = self.runner(3)
+        self.assertEqual(threading.active_count(), before)
+        together = threading.Barrier(3)
+        for _ in range(9):
+            runner.submit(self.held(lambda job: together.wait(DEADLINE)))
+        for _ in range(9):
+            self.assertIsNone(self.end()[1])
+        self.assertLessEqual(threading.active_count(), before + 3)
+
+    def test_a_job_cannot_be_taken_back_while_its_payload_is_read(self):
+        taken = []
+        one = self.unread(lambda: taken.extend(self.holdings.withdraw()))
+        self.runner().submit(one)
+        self.assertEqual(self.end()[:2], (one, None))
+        self.assertEqual(taken, [])
+
+    def test_a_payload_without_a_connection_to_read_it_costs_no_attempt(self):
+        def fail():
+            raise OperationalError("too many connections")
+
+        broken = mock.Mock(is_usable=lambda: False)
+        # Django's MySQL backend cannot be asked about a connection that was never opened.
+        unopened = mock.Mock(connection=None, is_usable=mock.Mock(side_effect=AttributeError))
+        for dead in (broken, unopened):
+            one = self.unread(fail)
+            with mock.patch.object(runner, "connections", {"": dead}):
+                self.runner().submit(one)
+                held, error, _ = self.end()
+            self.assertIs(held, one)
+            self.assertIsInstance(error, Snooze)
+
+    def test_what_has_not_started_can_be_taken_back(self):
+        runner = self.runner()
+        started, free = threading.Event(), threading.Event()
+        self.addCleanup(free.set)
+
+        def handler(job):
+            started.set()
+            free.wait(DEADLINE)
+
+        jobs = [self.held(handler) for _ in range(3)]
+        runner.submit(jobs[0])
+        self.assertTrue(started.wait(DEADLINE))
+        for one in jobs[1:]:
+            runner.submit(one)
+        self.assertEqual(self.holdings.withdraw(), jobs[1:])
+        self.assertEqual(self.holdings.withdraw(), [])
+        free.set()
+        self.assertIs(self.end()[0], jobs[0])
+        self.assertTrue(runner.stop(DEADLINE))
+        self.assertTrue(self.ended.empty(), "begun after it was taken back")
+
+    def test_what_lapsed_unstarted_is_not_started(self):
+        ran = []
+        runner = self.runner()
+        one = self.held(ran.append, deadline=0.0)
+        runner.submit(one)
+        self.assertTrue(runner.stop(DEADLINE))
+        self.assertEqual(ran, [])
+        self.assertEqual(self.holdings.withdraw(), [one])
+
+    def test_a_payload_that_cannot_be_read(self):
+        ran = []
+        runner = self.runner()
+        one = self.held(ran.append, payload="{broken")
+        runner.submit(one)
+        _, error, _ = self.end()
+        self.assertIsInstance(error, SerializationError)
+        self.assertIs(one.fault, Fault.PERMANENT)
+        self.assertEqual(ran, [])
+
+    def test_stopping(self):
+        runner = self.runner(2)
+        runner.submit(self.held(print_nothing))
+        self.end()
+        self.assertTrue(runner.stop(DEADLINE))
+
+    def test_stopping_does_not_wait_for_what_does_not_end(self):
+        runner = self.runner()
+        started, free = threading.Event(), threading.Event()
+        self.addCleanup(free.set)
+
+        def handler(job):
+            started.set()
+            free.wait(DEADLINE)
+
+        runner.submit(self.held(handler))
+        self.assertTrue(started.wait(DEADLINE))
+        self.assertFalse(runner.stop(0))
+
+
+@skipIf(connection.vendor == "sqlite", "its connections do not break")
+class BrokenConnectionTests(RunnerMixin, TransactionTestCase):
+    def test_one_that_broke_while_a_payload_was_read_is_not_kept_for_the_next_job(self):
+        def lose_connection():
+            connection.ensure_connection()
+            connection.connection.close()
+            connection.cursor().execute("SELECT 1")
+
+        first, second = self.unread(lose_connection), self.held(lambda job: Job.objects.count())
+        first.job._state.db = "default"
+        runner = self.runner()
+        runner.submit(first)
+        runner.submit(second)
+        self.assertIsInstance(self.end()[1], Snooze)
+        self.assertEqual(self.end()[:2], (second, None))
+
+
+def print_nothing(job):
+    pass

@@ -1,0 +1,283 @@
+"""Attempts that take longer than their time limit."""
+
+import asyncio
+import threading
+import time
+from contextlib import suppress
+from unittest import mock, skipIf, skipUnless
+
+from django.contrib.auth.models import Group
+from django.db import connection
+from django.test import TransactionTestCase, override_settings
+
+from django_nobroker import Queue, policy, sql
+from django_nobroker.conf import QueueOptions
+from django_nobroker.exceptions import JobTimeout
+from django_nobroker.models import Attempt
+from django_nobroker.worker.execution import timeouts
+from django_nobroker.worker.execution.handlers import Handler
+from django_nobroker.worker.execution.runner import run_plain
+from django_nobroker.worker.holdings import Fault, Held, Holdings
+from tests.work import DEADLINE, Background, Quiet, eventually, fresh, states, work, worker
+from tests.workbench import Bench
+
+LIMIT = 0.2
+IS_PLAIN = type(sql.dialect(connection)) is sql.Dialect
+WHY = "the plain ORM path cannot cancel a statement"
+# What keeps a server, or SQLite, busy for longer than any test.
+ENDLESS = {
+    "postgresql": "SELECT pg_sleep(600)",
+    "mysql": "SELECT SLEEP(600)",
+    "sqlite": "WITH RECURSIVE n(x) AS (SELECT 1 UNION ALL SELECT x FROM n) SELECT MAX(x) FROM n",
+}
+
+
+@policy(timeout=LIMIT)
+def wait_for_the_database(job):
+    with connection.cursor() as cursor:
+        cursor.execute(ENDLESS[connection.vendor])
+        cursor.fetchall()
+        if connection.vendor == "mysql":
+            # SLEEP returns 1 when it is cut off; any other statement fails.
+            raise OSError
+
+
+@policy(timeout=LIMIT)
+async def wait_for_ever(job):
+    await asyncio.sleep(DEADLINE)
+
+
+class TimeoutTests(Quiet, TransactionTestCase):
+    def last_attempt(self, job):
+        self.assertEqual(states(job), ["dead"])
+        return Attempt.objects.get(job=job)
+
+    @skipIf(IS_PLAIN, WHY)
+    def test_a_statement_is_cancelled_and_its_thread_goes_on(self):
+        job, *others = Queue(max_attempts=1).enqueue_many(["hangs", 1, 2])
+
+        def handler(job):
+            if job.payload == "hangs":
+                wait_for_the_database(job)
+            Group.objects.create(name=job.id)
+
+        self.assertEqual(work(policy(timeout=LIMIT)(handler)).succeeded, 2)
+        self.assertEqual(states(*others), ["done", "done"])
+        attempt = self.last_attempt(job)
+        self.assertEqual(attempt.error_class, "django_nobroker.exceptions.JobTimeout")
+        self.assertIn("in wait_for_the_database", attempt.traceback)
+
+    @skipIf(IS_PLAIN, WHY)
+    def test_an_atomic_handler_leaves_nothing_behind(self):
+        @policy(timeout=LIMIT, atomic=True)
+        def handler(job):
+            Group.objects.create(name="half")
+            wait_for_the_database(job)
+
+        job = Queue(max_attempts=1).enqueue(1)
+        work(handler)
+        self.assertIn("longer than its limit", self.last_attempt(job).message)
+        self.assertFalse(Group.objects.exists())
+
+    def test_a_coroutine_is_cancelled(self):
+        job = Queue(max_attempts=1).enqueue(1)
+        work(wait_for_ever)
+        self.assertIn("in wait_for_ever", self.last_attempt(job).traceback)
+
+    def test_it_is_an_error_like_any_other_to_the_policy(self):
+        async def handler(job):
+            await asyncio.sleep(0 if job.attempts > 1 else DEADLINE)
+
+        for error, state in ((TimeoutError, "dead"), (OSError, "dead"), (KeyError, "done")):
+            with self.subTest(error=error):
+                job = Queue().enqueue(1)
+                chosen = policy(timeout=LIMIT, dead_on=error, backoff={"base": 0.0})
+                work(chosen(handler), burst=False, idle_timeout=0.5)
+                self.assertEqual(states(job), [state])
+
+    @override_settings(NOBROKER={"TIMEOUT": 600, "QUEUES": {"default": {"TIMEOUT": LIMIT}}})
+    def test_the_limit_of_the_queue(self):
+        async def handler(job):
+            await asyncio.sleep(DEADLINE)
+
+        job = Queue(max_attempts=1).enqueue(1)
+        work(handler)
+        self.assertIn("JobTimeout", self.last_attempt(job).error_class)
+
+    @mock.patch.object(timeouts, "GRACE", 0.2)
+    def test_a_handler_that_ignores_it_is_given_up_and_the_worker_stops(self):
+        free = threading.Event()
+        self.addCleanup(free.set)
+
+        @policy(timeout=LIMIT)
+        def handler(job):
+            if job.payload == "hangs":
+                free.wait(DEADLINE)
+            else:
+                time.sleep(4 * LIMIT)
+
+        hangs = Queue(max_attempts=1).enqueue("hangs")
+        with Background(worker(handler, burst=False, concurrency=2)) as up:
+            eventually(lambda: states(hangs) == ["dead"])
+            up.wait()
+        self.assertTrue(up.worker.limit_was_ignored)
+        self.assertIn("in handler", self.last_attempt(hangs).traceback)
+
+    @mock.patch.object(timeouts, "GRACE", 0.2)
+    def test_a_coroutine_that_ignores_it_leaves_the_others_alone(self):
+        free = asyncio.Event()
+
+        async def hang():
+            while not free.is_set():
+                with suppress(asyncio.CancelledError):
+                    await free.wait()
+
+        async def handler(job):
+            if job.queue == "hangs":
+                await hang()
+            await asyncio.to_thread(eventually, lambda: up.worker._crew.context.is_stopping)
+            # Long enough to be cut off, if the worker did not wait.
+            await asyncio.sleep(LIMIT)
+            free.set()
+
+        hangs, other = (Queue(name, max_attempts=1).enqueue(1) for name in ("hangs", "default"))
+        options = {"burst": False, "concurrency": 2}
+        with (
+            override_settings(NOBROKER={"QUEUES": {"hangs": {"TIMEOUT": LIMIT}}}),
+            Background(worker(handler, ("hangs", "default"), **options)) as up,
+        ):
+            up.wait()
+        self.assertTrue(up.worker.limit_was_ignored)
+        self.assertEqual(states(other), ["done"])
+        self.assertIn("in hang\n", self.last_attempt(hangs).traceback)
+
+
+@skipUnless(sql.dialect(connection).has_single_writer, "others have more than one writer")
+class WriteLockTests(Quiet, TransactionTestCase):
+    """Atomic handlers that wait for the only write lock while another one hangs."""
+
+    def setUp(self):
+        super().setUp()
+        self.hangs, self.free = threading.Event(), threading.Event()
+        self.called = []
+        self.before = set(threading.enumerate())
+
+    def tearDown(self):
+        # A claim that waited for the lock would lease the jobs of the next test.
+        self.free.set()
+        eventually(lambda: not any("nobroker-" in one.name for one in self.new_threads()))
+        super().tearDown()
+
+    def new_threads(self):
+        return set(threading.enumerate()) - self.before
+
+    def hang_first(self, job):
+        """Hang in the first call, whichever job that is for."""
+        self.called.append(job)
+        if len(self.called) == 1:
+            self.hangs.set()
+            self.free.wait(DEADLINE)
+
+    def assert_only_one_failed(self, handler):
+        """Assert that the job that hangs fails, and that those behind it end or are released."""
+        jobs = Queue(max_attempts=1).enqueue_many([1, 2, 3])
+        with Background(worker(handler, burst=False, concurrency=3)) as up:
+            up.wait()
+        self.assertTrue(up.worker.limit_was_ignored)
+        hangs, *others = self.called
+        self.assertEqual(states(hangs), ["dead"])
+        self.assertEqual(Attempt.objects.get().job, hangs)
+        for job in set(jobs) - {hangs}:
+            self.assertEqual(states(job), ["done" if job in others else "ready"])
+
+    @mock.patch.object(timeouts, "GRACE", 0.2)
+    def test_the_limit_begins_when_they_have_it(self):
+        @policy(timeout=LIMIT, atomic=True)
+        def handler(job):
+            self.hang_first(job)
+
+        self.assert_only_one_failed(handler)
+
+    @mock.patch.object(timeouts, "GRACE", 0.2)
+    def test_the_same_with_async_handlers(self):
+        @policy(timeout=LIMIT, atomic=True)
+        async def handler(job):
+            self.hang_first(job)
+
+        self.assert_only_one_failed(handler)
+
+    @mock.patch.object(timeouts, "GRACE", 0.2)
+    def test_one_that_hangs_with_a_result_half_read(self):
+        """The lock then stays until the process ends, so the worker does not wait for others."""
+
+        @policy(timeout=LIMIT, atomic=True)
+        def handler(job):
+            with connection.cursor() as cursor:
+                cursor.execute("SELECT 1 UNION ALL SELECT 2")
+                cursor.fetchone()
+                self.hang_first(job)
+
+        Queue().enqueue(1)
+        with Background(worker(handler, burst=False)) as up:
+            up.wait()
+        self.assertTrue(up.worker.limit_was_ignored)
+
+    def test_they_are_released_if_the_worker_stops(self):
+        jobs = Queue().enqueue_many([1, 2, 3])
+        handler = policy(atomic=True)(lambda job: self.hang_first(job))
+        with Background(worker(handler, burst=False, concurrency=3)) as up:
+            self.assertTrue(self.hangs.wait(DEADLINE))
+            holdings = up.worker._crew.holdings
+            eventually(lambda: sum(held.awaits_lock for held in holdings.all()) == 2)
+            up.worker.stop()
+            eventually(lambda: holdings.unfinished == 1)
+            self.free.set()
+        [hangs] = self.called
+        self.assertEqual(states(hangs), ["done"])
+        for job in set(jobs) - {hangs}:
+            self.assertEqual((states(job), fresh(job).attempts), (["ready"], 0))
+
+    def test_a_limit_that_is_over_just_before_they_wait_for_it_does_not_count(self):
+        Queue().enqueue(1)
+        handler = Handler.of(policy(atomic=True, timeout=LIMIT)(lambda job: None))
+        held = Held(Queue().lease_one(), handler, QueueOptions(), deadline=0.0, solo=False)
+        Holdings(lambda: None).add([held])
+        held.times_out_at, held.timed_out = 0.0, JobTimeout("late")
+        self.assertIsNone(held.final_error(run_plain(held)))
+        self.assertEqual(states(held.job), ["done"])
+        self.assertIsNone(held.timed_out)
+
+    def test_a_limit_that_begins_anew_while_it_is_checked_cancels_nothing(self):
+        Queue().enqueue(1)
+        handler = Handler.of(policy(atomic=True, timeout=DEADLINE)(lambda job: None))
+        bench = Bench()
+        held = Held(Queue().lease_one(), handler, QueueOptions(), deadline=0.0, solo=False)
+        holdings = bench.context.holdings
+        holdings.add([held])
+        holdings.start_clock(held)
+        held.times_out_at = 0.0
+        lock = holdings.clock_lock
+        with mock.patch.object(holdings, "clock_lock") as watched:
+
+            def enter():
+                watched.__enter__.side_effect = lock.__enter__
+                holdings.begin_locked(held)
+
+            watched.__enter__.side_effect = enter
+            timeouts.Timeouts(bench.context, self.fail).check()
+        self.assertIsNone(held.timed_out)
+
+    def test_another_process_that_keeps_it_is_a_conflict(self):
+        Queue().enqueue(1)
+        handler = Handler.of(policy(atomic=True)(lambda job: self.hang_first(job)))
+        held = Held(Queue().lease_one(), handler, QueueOptions(), deadline=0.0, solo=False)
+        Holdings(lambda: None).add([held])
+        other = connection.copy()
+        self.addCleanup(other.close)
+        self.addCleanup(connection.close)
+        with connection.cursor() as cursor:
+            cursor.execute("PRAGMA busy_timeout = 0")
+        with other.cursor() as cursor:
+            cursor.execute("BEGIN IMMEDIATE")
+        self.assertIn("locked", str(run_plain(held)))
+        self.assertEqual((held.fault, self.called), (Fault.CONFLICT, []))

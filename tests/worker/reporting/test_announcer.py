@@ -1,0 +1,244 @@
+"""The end of a task is told as it is in the database, and nothing that goes wrong there spreads."""
+
+import threading
+from unittest import mock, skipIf, skipUnless
+
+from django.db import OperationalError, connection
+from django.test import TestCase, TransactionTestCase
+from django.test.utils import CaptureQueriesContext
+
+from django_nobroker import Queue
+from django_nobroker.clock import Ahead
+from django_nobroker.models import Job
+from django_nobroker.tasks import FRAMEWORK, SUPPORTED
+from django_nobroker.transitions import settle
+from django_nobroker.worker import settler
+from django_nobroker.worker.reporting import announcer
+from django_nobroker.worker.runtime.link import Link, Unreachable
+from tests.rows import alter, expire, insert, seen_expired
+from tests.work import DEADLINE, Quiet, fresh, work
+from tests.worker.execution.test_tasks import drain
+
+if SUPPORTED:
+    from django_nobroker.tasks.framework import signals
+    from tests import task_samples as samples
+
+
+class EndsCase(Quiet):
+    def setUp(self):
+        super().setUp()
+        self.ends = []
+        self.raises = None
+        signals.task_finished.connect(self.receive)
+        self.addCleanup(signals.task_finished.disconnect, self.receive)
+
+    def receive(self, sender, task_result, **kwargs):
+        if self.raises is not None:
+            raise self.raises
+        self.ends.append((task_result.id, str(task_result.status), len(task_result.errors)))
+
+
+@skipIf(SUPPORTED, "This Django has tasks.")
+class WithoutTasksTests(TestCase):
+    def test_a_worker_that_knows_no_tasks_ends_the_lease_of_one(self):
+        insert("{}", task="shop.tasks.charge", max_attempts=1)
+        job = Job.objects.get()
+        alter(job, state="leased", attempts=1, leased_by="gone", lease_expires_at=Ahead(-60))
+        seen_expired(job, seconds=31)
+        with self.assertNoLogs("django_nobroker", "ERROR"):
+            work(print)
+        self.assertEqual(fresh(job).state, "dead")
+
+
+@skipUnless(SUPPORTED, "needs a tasks framework")
+class ThreadedTests(EndsCase, TransactionTestCase):
+    def test_a_receiver_that_wants_to_end_the_process(self):
+        for error in (SystemExit(3), KeyboardInterrupt()):
+            self.raises = error
+            for _ in range(3):
+                samples.add.enqueue(1)
+            self.assertEqual(drain().succeeded, 3)
+
+    def test_a_connection_that_breaks_while_a_row_is_read(self):
+        once = Link._once
+        broken = []
+
+        def once_broken(link, work):
+            if link.name == "announcer" and not broken:
+                broken.append(1)
+                raise OperationalError("gone")
+            return once(link, work)
+
+        samples.choose.enqueue("reject")
+        with mock.patch.object(Link, "_once", once_broken):
+            stats = drain()
+        self.assertEqual((stats.dead, len(broken)), (1, 1))
+        self.assertEqual([status for _, status, _ in self.ends], ["FAILED"])
+
+    def test_a_receiver_that_hangs_is_named_and_does_not_hold_up_the_worker(self):
+        free = threading.Event()
+        self.addCleanup(free.set)
+
+        def hang(**kwargs):
+            free.wait(DEADLINE)
+
+        signals.task_finished.connect(hang)
+        self.addCleanup(signals.task_finished.disconnect, hang)
+        with (
+            mock.patch.multiple(announcer, BEHIND=1, STUCK_AFTER=0.2),
+            self.assertLogs("django_nobroker", "WARNING") as log,
+        ):
+            for _ in range(30):
+                samples.add.enqueue(1)
+            self.assertEqual(drain().succeeded, 30)
+        self.assertIn("A receiver of task_finished hangs", log.output[0])
+        self.assertIn("were not announced", log.output[-1])
+
+    def test_all_ends_are_told_before_the_worker_ends(self):
+        with mock.patch.object(announcer, "BEHIND", 1):
+            for _ in range(30):
+                samples.add.enqueue(1)
+            self.assertEqual(drain().succeeded, 30)
+        self.assertEqual(len(self.ends), 30)
+
+
+@skipUnless(SUPPORTED, "needs a tasks framework")
+class InlineTests(EndsCase, TestCase):
+    def test_an_outcome_that_the_database_refuses(self):
+        result = samples.add.enqueue(1)
+        apply = settle.apply
+
+        def refuse_acks(alias, verdicts):
+            verdicts = list(verdicts)
+            if any(verdict.move.name == "ack" for verdict in verdicts):
+                raise ValueError("too much")
+            return apply(alias, verdicts)
+
+        with mock.patch.object(settler.settle, "apply", refuse_acks):
+            stats = drain()
+        self.assertEqual((stats.succeeded, stats.failed, stats.dead), (0, 1, 1))
+        # Dead at once: it would return the same again.
+        self.assertEqual(fresh(Job.objects.get()).state, "dead")
+        self.assertEqual(self.ends, [(result.id, "FAILED", 1)])
+
+    def test_a_database_that_is_slow_is_no_receiver_that_hangs(self):
+        seen = []
+        read = announcer.Announcer._result
+
+        def read_slowly(self, finished):
+            self.warn_if_stuck()
+            seen.append(self._warned_of)
+            return read(self, finished)
+
+        def receive(sender, **kwargs):
+            seen.append("received")
+
+        signals.task_finished.connect(receive)
+        self.addCleanup(signals.task_finished.disconnect, receive)
+        samples.choose.enqueue("reject")
+        with (
+            mock.patch.object(announcer, "STUCK_AFTER", -1.0),
+            mock.patch.object(announcer.Announcer, "_result", read_slowly),
+        ):
+            drain()
+        self.assertEqual(seen, [None, "received"])
+
+    def test_nobody_waits_for_long_while_rows_cannot_be_read(self):
+        seen = []
+        read = announcer.Announcer._result
+
+        def fail_once(self, finished):
+            seen.append(self.is_stuck)
+            if len(seen) == 1:
+                raise Unreachable("away")
+            return read(self, finished)
+
+        put = announcer.Announcer.put
+
+        def put_and_look(self, finished):
+            put(self, finished)
+            self.drain()
+            seen.append(self.is_stuck)
+
+        for _ in range(2):
+            samples.choose.enqueue("reject")
+        with (
+            mock.patch.object(announcer, "STUCK_AFTER", -1.0),
+            mock.patch.object(announcer.Announcer, "_result", fail_once),
+            mock.patch.object(announcer.Announcer, "put", put_and_look),
+        ):
+            drain()
+        self.assertEqual(seen, [True, True, True, False])
+
+    def test_a_commit_whose_answer_was_lost(self):
+        samples.add.enqueue(1)
+        apply = settle.apply
+
+        def apply_unheard(alias, verdicts):
+            apply(alias, verdicts)
+            # Tried again on a new connection: the fence has moved.
+            return apply(alias, verdicts)
+
+        with mock.patch.object(settler.settle, "apply", apply_unheard):
+            stats = drain()
+        self.assertEqual((stats.succeeded, stats.lost_leases), (1, 0))
+        self.assertEqual([status for _, status, _ in self.ends], ["SUCCESSFUL"])
+
+    def test_when_it_ended_though_the_lease_was_renewed(self):
+        told = []
+
+        def receive(sender, task_result, **kwargs):
+            told.append((task_result.finished_at - task_result.started_at).total_seconds())
+
+        signals.task_finished.connect(receive)
+        self.addCleanup(signals.task_finished.disconnect, receive)
+        samples.add.enqueue(1)
+        finished = announcer.Announcer.put
+
+        def put_renewed(self, group):
+            for held, _, _ in group:
+                held.leased_at -= 100
+                # As each renewal does.
+                held.deadline += 1000
+            finished(self, group)
+
+        with mock.patch.object(announcer.Announcer, "put", put_renewed):
+            drain()
+        self.assertGreaterEqual(told[0], 100)
+        self.assertLess(told[0], 200)
+
+    def test_a_task_whose_worker_vanished(self):
+        result = samples.add.enqueue(1)
+        held = Queue().lease_one()
+        alter(held, max_attempts=1)
+        expire(held)
+        seen_expired(held, seconds=31)
+        with self.assertLogs(FRAMEWORK, "ERROR") as logs:
+            drain()
+        self.assertEqual(self.ends, [(result.id, "FAILED", 1)])
+        self.assertIn("lease expired", logs.output[0])
+
+    def test_errors_from_before_a_requeue_are_in_the_context(self):
+        result = samples.fail_once.enqueue()
+        queue = Queue()
+        queue.nack(queue.lease_one(), error=ValueError("before"))
+        alter(Job.objects.get(pk=result.id), state="dead", finished_at="2020-01-01 00:00:00")
+        queue.requeue_dead()
+        started = []
+
+        def receive(sender, task_result, **kwargs):
+            started.append((task_result.attempts, len(task_result.errors)))
+
+        signals.task_started.connect(receive)
+        self.addCleanup(signals.task_started.disconnect, receive)
+        drain()
+        self.assertEqual(started[0], (1, 1))
+
+    def test_the_times_of_many_are_read_by_one_query(self):
+        from django_nobroker.tasks.framework import default_task_backend
+
+        with CaptureQueriesContext(connection) as queries:
+            default_task_backend.enqueue_many(samples.add, [((n,), {}) for n in range(50)])
+        statements = [query["sql"] for query in queries]
+        reads = [sql for sql in statements if sql.startswith("SELECT") and "nobroker_job" in sql]
+        self.assertLessEqual(len(reads), 1)

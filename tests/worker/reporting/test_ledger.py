@@ -1,0 +1,229 @@
+"""What a worker counts: its totals, and the minutes that it adds to its queues'."""
+
+from datetime import UTC, datetime
+from unittest import mock, skipUnless
+
+from django.db import IntegrityError, OperationalError, connection, connections, transaction
+from django.test import TestCase, TransactionTestCase, skipUnlessDBFeature
+
+from django_nobroker import Queue, Reject, Snooze, conf, transitions
+from django_nobroker.clock import Ahead
+from django_nobroker.models import Minute, Total, WorkerProcess
+from django_nobroker.worker.holdings import Fault
+from django_nobroker.worker.reporting import ledger
+from django_nobroker.worker.runtime.link import take_own
+from tests.elsewhere import elsewhere
+from tests.rows import HOUR, alter, expire
+from tests.work import Quiet
+from tests.workbench import Bench
+
+NOON = datetime(2026, 3, 1, 12, 0, tzinfo=UTC)
+
+
+class TotalsTests(Quiet, TestCase):
+    def test_each_outcome(self):
+        for error, expected in (
+            (None, (1, 1, 0, 0, 0)),
+            (ValueError(), (1, 0, 1, 0, 0)),
+            (Reject(), (1, 0, 1, 1, 0)),
+            (Snooze(5), (1, 0, 0, 0, 0)),
+        ):
+            with self.subTest(error=repr(error)):
+                bench = Bench()
+                Queue().enqueue(1)
+                bench.finish(*bench.claimer.claim(), error=error)
+                self.assertEqual(tuple(bench.ledger.stats), expected)
+
+
+class TakenTests(Quiet, TestCase):
+    """How many jobs count against `max_jobs`: not those that were given back untried."""
+
+    def test_each_outcome(self):
+        for error, expected in ((None, 1), (ValueError(), 1), (Reject(), 1), (Snooze(5), 1)):
+            with self.subTest(error=repr(error)):
+                bench = Bench()
+                Queue().enqueue(1)
+                held = bench.claimer.claim()
+                self.assertEqual(bench.ledger.taken, 1)
+                bench.finish(*held, error=error)
+                self.assertEqual(bench.ledger.taken, expected)
+
+    def test_one_that_is_given_back(self):
+        Queue().enqueue(1)
+        bench = Bench(max_jobs=1)
+        bench.finish(*bench.claimer.claim(), seconds=None)
+        self.assertEqual((bench.ledger.taken, bench.ledger.stats.leased), (0, 1))
+        bench.finish(*bench.claimer.claim())
+        self.assertEqual((bench.ledger.taken, bench.ledger.stats.leased), (1, 2))
+
+    def test_one_whose_task_is_not_known_here(self):
+        Queue().enqueue(1)
+        bench = Bench()
+        [held] = bench.claimer.claim()
+        held.fault = Fault.UNKNOWN_TASK
+        bench.finish(held, error=LookupError())
+        self.assertEqual(bench.ledger.taken, 0)
+
+
+class MinuteTests(Quiet, TestCase):
+    def worked(self, *errors):
+        """Return a ledger that knows of jobs which ended so."""
+        bench = Bench()
+        for error in errors:
+            Queue().enqueue(1)
+            bench.finish(*bench.claimer.claim(), error=error, seconds=2.0)
+        return bench.ledger
+
+    def total(self, name):
+        return sum(Minute.objects.values_list(name, flat=True))
+
+    def test_written_once(self):
+        book = self.worked(None, None, ValueError(), Reject())
+        book.write("default", "bench")
+        book.write("default", "bench")
+        self.assertEqual([self.total(name) for name in ("done", "failed", "dead")], [2, 2, 1])
+        self.assertEqual(self.total("run_seconds"), 8.0)
+        self.assertGreaterEqual(self.total("wait_seconds"), 0.0)
+        self.assertEqual(set(Minute.objects.values_list("queue", flat=True)), {"default"})
+
+    def test_added_to_what_another_worker_wrote(self):
+        for _ in range(2):
+            ledger.add_to_minute("default", "a", NOON, {"done": 2, "run_seconds": 0.5})
+        ledger.add_to_minute("default", "b", NOON, {"done": 1})
+        row = Minute.objects.get(queue="a")
+        self.assertEqual((row.done, row.failed, row.run_seconds, row.minute), (4, 0, 1.0, NOON))
+
+    def test_what_could_not_be_written_is_kept(self):
+        book = self.worked(None, ValueError())
+        broken = mock.patch.object(ledger, "add_to_minute", side_effect=OperationalError("away"))
+        with broken, self.assertRaises(OperationalError):
+            book.write("default", "bench")
+        self.assertFalse(Minute.objects.exists())
+        book.write("default", "bench")
+        self.assertEqual((self.total("done"), self.total("failed")), (1, 1))
+
+    def test_nothing_done_writes_nothing(self):
+        self.worked().write("default", "bench")
+        self.assertFalse(Minute.objects.exists())
+
+    def test_what_was_given_back_or_put_off_does_not_count(self):
+        self.worked(Snooze(5)).write("default", "bench")
+        Queue().enqueue(1)
+        bench = Bench()
+        bench.finish(*bench.claimer.claim(), seconds=None)
+        bench.ledger.write("default", "bench")
+        self.assertFalse(Minute.objects.exists())
+
+
+class UnheardTests(Quiet, TransactionTestCase):
+    def test_a_commit_without_an_answer_counts_once(self):
+        WorkerProcess.objects.create(identity="bench", queues="*")
+        Queue().enqueue(1)
+        bench = Bench()
+        bench.finish(*bench.claimer.claim())
+        commit = connection._commit
+
+        def commit_unheard():
+            commit()
+            raise OperationalError("server closed the connection unexpectedly")
+
+        for _ in range(2):
+            with (
+                mock.patch.object(connection, "_commit", commit_unheard),
+                self.assertRaises(OperationalError),
+            ):
+                bench.ledger.write("default", "bench")
+        bench.ledger.write("default", "bench")
+        self.assertEqual((Minute.objects.get().done, Total.objects.get().done), (1, 1))
+
+
+class MeetingTests(Quiet, TransactionTestCase):
+    """Another worker adds its counts to the same rows."""
+
+    def finish_one(self):
+        Queue().enqueue(1)
+        bench = Bench()
+        bench.finish(*bench.claimer.claim())
+        return bench
+
+    @skipUnlessDBFeature("has_select_for_update")
+    def test_one_that_stands_still_is_not_waited_for(self):
+        self.finish_one().ledger.write("default", "other")
+        bench = self.finish_one()
+        other = connections.create_connection("default")
+        self.addCleanup(other.close)
+        other.set_autocommit(False)
+        with other.cursor() as cursor:
+            cursor.execute("UPDATE nobroker_total SET done = done + 1")
+        self.assertFalse(elsewhere(write_as_worker, bench.ledger))
+        other.rollback()
+        self.assertTrue(bench.ledger.write("default", "bench"))
+        self.assertEqual(Total.objects.get().done, 2)
+
+    def test_a_row_that_its_snapshot_does_not_show(self):
+        bench = self.finish_one()
+        with mock.patch.object(ledger, "add_all", side_effect=IntegrityError("duplicate key")):
+            self.assertFalse(bench.ledger.write("default", "bench"))
+        self.assertTrue(bench.ledger.write("default", "bench"))
+        self.assertEqual((Minute.objects.get().done, Total.objects.get().done), (1, 1))
+
+    def test_what_came_after_a_write_that_failed_is_written_with_it(self):
+        bench = self.finish_one()
+        with mock.patch.object(ledger, "add_all", side_effect=IntegrityError("duplicate key")):
+            self.assertFalse(bench.ledger.write("default", "bench"))
+        Queue().enqueue(2)
+        bench.finish(*bench.claimer.claim())
+        self.assertTrue(bench.ledger.write("default", "bench"))
+        self.assertEqual(Total.objects.get().done, 2)
+
+    @skipUnless(connection.vendor == "postgresql", "a snapshot that an INSERT does not follow")
+    def test_the_first_row_of_a_minute_written_by_both(self):
+        bench = self.finish_one()
+        [(queue, minute)] = bench.ledger._minutes
+        add_to_minute = ledger.add_to_minute
+
+        def add_late(alias, *given):
+            elsewhere(write_minute, queue, minute)
+            add_to_minute(alias, *given)
+
+        with mock.patch.object(ledger, "add_to_minute", add_late), transaction.atomic():
+            with connection.cursor() as cursor:
+                cursor.execute("SET TRANSACTION ISOLATION LEVEL REPEATABLE READ")
+            WorkerProcess.objects.exists()
+            self.assertFalse(bench.ledger.write("default", "bench"))
+        self.assertTrue(bench.ledger.write("default", "bench"))
+        self.assertEqual(Minute.objects.get().done, 6)
+
+
+def write_as_worker(book):
+    take_own("default")
+    return book.write("default", "bench")
+
+
+def write_minute(queue, minute):
+    Minute.objects.create(queue=queue, minute=minute, done=5)
+
+
+class ReapedTests(Quiet, TestCase):
+    """Attempts that ended because their worker vanished are counted by the one that reaps."""
+
+    def test_failed_and_dead(self):
+        jobs = Queue("mail").enqueue_many(range(3), max_attempts=1)[:1]
+        jobs += Queue("mail").enqueue_many(range(2))
+        alter(jobs[0], available_at=Ahead(-60))
+        expire(*Queue("mail").lease(5))
+        book = ledger.Ledger()
+        transitions.reap("default", conf.current().options, in_touch=HOUR, report=book.count_reaped)
+        book.write("default", "bench")
+        row = Minute.objects.get(queue="mail")
+        self.assertEqual((row.done, row.failed, row.dead, row.run_seconds), (0, 5, 3, 0.0))
+        self.assertGreaterEqual(row.wait_seconds, 60.0)
+        self.assertEqual(tuple(book.stats), (0, 0, 0, 0, 0))
+
+    def test_a_keeper_counts_what_it_reaps(self):
+        Queue().enqueue(1)
+        expire(*Queue().lease(1))
+        bench = Bench()
+        bench.be_in_touch()
+        bench.keeper.beat()
+        self.assertEqual(Minute.objects.get().failed, 1)

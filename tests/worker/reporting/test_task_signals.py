@@ -1,0 +1,212 @@
+"""Django's signals of tasks, as a worker sends them."""
+
+import logging
+from logging.handlers import BufferingHandler
+from unittest import mock, skipUnless
+
+from django.contrib.auth.models import Group
+from django.test import TestCase, TransactionTestCase
+from django.utils.log import RequireDebugTrue
+
+from django_nobroker import Queue, transitions
+from django_nobroker.models import Job
+from django_nobroker.tasks import FRAMEWORK, SUPPORTED
+from tests.work import Quiet
+from tests.worker.execution.test_tasks import drain
+
+if SUPPORTED:
+    from django_nobroker.tasks import results
+    from django_nobroker.tasks.framework import signals
+    from tests import task_samples as samples
+
+# From before the tests of Sentry, which replaces it for good.
+CALL_HANDLERS = logging.Logger.callHandlers
+
+
+class SignalMixin(Quiet):
+    def heard(self, *names):
+        """Return a list to which each signal is added, and connect to it."""
+        heard = []
+        for name in names:
+            signal = getattr(signals, name)
+
+            def receive(sender, task_result, name=name, **kwargs):
+                heard.append((name, task_result.id, str(task_result.status)))
+
+            signal.connect(receive, weak=False)
+            self.addCleanup(signal.disconnect, receive)
+        return heard
+
+    def test_a_result_is_made_only_where_somebody_hears_of_it(self):
+        log = logging.getLogger(FRAMEWORK)
+        self.addCleanup(log.setLevel, log.level)
+        log.setLevel(logging.ERROR)
+        with mock.patch.object(results, "running", wraps=results.running) as running:
+            samples.add.enqueue(1)
+            self.assertEqual(drain().succeeded, 1)
+            self.assertEqual(running.call_count, 0)
+            heard = self.heard("task_finished")
+            samples.add.enqueue(1)
+            drain()
+            self.assertEqual((running.call_count, len(heard)), (1, 1))
+        with self.assertLogs(FRAMEWORK, "INFO") as told:
+            samples.add.enqueue(1)
+            drain()
+        self.assertEqual(
+            [line.split("state=")[1] for line in told.output], ["RUNNING", "SUCCESSFUL"]
+        )
+
+    def test_of_a_success(self):
+        heard = self.heard("task_enqueued", "task_started", "task_finished")
+        result = samples.add.enqueue(1)
+        drain()
+        self.assertEqual(
+            heard,
+            [
+                ("task_enqueued", result.id, "READY"),
+                ("task_started", result.id, "RUNNING"),
+                ("task_finished", result.id, "SUCCESSFUL"),
+            ],
+        )
+
+    def test_the_end_is_told_once_after_all_attempts(self):
+        heard = self.heard("task_started", "task_finished")
+        samples.fail_twice.enqueue()
+        drain()
+        drain()
+        self.assertEqual([status for _, _, status in heard], ["RUNNING", "RUNNING", "FAILED"])
+
+    def test_the_end_is_told_after_the_database_knows(self):
+        states = []
+
+        def receive(sender, task_result, **kwargs):
+            states.append(Job.objects.get(pk=task_result.id).state)
+
+        signals.task_finished.connect(receive, weak=False)
+        self.addCleanup(signals.task_finished.disconnect, receive)
+        samples.add.enqueue(1)
+        samples.choose.enqueue("reject")
+        drain()
+        self.assertEqual(sorted(states), ["dead", "done"])
+
+    def test_a_receiver_that_raises_harms_no_job(self):
+        def receive(sender, **kwargs):
+            raise ValueError("of a receiver")
+
+        for signal in (signals.task_started, signals.task_finished):
+            signal.connect(receive, weak=False)
+            self.addCleanup(signal.disconnect, receive)
+        for _ in range(3):
+            samples.add.enqueue(1)
+        self.assertEqual(drain().succeeded, 3)
+
+    def test_djangos_own_log(self):
+        with self.assertLogs(FRAMEWORK, "DEBUG") as log:
+            samples.fail.enqueue("to be seen")
+            Job.objects.update(max_attempts=1)
+            drain()
+        self.assertEqual(len(log.output), 3)
+        self.assertIn("ValueError: to be seen", log.output[2])
+
+
+@skipUnless(SUPPORTED, "needs a tasks framework")
+class InlineSignalTests(SignalMixin, TestCase):
+    pass
+
+
+@skipUnless(SUPPORTED, "needs a tasks framework")
+class ThreadedSignalTests(SignalMixin, TransactionTestCase):
+    def test_a_running_task_that_is_cancelled_has_ended(self):
+        heard = self.heard("task_started", "task_finished")
+
+        def cancel(sender, task_result, **kwargs):
+            Queue().cancel(id=int(task_result.id))
+
+        signals.task_started.connect(cancel)
+        self.addCleanup(signals.task_started.disconnect, cancel)
+        result = samples.add.enqueue(1)
+        self.assertEqual(drain().lost_leases, 1)
+        self.assertEqual(
+            heard, [("task_started", result.id, "RUNNING"), ("task_finished", result.id, "FAILED")]
+        )
+
+    def test_one_that_is_to_run_again_has_not(self):
+        heard = self.heard("task_finished")
+
+        def cancel_and_requeue(sender, task_result, **kwargs):
+            Queue().cancel(id=int(task_result.id))
+            transitions.requeue(Job.objects.filter(pk=task_result.id), delay=600)
+
+        signals.task_started.connect(cancel_and_requeue)
+        self.addCleanup(signals.task_started.disconnect, cancel_and_requeue)
+        samples.add.enqueue(1)
+        self.assertEqual(drain().lost_leases, 1)
+        self.assertEqual(heard, [])
+
+    def test_what_a_receiver_leaves_behind_is_rolled_back(self):
+        def receive(sender, **kwargs):
+            from django.db import transaction
+
+            transaction.set_autocommit(False)
+            Group.objects.create(name="left over")
+
+        signals.task_finished.connect(receive, weak=False)
+        self.addCleanup(signals.task_finished.disconnect, receive)
+        for _ in range(3):
+            samples.add.enqueue(1)
+        self.assertEqual(drain().succeeded, 3)
+        self.assertFalse(Group.objects.exists())
+
+
+@skipUnless(SUPPORTED, "needs a tasks framework")
+class DefaultLoggingTests(TestCase):
+    """Django enables INFO, and by default shows it only with DEBUG."""
+
+    BOTH = ["RUNNING", "SUCCESSFUL"]
+
+    def setUp(self):
+        self.log = logging.getLogger(FRAMEWORK)
+        self.console = BufferingHandler(10)
+        self.console.addFilter(RequireDebugTrue())
+        handlers = [self.console, logging.NullHandler(logging.ERROR)]
+        self.enterContext(mock.patch.object(logging.getLogger("django"), "handlers", handlers))
+        self.enterContext(mock.patch.object(logging.root, "handlers", []))
+        self.enterContext(mock.patch.object(logging.Logger, "callHandlers", CALL_HANDLERS))
+
+    def records(self):
+        """Run a task; return the states for which a record was created."""
+        samples.add.enqueue(1)
+        with mock.patch.object(self.log, "makeRecord", wraps=self.log.makeRecord) as make:
+            self.assertEqual(drain().succeeded, 1)
+        return [call.args[5][-1] for call in make.call_args_list]
+
+    def test_no_record_is_created_that_nobody_gets(self):
+        self.assertTrue(self.log.isEnabledFor(logging.INFO))
+        self.assertEqual(self.records(), [])
+
+    def test_the_console_with_debug(self):
+        with self.settings(DEBUG=True):
+            self.assertEqual(self.records(), self.BOTH)
+        self.assertEqual(len(self.console.buffer), 2)
+
+    def test_a_handler_of_the_root_logger(self):
+        logging.root.addHandler(BufferingHandler(10))
+        self.assertEqual(self.records(), self.BOTH)
+        with mock.patch.object(self.log, "propagate", False):
+            self.assertEqual(self.records(), [])
+
+    def test_a_filter_that_comes_first(self):
+        for owner in (self.log, self.console):
+            with self.subTest(owner), mock.patch.object(owner, "filters", [bool, *owner.filters]):
+                self.assertEqual(self.records(), self.BOTH)
+
+    def test_an_error_tracker_that_patches_logging(self):
+        for name in ("callHandlers", "handle"):
+            with self.subTest(name), mock.patch.object(logging.Logger, name, lambda *args: None):
+                self.assertEqual(self.records(), self.BOTH)
+
+    def test_a_patch_that_passes_for_the_original(self):
+        proxy = mock.Mock(spec=self.log.callHandlers)
+        proxy.__func__, proxy.__globals__ = CALL_HANDLERS, vars(logging)
+        with mock.patch.object(self.log, "callHandlers", proxy):
+            self.assertEqual(self.records(), self.BOTH)

@@ -1,0 +1,164 @@
+"""A call that gets no answer ends, and takes nobody else's connection with it."""
+
+import socket
+import threading
+from types import SimpleNamespace
+from unittest import mock
+
+from django.db import (
+    Error,
+    IntegrityError,
+    InterfaceError,
+    OperationalError,
+    connection,
+    connections,
+)
+from django.test import SimpleTestCase, TransactionTestCase
+
+from django_nobroker.worker.runtime import answer_timeout
+from django_nobroker.worker.runtime.answer_timeout import AnswerTimeout, cut_overdue
+from django_nobroker.worker.runtime.link import Link, Unreachable, take_own
+from tests.concurrency.proxy import Proxy
+from tests.work import DEADLINE, Quiet, eventually
+
+
+def pass_time(seconds):
+    answer_timeout._watch.now += seconds
+    cut_overdue()
+
+
+class DeadlineTests(SimpleTestCase):
+    def setUp(self):
+        self.session, self.server = socket.socketpair()
+        self.addCleanup(self.session.close)
+        self.addCleanup(self.server.close)
+        # Only what is asked of Django's connection, or of the listener's.
+        self.connection = SimpleNamespace(connection=self.session)
+        self.timeout = AnswerTimeout()
+
+    def ask(self):
+        """Wait for an answer as a driver does."""
+        try:
+            with self.timeout.on(self.connection):
+                if not self.session.recv(1):
+                    raise InterfaceError("the server closed the connection")
+        except Error as error:
+            self.error = error
+
+    def call(self):
+        thread = threading.Thread(target=self.ask)
+        thread.start()
+        self.addCleanup(thread.join, DEADLINE)
+        eventually(lambda: answer_timeout._watch.waits)
+        return thread
+
+    def test_a_call_without_an_answer_ends_with_an_error(self):
+        thread = self.call()
+        pass_time(answer_timeout.FIRST + 1)
+        thread.join(DEADLINE)
+        self.assertIsInstance(self.error, OperationalError)
+        self.assertEqual(str(self.error), "no answer for 8 s")
+        self.assertFalse(answer_timeout._watch.waits)
+
+    def test_one_that_is_answered_in_time_is_left_alone(self):
+        thread = self.call()
+        pass_time(answer_timeout.FIRST / 2)
+        self.server.send(b"1")
+        thread.join(DEADLINE)
+        pass_time(answer_timeout.FIRST)
+        self.server.send(b"2")
+        self.assertEqual(self.session.recv(1), b"2")
+
+    def test_a_slow_server_gets_longer_each_time_and_not_for_ever(self):
+        for _ in range(5):
+            self.timeout.note_cut()
+        self.assertEqual(self.timeout._seconds, answer_timeout.LONGEST)
+        pass_time(answer_timeout.FORGET_AFTER + 1)
+        with self.timeout.on(self.connection):
+            self.assertEqual(self.timeout._seconds, answer_timeout.FIRST)
+
+    def test_an_error_of_the_statement_keeps_its_type(self):
+        with self.assertRaises(IntegrityError), self.timeout.on(self.connection):
+            pass_time(answer_timeout.FIRST + 1)
+            raise IntegrityError("twice")
+
+    def test_what_cannot_be_cut_is_not_overdue(self):
+        # As on SQLite, which waits for its lock.
+        self.connection.connection = object()
+        with (
+            self.assertRaisesMessage(OperationalError, "database is locked"),
+            self.timeout.on(self.connection),
+        ):
+            pass_time(answer_timeout.FIRST + 1)
+            raise OperationalError("database is locked")
+        self.assertEqual(self.timeout._seconds, answer_timeout.FIRST)
+
+    def test_a_session_that_was_replaced_meanwhile_is_not_cut(self):
+        with self.timeout.on(self.connection):
+            self.connection.connection = None
+            pass_time(answer_timeout.FIRST + 1)
+        self.server.send(b"1")
+        self.assertEqual(self.session.recv(1), b"1")
+
+    def test_time_in_which_the_process_stood_still_does_not_count(self):
+        with self.timeout.on(self.connection):
+            later = answer_timeout._watch.looked_at + 1000
+            with mock.patch.object(answer_timeout, "monotonic", return_value=later):
+                cut_overdue()
+        self.server.send(b"1")
+        self.assertEqual(self.session.recv(1), b"1")
+        answer_timeout._watch.looked_at = answer_timeout.monotonic()
+
+
+class AnswerTests(Quiet, TransactionTestCase):
+    """On the connections of Django's own backends."""
+
+    def test_each_answer_has_the_whole_time(self):
+        with AnswerTimeout().on(connection), connection.cursor() as cursor:
+            for number in range(3):
+                cursor.execute(f"SELECT {number}")
+                self.assertEqual(cursor.fetchone(), (number,))
+                pass_time(answer_timeout.FIRST - 1)
+
+    def test_a_handlers_connection_is_opened_within_a_time_too(self):
+        if connection.vendor == "sqlite":
+            self.skipTest("has no server")
+        connection.close()
+        before = dict(connection.settings_dict["OPTIONS"])
+        connect = mock.patch.object(
+            connection.Database, "connect", side_effect=connection.Database.OperationalError
+        )
+        with connect as connecting, self.assertRaises(Unreachable):
+            Link("default", "test").run(connection.ensure_connection)
+        self.assertEqual(connecting.call_args.kwargs["connect_timeout"], 5)
+        self.assertEqual(connection.settings_dict["OPTIONS"], before)
+
+    def test_what_is_asked_of_a_new_connection_is_bounded_too(self):
+        # The statements by which Django, or the worker, sets up a session.
+        words = {"postgresql": b"set_config", "mysql": b"lock_wait_timeout"}
+        if connection.vendor not in words:
+            self.skipTest("has no server")
+        settings = connection.settings_dict
+        proxy = Proxy(settings["HOST"], settings["PORT"])
+        self.addCleanup(proxy.close)
+        proxy.stall(words[connection.vendor])
+        errors = []
+
+        def ask():
+            take_own("default")
+            try:
+                Link("default", "test").run(connection.introspection.table_names)
+            except Unreachable as error:
+                errors.append(str(error))
+            finally:
+                connections.close_all()
+
+        through = {"HOST": "127.0.0.1", "PORT": str(proxy.port), "TIME_ZONE": "Asia/Tokyo"}
+        with mock.patch.dict(settings, through):
+            thread = threading.Thread(target=ask, daemon=True)
+            thread.start()
+            eventually(lambda: proxy.waiting)
+            eventually(lambda: answer_timeout._watch.waits)
+            pass_time(answer_timeout.FIRST + 1)
+            thread.join(DEADLINE)
+        self.assertEqual(errors, ["no answer for 8 s"])

@@ -1,0 +1,238 @@
+"""A handler's connection is clean for the next job, whatever the one before did to it."""
+
+import contextlib
+import threading
+import time
+from unittest import mock, skipIf
+
+from django.contrib.auth.models import Group
+from django.db import connection, connections, transaction
+from django.db.backends.signals import connection_created
+from django.db.utils import IntegrityError
+from django.test import TransactionTestCase, override_settings
+
+from django_nobroker import Queue, policy, sql
+from django_nobroker.transitions import notices
+from django_nobroker.worker.runtime import link
+from tests.work import Quiet, fresh, work
+
+# The plain ORM path asks no driver what state its session is in.
+PLAIN = type(sql.dialect(connection)) is sql.Dialect
+
+
+def swallow():
+    with transaction.atomic():
+        Group.objects.create(name="left over")
+        with contextlib.suppress(IntegrityError):
+            Group.objects.create(name="left over")
+
+
+def autocommit_off():
+    transaction.set_autocommit(False)
+    Group.objects.create(name="left over")
+
+
+def begin():
+    with connection.cursor() as cursor:
+        cursor.execute("BEGIN")
+    Group.objects.create(name="left over")
+
+
+def never_left():
+    transaction.atomic().__enter__()
+    Group.objects.create(name="left over")
+
+
+def close_inside():
+    with transaction.atomic():
+        Group.objects.create(name="left over")
+        connection.close()
+
+
+def fail_inside():
+    transaction.atomic().__enter__()
+    Group.objects.create(name="left over")
+    raise ValueError("and never left")
+
+
+def close_under_the_wrapper():
+    connection.ensure_connection()
+    connection.connection.close()
+
+
+MESSES = (
+    swallow,
+    autocommit_off,
+    begin,
+    never_left,
+    close_inside,
+    fail_inside,
+    close_under_the_wrapper,
+)
+SETTINGS = {
+    "postgresql": ("SET lock_timeout = 1234", "SHOW lock_timeout"),
+    "mysql": ("SET SESSION innodb_lock_wait_timeout = 1234", "SELECT @@innodb_lock_wait_timeout"),
+    "sqlite": ("PRAGMA cache_size = 1234", "PRAGMA cache_size"),
+}
+
+
+def ask(statement):
+    """Return the first value that a statement answers."""
+    with connection.cursor() as cursor:
+        cursor.execute(statement)
+        return cursor.fetchone()[0]
+
+
+@contextlib.contextmanager
+def opened():
+    """Keep every connection that is opened meanwhile, of whatever thread."""
+    found = []
+
+    def keep(*, connection, **kwargs):
+        if connection not in found:
+            found.append(connection)
+
+    connection_created.connect(keep)
+    try:
+        yield found
+    finally:
+        connection_created.disconnect(keep)
+
+
+class MessTests(Quiet, TransactionTestCase):
+    """The mess is made by one job; the next one runs on the same thread."""
+
+    def look(self, job):
+        self.seen.append(threading.get_ident())
+        self.assertTrue(connection.get_autocommit())
+        self.assertFalse(connection.in_atomic_block)
+        Group.objects.create(name=f"normal {job.pk}")
+
+    def after(self, mess):
+        """Run the mess and a normal job after it; return the two jobs as they then are."""
+        self.seen = []
+
+        def handler(job):
+            if job.payload == "mess":
+                self.seen.append(threading.get_ident())
+                mess()
+            else:
+                self.look(job)
+
+        jobs = Queue(max_attempts=1).enqueue_many(["mess", "normal"])
+        work(handler)
+        self.assertEqual(len(set(self.seen)), 1)
+        return [fresh(job) for job in jobs]
+
+    def test_leftovers_are_rolled_back_and_the_next_job_is_clean(self):
+        for mess in MESSES:
+            if mess is close_under_the_wrapper and PLAIN:
+                continue  # the plain ORM path asks no driver
+            with self.subTest(mess.__name__):
+                first, second = self.after(mess)
+                self.assertIn(first.state, ("done", "dead"))
+                self.assertEqual((second.state, second.last_error), ("done", None))
+                self.assertFalse(Group.objects.filter(name="left over").exists())
+                self.assertTrue(Group.objects.filter(name=f"normal {second.pk}").exists())
+
+    def test_settings_of_the_session_do_not_last(self):
+        change, question = SETTINGS[connection.vendor]
+        before = ask(question)
+        found = []
+
+        def handler(job):
+            if job.payload == 1:
+                with connection.cursor() as cursor:
+                    cursor.execute(change)
+            found.append(str(ask(question)))
+
+        Queue().enqueue_many([1, 2])
+        work(handler)
+        self.assertTrue(found[0].startswith("1234"))
+        self.assertEqual(found[1], str(before))
+
+    def test_role_and_search_path_do_not_last(self):
+        if connection.vendor != "postgresql":
+            self.skipTest("PostgreSQL's own")
+        found = []
+
+        def handler(job):
+            if job.payload == 1:
+                with connection.cursor() as cursor:
+                    cursor.execute("SET search_path TO pg_catalog")
+                    cursor.execute("SET ROLE pg_monitor")
+            found.append((ask("SHOW search_path"), ask("SELECT current_user")))
+
+        Queue().enqueue_many([1, 2])
+        work(handler)
+        self.assertEqual(found[1], (ask("SHOW search_path"), ask("SELECT current_user")))
+
+    def test_the_connection_is_kept_when_nothing_is_wrong(self):
+        with opened() as found:
+            Queue().enqueue_many(range(50))
+            work(self.look_on)
+        # One for this test, one for the handlers, one for each part of the worker.
+        self.assertLessEqual(len(found), 6)
+
+    @skipIf(PLAIN, "the plain ORM path asks no driver")
+    def test_the_connection_is_kept_after_an_enqueue(self):
+        def handler(job):
+            notices._sent_at.clear()
+            Queue("next").enqueue(job.payload)
+
+        with opened() as found:
+            Queue().enqueue_many(range(50))
+            work(handler)
+        self.assertLessEqual(len(found), 6)
+
+    @skipIf(PLAIN, "the plain ORM path asks no driver")
+    def test_the_connection_is_kept_after_a_transaction(self):
+        @policy(atomic=True)
+        def in_one_with_its_end(job):
+            self.look_on(job)
+
+        for handler in (transaction.atomic(self.look_on), in_one_with_its_end):
+            with self.subTest(handler), opened() as found:
+                Queue().enqueue_many(range(50))
+                work(handler)
+                self.assertLessEqual(len(found), 6)
+
+    def test_a_connection_that_was_held_through_a_break_is_replaced(self):
+        found = []
+
+        def handler(job):
+            found.append(connections["default"])
+            self.look_on(job)
+            if job.payload == 1:
+                link._last_break = time.monotonic()
+
+        Queue().enqueue_many([1, 2, 3])
+        work(handler)
+        first, second, third = found
+        self.assertIsNot(second, first)
+        self.assertIs(third, second)
+
+    def look_on(self, job):
+        Group.objects.create(name=job.pk)
+
+    def test_an_alias_without_its_driver_harms_nobody(self):
+        missing = {"ENGINE": "django_nobroker.no_such_driver", "NAME": "elsewhere"}
+        Queue().enqueue(1)
+        with mock.patch.dict(connections.settings, {"legacy": missing}):
+            self.assertEqual(work(self.look_on).succeeded, 1)
+
+    @override_settings(DEBUG=True)
+    def test_the_log_of_queries_does_not_grow(self):
+        lengths = []
+
+        def handler(job):
+            lengths.append(len(connection.queries_log))
+            Group.objects.count()
+
+        with opened() as found:
+            Queue().enqueue_many(range(300))
+            work(handler, concurrency=2)
+        self.assertEqual(set(lengths), {0})
+        for one in found:
+            # At most what one group of outcomes takes, on the path that goes row by row.
+            self.assertLess(len(one.queries_log), 1000)

@@ -1,0 +1,132 @@
+"""A part of the worker that stands still ends it; one that waits does not."""
+
+import threading
+from unittest import mock, skipUnless
+
+from django.db import OperationalError, connection
+from django.test import TransactionTestCase, tag
+
+from django_nobroker import Queue, policy, sql
+from django_nobroker.exceptions import Standstill
+from django_nobroker.transitions import settle
+from django_nobroker.worker.claimer import Claimer
+from django_nobroker.worker.keeper import Keeper
+from django_nobroker.worker.runtime import standstill
+from django_nobroker.worker.runtime.standstill import LIMIT, StandstillWatch
+from django_nobroker.worker.settler import Settler
+from django_nobroker.worker.speedups.listener import Listener, Watcher
+from tests.work import DEADLINE, Background, Quiet, eventually, states, with_speedups, worker
+
+
+@tag("any-database")
+class StandstillTests(Quiet, TransactionTestCase):
+    def setUp(self):
+        super().setUp()
+        self.hangs = threading.Event()
+        self.free = threading.Event()
+        self.addCleanup(lambda: self.free.set())
+
+    def hang(self):
+        self.hangs.set()
+        self.free.wait(DEADLINE)
+
+    def hang_before(self, part, method):
+        """Let a method of a part of the worker hang until it is freed."""
+        work = getattr(part, method)
+
+        def hang(*args, **kwargs):
+            self.hang()
+            return work(*args, **kwargs)
+
+        return mock.patch.object(part, method, hang)
+
+    def wait_for_steps(self, up, but=0):
+        """Wait until all parts but so many have made a step or wait; return what is said of those.
+
+        No part needs to stand still for long: its watch is told that it is late.
+        """
+        crew = eventually(lambda: up.worker._crew)
+        eventually(lambda: all(part.steps for part in crew._parts))
+        watches = [StandstillWatch([part]) for part in crew._parts]
+        for watch in watches:
+            watch.check(0.0)
+
+        def left():
+            return [error for watch in watches if (error := watch.check(LIMIT + 1))]
+
+        eventually(lambda: len(left()) == but)
+        return [str(error) for error in left()]
+
+    @with_speedups
+    def test_each_part_is_noticed_and_named(self):
+        listener = Watcher if connection.vendor == "sqlite" else Listener
+        parts = {
+            "claimer": (Claimer, "claim"),
+            "settler": (Settler, "_settle"),
+            "keeper": (Keeper, "renew"),
+        }
+        dialect = sql.dialect(connection)
+        if dialect.has_data_version or dialect.can_listen(connection):
+            parts["listener"] = (listener, "run")
+        for name, (part, method) in parts.items():
+            self.hangs.clear()
+            self.free.clear()
+            with (
+                self.subTest(name),
+                self.hang_before(part, method),
+                Background(worker(lambda job: None, burst=False)) as up,
+            ):
+                Queue().enqueue(1)
+                self.assertTrue(self.hangs.wait(DEADLINE))
+                [said] = self.wait_for_steps(up, but=1)
+                self.free.set()
+                self.assertIn(f"nobroker-{name} ", said)
+                self.assertIn("in hang", said, "where it stands")
+
+    @mock.patch.object(standstill, "LIMIT", 0.1)
+    def test_it_ends_the_worker(self):
+        with (
+            self.hang_before(Claimer, "claim"),
+            Background(worker(lambda job: None, burst=False)) as up,
+        ):
+            up.wait()
+        self.assertIsInstance(up.error, Standstill)
+
+    def test_an_idle_worker_only_waits(self):
+        with Background(worker(lambda job: None, burst=False, poll_interval=600)) as up:
+            self.wait_for_steps(up)
+
+    def test_a_database_that_is_away_is_none(self):
+        is_away = threading.Event()
+        is_away.set()
+        apply = settle.apply
+
+        def refuse(*args, **kwargs):
+            if is_away.is_set():
+                self.hangs.set()
+                raise OperationalError("away")
+            return apply(*args, **kwargs)
+
+        job = Queue().enqueue(1)
+        with (
+            mock.patch.object(settle, "apply", refuse),
+            mock.patch("django_nobroker.worker.runtime.link.LONGEST_PAUSE", 0.2),
+            Background(worker(lambda job: None, burst=False)) as up,
+        ):
+            self.assertTrue(self.hangs.wait(DEADLINE))
+            self.wait_for_steps(up)
+            is_away.clear()
+            eventually(lambda: states(job) == ["done"])
+
+    @skipUnless(sql.dialect(connection).has_single_writer, "others have more than one writer")
+    def test_a_handler_that_keeps_the_write_lock_is_none(self):
+        @policy(atomic=True)
+        def handler(job):
+            self.hang()
+
+        job = Queue().enqueue(1)
+        with Background(worker(handler, burst=False)) as up:
+            self.assertTrue(self.hangs.wait(DEADLINE))
+            self.wait_for_steps(up)
+            self.free.set()
+            eventually(lambda: states(job) == ["done"])
