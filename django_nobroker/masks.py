@@ -1,15 +1,17 @@
 """Masks secrets in a payload, and restores them when an edited payload is saved.
 
 A mask stands for one value, and is restored only under a secret key: anywhere else the value would
-be shown.
+be shown. `positions` are the indexes of the secret values in a task payload's "args" list; they
+are treated like values under secret keys.
 """
 
 from __future__ import annotations
 
 import json
 import re
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Container, Iterator, Sequence
 from typing import Any
+from urllib.parse import quote, quote_plus
 
 from . import payloads
 from .exceptions import SerializationError
@@ -34,9 +36,13 @@ SECRET_KEYS = (
     "cvv",
     "iban",
 )
+# The key of encoded data that may contain secrets, such as a pickle. It is always masked.
+OPAQUE = "__opaque__"
 MASK = "●●●●●●"
 
 _NUMBERED = re.compile(rf"{MASK} (\d{{1,9}})\Z")
+# A string or a number in JSON.
+_SCALAR = re.compile(r'"(?:[^"\\]++|\\.)*+"|-?\d[\d.e+-]*')
 _PUNCTUATION = re.compile(r"[^0-9a-z]+")
 # Shorter secrets occur in any text by chance.
 _SHORTEST_SECRET = 4
@@ -44,18 +50,18 @@ _SHORTEST_SECRET = 4
 _MOST_WORDS = 1000
 
 
-def mask(value: Any, keys: Sequence[str]) -> Any:
+def mask(value: Any, keys: Sequence[str], positions: Container[int] = ()) -> Any:
     """Return a JSON value with a numbered mask for each value under a secret key."""
     numbers = iter(range(1, 2**31))
-    return _replaced(value, keys, lambda hidden: f"{MASK} {next(numbers)}")
+    return _replaced(value, keys, lambda hidden: f"{MASK} {next(numbers)}", positions)
 
 
-def unmask(edited: Any, original: Any, keys: Sequence[str]) -> Any:
+def unmask(edited: Any, original: Any, keys: Sequence[str], positions: Container[int] = ()) -> Any:
     """Return an edited value with each mask replaced by the original's secret.
 
     Raises SerializationError for an unknown mask, or one that is not under a secret key.
     """
-    hidden = list(secrets_in(original, keys))
+    hidden = list(secrets_in(original, keys, positions))
 
     def put_back(value: Any) -> Any:
         number = _number_of(value)
@@ -63,32 +69,36 @@ def unmask(edited: Any, original: Any, keys: Sequence[str]) -> Any:
             _refuse_masks(value)
             return value
         if not 1 <= number <= len(hidden):
-            raise SerializationError(f"{value} stands for no value of this payload.")
+            raise SerializationError(f"{value} does not match any masked value.")
         return hidden[number - 1]
 
-    restored = _replaced(edited, keys, put_back)
-    _refuse_masks(_replaced(edited, keys, lambda value: None))
+    restored = _replaced(edited, keys, put_back, positions)
+    _refuse_masks(_replaced(edited, keys, lambda value: None, positions))
     return restored
 
 
-def compared(edited: Any, original: Any, keys: Sequence[str], mark: str) -> Any:
+def compared(
+    edited: Any, original: Any, keys: Sequence[str], mark: str, positions: Container[int] = ()
+) -> Any:
     """Return an edited value, its secrets masked as in the original, and `mark` for new ones."""
-    known = list(secrets_in(original, keys))
+    known = list(secrets_in(original, keys, positions))
 
     def masked(value: Any) -> str:
         return f"{MASK} {known.index(value) + 1}" if value in known else mark
 
-    return _replaced(edited, keys, masked)
+    return _replaced(edited, keys, masked, positions)
 
 
-def secrets_in(value: Any, keys: Sequence[str]) -> Iterator[Any]:
+def secrets_in(value: Any, keys: Sequence[str], positions: Container[int] = ()) -> Iterator[Any]:
     """Return the values under secret keys, in the order in which `mask` numbers them."""
     found: list[Any] = []
-    _replaced(value, keys, found.append)
+    _replaced(value, keys, found.append, positions)
     yield from found
 
 
-def words_of(payload_text: str, keys: Sequence[str]) -> list[str] | None:
+def words_of(
+    payload_text: str, keys: Sequence[str], positions: Container[int] = ()
+) -> list[str] | None:
     """Return the forms in which an error may contain the secrets of a payload, longest first.
 
     None if the payload is too deep to search, or if there are too many.
@@ -100,7 +110,7 @@ def words_of(payload_text: str, keys: Sequence[str]) -> list[str] | None:
     except SerializationError:
         # No handler ever got it, and the error only says that it is not JSON.
         return []
-    words = {word for secret in secrets_in(payload, keys) for word in _words(secret)}
+    words = {word for secret in secrets_in(payload, keys, positions) for word in _words(secret)}
     return sorted(words, key=len, reverse=True) if len(words) <= _MOST_WORDS else None
 
 
@@ -127,9 +137,22 @@ def hide(text: str, words: Sequence[str], *, is_cut: bool = False) -> str:
     return "".join(pieces)
 
 
-def marked(edited: Any, keys: Sequence[str], mark: str) -> Any:
+def hide_inside(value: Any, words: Sequence[str]) -> Any:
+    """Return a JSON value with these words masked in all its keys, strings and numbers."""
+
+    def replace(match: re.Match[str]) -> str:
+        text = str(json.loads(match[0]))
+        hidden = hide(text, words)
+        return match[0] if hidden == text else json.dumps(hidden)
+
+    return json.loads(_SCALAR.sub(replace, json.dumps(value))) if words else value
+
+
+def marked(edited: Any, keys: Sequence[str], mark: str, positions: Container[int] = ()) -> Any:
     """Return an edited value with `mark` for each new secret; its masks stay as they are."""
-    return _replaced(edited, keys, lambda value: mark if _number_of(value) is None else value)
+    return _replaced(
+        edited, keys, lambda value: mark if _number_of(value) is None else value, positions
+    )
 
 
 def plain_key(key: str) -> str:
@@ -137,20 +160,33 @@ def plain_key(key: str) -> str:
     return _PUNCTUATION.sub("", key.lower())
 
 
-def _is_secret(key: str, keys: Sequence[str]) -> bool:
+def is_secret(key: str, keys: Sequence[str]) -> bool:
+    """Return whether a key or parameter name contains one of `keys`."""
     plain = plain_key(key)
-    return any(part in plain for part in keys)
+    return key in keys or any(part in plain for part in keys)
 
 
-def _replaced(value: Any, keys: Sequence[str], replace: Callable[[Any], Any]) -> Any:
-    if isinstance(value, dict):
-        return {
-            key: replace(item) if _is_secret(key, keys) else _replaced(item, keys, replace)
-            for key, item in value.items()
-        }
-    if isinstance(value, list):
-        return [_replaced(item, keys, replace) for item in value]
-    return value
+def _replaced(
+    value: Any, keys: Sequence[str], replace: Callable[[Any], Any], positions: Container[int] = ()
+) -> Any:
+    """Return a copy of a JSON value with `replace` applied to each secret, in document order."""
+    root = [value]
+    args = value.get("args") if isinstance(value, dict) else None
+    # Iterative, because the deepest valid payload would exceed the recursion limit.
+    stack: list[tuple[Any, Any, bool]] = [(root, 0, False)]
+    while stack:
+        parent, place, secret = stack.pop()
+        item = parent[place]
+        if secret:
+            parent[place] = replace(item)
+        elif isinstance(item, dict):
+            parent[place] = item.copy()
+            stack += [(parent[place], key, is_secret(key, keys)) for key in reversed(item)]
+        elif isinstance(item, list):
+            parent[place] = item.copy()
+            indexes = reversed(range(len(item)))
+            stack += [(parent[place], at, item is args and at in positions) for at in indexes]
+    return root[0]
 
 
 def _number_of(value: Any) -> int | None:
@@ -162,7 +198,7 @@ def _refuse_masks(value: Any) -> None:
     """Raise SerializationError if a mask is anywhere in this value."""
     if _number_of(value) is not None:
         raise SerializationError(
-            f"{value} can only stand where it stood: under a key whose value is secret."
+            f"{value} cannot be moved to a place where its value would be visible."
         )
     if isinstance(value, dict | list):
         for item in value.values() if isinstance(value, dict) else value:
@@ -177,6 +213,7 @@ def _words(secret: Any) -> Iterator[str]:
     elif not isinstance(secret, bool) and secret is not None:
         text = str(secret)
         quoted = (repr(text), json.dumps(text), json.dumps(text, ensure_ascii=False))
-        for form in (text, *(each[1:-1] for each in quoted)):
-            if len(form) >= _SHORTEST_SECRET:
-                yield form
+        if len(text) >= _SHORTEST_SECRET:
+            raw = text.encode(errors="replace")
+            yield from (text, quote(raw), quote_plus(raw), repr(raw)[2:-1])
+            yield from (each[1:-1] for each in quoted)

@@ -13,9 +13,10 @@ from django.utils.translation import gettext as _
 from django.utils.translation import gettext_lazy
 
 from ..models import DeadLetter, State
+from ..reports.states import stored_as
 from .changelist import actions
 from .changelist.exporting import export
-from .changelist.filters import ByDay, ByError, ByQueue, ByTask, in_states
+from .changelist.filters import ByDay, ByError, ByQueue, ByTask
 from .changelist.groups import dead_view
 from .changelist.lists import ListPages
 from .detail import way_back
@@ -36,7 +37,7 @@ class DeadLetterPages(ListPages):
     searches_texts = True
 
     def get_queryset(self, request: HttpRequest) -> Any:
-        return in_states(super().get_queryset(request), (State.DEAD,))
+        return super().get_queryset(request).filter(stored_as([State.DEAD]))
 
     def changelist_view(
         self, request: HttpRequest, extra_context: dict[str, Any] | None = None

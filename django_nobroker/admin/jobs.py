@@ -15,10 +15,11 @@ from django.utils.translation import gettext as _
 from django.utils.translation import gettext_lazy
 
 from ..models import SETTLED, Job
+from ..reports.states import DELAYED, FAILING, Status
 from .action_log import log_view
 from .changelist import actions
 from .changelist.exporting import export
-from .changelist.filters import DELAYED, FAILING, ByAnyQueue, ByError, ByState, ByTask
+from .changelist.filters import ByAnyQueue, ByError, ByState, ByTask
 from .changelist.groups import failing_view
 from .changelist.lists import ListPages
 from .detail.job_page import JobPage
@@ -53,7 +54,7 @@ class JobPages(ListPages, JobPage):
         self, request: HttpRequest, extra_context: dict[str, Any] | None = None
     ) -> HttpResponse:
         """Add "Run all now" for waiting jobs, and a link to the dead letters' text search."""
-        waits = request.GET.get("state") in {DELAYED, FAILING}
+        waits = request.GET.get("state") in {DELAYED, FAILING, Status.SCHEDULED, Status.RETRYING}
         context: dict[str, Any] = {}
         if waits and self.has_retry_permission(request):
             context["for_all"] = RUN_NOW
@@ -75,8 +76,14 @@ class JobPages(ListPages, JobPage):
 
     @admin.display(description=gettext_lazy("state"))
     def shown_state(self, job: Any) -> SafeString | str:
-        """The state, and the error of a job that is dead or has failed before."""
-        state: str = job.get_state_display()
-        if job.error_class and (job.attempts or job.unknown_since):
-            return format_html("{}<br>{}", state, cells.error(job))
-        return state
+        """The status, with the progress of a running job or the last error of a failed one."""
+        status = job.summary.status
+        if status == Status.RUNNING and (job.progress is not None or job.progress_note):
+            detail = cells.progress(job.progress, job.summary.progress_note)
+        elif status in {Status.RETRYING, Status.DEAD, Status.CANCELLED} and (
+            job.error_class or job.summary.error_message
+        ):
+            detail = cells.error(job)
+        else:
+            return cells.badge(status)
+        return format_html("{}<br>{}", cells.badge(status), detail)

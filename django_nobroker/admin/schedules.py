@@ -22,11 +22,12 @@ from django.utils.translation import gettext_lazy
 
 from .. import conf, masks, payloads, sql
 from ..exceptions import QueueError, SerializationError, UnknownTask
-from ..models import KEY_LENGTH, Schedule, State
+from ..models import KEY_LENGTH, Schedule
 from ..periodic import MOST_SECONDS, checked_cron, checked_name, checked_timezone
 from ..reports import figures
 from ..reports.figures import Moment
 from ..reports.schedules import is_late
+from ..reports.states import of_state
 from ..reports.texts import JobTexts
 from ..tasks.periodic import Columns, terms_of
 from ..transitions import periodic
@@ -111,7 +112,7 @@ class ScheduleForm(_Form):
         self.original = self.instance.payload_text if self.instance.pk else "null"
         if self.instance.pk:
             texts = JobTexts(self.instance, with_secrets=self.sees_secrets)
-            self.initial["payload_text"] = texts.payload
+            self.initial["payload_text"] = texts.editable_payload
 
     def clean_name(self) -> Any:
         name = _checked(lambda: checked_name(self.cleaned_data["name"]))
@@ -140,9 +141,11 @@ class ScheduleForm(_Form):
         def stored() -> str:
             typed = payloads.decode(text, lambda: _("This"))
             if not self.sees_secrets:
-                typed = masks.unmask(
-                    typed, payloads.decode(self.original), conf.current().secret_keys
-                )
+                texts, original = JobTexts(self.instance), payloads.decode(self.original)
+                if texts.positions and self.cleaned_data.get("task") != self.instance.task:
+                    # Another task's signature could reveal them, so they must be entered again.
+                    original = None
+                typed = masks.unmask(typed, original, texts.keys, texts.positions)
             return payloads.encode(typed)
 
         return _checked(stored)
@@ -375,7 +378,7 @@ class SchedulePages(QueuePages):
         if schedule.last_state is None:
             return cells.two_lines(_("deleted since"), when)
         url = self.address("change", schedule.last_job, model="job")
-        state = State(schedule.last_state).label
+        state = of_state(schedule.last_state).label
         return cells.two_lines(format_html('<a href="{}">{}</a>', url, state), when)
 
     @admin.display(description=gettext_lazy("skipped"))

@@ -20,6 +20,7 @@ from ..clock import Now
 from ..models import Job
 from ..models.keys import subject_of
 from ..reports.figures import moment
+from ..reports.states import status_of
 from .pages import may
 
 if TYPE_CHECKING:
@@ -68,6 +69,7 @@ class JobsAboutIt(_Base):
         rows = [
             {
                 "job": job,
+                "status": status_of(job, job.now),
                 "url": address(self.admin_site, Job, job.pk),
                 "enqueued": moment(job.created_at, job.now),
             }

@@ -6,7 +6,7 @@ from argparse import ArgumentParser, ArgumentTypeError
 from typing import Any
 
 from django_nobroker.models import JobQuerySet
-from django_nobroker.reports import selection, stats
+from django_nobroker.reports import selection, states, stats
 
 from .base import Verb
 
@@ -41,13 +41,12 @@ def warn_of_unknown(verb: Verb, alias: str, *queues: str | None) -> None:
 
 def add_state(parser: ArgumentParser) -> None:
     """Add --state."""
-    states = ", ".join(selection.STATES)
     parser.add_argument(
         "--state",
-        choices=selection.STATES,
+        choices=states.FILTERS,
         metavar="STATE",
-        help=f"Only jobs in this state: {states}. The last two are ready jobs that wait for their "
-        "time, or for another attempt.",
+        help=f"Only jobs in this state: {', '.join(states.STATUS_FILTERS)}. Use 'ready' for all "
+        "waiting jobs, whether or not they are due.",
     )
 
 

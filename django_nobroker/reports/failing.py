@@ -6,6 +6,7 @@ which stay few however large the backlog is.
 
 from __future__ import annotations
 
+from datetime import UTC, datetime
 from typing import Any, NamedTuple
 
 from django.db.models import Q
@@ -14,26 +15,30 @@ from ..clock import Now
 from ..indexes import WrittenOut
 from ..models import Attempt, Job, State
 
+PARKED = datetime(9000, 1, 1, tzinfo=UTC)
+# A requeued job keeps its last error until it runs, but has 0 attempts.
+HAS_FAILED = Q(attempts__gt=0) | Q(unknown_since__isnull=False)
 
-class Failing(NamedTuple):
-    """The condition for failing jobs, and whether the scan limit was reached."""
+
+class Match(NamedTuple):
+    """A condition that selects jobs, and whether the scan limit was reached."""
 
     condition: Q
-    is_cut: bool
+    is_cut: bool = False
 
 
-def failing(alias: str, most: int | None = None) -> Failing:
+def failing(alias: str, most: int | None = None, *, needs_error_class: bool = True) -> Match:
     """Return which jobs wait for another attempt after an error.
 
     Scans the newest `most` delayed jobs and failed attempts, or all jobs if `most` is None.
     """
-    # A requeued job has 0 attempts but keeps its last error until it runs; it is not failing.
-    has_failed = Q(attempts__gt=0) | Q(unknown_since__isnull=False)
     waiting = Job.objects.using(alias).filter(WrittenOut("state", (State.READY,)))
-    failed = waiting.filter(has_failed).exclude(error_class="")
+    failed = waiting.filter(HAS_FAILED, available_at__lt=PARKED)
+    if needs_error_class:
+        failed = failed.exclude(error_class="")
     if most is None:
-        return Failing(Q(pk__in=failed.values("pk")), is_cut=False)
-    delayed = Q(available_at__gt=Now())
+        return Match(Q(pk__in=failed.values("pk")))
+    delayed = Q(available_at__gt=Now(), available_at__lt=PARKED)
     attempts = Attempt.objects.using(alias)
     oldest, first = _before(waiting.filter(delayed), most), _before(attempts, most)
     tried = Q(pk__in=attempts.filter(pk__gt=first).values("job"))
@@ -42,7 +47,7 @@ def failing(alias: str, most: int | None = None) -> Failing:
         found = failed.filter(condition).order_by("-pk").values_list("pk", flat=True)
         ids.update(found[:most])
     newest = sorted(ids, reverse=True)[:most]
-    return Failing(Q(pk__in=newest), is_cut=bool(oldest or first or len(ids) > most))
+    return Match(Q(pk__in=newest), is_cut=bool(oldest or first or len(ids) > most))
 
 
 def _before(rows: Any, most: int) -> int:

@@ -1,12 +1,11 @@
-"""Why a job is not running, in sentences."""
+"""Explains why a job has not finished yet, for its admin page and for `nobroker show`."""
 
 from __future__ import annotations
 
-from collections.abc import Callable
-from datetime import datetime, timedelta
+from datetime import datetime
 
-from django.utils.translation import gettext as _
-from django.utils.translation import ngettext_lazy
+from django.utils.translation import gettext, ngettext
+from django.utils.translation import gettext_lazy as _
 
 from .. import conf
 from ..models import Job
@@ -14,110 +13,59 @@ from . import figures
 from .figures import Moment
 from .waiting import MOST_AHEAD, Obstacle, Why, obstacles
 
+MESSAGES = {
+    Why.LEASED: _("Worker %(who)s holds the lease until %(when)s."),
+    Why.EXPIRED: _(
+        "The lease held by %(who)s expired on %(when)s. Another worker will recover the job."
+    ),
+    Why.UNKNOWN_TASK: _(
+        "Workers have been unable to import %(task)s since %(when)s. Check that the code is "
+        "deployed. The job becomes a dead letter if this lasts longer than %(grace)s."
+    ),
+    Why.DELAYED: _("Scheduled for %(when)s."),
+    Why.PAUSED: _("Queue %(queue)s was paused on %(when)s."),
+    Why.NO_WORKER: _("No running worker serves queue %(queue)s."),
+    Why.NO_TASKS: _("Tasks require Django 6.0 or later, or django-nobroker[backport]."),
+    Why.NO_HANDLER: _(
+        "Queue %(queue)s has no HANDLER setting. Only a worker started with an explicit handler "
+        "can run this job."
+    ),
+    Why.NEXT: _("This job is next in its queue and will start as soon as a worker is free."),
+}
+
 
 def reasons(job: Job, now: datetime) -> list[str]:
     """Return why a job is not running or not finished, the most obvious reason first."""
-    return [SENTENCES[found.why](job, found, now) for found in obstacles(job, now)]
+    return [explain(job, obstacle, now) for obstacle in obstacles(job, now)]
 
 
-def _when(found: Obstacle, now: datetime) -> str:
-    if found.when is None:
-        return _("an unknown time")
-    moment = Moment(found.when, now)
-    return f"{moment} ({moment.away})"
-
-
-def _leased(job: Job, found: Obstacle, now: datetime) -> str:
-    params = {"who": found.who, "when": _when(found, now)}
-    return _("Leased by %(who)s until %(when)s.") % params
-
-
-def _expired(job: Job, found: Obstacle, now: datetime) -> str:
-    params = {"who": found.who, "when": _when(found, now)}
-    return (
-        _(
-            "The lease of %(who)s expired at %(when)s and was not renewed: a worker will end it, "
-            "and the job is taken up again."
-        )
-        % params
-    )
-
-
-def _unknown_task(job: Job, found: Obstacle, now: datetime) -> str:
-    grace = timedelta(seconds=conf.current().options(job.queue).unknown_grace)
-    since = found.when or now
-    params = {
+def explain(job: Job, obstacle: Obstacle, now: datetime) -> str:
+    """Return the message for one obstacle."""
+    when = Moment(obstacle.when or now, now)
+    return _message(job, obstacle) % {
+        "who": obstacle.who or gettext("(unknown)"),
+        "when": f"{when} ({when.away})",
+        "count": figures.number(
+            min(obstacle.ahead, MOST_AHEAD), or_more=obstacle.ahead > MOST_AHEAD
+        ),
+        "queue": job.queue,
         "task": job.task,
-        "since": _when(found, now),
-        "next": Moment(job.available_at, now),
-        "end": Moment(min(since + grace, datetime.max.replace(tzinfo=since.tzinfo)), now),
+        "attempt": job.attempts,
+        "limit": job.max_attempts,
+        "grace": figures.duration(conf.current().options(job.queue).unknown_grace),
     }
-    return (
-        _(
-            "No worker that leased it knows the task %(task)s, since %(since)s. It is tried again "
-            "at %(next)s, and is dead if that still fails after %(end)s."
-        )
-        % params
-    )
 
 
-def _delayed(job: Job, found: Obstacle, now: datetime) -> str:
-    params = {"when": _when(found, now), "number": job.attempts, "most": job.max_attempts}
-    if job.attempts > 0:
-        return _("Attempt %(number)s of %(most)s failed; the next one is due at %(when)s.") % params
-    return _("Delayed until %(when)s.") % params
-
-
-def _paused(job: Job, found: Obstacle, now: datetime) -> str:
-    params = {"queue": job.queue, "who": found.who, "when": _when(found, now)}
-    if found.who:
-        return _("Queue %(queue)s has been paused by %(who)s since %(when)s.") % params
-    return _("Queue %(queue)s has been paused since %(when)s.") % params
-
-
-def _no_worker(job: Job, found: Obstacle, now: datetime) -> str:
-    return _("No worker that is up serves queue %(queue)s.") % {"queue": job.queue}
-
-
-def _no_tasks(job: Job, found: Obstacle, now: datetime) -> str:
-    return _("It is a task of Django's framework, which this Django does not have: it needs 6.0.")
-
-
-def _no_handler(job: Job, found: Obstacle, now: datetime) -> str:
-    return _(
-        "The settings name no HANDLER for queue %(queue)s: only a worker that was started with a "
-        "function of its own runs the job."
-    ) % {"queue": job.queue}
-
-
-def _behind(job: Job, found: Obstacle, now: datetime) -> str:
-    if found.ahead > MOST_AHEAD:
-        params = {"count": figures.number(MOST_AHEAD)}
-        return _("Behind more than %(count)s jobs of its queue.") % params
-    text = ngettext_lazy(
-        "Behind one job of its queue.", "Behind %(count)s jobs of its queue.", "number"
-    )
-    return figures.counted(text, found.ahead)
-
-
-def _next(job: Job, found: Obstacle, now: datetime) -> str:
-    if job.lease_losses:
-        return _(
-            "The next of its queue. A worker was lost with it before, so it is leased alone, into "
-            "a slot that is free."
-        )
-    return _("The next of its queue: it runs as soon as a worker has a free slot.")
-
-
-SENTENCES: dict[Why, Callable[[Job, Obstacle, datetime], str]] = {
-    Why.LEASED: _leased,
-    Why.EXPIRED: _expired,
-    Why.UNKNOWN_TASK: _unknown_task,
-    Why.DELAYED: _delayed,
-    Why.PAUSED: _paused,
-    Why.NO_WORKER: _no_worker,
-    Why.NO_TASKS: _no_tasks,
-    Why.NO_HANDLER: _no_handler,
-    Why.BEHIND: _behind,
-    Why.NEXT: _next,
-}
+def _message(job: Job, obstacle: Obstacle) -> str:
+    match obstacle.why:
+        case Why.DELAYED if job.attempts:
+            return gettext("Attempt %(attempt)s of %(limit)s failed. Next attempt: %(when)s.")
+        case Why.PAUSED if obstacle.who:
+            return gettext("Queue %(queue)s was paused by %(who)s on %(when)s.")
+        case Why.BEHIND:
+            return ngettext(
+                "%(count)s job is ahead of this one in the queue.",
+                "%(count)s jobs are ahead of this one in the queue.",
+                obstacle.ahead,
+            )
+    return str(MESSAGES[obstacle.why])

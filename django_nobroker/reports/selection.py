@@ -9,19 +9,14 @@ from django.db import connections
 from django.db.models.functions import Lower
 
 from .. import sql
-from ..clock import Now
 from ..conf import checked_queue_name
 from ..exceptions import JobNotFound, QueueError
-from ..indexes import WrittenOut
-from ..models import SETTLED, Job, JobQuerySet, State
+from ..models import SETTLED, Job, JobQuerySet
 from ..models.keys import checked_key
-from .failing import failing
+from .states import matching
+from .summaries import summarized
 
-DELAYED = "delayed"
-FAILING = "failing"
-# Choices of the state filter: the states, and two subsets of `ready`.
-STATES = (*State.values, DELAYED, FAILING)
-# Columns fetched for a list; no large ones.
+# The columns in a list's JSON output.
 LISTED = (
     "id",
     "state",
@@ -67,19 +62,15 @@ def _in_state(alias: str, state: str | None) -> JobQuerySet:
     jobs = Job.objects.using(alias).order_by("-pk")
     if state is None:
         return jobs
-    if state in SETTLED:
-        return jobs.settled(State(state)).order_by("-finished_at", "-pk")
-    if state == FAILING:
-        return jobs.filter(failing(alias).condition)
-    if state == DELAYED:
-        return jobs.filter(WrittenOut("state", (State.READY,)), available_at__gt=Now())
-    return jobs.filter(WrittenOut("state", (State(state),)))
+    jobs = jobs.filter(matching(alias, state).condition)
+    return jobs.order_by("-finished_at", "-pk") if state in SETTLED else jobs
 
 
 def listed(jobs: JobQuerySet, limit: int) -> Iterator[dict[str, Any]]:
-    """Yield the LISTED columns of the first `limit` jobs, with the error's short name."""
-    for row in jobs.values(*LISTED)[:limit].iterator():
-        yield {**row, "error": row["error_class"].rpartition(".")[2]}
+    """Yield the LISTED columns and the masked summary of the first `limit` jobs."""
+    for job in summarized(jobs[:limit]):
+        row = {name: getattr(job, name) for name in LISTED}
+        yield {**row, "error": job.error_class.rpartition(".")[2], **job.summary._asdict()}
 
 
 def named(alias: str, names: Iterable[str], queue: str | None = None) -> list[int]:
@@ -106,13 +97,13 @@ def _named(alias: str, name: str, queue: str | None) -> int:
     if not ids:
         where = "" if queue is None else f" in queue {queue}"
         raise JobNotFound(
-            f"No job has the id or key {name:.80}{where}: it was never enqueued here, or it was "
-            "finished longer ago than KEEP_DONE."
+            f"No job has the ID or key {name:.80}{where}. "
+            "Finished jobs are deleted after KEEP_DONE."
         )
     if len(ids) > 1:
         raise QueueError(
-            f"The queues {', '.join(sorted(ids))} all have a job with the key {name:.80}: choose "
-            "one with --queue."
+            f"The key {name:.80} exists in several queues ({', '.join(sorted(ids))}). "
+            "Choose one with --queue."
         )
     [pk] = ids.values()
     return pk

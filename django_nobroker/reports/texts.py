@@ -1,9 +1,14 @@
-"""Masks secrets in payloads, results and errors for users without `unmask_job`."""
+"""A job's payload, metadata, result and errors, prepared for output.
+
+Every output (admin, exports, commands, logs, email, error trackers) gets these texts from
+`JobTexts`, so a value that is masked in one is masked in all.
+"""
 
 from __future__ import annotations
 
 import json
 import re
+from collections.abc import Container
 from functools import cached_property
 from typing import Any
 
@@ -12,86 +17,145 @@ from django.utils.translation import gettext as _
 from .. import conf, masks, payloads
 from ..exceptions import SerializationError
 from ..models import Job, Schedule
+from ..tasks.secrets import secret_positions
 
-# Surrogates, which cannot be encoded, and invisible or bidirectional control characters, which
-# could mislead the reader.
-_INVISIBLE = re.compile(
-    "[\x7f-\x9f\u061c\u200b\u200e\u200f\u2028-\u202e\u2060-\u2069\ud800-\udfff\ufeff]"
+# Control characters except tab and newline, invisible and bidirectional characters, which could
+# mislead a reader or a terminal, and surrogates, which cannot be encoded.
+_UNPRINTABLE = re.compile(
+    "[\0-\x08\x0b-\x1f\x7f-\x9f"
+    "\u061c\u200b\u200e\u200f\u2028-\u202e\u2060-\u2069\ud800-\udfff\ufeff]"
 )
-# JSON longer than N characters is too slow to pretty-print.
+# JSON longer than N characters is too slow to indent.
 LONG = 500_000
 
 
 class JobTexts:
-    """A user's view of one job's texts. The secrets are extracted once and cached.
+    """The texts of a job or schedule, with secrets masked unless `with_secrets` is true.
 
-    Also accepts a Schedule, which has a payload too.
+    A secret is a value in the payload or metadata whose key, or whose parameter in the task's
+    signature, matches SECRET_KEYS. It is masked wherever it is repeated.
     """
 
-    def __init__(self, job: Job | Schedule, *, with_secrets: bool) -> None:
+    def __init__(self, job: Job | Schedule, *, with_secrets: bool = False) -> None:
         self.job = job
-        self.with_secrets = with_secrets
-        self._keys = conf.current().secret_keys
+        self.keys = () if with_secrets else (*conf.current().secret_keys, masks.OPAQUE)
+
+    @cached_property
+    def positions(self) -> Container[int]:
+        """The indexes of the task's secret positional arguments."""
+        return secret_positions(self.job.task, self.keys)
+
+    @property
+    def payload_value(self) -> Any:
+        """The decoded payload, or its text if it is not valid JSON."""
+        return self.value(self.job.payload_text, self.positions)
 
     @property
     def payload(self) -> str:
-        """The pretty-printed payload, or the raw text if it is not JSON."""
-        try:
-            value = self.value
-        except SerializationError:
-            if self.with_secrets:
-                return printable(str(self.job.payload_text))
-            return _("Not JSON. Only who may see masked values sees the text.")
-        return pretty_json(
-            value if self.with_secrets else masks.mask(value, self._keys),
-            is_long=len(self.job.payload_text) > LONG,
-        )
+        """The payload as indented JSON."""
+        return self.json(self.job.payload_text, self.positions)
 
-    @cached_property
-    def value(self) -> Any:
-        """The decoded payload; raises SerializationError if it is invalid or too deep."""
-        if payloads.is_too_deep(self.job.payload_text):
-            raise SerializationError("The payload is nested too deeply.")
-        return self.job.payload
+    @property
+    def editable_payload(self) -> str:
+        """The payload for a form. It has only the masks that `masks.unmask` can restore."""
+        try:
+            value = _decode(self.job.payload_text)
+        except SerializationError:
+            return self.payload
+        return pretty_json(masks.mask(value, self.keys, self.positions))
+
+    @property
+    def arguments(self) -> str:
+        """A task's arguments in call syntax, or any other payload, on one line."""
+        match self.payload_value:
+            case {"args": list(args), "kwargs": dict(kwargs)} if self.job.task:
+                named = (f"{name}={_dumps(value)}" for name, value in kwargs.items())
+                return printable(", ".join([*map(_dumps, args), *named]))
+            case payload:
+                return printable(_dumps(payload))
+
+    @property
+    def metadata(self) -> Any:
+        """The decoded metadata, without the queue's own entries."""
+        try:
+            return self.mask(self.job.metadata) if isinstance(self.job, Job) else {}
+        except SerializationError:
+            return self.value(self._metadata_text)
 
     def text(self, text: str, *, is_cut: bool = False) -> str:
-        """Return the text with the payload's secrets masked.
+        """Return free text, such as a traceback, masked and with control characters escaped."""
+        return printable(self.hide(text, is_cut=is_cut))
 
-        `is_cut`: the text is truncated, possibly in the middle of a secret.
-        """
-        if self.with_secrets:
-            return printable(text)
-        words = self._words
-        if words is None:
-            return _("Not shown: it may repeat secrets of the payload.")
-        return printable(masks.hide(text, words, is_cut=is_cut))
+    def hide(self, text: str, *, is_cut: bool = False) -> str:
+        """Return free text, masked. Pass `is_cut` if it may end in the middle of a secret."""
+        if not text or not self.keys:
+            return text
+        if self._words is None:
+            return _("Hidden because it may contain secrets.")
+        return masks.hide(text, self._words, is_cut=is_cut)
 
-    def json(self, text: str) -> str:
-        """Return a JSON text, such as the job's result, with secrets masked."""
+    def value(self, text: str | None, positions: Container[int] = ()) -> Any:
+        """Return a JSON text, such as the result, decoded and masked. Invalid JSON stays text."""
+        if text is None:
+            return None
         try:
-            if payloads.is_too_deep(text):
-                return self.text(text)
-            value = payloads.decode(text)
+            return self.mask(_decode(text), positions)
         except SerializationError:
-            return self.text(text)
-        if not self.with_secrets:
-            value = masks.mask(value, self._keys)
-        return self.text(_dumps(value, is_long=len(text) > LONG))
+            return self._invalid(text, positions)
+
+    def json(self, text: str, positions: Container[int] = ()) -> str:
+        """Return a JSON text, masked and indented."""
+        try:
+            return pretty_json(self.mask(_decode(text), positions), is_long=len(text) > LONG)
+        except SerializationError:
+            return printable(self._invalid(text, positions))
+
+    def mask(self, value: Any, positions: Container[int] = ()) -> Any:
+        """Return a JSON value with both its own secrets and the job's secrets masked."""
+        if not self.keys:
+            return value
+        if self._words is None:
+            return _("Hidden because it may contain secrets.")
+        return masks.hide_inside(masks.mask(value, self.keys, positions), self._words)
+
+    def _invalid(self, text: str, positions: Container[int]) -> str:
+        if positions or masks.is_secret(text, self.keys):
+            return _("Hidden because it is not valid JSON and may contain secrets.")
+        return self.hide(text)
+
+    @property
+    def _metadata_text(self) -> str:
+        return (isinstance(self.job, Job) and self.job.metadata_text) or "{}"
 
     @cached_property
     def _words(self) -> list[str] | None:
-        return masks.words_of(self.job.payload_text, self._keys)
+        payload = masks.words_of(self.job.payload_text, self.keys, self.positions)
+        metadata = masks.words_of(self._metadata_text, self.keys)
+        if payload is None or metadata is None:
+            return None
+        return sorted(payload + metadata, key=len, reverse=True)
 
 
 def pretty_json(value: Any, *, is_long: bool = False) -> str:
     """Return JSON that round-trips: indented, or on one line if `is_long`."""
-    return printable(_dumps(value, is_long=is_long))
-
-
-def _dumps(value: Any, *, is_long: bool) -> str:
-    return json.dumps(value, indent=None if is_long else 2, ensure_ascii=False)
+    return printable(_dumps(value, indent=None if is_long else 2))
 
 
 def printable(text: str) -> str:
-    """Replace invisible and unencodable characters with JSON escapes."""
-    return _INVISIBLE.sub(lambda found: f"\\u{ord(found[0]):04x}", text)
+    """Escape control, invisible and unencodable characters. Tabs and newlines are kept."""
+    return _UNPRINTABLE.sub(_escape, text)
+
+
+def _escape(match: re.Match[str]) -> str:
+    # The second form keeps JSON valid; json.dumps() has already escaped the first range.
+    return repr(match[0])[1:-1] if match[0] < " " else f"\\u{ord(match[0]):04x}"
+
+
+def _decode(text: str) -> Any:
+    if payloads.is_too_deep(text):
+        raise SerializationError("The value is nested too deeply.")
+    return payloads.decode(text)
+
+
+def _dumps(value: Any, indent: int | None = None) -> str:
+    return json.dumps(value, indent=indent, ensure_ascii=False)

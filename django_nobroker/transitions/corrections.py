@@ -16,6 +16,7 @@ from django.db.models.functions import Replace
 from .. import conf, masks
 from ..fields import RawTextField
 from ..models import Attempt, Job
+from ..tasks.secrets import secret_positions
 from .operate import edit, requeue
 from .repeats import repeated
 
@@ -60,8 +61,9 @@ def correct(
 def _forget_secrets(job: Job, payload_text: str) -> None:
     """Mask the secrets that were removed from the payload in the errors of the job."""
     keys = conf.current().secret_keys
-    before = masks.words_of(job.payload_text, keys)
-    kept = masks.words_of(payload_text, keys) or ()
+    positions = secret_positions(job.task, keys)
+    before = masks.words_of(job.payload_text, keys, positions)
+    kept = masks.words_of(payload_text, keys, positions) or ()
     gone = None
     if before is not None:
         gone = [word for word in before if word not in kept and _can_be_kept(word)]

@@ -240,7 +240,7 @@ class ShowTests(VerbCase):
         transitions.pause("default", "default", by="ada")
         said = nobroker("show", str(job.id))
         self.assertIn("paused by ada", said)
-        self.assertIn("No worker that is up", said)
+        self.assertIn("No running worker", said)
 
     def test_what_happened_without_secrets(self):
         queue = Queue()

@@ -18,8 +18,8 @@ from django.utils.translation import gettext as _
 from django.utils.translation import gettext_lazy, ngettext_lazy
 
 from ...reports.figures import counted, number
+from ...reports.states import stored_as
 from ..operations import CANCEL, DISCARD, RETRY, RUN_NOW, Operation
-from .filters import in_states
 from .plans import FIELD, Plan, plan_for, plan_in
 from .scope import scope
 
@@ -50,7 +50,7 @@ def discard(pages: Any, request: HttpRequest, jobs: Any) -> HttpResponse | None:
 
 def act(pages: Any, request: HttpRequest, jobs: Any, operation: Operation) -> HttpResponse | None:
     """Ask for confirmation, run a step, or report the result, depending on the POST data."""
-    jobs = in_states(jobs, operation.states).filter(operation.among)
+    jobs = jobs.filter(stored_as(operation.states), operation.among)
     if FIELD not in request.POST:
         return _ask(pages, request, jobs, operation)
     plan = plan_in(request)

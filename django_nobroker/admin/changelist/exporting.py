@@ -98,15 +98,8 @@ def described(request: HttpRequest, job: Job) -> dict[str, Any]:
     return {
         **values,
         **{name: time and time.isoformat() for name, time in times.items()},
-        "payload": _json(job_texts.payload),
-        "error": job.last_error and job_texts.text(job.last_error),
-        "result": job.result and _json(job_texts.json(job.result)),
+        "payload": job_texts.payload_value,
+        "metadata": job_texts.metadata,
+        "error": job.last_error and job_texts.hide(job.last_error),
+        "result": job_texts.value(job.result),
     }
-
-
-def _json(text: str) -> Any:
-    """Decode JSON; return the text unchanged if it is invalid."""
-    try:
-        return json.loads(text)
-    except (ValueError, RecursionError):
-        return text

@@ -2,14 +2,14 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable
 from datetime import date, datetime, timedelta
 from typing import Any
 
 from django.contrib.admin import SimpleListFilter
 from django.contrib.admin.options import IncorrectLookupParameters
 from django.db import connections
-from django.db.models import CharField, Q, Value
+from django.db.models import CharField, Value
 from django.db.models.functions import Coalesce
 from django.http import HttpRequest
 from django.utils import timezone
@@ -18,10 +18,8 @@ from django.utils.translation import gettext as _
 from django.utils.translation import gettext_lazy
 
 from ... import conf, sql
-from ...clock import Now
-from ...indexes import WrittenOut
-from ...models import SETTLED, State
-from ...reports.failing import Failing, failing
+from ...reports import states
+from ...reports.failing import Match
 from ..display.cells import breakable
 from . import windows
 
@@ -29,9 +27,6 @@ from . import windows
 SAMPLE_SIZE = 2000
 MOST_CHOICES = 50
 DAYS = 7
-# Extra choices of the state filter: subsets of the ready jobs.
-DELAYED = "delayed"
-FAILING = "failing"
 
 Sample = set[tuple[str, str, str]]
 
@@ -110,7 +105,7 @@ class ByTask(OneOf):
     place = 1
 
     def label(self, name: str) -> str:
-        return super().label(name) if name else _("None: the handler of the queue")
+        return super().label(name) if name else _("No task (queue handler)")
 
 
 class ByError(OneOf):
@@ -123,35 +118,29 @@ class ByError(OneOf):
 
 
 class ByState(JobFilter):
-    """By state, using that state's index; also offers "delayed" and "failing"."""
+    """By state, using that state's index."""
 
     title = gettext_lazy("state")
     parameter_name = "state"
     by_index = True
-    _found: Failing | None = None
+    _match: Match | None = None
 
     def lookups(self, request: HttpRequest, model_admin: Any) -> list[Any]:
-        ready, *others = State.choices
-        return [ready, (DELAYED, _("Delayed")), (FAILING, _("Failing now")), *others]
+        """Offer each status, and the current filter if it is not one of them."""
+        values = {label: value for value, label in states.STATUS_FILTERS.items()}
+        if (chosen := self.value()) in states.FILTERS:
+            values[states.FILTERS[chosen]] = chosen
+        return [(value, label) for label, value in values.items()]
 
     def queryset(self, request: HttpRequest, queryset: Any) -> Any:
-        state = self.value()
-        if state is None:
+        if (chosen := self.value()) is None:
             return queryset
-        if state == DELAYED:
-            return in_states(queryset, (State.READY,)).filter(available_at__gt=Now())
-        if state == FAILING:
-            return queryset.filter(self._failing(request, queryset.db))
-        if state not in State.values:
+        if chosen not in states.FILTERS:
             raise IncorrectLookupParameters
-        return in_states(queryset, (state,))
-
-    def _failing(self, request: HttpRequest, alias: str) -> Q:
-        """Return the condition for failing jobs, cached."""
-        if self._found is None:
-            self._found = failing(alias, windows.scan_limit(request))
-            self.is_cut = self._found.is_cut
-        return self._found.condition
+        if self._match is None:
+            self._match = states.matching(queryset.db, chosen, windows.scan_limit(request))
+            self.is_cut = self._match.is_cut
+        return queryset.filter(self._match.condition)
 
 
 class ByDay(JobFilter):
@@ -175,13 +164,6 @@ class ByDay(JobFilter):
         zone = timezone.get_current_timezone()
         ends = [timezone.make_aware(day, zone) for day in (start, start + timedelta(days=1))]
         return queryset.filter(finished_at__gte=ends[0], finished_at__lt=ends[1])
-
-
-def in_states(jobs: Any, states: Sequence[str]) -> Any:
-    """Filter by states, in a form that can use the partial indexes."""
-    if set(states) <= set(SETTLED):
-        jobs = jobs.filter(WrittenOut("state", SETTLED))
-    return jobs.filter(WrittenOut("state", tuple(states)))
 
 
 def _day(text: str) -> date:

@@ -21,14 +21,13 @@ from django.utils.translation import gettext as _
 
 from ... import sql
 from ...clock import Now
-from ...reports.failing import failing
 from ...reports.figures import Moment, number
+from ...reports.states import Status, matching
 from ..display import cells
 from ..display.charts import sparkline
 from ..operations import RETRY, RUN_NOW, Operation
 from ..pages import may
 from . import windows
-from .filters import FAILING
 from .windows import DEPTH
 
 if TYPE_CHECKING:
@@ -139,7 +138,7 @@ def failing_view(pages: ListPages, request: HttpRequest) -> HttpResponse:
     """Show the jobs awaiting a retry, grouped by error, the largest group first."""
     pages.check_access(request)
     jobs: Any = pages.get_queryset(request)
-    found = failing(jobs.db, windows.scan_limit(request))
+    found = matching(jobs.db, Status.RETRYING, windows.scan_limit(request))
     groups = waiting(jobs.filter(found.condition))
     whole = sum(group.count for group in groups)
     context = {
@@ -148,7 +147,7 @@ def failing_view(pages: ListPages, request: HttpRequest) -> HttpResponse:
         "whole": whole,
         "whole_in_digits": number(whole),
         "is_cut": found.is_cut,
-        "state": FAILING,
+        "state": Status.RETRYING.value,
     }
     return _show(pages, request, "failing", groups, RUN_NOW, context)
 
@@ -163,7 +162,7 @@ def _show(
 ) -> HttpResponse:
     shown = groups[:MOST_GROUPS]
     newest = pages.get_queryset(request).filter(pk__in=[group.newest for group in shown])
-    lines = {job.pk: job.error_line for job in pages.read(request, newest)}
+    lines = {job.pk: job.summary.error_message for job in pages.read(request, newest)}
     for group in shown:
         group.sample = lines.get(group.newest, "")
     # Links to the changelist keep this page's scan limit.

@@ -21,30 +21,16 @@ from django.utils.text import capfirst
 from django.utils.translation import gettext
 from django.utils.translation import gettext_lazy as _
 
-from ...clock import Now
 from ...models import Job
 from ...reports.figures import Moment
+from ...reports.states import Status
+from ...reports.summaries import summarized
 from ..detail import way_back
-from ..detail.excerpts import with_error_lines
 from ..display import cells
 from ..operations import CANCEL, DISCARD, RETRY
-from ..pages import QueuePages, may
+from ..pages import QueuePages, may, sees_secrets
 from .change_list import JobList
 from .searching import whole_number_in
-
-READ = (
-    "queue",
-    "task",
-    "state",
-    "priority",
-    "attempts",
-    "max_attempts",
-    "job_id",
-    "error_class",
-    "available_at",
-    "finished_at",
-    "unknown_since",
-)
 
 
 class ListPages(QueuePages):
@@ -124,8 +110,8 @@ class ListPages(QueuePages):
         return may(request, DISCARD.permission)
 
     def read(self, request: HttpRequest, rows: Any) -> Any:
-        """Fetch the rows of a page, with only the displayed columns."""
-        jobs = with_error_lines(request, rows.only(*READ).annotate(now=Now()))
+        """Fetch the rows of a page, without their large columns."""
+        jobs = list(summarized(rows, with_secrets=sees_secrets(request)))
         for job in jobs:
             job.way_back = way_back.from_list(request, str(self.opts.model_name))
         return jobs
@@ -138,9 +124,13 @@ class ListPages(QueuePages):
         return cells.two_lines(link, job.job_id) if job.job_id else link
 
     @admin.display(description=_("task or handler"))
-    def work(self, job: Job) -> SafeString:
-        """What runs the job, and the queue that it is in."""
-        return cells.two_lines(cells.work(job.task, job.queue), job.queue)
+    def work(self, job: Any) -> SafeString:
+        """The task or handler, the masked arguments, and the queue."""
+        name = cells.work(job.task, job.queue)
+        call = format_html(
+            '{} <code class="nobroker-arguments">{}</code>', name, job.summary.arguments
+        )
+        return cells.two_lines(call, job.queue)
 
     @admin.display(description=_("attempts"))
     def tries(self, job: Job) -> str:
@@ -150,4 +140,6 @@ class ListPages(QueuePages):
     @admin.display(description=_("ended or due"))
     def when(self, job: Any) -> SafeString:
         """The finish or due time, absolute and relative to the database's clock."""
+        if job.summary.status == Status.BLOCKED:
+            return SafeString("–")
         return cells.when(Moment(job.finished_at or job.available_at, job.now))

@@ -17,6 +17,7 @@ from django.utils.translation import gettext as _
 
 from ...models import Job
 from ...reports.figures import counted
+from ...reports.states import status_of
 from ..operations import CANCEL, DISCARD, PRIORITY, RETRY, RUN_NOW, Operation
 from ..pages import choose_again, may
 
@@ -84,5 +85,5 @@ def _refused(page: JobPage, request: HttpRequest, job: Job) -> HttpResponse:
     if now is None:
         return page.missing(request, job.pk)
     text = _("Nothing was done: %(job)s has changed meanwhile, and is now in state “%(state)s”.")
-    messages.warning(request, text % {"job": job, "state": now.get_state_display()})
+    messages.warning(request, text % {"job": job, "state": status_of(now, now.now).label})
     return redirect(page.address_of(request, "change", job.pk))

@@ -2,23 +2,29 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import suppress
+from datetime import datetime
 from typing import Any
 
+from django.contrib.admin.utils import quote
 from django.core.exceptions import PermissionDenied
 from django.http import Http404, HttpRequest, HttpResponse
-from django.urls import URLPattern, path
+from django.urls import NoReverseMatch, URLPattern, path
 from django.utils.text import capfirst
 from django.utils.translation import gettext as _
 
-from ... import conf, transitions
+from ... import transitions
 from ...clock import Now
 from ...models import Job
 from ...reports import waiting
+from ...reports.facts import facts
 from ...reports.figures import moment
 from ...reports.reasons import reasons
+from ...reports.states import status_of
 from ...reports.texts import JobTexts
 from ..changelist.searching import whole_number_in
+from ..display import cells
 from ..pages import QueuePages, may, sees_secrets
 from ..subjects import subject_url
 from . import job_actions, payload_editing, way_back
@@ -129,6 +135,8 @@ class JobPage(QueuePages):
             return self.address("text", job.pk, which)
 
         return {
+            "status": status_of(job, now),
+            "badge": cells.badge(status_of(job, now)),
             "reasons": reasons(job, now),
             "runs_long": waiting.runs_long(job, now),
             "actions": [
@@ -136,12 +144,29 @@ class JobPage(QueuePages):
                 for operation in job_actions.offered(request, job)
             ],
             "may_edit": job.state in transitions.EDITABLE and may(request, "edit_job_payload"),
-            "handler": conf.current().options(job.queue).handler,
-            "subject_url": subject_url(request, self.admin_site, job.subject),
-            "available": moment(job.available_at, now),
+            "facts": list(self._facts(request, job, texts)),
             "payload": excerpt(texts.payload, text_url("payload")),
             "error": excerpt(texts.text(job.last_error or ""), text_url("error")),
             "result": excerpt(texts.json(job.result or ""), text_url("result")),
-            "progress_note": texts.text(job.progress_note),
+            "progress": cells.progress(job.progress, texts.text(job.progress_note)),
             "timeline": timeline(job, now, texts, text_url, before),
         }
+
+    def _facts(
+        self, request: HttpRequest, job: Any, texts: JobTexts
+    ) -> Iterator[tuple[str, Any, str]]:
+        """Yield the label, value and URL of each detail that has something to show."""
+        for fact in facts(job, texts):
+            value, url = fact.display, ""
+            if fact.name == "subject":
+                url = subject_url(request, self.admin_site, job.subject)
+            elif fact.page:
+                name, *args = fact.page
+                # A custom AdminSite may not have that page.
+                with suppress(NoReverseMatch):
+                    model, page = name.split("_", 1)
+                    url = self.address(page, *map(quote, args), model=model)
+            if isinstance(value, datetime):
+                value = moment(value, job.now)
+            if value:
+                yield fact.label, value, url

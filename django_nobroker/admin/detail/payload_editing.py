@@ -15,7 +15,7 @@ from django.shortcuts import redirect
 from django.utils.crypto import constant_time_compare, salted_hmac
 from django.utils.translation import gettext as _
 
-from ... import conf, masks, payloads, transitions
+from ... import masks, payloads, transitions
 from ...exceptions import SerializationError
 from ...models import Job
 from ...reports.texts import JobTexts, pretty_json
@@ -92,33 +92,36 @@ def _form(page: JobPage, request: HttpRequest, job: Job) -> HttpResponse:
     if problem:
         messages.warning(request, problem)
         return redirect(page.address_of(request, "change", job.pk))
-    text = JobTexts(job, with_secrets=sees_secrets(request)).payload
+    text = JobTexts(job, with_secrets=sees_secrets(request)).editable_payload
     return _show(page, request, Edit(job, text, state_of(job)), "payload_form")
 
 
 def _check(edited: Edit, *, with_secrets: bool) -> None:
     """Validate the edit; set its payload and diff, or its error."""
-    job, keys = edited.job, conf.current().secret_keys
+    job, texts = edited.job, JobTexts(edited.job)
+    keys, positions = texts.keys, texts.positions
     if not constant_time_compare(edited.seen, state_of(job)):
         edited.changed_meanwhile = True
         return
     try:
         typed = payloads.decode(edited.text, lambda: "The text")
         original = _value_of(job)
-        value = typed if with_secrets else masks.unmask(typed, original, keys)
+        value = typed if with_secrets else masks.unmask(typed, original, keys, positions)
         edited.stored = payloads.encode(value, "The payload")
     except SerializationError as error:
         edited.error = str(error)
         return
     mark = _("new value, not shown")
     if with_secrets:
-        logged = masks.compared(typed, original, keys, mark)
+        logged = masks.compared(typed, original, keys, mark, positions)
     else:
         # Use only the input: comparing it with the secrets would confirm a correct guess.
-        logged = masks.marked(typed, keys, mark)
+        logged = masks.marked(typed, keys, mark, positions)
     edited.logged = pretty_json(logged)
     shown = pretty_json(typed) if with_secrets else edited.logged
-    edited.differences = differences(JobTexts(job, with_secrets=with_secrets).payload, shown)
+    edited.differences = differences(
+        JobTexts(job, with_secrets=with_secrets).editable_payload, shown
+    )
 
 
 def _value_of(job: Job) -> Any:
@@ -134,7 +137,9 @@ def _changes(edited: Edit) -> str:
     signs = {(False, True): "+", (True, False): "-"}
     return " ".join(
         f"{signs[line.old is not None, line.new is not None]} {line.text.strip()}"
-        for line in differences(JobTexts(edited.job, with_secrets=False).payload, edited.logged)
+        for line in differences(
+            JobTexts(edited.job, with_secrets=False).editable_payload, edited.logged
+        )
         if (line.old is None) != (line.new is None)
     )
 

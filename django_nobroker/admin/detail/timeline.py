@@ -16,6 +16,7 @@ from django.utils.translation import gettext as _
 from ...fields import RawTextField
 from ...models import Attempt, Job, State
 from ...reports.figures import Moment, duration, moment
+from ...reports.states import Status, status_of
 from ...reports.texts import JobTexts
 from .excerpts import SHOWN, Excerpt, excerpt
 
@@ -109,13 +110,13 @@ def _last(job: Job, now: datetime) -> Iterator[Event]:
     if job.state in ends:
         end = ends[State(job.state)]
         yield Event(when=moment(job.finished_at, now), what=end, kind=job.state)
-    if job.state == State.READY and job.available_at > now:
+    if status_of(job, now) in {Status.SCHEDULED, Status.RETRYING}:
         yield Event(when=moment(job.available_at, now), what=_("Due"), kind="coming")
     if job.leased_at is not None or job.leased_by:
-        yield Event(when=moment(job.leased_at, now), what=_("Leased"), worker=job.leased_by)
+        yield Event(when=moment(job.leased_at, now), what=_("Started"), worker=job.leased_by)
 
 
 def _first(job: Job, now: datetime) -> Iterator[Event]:
     if job.started_at is not None and job.started_at != job.leased_at:
-        yield Event(when=moment(job.started_at, now), what=_("Leased for the first time"))
+        yield Event(when=moment(job.started_at, now), what=_("First started"))
     yield Event(when=moment(job.created_at, now), what=_("Enqueued"))

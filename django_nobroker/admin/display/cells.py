@@ -7,9 +7,11 @@ from typing import Any
 
 from django.utils.html import format_html, format_html_join
 from django.utils.safestring import SafeString
+from django.utils.translation import gettext as _
 
 from ... import conf
 from ...reports.figures import Moment
+from ...reports.states import Status
 
 MAY_BREAK = SafeString("<wbr>")
 _BETWEEN_WORDS = re.compile(r"(?<=[._])(?=[^._])|(?<=[a-z])(?=[A-Z])")
@@ -38,4 +40,19 @@ def when(moment: Moment) -> SafeString:
 def error(job: Any) -> SafeString:
     """Return the class of a job's last error and the first line of its message."""
     name = breakable(job.error_class.rpartition(".")[2])
-    return format_html("<strong>{}</strong><br>{}", name, job.error_line)
+    return format_html("<strong>{}</strong><br>{}", name, job.summary.error_message)
+
+
+def badge(status: Status) -> SafeString:
+    """Return a status as a coloured label."""
+    return format_html(
+        '<span class="nobroker-badge nobroker-is-{}">{}</span>', status.value, status.label
+    )
+
+
+def progress(fraction: float | None, note: str) -> SafeString:
+    """Return a progress bar with its percentage and note; only the note without a fraction."""
+    if fraction is None:
+        return format_html("{}", note)
+    bar = '<progress aria-label="{}" max="1" value="{}"></progress> {} {}'
+    return format_html(bar, _("Progress"), fraction, f"{fraction:.0%}", note)

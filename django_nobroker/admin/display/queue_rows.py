@@ -10,12 +10,12 @@ from django.contrib.admin.utils import quote
 from django.utils.safestring import SafeString
 from django.utils.translation import gettext as _
 
-from ...models import QueueControl, State
+from ...models import QueueControl
 from ...reports import figures
 from ...reports.activity import Activity
 from ...reports.overview import QueueOverview
+from ...reports.states import DELAYED, DUE, Status
 from ...reports.stats import Hindrance
-from ..changelist.filters import DELAYED
 from . import charts
 from .charts import Chart, Series
 
@@ -71,9 +71,9 @@ def _at_present(queue: QueueOverview) -> list[Figure]:
     delayed = figures.number(waiting.delayed, or_more=waiting.has_more)
     leased, dead = figures.number(queue.leased), figures.number(queue.dead)
     return [
-        Figure(_("Ready"), ready, jobs, urlencode({**named, "state": State.READY.value})),
-        Figure(_("Delayed"), delayed, jobs, urlencode({**named, "state": DELAYED})),
-        Figure(_("Leased"), leased, jobs, urlencode({**named, "state": State.LEASED.value})),
+        Figure(_("Ready"), ready, jobs, urlencode({**named, "state": DUE})),
+        Figure(_("Scheduled or retrying"), delayed, jobs, urlencode({**named, "state": DELAYED})),
+        Figure(_("Running"), leased, jobs, urlencode({**named, "state": Status.RUNNING.value})),
         Figure(_("Dead"), dead, letters, urlencode(named), is_bad=queue.dead > 0),
         Figure(_("Oldest wait"), figures.duration(waiting.seconds)),
     ]

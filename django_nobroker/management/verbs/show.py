@@ -1,4 +1,4 @@
-"""nobroker show: all that is known of a job, and why it is not running."""
+"""nobroker show: the details and history of a job."""
 
 from __future__ import annotations
 
@@ -7,88 +7,66 @@ from argparse import ArgumentParser
 from collections.abc import Iterator
 from typing import Any
 
-from django_nobroker import conf, masks, payloads
 from django_nobroker.clock import Now
-from django_nobroker.exceptions import SerializationError
 from django_nobroker.lines import in_a_line
 from django_nobroker.management.base import Verb, cell, plain
 from django_nobroker.models import Job
-from django_nobroker.reports import events, selection, waiting
-from django_nobroker.reports.waiting import MOST_AHEAD, Obstacle, Why
+from django_nobroker.reports import events, reasons, selection, waiting
+from django_nobroker.reports.facts import Fact, facts
+from django_nobroker.reports.states import status_of
+from django_nobroker.reports.texts import JobTexts
+from django_nobroker.reports.waiting import Obstacle, Why
 
 # Characters of a payload, result or error that are shown; --json has all.
 SHOWN = 4000
-FIELDS = (
-    "task",
-    "job_id",
-    "subject",
-    "priority",
-    "created_at",
-    "available_at",
-    "started_at",
-    "finished_at",
-    "leased_by",
-    "lease_expires_at",
-    "progress",
-    "progress_note",
-)
 TEXTS = ("payload", "result", "error")
-REASONS = {
-    Why.LEASED: "It runs: leased by {who} until {when}.",
-    Why.EXPIRED: "The lease of {who} expired at {when}. A worker will end it; so does "
-    "`nobroker recover`.",
-    Why.UNKNOWN_TASK: "No worker knows its task, since {when}: is the code deployed?",
-    Why.DELAYED: "It is due at {when}.",
-    Why.PAUSED: "Its queue is paused{by}, since {when}: `nobroker resume {queue}`.",
-    Why.NO_WORKER: "No worker that is up serves queue {queue}.",
-    Why.NO_TASKS: "It is a task, which needs Django 6.0.",
-    Why.NO_HANDLER: "Queue {queue} has no HANDLER in the settings: only a worker that was started "
-    "with a function runs its payloads.",
-    Why.BEHIND: "It is behind {ahead} other jobs of its queue.",
-    Why.NEXT: "It is the next of its queue.",
+HINTS = {
+    Why.EXPIRED: " To recover it now, run `nobroker recover`.",
+    Why.PAUSED: " To resume it, run `nobroker resume {queue}`.",
 }
 
 
 class Command(Verb):
     """Find, mask, print."""
 
-    help = "Shows all that is known of a job, what happened to it, and why it is not running."
+    help = "Shows a job's details, its history, and why it is waiting."
 
     def add_options(self, parser: ArgumentParser) -> None:
-        parser.add_argument("id", metavar="ID", help="The id or key of the job.")
-        parser.add_argument("-q", "--queue", help="The queue of the job, if several have this key.")
+        parser.add_argument("id", metavar="ID", help="The job's ID or key.")
+        parser.add_argument("-q", "--queue", help="The queue to look in, if the key is ambiguous.")
         parser.add_argument(
             "--secrets",
             action="store_true",
-            help="Print secrets in payloads and errors. Default: they are masked.",
+            help="Show secrets instead of masking them.",
         )
 
     def run(self, alias: str, options: dict[str, Any]) -> None:
         [pk] = selection.named(alias, [options["id"]], options["queue"])
         job: Any = Job.objects.using(alias).annotate(now=Now()).get(pk=pk)
-        known = described(job, with_secrets=options["secrets"])
+        texts = JobTexts(job, with_secrets=options["secrets"])
+        details = facts(job, texts)
+        known = described(job, texts, details)
         if options["json"]:
             self.stdout.write(json.dumps(known, default=plain))
             return
-        for line in lines(known):
+        for line in lines(known, details):
             self.stdout.write(line)
 
 
-def described(job: Any, *, with_secrets: bool) -> dict[str, Any]:
-    """Return all that is known of a job, without the secrets of its payload."""
-    texts = JobTexts(job, with_secrets=with_secrets)
+def described(job: Any, texts: JobTexts, details: list[Fact]) -> dict[str, Any]:
+    """Return the JSON output for a job."""
     attempts = events.attempts_of(job)
     return {
         "id": job.pk,
-        "queue": job.queue,
         "state": job.state,
-        "attempts": job.attempts,
+        "status": status_of(job, job.now),
         "max_attempts": job.max_attempts,
-        **{name: getattr(job, name) for name in FIELDS},
-        "progress_note": texts.text(job.progress_note),
-        "payload": texts.value(job.payload_text),
+        **{fact.name: fact.value for fact in details},
+        "progress": job.progress,
+        "progress_note": texts.hide(job.progress_note),
+        "payload": texts.payload_value,
         "result": texts.value(job.result),
-        "error": texts.text(job.last_error),
+        "error": texts.hide(job.last_error),
         "why": [reason(job, found) for found in waiting.obstacles(job, job.now)],
         "events": [event._asdict() for event in events.of_job(job, attempts)],
         "failures": [
@@ -96,64 +74,36 @@ def described(job: Any, *, with_secrets: bool) -> dict[str, Any]:
                 "attempt": attempt.number,
                 "at": attempt.ended_at,
                 "worker": attempt.worker,
-                "message": texts.text(attempt.message),
-                "traceback": texts.text(attempt.traceback),
+                "message": attempt.message and texts.hide(attempt.message),
+                "traceback": attempt.traceback and texts.hide(attempt.traceback),
             }
             for attempt in attempts
         ],
     }
 
 
-class JobTexts:
-    """The texts of a job, with the secrets of its payload masked."""
-
-    def __init__(self, job: Job, *, with_secrets: bool) -> None:
-        self._keys = () if with_secrets else conf.current().secret_keys
-        self._words = masks.words_of(job.payload_text, self._keys)
-
-    def value(self, text: str | None) -> Any:
-        """Return the decoded and masked JSON, or the masked text if it is invalid."""
-        if text is None or self._words is None or payloads.is_too_deep(text):
-            return self.text(text)
-        try:
-            return masks.mask(payloads.decode(text), self._keys)
-        except SerializationError:
-            return self.text(text)
-
-    def text(self, text: str | None) -> str | None:
-        """Return the text with the payload's secrets masked."""
-        if not text or not self._keys:
-            return text
-        return masks.MASK if self._words is None else masks.hide(text, self._words)
+def reason(job: Any, obstacle: Obstacle) -> str:
+    """Return why a job is waiting, with the command that resolves it."""
+    hint = HINTS.get(obstacle.why, "").format(queue=job.queue)
+    return reasons.explain(job, obstacle, job.now) + hint
 
 
-def reason(job: Job, found: Obstacle) -> str:
-    """Return what keeps a job from running, as a sentence."""
-    ahead = f"more than {MOST_AHEAD}" if found.ahead > MOST_AHEAD else found.ahead
-    when = cell(found.when) or "an unknown time"
-    by = f" by {found.who}" if found.who else ""
-    return REASONS[found.why].format(
-        who=found.who or "nobody known", when=when, by=by, queue=job.queue, ahead=ahead
-    )
-
-
-def lines(known: dict[str, Any]) -> Iterator[str]:
+def lines(known: dict[str, Any], details: list[Fact]) -> Iterator[str]:
     """Yield the lines of the text output."""
-    yield (
-        f"Job {known['id']} in queue {known['queue']}: {known['state']}, "
-        f"{known['attempts']} of {known['max_attempts']} attempts"
-    )
-    for name in FIELDS:
-        if known[name] not in (None, ""):
-            yield f"  {name.replace('_', ' '):<17} {cell(known[name])}"
+    yield f"Job {known['id']} in queue {known['queue']}: {known['status'].label}"
+    yield from (f"  {in_a_line(text)}" for text in known["why"])
+    yield ""
+    for fact in details:
+        if value := fact.display:
+            yield from block(fact.label, value if isinstance(value, str) else cell(value))
+    percent = "" if known["progress"] is None else f"{known['progress']:.0%}"
+    if progress := f"{percent} {known['progress_note']}".strip():
+        yield from block("Progress", progress)
     for name in TEXTS:
         if known[name] is not None:
             text = known[name] if name == "error" else json.dumps(known[name], ensure_ascii=False)
-            yield from block(name, text)
-    if known["why"]:
-        yield from ("", "Why it is not done")
-        yield from (f"  {in_a_line(text)}" for text in known["why"])
-    yield from ("", "What happened")
+            yield from block(name.capitalize(), text)
+    yield from ("", "History")
     for event in known["events"]:
         more = "  ".join(filter(None, (event["worker"], event["error_class"])))
         yield f"  {cell(event['at'])}  {event['event']:<9}  {in_a_line(more)}".rstrip()
@@ -167,7 +117,7 @@ def block(title: str, text: str | None) -> Iterator[str]:
     """Return a text under its title: on the same line if it has only one."""
     shown = (text or "")[:SHOWN].rstrip("\n").split("\n")
     if len(text or "") > SHOWN:
-        shown.append(f"… {len(text or '') - SHOWN:,} characters more, with --json")
+        shown.append(f"… {len(text or '') - SHOWN:,} more characters; use --json to see them")
     if len(shown) == 1:
         yield f"  {title:<17} {in_a_line(shown[0])}"
         return

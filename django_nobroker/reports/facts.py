@@ -1,0 +1,79 @@
+"""The details of a job, for its admin page and for `nobroker show`.
+
+To show something new in both, yield another `Fact` here. Explanations of why a job is waiting are
+in `reasons`.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from dataclasses import dataclass
+from typing import Any
+
+from django.utils.translation import gettext as _
+
+from .. import conf
+from ..models import Job
+from .failing import PARKED
+from .texts import JobTexts, pretty_json
+
+
+@dataclass(frozen=True, slots=True)
+class Fact:
+    """One detail of a job. Anything that may contain secrets must come from `JobTexts`."""
+
+    # The key and the value in JSON output. The value may also be a datetime.
+    name: str
+    label: str
+    value: Any
+    # What people see instead of `value`; may have several lines. "" hides the fact from them.
+    text: str | None = None
+    # The admin page to link to: a URL name without "admin:nobroker_", then its arguments.
+    page: tuple[Any, ...] = ()
+
+    @property
+    def display(self) -> Any:
+        """The string or datetime that people see; "" if there is nothing to show."""
+        if self.text is not None:
+            return self.text
+        if isinstance(self.value, dict | list):
+            return pretty_json(self.value, is_long=True) if self.value else ""
+        if isinstance(self.value, int | float):
+            return str(self.value)
+        return self.value or ""
+
+
+def facts(job: Job, texts: JobTexts) -> list[Fact]:
+    """Return the details of a job, in display order."""
+    return [*_definition(job, texts), *_execution(job), *_times(job)]
+
+
+def _definition(job: Job, texts: JobTexts) -> Iterator[Fact]:
+    handler = None if job.task else conf.current().options(job.queue).handler
+    yield Fact("queue", _("Queue"), job.queue, page=("queuecontrol_change", job.queue))
+    yield Fact("task", _("Task"), job.task, page=("job_task", job.task))
+    yield Fact("handler", _("Handler"), handler)
+    yield Fact("backend", _("Backend"), job.backend)
+    yield Fact("job_id", _("Key"), job.job_id)
+    yield Fact("subject", _("Subject"), job.subject)
+    yield Fact("priority", _("Priority"), job.priority)
+    yield Fact("metadata", _("Metadata"), texts.metadata)
+
+
+def _execution(job: Job) -> Iterator[Fact]:
+    attempts = _("%(count)s of %(limit)s") % {"count": job.attempts, "limit": job.max_attempts}
+    yield Fact("attempts", _("Attempts"), job.attempts, attempts)
+    yield Fact("snoozes", _("Times snoozed"), job.snoozes, str(job.snoozes or ""))
+    yield Fact("lease_losses", _("Expired leases"), job.lease_losses, str(job.lease_losses or ""))
+    yield Fact("leased_by", _("Worker"), job.leased_by)
+    yield Fact("fence", _("Fencing token"), job.fence)
+
+
+def _times(job: Job) -> Iterator[Fact]:
+    # A blocked job has a placeholder date, which it keeps if it is cancelled.
+    has_due_time = job.available_at < PARKED
+    yield Fact("created_at", _("Created at"), job.created_at)
+    yield Fact("available_at", _("Due at"), job.available_at if has_due_time else None)
+    yield Fact("started_at", _("Started at"), job.started_at)
+    yield Fact("finished_at", _("Finished at"), job.finished_at)
+    yield Fact("lease_expires_at", _("Lease expires at"), job.lease_expires_at)

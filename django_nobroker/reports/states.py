@@ -1,0 +1,84 @@
+"""The job states that people see, and the state filters of the admin and the commands.
+
+The stored state `ready` is shown as Ready, Scheduled, Retrying or Blocked, and `leased` as Running.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from datetime import datetime
+
+from django.db.models import Q, TextChoices
+from django.utils.translation import gettext_lazy as _
+
+from ..clock import Now
+from ..indexes import WrittenOut
+from ..models import SETTLED, Job, State
+from .failing import HAS_FAILED, PARKED, Match, failing
+
+
+class Status(TextChoices):
+    """The state of a job as people see it."""
+
+    READY = "ready", _("Ready")
+    SCHEDULED = "scheduled", _("Scheduled")
+    RETRYING = "retrying", _("Retrying")
+    BLOCKED = "blocked", _("Blocked")
+    RUNNING = "running", _("Running")
+    DONE = "done", _("Done")
+    DEAD = "dead", _("Dead")
+    CANCELLED = "cancelled", _("Cancelled")
+
+
+DUE = "due"
+DELAYED = "delayed"
+FAILING = "failing"
+# One filter per status. The one for Ready is `due`, because `ready` selects the stored state.
+STATUS_FILTERS = {DUE if each == Status.READY else each.value: each.label for each in Status}
+FILTERS = {
+    **STATUS_FILTERS,
+    State.READY.value: _("All waiting jobs"),
+    State.LEASED.value: Status.RUNNING.label,
+    DELAYED: _("Scheduled or retrying"),
+    FAILING: Status.RETRYING.label,
+}
+# The columns that `status_of` reads.
+STATUS_COLUMNS = ("state", "available_at", "attempts", "unknown_since")
+
+
+def status_of(job: Job, now: datetime) -> Status:
+    """Return the status of a job. `now` is the database's current time."""
+    if job.state != State.READY:
+        return of_state(job.state)
+    if job.available_at >= PARKED:
+        return Status.BLOCKED
+    if job.attempts or job.unknown_since:
+        return Status.RETRYING
+    return Status.SCHEDULED if job.available_at > now else Status.READY
+
+
+def of_state(state: str) -> Status:
+    """Return the closest status when only the stored state is known."""
+    return Status.RUNNING if state == State.LEASED else Status(state)
+
+
+def matching(alias: str, name: str, scan_limit: int | None = None) -> Match:
+    """Return the condition for one of FILTERS. `scan_limit` bounds the search for retries."""
+    if name in (FAILING, Status.RETRYING):
+        return failing(alias, scan_limit, needs_error_class=name == FAILING)
+    delayed = Q(available_at__gt=Now(), available_at__lt=PARKED)
+    waiting = {
+        DUE: Q(available_at__lte=Now()),
+        DELAYED: delayed,
+        Status.SCHEDULED: delayed & ~HAS_FAILED,
+        Status.BLOCKED: Q(available_at__gte=PARKED),
+    }
+    if name in waiting:
+        return Match(stored_as([State.READY]) & waiting[name])
+    return Match(stored_as([State.LEASED if name == Status.RUNNING else State(name)]))
+
+
+def stored_as(states: Sequence[str]) -> Q:
+    """Return the condition for stored states, in a form that can use the partial indexes."""
+    condition = Q(WrittenOut("state", tuple(states)))
+    return Q(WrittenOut("state", SETTLED)) & condition if set(states) <= set(SETTLED) else condition

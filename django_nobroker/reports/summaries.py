@@ -1,0 +1,69 @@
+"""One-line summaries of jobs for lists: status, arguments, error message and progress.
+
+Large payloads are never fetched. Masking needs the payload, so the error message and progress note
+of such a job are shown only to readers who may see secrets.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import Any, NamedTuple
+
+from django.db.models import Case, F, When
+from django.db.models.functions import Substr
+from django.db.models.lookups import LessThanOrEqual
+from django.utils.translation import gettext as _
+
+from .. import sql
+from ..clock import Now
+from ..fields import RawTextField
+from .states import Status, status_of
+from .texts import JobTexts
+
+# The largest payload that is fetched, in bytes, and the most characters fetched of an error.
+MAX_FETCHED = 16 * 1024
+MAX_LINE = 150
+
+
+class Summary(NamedTuple):
+    """What a list shows about a job in addition to its columns."""
+
+    status: Status
+    arguments: str
+    error_message: str = ""
+    progress_note: str = ""
+
+
+def summarized(jobs: Any, *, with_secrets: bool = False) -> Iterator[Any]:
+    """Yield the jobs of a queryset with the attributes `summary` and `now`."""
+    is_small = LessThanOrEqual(sql.Bytes("payload_text"), MAX_FETCHED)
+    rows = jobs.defer("payload_text", "last_error", "result").annotate(
+        now=Now(),
+        small_payload=Case(When(is_small, then=F("payload_text")), output_field=RawTextField()),
+        error_start=Substr("last_error", 1, MAX_FETCHED, output_field=RawTextField()),
+    )
+    for job in rows.iterator():
+        job.summary = _summary(job, with_secrets=with_secrets)
+        yield job
+
+
+def _summary(job: Any, *, with_secrets: bool) -> Summary:
+    is_large = job.small_payload is None
+    if not is_large:
+        job.payload_text = job.small_payload
+    texts = JobTexts(job, with_secrets=with_secrets)
+    arguments = _("(large payload)") if is_large else _first_line(texts.arguments)
+    status = status_of(job, job.now)
+    if is_large and not with_secrets:
+        return Summary(status, arguments)
+    error = job.error_start or ""
+    error = texts.text(error, is_cut=len(error) >= MAX_FETCHED)
+    # Lists show the class separately.
+    name = job.error_class.rpartition(".")[2]
+    message = "" if error == name else _first_line(error.removeprefix(f"{name}: "))
+    return Summary(status, arguments, message, texts.text(job.progress_note))
+
+
+def _first_line(text: str) -> str:
+    line = text.strip().partition("\n")[0]
+    return line if len(line) <= MAX_LINE else f"{line[:MAX_LINE]}…"
