@@ -23,6 +23,7 @@ if TYPE_CHECKING:
     from .queue import Queue
     from .reports.stats import QueueStats
     from .transitions import CompactionResult
+    from .waiting import async_wait, wait
     from .worker import Worker, WorkerStats
 
 __version__ = "0.1.0"
@@ -43,7 +44,9 @@ _HOMES = {
     "Snooze": "outcomes",
     "Worker": "worker",
     "WorkerStats": "worker",
+    "async_wait": "waiting",
     "policy": "policies",
+    "wait": "waiting",
 }
 
 __all__ = [
@@ -62,7 +65,9 @@ __all__ = [
     "Snooze",
     "Worker",
     "WorkerStats",
+    "async_wait",
     "policy",
+    "wait",
 ]
 
 

@@ -22,6 +22,7 @@ class NobrokerConfig(AppConfig):
         from . import backend, checks
         from .middleware.chain import check_middleware
         from .sql import checks as database_checks
+        from .tasks.checks import check_policies
         from .tasks.periodic import check_periodic
 
         django_checks.register(checks.check_settings)
@@ -29,6 +30,7 @@ class NobrokerConfig(AppConfig):
         django_checks.register(checks.check_router)
         django_checks.register(check_middleware)
         django_checks.register(check_periodic)
+        django_checks.register(check_policies)
         django_checks.register(backend.check_django)
         django_checks.register(database_checks.check_databases, django_checks.Tags.database)
         post_migrate.connect(write_format, sender=self, dispatch_uid="nobroker.format")

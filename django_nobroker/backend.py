@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Iterable, Mapping, Sequence
+from functools import partial
 from typing import TYPE_CHECKING, Any
 
 from asgiref.sync import sync_to_async
@@ -18,7 +19,7 @@ from django.db.models import Exists, OuterRef
 
 from . import conf
 from .exceptions import QueueError
-from .tasks import INSTALL_BACKPORT, SUPPORTED, calls, forwarding, why_unfindable
+from .tasks import INSTALL_BACKPORT, SUPPORTED, calls, forwarding, typed, why_unfindable
 from .tasks.signals import is_logged, is_received
 from .tasks.signatures import check_arguments
 
@@ -77,11 +78,6 @@ class NobrokerBackend(BaseTaskBackend):
         self.given_queues = params.get("QUEUES")
         options: Any = self.options
         self.forward_to = options.get("FORWARD_TO") if isinstance(options, Mapping) else None
-        # The last task that was found valid.
-        self._valid: Task[..., Any] | None = None
-        # The last terms, with the task and the settings that they are from: most tasks are enqueued
-        # many times.
-        self._last_terms: tuple[Any, conf.Settings, Terms] | None = None
 
     @property
     def database(self) -> str:
@@ -93,9 +89,6 @@ class NobrokerBackend(BaseTaskBackend):
 
     def validate_task(self, task: Task[..., Any]) -> None:
         """Raise InvalidTask for a task that cannot be a job."""
-        if task is self._valid:
-            # Neither it nor this backend can have changed.
-            return
         super().validate_task(task)
         try:
             conf.checked_queue_name(task.queue_name)
@@ -103,9 +96,8 @@ class NobrokerBackend(BaseTaskBackend):
             raise InvalidTask(str(error)) from None
         if len(task.module_path) > 255:
             raise InvalidTask(f"{task.module_path:.80}… is too long: at most 255 characters.")
-        if target := self._target(task):
+        if target := forwarding.target(task, self.alias, self.forward_to):
             forwarding.check_task(task, target)
-        self._valid = task
 
     def enqueue(
         self, task: Task[..., Any], args: Sequence[Any], kwargs: Mapping[str, Any]
@@ -123,18 +115,39 @@ class NobrokerBackend(BaseTaskBackend):
 
         Raises what enqueue() raises.
         """
-        # Absolute, as in _write(): Python resolves a relative import again at each call.
-        from django_nobroker.tasks.results import enqueued
+        return self._enqueue(task, *self._prepare(task, arguments))
+
+    def enqueue_on_commit(
+        self, task: Task[..., Any], args: Sequence[Any], kwargs: Mapping[str, Any]
+    ) -> None:
+        """Raise now what enqueue() raises, and write the job when COMMIT_DATABASE commits."""
+        from .transitions.enqueue import on_commit
+
+        made, terms = self._prepare(task, [(args, kwargs)])
+        on_commit(partial(self._enqueue, task, made), terms)
+
+    def _prepare(
+        self, task: Task[..., Any], arguments: Iterable[Arguments]
+    ) -> tuple[list[calls.Call], Terms]:
+        """Validate a task and serialize its calls."""
+        # Absolute: Python resolves a relative import again at each call.
+        from django_nobroker.transitions.enqueue import task_terms
 
         self._refuse_foreign(task)
         self.validate_task(task)
+        if reason := why_unfindable(task):
+            raise InvalidTask(reason)
         made = []
         for given in arguments:
-            args, kwargs = _pair(given)
-            call = calls.encoded(args, kwargs, task.run_after)
+            call = calls.encoded(*typed.dump(task, *_pair(given)), task.run_after)
             check_arguments(task, call.args, call.kwargs)
             made.append(call)
-        jobs = self._write(task, made)
+        return made, task_terms(task)
+
+    def _enqueue(self, task: Task[..., Any], made: list[calls.Call], terms: Terms) -> list[Result]:
+        from django_nobroker.tasks.results import enqueued
+
+        jobs = self._write(task, made, terms)
         found = [enqueued(job, task, made[index], self.alias) for index, job in enumerate(jobs)]
         if is_received(task_enqueued) or is_logged(task_enqueued, logging.DEBUG):
             for job, result in zip(jobs, found, strict=True):
@@ -201,10 +214,6 @@ class NobrokerBackend(BaseTaskBackend):
             )
         ]
 
-    def _target(self, task: Task[..., Any]) -> str | None:
-        """Return the backend that workers hand a task to, or None if they run it."""
-        return forwarding.target(task, self.alias, self.forward_to)
-
     def _refuse_foreign(self, task: Any) -> None:
         if not isinstance(task, Task):
             raise InvalidTask(f"{task!r:.200} is not a task: put Django's @task on the function.")
@@ -215,10 +224,9 @@ class NobrokerBackend(BaseTaskBackend):
                 f"backend with task.using(backend={self.alias!r})."
             )
 
-    def _write(self, task: Task[..., Any], made: Sequence[calls.Call]) -> list[Job]:
+    def _write(self, task: Task[..., Any], made: Sequence[calls.Call], terms: Terms) -> list[Job]:
         from django_nobroker.transitions.enqueue import enqueue_with_times
 
-        terms = self._terms(task)
         if terms.job_id is not None:
             if len(made) > 1:
                 raise QueueError(
@@ -249,29 +257,6 @@ class NobrokerBackend(BaseTaskBackend):
                 f"runs {job.task or 'a payload'}: choose a job_id that begins with the task's name."
             )
         return job
-
-    def _terms(self, task: Task[..., Any]) -> Terms:
-        current, last = conf.current(), self._last_terms
-        if last is not None and last[0] is task and last[1] is current:
-            return last[2]
-        from .transitions.enqueue import Terms
-
-        if reason := why_unfindable(task):
-            raise InvalidTask(reason)
-        own = forwarding.attempts(task, self._target(task))
-        terms = Terms(
-            queue=task.queue_name,
-            task=task.module_path,
-            backend=self.alias,
-            priority=task.priority,
-            run_after=task.run_after,
-            max_attempts=own or current.options(task.queue_name).max_attempts,
-            # A Task that was made for another backend has neither.
-            job_id=getattr(task, "job_id", None),
-            subject=getattr(task, "subject", None),
-        )
-        self._last_terms = (task, current, terms)
-        return terms
 
     def _job(self, result_id: Any) -> Any:
         """Return the job that a result id names: this backend's, in the one way it is written.

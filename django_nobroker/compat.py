@@ -5,10 +5,16 @@ Each function has a test that fails when the API changes, and a fallback that wo
 
 from __future__ import annotations
 
-from typing import Any
+import logging
+from dataclasses import fields
+from types import FunctionType, MethodType
+from typing import Any, TypeVar
 
 from django.db.backends.base.base import BaseDatabaseWrapper
 from django.db.models import QuerySet
+from django.dispatch import Signal
+
+T = TypeVar("T")
 
 
 def atomic_depth(connection: BaseDatabaseWrapper) -> int:
@@ -27,6 +33,13 @@ def in_atomic_block(connection: BaseDatabaseWrapper) -> bool:
     return bool(blocks) and not _is_from_test_case(blocks[-1])
 
 
+def in_transaction(connection: BaseDatabaseWrapper) -> bool:
+    """Return whether `in_atomic_block` is true or autocommit was turned off by hand."""
+    return in_atomic_block(connection) or not (
+        connection.in_atomic_block or connection.get_autocommit()
+    )
+
+
 def _atomic_blocks(connection: BaseDatabaseWrapper) -> list[Any]:
     return getattr(connection, "atomic_blocks", [None] if connection.in_atomic_block else [])
 
@@ -41,3 +54,37 @@ def raw_delete(rows: QuerySet[Any]) -> int:
         # It returns None if no row can match.
         return delete(rows.db) or 0
     return rows.delete()[1].get(rows.model._meta.label, 0)
+
+
+def receiver_ids(signal: Signal) -> list[object]:
+    """Return the id() of each function that receives a signal, and other values for the rest."""
+    try:
+        return [entry[0][0] for entry in signal.receivers]
+    except (AttributeError, LookupError, TypeError):
+        return [None]
+
+
+def is_patched(logger: logging.Logger) -> bool:
+    """Return whether an error tracker or monitoring agent intercepts the records of a logger."""
+    for name in ("callHandlers", "handle"):
+        method = getattr(logger, name, None)
+        # By type(): a proxy, as made by wrapt, has the attributes and __class__ of the original.
+        function = method.__func__ if type(method) is MethodType else None
+        if type(function) is not FunctionType or function.__globals__ is not vars(logging):
+            return True
+    return False
+
+
+def update_result(result: Any, **values: Any) -> None:
+    """Set fields of a frozen TaskResult, or its `return_value`, as Django's own backends do."""
+    for name, value in values.items():
+        is_private = name == "return_value" and hasattr(result, "_return_value")
+        object.__setattr__(result, "_return_value" if is_private else name, value)
+
+
+def unvalidated_task(kind: type[T], **values: Any) -> T:
+    """Return a Task with these fields, without the validation by its backend."""
+    task = object.__new__(kind)
+    for field in fields(kind):  # type: ignore[arg-type]
+        object.__setattr__(task, field.name, values.get(field.name, field.default))
+    return task

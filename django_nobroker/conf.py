@@ -15,14 +15,14 @@ from django.conf import settings
 from django.core.exceptions import ImproperlyConfigured
 from django.core.signals import setting_changed
 
-from .arguments import seconds_of, whole_number
+from .arguments import QUEUE_NAME, seconds_of, whole_number
 from .backoff import BackoffPolicy, checked_backoff
 from .exceptions import QueueError
 from .masks import SECRET_KEYS, plain_key
-from .policies import MOST_ATTEMPTS, checked_limit
+from .paths import find_function
+from .policies import MOST_ATTEMPTS, Policy, checked_limit, policy_of
 
 TOKEN = re.compile(r"[!-~]+\Z")
-QUEUE_NAME = re.compile(r"[A-Za-z0-9_.-]{1,128}\Z")
 ENVIRONMENT_NAME = re.compile(r"[A-Za-z0-9_.-]{1,36}\Z")
 
 
@@ -42,12 +42,22 @@ class QueueOptions:
     # Of one attempt; None: no limit.
     timeout: float | None = None
 
+    def handler_policy(self) -> Policy:
+        """Import HANDLER and return its policy, or the default if it cannot be imported."""
+        try:
+            return policy_of(self.handler and find_function(self.handler))
+        except (Exception, SystemExit):
+            # Workers and system checks report that.
+            return Policy()
+
 
 @dataclass(frozen=True, slots=True)
 class Settings:
     """The options of the project."""
 
     database: str | None = None
+    # The alias whose transaction enqueue_on_commit() follows.
+    commit_database: str = "default"
     # Where this process runs, such as production; see `formats`.
     environment: str | None = None
     notify: bool = True
@@ -140,6 +150,7 @@ def _parsed() -> tuple[Settings, list[Problem]]:
     known = [
         *_OPTIONS,
         "DATABASE",
+        "COMMIT_DATABASE",
         "ENVIRONMENT",
         "NOTIFY",
         "MIDDLEWARE",
@@ -151,7 +162,8 @@ def _parsed() -> tuple[Settings, list[Problem]]:
     found.extend(_unknown("NOBROKER", key, known) for key in raw if key not in known)
     return (
         Settings(
-            database=_database(raw.get("DATABASE"), found),
+            database=_database(raw, "DATABASE", found),
+            commit_database=_database(raw, "COMMIT_DATABASE", found) or "default",
             environment=_environment(raw.get("ENVIRONMENT"), found),
             notify=_notify(raw.get("NOTIFY", True), found),
             middleware=_middleware(raw.get("MIDDLEWARE", ()), found),
@@ -214,11 +226,12 @@ def _unknown(where: str, key: object, known: list[str]) -> Problem:
     return Problem("nobroker.E002", f"{where} has no key {key!r}; it takes {', '.join(known)}.")
 
 
-def _database(value: Any, found: list[Problem]) -> str | None:
+def _database(raw: Mapping[str, Any], key: str, found: list[Problem]) -> str | None:
+    value = raw.get(key)
     if value is None or (isinstance(value, str) and value in settings.DATABASES):
         return value
     found.append(
-        Problem("nobroker.E006", f"NOBROKER['DATABASE'] is {value!r}, which is not in DATABASES.")
+        Problem("nobroker.E006", f"NOBROKER[{key!r}] is {value!r}, which is not in DATABASES.")
     )
     return None
 

@@ -32,6 +32,10 @@ class JobTimeout(NobrokerError, TimeoutError):
     """An attempt took longer than its time limit; the traceback shows where the handler was."""
 
 
+class JobExpired(NobrokerError):
+    """Recorded on a job that was cancelled because it had not started by its `expires`."""
+
+
 class Standstill(NobrokerError):
     """A part of the worker made no progress for minutes, so the worker ended."""
 

@@ -83,7 +83,14 @@ class Leaser:
         jobs: list[Job] = []
 
         def lease(lane: Lane, wanted: int) -> list[Job]:
-            claim = sql.Claim(lane, wanted, holder, seconds, tasks=self.leases_tasks)
+            claim = sql.Claim(
+                lane,
+                wanted,
+                holder,
+                seconds,
+                tasks=self.leases_tasks,
+                policy=options.handler_policy(),
+            )
             return transitions.lease(alias, claim)
 
         # The caller may run its jobs together, so one from a solo lane must come alone.

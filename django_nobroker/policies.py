@@ -1,4 +1,4 @@
-"""@policy: how the failures of a handler or a task are treated.
+"""@policy: how the jobs of a handler or a task are run, and what follows their failure.
 
 The policy is an attribute of the plain function, so it works on every version of Django and with
 any backend.
@@ -8,17 +8,25 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from dataclasses import dataclass
-from datetime import timedelta
-from typing import Any, TypeVar
+from datetime import datetime, timedelta
+from typing import TYPE_CHECKING, Any, TypeVar
 
-from .arguments import seconds_of, whole_number
+from .arguments import QUEUE_NAME, Expires, checked_expires, seconds_of, whole_number
 from .backoff import BackoffPolicy, checked_backoff
 from .exceptions import QueueError
 
+if TYPE_CHECKING:
+    from .tasks.framework import Task
+
 MOST_ATTEMPTS = 32_767
 ATTRIBUTE = "nobroker_policy"
+# The key of `Policy.hook` in a job's system metadata.
+ON_DEAD = "on_dead"
 Exceptions = type[BaseException] | tuple[type[BaseException], ...]
 Handler = TypeVar("Handler", bound=Callable[..., Any])
+
+# The names of the modules that use @policy, for the system checks.
+modules: set[str] = set()
 
 
 class _Misplaced(QueueError, TypeError):
@@ -39,6 +47,21 @@ class Policy:
     timeout: float | None = None
     # The alias in TASKS of the backend that a task is handed to, instead of running here.
     forward_to: str | None = None
+    # The task, or the name of the queue, that gets the id of each dead job.
+    on_dead: Task[..., Any] | str | None = None
+    # Whether a task's arguments are converted according to their annotations.
+    typed: bool = False
+    # When a job that has not started is cancelled: seconds after its enqueue, or a time.
+    expires: float | datetime | None = None
+
+    @property
+    def hook(self) -> dict[str, Any] | None:
+        """`on_dead` as a job's row stores it."""
+        if (target := self.on_dead) is None:
+            return None
+        if isinstance(target, str):
+            return {"queue": target}
+        return {"task": target.module_path, "queue": target.queue_name, "priority": target.priority}
 
     def retries(self, error: BaseException) -> bool:
         """Return whether another attempt may help; `dead_on` beats `retry_on`."""
@@ -59,6 +82,9 @@ def policy(
     dead_on: Exceptions = (),
     timeout: float | timedelta | None = None,
     forward_to: str | None = None,
+    on_dead: Task[..., Any] | str | None = None,
+    typed: bool = False,
+    expires: Expires | None = None,
 ) -> Callable[[Handler], Handler]:
     """Attach a policy to a handler or, below `@task`, to a task's function.
 
@@ -70,18 +96,23 @@ def policy(
     one transaction. An attempt that takes longer than `timeout` seconds fails with JobTimeout.
     `forward_to` is for tasks only: workers hand them to that backend of TASKS.
 
+    `on_dead` is a task or the name of a queue, which gets one job with the id of each job that
+    dies. With `typed`, a task takes the UUIDs, times, decimals and enums that its annotations name.
+    A job that has not started by `expires`, a duration or a datetime, is cancelled.
+
     Raises TypeError above `@task`, and QueueError for values out of range.
     """
-    if not isinstance(atomic, bool):
-        raise QueueError(f"atomic must be True or False, not {atomic!r:.80}.")
     chosen = Policy(
         max_attempts=checked_attempts(max_attempts),
         backoff=None if backoff is None else checked_backoff(backoff, "backoff"),
-        atomic=atomic,
+        atomic=_checked_flag(atomic, "atomic"),
         retry_on=_checked_exceptions(retry_on, "retry_on"),
         dead_on=_checked_exceptions(dead_on, "dead_on"),
         timeout=checked_limit(timeout, "timeout"),
         forward_to=_checked_alias(forward_to),
+        on_dead=_checked_hook(on_dead),
+        typed=_checked_flag(typed, "typed"),
+        expires=checked_expires(expires),
     )
 
     def attach(function: Handler) -> Handler:
@@ -91,6 +122,7 @@ def policy(
                 "@task() on the first line, @policy(...) on the second."
             )
         setattr(function, ATTRIBUTE, chosen)
+        modules.add(getattr(function, "__module__", ""))
         return function
 
     return attach
@@ -110,6 +142,20 @@ def checked_attempts(value: Any, name: str = "max_attempts") -> int | None:
 def checked_limit(value: Any, name: str) -> float | None:
     """Return a time limit in seconds, or None; raise QueueError for less than 0.1 seconds."""
     return None if value is None else seconds_of(value, name, at_least=0.1)
+
+
+def _checked_flag(value: Any, name: str) -> bool:
+    if not isinstance(value, bool):
+        raise QueueError(f"{name} must be True or False, not {value!r:.80}.")
+    return value
+
+
+def _checked_hook(value: Any) -> Any:
+    is_queue = isinstance(value, str) and QUEUE_NAME.match(value)
+    if value is None or is_queue or hasattr(value, "module_path"):
+        return value
+    advice = " Put @task on the function." if callable(value) else ""
+    raise QueueError(f"on_dead must be a task or the name of a queue, not {value!r:.80}.{advice}")
 
 
 def _checked_alias(value: Any) -> str | None:

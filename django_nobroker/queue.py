@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 from dataclasses import replace
 from datetime import datetime, timedelta
+from functools import partial
 from typing import Any, Self
 
 from asgiref.sync import sync_to_async
@@ -16,18 +17,19 @@ from django.core.exceptions import SynchronousOnlyOperation
 from django.db import connections, models
 
 from . import conf, sql, transitions
-from .arguments import seconds_of, whole_number
+from .arguments import Expires, seconds_of, whole_number
 from .backoff import BackoffPolicy, checked_backoff, wait_after
 from .exceptions import JobNotFound, QueueError
 from .failures import Failure, clean
 from .leasing import Leaser, process_name
 from .models import Job, JobQuerySet, State
 from .models.keys import checked_key
+from .payloads import encode
 from .policies import checked_attempts
 from .reports import stats
 from .reports.stats import QueueStats
 from .transitions import CompactionResult, settle
-from .transitions.enqueue import Terms, terms_of
+from .transitions.enqueue import Terms, on_commit, terms_of
 
 Seconds = float | timedelta
 
@@ -95,6 +97,7 @@ class Queue:
         priority: int = 0,
         delay: Seconds = 0.0,
         run_after: datetime | None = None,
+        expires: Expires | None = None,
         max_attempts: int | None = None,
         job_id: str | None = None,
         subject: str | models.Model | None = None,
@@ -102,12 +105,14 @@ class Queue:
         """Write a job in the current transaction: it exists if and when that commits.
 
         If this queue has a job with the same `job_id`, in any state, that is returned instead, with
-        `created` False. Raises SerializationError or QueueError before it writes anything.
+        `created` False. If the job has not started by `expires`, a duration or a datetime, it is
+        cancelled. Raises SerializationError or QueueError before it writes anything.
         """
         terms = self._terms(
             priority=priority,
             delay=delay,
             run_after=run_after,
+            expires=expires,
             max_attempts=max_attempts,
             job_id=checked_key(job_id, "job_id"),
             subject=subject,
@@ -124,6 +129,7 @@ class Queue:
         priority: int = 0,
         delay: Seconds = 0.0,
         run_after: datetime | None = None,
+        expires: Expires | None = None,
         max_attempts: int | None = None,
         subject: str | models.Model | None = None,
     ) -> list[Job]:
@@ -132,6 +138,7 @@ class Queue:
             priority=priority,
             delay=delay,
             run_after=run_after,
+            expires=expires,
             max_attempts=max_attempts,
             subject=subject,
         )
@@ -140,8 +147,39 @@ class Queue:
         except SynchronousOnlyOperation as error:
             raise would_block("aenqueue_many") from error
 
+    def enqueue_on_commit(
+        self,
+        payload: Any,
+        *,
+        priority: int = 0,
+        delay: Seconds = 0.0,
+        run_after: datetime | None = None,
+        expires: Expires | None = None,
+        max_attempts: int | None = None,
+        job_id: str | None = None,
+        subject: str | models.Model | None = None,
+    ) -> None:
+        """Raise now what enqueue() raises, and write the job when COMMIT_DATABASE commits.
+
+        For jobs in a separate database. Outside a transaction the job is written at once.
+        """
+        terms = self._terms(
+            priority=priority,
+            delay=delay,
+            run_after=run_after,
+            expires=expires,
+            max_attempts=max_attempts,
+            job_id=checked_key(job_id, "job_id"),
+            subject=subject,
+        )
+        try:
+            on_commit(partial(transitions.enqueue_text, self.alias, encode(payload)), terms)
+        except SynchronousOnlyOperation as error:
+            raise would_block("aenqueue_on_commit") from error
+
     aenqueue = sync_to_async(enqueue)
     aenqueue_many = sync_to_async(enqueue_many)
+    aenqueue_on_commit = sync_to_async(enqueue_on_commit)
 
     def _terms(self, *, max_attempts: int | None, **given: Any) -> Terms:
         attempts = self.options.max_attempts if max_attempts is None else max_attempts

@@ -8,17 +8,24 @@ from __future__ import annotations
 import itertools
 from collections.abc import Sequence
 from contextvars import ContextVar
+from dataclasses import replace
 from datetime import UTC, datetime
+from functools import partial
 from traceback import format_exception
 from typing import TYPE_CHECKING, Any
 
 from django.utils import timezone
 
-from . import sql
+from . import compat, sql
+from .arguments import checked_expires
 from .backend import NobrokerBackend
 from .models import Job, State
+from .policies import policy_of
 from .queue import Queue
-from .tasks import SUPPORTED, calls
+from .tasks import SUPPORTED, calls, typed
+from .transitions.enqueue import Terms
+from .transitions.moves import EXPIRED
+from .transitions.on_dead import DEAD_JOB
 from .worker import Worker, WorkerOptions, WorkerStats
 
 if TYPE_CHECKING:
@@ -88,6 +95,9 @@ class JobAssertions:
         `payload` is that of a queue's jobs; `args` and `kwargs` are those of a task's.
         """
         found = enqueued(task_or_queue, using=using)
+        if hasattr(task_or_queue, "module_path"):
+            stored = typed.dump(task_or_queue, args or [], kwargs or {})
+            args, kwargs = args and stored[0], kwargs and stored[1]
         wanted = [job for job in found if _fits(job, payload, args, kwargs)]
         if len(wanted) != count if count is not None else not wanted:
             shown = "\n".join(f"  {job}: {job.payload_text:.200}" for job in found) or "  none"
@@ -112,7 +122,7 @@ SHOWN = ("queue", "priority", "max_attempts", "job_id", "subject")
 
 
 class ImmediateBackend(NobrokerBackend):
-    """Runs each task where it is enqueued, once, and writes nothing.
+    """Runs each task where it is enqueued, once, and writes no job for it.
 
     Arguments and results go through the same JSON as the real backend's, and the same are
     refused. `run_after` is not waited for, and what fails is not tried again. What a running task
@@ -125,18 +135,9 @@ class ImmediateBackend(NobrokerBackend):
         self._jobs: dict[str, Job] = {}
         self._ids = itertools.count(1)
 
-    def _write(self, task: Task[..., Any], made: Sequence[calls.Call]) -> list[Job]:
-        from .transitions.enqueue import Terms
-
+    def _write(self, task: Task[..., Any], made: Sequence[calls.Call], terms: Terms) -> list[Job]:
         texts = [call.text for call in made]
-        new = Terms(
-            queue=task.queue_name,
-            max_attempts=1,
-            priority=task.priority,
-            run_after=task.run_after,
-            job_id=getattr(task, "job_id", None),
-            subject=getattr(task, "subject", None),
-        ).new
+        new = replace(terms, max_attempts=1).new
         now = datetime.now(UTC)
         jobs = [
             Job(
@@ -156,9 +157,9 @@ class ImmediateBackend(NobrokerBackend):
         self._jobs.update((str(job.id), job) for job in jobs)
         return jobs
 
-    def enqueue_many(self, task: Task[..., Any], arguments: Any) -> list[Any]:
-        """Run the task once for each pair of args and kwargs; return the results, finished."""
-        found = super().enqueue_many(task, arguments)
+    def _enqueue(self, task: Task[..., Any], made: list[calls.Call], terms: Terms) -> list[Any]:
+        """Run the task once for each call; return the results, finished."""
+        found = super()._enqueue(task, made, terms)
         is_later = task.run_after is not None and task.run_after > timezone.now()
         for result in found:
             self._results[result.id] = result
@@ -166,7 +167,7 @@ class ImmediateBackend(NobrokerBackend):
                 continue
             before = _in_task.set(True)
             try:
-                self._run(result)
+                self._run_unless_expired(result, terms)
             finally:
                 _in_task.reset(before)
         return found
@@ -179,14 +180,32 @@ class ImmediateBackend(NobrokerBackend):
             raise TaskResultDoesNotExist(result_id)
         return self._results[result_id]
 
+    def _run_unless_expired(self, result: Any, terms: Terms) -> None:
+        from .tasks.framework import TaskError, TaskResultStatus
+
+        expires = checked_expires(terms.expires)
+        if expires == 0 or (isinstance(expires, datetime) and expires <= datetime.now(UTC)):
+            path, text = str(EXPIRED["error_class"]), f"{EXPIRED['last_error']}\n"
+            result.errors.append(TaskError(exception_class_path=path, traceback=text))
+            compat.update_result(result, status=TaskResultStatus.FAILED, finished_at=timezone.now())
+            return
+        self._run(result)
+        if result.errors and DEAD_JOB not in (terms.system_metadata or {}):
+            self._on_dead(policy_of(result.task.func).on_dead, int(result.id))
+
+    def _on_dead(self, hook: Task[..., Any] | str | None, dead_id: int) -> None:
+        if isinstance(hook, str):
+            Queue(hook, using=self.database).enqueue({"id": dead_id})
+        elif hook is not None:
+            hook = hook.using(backend=self.alias)
+            made, terms = self._prepare(hook, [([dead_id], {})])
+            self._enqueue(hook, made, replace(terms, system_metadata={DEAD_JOB: dead_id}))
+
     def _run(self, result: Any) -> None:
         from .tasks import results
         from .tasks.framework import TaskError, TaskResultStatus, task_finished, task_started
 
-        def put(**values: Any) -> None:
-            for name, value in values.items():
-                object.__setattr__(result, name, value)
-
+        put = partial(compat.update_result, result)
         now = timezone.now()
         put(status=TaskResultStatus.RUNNING, started_at=now, last_attempted_at=now)
         result.worker_ids.append("immediate")
@@ -196,8 +215,9 @@ class ImmediateBackend(NobrokerBackend):
         if task.takes_context:
             context.append(results.JobContext(task_result=result, job=self._jobs[result.id]))
         try:
-            value = task.call(*context, *result.args, **result.kwargs)
-            put(_return_value=calls.read_result(calls.stored_result(value)))
+            args, kwargs = typed.load(task, result.args, result.kwargs)
+            value = task.call(*context, *args, **kwargs)
+            put(return_value=calls.read_result(calls.stored_result(value)))
         except KeyboardInterrupt:
             raise
         except BaseException as error:

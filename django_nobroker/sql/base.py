@@ -7,6 +7,7 @@ its fence still is what the caller saw, and the return value says which jobs wer
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Sequence
+from contextlib import AbstractContextManager
 from dataclasses import dataclass, field
 from datetime import datetime
 from operator import itemgetter
@@ -230,6 +231,10 @@ class Dialect:
     def with_ids(self, jobs: JobQuerySet, ids: Sequence[int]) -> JobQuerySet:
         """Return those of the jobs with these ids."""
         return jobs.filter(pk__in=ids)
+
+    def read_committed(self, connection: Any) -> AbstractContextManager[None]:
+        """Return a transaction in which jobs can be leased."""
+        return transaction.atomic(using=connection.alias)
 
     def change_locked(
         self, jobs: JobQuerySet, ids: Sequence[int], change: Change, *, skip_locked: bool = False

@@ -11,6 +11,8 @@ from functools import lru_cache
 from operator import itemgetter
 from typing import Any, TypeVar
 
+from django.db.models import Expression
+
 from ..fields import LATE, UTCDateTimeField
 from ..models import Job
 from .base import Dialect, NewJobs, RowInsert
@@ -111,6 +113,12 @@ def parts(
         yield part
 
 
+def known_columns(new: NewJobs) -> dict[str, Any]:
+    """Return the columns of new jobs, except those that the database computes."""
+    columns = DEFAULTS | new.columns
+    return {name: value for name, value in columns.items() if not isinstance(value, Expression)}
+
+
 class BatchDialect(Dialect):
     """One statement for many rows. Each database fills in the SQL that differs."""
 
@@ -149,7 +157,7 @@ class BatchDialect(Dialect):
         if len(texts) == 1:
             return [self.insert_one(connection, new, texts[0])]
         ids = self.insert_many(connection, new, texts)
-        known = DEFAULTS | new.columns
+        known = known_columns(new)
         return [
             instance(connection.alias, {**known, "id": pk, "payload_text": text})
             for pk, text in zip(sorted(ids), texts, strict=True)
@@ -179,7 +187,7 @@ class BatchDialect(Dialect):
             columns = RETURNED_IF_DELAYED if is_delayed else RETURNED
             returned = TWO_TIMES if is_delayed else SAME_TIME
             sql += f" RETURNING {layout(connection.alias, columns, self.time).select}"
-        return RowInsert(sql, params, DEFAULTS | new.columns, returned)
+        return RowInsert(sql, params, known_columns(new), returned)
 
     def _run_insert(self, connection: Any, insert: RowInsert, text: str) -> Any:
         """Return the new Job, or None if an ON CONFLICT clause left it out."""
@@ -206,7 +214,12 @@ class BatchDialect(Dialect):
         """Return names, SQL and parameters of the columns that the new jobs share."""
         names, parts, params = map(list, shared_columns(*SHARED_VALUES(new.columns)))
         for name in OWN:
-            if (value := new.columns.get(name)) is not None:
+            if isinstance(value := new.columns.get(name), Expression):
+                sql, given = compile_expression(connection, value)
+                names.append(name)
+                parts.append(sql)
+                params.extend(given)
+            elif value is not None:
                 field: Any = Job._meta.get_field(name)
                 names.append(field.column)
                 parts.append("%s")

@@ -8,6 +8,7 @@ from datetime import datetime
 from typing import Any, NamedTuple
 
 from ..models import Job
+from ..policies import Policy
 from .rows import LEASED
 
 
@@ -70,6 +71,8 @@ class Claim:
     large: bool = True
     # Whether to load `traceparent` as well, which only a worker that records spans reads.
     traced: bool = False
+    # The policy of the handler that runs the payload jobs.
+    policy: Policy = field(default_factory=Policy)
 
     @property
     def columns(self) -> tuple[str, ...]:

@@ -24,7 +24,16 @@ from .signatures import signature_of
 if TYPE_CHECKING:
     from .framework import Task
 
-__all__ = ["FRAMEWORK", "INSTALL_BACKPORT", "SUPPORTED", "find", "signature_of", "why_unfindable"]
+__all__ = [
+    "FRAMEWORK",
+    "INSTALL_BACKPORT",
+    "SUPPORTED",
+    "find",
+    "find_or_none",
+    "is_path",
+    "signature_of",
+    "why_unfindable",
+]
 
 
 def _has_backport() -> bool:
@@ -57,13 +66,13 @@ def find(path: str) -> Task[..., Any]:
     from .framework import Task
 
     module, _, name = path.rpartition(".")
-    parts = path.split(".")
-    if not module or not all(part.isidentifier() for part in parts):
+    if not is_path(path):
         raise NotATask(f"{path!r:.200} is not the dotted path of a task.")
-    if _is_standard(parts[0]):
+    if _is_standard(path.partition(".")[0]):
         raise NotATask(f"{path:.200} is in Python's standard library, which has no tasks.")
     try:
-        importlib.invalidate_caches()
+        if module not in sys.modules:
+            importlib.invalidate_caches()
         found = vars(importlib.import_module(module))
     except BaseException as error:
         # Even SystemExit: it must not end the worker.
@@ -76,6 +85,19 @@ def find(path: str) -> Task[..., Any]:
         kind = type(task).__name__
         raise NotATask(f"{path:.200} is a {kind:.100}, not a Task: it needs Django's @task.")
     return task
+
+
+def find_or_none(path: str) -> Task[..., Any] | None:
+    """Return the Task at a dotted path, or None if this process has none there."""
+    try:
+        return find(path) if SUPPORTED and path else None
+    except (NotATask, UnknownTask):
+        return None
+
+
+def is_path(path: str) -> bool:
+    """Return whether a text is a dotted path that fits into a job's row."""
+    return "." in path and len(path) <= 255 and all(map(str.isidentifier, path.split(".")))
 
 
 def why_unfindable(task: Task[..., Any]) -> str | None:

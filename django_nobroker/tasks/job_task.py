@@ -1,6 +1,6 @@
-"""The Task of this backend: Django's, whose job can have a key and a subject as payload jobs have.
+"""The Task class of this backend, which adds the options of jobs to Django's.
 
-Needs django.tasks. `@task` makes one wherever the alias in TASKS is ours.
+`@task` makes one wherever the alias in TASKS is ours.
 """
 
 from __future__ import annotations
@@ -10,6 +10,11 @@ from dataclasses import dataclass, fields, replace
 from datetime import datetime
 from typing import TYPE_CHECKING, Any, Self
 
+from asgiref.sync import sync_to_async
+from django.db import transaction
+
+from .. import conf
+from ..arguments import Expires, checked_expires
 from .framework import InvalidTask, Task, task_backends
 
 if TYPE_CHECKING:
@@ -29,6 +34,10 @@ OF_POLICY = {
     "timeout": "timeout",
     "time_limit": "timeout",
     "forward_to": "forward_to",
+    "on_dead": "on_dead",
+    "on_failure": "on_dead",
+    "link_error": "on_dead",
+    "typed": "typed",
 }
 # What tasks take, by the names that other queues have for it.
 OF_TASK = {
@@ -39,7 +48,7 @@ OF_TASK = {
     "unique_key": "job_id",
 }
 # What using() takes.
-CHOICES = ("priority", "queue_name", "run_after", "backend", "job_id", "subject")
+CHOICES = ("priority", "queue_name", "run_after", "backend", "job_id", "subject", "expires")
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -50,6 +59,8 @@ class JobTask(Task):  # type: ignore[type-arg]
     job_id: str | None = None
     # What the job is about, as it is stored.
     subject: str | None = None
+    # Overrides the `expires` of its policy.
+    expires: Expires | None = None
 
     def __new__(cls, **given: Any) -> Self:
         """Refuse what no task takes, with what to write instead."""
@@ -68,9 +79,14 @@ class JobTask(Task):  # type: ignore[type-arg]
         return task_backends[self.backend]
 
     def using(
-        self, *, job_id: str | None = None, subject: str | Model | None = None, **given: Any
+        self,
+        *,
+        job_id: str | None = None,
+        subject: str | Model | None = None,
+        expires: Expires | None = None,
+        **given: Any,
     ) -> Self:
-        """Return the task with other choices: Django's, and `job_id` and `subject` of its job.
+        """Return the task with other options: Django's, `job_id`, `subject` and `expires`.
 
         They mean what they mean for Queue.enqueue(). Raises QueueError for one that cannot be
         stored.
@@ -78,11 +94,28 @@ class JobTask(Task):  # type: ignore[type-arg]
         from ..models.keys import checked_key, subject_of
 
         _refuse_unknown("using()", given, CHOICES)
-        own = {"job_id": checked_key(job_id, "job_id"), "subject": subject_of(subject)}
+        own = {
+            "job_id": checked_key(job_id, "job_id"),
+            "subject": subject_of(subject),
+            "expires": checked_expires(expires),
+        }
         chosen: Any = {name: value for name, value in own.items() if value is not None}
         task: Any = Task.using(self, **given) if given or not chosen else self
         changed: Self = replace(task, **chosen) if chosen else task
         return changed
+
+    def enqueue_on_commit(self, /, *args: Any, **kwargs: Any) -> None:
+        """Validate the call now, and enqueue it when the transaction on COMMIT_DATABASE commits."""
+        backend = self.get_backend()
+        if hasattr(backend, "enqueue_on_commit"):
+            backend.enqueue_on_commit(self, args, kwargs)
+        else:
+            alias = conf.current().commit_database
+            transaction.on_commit(lambda: backend.enqueue(self, args, kwargs), using=alias)
+
+    async def aenqueue_on_commit(self, /, *args: Any, **kwargs: Any) -> None:
+        """See enqueue_on_commit()."""
+        await sync_to_async(lambda: self.enqueue_on_commit(*args, **kwargs))()
 
 
 def _refuse_unknown(what: str, given: Iterable[str], known: Sequence[str]) -> None:

@@ -1,7 +1,7 @@
 """Turns jobs into Django's TaskResult, with the errors and the workers of all attempts.
 
-Needs django.tasks. Tasks are created without validation: a result must be readable after its queue
-was removed from the settings, or its task from the code.
+Tasks are created without validation: a result must be readable after its queue was removed from
+the settings, or its task from the code.
 """
 
 from __future__ import annotations
@@ -10,20 +10,21 @@ import pkgutil
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, fields
 from datetime import datetime
-from types import FunctionType
 from typing import Any
 
 from django.conf import settings
 from django.utils import timezone
 
-from .. import payloads, tasks
-from ..exceptions import NotATask, SerializationError, UnknownTask
+from .. import compat, payloads, tasks
+from ..exceptions import JobExpired, SerializationError, UnknownTask
+from ..failures import Failure
 from ..models import Attempt, Job, State
 from . import calls, forwarding
 from .calls import Call
 from .framework import Task, TaskContext, TaskError, TaskResult, TaskResultStatus
 from .job_task import JobTask
 
+EXPIRED = Failure.of(JobExpired()).error_class
 STATUS = {
     State.READY.value: TaskResultStatus.READY,
     State.LEASED.value: TaskResultStatus.RUNNING,
@@ -31,31 +32,6 @@ STATUS = {
     State.DEAD.value: TaskResultStatus.FAILED,
     State.CANCELLED.value: TaskResultStatus.FAILED,
 }
-
-
-class _Draft(TaskResult):  # type: ignore[type-arg]
-    """A TaskResult whose fields can be set; `_frozen` makes it an ordinary one.
-
-    Django's constructor converts the arguments, which are plain JSON values already, and takes as
-    long as leasing the job.
-    """
-
-    __slots__ = ()
-    __setattr__ = object.__setattr__
-    __delattr__ = object.__delattr__
-
-    def __init__(self: Any, task: Task[..., Any], id: str, call: Call, backend: str) -> None:
-        self.task, self.id, self.backend = task, id, backend
-        self.args, self.kwargs = call.args, call.kwargs
-        self.status = TaskResultStatus.READY
-        self.enqueued_at = self.started_at = self.finished_at = self.last_attempted_at = None
-        self.errors, self.worker_ids, self._return_value = [], [], None
-
-
-def _frozen(draft: Any) -> TaskResult[..., Any]:
-    draft.__class__ = TaskResult
-    result: TaskResult[..., Any] = draft
-    return result
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -83,12 +59,22 @@ class AttemptError(TaskError):  # type: ignore[misc]  # stubs do not know it is 
 
 def enqueued(job: Job, task: Task[..., Any], call: Call, backend: str) -> TaskResult[..., Any]:
     """Return the result of a job that has just been enqueued, or that has had its key before."""
-    if not job.created:
-        # If the caller's transaction is too old to see that job, only its key is known.
-        return read(job) if job.holds("created_at") else _frozen(_Draft(task, "", call, backend))
-    draft: Any = _Draft(task, str(job.id), call, backend)
-    draft.enqueued_at = _local(job.created_at)
-    return _frozen(draft)
+    if not job.created and job.holds("created_at"):
+        return read(job)
+    # If the caller's transaction is too old to see the job that has the key, its id is unknown.
+    return _new_result(
+        call,
+        task=task,
+        id=str(job.id or ""),
+        status=TaskResultStatus.READY,
+        enqueued_at=_local(job.created_at) if job.created else None,
+        started_at=None,
+        finished_at=None,
+        last_attempted_at=None,
+        backend=backend,
+        errors=[],
+        worker_ids=[],
+    )
 
 
 def running(job: Job, task: Task[..., Any], call: Call) -> TaskResult[..., Any]:
@@ -117,25 +103,27 @@ def read_many(jobs: Sequence[Job]) -> list[TaskResult[..., Any]]:
 
 def finish(result: TaskResult[..., Any], finished_at: datetime, text: str | None) -> None:
     """Mark a running result as successful, with its return value as JSON text."""
-    put = object.__setattr__
-    put(result, "status", TaskResultStatus.SUCCESSFUL)
-    put(result, "finished_at", _local(finished_at))
-    put(result, "_return_value", calls.read_result(text))
+    compat.update_result(
+        result,
+        status=TaskResultStatus.SUCCESSFUL,
+        finished_at=_local(finished_at),
+        return_value=calls.read_result(text),
+    )
 
 
 def task_of(path: str) -> Task[..., Any]:
     """Return the task at a path, or a substitute with its name that raises when called."""
-    try:
-        return tasks.find(path)
-    except (NotATask, UnknownTask):
-        module, _, name = path.rpartition(".")
-        function = FunctionType(_missing.__code__, {"path": path, "UnknownTask": UnknownTask})
-        function.__module__, function.__qualname__, function.__name__ = module, name, name
-        return _copy(JobTask, {"func": function})
+    if task := tasks.find_or_none(path):
+        return task
 
+    def missing(*args: Any, **kwargs: Any) -> None:
+        raise UnknownTask(f"The task {path} is not in this release.")
 
-def _missing(*args: Any, **kwargs: Any) -> None:
-    raise UnknownTask(f"The task {path} is not in this release.")  # type: ignore[name-defined]  # noqa: F821
+    missing.__module__, _, missing.__name__ = path.rpartition(".")
+    missing.__qualname__ = missing.__name__
+    return compat.unvalidated_task(
+        JobTask, func=missing, priority=0, backend="default", queue_name="default", run_after=None
+    )
 
 
 def _read(job: Job, history: Sequence[Attempt]) -> TaskResult[..., Any]:
@@ -148,10 +136,12 @@ def _read(job: Job, history: Sequence[Attempt]) -> TaskResult[..., Any]:
     result = _result(job, task, call, job.backend, history)
     if forwarding.place_of(job.result):
         # Another backend has the task. Whether it has run, only that backend knows.
-        object.__setattr__(result, "status", TaskResultStatus.READY)
-        object.__setattr__(result, "finished_at", None)
+        compat.update_result(result, status=TaskResultStatus.READY, finished_at=None)
     elif job.state == State.DONE and job.result is not None:
-        object.__setattr__(result, "_return_value", _return_value(job))
+        compat.update_result(result, return_value=_return_value(job))
+    elif job.state == State.CANCELLED and job.error_class == EXPIRED:
+        reason = AttemptError(exception_class_path=job.error_class, traceback=f"{job.last_error}\n")
+        result.errors.append(reason)
     return result
 
 
@@ -169,16 +159,28 @@ def _result(
     current = [leased_by] if leased_by else []
     failed = max(job.attempts - len(current), 0)
     workers = [attempt.worker for attempt in history[len(history) - failed :]] if failed else []
-    draft: Any = _Draft(task, str(job.id), call, backend)
-    draft.status = STATUS.get(state, TaskResultStatus.READY)
-    draft.enqueued_at = _local(job.created_at)
-    draft.started_at = _local(job.started_at)
-    # A leased job has none, and a worker does not load the column.
-    draft.finished_at = None if state == State.LEASED else _local(job.finished_at)
-    draft.last_attempted_at = _local(leased_at or (history[-1].started_at if history else None))
-    draft.errors = [_error(attempt) for attempt in history]
-    draft.worker_ids = [*workers, *current]
-    return _frozen(draft)
+    return _new_result(
+        call,
+        task=task,
+        id=str(job.id),
+        status=STATUS.get(state, TaskResultStatus.READY),
+        enqueued_at=_local(job.created_at),
+        started_at=_local(job.started_at),
+        # A leased job has none, and a worker does not load the column.
+        finished_at=None if state == State.LEASED else _local(job.finished_at),
+        last_attempted_at=_local(leased_at or (history[-1].started_at if history else None)),
+        backend=backend,
+        errors=[_error(attempt) for attempt in history],
+        worker_ids=[*workers, *current],
+    )
+
+
+def _new_result(call: Call, **values: Any) -> TaskResult[..., Any]:
+    # The arguments are plain JSON. Django would convert them again, and overflow the stack of
+    # Python 3.11 for deeply nested ones.
+    result: TaskResult[..., Any] = TaskResult(args=[], kwargs={}, **values)
+    compat.update_result(result, args=call.args, kwargs=call.kwargs)
+    return result
 
 
 def _error(attempt: Attempt) -> AttemptError:
@@ -212,26 +214,7 @@ def as_enqueued(task: Task[..., Any], job: Job, call: Call) -> Task[..., Any]:
     if all(getattr(task, name) == value for name, value in asked.items()):
         return task
     given = {field.name: getattr(task, field.name) for field in fields(task)}
-    return _copy(type(task), {**given, **asked})
-
-
-def _copy(kind: type[Task[..., Any]], given: dict[str, Any]) -> Task[..., Any]:
-    """Return a Task with these values, and defaults for the rest, without validation."""
-    task = object.__new__(kind)
-    names = [field.name for field in fields(kind)]
-    defaults = {
-        "priority": 0,
-        "backend": "default",
-        "queue_name": "default",
-        "run_after": None,
-        "takes_context": False,
-        "job_id": None,
-        "subject": None,
-    }
-    for name, value in {**defaults, **given}.items():
-        if name in names:
-            object.__setattr__(task, name, value)
-    return task
+    return compat.unvalidated_task(type(task), **(given | asked))
 
 
 def _local(value: datetime | None) -> datetime | None:

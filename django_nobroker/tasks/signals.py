@@ -7,12 +7,12 @@ receivers only write a line to the log.
 from __future__ import annotations
 
 import logging
-from types import FunctionType, MethodType
 from typing import Any
 
 from django.conf import settings
 from django.utils.log import RequireDebugTrue
 
+from .. import compat
 from . import FRAMEWORK, SUPPORTED
 
 if SUPPORTED:
@@ -20,26 +20,19 @@ if SUPPORTED:
 
 # Where Django's own receivers write, and their ids.
 LOG_OF_TASKS = logging.getLogger(FRAMEWORK)
-LOGGING = (
-    {id(signals.log_task_enqueued), id(signals.log_task_started), id(signals.log_task_finished)}
-    if SUPPORTED
-    else set()
-)
+LOGGING: set[object] = set()
+if SUPPORTED:
+    LOGGING = {id(value) for name, value in vars(signals).items() if name.startswith("log_task_")}
 
 
 def is_received(signal: Any) -> bool:
     """Return whether a signal has receivers other than Django's own."""
-    # An entry begins with the ids of the receiver and of the sender that it wants. Asked for each
-    # job, and a loop takes half the time of any().
-    for entry in signal.receivers:  # noqa: SIM110
-        if entry[0][0] not in LOGGING:
-            return True
-    return False
+    return not LOGGING.issuperset(compat.receiver_ids(signal))
 
 
 def is_logged(signal: Any, level: int) -> bool:
     """Return whether Django's own receiver of a signal would write a line of this level."""
-    return is_written(level) and any(entry[0][0] in LOGGING for entry in signal.receivers)
+    return is_written(level) and not LOGGING.isdisjoint(compat.receiver_ids(signal))
 
 
 def is_written(level: int) -> bool:
@@ -50,10 +43,7 @@ def is_written(level: int) -> bool:
     """
     if not LOG_OF_TASKS.isEnabledFor(level):
         return False
-    if level > logging.INFO or LOG_OF_TASKS.filters:
-        return True
-    # Error trackers and monitoring agents patch these, and so get records without a handler.
-    if _is_patched(LOG_OF_TASKS.callHandlers) or _is_patched(LOG_OF_TASKS.handle):
+    if level > logging.INFO or LOG_OF_TASKS.filters or compat.is_patched(LOG_OF_TASKS):
         return True
     logger: logging.Logger | None = LOG_OF_TASKS
     while logger is not None:
@@ -62,13 +52,6 @@ def is_written(level: int) -> bool:
                 return True
         logger = logger.parent if logger.propagate else None
     return False
-
-
-def _is_patched(method: Any) -> bool:
-    """Return whether a method of a logger is not that of the standard library."""
-    # By type(): a proxy, as made by wrapt, has the attributes and the __class__ of the original.
-    function = method.__func__ if type(method) is MethodType else None
-    return type(function) is not FunctionType or function.__globals__ is not logging.__dict__
 
 
 def _is_off(handler: logging.Handler) -> bool:

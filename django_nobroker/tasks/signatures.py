@@ -9,6 +9,7 @@ from __future__ import annotations
 import contextlib
 import inspect
 from collections.abc import Callable, Mapping, Sequence
+from functools import lru_cache
 from types import FunctionType
 from typing import TYPE_CHECKING, Any
 
@@ -16,13 +17,13 @@ if TYPE_CHECKING:
     from .framework import Task
 
 # What is set with using(), and often given to enqueue() instead.
-TERMS = ("job_id", "subject", "priority", "queue_name", "run_after", "backend")
+TERMS = ("job_id", "subject", "priority", "queue_name", "run_after", "backend", "expires")
 _CONTEXTLIB = vars(contextlib)
 
 
 def signature_of(task: Task[..., Any]) -> inspect.Signature:
     """Return what a task takes from those who enqueue it: its context is not theirs to give."""
-    signature = _signature(without_context_managers(task.func))
+    signature = plain_signature(without_context_managers(task.func))
     context = next(iter(signature.parameters.values()), None)
     if not task.takes_context or context is None:
         return signature
@@ -33,16 +34,17 @@ def signature_of(task: Task[..., Any]) -> inspect.Signature:
 
 def check_arguments(task: Task[..., Any], args: Sequence[Any], kwargs: Mapping[str, Any]) -> None:
     """Raise TypeError for arguments that the task's function cannot be called with."""
-    function = without_context_managers(task.func)
+    signature = plain_signature(without_context_managers(task.func))
     context = [None] if task.takes_context else []
-    if _surely_fit(function, len(context) + len(args), kwargs):
-        return
     try:
-        signature = _signature(function)
-        # First what it does not take: beside a misspelt name the right one is missing as well.
-        signature.bind_partial(*context, *args, **kwargs)
         signature.bind(*context, *args, **kwargs)
-    except TypeError as error:
+    except TypeError as missing:
+        error = missing
+        try:
+            # Report a misspelt name rather than the missing one that it stands for.
+            signature.bind_partial(*context, *args, **kwargs)
+        except TypeError as unexpected:
+            error = unexpected
         takes = signature_of(task)
         hints = [
             f" For the {name} of the job: {task.name}.using({name}=...).enqueue(...)."
@@ -63,7 +65,9 @@ def without_context_managers(function: Callable[..., Any]) -> Callable[..., Any]
     return function
 
 
-def _signature(function: Callable[..., Any]) -> inspect.Signature:
+@lru_cache(maxsize=1024, typed=True)
+def plain_signature(function: Callable[..., Any]) -> inspect.Signature:
+    """Return the parameters that a function itself has."""
     if type(function) is not FunctionType:
         # An object that passes for the function it wraps: only its call knows what it takes.
         return inspect.signature(lambda *args, **kwargs: None)
@@ -73,27 +77,3 @@ def _signature(function: Callable[..., Any]) -> inspect.Signature:
     )
     bare.__kwdefaults__ = function.__kwdefaults__
     return inspect.signature(bare)
-
-
-def _surely_fit(function: Any, count: int, kwargs: Mapping[str, Any]) -> bool:
-    """Return True if `count` positional arguments and these by name fit; False if in doubt.
-
-    About ten times as fast as making a Signature and binding to it.
-    """
-    if type(function) is not FunctionType:
-        return False
-    code = function.__code__
-    if code.co_posonlyargcount or code.co_kwonlyargcount:
-        return False
-    most = code.co_argcount
-    if count > most and not code.co_flags & inspect.CO_VARARGS:
-        return False
-    least = most - len(function.__defaults__ or ())
-    if not kwargs:
-        return count >= least
-    names = code.co_varnames
-    if not kwargs.keys() >= {*names[count:least]}:
-        return False
-    if code.co_flags & inspect.CO_VARKEYWORDS:
-        return kwargs.keys().isdisjoint(names[: min(count, most)])
-    return kwargs.keys() <= {*names[count:most]}

@@ -6,17 +6,19 @@ Whatever must follow from an ending is written by `ended`, in the same transacti
 from __future__ import annotations
 
 from collections.abc import Sequence
+from typing import Any
 
 from django.db import connections
 
 from .. import sql
 from ..models import Job, JobQuerySet, State
+from . import on_dead
 from .moves import ending
 
 
-def cancel(jobs: JobQuerySet, ids: Sequence[int]) -> int:
+def cancel(jobs: JobQuerySet, ids: Sequence[int], **values: Any) -> int:
     """Cancel a batch that `Dialect.change_locked` has locked; return how many jobs."""
-    count = sql.dialect(connections[jobs.db]).update(jobs, ids, ending(State.CANCELLED))
+    count = sql.dialect(connections[jobs.db]).update(jobs, ids, ending(State.CANCELLED) | values)
     ended(jobs.db, State.CANCELLED, ids)
     return count
 
@@ -33,3 +35,5 @@ def ended(alias: str, state: State | None, ids: Sequence[int], held: Sequence[Jo
 
     `held` has the instances if the jobs were leased and are being settled.
     """
+    if state == State.DEAD:
+        on_dead.enqueue_hooks(alias, held)

@@ -9,27 +9,31 @@ from __future__ import annotations
 import logging
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import nullcontext
-from dataclasses import dataclass
+from copy import deepcopy
+from dataclasses import dataclass, replace
 from datetime import datetime, timedelta
 from functools import cached_property, lru_cache, partial
 from types import NoneType
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
-from django.conf import settings
 from django.db import DatabaseError, connections, models, transaction
-from django.utils import timezone
 
-from .. import metadata, payloads, sql, telemetry
-from ..arguments import EARLIEST, LATEST, seconds_of, whole_number
+from .. import conf, metadata, payloads, sql, telemetry
+from ..arguments import Expires, checked_expires, checked_time, seconds_of, whole_number
+from ..clock import Ahead
 from ..exceptions import QueueError, SerializationError
 from ..middleware import chain
 from ..models import Job, State
 from ..models.keys import checked_key, subject_of
-from ..policies import checked_attempts
+from ..policies import ON_DEAD, checked_attempts, policy_of
 from ..signals import job_enqueued
 from ..sql.rows import instance
+from ..tasks import forwarding
 from .notices import announce, lane_name
 from .repeats import repeated
+
+if TYPE_CHECKING:
+    from ..tasks.framework import Task
 
 logger = logging.getLogger("django_nobroker")
 
@@ -45,6 +49,7 @@ class Terms:
     priority: int = 0
     delay: float | timedelta = 0.0
     run_after: datetime | None = None
+    expires: Expires | None = None
     job_id: str | None = None
     subject: str | models.Model | None = None
     task: str = ""
@@ -66,7 +71,7 @@ class Terms:
         delay = seconds_of(self.delay, "delay")
         if self.run_after is not None and delay:
             raise QueueError("Give delay or run_after, not both.")
-        columns = {
+        columns: dict[str, Any] = {
             "queue": self.queue,
             "task": self.task,
             "backend": self.backend,
@@ -75,7 +80,9 @@ class Terms:
             "job_id": checked_key(self.job_id, "job_id"),
             "subject": subject_of(self.subject),
         }
-        return sql.NewJobs(columns, delay, _checked_time(self.run_after))
+        if (expires := checked_expires(self.expires)) is not None:
+            columns["expires_at"] = expires if isinstance(expires, datetime) else Ahead(expires)
+        return sql.NewJobs(columns, delay, checked_time(self.run_after, "run_after"))
 
 
 _cached_terms = lru_cache(typed=True)(Terms)
@@ -88,6 +95,37 @@ def terms_of(**given: Any) -> Terms:
         return Terms(**given)
     is_plain = {*map(type, given.values())} <= {str, int, float, NoneType}
     return _cached_terms(**given) if is_plain else Terms(**given)
+
+
+def task_terms(task: Task[..., Any], **overrides: Any) -> Terms:
+    """Return the terms of a task's jobs, from the task, its policy and its queue."""
+    policy = policy_of(task.func)
+    queue = overrides.get("queue", task.queue_name)
+    target = forwarding.target(task, task.backend, getattr(task.get_backend(), "forward_to", None))
+    attempts = forwarding.attempts(task, target) or conf.current().options(queue).max_attempts
+    # A Task that was made for another backend lacks the fields of JobTask.
+    expires = getattr(task, "expires", None)
+    given = {
+        "queue": queue,
+        "task": task.module_path,
+        "backend": task.backend,
+        "priority": task.priority,
+        "run_after": task.run_after,
+        "max_attempts": attempts,
+        "expires": policy.expires if expires is None else expires,
+        "job_id": getattr(task, "job_id", None),
+        "subject": getattr(task, "subject", None),
+        "system_metadata": {ON_DEAD: policy.hook} if policy.on_dead else None,
+    }
+    return terms_of(**(given | overrides))
+
+
+def on_commit(write: Callable[[Terms], object], terms: Terms) -> None:
+    """Check the terms now, and call `write` with them when COMMIT_DATABASE commits."""
+    # By then the caller may have left the context that middleware records, such as a tenant.
+    terms = replace(terms, metadata=deepcopy(chain.collect_metadata()))
+    _with_metadata(terms.new, terms)
+    transaction.on_commit(lambda: write(terms), using=conf.current().commit_database)
 
 
 Write = Callable[[Any, Terms, sql.NewJobs, list[str]], list[Job]]
@@ -257,21 +295,3 @@ def _unseen(alias: str, terms: Terms) -> Job:
     """Return a job without an id, for one that is newer than our snapshot."""
     known = {"id": None, "queue": terms.queue, "job_id": terms.job_id, "created": False}
     return instance(alias, known)
-
-
-def _checked_time(value: Any) -> datetime | None:
-    if value is None:
-        return None
-    if not isinstance(value, datetime):
-        raise QueueError(f"run_after must be a datetime, not {type(value).__name__}.")
-    if timezone.is_naive(value):
-        if settings.USE_TZ:
-            raise QueueError(
-                "run_after must be an aware datetime: try django.utils.timezone.now()."
-            )
-        value = timezone.make_aware(value, timezone.get_default_timezone())
-    if value >= LATEST:
-        raise QueueError(f"run_after lies past the year 9999: {value}.")
-    # Any time in the past means now, and columns start at 1970.
-    due: datetime = max(value, EARLIEST)
-    return due

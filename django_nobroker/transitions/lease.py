@@ -10,12 +10,14 @@ from django.db.models import F
 from django.db.models.functions import Coalesce, Least
 
 from .. import compat, sql
-from ..clock import Ahead, Now
+from ..clock import Ahead, Now, monotonic
 from ..exceptions import LeaseInTransaction
 from ..fields import UTCDateTimeField
 from ..models import COUNT_LIMIT, Job, State, fence_after
-from . import settle
+from . import expiry, on_dead, settle
 
+# Seconds that one claim may spend on a backlog of expired jobs.
+EXPIRY_BUDGET = 10.0
 LEASE = sql.Move(
     "lease",
     lambda given: {
@@ -34,14 +36,33 @@ LEASE = sql.Move(
 
 
 def lease(alias: str, claim: sql.Claim) -> list[Job]:
-    """Lease up to `claim.count` due jobs of one lane, in its order.
+    """Lease up to `claim.count` due jobs of one lane, in its order, cancelling expired ones.
 
     Raises LeaseInTransaction inside an open transaction (a test's own excepted): after a rollback
     the jobs would run without a lease.
     """
+    refuse_transaction(connections[alias])
+    until = monotonic() + EXPIRY_BUDGET
+    while monotonic() < until:
+        jobs = _lease(alias, claim)
+        expired = [job for job in jobs if expiry.has_expired(job, claim.policy.expires)]
+        if not expired:
+            return jobs
+        # Start over, so that no lease runs down while a backlog is cancelled.
+        expiry.cancel_leased(alias, expired, [*{*jobs} - {*expired}])
+        expiry.sweep(alias, claim.lane, claim.policy.expires)
+    return []
+
+
+def _lease(alias: str, claim: sql.Claim) -> list[Job]:
     connection = connections[alias]
-    refuse_transaction(connection)
-    jobs = sql.dialect(connection).lease(connection, claim, LEASE)
+    dialect = sql.dialect(connection)
+    if claim.policy.on_dead is None:
+        jobs = dialect.lease(connection, claim, LEASE)
+    else:
+        with dialect.read_committed(connection):
+            jobs = dialect.lease(connection, claim, LEASE)
+            on_dead.record(alias, jobs, claim.policy)
     for job in jobs:
         job.held_fence = job.fence
     return jobs
@@ -49,8 +70,7 @@ def lease(alias: str, claim: sql.Claim) -> list[Job]:
 
 def refuse_transaction(connection: Any) -> None:
     """Raise LeaseInTransaction where `atomic(durable=True)` refuses, and without autocommit."""
-    nested = compat.in_atomic_block(connection)
-    if nested or not (connection.in_atomic_block or connection.get_autocommit()):
+    if compat.in_transaction(connection):
         raise LeaseInTransaction(
             f"Jobs cannot be leased inside a transaction on {connection.alias!r}: the lease must "
             "be committed before the work starts. Lease outside atomic(), with autocommit on."

@@ -13,6 +13,8 @@ from django.db.models import F
 from django.db.models.functions import Coalesce, Greatest, Least
 
 from ..clock import Ahead, Now
+from ..exceptions import JobExpired
+from ..failures import Failure
 from ..fields import UTCDateTimeField
 from ..models import COUNT_LIMIT, SNOOZE_LIMIT, State, fence_after
 from ..sql import Given, Move
@@ -111,6 +113,10 @@ POSTPONE = Move(
     },
     {"error_class": "text", "last_error": "text", "delay": "float"},
 )
+_EXPIRY = Failure.of(JobExpired("the job expired before it started"))
+# The columns of an expired job, in addition to those of any cancelled one.
+EXPIRED = {"error_class": _EXPIRY.error_class, "last_error": _EXPIRY.message, "started_at": None}
+EXPIRE = Move("expire", lambda given: {**_FREE, **_GIVE_BACK, **ending(State.CANCELLED), **EXPIRED})
 EXTEND = Move(
     "extend", lambda given: {"lease_expires_at": Ahead(given("seconds"))}, {"seconds": "float"}
 )
@@ -123,7 +129,7 @@ PROGRESS = Move(
 )
 
 # The moves that end a job.
-ENDINGS = {ACK.name: State.DONE, BURY.name: State.DEAD}
+ENDINGS = {ACK.name: State.DONE, BURY.name: State.DEAD, EXPIRE.name: State.CANCELLED}
 
 
 @lru_cache

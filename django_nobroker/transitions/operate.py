@@ -76,6 +76,7 @@ def requeue(
         leased_by="",
         leased_at=None,
         unknown_since=None,
+        expires_at=None,
         result=None,
         progress=None,
         progress_note="",

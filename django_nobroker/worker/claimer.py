@@ -231,6 +231,7 @@ class Claimer:
             until=until,
             free=free,
             large=False,
+            policy=(handler or UNASSIGNED).policy,
             traced=telemetry.is_on(),
         )
         jobs = transitions.lease(self.alias, claim)

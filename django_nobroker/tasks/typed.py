@@ -1,0 +1,264 @@
+"""Converts the arguments of a task with `@policy(typed=True)` to JSON values and back.
+
+The types come from the function's annotations. Nothing in a row can choose one.
+"""
+
+from __future__ import annotations
+
+import inspect
+import re
+import sys
+from collections import abc
+from collections.abc import Callable, Iterable, Mapping
+from datetime import date, datetime, time, timedelta
+from decimal import Context, Decimal
+from enum import Enum
+from functools import cache, partial
+from types import NoneType, SimpleNamespace, UnionType
+from typing import (
+    TYPE_CHECKING,
+    Annotated,
+    Any,
+    NamedTuple,
+    NewType,
+    Union,
+    get_args,
+    get_origin,
+    get_type_hints,
+)
+from uuid import UUID
+
+from django.utils.dateparse import parse_duration
+from django.utils.duration import duration_iso_string
+
+from ..exceptions import QueueError, SerializationError
+from ..policies import policy_of
+from .signatures import plain_signature
+
+if TYPE_CHECKING:
+    from .framework import Task
+
+Convert = Callable[[Any], Any]
+Arguments = tuple[list[Any], dict[str, Any]]
+VARIADIC = {inspect.Parameter.VAR_POSITIONAL: "*", inspect.Parameter.VAR_KEYWORD: "**"}
+# The annotations that are stored as a JSON array, and what the task receives for each.
+COLLECTIONS: dict[Any, Convert] = {
+    list: list,
+    tuple: tuple,
+    set: set,
+    frozenset: frozenset,
+    abc.Sequence: list,
+    abc.Collection: list,
+    abc.Iterable: list,
+}
+
+
+class Codec(NamedTuple):
+    """Converts the values of one annotation. `dump` also accepts what it returns."""
+
+    label: str
+    dump: Convert
+    load: Convert
+
+
+def dump(task: Task[..., Any], args: Iterable[Any], kwargs: Mapping[str, Any]) -> Arguments:
+    """Return the arguments as they are stored; raise TypeError if one has the wrong type."""
+    try:
+        return _convert(task, args, kwargs, lambda codec: codec.dump)
+    except SerializationError as error:
+        raise TypeError(str(error)) from None
+
+
+def load(task: Task[..., Any], args: Iterable[Any], kwargs: Mapping[str, Any]) -> Arguments:
+    """Return stored arguments as the task receives them, or raise SerializationError."""
+    try:
+        return _convert(task, args, kwargs, lambda codec: codec.load)
+    except SerializationError as error:
+        advice = "Correct the job's payload or the annotation, then retry the job."
+        raise SerializationError(f"{error} {advice}") from None
+
+
+def _convert(
+    task: Task[..., Any],
+    args: Iterable[Any],
+    kwargs: Mapping[str, Any],
+    direction: Callable[[Codec], Convert],
+) -> Arguments:
+    if not policy_of(task.func).typed:
+        return [*args], {**kwargs}
+    found = parameters(task.func, task.takes_context)
+
+    def convert(key: int | str, value: Any, variadic: str) -> Any:
+        name, codec = found.get(key) or found.get(variadic) or ("", None)
+        if codec is None:
+            return value
+        try:
+            return direction(codec)(value)
+        except (ArithmeticError, TypeError, ValueError):
+            # Leave out the value, which may be a secret.
+            raise SerializationError(
+                f"{task.module_path}: the {type(value).__name__} given for the parameter "
+                f"{name!r} is not a valid {codec.label}."
+            ) from None
+
+    return (
+        [convert(index, value, "*") for index, value in enumerate(args)],
+        {name: convert(name, value, "**") for name, value in kwargs.items()},
+    )
+
+
+@cache
+def parameters(
+    function: Callable[..., Any], takes_context: bool
+) -> dict[int | str, tuple[str, Codec | None]]:
+    """Return each parameter's name and codec, by position, by keyword, or by "*" and "**".
+
+    Raises QueueError for an annotation that cannot be resolved or is not supported.
+    """
+    signature = plain_signature(inspect.unwrap(function, stop=_names_parameters))
+    found: dict[int | str, tuple[str, Codec | None]] = {}
+    for index, parameter in enumerate([*signature.parameters.values()][takes_context:]):
+        entry = parameter.name, _parameter_codec(inspect.unwrap(function), parameter)
+        if parameter.kind in {parameter.POSITIONAL_ONLY, parameter.POSITIONAL_OR_KEYWORD}:
+            found[index] = entry
+        if parameter.kind != parameter.POSITIONAL_ONLY:
+            found[VARIADIC.get(parameter.kind, parameter.name)] = entry
+    return found
+
+
+def _names_parameters(function: Callable[..., Any]) -> bool:
+    """Return False for a decorator's wrapper that passes on its *args."""
+    kinds = {parameter.kind for parameter in plain_signature(function).parameters.values()}
+    return kinds.isdisjoint(VARIADIC)
+
+
+def _parameter_codec(function: Any, parameter: inspect.Parameter) -> Codec | None:
+    # One at a time: the annotations of the context and the result need not be importable.
+    name = parameter.name
+    try:
+        alone = SimpleNamespace(__annotations__={name: _annotations(function).get(name, Any)})
+        codec = _codec(get_type_hints(alone, function.__globals__)[name])
+    except Exception as error:
+        raise QueueError(
+            f"{function.__module__}.{function.__qualname__} has typed=True, but the annotation of "
+            f"its parameter {name!r} cannot be used: {error}."
+        ) from error
+    return _optional(codec) if codec and parameter.default is None else codec
+
+
+def _annotations(function: Any) -> dict[str, Any]:
+    if sys.version_info >= (3, 14):
+        import annotationlib
+
+        return annotationlib.get_annotations(function, format=annotationlib.Format.FORWARDREF)
+    return inspect.get_annotations(function)
+
+
+def _codec(hint: Any, aliases: tuple[Any, ...] = ()) -> Codec | None:
+    """Return the codec for an annotation, or None if its values are plain JSON."""
+    if isinstance(hint, NewType):
+        return _codec(hint.__supertype__, aliases)
+    if type(hint).__name__ == "TypeAliasType":
+        # An alias may refer to itself, as one for any JSON value does.
+        return None if hint in aliases else _codec(hint.__value__, (*aliases, hint))
+    if isinstance(hint, type):
+        return _enum(hint) if issubclass(hint, Enum) else SCALARS.get(hint)
+    origin, args = get_origin(hint), get_args(hint)
+    if origin is Annotated:
+        return _codec(args[0], aliases)
+    codecs = [codec for arg in args if (codec := _codec(arg, aliases))]
+    if not codecs:
+        return None
+    if origin in {Union, UnionType} and len(args) == 2 and NoneType in args:
+        return _optional(codecs[0])
+    if origin in COLLECTIONS and (origin is not tuple or args[-1] is ...):
+        return _collection(COLLECTIONS[origin], codecs[0])
+    if origin in {dict, abc.Mapping} and args[0] is str:
+        return _mapping(codecs[0])
+    raise TypeError(f"{hint} is not supported; use X, X | None, list[X] or dict[str, X]")
+
+
+def _optional(codec: Codec) -> Codec:
+    def apply(convert: Convert, value: Any) -> Any:
+        return None if value is None else convert(value)
+
+    return Codec(codec.label, partial(apply, codec.dump), partial(apply, codec.load))
+
+
+def _collection(build: Convert, item: Codec) -> Codec:
+    def apply(convert: Convert, values: Any) -> list[Any]:
+        if isinstance(values, str | bytes | Mapping):
+            raise TypeError
+        return [convert(value) for value in values]
+
+    label = f"list of {item.label}"
+    return Codec(label, partial(apply, item.dump), lambda values: build(apply(item.load, values)))
+
+
+def _mapping(item: Codec) -> Codec:
+    def apply(convert: Convert, values: Any) -> dict[str, Any]:
+        if not isinstance(values, Mapping):
+            raise TypeError
+        return {key: convert(value) for key, value in values.items()}
+
+    return Codec(f"dict of {item.label}", partial(apply, item.dump), partial(apply, item.load))
+
+
+def _enum(kind: type[Enum]) -> Codec:
+    """Store a member by its value if that is a string or a number, otherwise by its name."""
+    named = {one.name: one for one in kind if not isinstance(one.value, str | int | float)}
+
+    def load(value: Any) -> Enum:
+        if isinstance(value, Enum) and not isinstance(value, kind):
+            raise TypeError
+        return named[value] if isinstance(value, str) and value in named else kind(value)
+
+    def dump(value: Any) -> Any:
+        member = load(value)
+        return member.name if member.name in named else member.value
+
+    return Codec(kind.__name__, dump, load)
+
+
+def _scalar(kind: type, write: Callable[[Any], str], parse: Callable[[str], Any]) -> Codec:
+    def load(value: Any) -> Any:
+        if not (isinstance(value, str) or (kind is Decimal and type(value) is int)):
+            raise TypeError
+        return parse(str(value))
+
+    def dump(value: Any) -> str:
+        return write(value if isinstance(value, kind) else load(value))
+
+    return Codec(kind.__name__, dump, load)
+
+
+def _write_date(value: date) -> str:
+    if isinstance(value, datetime):
+        # Its time would be lost.
+        raise TypeError
+    return value.isoformat()
+
+
+def _write_time(value: time) -> str:
+    if value.tzinfo is not None and value.utcoffset() is None:
+        # A named zone has no offset without a date, and would be lost.
+        raise ValueError
+    return value.isoformat()
+
+
+def _parse_duration(text: str) -> timedelta:
+    # Django reads "" and "P" as zero.
+    if not re.search(r"\d", text) or (value := parse_duration(text)) is None:
+        raise ValueError
+    return value
+
+
+SCALARS: dict[type, Codec] = {
+    UUID: _scalar(UUID, str, UUID),
+    datetime: _scalar(datetime, datetime.isoformat, datetime.fromisoformat),
+    date: _scalar(date, _write_date, date.fromisoformat),
+    time: _scalar(time, _write_time, time.fromisoformat),
+    timedelta: _scalar(timedelta, duration_iso_string, _parse_duration),
+    # The thread's own context might turn invalid text into NaN.
+    Decimal: _scalar(Decimal, str, lambda text: Decimal(text, Context())),
+}

@@ -1,0 +1,95 @@
+"""ready -> cancelled, for a job that has not started by its `expires`.
+
+`lease` checks every job that it takes, so no expired job is handed out. `sweep` is for those that
+nobody is leasing: in a paused queue, not yet due, or waiting for a busy worker.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Sequence
+from datetime import datetime, timedelta
+from functools import partial
+
+from django.db import connections
+from django.db.models import Q
+from django.db.models.lookups import GreaterThanOrEqual
+
+from .. import sql
+from ..clock import Ahead, Now
+from ..exceptions import UnknownTask
+from ..failures import Failure
+from ..models import Job, State
+from . import endings, settle
+from .moves import EXPIRE, EXPIRED
+from .repeats import repeated
+
+logger = logging.getLogger("django_nobroker")
+
+# No index has expires_at, so a sweep reads only this many jobs from the head of a lane.
+BATCH = 500
+# The error_class of a job whose function was never called.
+UNTRIED = ("", Failure.of(UnknownTask()).error_class)
+
+
+def has_expired(job: Job, default: float | datetime | None) -> bool:
+    """Return whether a job that was just leased is too late to start.
+
+    `default` is the `expires` of the handler's policy, for payload jobs without their own.
+    """
+    deadline = job.expires_at
+    if deadline is None:
+        if default is None or job.task:
+            return False
+        deadline = (
+            default
+            if isinstance(default, datetime)
+            else job.created_at + timedelta(seconds=default)
+        )
+    elif job.started_at >= deadline:
+        # Also true if a worker died between leasing the job and cancelling it.
+        return True
+    is_untried = job.attempts == 1 and not job.snoozes and job.error_class in UNTRIED
+    return is_untried and job.leased_at >= deadline
+
+
+def cancel_leased(alias: str, expired: Sequence[Job], others: Sequence[Job]) -> None:
+    """Cancel the expired jobs of a claim, and release the others."""
+    verdicts = [*(settle.Verdict(job, EXPIRE) for job in expired), *map(settle.released, others)]
+    repeated(alias, lambda: settle.apply(alias, verdicts))
+    _log(len(expired), expired[0].queue)
+
+
+def sweep(alias: str, lane: sql.Lane, default: float | datetime | None = None) -> int:
+    """Cancel the expired jobs at the head of a lane; return how many."""
+    ready = Job.objects.using(alias).filter(state=State.READY)
+    head = ready.filter(queue=lane.queue, priority=lane.priority, lease_losses=lane.lease_losses)
+    expired = _is_late(default) & Q(attempts=0, snoozes=0, error_class__in=UNTRIED)
+    rows = head.annotate(is_expired=expired).order_by("available_at", "id")
+    ids = [pk for pk, is_expired in rows.values_list("pk", "is_expired")[:BATCH] if is_expired]
+    if not ids:
+        return 0
+    jobs, dialect = ready.filter(expired), sql.dialect(connections[alias])
+    cancel = partial(endings.cancel, jobs, **EXPIRED)
+    count = repeated(alias, lambda: dialect.change_locked(jobs, ids, cancel, skip_locked=True))
+    if count:
+        _log(count, lane.queue)
+    return count
+
+
+def _is_late(default: float | datetime | None) -> Q:
+    own = Q(expires_at__lte=Now())
+    if default is None:
+        return own
+    if isinstance(default, datetime):
+        return own | Q(GreaterThanOrEqual(Now(), default), expires_at=None, task="")
+    return own | Q(created_at__lte=Ahead(-default), expires_at=None, task="")
+
+
+def _log(count: int, queue: str) -> None:
+    logger.warning(
+        "Cancelled %s job(s) in queue %s that expired before they started.",
+        count,
+        queue,
+        extra={"queue": queue},
+    )

@@ -1,0 +1,89 @@
+"""Enqueues the `on_dead` job of a dead job, in the transaction that buries it.
+
+The process that buries a job may not have its code, so the row names the hook too: a task's from
+the enqueue on, a handler's from the lease on. A broken hook never keeps a job from being buried.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Sequence
+from contextlib import suppress
+from typing import Any
+
+from django.db import connections
+
+from .. import conf, metadata, payloads, sql, tasks
+from ..exceptions import NobrokerError, SerializationError
+from ..logs import about
+from ..models import Job
+from ..policies import ON_DEAD, Policy, policy_of
+from ..tasks import calls
+from .enqueue import Terms, enqueue_text, task_terms
+
+logger = logging.getLogger("django_nobroker")
+
+# In the system metadata of an on_dead job: the id of the dead job.
+DEAD_JOB = "dead_job"
+RECORD = sql.Move("record", lambda given: {"metadata_text": given("text")}, {"text": "text"})
+
+
+def record(alias: str, jobs: Sequence[Job], policy: Policy) -> None:
+    """Write the hook of a handler into the payload jobs that were just leased for it."""
+    rows = []
+    for job in jobs:
+        system = job.system_metadata
+        if not job.task and DEAD_JOB not in system and system.get(ON_DEAD) != policy.hook:
+            with suppress(SerializationError):
+                job.metadata_text = metadata.encode(job.metadata, {**system, ON_DEAD: policy.hook})
+                rows.append((job.id, job.fence, job.metadata_text))
+    if rows:
+        sql.dialect(connections[alias]).move(connections[alias], RECORD, rows)
+
+
+def enqueue_hooks(alias: str, jobs: Sequence[Job]) -> None:
+    """Enqueue one job for each of these dead jobs that has a hook."""
+    for job in jobs:
+        if hook := _hook_of(job):
+            try:
+                _enqueue(alias, job, hook)
+            except NobrokerError as error:
+                logger.error(
+                    "%s is dead, but its on_dead job cannot be enqueued: %s",
+                    job,
+                    error,
+                    extra=about(job),
+                )
+
+
+def _hook_of(job: Job) -> dict[str, Any] | None:
+    system = job.system_metadata
+    if DEAD_JOB in system:
+        # An on_dead job has no hook of its own, so hooks cannot form a loop.
+        return None
+    if task := tasks.find_or_none(job.task):
+        return policy_of(task.func).hook
+    if isinstance(stored := system.get(ON_DEAD), dict):
+        return stored
+    return None if job.task else conf.current().options(job.queue).handler_policy().hook
+
+
+def _enqueue(alias: str, job: Job, hook: dict[str, Any]) -> None:
+    path = str(hook.get("task", ""))
+    if path and not tasks.is_path(path):
+        raise SerializationError(f"{path!r:.200} is not the dotted path of a task.")
+    queue = conf.checked_queue_name(hook.get("queue"))
+    options = {
+        "queue": queue,
+        "priority": hook.get("priority", 0),
+        "metadata": {},
+        "system_metadata": {DEAD_JOB: job.id},
+    }
+    with suppress(SerializationError):
+        options["metadata"] = job.metadata
+    if task := tasks.find_or_none(path):
+        terms = task_terms(task, job_id=None, **options)
+    else:
+        terms = Terms(task=path, max_attempts=conf.current().options(queue).max_attempts, **options)
+    payload = calls.Call([job.id]).payload if path else {"id": job.id}
+    enqueue_text(alias, payloads.encode(payload), terms)
