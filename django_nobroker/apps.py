@@ -9,6 +9,8 @@ from django.core import checks as django_checks
 from django.db.models.signals import post_migrate
 from django.utils.translation import gettext_lazy as _
 
+from . import orm_caches
+
 
 class NobrokerConfig(AppConfig):
     """Registers the system checks and the post_migrate hook."""
@@ -17,6 +19,11 @@ class NobrokerConfig(AppConfig):
     label = "nobroker"
     verbose_name = _("Background jobs")
     default_auto_field = "django.db.models.BigAutoField"
+
+    def import_models(self) -> None:
+        # Before any ready(), so that the order of INSTALLED_APPS does not matter.
+        orm_caches.exclude_app(self.label)
+        super().import_models()
 
     def ready(self) -> None:
         from . import backend, checks

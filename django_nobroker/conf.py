@@ -41,6 +41,8 @@ class QueueOptions:
     handler: str | None = None
     # Of one attempt; None: no limit.
     timeout: float | None = None
+    # How long due jobs may wait without any progress before health fails; None: no limit.
+    max_wait: float | None = 900.0
 
     def handler_policy(self) -> Policy:
         """Import HANDLER and return its policy, or the default if it cannot be imported."""
@@ -132,6 +134,7 @@ _OPTIONS = {
     "MAX_ATTEMPTS": ("max_attempts", _attempts),
     "TIMEOUT": ("timeout", checked_limit),
     "UNKNOWN_GRACE": ("unknown_grace", _period),
+    "MAX_WAIT": ("max_wait", checked_limit),
     "BACKOFF": ("backoff", checked_backoff),
     "KEEP_DONE": ("keep_done", _period_or_none),
     "KEEP_DEAD": ("keep_dead", _period_or_none),

@@ -6,11 +6,12 @@ imported only for a schedule that has a cron expression.
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterator
 from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
 from itertools import islice, takewhile
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, NamedTuple
 from zoneinfo import ZoneInfo
 
 from .arguments import EARLIEST, seconds_of, whole_number
@@ -26,10 +27,48 @@ ZONE_LENGTH = 64
 MOST_SECONDS = 2**31 - 1
 # After an outage, missed slots are counted up to this number.
 MOST_MISSED = 1000
-# What the subject and the key of a periodic job begin with: its subject is that of its schedule.
+# The prefix of a periodic job's subject and key.
 SUBJECT = "nobroker.schedule:"
 # Hour fields that stand for every hour.
 EVERY_HOUR = ("*", "*/1", "0-23")
+RANGE = re.compile(r"(\w+)-(\w+)(?:/([1-9]\d*))?", re.ASCII)
+
+
+class CronField(NamedTuple):
+    """One of the five fields of a cron expression."""
+
+    label: str
+    values: range
+    names: str = ""
+
+    def unwrap(self, term: str) -> str:
+        """Rewrite a range that wraps around, such as 22-6, in a form that cronsim accepts."""
+        match = RANGE.fullmatch(term)
+        if match is None:
+            return term
+        start, end = self._number(match[1]), self._number(match[2])
+        if start is None or end is None or start <= end:
+            return term
+        runs = (range(start, self.values.stop), range(self.values.start, end + 1))
+        if match[3]:
+            return ",".join(map(str, [*runs[0], *runs[1]][:: int(match[3])]))
+        return ",".join(f"{run[0]}-{run[-1]}" if run[1:] else str(run[0]) for run in runs if run)
+
+    def _number(self, text: str) -> int | None:
+        names = self.names.split()
+        if text.upper() in names:
+            return self.values[names.index(text.upper())]
+        is_sunday = text == "7" and "SUN" in names
+        return int(text) if is_sunday or (text.isdecimal() and int(text) in self.values) else None
+
+
+CRON_FIELDS = (
+    CronField("minute", range(60)),
+    CronField("hour", range(24)),
+    CronField("day", range(1, 32)),
+    CronField("month", range(1, 13), "JAN FEB MAR APR MAY JUN JUL AUG SEP OCT NOV DEC"),
+    CronField("day of week", range(7), "SUN MON TUE WED THU FRI SAT"),
+)
 
 
 @dataclass(frozen=True, slots=True)
@@ -37,8 +76,8 @@ class Times:
     """When a schedule is due: `every` N seconds, or by a cron expression in a time zone.
 
     `every` counts from 1970 in UTC, so 3600 is due on the full hour. A cron expression for every
-    hour goes by the time that passes. Any other names local times: one that the clocks skip is due
-    at the first moment after, and one that comes twice is due the first time.
+    hour follows elapsed time. Any other expression follows local time: a time that DST skips is due
+    right after the change, and a time that DST repeats is due the first time.
     """
 
     every: int | None = None
@@ -50,7 +89,7 @@ class Times:
         return next(self._slots(instant))
 
     def latest(self, first: datetime, now: datetime) -> tuple[datetime, int]:
-        """Return the latest slot until now, and how many it follows from the slot `first` on."""
+        """Return the latest slot up to `now`, and the number of slots missed since `first`."""
         missed = [*islice(self._between(first, now), MOST_MISSED)]
         recent = missed or [first]
         back = timedelta(hours=1)
@@ -110,11 +149,11 @@ def checked_name(value: Any) -> str:
         if len(value) <= NAME_LENGTH:
             return str(value)
         raise QueueError(f"{value:.40}… is too long for a name: up to {NAME_LENGTH} characters.")
-    raise QueueError(f"{value!r:.150} is no name for a schedule: write a short text, in one line.")
+    raise QueueError(f"{value!r:.150} is not a valid schedule name. Use one line of text.")
 
 
 def checked_every(value: Any, name: str) -> int:
-    """Return an interval in seconds; raise QueueError unless it is a whole number from 1."""
+    """Return an interval in seconds; raise QueueError unless it is a positive integer."""
     seconds = seconds_of(value, name) if isinstance(value, float | timedelta) else value
     if isinstance(seconds, float) and seconds.is_integer():
         seconds = int(seconds)
@@ -122,15 +161,20 @@ def checked_every(value: Any, name: str) -> int:
 
 
 def checked_cron(value: Any, name: str) -> str:
-    """Return a cron expression; raise QueueError for one that cannot be read, or never comes."""
+    """Return a normalized cron expression; raise QueueError if it is invalid or never matches."""
     fields = value.split() if isinstance(value, str) else ()
-    if len(fields) != 5 or len(value) > CRON_LENGTH:
+    if len(fields) != len(CRON_FIELDS) or len(value) > CRON_LENGTH:
         raise QueueError(
             f"{name} must have five fields, as in '0 7 * * 1-5': minute, hour, day, month and day "
             f"of the week. It is {value!r:.80}."
         )
-    expression = " ".join(fields)
-    said = ": its date never comes"
+    expression = " ".join(
+        ",".join(map(field.unwrap, text.split(",")))
+        for field, text in zip(CRON_FIELDS, fields, strict=True)
+    )
+    if len(expression) > CRON_LENGTH:
+        raise QueueError(f"{name} is too long: the limit is {CRON_LENGTH} characters.")
+    reason = "it matches no date"
     try:
         if next(Times(cron=expression)._slots(datetime.now(UTC)), None):
             return expression
@@ -140,9 +184,22 @@ def checked_cron(value: Any, name: str) -> str:
             "number of seconds."
         ) from None
     except Exception as error:
-        # Whatever it raises for what it cannot read; of 31 February it says "Bad day-of-month".
-        said = f": {error}" if str(error) else ""
-    raise QueueError(f"{name} is {value!r:.80}, which no clock will ever show{said}.")
+        # cronsim raises more than its own exception class for malformed input.
+        reason = str(error) or "it cannot be parsed"
+    raise QueueError(f"{name} is {value!r:.80}, which is not a valid cron expression: {reason}.")
+
+
+def step_warning(expression: str) -> str | None:
+    """Return a warning if a valid cron expression has a step that is larger than its field."""
+    for field, text in zip(CRON_FIELDS, expression.split(), strict=False):
+        for step in map(int, re.findall(r"/(\d+)", text)):
+            if step > len(field.values):
+                return (
+                    f"In {expression!r}, the step {step} is larger than the {field.label} field, "
+                    f"so it acts like a step of {len(field.values)}. For a longer interval, use "
+                    "'every' with a number of seconds."
+                )
+    return None
 
 
 def checked_timezone(value: Any, name: str) -> str:
@@ -154,5 +211,5 @@ def checked_timezone(value: Any, name: str) -> str:
         # A directory, a path that leads elsewhere, or no such name.
         pass
     raise QueueError(
-        f"{name} is {value!r:.80}, no time zone that is known here: write one as 'Europe/Berlin'."
+        f"{name} is {value!r:.80}, which is not a known time zone. Use a name like 'Europe/Berlin'."
     )

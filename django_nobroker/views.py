@@ -1,4 +1,4 @@
-"""Metrics and health over HTTP, for who has METRICS_TOKEN or may see jobs."""
+"""Metrics and health over HTTP, for requests with METRICS_TOKEN or the view_job permission."""
 
 from __future__ import annotations
 
@@ -8,22 +8,23 @@ from http import HTTPStatus
 
 from django.contrib.auth.decorators import login_not_required
 from django.db import Error, connections, transaction
-from django.http import HttpRequest, HttpResponse, JsonResponse
+from django.http import Http404, HttpRequest, HttpResponse, JsonResponse
 from django.utils.crypto import constant_time_compare
 from django.views.decorators.cache import never_cache
 from django.views.decorators.http import require_safe
 
 from . import sql
 from .conf import current
-from .reports.health import Health, check
+from .reports.health import Health, check, check_all
 from .reports.metrics import CONTENT_TYPE, text
+from .tasks.databases import job_databases
 
 View = Callable[[HttpRequest], HttpResponse]
 SCHEME = "bearer "
 
 
 def for_monitors(view: View) -> View:
-    """Answer only who may know. Neither a login page nor a transaction comes in between."""
+    """Require the token or the permission, and bypass login redirects and ATOMIC_REQUESTS."""
 
     @wraps(view)
     def guarded(request: HttpRequest) -> HttpResponse:
@@ -61,9 +62,12 @@ def may_see_jobs(request: HttpRequest) -> bool:
 
 @for_monitors
 def metrics(request: HttpRequest) -> HttpResponse:
-    """Everything for Prometheus; 503 without the database."""
+    """Return the metrics of the main job database or of `?database=`; 503 if it is down."""
+    alias = sql.database(request.GET.get("database"))
+    if alias not in job_databases():
+        raise Http404("No jobs are stored in this database.")
     try:
-        found, status = text(sql.database()), HTTPStatus.OK
+        found, status = text(alias), HTTPStatus.OK
     except Error as error:
         found = f"# The database cannot be used: {type(error).__name__}\n"
         status = HTTPStatus.SERVICE_UNAVAILABLE
@@ -72,9 +76,9 @@ def metrics(request: HttpRequest) -> HttpResponse:
 
 @for_monitors
 def health(request: HttpRequest) -> HttpResponse:
-    """What `health` finds: 503 if there is any problem."""
-    found = check(sql.database())
-    return answer(found, is_well=found.ok)
+    """Return the health check, with status 503 if there is any problem."""
+    found = check_all()
+    return answer(found, is_healthy=found.ok)
 
 
 @for_monitors
@@ -84,7 +88,7 @@ def ready(request: HttpRequest) -> HttpResponse:
     A web server that is taken out of service because a worker is missing would help nobody.
     """
     found = check(sql.database())
-    return answer(found, is_well=found.can_enqueue)
+    return answer(found, is_healthy=found.can_enqueue)
 
 
 @for_monitors
@@ -93,7 +97,7 @@ def live(request: HttpRequest) -> HttpResponse:
     return JsonResponse({"ok": True})
 
 
-def answer(found: Health, *, is_well: bool) -> HttpResponse:
+def answer(found: Health, *, is_healthy: bool) -> HttpResponse:
     """Return the findings as JSON."""
-    status = HTTPStatus.OK if is_well else HTTPStatus.SERVICE_UNAVAILABLE
+    status = HTTPStatus.OK if is_healthy else HTTPStatus.SERVICE_UNAVAILABLE
     return JsonResponse(found.as_dict(), status=status)

@@ -206,10 +206,23 @@ class CheckTests(SimpleTestCase):
         bad = ("", None, 5, "@daily", "* * * *", "* * * * * *", "0 0 1 1 * 2026 x", "0 " * 200)
         for said in self.refused(checked_cron, *bad):
             self.assertIn("must have five fields, as in '0 7 * * 1-5'", said)
-        unreadable = ("60 * * * *", "x * * * *", "*/0 * * * *", "5-1 * * * *", "* * * * 5#2/2")
+        unreadable = ("60 * * * *", "x * * * *", "*/0 * * * *", "61-1 * * * *", "* * * * 5#2/2")
         never = ("0 0 31 2 *", "0 0 31 4,6 *", "0 0 */40 * 5#5")
         for said in self.refused(checked_cron, *unreadable, *never):
-            self.assertIn("which no clock will ever show", said)
+            self.assertIn("not a valid cron expression", said)
+
+    def test_ranges_wrap_around(self):
+        for given, stored in {
+            "0 9 * * SAT-SUN": "0 9 * * 6,0",
+            "0 9 * * mon-sun": "0 9 * * 1-6,0",
+            "0 9 * * 7-2": "0 9 * * 0-2",
+            "0 9 * * 5-7": "0 9 * * 5-7",
+            "0 12,22-6 * * *": "0 12,22-23,0-6 * * *",
+            "0 21-5/2 * * *": "0 21,23,1,3,5 * * *",
+            "55-5 0 28-3 NOV-FEB *": "55-59,0-5 0 28-31,1-3 11-12,1-2 *",
+        }.items():
+            with self.subTest(given):
+                self.assertEqual(checked_cron(given, "x"), stored)
 
     def test_without_cronsim_it_says_what_to_install(self):
         with mock.patch.dict("sys.modules", {"cronsim": None}):
@@ -235,7 +248,7 @@ class CheckTests(SimpleTestCase):
             "é" * 65,
         )
         for said in self.refused(checked_timezone, *bad):
-            self.assertIn("no time zone", said)
+            self.assertIn("not a known time zone", said)
 
     def test_a_name(self):
         self.assertEqual(checked_name("Nightly report, für alle"), "Nightly report, für alle")

@@ -26,6 +26,7 @@ class PeriodicSettingTests(SimpleTestCase):
     def test_entries_that_are_good(self):
         for entry in (
             GOOD,
+            {"queue": "sync", "cron": "*/60 */24 * * *"},
             {"payload": None, "every": timedelta(minutes=5), "priority": -5, "overlap": True},
             {"payload": 1, "cron": "0 7 * * 1-5", "timezone": "Asia/Kathmandu"},
         ):
@@ -35,17 +36,18 @@ class PeriodicSettingTests(SimpleTestCase):
     def test_what_is_wrong_is_named_with_what_to_write(self):
         for change, said in (
             ({"every": 0}, "['x']['every'] must be a whole number from 1 to"),
-            ({"cron": "0 7 * * *"}, "needs 'every' or 'cron', one of the two"),
+            ({"cron": "0 7 * * *"}, "needs 'every' or 'cron', but not both"),
             ({"timezone": "UTC"}, "'every' counts seconds"),
             ({"every": ..., "cron": "0 0 31 2 *"}, "Bad day-of-month"),
-            ({"every": ..., "cron": "0 0 */40 * 5#5"}, "its date never comes"),
+            ({"every": ..., "cron": "0 0 */40 * 5#5"}, "it matches no date"),
             ({"every": ..., "cron": "0 0 1 1 * 2026 7"}, "must have five fields"),
             (
                 {"every": ..., "cron": "0 7 * * *", "timezone": "Berlin"},
-                "write one as 'Europe/Berlin'",
+                "Use a name like 'Europe/Berlin'",
             ),
             ({"every": ...}, "needs 'every' or 'cron'"),
-            ({"payload": ...}, "needs 'task', or 'payload'"),
+            ({"payload": ..., "queue": ...}, "needs a 'task', or a 'queue'"),
+            ({"task": "a.b"}, "cannot have both"),
             ({"payload": {1, 2}}, "set"),
             ({"args": [1]}, "are for a 'task'"),
             ({"queue": "a b"}, "is not a queue name"),
@@ -65,6 +67,13 @@ class PeriodicSettingTests(SimpleTestCase):
                 self.assertEqual(
                     [number for number, _ in self.check(entry, name)], ["nobroker.E031"]
                 )
+
+    def test_step_larger_than_its_field_warns(self):
+        for cron in ("*/120 * * * *", "0-59/90 * * * *", "0 */36 * * *", "0 0 */45 * *"):
+            with self.subTest(cron):
+                [(number, message)] = self.check({"queue": "sync", "cron": cron})
+                self.assertEqual(number, "nobroker.W040")
+                self.assertIn("use 'every'", message)
 
     def test_it_is_a_dictionary(self):
         with setting([GOOD]):

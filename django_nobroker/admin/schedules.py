@@ -23,13 +23,13 @@ from django.utils.translation import gettext_lazy
 from .. import conf, masks, payloads, sql
 from ..exceptions import QueueError, SerializationError, UnknownTask
 from ..models import KEY_LENGTH, Schedule
-from ..periodic import MOST_SECONDS, checked_cron, checked_name, checked_timezone
+from ..periodic import MOST_SECONDS, checked_cron, checked_name, checked_timezone, step_warning
 from ..reports import figures
 from ..reports.figures import Moment
 from ..reports.schedules import is_late
 from ..reports.states import of_state
 from ..reports.texts import JobTexts
-from ..tasks.periodic import Columns, terms_of
+from ..tasks.periodic import DEFAULTS, Columns, inherits, terms_of
 from ..transitions import periodic
 from . import journal
 from .display import cells
@@ -51,8 +51,6 @@ WRITTEN = (
     "timezone",
     "overlap",
 )
-# Columns whose defaults come from the task.
-TERMS = ("queue", "priority", "max_attempts")
 # Fields of the read-only view.
 READ = ("name", "task", "queue", "payload", "priority", "when", "overlap", "from_settings")
 STATE = ("next_slot", "last_run", "skips", "jobs")
@@ -67,17 +65,17 @@ class ScheduleForm(_Form):
     queue = forms.CharField(
         label=gettext_lazy("Queue"),
         required=False,
-        help_text=gettext_lazy("Empty: that of the task, or default."),
+        help_text=gettext_lazy("Leave blank to use the task's queue, or the default queue."),
     )
     priority = forms.IntegerField(
         label=gettext_lazy("Priority"),
         required=False,
         min_value=-100,
         max_value=100,
-        help_text=gettext_lazy("Empty: that of the task, or 0."),
+        help_text=gettext_lazy("Leave blank to use the task's priority, or 0."),
     )
     every = forms.IntegerField(
-        label=gettext_lazy("Every so many seconds"),
+        label=gettext_lazy("Interval in seconds"),
         required=False,
         min_value=1,
         max_value=MOST_SECONDS,
@@ -89,30 +87,35 @@ class ScheduleForm(_Form):
         labels = {"payload_text": gettext_lazy("Payload as JSON")}
         help_texts = {
             "task": gettext_lazy(
-                "The path of a task, as in shop.tasks.report. Empty: the queue's handler gets the "
-                "payload."
+                "A dotted path, such as shop.tasks.report. Leave blank to pass the payload to the "
+                "queue's handler."
             ),
             "payload_text": gettext_lazy(
                 'For a task, its arguments: {"args": [1], "kwargs": {"copy": true}}'
             ),
             "cron": gettext_lazy(
                 "Or a cron expression: minute, hour, day, month and day of the week. 0 7 * * 1-5 "
-                "is seven o'clock from Monday to Friday."
+                "means 7:00 from Monday to Friday."
             ),
             "timezone": gettext_lazy("For the cron expression."),
-            "overlap": gettext_lazy("Run also while the last job is unfinished."),
+            "overlap": gettext_lazy("Run even if the previous job is unfinished."),
         }
 
     def __init__(self, *args: Any, **kwargs: Any) -> None:
         super().__init__(*args, **kwargs)
-        # The values of TERMS, resolved from the task and the form.
+        # The columns that a task can supply, resolved from the task and the form.
         self.terms: Columns = {}
-        # Shown after saving if this process cannot import the task.
-        self.warning = ""
+        self.inherits: str | None = None
+        # Shown after saving.
+        self.warnings: list[str] = []
         self.original = self.instance.payload_text if self.instance.pk else "null"
         if self.instance.pk:
             texts = JobTexts(self.instance, with_secrets=self.sees_secrets)
             self.initial["payload_text"] = texts.editable_payload
+            self.initial.update(dict.fromkeys(self.instance.inherited))
+        else:
+            # Replace the DatabaseDefault placeholder: validation reads the previous task.
+            self.instance.task = ""
 
     def clean_name(self) -> Any:
         name = _checked(lambda: checked_name(self.cleaned_data["name"]))
@@ -129,17 +132,17 @@ class ScheduleForm(_Form):
 
     def clean_cron(self) -> Any:
         cron = self.cleaned_data["cron"]
-        return _checked(lambda: checked_cron(cron, _("This"))) if cron else ""
+        return _checked(lambda: checked_cron(cron, _("The value"))) if cron else ""
 
     def clean_timezone(self) -> Any:
-        return _checked(lambda: checked_timezone(self.cleaned_data["timezone"], _("This")))
+        return _checked(lambda: checked_timezone(self.cleaned_data["timezone"], _("The value")))
 
     def clean_payload_text(self) -> Any:
         """Return the payload to store, with masked values restored."""
         text = self.cleaned_data["payload_text"]
 
         def stored() -> str:
-            typed = payloads.decode(text, lambda: _("This"))
+            typed = payloads.decode(text, lambda: _("The payload"))
             if not self.sees_secrets:
                 texts, original = JobTexts(self.instance), payloads.decode(self.original)
                 if texts.positions and self.cleaned_data.get("task") != self.instance.task:
@@ -155,36 +158,40 @@ class ScheduleForm(_Form):
         super().clean()
         given = self.cleaned_data
         if {"every", "cron"} <= given.keys() and (given["every"] is None) == (not given["cron"]):
-            self.add_error(
-                "every", _("Give a number of seconds or a cron expression, one of the two.")
-            )
+            self.add_error("every", _("Enter either an interval or a cron expression."))
         if self.errors:
             return given
         chosen = {
             name: given[name] for name in ("queue", "priority") if given[name] not in ("", None)
         }
         task = {"task": given["task"], "payload_text": given["payload_text"], **chosen}
+        self.inherits = inherits(task)
+        if warning := step_warning(given["cron"]):
+            self.warnings.append(warning)
         try:
-            self.terms = terms_of(task, _("This"))
+            self.terms = terms_of(task, _("Invalid task"))
         except UnknownTask as error:
             # Workers may be able to import it: the jobs wait for one.
             if given["task"] == self.instance.task:
-                stored = {name: getattr(self.instance, name) for name in TERMS}
+                stored = {name: getattr(self.instance, name) for name in DEFAULTS}
                 self.terms = {**stored, **chosen}
             else:
-                self.warning = _("%(error)s Its jobs wait for a worker that can.") % {
-                    "error": error
-                }
+                text = _("%(error)s Its jobs wait for a worker that can import it.")
+                self.warnings.append(text % {"error": error})
         except QueueError as error:
             self.add_error("task", str(error))
-        terms = {"queue": "default", "priority": 0, **chosen, **self.terms}
+        terms = {**DEFAULTS, **chosen, **self.terms}
         return {**given, "queue": terms["queue"], "priority": terms["priority"]}
 
     @property
     def columns(self) -> Columns:
         """The columns to store."""
         columns = {name: self.cleaned_data[name] for name in WRITTEN if name in self.cleaned_data}
-        return {**columns, "max_attempts": self.terms.get("max_attempts")}
+        return {
+            **columns,
+            "max_attempts": self.terms.get("max_attempts"),
+            "inherits": self.inherits,
+        }
 
 
 def _checked(check: Any) -> Any:
@@ -287,8 +294,8 @@ class SchedulePages(QueuePages):
                 periodic.change_schedule(row, columns)
             else:
                 periodic.add_schedule(alias, columns.pop("name"), columns)
-        if form.warning:
-            messages.warning(request, form.warning)
+        for warning in form.warnings:
+            messages.warning(request, warning)
 
     def log_addition(self, request: HttpRequest, obj: Any, message: Any) -> Any:
         """Log through `journal`, which escapes characters that the table cannot store."""
@@ -318,7 +325,7 @@ class SchedulePages(QueuePages):
         def pause(alias: str, name: str) -> bool:
             return periodic.pause_schedule(alias, name, by=user)
 
-        self._do(request, queryset, pause, _("Paused"), _("Paused already"))
+        self._do(request, queryset, pause, _("Paused"), _("Already paused"))
 
     @admin.action(description=gettext_lazy("Resume"), permissions=["pause"])
     def resume(self, request: HttpRequest, queryset: Any) -> None:
@@ -349,7 +356,7 @@ class SchedulePages(QueuePages):
         """What runs its jobs, and the queue that they are in."""
         return cells.two_lines(cells.work(schedule.task, schedule.queue), schedule.queue)
 
-    @admin.display(description=gettext_lazy("due"))
+    @admin.display(description=gettext_lazy("schedule"))
     def when(self, schedule: Schedule) -> str:
         """When it is due."""
         return schedule.when
@@ -359,7 +366,7 @@ class SchedulePages(QueuePages):
         """The payload without its secrets."""
         return format_html("<pre>{}</pre>", JobTexts(schedule, with_secrets=False).payload)
 
-    @admin.display(description=gettext_lazy("next"))
+    @admin.display(description=gettext_lazy("next run"))
     def next_slot(self, schedule: Any) -> str:
         """The next slot, or why there is none."""
         if schedule.next_at is None:
@@ -367,16 +374,16 @@ class SchedulePages(QueuePages):
         shown = cells.when(Moment(schedule.next_at, schedule.now))
         if not is_late(schedule):
             return shown
-        return format_html("<strong>{}</strong> {}", _("Late: no worker has taken it."), shown)
+        return format_html("<strong>{}</strong> {}", _("Overdue"), shown)
 
-    @admin.display(description=gettext_lazy("last"))
+    @admin.display(description=gettext_lazy("last run"))
     def last_run(self, schedule: Any) -> str:
         """The last job's state and slot."""
         if schedule.last_job is None:
             return "–"
         when = Moment(schedule.last_at, schedule.now).short if schedule.last_at else ""
         if schedule.last_state is None:
-            return cells.two_lines(_("deleted since"), when)
+            return cells.two_lines(_("Deleted"), when)
         url = self.address("change", schedule.last_job, model="job")
         state = of_state(schedule.last_state).label
         return cells.two_lines(format_html('<a href="{}">{}</a>', url, state), when)
@@ -387,7 +394,7 @@ class SchedulePages(QueuePages):
         if schedule.skipped_at is None:
             return "–"
         when = Moment(schedule.skipped_at, schedule.now).short
-        why = _("%(when)s: no worker was up")
+        why = _("%(when)s: no worker was running")
         if schedule.skipped_for is not None:
             why = _("%(when)s: job %(job)s was unfinished")
         reason = why % {"when": when, "job": str(schedule.skipped_for)}
@@ -397,4 +404,4 @@ class SchedulePages(QueuePages):
     def jobs(self, schedule: Schedule) -> str:
         """A link to all its jobs."""
         url = f"{self.address('changelist', model='job')}?{urlencode({'q': schedule.subject})}"
-        return format_html('<a href="{}">{}</a>', url, _("All its jobs"))
+        return format_html('<a href="{}">{}</a>', url, _("View jobs"))

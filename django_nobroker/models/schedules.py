@@ -11,7 +11,7 @@ from django.utils.translation import gettext_lazy as _
 from .. import payloads
 from ..clock import Now
 from ..constraints import Between, ValidName, ValidTime
-from ..fields import KeyField, RawTextField, UTCDateTimeField
+from ..fields import KeyField, RawTextField, UncheckedTimeField, UTCDateTimeField
 from ..periodic import CRON_LENGTH, MOST_SECONDS, NAME_LENGTH, SUBJECT, ZONE_LENGTH, Times
 from .job import COUNT_LIMIT, KEY_LENGTH, QUEUE_LENGTH, Job
 from .records import LARGEST, readable
@@ -37,6 +37,8 @@ class Schedule(models.Model):
     priority = models.SmallIntegerField(db_default=0)
     # Null: the queue's MAX_ATTEMPTS.
     max_attempts = models.SmallIntegerField(null=True, blank=True)
+    # Which of "queue" and "priority" were left to the task, separated by spaces.
+    inherits = KeyField(max_length=64, null=True, blank=True)
     # Exactly one of `every` and `cron` is set.
     every = models.IntegerField(null=True, blank=True)
     cron = KeyField(max_length=CRON_LENGTH, db_default="", blank=True)
@@ -59,6 +61,9 @@ class Schedule(models.Model):
     paused_by = KeyField(max_length=KEY_LENGTH, db_default="", blank=True)
 
     objects = ScheduleQuerySet.as_manager()
+
+    # The Task that `task` names, once `tasks.periodic.load_tasks()` has imported it.
+    loaded_task: Any = None
 
     class Meta:
         db_table = "nobroker_schedule"
@@ -97,6 +102,11 @@ class Schedule(models.Model):
         return Times(self.every, self.cron, self.timezone)
 
     @property
+    def inherited(self) -> list[str]:
+        """The columns that follow the task's code."""
+        return ["max_attempts", *(self.inherits or "").split()]
+
+    @property
     def when(self) -> str:
         """The schedule, formatted for display."""
         return f"every {self.every} s" if self.every else f"{self.cron} {self.timezone}"
@@ -121,6 +131,9 @@ class PeriodicSetting(models.Model):
     former = RawTextField(null=True, blank=True)
     # No former setting is reapplied before this time. Workers with the active setting extend it.
     held_until = UTCDateTimeField(db_default=Now())
+    # Since when, and until when, workers with a replaced setting are known to be running.
+    conflict_since = UncheckedTimeField(null=True, blank=True)
+    conflict_until = UncheckedTimeField(null=True, blank=True)
 
     class Meta:
         db_table = "nobroker_periodic"

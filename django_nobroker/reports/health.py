@@ -1,21 +1,26 @@
-"""Whether jobs can run: the database, its tables, and workers for every queue that has jobs."""
+"""The health check: whether jobs are actually running.
+
+It judges outcomes (see `stalls`), so it also reports failures whose cause it does not know.
+"""
 
 from __future__ import annotations
 
+from collections.abc import Collection
 from dataclasses import asdict, dataclass, field
 from typing import Any
 
 from django.db import Error
 from django.utils.connection import ConnectionDoesNotExist
+from django.utils.translation import gettext as _
 
 from .. import formats
 from ..clock import Now
 from ..exceptions import DatabaseNotReady
-from ..models import FORMAT_VERSION, QueueControl, WorkerProcess
-from . import overview, schedules, stats
-from .stats import Hindrance
+from ..models import FORMAT_VERSION, WorkerProcess
+from ..tasks.databases import job_databases
+from . import overview, schedules, stalls, stats
 
-# A sentence names at most this many queues.
+# A message names at most this many queues.
 MOST_NAMED = 10
 
 
@@ -48,8 +53,14 @@ class Health:
     oldest_due: dict[str, Any] | None = None
     # Queues that have jobs but no live worker.
     unserved: list[str] = field(default_factory=list)
-    # Periodic jobs whose time has come, and that no worker has enqueued.
+    # Periodic jobs that are overdue.
     late: list[str] = field(default_factory=list)
+    # Queues with due jobs in which nothing has started or finished for MAX_WAIT.
+    stalled: list[str] = field(default_factory=list)
+    # Queues with expired leases that no worker has recovered.
+    expired: list[str] = field(default_factory=list)
+    # Periodic jobs that keep being skipped.
+    skipping: list[str] = field(default_factory=list)
 
     @property
     def ok(self) -> bool:
@@ -66,19 +77,27 @@ class Health:
         return {"ok": self.ok, **asdict(self)}
 
 
+def check_all() -> Health:
+    """Check the main job database, and add the problems of those that TASKS names."""
+    main, *others = map(check, job_databases())
+    for other in others:
+        main.problems += [f"[{other.database}] {problem}" for problem in other.problems]
+    return main
+
+
 def check(alias: str) -> Health:
     """Check the database and the workers. Errors are returned in `problems`, not raised."""
     health = Health(alias)
     try:
         health.format = formats.version(alias)
         if health.can_enqueue:
-            _look_at_workers(health)
-            _look_at_queues(health)
-            _look_at_schedules(health)
-            _look_at_environment(health)
+            _check_workers(health)
+            _check_queues(health)
+            _check_schedules(health)
+            _check_environment(health)
         else:
             health.problems.append(
-                f"The job tables are of format {health.format}; this release knows "
+                f"The job tables have format {health.format}, but this release requires "
                 f"{FORMAT_VERSION}. Run the release that migrated them."
             )
     except (DatabaseNotReady, ConnectionDoesNotExist) as error:
@@ -88,7 +107,7 @@ def check(alias: str) -> Health:
     return health
 
 
-def _look_at_workers(health: Health) -> None:
+def _check_workers(health: Health) -> None:
     workers: Any = WorkerProcess.objects.using(health.database).annotate(now=Now())
     health.workers = [
         WorkerHealth(
@@ -104,40 +123,85 @@ def _look_at_workers(health: Health) -> None:
     ]
 
 
-def _look_at_queues(health: Health) -> None:
+def _check_queues(health: Health) -> None:
     alias = health.database
     waiting = stats.waiting(alias)
     due = [(jobs.seconds, queue) for queue, jobs in waiting.items() if jobs.seconds is not None]
     if due:
         seconds, queue = max(due)
         health.oldest_due = {"queue": queue, "seconds": round(seconds, 1)}
-    paused = set(QueueControl.objects.using(alias).values_list("queue", flat=True))
-    found = stats.hindrances(alias, waiting, paused)
-    health.unserved = sorted(queue for queue in found if Hindrance.UNSERVED in found[queue])
-    # Nobody expects a paused queue to be served.
-    if missing := [queue for queue in health.unserved if queue not in paused]:
+    served = stats.served_now(alias)
+    health.unserved = sorted(
+        queue for queue in waiting if not any(stats.serves(names, queue) for names in served)
+    )
+    found = stalls.find(alias, waiting, served)
+    health.stalled, health.expired = sorted(found.stalled), sorted(found.expired)
+    _report(
+        health,
+        found.unserved,
+        _("No worker serves %s, where jobs are due. Start one with manage.py nobroker_work."),
+    )
+    _report(
+        health,
+        [f"{name} (job {found.stalled[name]})" for name in found.stalled.keys() - found.unserved],
+        _(
+            "Jobs are due in %s, but none has started or finished within MAX_WAIT. To see why, "
+            "open the job in the admin or run manage.py nobroker show with its ID."
+        ),
+    )
+    _report(
+        health,
+        found.expired,
+        _(
+            "Jobs in %s lost their worker, and their expired leases have not been recovered. "
+            "Start a worker, or run manage.py nobroker recover."
+        ),
+    )
+
+
+def _check_schedules(health: Health) -> None:
+    alias = health.database
+    health.late, health.skipping = schedules.late(alias), schedules.skipping(alias)
+    _report(
+        health,
+        health.late,
+        _("Periodic jobs are late: %s. Start a worker, or check the logs of running workers."),
+    )
+    _report(
+        health,
+        health.skipping,
+        _(
+            "Periodic jobs keep being skipped because their last job is unfinished: %s. Inspect "
+            "that job, or cancel it."
+        ),
+    )
+    # With workers running, a missing entry only means that this process was deployed first.
+    if not any(worker.up for worker in health.workers):
+        _report(
+            health,
+            [one.name for one in schedules.pending(alias)],
+            _("Periodic jobs are not scheduled yet: %s. Start a worker for this database."),
+        )
+    if schedules.has_conflict(alias):
         health.problems.append(
-            f"No worker serves {_named(missing)}, where jobs wait: start one with manage.py "
-            "nobroker_work."
+            _(
+                "Workers have different PERIODIC settings, and only the newest applies. Give all "
+                "workers of this database the same PERIODIC."
+            )
         )
 
 
-def _look_at_schedules(health: Health) -> None:
-    health.late = schedules.late(health.database)
-    if health.late:
-        health.problems.append(
-            f"Periodic jobs are late: {_named(health.late)}. Any worker enqueues them: start one "
-            "with manage.py nobroker_work, or read the log of those that run."
-        )
-
-
-def _look_at_environment(health: Health) -> None:
+def _check_environment(health: Health) -> None:
     health.environment = " and ".join(formats.owners(health.database)) or None
     if guard := formats.guard(health.database):
         # The cause of all other problems.
         health.problems = [guard]
 
 
-def _named(names: list[str]) -> str:
-    more = f" and {len(names) - MOST_NAMED} more" if len(names) > MOST_NAMED else ""
-    return f"{', '.join(names[:MOST_NAMED])}{more}"
+def _report(health: Health, names: Collection[str], message: str) -> None:
+    """Add a problem if there are any `names`, which replace %s in the message."""
+    listed = ", ".join(sorted(names)[:MOST_NAMED])
+    if (more := len(names) - MOST_NAMED) > 0:
+        listed = _("%(names)s and %(count)d more") % {"names": listed, "count": more}
+    if names:
+        health.problems.append(message % listed)

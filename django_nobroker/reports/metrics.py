@@ -12,9 +12,8 @@ from typing import Any
 from django.db.models import Sum
 
 from .. import formats, sql
-from ..conf import current
-from ..models import QueueControl, State, Total, WorkerProcess
-from . import schedules, stats
+from ..models import QueueControl, Schedule, State, Total, WorkerProcess
+from . import schedules, stalls, stats
 
 CONTENT_TYPE = "text/plain; version=0.0.4; charset=utf-8"
 # Count up to N waiting jobs per queue and priority, so that a scrape stays fast with a large
@@ -26,9 +25,9 @@ MOST_QUEUES = 500
 OTHERS = "(others)"
 # The columns of Total, with the name of each counter and what it counts.
 COUNTERS = {
-    "done": ("nobroker_jobs_done_total", "Jobs that workers have done."),
+    "done": ("nobroker_jobs_done_total", "Jobs that succeeded."),
     "failed": ("nobroker_attempts_failed_total", "Attempts that failed, or whose lease expired."),
-    "dead": ("nobroker_jobs_dead_total", "Jobs that workers have given up as dead letters."),
+    "dead": ("nobroker_jobs_dead_total", "Jobs that became dead letters."),
     "wait_seconds": (
         "nobroker_wait_seconds_total",
         "Time from due to leased, summed over jobs done and attempts failed.",
@@ -44,7 +43,7 @@ Sample = tuple[str, float]
 
 
 def text(alias: str) -> str:
-    """Return all metrics. It takes a few queries, and none of them reads jobs that are done."""
+    """Return all metrics. Their cost does not grow with the number of finished jobs."""
     waiting = stats.waiting(alias, MOST)
     states = {
         "ready": {queue: jobs.due for queue, jobs in waiting.items()},
@@ -54,10 +53,8 @@ def text(alias: str) -> str:
     }
     paused = dict.fromkeys(QueueControl.objects.using(alias).values_list("queue", flat=True), 1)
     totals = _totals(alias)
-    queues = _with_series(totals, [*states.values(), paused])
-    oldest = {queue: max(jobs.seconds or 0.0, 0.0) for queue, jobs in waiting.items()}
-    served = stats.served_now(alias)
-    workers = {queue: sum(stats.serves(names, queue) for names in served) for queue in queues}
+    scheduled = Schedule.objects.using(alias).values_list("queue", flat=True).distinct()
+    queues = _with_series(totals, [*states.values(), paused, scheduled])
     return "".join(
         [
             _family(
@@ -70,48 +67,66 @@ def text(alias: str) -> str:
                     for labels, count in _samples(counts, queues)
                 ),
             ),
-            _family(
-                "nobroker_oldest_due_seconds",
-                "gauge",
-                "For how long the oldest due job has been waiting; 0 if none is due.",
-                _samples(oldest, queues, max),
-            ),
-            _family(
-                "nobroker_queue_paused",
-                "gauge",
-                "1 if the queue is paused.",
-                _samples(paused, queues, max),
-            ),
-            _family(
-                "nobroker_queue_workers",
-                "gauge",
-                "Workers that are up and serve the queue.",
-                _samples(workers, queues),
-            ),
+            *_queue_gauges(alias, queues, waiting, paused),
             *_workers(alias),
-            _family(
-                "nobroker_periodic_late",
-                "gauge",
-                "Periodic jobs whose time has come, and that no worker has enqueued.",
-                [("", len(schedules.late(alias)))],
-            ),
-            _family(
-                "nobroker_other_environment",
-                "gauge",
-                "1 if the database belongs to another ENVIRONMENT: workers run nothing.",
-                [("", int(formats.guard(alias) is not None))],
-            ),
-            *(
-                _family(
-                    name,
-                    "counter",
-                    told,
-                    _samples({queue: row[column] for queue, row in totals.items()}, queues),
-                )
-                for column, (name, told) in COUNTERS.items()
-            ),
+            *_project_gauges(alias),
+            *_counters(totals, queues),
         ]
     )
+
+
+def _queue_gauges(
+    alias: str, queues: list[str], waiting: Mapping[str, stats.Waiting], paused: Mapping[str, int]
+) -> Iterable[str]:
+    served = stats.served_now(alias)
+    found = stalls.find(alias, waiting, served)
+    gauges: dict[str, tuple[str, Mapping[str, float]]] = {
+        "nobroker_oldest_due_seconds": (
+            "How long the oldest due job has been waiting; 0 if none is due.",
+            {queue: max(jobs.seconds or 0.0, 0.0) for queue, jobs in waiting.items()},
+        ),
+        "nobroker_queue_paused": ("1 if the queue is paused.", paused),
+        "nobroker_queue_workers": (
+            "Running workers that serve the queue.",
+            {queue: sum(stats.serves(names, queue) for names in served) for queue in queues},
+        ),
+        "nobroker_queue_stalled": (
+            "1 if jobs are due and none has started or finished for MAX_WAIT.",
+            dict.fromkeys(found.stalled, 1),
+        ),
+        "nobroker_queue_lease_expired": (
+            "1 if the queue has an expired lease that no worker has recovered.",
+            dict.fromkeys(found.expired, 1),
+        ),
+    }
+    for name, (description, values) in gauges.items():
+        yield _family(name, "gauge", description, _samples(values, queues, max))
+
+
+def _project_gauges(alias: str) -> Iterable[str]:
+    gauges = {
+        "nobroker_periodic_late": ("Periodic jobs that are overdue.", len(schedules.late(alias))),
+        "nobroker_periodic_skipping": (
+            "Periodic jobs that keep being skipped because their last job is unfinished.",
+            len(schedules.skipping(alias)),
+        ),
+        "nobroker_periodic_conflict": (
+            "1 if workers have different PERIODIC settings.",
+            int(schedules.has_conflict(alias)),
+        ),
+        "nobroker_other_environment": (
+            "1 if the database belongs to another ENVIRONMENT: workers run nothing.",
+            int(formats.guard(alias) is not None),
+        ),
+    }
+    for name, (description, value) in gauges.items():
+        yield _family(name, "gauge", description, [("", value)])
+
+
+def _counters(totals: Mapping[str, Mapping[str, Any]], queues: list[str]) -> Iterable[str]:
+    for column, (name, description) in COUNTERS.items():
+        values = {queue: row[column] for queue, row in totals.items()}
+        yield _family(name, "counter", description, _samples(values, queues))
 
 
 def _totals(alias: str) -> dict[str, Mapping[str, Any]]:
@@ -132,7 +147,7 @@ def _with_series(totals: Iterable[str], found: Iterable[Iterable[str]]) -> list[
     The rest start with counters of 0, so that alerts see their first increase.
     """
     known = sorted({queue for queues in found for queue in queues})
-    queues = dict.fromkeys([*totals, *current().queues, *known])
+    queues = dict.fromkeys([*totals, *stats.configured_queues(), *known])
     queues.pop(OTHERS, None)
     return list(queues)[:MOST_QUEUES]
 
@@ -156,13 +171,13 @@ def _workers(alias: str) -> Iterable[str]:
     yield _family(
         "nobroker_workers",
         "gauge",
-        "Workers that are up, and those that vanished without signing off and are still listed.",
+        "Running workers, and workers whose heartbeat stopped recently.",
         (('state="up"', len(up)), ('state="gone"', gone)),
     )
     yield _family(
         "nobroker_slots",
         "gauge",
-        "How many jobs the workers that are up can run at a time, and how many they run.",
+        "Total concurrency of the running workers, and how much of it is in use.",
         (
             ('state="all"', sum(concurrency for concurrency, _ in up)),
             ('state="busy"', sum(running for _, running in up)),
@@ -170,7 +185,7 @@ def _workers(alias: str) -> Iterable[str]:
     )
 
 
-def _family(name: str, kind: str, told: str, samples: Iterable[Sample]) -> str:
-    lines = [f"# HELP {name} {told}", f"# TYPE {name} {kind}"]
+def _family(name: str, kind: str, description: str, samples: Iterable[Sample]) -> str:
+    lines = [f"# HELP {name} {description}", f"# TYPE {name} {kind}"]
     lines += [f"{name}{{{labels}}} {value}" for labels, value in samples]
     return "\n".join([*lines, ""])

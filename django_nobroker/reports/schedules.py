@@ -6,10 +6,17 @@ from dataclasses import dataclass
 from datetime import datetime
 from typing import Any
 
-from ..models import GONE_AFTER, Schedule
+from django.db.models import F
+
+from ..clock import Ahead, Now
+from ..conf import current
+from ..models import GONE_AFTER, UNFINISHED, PeriodicSetting, QueueControl, Schedule
+from ..tasks.periodic import wanted
 
 # Seconds after which a slot that no worker has taken is late.
 LATE_AFTER = GONE_AFTER
+# Seconds for which workers may disagree about PERIODIC, as they do during a rolling deploy.
+DEPLOY_GRACE = 300.0
 
 
 @dataclass(frozen=True, slots=True)
@@ -23,7 +30,7 @@ class ScheduleReport:
     # Empty for a payload.
     task: str
     from_settings: bool
-    # None while it is paused.
+    # None while it is paused, and until a worker has stored it.
     next_at: datetime | None
     is_late: bool
     last_at: datetime | None
@@ -40,17 +47,67 @@ class ScheduleReport:
 
 
 def schedules(alias: str) -> list[ScheduleReport]:
-    """Return all periodic jobs in the order of their names."""
-    names = [name for name in ScheduleReport.__slots__ if name != "is_late"]
-    return [
-        ScheduleReport(**{name: getattr(one, name) for name in names}, is_late=is_late(one))
-        for one in Schedule.objects.using(alias).with_last().order_by("name")
+    """Return the stored periodic jobs, ordered by name."""
+    return [_report(one) for one in Schedule.objects.using(alias).with_last().order_by("name")]
+
+
+def pending(alias: str) -> list[ScheduleReport]:
+    """Return the entries of PERIODIC that no worker has stored yet."""
+    setting = wanted(alias)
+    stored = set(Schedule.objects.using(alias).values_list("name", flat=True))
+    unsaved = [
+        Schedule(name=name, skipped=0, paused_by="", **setting.definition(name))
+        for name, columns in sorted(setting.schedules.items())
+        if columns is not None and name not in stored
     ]
+    return [_report(one) for one in unsaved]
+
+
+def _report(schedule: Schedule) -> ScheduleReport:
+    values: dict[str, Any] = {
+        name: getattr(schedule, name, None) for name in ScheduleReport.__slots__
+    }
+    return ScheduleReport(**values | {"is_late": is_late(schedule)})
 
 
 def late(alias: str) -> list[str]:
-    """Return the names of the periodic jobs whose slot waits for a worker."""
-    return [one.name for one in schedules(alias) if one.is_late]
+    """Return the names of the periodic jobs that are overdue."""
+    overdue = Schedule.objects.using(alias).filter(next_at__lt=Ahead(-LATE_AFTER))
+    return list(overdue.order_by("name").values_list("name", flat=True))
+
+
+def skipping(alias: str) -> list[str]:
+    """Return the names of the periodic jobs that keep being skipped.
+
+    Their last job has been unfinished for MAX_WAIT, and for at least two slots.
+    """
+    blocked = (
+        Schedule.objects.using(alias)
+        .with_last()
+        .filter(skipped_for=F("last_job"), last_state__in=UNFINISHED, paused_at__isnull=True)
+        .exclude(queue__in=QueueControl.objects.values("queue"))
+    )
+    return [one.name for one in blocked.order_by("name") if _keeps_skipping(one)]
+
+
+def _keeps_skipping(schedule: Any) -> bool:
+    max_wait = current().options(schedule.queue).max_wait
+    if max_wait is None or schedule.last_at is None:
+        return False
+    if (schedule.now - schedule.last_at).total_seconds() < max_wait:
+        return False
+    try:
+        return bool(schedule.skipped_at > schedule.times.after(schedule.last_at))
+    except Exception:
+        # This process may lack cronsim or the time zone. At least one slot was skipped.
+        return True
+
+
+def has_conflict(alias: str) -> bool:
+    """Return whether workers have had different PERIODIC settings for longer than a deploy."""
+    grace = min(DEPLOY_GRACE, current().defaults.max_wait or DEPLOY_GRACE)
+    settings = PeriodicSetting.objects.using(alias)
+    return settings.filter(conflict_since__lte=Ahead(-grace), conflict_until__gt=Now()).exists()
 
 
 def is_late(schedule: Any) -> bool:

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable, Sequence
-from dataclasses import dataclass
+from collections.abc import Collection, Iterable, Mapping, Sequence
+from dataclasses import dataclass, field
 from datetime import datetime
 from itertools import chain
 from typing import NamedTuple
@@ -14,7 +14,7 @@ from django.db.models import TextChoices
 from django.utils.translation import gettext_lazy as _
 
 from .. import sql
-from ..conf import current
+from ..conf import QUEUE_NAME, current
 from ..models import Job, JobQuerySet, QueueControl, State, WorkerProcess
 
 
@@ -53,6 +53,8 @@ class Waiting:
     needs_handler: bool = False
     # Whether there are more than were counted.
     has_more: bool = False
+    # The ID of the first job in each lane.
+    heads: tuple[int, ...] = field(default=(), compare=False)
 
 
 @dataclass(frozen=True, slots=True)
@@ -83,10 +85,21 @@ def report(alias: str) -> list[QueueReport]:
     ]
 
 
+def configured_queues() -> list[str]:
+    """Return the queues that NOBROKER or TASKS name."""
+    backends = getattr(settings, "TASKS", {}).values()
+    entries = [entry for entry in current().periodic.values() if isinstance(entry, Mapping)]
+    names = chain(
+        current().queues,
+        *(backend.get("QUEUES", ["default"]) or () for backend in backends),
+        (entry.get("queue") for entry in entries),
+    )
+    return [*dict.fromkeys(one for one in names if isinstance(one, str) and QUEUE_NAME.match(one))]
+
+
 def unknown_queues(alias: str, names: Sequence[str]) -> list[str]:
     """Return the names that occur in no setting and no job: they may be misspelt."""
-    of_tasks = [options.get("QUEUES") or () for options in getattr(settings, "TASKS", {}).values()]
-    given = {*current().queues, *chain(*of_tasks)}
+    given = configured_queues()
     unknown = [name for name in names if name not in given]
     found = Job.objects.using(alias).filter(queue__in=unknown).order_by()
     known = set(found.values_list("queue", flat=True).distinct()) if unknown else set()
@@ -108,6 +121,7 @@ def waiting(alias: str, most: int = 1) -> dict[str, Waiting]:
             max(seconds, default=None),
             before.needs_handler or not count.first_task,
             before.has_more or max(count.due, count.delayed) > most,
+            heads=before.heads if count.first_id is None else (*before.heads, count.first_id),
         )
     return found
 

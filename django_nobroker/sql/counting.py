@@ -82,12 +82,14 @@ def _plain(name: str) -> ExpressionWrapper[F]:
 
 
 class LaneCount(NamedTuple):
-    """How many jobs of a lane are due and how many delayed, and the task of the first."""
+    """How many jobs of a lane are due and how many delayed, and which job is first."""
 
     due: int
     delayed: int
     # Empty for a payload, which needs a handler.
     first_task: str
+    # None if the lane has just become empty.
+    first_id: int | None
 
 
 # SQLite refuses a statement with too many parts.
@@ -109,8 +111,8 @@ def in_lanes(alias: str, lanes: Sequence[Lane], most: int) -> list[LaneCount]:
         given = [_of_lane(lane).get(param, param) for lane in some for param in params]
         with connections[alias].cursor() as cursor:
             cursor.execute(" UNION ALL ".join(parts), given)
-            for place, due, delayed, task in cursor.fetchall():
-                found[place] = LaneCount(due, delayed, task or "")
+            for place, due, delayed, task, pk in cursor.fetchall():
+                found[place] = LaneCount(due, delayed, task or "", pk)
     return [found[place] for place in range(len(lanes))]
 
 
@@ -119,9 +121,11 @@ def _lane_count(alias: str, most: int) -> tuple[str, Sequence[Any]]:
     jobs = _ready_in(alias, ANY_LANE)
     due, due_params = _compiled(jobs.filter(available_at__lte=Now()).values("pk")[:most])
     later, later_params = _compiled(jobs.filter(available_at__gt=Now()).values("pk")[:most])
-    first, first_params = _compiled(jobs.order_by("available_at", "id").values("task")[:1])
-    part = f"(SELECT COUNT(*) FROM ({due}) due), (SELECT COUNT(*) FROM ({later}) later), ({first})"
-    return part, [*due_params, *later_params, *first_params]
+    ordered = jobs.order_by("available_at", "id")
+    task, task_params = _compiled(ordered.values("task")[:1])
+    pk, pk_params = _compiled(ordered.values("pk")[:1])
+    counts = f"(SELECT COUNT(*) FROM ({due}) due), (SELECT COUNT(*) FROM ({later}) later)"
+    return f"{counts}, ({task}), ({pk})", [*due_params, *later_params, *task_params, *pk_params]
 
 
 def _ready_in(alias: str, lane: Lane) -> JobQuerySet:

@@ -1,25 +1,27 @@
-"""What PERIODIC asks for, as the columns of schedules.
+"""Parses the PERIODIC setting into schedule columns, and applies the options of their tasks.
 
-One bad entry never keeps the others from running: the checks report it, and workers log it.
+An invalid entry never stops the others: the system checks report it, and workers log it.
 """
 
 from __future__ import annotations
 
 import hashlib
 import json
-from collections.abc import Mapping
-from dataclasses import dataclass
-from functools import cached_property
+from collections.abc import Iterable, Mapping
+from dataclasses import dataclass, field
+from functools import cache, cached_property
 from typing import Any
 
 from django.conf import settings
 from django.core.checks import CheckMessage, Error, Warning
 
-from .. import conf, payloads
+from .. import conf, payloads, sql
 from ..arguments import whole_number
 from ..exceptions import NotATask, QueueError, SerializationError, UnknownTask
-from ..periodic import checked_cron, checked_every, checked_name, checked_timezone
-from . import INSTALL_BACKPORT, SUPPORTED, calls, find, forwarding
+from ..models import Schedule
+from ..periodic import checked_cron, checked_every, checked_name, checked_timezone, step_warning
+from . import INSTALL_BACKPORT, SUPPORTED, calls, find, find_or_none, forwarding
+from .databases import default_database, is_same_database
 from .signatures import check_arguments
 
 KEYS = (
@@ -37,65 +39,115 @@ KEYS = (
 # The columns of a schedule.
 Columns = dict[str, Any]
 EXAMPLE = "{'task': 'shop.tasks.report', 'every': 3600}"
+# The columns that a task can supply, and their values for a schedule without a task.
+DEFAULTS: Columns = {"queue": "default", "priority": 0, "max_attempts": None}
 
 
 @dataclass(frozen=True)
 class Wanted:
-    """The schedules of the settings; None for one that cannot be used. `problems` has the texts."""
+    """The schedules in the settings, by name. An invalid entry is None, and is in `problems`."""
 
     schedules: Mapping[str, Columns | None]
     problems: tuple[str, ...] = ()
+    # The columns that each schedule's task supplies. Missing if the task cannot be imported.
+    from_tasks: Mapping[str, Columns] = field(default_factory=dict)
 
     @cached_property
     def fingerprint(self) -> str:
-        """A text that differs between two settings that ask for different things."""
+        """A hash of the setting alone, so that it does not depend on what a worker can import."""
         text = json.dumps(self.schedules, sort_keys=True)
         return hashlib.sha256(text.encode()).hexdigest()
 
+    def definition(self, name: str, stored: Schedule | None = None) -> Columns:
+        """Return every column that defines a schedule, so that removed keys are reset."""
+        columns = self.schedules[name] or {}
+        from_task = self.from_tasks.get(name)
+        if from_task is None and stored is not None and stored.task == columns["task"]:
+            # Keep what a worker that can import the task has stored.
+            from_task = {key: getattr(stored, key) for key in stored.inherited}
+        defaults = {**DEFAULTS, **(from_task or {}), "inherits": inherits(columns)}
+        return {**defaults, **columns, "from_settings": True}
 
-def wanted() -> Wanted:
-    """Return what the settings ask for. This imports the tasks that they name."""
+
+def wanted(alias: str | None = None) -> Wanted:
+    """Return the schedules of one database, or of all. This imports their tasks."""
     schedules: dict[str, Columns | None] = {}
+    from_tasks = {}
     problems = []
     for name, raw in conf.current().periodic.items():
         try:
             schedules[checked_name(name)] = None
             columns = columns_of(raw, place(name))
             try:
-                columns |= terms_of(columns, place(name))
+                from_tasks[name] = terms_of(columns, place(name))
             except UnknownTask as error:
                 # Another worker may be able to import it: the jobs wait for one.
                 problems.append(f"{place(name)}: {error}")
-            schedules[name] = columns
+            if alias is None or is_same_database(alias, _database_of(columns["task"])):
+                schedules[name] = columns
+            else:
+                del schedules[name]
         except QueueError as error:
             problems.append(str(error))
-    return Wanted(schedules, tuple(problems))
+    return Wanted(schedules, tuple(problems), from_tasks)
+
+
+def _database_of(path: str) -> str:
+    """Return the database of a schedule: where its jobs would go if enqueued by hand."""
+    if not path:
+        return sql.database()
+    try:
+        return getattr(find(path).get_backend(), "database", None) or sql.database()
+    except UnknownTask:
+        return default_database()
+
+
+def inherits(columns: Columns) -> str | None:
+    """Return `Schedule.inherits` for a schedule that sets only these columns itself."""
+    omitted = [name for name in ("queue", "priority") if name not in columns]
+    return " ".join(omitted) if columns["task"] else None
+
+
+def load_tasks(schedules: Iterable[Schedule]) -> None:
+    """Import the schedules' tasks, and apply their current options to the instances.
+
+    A schedule whose task cannot be imported here keeps its stored values.
+    """
+    find_once = cache(find_or_none)
+    for schedule in schedules:
+        if task := find_once(schedule.task):
+            schedule.loaded_task = task
+            columns = _task_columns(task)
+            for name in columns.keys() & schedule.inherited:
+                setattr(schedule, name, columns[name])
 
 
 def check_periodic(**kwargs: Any) -> list[CheckMessage]:
-    """Return an error for each entry of PERIODIC that cannot be used."""
+    """Check each entry of PERIODIC."""
     if conf.problems():
         return []
     found: list[CheckMessage] = []
     for name, raw in conf.current().periodic.items():
         try:
-            checked_name(name)
-            terms_of(columns_of(raw, place(name)), place(name))
+            columns = columns_of(raw, place(checked_name(name)))
+            if warning := step_warning(columns["cron"]):
+                found.append(Warning(f"{place(name)}: {warning}", id="nobroker.W040"))
+            terms_of(columns, place(name))
         except QueueError as error:
-            found.append(Error(str(error), hint=f"An example: {EXAMPLE}", id="nobroker.E031"))
+            found.append(Error(str(error), hint=f"For example: {EXAMPLE}", id="nobroker.E031"))
         except UnknownTask as error:
-            hint = "Correct the path or write the task. If only workers have it, silence this."
+            hint = "Correct the path. If only workers can import the task, silence this warning."
             found.append(Warning(f"{place(name)}: {error}", hint=hint, id="nobroker.W030"))
     return found
 
 
 def place(name: object) -> str:
-    """Return where the settings have a schedule, for messages."""
+    """Return the location of an entry in the settings, for messages."""
     return f"NOBROKER['PERIODIC'][{name!r:.150}]"
 
 
 def columns_of(raw: Any, where: str) -> Columns:
-    """Return the columns for an entry of the settings; raise QueueError for one that is wrong."""
+    """Return the columns for an entry of the settings; raise QueueError if it is invalid."""
     if not isinstance(raw, Mapping):
         raise QueueError(f"{where} must be a dictionary.")
     for key in raw:
@@ -119,8 +171,8 @@ def columns_of(raw: Any, where: str) -> Columns:
 def terms_of(columns: Columns, where: str) -> Columns:
     """Return the columns that the schedule's task decides, if it has one.
 
-    Raises QueueError for one that is none or does not take these arguments, and UnknownTask for one
-    that cannot be imported here.
+    Raises QueueError if the path is not a task or the arguments do not match, and UnknownTask if
+    it cannot be imported here.
     """
     path = columns["task"]
     if not path:
@@ -133,16 +185,20 @@ def terms_of(columns: Columns, where: str) -> Columns:
         check_arguments(task, call.args, call.kwargs)
     except (NotATask, SerializationError, TypeError) as error:
         raise QueueError(f"{where}: {error}") from None
+    return {name: columns.get(name, value) for name, value in _task_columns(task).items()}
+
+
+def _task_columns(task: Any) -> Columns:
     return {
-        "queue": columns.get("queue", task.queue_name),
-        "priority": columns.get("priority", task.priority),
+        "queue": task.queue_name,
+        "priority": task.priority,
         "max_attempts": forwarding.attempts(task, forwarding.targets(task).get("")),
     }
 
 
 def _times(raw: Mapping[str, Any], where: str) -> Columns:
     if ("every" in raw) == ("cron" in raw):
-        raise QueueError(f"{where} needs 'every' or 'cron', one of the two.")
+        raise QueueError(f"{where} needs 'every' or 'cron', but not both.")
     if "every" in raw:
         if "timezone" in raw:
             raise QueueError(f"{where}['timezone'] is for 'cron': 'every' counts seconds.")
@@ -158,8 +214,10 @@ def _times(raw: Mapping[str, Any], where: str) -> Columns:
 
 def _work(raw: Mapping[str, Any], where: str) -> Columns:
     """Return the columns for what is enqueued: a task and its arguments, or a payload."""
-    if ("task" in raw) == ("payload" in raw):
-        raise QueueError(f"{where} needs 'task', or 'payload' and its 'queue', one of the two.")
+    if "task" in raw and "payload" in raw:
+        raise QueueError(f"{where} cannot have both 'task' and 'payload'. Use 'args' or 'kwargs'.")
+    if raw.keys().isdisjoint({"task", "payload", "queue"}):
+        raise QueueError(f"{where} needs a 'task', or a 'queue' with an optional 'payload'.")
     path = raw.get("task", "")
     args, kwargs = raw.get("args", ()), raw.get("kwargs", {})
     if not isinstance(path, str) or len(path) > 255:
@@ -167,10 +225,10 @@ def _work(raw: Mapping[str, Any], where: str) -> Columns:
     if not isinstance(args, list | tuple) or not isinstance(kwargs, Mapping):
         raise QueueError(f"{where}: 'args' must be a list, and 'kwargs' a dictionary.")
     try:
-        if "payload" in raw:
+        if "task" not in raw:
             if args or kwargs:
                 raise QueueError(f"{where}: 'args' and 'kwargs' are for a 'task'.")
-            return {"task": "", "payload_text": payloads.encode(raw["payload"])}
+            return {"task": "", "payload_text": payloads.encode(raw.get("payload", {}))}
         return {"task": path, "payload_text": calls.encoded(args, kwargs, None).text}
     except (SerializationError, TypeError, ValueError) as error:
         raise QueueError(f"{where}: {error}") from None

@@ -1,7 +1,8 @@
-"""Periodic jobs: a slot is taken, and its job written, in one transaction.
+"""Writes schedules, and enqueues their jobs.
 
-Any number of workers may try: each changes the row only if its revision still is what he has read,
-so of two the second changes nothing. All times are the database's.
+A slot is claimed and its job is inserted in one transaction. Any number of workers may try: the
+claim requires the revision that the worker read, so only one succeeds. All times come from the
+database.
 """
 
 from __future__ import annotations
@@ -13,30 +14,31 @@ from datetime import datetime
 from typing import Any
 
 from django.db import IntegrityError, connections, transaction
-from django.db.models import F, Max
+from django.db.models import F, Max, Q
 from django.db.models.functions import Coalesce
 
 from .. import conf, sql
 from ..clock import Ahead, Now
-from ..models import LARGEST, UNFINISHED, Job, PeriodicSetting, Schedule
+from ..models import GONE_AFTER, LARGEST, UNFINISHED, Job, PeriodicSetting, Schedule, State
 from ..periodic import key_of
-from ..tasks.periodic import Columns, Wanted
+from ..tasks.periodic import DEFAULTS, Columns, Wanted, load_tasks
 from .enqueue import Terms, enqueue_text
+from .operate import cancel
 
 logger = logging.getLogger("django_nobroker")
 
 # Schedules that are read at once, and whose slots are taken in one transaction.
 BATCH = 100
-# The setting that a newer release has replaced is put in force again only when no worker with the
-# newer one has been up for this many seconds. So a worker of the old release that starts during a
-# deploy changes nothing, and going back to the old release works.
+# A replaced setting is applied again only after no worker with the newer one has run for this many
+# seconds. An old worker that restarts during a deploy changes nothing, and a rollback still works.
 REPLACED_FOR = 60.0
 # Settings that are remembered as replaced.
 MOST_FORMER = 50
 # The columns that decide when a schedule is due.
 TIMES = ("every", "cron", "timezone")
-# Those that change with each slot.
+# The columns that are written with each slot.
 SLOT_COLUMNS = (
+    *DEFAULTS,
     "revision",
     "next_at",
     "last_at",
@@ -61,7 +63,7 @@ def due_schedules(alias: str, but: Collection[str] = ()) -> list[Any]:
 
 
 def unchanged(alias: str, revisions: Mapping[str, int]) -> dict[str, int]:
-    """Return those of some schedules, by name, that still have the revision given."""
+    """Return the entries of `revisions` that are still current."""
     found = Schedule.objects.using(alias).filter(pk__in=revisions)
     return dict(revisions.items() & {*found.values_list("pk", "revision")})
 
@@ -79,6 +81,7 @@ def take_slots(schedules: Sequence[Any]) -> list[Job]:
         rows = Schedule.objects.using(alias).filter(pk__in=[one.pk for one in schedules])
         locked = dict(rows.select_for_update().order_by("pk").values_list("pk", "revision"))
         unchanged = [one for one in schedules if locked.get(one.pk) == one.revision]
+        _cancel_obsolete(alias, unchanged)
         passed = [_passed(schedule) for schedule in unchanged]
         slots = zip(unchanged, passed, strict=True)
         jobs = _enqueue_slots(alias, [slot for slot in slots if _unfinished(slot[0]) is None])
@@ -89,6 +92,24 @@ def take_slots(schedules: Sequence[Any]) -> list[Job]:
 def take_slot(schedule: Any) -> Job | None:
     """Take the slot of one schedule as `take_slots` does; return its job, or None."""
     return next(iter(take_slots([schedule])), None)
+
+
+def _cancel_obsolete(alias: str, schedules: Sequence[Any]) -> None:
+    """Cancel waiting jobs that were enqueued before their schedule was corrected.
+
+    Such a job may never run, and would then block every later slot. The next job replaces it.
+    """
+    obsolete = Q()
+    for one in schedules:
+        if _unfinished(one) is not None and one.last_state == State.READY:
+            has_moved = ~Q(queue=one.queue, task=one.task)
+            has_bad_arguments = Q(unknown_since__isnull=False) & ~Q(payload_text=one.payload_text)
+            obsolete |= Q(pk=one.last_job) & (has_moved | has_bad_arguments)
+    jobs = Job.objects.using(alias).filter(obsolete)
+    if obsolete and cancel(jobs.filter(state=State.READY)):
+        states = dict(jobs.values_list("pk", "state"))
+        for one in schedules:
+            one.last_state = states.get(one.last_job, one.last_state)
 
 
 def _passed(schedule: Any) -> Schedule:
@@ -138,7 +159,7 @@ def _save_slots(alias: str, schedules: Sequence[Schedule]) -> None:
 
 
 def run_now(alias: str, name: str) -> Job | None:
-    """Enqueue the job of a schedule now, whose slots stay as they are.
+    """Enqueue a schedule's job now, without changing its slots.
 
     Return None if there is no such schedule, or if its last job is unfinished and it does not
     overlap.
@@ -148,11 +169,21 @@ def run_now(alias: str, name: str) -> Job | None:
         schedules = Schedule.objects.using(alias).filter(pk=name)
         schedules.update(revision=F("revision") + 1)
         schedule = schedules.with_last().first()
-        if schedule is None or _unfinished(schedule) is not None:
+        if schedule is None:
+            return None
+        load_tasks([schedule])
+        _cancel_obsolete(alias, [schedule])
+        if _unfinished(schedule) is not None:
             return None
         job = enqueue_text(alias, schedule.payload_text, _terms(schedule, schedule.now))
         schedules.update(last_at=schedule.now, last_job=job.id)
         return job
+
+
+def run_unsaved(alias: str, schedule: Schedule) -> Job:
+    """Enqueue one job for an entry of PERIODIC that no worker has stored yet."""
+    load_tasks([schedule])
+    return enqueue_text(alias, schedule.payload_text, _terms(schedule, _now(alias)))
 
 
 def pause_schedule(alias: str, name: str, *, by: str = "") -> bool:
@@ -164,7 +195,7 @@ def pause_schedule(alias: str, name: str, *, by: str = "") -> bool:
 
 
 def resume_schedule(alias: str, name: str) -> bool:
-    """Let a paused schedule go on with its next slot; return whether it was paused."""
+    """Resume a schedule from its next slot; return whether it was paused."""
     paused = Schedule.objects.using(alias).filter(pk=name, paused_at__isnull=False)
     schedule = paused.with_last().first()
     return schedule is not None and _change(
@@ -173,7 +204,7 @@ def resume_schedule(alias: str, name: str) -> bool:
 
 
 def skip_missed(alias: str) -> None:
-    """Have schedules that are due go on with their next slot."""
+    """Move overdue schedules to their next slot without enqueueing anything."""
     for schedule in Schedule.objects.using(alias).filter(next_at__lte=Now()).with_last():
         # If this process cannot read one, its workers do not run it either.
         with suppress(Exception):
@@ -188,7 +219,7 @@ def add_schedule(alias: str, name: str, columns: Columns) -> None:
 def change_schedule(schedule: Schedule, columns: Mapping[str, Any]) -> bool:
     """Change a schedule; return False if it is no longer as it was read.
 
-    With other times it begins with its next slot. Else it keeps its slots, a missed one included.
+    If its times change, it starts from the next slot. Otherwise an overdue slot still runs.
     """
     changed = {name: new for name, new in columns.items() if getattr(schedule, name) != new}
     if not changed:
@@ -204,25 +235,45 @@ def has_settings(alias: str) -> bool:
     return PeriodicSetting.objects.using(alias).exists()
 
 
-def declare(alias: str, wanted: Wanted, *, every: float) -> bool:
-    """Have the schedules be those of this release's settings; return whether they are.
+def declare(alias: str, wanted: Wanted, *, every: float, refresh: bool = False) -> bool:
+    """Apply this release's PERIODIC setting; return False while a newer release's applies.
 
-    They are not while workers of a newer release are up. To be repeated after `every` seconds.
+    Call it every `every` seconds. `refresh` rewrites the schedules even if the setting is
+    unchanged, because the code of their tasks may have changed.
     """
     found = PeriodicSetting.objects.using(alias).annotate(now=Now()).first()
-    if found is None:
-        # If another worker was first, see what it has put in force.
-        return _put_in_force(alias, wanted, None, every) or declare(alias, wanted, every=every)
-    held_for = (found.held_until - found.now).total_seconds()
-    if found.fingerprint == wanted.fingerprint:
-        # One of several workers writes.
-        if held_for < REPLACED_FOR + every / 2:
-            current = PeriodicSetting.objects.using(alias).filter(fingerprint=found.fingerprint)
-            current.update(held_until=Ahead(REPLACED_FOR + every))
-        return True
-    if wanted.fingerprint in _former(found) and held_for > 0:
-        return False
+    if found is not None:
+        held_for = (found.held_until - found.now).total_seconds()
+        if found.fingerprint != wanted.fingerprint:
+            if wanted.fingerprint in _former(found) and held_for > 0:
+                _record_conflict(alias, found)
+                return False
+        elif not refresh:
+            # Skip the write if another worker has just extended it.
+            if held_for < REPLACED_FOR + every / 2:
+                current = PeriodicSetting.objects.using(alias).filter(fingerprint=found.fingerprint)
+                current.update(held_until=Ahead(REPLACED_FOR + every))
+            return True
+    # If another worker was first, compare with what it has applied.
     return _put_in_force(alias, wanted, found, every) or declare(alias, wanted, every=every)
+
+
+def _record_conflict(alias: str, setting: Any) -> None:
+    """Record that a worker with a replaced setting is still running, for the health check."""
+    is_ongoing = setting.conflict_until is not None and setting.conflict_until > setting.now
+    PeriodicSetting.objects.using(alias).update(
+        conflict_since=F("conflict_since") if is_ongoing else Now(),
+        conflict_until=Ahead(GONE_AFTER),
+    )
+
+
+def adopt(alias: str, wanted: Wanted) -> None:
+    """Replace the PERIODIC setting that came with a copied database, without the usual wait."""
+    with transaction.atomic(using=alias):
+        if PeriodicSetting.objects.using(alias).update(
+            fingerprint=wanted.fingerprint, former=None, held_until=Now(), conflict_until=None
+        ):
+            _replace(alias, wanted)
 
 
 def _put_in_force(alias: str, wanted: Wanted, before: PeriodicSetting | None, every: float) -> bool:
@@ -236,11 +287,11 @@ def _put_in_force(alias: str, wanted: Wanted, before: PeriodicSetting | None, ev
                 # A release without periodic jobs was there before, and may be still.
                 settings.create(id=1, former=Wanted({}).fingerprint, **given)
             else:
-                former = [before.fingerprint, *_former(before)][:MOST_FORMER]
+                former = [*dict.fromkeys([before.fingerprint, *_former(before)])][:MOST_FORMER]
                 current = settings.filter(fingerprint=before.fingerprint)
                 if not current.update(former=" ".join(former), **given):
                     return False
-            _replace(alias, wanted.schedules)
+            _replace(alias, wanted)
     except IntegrityError:
         if before is None and settings.exists():
             return False
@@ -248,24 +299,24 @@ def _put_in_force(alias: str, wanted: Wanted, before: PeriodicSetting | None, ev
     return True
 
 
-def _replace(alias: str, wanted: Mapping[str, Columns | None]) -> None:
-    """Add, change and delete schedules until they are those wanted; None leaves one as it is."""
+def _replace(alias: str, wanted: Wanted) -> None:
+    """Add, change and delete schedules to match the setting, except for its invalid entries."""
     schedules = Schedule.objects.using(alias)
-    schedules.filter(from_settings=True).exclude(pk__in=[*wanted]).delete()
+    schedules.filter(from_settings=True).exclude(pk__in=[*wanted.schedules]).delete()
     # Locked, so that no slot is taken before the change.
-    found = schedules.select_for_update().in_bulk([*wanted])
+    found = schedules.select_for_update().in_bulk([*wanted.schedules])
     new, now = [], _now(alias)
-    for name, columns in sorted(wanted.items()):
+    for name, columns in sorted(wanted.schedules.items()):
         if columns is None:
             continue
         if name not in found:
-            new.append(_planned(now, name=name, from_settings=True, **columns))
+            new.append(_planned(now, name=name, **wanted.definition(name)))
             continue
         if not found[name].from_settings:
             logger.warning(
-                "The periodic job %s was made in the admin. That of the settings replaces it.", name
+                "PERIODIC replaces the periodic job %s, which was created in the admin.", name
             )
-        change_schedule(found[name], {**columns, "from_settings": True})
+        change_schedule(found[name], wanted.definition(name, found[name]))
     schedules.bulk_create(new, batch_size=BATCH)
 
 
@@ -291,6 +342,8 @@ def _terms(schedule: Schedule, slot: datetime) -> Terms:
         max_attempts=schedule.max_attempts or conf.current().options(schedule.queue).max_attempts,
         job_id=key_of(schedule.name, slot),
         subject=schedule.subject,
+        # A periodic job has no caller whose context middleware could record.
+        metadata={},
     )
 
 
@@ -307,7 +360,7 @@ def _database(schedule: Schedule) -> str:
 
 
 def _limit_lock_wait(alias: str) -> None:
-    """Do not let a worker that stands still hold up the others, which have leases to renew."""
+    """Keep a stalled worker from blocking the others, which have leases to renew."""
     sql.dialect(connections[alias]).limit_lock_wait(connections[alias])
 
 

@@ -15,7 +15,8 @@ from django.db import connections
 from .. import conf, sql, transitions
 from ..clock import Ahead, Now, monotonic
 from ..models import GONE_AFTER, HEARTBEAT_EVERY, Schedule, WorkerProcess
-from ..tasks.periodic import wanted
+from ..tasks.databases import is_same_database, job_databases
+from ..tasks.periodic import load_tasks, wanted
 from ..transitions import periodic, settle
 from .context import Context
 from .reporting.announcer import Announcer
@@ -268,41 +269,43 @@ class ChartMinutes(Chore):
 
 
 class DeclareSchedules(Chore):
-    """Puts the periodic jobs of the settings in force, and notes that they still are wanted."""
+    """Applies the PERIODIC setting, and records that a worker with it is still running."""
 
     every = 10.0
 
     def __init__(self, context: Context, link: Link) -> None:
         super().__init__(context, link)
         self.is_in_force: bool | None = None
-        if context.alias != sql.database():
+        if not any(is_same_database(context.alias, alias) for alias in job_databases()):
             # The settings are about the jobs of another database.
             self.due_at = math.inf
             return
         # Read here, on the main thread, because it imports the tasks.
-        self.wanted = wanted()
+        self.wanted = wanted(context.alias)
         for problem in self.wanted.problems:
-            logger.error("%s The other periodic jobs go on.", problem)
+            logger.error("%s Other periodic jobs are not affected.", problem)
 
     @property
     def interval(self) -> float:
-        # Ignore a long poll interval: declared schedules stay in force until after the next run.
-        return self.every
+        # Once there are schedules, ignore a long poll interval: the setting is held for a minute.
+        is_unused = self.is_in_force is None and not self.wanted.schedules
+        return super().interval if is_unused else self.every
 
     def run(self) -> None:
         alias = self.context.alias
         if not self.wanted.schedules and not self.link.run(lambda: periodic.has_settings(alias)):
-            # Neither this release nor an earlier one has any.
-            self.due_at = math.inf
+            # Keep checking: a later release may add schedules and then be rolled back.
             return
         was_in_force = self.is_in_force
         self.is_in_force = self.link.run(
-            lambda: periodic.declare(alias, self.wanted, every=self.interval)
+            lambda: periodic.declare(
+                alias, self.wanted, every=self.every, refresh=was_in_force is None
+            )
         )
         if not self.is_in_force and was_in_force is not False:
             logger.warning(
-                "The periodic jobs of this worker's settings were replaced by other settings. They "
-                "are put in force again when no worker with those has been up for %d s.",
+                "This worker's PERIODIC was replaced by other settings. It applies again %d s "
+                "after the last worker with those settings has stopped.",
                 periodic.REPLACED_FOR,
             )
 
@@ -337,6 +340,7 @@ class RunSchedules(Chore):
                 self.due_at = min(self.due_at, monotonic() + wait)
                 return
             if due := self.link.run(lambda: periodic.due_schedules(alias, self.refused)):
+                load_tasks(due)
                 self._take(due)
         # There may be more: go on at the next beat.
         self.due_at = 0.0
@@ -368,8 +372,8 @@ class RunSchedules(Chore):
             return
         self._problems[schedule.name] = problem
         logger.error(
-            "The periodic job %s cannot be enqueued by this worker: %s. The others go on. Correct "
-            "it; or install what this worker lacks, and restart it.",
+            "The periodic job %s cannot be enqueued by this worker: %s. Correct it, or install "
+            "what is missing and restart the worker. Other periodic jobs are not affected.",
             schedule.name,
             problem,
         )

@@ -55,12 +55,12 @@ class ListTests(TestCase):
         self.client.force_login(staff("view_job"))
         add("<b>late</b>")
         Schedule.objects.update(next_at=Ahead(-3600))
-        self.assertContains(self.client.get(LIST), "Late: no worker has taken it.")
+        self.assertContains(self.client.get(LIST), "Overdue")
         [due] = periodic.due_schedules(ALIAS)
         job = periodic.take_slot(due)
         shown = self.client.get(LIST)
         self.assertContains(shown, reverse("admin:nobroker_job_change", args=[job.pk]))
-        self.assertContains(shown, "no worker was up")
+        self.assertContains(shown, "no worker was running")
         self.assertContains(shown, "&lt;b&gt;late&lt;/b&gt;")
         self.assertNotContains(shown, "<b>late</b>")
         Schedule.objects.update(next_at=Ahead(-1))
@@ -73,7 +73,7 @@ class ListTests(TestCase):
         add(from_settings=True)
         self.assertContains(self.act("pause", "sync"), "Paused: sync.")
         self.assertContains(self.client.get(LIST), "Paused by ann")
-        self.assertContains(self.act("pause", "sync"), "Paused already: sync.")
+        self.assertContains(self.act("pause", "sync"), "Already paused: sync.")
         self.assertContains(self.act("resume", "sync"), "Resumed: sync.")
         self.assertContains(self.act("run_now", "sync"), "Enqueued: sync.")
         self.assertContains(
@@ -111,7 +111,7 @@ class FormTests(TestCase):
         self.assertIsNotNone(schedule.next_at)
         Schedule.objects.update(next_at=Ahead(-1))
         change = filled(every="", cron="0 7 * * 1-5", timezone="Europe/Berlin")
-        self.assertContains(self.client.get(page("sync")), "All its jobs")
+        self.assertContains(self.client.get(page("sync")), "View jobs")
         self.assertRedirects(self.client.post(page("sync"), change), LIST)
         # An edit triggers no run.
         self.assertEqual(periodic.due_schedules(ALIAS), [])
@@ -124,13 +124,13 @@ class FormTests(TestCase):
         add("taken")
         for field, given, said in (
             ("name", {"name": "taken"}, "already exists"),
-            ("name", {"name": "a\u202eb"}, "no name"),
+            ("name", {"name": "a\u202eb"}, "not a valid schedule name"),
             ("every", {"every": "0"}, "greater than or equal to 1"),
-            ("every", {"every": ""}, "one of the two"),
-            ("every", {"cron": "0 7 * * *"}, "one of the two"),
-            ("cron", {"every": "", "cron": "0 0 31 2 *"}, "no clock will ever show"),
+            ("every", {"every": ""}, "either an interval"),
+            ("every", {"cron": "0 7 * * *"}, "either an interval"),
+            ("cron", {"every": "", "cron": "0 0 31 2 *"}, "not a valid cron expression"),
             ("cron", {"every": "", "cron": "0 7 * * * * *"}, "must have five fields"),
-            ("timezone", {"timezone": "Berlin"}, "write one as"),
+            ("timezone", {"timezone": "Berlin"}, "Use a name like"),
             ("queue", {"queue": "a b"}, "is not a queue name"),
             ("payload_text", {"payload_text": "{"}, "JSON"),
         ):
@@ -142,7 +142,7 @@ class FormTests(TestCase):
     def test_a_missing_interval_is_explained_beside_other_errors(self):
         errors = self.errors(name="", every="")
         self.assertEqual([*errors], ["name", "every"])
-        self.assertIn("one of the two", errors["every"][0])
+        self.assertIn("either an interval", errors["every"][0])
 
     def test_a_name_is_looked_up_in_the_database_of_the_jobs(self):
         add("taken")
@@ -184,3 +184,15 @@ class FormTests(TestCase):
         text = shown.context["adminform"].form.initial["payload_text"].replace("1\n", "2\n")
         self.assertRedirects(self.client.post(page("sync"), filled(payload_text=text)), LIST)
         self.assertEqual(Schedule.objects.get().payload, {"token": "s3cret", "n": 2})
+
+
+@unittest.skipUnless(SUPPORTED, "needs the tasks framework")
+class InheritanceTests(TestCase):
+    def test_blank_fields_keep_following_the_task(self):
+        self.client.force_login(staff("view_job", "add_schedule", "change_schedule"))
+        call = {"task": "tests.task_samples.add", "payload_text": '{"args": [1], "kwargs": {}}'}
+        data = filled(**call, queue="", priority="3", every="", cron="*/120 * * * *")
+        self.assertContains(self.client.post(ADD, data, follow=True), "the step 120")
+        self.assertEqual(Schedule.objects.get().inherits, "queue")
+        form = self.client.get(page("sync")).context["adminform"].form
+        self.assertEqual((form["queue"].value(), form["priority"].value()), (None, 3))

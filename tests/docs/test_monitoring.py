@@ -11,6 +11,7 @@ from unittest import skipUnless
 
 from django.core.management import CommandError, call_command
 from django.test import SimpleTestCase, TestCase, override_settings
+from django.urls import include, path
 
 from django_nobroker import Queue
 from django_nobroker.clock import Ahead
@@ -33,9 +34,29 @@ SERIES = {
     'nobroker_oldest_due_seconds{queue="%s"}': {"unserved": "9", "slow": "900", "paused": "900"},
     'nobroker_jobs_dead_total{queue="%s"}': {"slow": "7", "dying": "0x20 1+1x10"},
     "nobroker_periodic_late{}": {"": "2"},
+    "nobroker_periodic_skipping{}": {"": "3"},
+    "nobroker_periodic_conflict{}": {"": "1"},
+    'nobroker_queue_stalled{queue="%s"}': {"emial": "1", "slow": "0"},
+    'nobroker_queue_lease_expired{queue="%s"}': {"killed": "1", "slow": "0"},
     'nobroker_workers{state="up"}': {"": "1x10"},
 }
 EXPECTED = {
+    "NobrokerQueueStalled": (
+        {"queue": "emial", "severity": "page"},
+        "Jobs are due in the queue emial, but none has started or finished.",
+    ),
+    "NobrokerLeaseExpired": (
+        {"queue": "killed", "severity": "page"},
+        "A job in the queue killed lost its worker and has not been recovered.",
+    ),
+    "NobrokerPeriodicSkipping": (
+        {"severity": "ticket"},
+        "Periodic jobs that keep being skipped: 3.",
+    ),
+    "NobrokerPeriodicConflict": (
+        {"severity": "ticket"},
+        "Workers have different PERIODIC settings.",
+    ),
     "NobrokerNoWorker": (
         {"queue": "unserved", "severity": "page"},
         "No worker serves the queue unserved, where 5 jobs are due.",
@@ -46,7 +67,7 @@ EXPECTED = {
     ),
     "NobrokerDeadLetters": (
         {"queue": "dying", "severity": "ticket"},
-        "Jobs in the queue dying failed for good.",
+        "The queue dying has new dead letters.",
     ),
     "NobrokerPeriodicLate": (
         {"severity": "page"},
@@ -65,6 +86,26 @@ class MetricTests(TestCase):
             found = set(re.findall(r"\bnobroker_\w+", text))
             self.assertTrue(found)
             self.assertLessEqual(found, known)
+
+
+@override_settings(
+    ROOT_URLCONF=(path("nobroker/", include("django_nobroker.urls")),),
+    MIDDLEWARE=[
+        "django.middleware.security.SecurityMiddleware",
+        "django.middleware.common.CommonMiddleware",
+    ],
+    ALLOWED_HOSTS=["shop.example.org"],
+    SECURE_SSL_REDIRECT=True,
+    NOBROKER={"METRICS_TOKEN": "YOUR_METRICS_TOKEN"},
+)
+class ProbeTests(TestCase):
+    def test_kubernetes_probe_works_as_documented(self):
+        text = (DOCS / "how-to" / "monitor.md").read_text()
+        [url] = re.findall(r"^ +path: (\S+)", text, re.MULTILINE)
+        headers = dict(re.findall(r"- { name: (\w+), value: (.+) }", text))
+        exempt = re.findall(r'SECURE_REDIRECT_EXEMPT = \[r"(.+)"\]', text)
+        with self.settings(SECURE_REDIRECT_EXEMPT=exempt):
+            self.assertEqual(self.client.get(url, headers=headers).status_code, 200)
 
 
 class NightTests(Quiet, TestCase):
@@ -111,20 +152,44 @@ class AlertTests(SimpleTestCase):
     def test_each_fires_for_its_own_trouble_and_no_other(self):
         series = [
             {
-                "series": name.replace("%s", queue).replace("{", f'{{instance="{web}",'),
+                "series": name.replace("%s", queue).replace(
+                    "{", f'{{instance="{web}",pod="{web}",'
+                ),
                 "values": constant if "x" in constant else f"{constant}x40",
             }
             for name, queues in SERIES.items()
             for queue, constant in queues.items()
             for web in ("a", "b")
         ]
+        self.assert_alerts(series, EXPECTED)
+
+    def test_outage_of_one_deployment_is_not_hidden_by_another(self):
+        series = [
+            {"series": 'nobroker_workers{job="staging"}', "values": "1x40"},
+            {"series": 'nobroker_workers{job="shop"}', "values": "1 1 stale"},
+        ]
+        labels, summary = EXPECTED["NobrokerNoMetrics"]
+        self.assert_alerts(series, {"NobrokerNoMetrics": ({**labels, "job": "shop"}, summary)})
+
+    def test_counter_that_starts_at_one_fires_for_a_new_queue_but_not_a_new_pod(self):
+        series = [
+            {"series": f"nobroker_jobs_dead_total{{{labels}}}", "values": values}
+            for labels, values in {
+                'queue="dying",pod="b"': "_x20 1x20",
+                'queue="old",pod="a"': "7x19 stale",
+                'queue="old",pod="b"': "_x20 7x20",
+            }.items()
+        ]
+        self.assert_alerts(series, {"NobrokerDeadLetters": EXPECTED["NobrokerDeadLetters"]})
+
+    def assert_alerts(self, series, expected):
         alerts = [
             {
                 "eval_time": "25m",
                 "alertname": name,
                 "exp_alerts": [{"exp_labels": labels, "exp_annotations": {"summary": told}}],
             }
-            for name, (labels, told) in EXPECTED.items()
+            for name, (labels, told) in expected.items()
         ]
         # JSON is YAML too.
         text = json.dumps(

@@ -10,53 +10,53 @@ from django.db.models import Count
 from django_nobroker import conf, formats, transitions
 from django_nobroker.management.base import Verb, counted
 from django_nobroker.management.selecting import add_yes
-from django_nobroker.models import UNFINISHED, Job
+from django_nobroker.models import UNFINISHED, Job, Schedule
+from django_nobroker.tasks.periodic import wanted
 
 
 class Command(Verb):
     """List unfinished jobs, confirm, cancel them, and record the new environment."""
 
     help = (
-        "Lets workers run jobs in a database that was copied from another ENVIRONMENT. First it "
-        "cancels all jobs that wait or run there, unless --keep is given."
+        "Assigns a copied database to this ENVIRONMENT, so that workers run jobs in it. Cancels "
+        "unfinished jobs and pauses periodic jobs that were created in the admin."
     )
 
     def add_options(self, parser: ArgumentParser) -> None:
         parser.add_argument(
-            "--keep", action="store_true", help="Keep these jobs: workers will run them here too."
+            "--keep", action="store_true", help="Cancel and pause nothing: run those jobs here too."
         )
         add_yes(parser)
 
     def run(self, alias: str, options: dict[str, Any]) -> None:
         environment, before = conf.current().environment, formats.owners(alias)
-        whose = environment or "no environment"
+        owner = environment or "no environment"
+        facts = {"environment": environment, "before": before}
         if before == formats.own():
-            self.say(
-                f"The database {alias!r} belongs to {whose} already: nothing was changed.",
-                environment=environment,
-                before=before,
-                cancelled=0,
-            )
+            text = f"The database {alias!r} belongs to {owner} already: nothing was changed."
+            self.say(text, **facts, cancelled=0)
             return
         jobs = Job.objects.using(alias).filter(state__in=UNFINISHED)
         total = jobs.count()
         if not options["json"]:
             queues: Any = jobs.order_by("queue").values("queue").annotate(jobs=Count("pk"))
-            self.print_table(("queue", "jobs"), queues, "No job waits.")
-        deed = "Keep" if options["keep"] else "Cancel"
+            self.print_table(("queue", "jobs"), queues, "There are no unfinished jobs.")
         self.ask(
-            f"{deed} {counted(total)}, and have the database {alias!r} belong to {whose}, not to "
-            f"{' and '.join(before) or 'no environment'}?"
+            f"{'Keep' if options['keep'] else 'Cancel'} {counted(total)} and reassign the database "
+            f"{alias!r} from {' and '.join(before) or 'no environment'} to {owner}?"
         )
-        cancelled, told = 0, ""
+        transitions.periodic.adopt(alias, wanted(alias))
+        cancelled, text = 0, f"The database {alias!r} belongs to {owner}."
         if not options["keep"]:
             cancelled = self.change(jobs, transitions.cancel, total, "cancelled", "job")
-            transitions.periodic.skip_missed(alias)
-            told = f"{counted(cancelled)} cancelled. "
+            self._stop_schedules(alias)
+            text = f"{counted(cancelled)} cancelled. {text}"
         formats.adopt(alias)
-        self.say(
-            f"{told}The database {alias!r} belongs to {whose}, whose workers run jobs.",
-            environment=environment,
-            before=before,
-            cancelled=cancelled,
-        )
+        self.say(text, **facts, cancelled=cancelled)
+
+    def _stop_schedules(self, alias: str) -> None:
+        """Skip overdue slots, and pause the schedules that this environment did not define."""
+        transitions.periodic.skip_missed(alias)
+        for schedule in Schedule.objects.using(alias).filter(from_settings=False):
+            if transitions.periodic.pause_schedule(alias, schedule.name, by="nobroker adopt"):
+                self.warn(f"Paused the periodic job {schedule.name!r}. Resume it in the admin.")

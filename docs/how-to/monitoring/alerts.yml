@@ -1,13 +1,31 @@
-# Alerts for Prometheus: name this file under rule_files in prometheus.yml.
-# Web servers all give the same numbers, hence `max without (instance)`.
+# Prometheus alerts: list this file under rule_files in prometheus.yml.
+#
+# All web servers of a deployment report the same numbers, so the rules group them into one alert.
+# If another label tells your deployments apart, add it to every `by (...)`.
 groups:
   - name: nobroker
     rules:
+      - alert: NobrokerQueueStalled
+        expr: max by (job, cluster, namespace, env, queue) (nobroker_queue_stalled) > 0
+        for: 1m
+        labels: { severity: page }
+        annotations:
+          summary: "Jobs are due in the queue {{ $labels.queue }}, but none has started or finished."
+
+      - alert: NobrokerLeaseExpired
+        expr: max by (job, cluster, namespace, env, queue) (nobroker_queue_lease_expired) > 0
+        for: 2m
+        labels: { severity: page }
+        annotations:
+          summary: "A job in the queue {{ $labels.queue }} lost its worker and has not been recovered."
+
       - alert: NobrokerNoWorker
         expr: |
-          max without (instance, state) (nobroker_jobs{state="ready"}) > 0
-            and max without (instance) (nobroker_queue_workers) == 0
-            unless max without (instance) (nobroker_queue_paused) == 1
+          max by (job, cluster, namespace, env, queue) (
+            nobroker_jobs{state="ready"} > 0
+              and ignoring (state) nobroker_queue_workers == 0
+              unless ignoring (state) nobroker_queue_paused == 1
+          )
         for: 2m
         labels: { severity: page }
         annotations:
@@ -15,29 +33,55 @@ groups:
 
       - alert: NobrokerJobsWait
         expr: |
-          max without (instance) (nobroker_oldest_due_seconds) > 600
-            unless max without (instance) (nobroker_queue_paused) == 1
+          max by (job, cluster, namespace, env, queue) (
+            nobroker_oldest_due_seconds > 600 unless nobroker_queue_paused == 1
+          )
         for: 2m
         labels: { severity: page }
         annotations:
           summary: "A job in the queue {{ $labels.queue }} has waited for {{ $value | humanizeDuration }}."
 
+      # increase() cannot see a new queue's counter that starts above 0. The second part does.
       - alert: NobrokerDeadLetters
-        expr: max without (instance) (increase(nobroker_jobs_dead_total[15m])) > 0
+        expr: |
+          max by (job, cluster, namespace, env, queue) (increase(nobroker_jobs_dead_total[15m])) > 0
+            or (
+              max by (job, cluster, namespace, env, queue) (nobroker_jobs_dead_total) > 0
+                unless on (job, cluster, namespace, env, queue)
+                last_over_time(nobroker_jobs_dead_total[1h] offset 15m)
+            )
         labels: { severity: ticket }
         annotations:
-          summary: "Jobs in the queue {{ $labels.queue }} failed for good."
+          summary: "The queue {{ $labels.queue }} has new dead letters."
 
       - alert: NobrokerPeriodicLate
-        expr: max without (instance) (nobroker_periodic_late) > 0
+        expr: max by (job, cluster, namespace, env) (nobroker_periodic_late) > 0
         for: 5m
         labels: { severity: page }
         annotations:
           summary: "Periodic jobs that no worker has enqueued in time: {{ $value }}."
 
-      # Without metrics all alerts above are silent.
+      - alert: NobrokerPeriodicSkipping
+        expr: max by (job, cluster, namespace, env) (nobroker_periodic_skipping) > 0
+        labels: { severity: ticket }
+        annotations:
+          summary: "Periodic jobs that keep being skipped: {{ $value }}."
+
+      - alert: NobrokerPeriodicConflict
+        expr: max by (job, cluster, namespace, env) (nobroker_periodic_conflict) > 0
+        for: 5m
+        labels: { severity: ticket }
+        annotations:
+          summary: "Workers have different PERIODIC settings."
+
+      # Without metrics, no other alert can fire. This one fires for each deployment that has
+      # reported in the last day and has stopped, or if none has reported at all.
       - alert: NobrokerNoMetrics
-        expr: absent(nobroker_workers)
+        expr: |
+          (
+            max by (job, cluster, namespace, env) (last_over_time(nobroker_workers[1d]))
+              unless on (job, cluster, namespace, env) nobroker_workers
+          ) or absent_over_time(nobroker_workers[1d])
         for: 5m
         labels: { severity: page }
         annotations:

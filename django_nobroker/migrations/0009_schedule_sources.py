@@ -1,0 +1,27 @@
+from django.db import migrations
+
+import django_nobroker.fields
+
+
+class Migration(migrations.Migration):
+    dependencies = [
+        ("nobroker", "0008_job_options"),
+    ]
+
+    operations = [
+        migrations.AddField(
+            model_name="periodicsetting",
+            name="conflict_since",
+            field=django_nobroker.fields.UncheckedTimeField(blank=True, null=True),
+        ),
+        migrations.AddField(
+            model_name="periodicsetting",
+            name="conflict_until",
+            field=django_nobroker.fields.UncheckedTimeField(blank=True, null=True),
+        ),
+        migrations.AddField(
+            model_name="schedule",
+            name="inherits",
+            field=django_nobroker.fields.KeyField(blank=True, max_length=64, null=True),
+        ),
+    ]

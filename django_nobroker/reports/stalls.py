@@ -1,0 +1,111 @@
+"""Finds queues that have work and make no progress, whatever the cause.
+
+The health check, the metrics and the admin all use this. Progress is read from the tables, so it
+counts whether it was made by a worker, an HTTP client or plain SQL.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterator, Mapping, Sequence
+from datetime import datetime, timedelta
+from typing import Any, NamedTuple
+
+from django.db.models import Max, Min
+
+from ..clock import Now
+from ..conf import current
+from ..indexes import WrittenOut
+from ..models import GONE_AFTER, Attempt, Job, Minute, QueueControl, State
+from .stats import Waiting, serves
+
+# Finished jobs and failed attempts have no index by queue, so only the latest N are searched.
+RECENT_ROWS = 5000
+
+
+class Stalls(NamedTuple):
+    """The unpaused queues that need attention."""
+
+    # No progress for MAX_WAIT. Maps each queue to the ID of the job that has waited longest.
+    stalled: dict[str, int]
+    # Jobs are due, no worker serves the queue, and no other program is working through it.
+    unserved: set[str]
+    # A lease has expired, and should have been recovered by now.
+    expired: set[str]
+
+
+class Head(NamedTuple):
+    """The job that has waited longest in a queue."""
+
+    id: int
+    since: datetime
+    now: datetime
+
+
+def find(alias: str, waiting: Mapping[str, Waiting], served: Sequence[Sequence[str]]) -> Stalls:
+    """Return the stalls, given the results of `stats.waiting()` and `stats.served_now()`."""
+    paused = set(QueueControl.objects.using(alias).values_list("queue", flat=True))
+    heads = _heads(alias, [pk for name in waiting.keys() - paused for pk in waiting[name].heads])
+    overdue, unserved = {}, {}
+    for queue, head in heads.items():
+        max_wait = current().options(queue).max_wait
+        if max_wait is not None and (head.now - head.since).total_seconds() >= max_wait:
+            overdue[queue] = head.now - timedelta(seconds=max_wait)
+        if not any(serves(names, queue) for names in served):
+            unserved[queue] = max(head.since, head.now - timedelta(seconds=GONE_AFTER))
+    return Stalls(
+        stalled={queue: heads[queue].id for queue in _idle(alias, overdue)},
+        unserved=_idle(alias, unserved),
+        expired=set(_with_expired_leases(alias, served)) - paused,
+    )
+
+
+def _heads(alias: str, ids: Collection[int]) -> dict[str, Head]:
+    """Return the longest-waiting due job of each queue, given the first job of each lane."""
+    jobs: Any = Job.objects.using(alias).only("queue", "available_at", "unknown_since")
+    heads: dict[str, Head] = {}
+    for job in jobs.annotate(now=Now()).in_bulk(ids).values():
+        # A job that workers keep postponing has been due since the first time.
+        since = job.unknown_since or job.available_at
+        if since <= (heads[job.queue].since if job.queue in heads else job.now):
+            heads[job.queue] = Head(job.pk, since, job.now)
+    return heads
+
+
+def _idle(alias: str, cutoffs: Mapping[str, datetime]) -> set[str]:
+    """Return the queues in which no attempt has started or ended since their cutoff."""
+    idle = set(cutoffs)
+    if idle:
+        for queue, time in _progress(alias, min(cutoffs.values())):
+            if queue in idle and time > cutoffs[queue]:
+                idle.remove(queue)
+                if not idle:
+                    break
+    return idle
+
+
+def _progress(alias: str, since: datetime) -> Iterator[tuple[str, datetime]]:
+    """Yield queues with a time at which they made progress, from the cheapest query first."""
+    jobs: Any = Job.objects.using(alias).order_by()
+    running = jobs.filter(WrittenOut("state", (State.LEASED,)), unknown_since__isnull=True)
+    yield from running.filter(leased_at__gt=since).values_list("queue").annotate(Max("leased_at"))
+    # The per-minute counters cover jobs that KEEP_DONE has already deleted.
+    minutes = Minute.objects.using(alias).filter(minute__gt=since)
+    yield from minutes.values_list("queue").annotate(Max("minute"))
+    # Programs that lease jobs themselves do not write those counters.
+    for state in (State.DONE, State.DEAD):
+        finished = jobs.settled(state).filter(finished_at__gt=since).order_by("-finished_at")
+        yield from finished.values_list("queue", "finished_at")[:RECENT_ROWS]
+    attempts = Attempt.objects.using(alias)
+    latest = attempts.aggregate(pk=Max("pk", default=0))["pk"]
+    failed = attempts.filter(pk__gt=latest - RECENT_ROWS, ended_at__gt=since)
+    yield from failed.values_list("job__queue", "ended_at")
+
+
+def _with_expired_leases(alias: str, served: Sequence[Sequence[str]]) -> Iterator[str]:
+    expired: Any = Job.objects.using(alias).expired().order_by().values_list("queue")
+    for queue, since, now in expired.annotate(since=Min("lease_expires_at"), now=Max(Now())):
+        # After an outage, workers give the holder one more visibility timeout to renew its lease.
+        grace = current().options(queue).visibility_timeout + GONE_AFTER
+        is_served = any(serves(names, queue) for names in served)
+        if not is_served or (now - since).total_seconds() > grace:
+            yield queue
