@@ -5,11 +5,17 @@ Each function has a test that fails when the API changes, and a fallback that wo
 
 from __future__ import annotations
 
+import asyncio
 import logging
+import os
+import threading
+from collections.abc import Iterator
+from contextlib import contextmanager
 from dataclasses import fields
 from types import FunctionType, MethodType
 from typing import Any, TypeVar
 
+from asgiref.sync import SyncToAsync
 from django.db.backends.base.base import BaseDatabaseWrapper
 from django.db.models import QuerySet
 from django.dispatch import Signal
@@ -88,3 +94,14 @@ def unvalidated_task(kind: type[T], **values: Any) -> T:
     for field in fields(kind):  # type: ignore[arg-type]
         object.__setattr__(task, field.name, values.get(field.name, field.default))
     return task
+
+
+@contextmanager
+def async_to_sync_on(loop: asyncio.AbstractEventLoop) -> Iterator[None]:
+    """Make this thread's async_to_sync() use a running loop. The fallback is a loop per call."""
+    local = getattr(SyncToAsync, "threadlocal", threading.local())
+    local.main_event_loop, local.main_event_loop_pid = loop, os.getpid()
+    try:
+        yield
+    finally:
+        vars(local).clear()

@@ -1,10 +1,12 @@
 """The private APIs that the package uses still exist, and the fallbacks work without them."""
 
+import asyncio
 from types import SimpleNamespace
 from unittest import mock
 
+from asgiref.sync import async_to_sync
 from django.db import connection, transaction
-from django.test import TestCase
+from django.test import SimpleTestCase, TestCase
 
 from django_nobroker import Job, Queue, compat
 
@@ -38,3 +40,26 @@ class RawDeleteTests(TestCase):
         with mock.patch.object(jobs, "_raw_delete", None):
             self.assertEqual(compat.raw_delete(jobs), 2)
         self.assertFalse(Job.objects.exists())
+
+
+class EventLoopTests(SimpleTestCase):
+    def loops(self, loop):
+        """Return the loops that async_to_sync() uses inside the block and after it."""
+
+        async def current():
+            return asyncio.get_running_loop()
+
+        with compat.async_to_sync_on(loop):
+            inside = async_to_sync(current)()
+        return inside, async_to_sync(current)()
+
+    async def test_async_to_sync_uses_the_loop_inside_the_block_only(self):
+        loop = asyncio.get_running_loop()
+        inside, after = await asyncio.to_thread(self.loops, loop)
+        self.assertIs(inside, loop)
+        self.assertIsNot(after, loop)
+
+    async def test_fallback(self):
+        loop = asyncio.get_running_loop()
+        with mock.patch.object(compat, "SyncToAsync", object):
+            self.assertNotIn(loop, await asyncio.to_thread(self.loops, loop))

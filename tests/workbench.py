@@ -7,6 +7,8 @@ from django_nobroker.models import Job, WorkerProcess
 from django_nobroker.worker.claimer import Claimer
 from django_nobroker.worker.context import Context
 from django_nobroker.worker.execution.handlers import Handlers
+from django_nobroker.worker.execution.pipeline import run_attempt
+from django_nobroker.worker.held import Ended
 from django_nobroker.worker.keeper import Keeper
 from django_nobroker.worker.options import WorkerOptions
 from django_nobroker.worker.runtime.link import Link
@@ -57,7 +59,7 @@ class Bench:
     def finish(self, *held, error=None, seconds=0.0001):
         """Let handlers have ended and their jobs be settled, all in one group."""
         for one in held:
-            self.holdings.finished(one)
+            end_attempt(self.holdings, one)
         self.settler.settle_group([(one, error, seconds) for one in held], self.link)
 
     def _note_settled(self, ended):
@@ -87,6 +89,23 @@ class Bench:
             wake()
 
         self.context.poll_now, self.holdings._wake = counted_poll, counted_wake
+
+
+def fake_task(cancel):
+    """Return a stand-in for the asyncio task of a handler."""
+    loop = SimpleNamespace(call_soon_threadsafe=lambda call: call())
+    return SimpleNamespace(cancel=cancel, get_loop=lambda: loop)
+
+
+def attempt(held):
+    """Run an attempt on this thread; return its error."""
+    assert held.begin()
+    return run_attempt(held).error
+
+
+def end_attempt(holdings, held):
+    """End a job's attempt without settling it."""
+    holdings.finish(Ended(held), lambda ended: None)
 
 
 def runner_context(test, concurrency):

@@ -5,9 +5,8 @@ Each class is instantiated once per process, and all threads share the instance.
 
 from __future__ import annotations
 
-from collections.abc import Iterator
-from contextlib import ExitStack, contextmanager
-from functools import lru_cache
+from collections.abc import Callable
+from functools import lru_cache, partial
 from inspect import isasyncgenfunction, iscoroutinefunction, isgeneratorfunction, unwrap
 from typing import TYPE_CHECKING, Any
 
@@ -15,7 +14,8 @@ from django.core.checks import CheckMessage, Error
 from django.core.exceptions import ImproperlyConfigured
 from django.utils.module_loading import import_string
 
-from .. import conf
+from .. import conf, telemetry
+from . import opentelemetry, sentry
 
 if TYPE_CHECKING:
     from ..models import Job
@@ -30,19 +30,42 @@ def collect_metadata() -> dict[str, Any]:
     return metadata
 
 
-@contextmanager
-def run(job: Job) -> Iterator[None]:
-    """Wrap one attempt of a job in all middleware."""
-    with ExitStack() as stack:
-        for middleware in installed():
-            if hasattr(middleware, "run"):
-                stack.enter_context(middleware.run(job))
-        yield
+def run(job: Job, attempt: Callable[[], BaseException | None]) -> BaseException | None:
+    """Call `attempt` inside all middleware; return its error or a middleware's, None for success.
+
+    Middleware may replace an error but cannot suppress it: the job's work was not done.
+    """
+    try:
+        wrappers = installed()
+    except ImproperlyConfigured as error:
+        return error
+    for middleware in reversed(wrappers):
+        if hasattr(middleware, "run"):
+            attempt = partial(_run_in, middleware, job, attempt)
+    return attempt()
+
+
+def _run_in(
+    middleware: Any, job: Job, attempt: Callable[[], BaseException | None]
+) -> BaseException | None:
+    try:
+        with middleware.run(job):
+            if (error := attempt()) is not None:
+                raise error
+    except BaseException as raised:
+        return raised
+    return error
 
 
 def installed() -> list[Any]:
     """Return the middleware instances; raise ImproperlyConfigured if one is unusable."""
-    return [_load(path) for path in conf.current().middleware]
+    found = list(map(_load, conf.current().middleware))
+    # Tracing turns on by itself. It is outermost, so that it sees the errors of all others.
+    if sentry.is_on():
+        found.insert(0, sentry.SentryMiddleware())
+    if telemetry.is_on():
+        found.insert(0, opentelemetry.OpenTelemetryMiddleware())
+    return found
 
 
 @lru_cache

@@ -147,6 +147,10 @@ class Job(models.Model):
     created = True
     # Set by the worker while a handler runs, once it no longer holds the job.
     lease_lost = False
+    # Set by the worker while a handler runs, once it has begun to shut down.
+    stopping = False
+    # Set by the worker for each attempt: the dotted path of the task or handler.
+    handler_name = ""
     # The fence of the lease that returned this instance; None if it was only read.
     held_fence: int | None = None
     # Columns that are not converted yet: their positions, and the row. See fields.ReadLate.

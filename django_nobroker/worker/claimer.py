@@ -15,12 +15,13 @@ from django.db.models import Q
 
 from .. import sql, tasks, telemetry, transitions
 from ..clock import Now, monotonic
+from ..exceptions import UnknownTask
 from ..leasing import lease_lanes
 from ..models import Job, JobQuerySet, State
 from ..sql import Lane
 from .context import Context
 from .execution.tasks import NoHandler
-from .holdings import Held
+from .held import Held
 from .reporting.announcer import Announcer
 from .speedups.pace import AHEAD
 
@@ -40,7 +41,7 @@ STRAYS_EVERY = 1.0
 FIRST_BACKOFF = 0.1
 LONGEST_BACKOFF = 1.0
 # The handler of a task's job until the feeder has looked the task up.
-UNASSIGNED = NoHandler("")
+UNASSIGNED = NoHandler("", UnknownTask("The task was not looked up."))
 
 
 class NeedsFreeSlot(Exception):
@@ -235,8 +236,8 @@ class Claimer:
             traced=telemetry.is_on(),
         )
         jobs = transitions.lease(self.alias, claim)
-        runnable, solo = handler or UNASSIGNED, lane.solo
-        self._holdings.add([Held(job, runnable, options, deadline, solo) for job in jobs])
+        held = [Held(job, handler or UNASSIGNED, options, deadline) for job in jobs]
+        self._holdings.add(held, solo=lane.solo)
         if jobs:
             self._record(lane, jobs)
         elif not free and self._is_last_attempt(claim):

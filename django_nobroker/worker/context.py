@@ -62,6 +62,7 @@ class Context:
         """Lease no more and let what runs finish, or leave at once. Safe in a signal handler."""
         self.is_aborting = self.is_aborting or at_once
         self.is_stopping = True
+        self.holdings.notify_stopping()
         self.work_event.wake()
         self.stop_event.wake()
 

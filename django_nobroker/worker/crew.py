@@ -11,11 +11,10 @@ from ..logs import about
 from .claimer import Claimer
 from .context import Context
 from .execution.inline import Inline
-from .execution.loop import LoopRunner
 from .execution.runner import Runner
 from .execution.timeouts import Timeouts
 from .feeder import Feeder
-from .holdings import Ended, unstarted
+from .held import Ended, Phase
 from .keeper import Keeper
 from .reporting.announcer import Announcer
 from .reporting.ledger import WorkerStats
@@ -66,11 +65,8 @@ class Crew:
         self._keeper = Keeper(context, self._announcer)
         self._timeouts = Timeouts(context, self._settler.put)
         self._runner = Runner(context, self._settler.put)
-        self._loop = LoopRunner(context, self._settler.put)
         self._listener = choose_listener(context)
-        self._feeder = Feeder(
-            context, self._claimer, self._runner, self._loop, self._settler.put, self._listener
-        )
+        self._feeder = Feeder(context, self._claimer, self._runner, self._listener)
         own = (context.crash, context.alias)
         # The feeder's thread is named after the claimer, which runs on it.
         self._feeding = WorkerThread("nobroker-claimer", self._feeder.run, *own)
@@ -147,7 +143,7 @@ class Crew:
             else:
                 self._claimer.back_off()
         for held in self.holdings.withdraw(at_lock=self.context.is_stopping):
-            self._settler.put(unstarted(held))
+            self._settler.put(Ended(held))
 
     def _drain(self) -> None:
         """Wait until all handlers have ended and are settled, up to --shutdown-timeout."""
@@ -194,8 +190,8 @@ class Crew:
             # The settler must outlive a claim that is under way: it releases what that leases. So
             # the claim gets half of the time.
             lambda: self._feeding.join(grace / 2),
+            self._release_waiting,
             lambda: self._runner.stop(left_if_idle()),
-            lambda: self._loop.stop(left_if_idle()),
             self._release_waiting,
             self._interrupt_running,
             self._settler.stop,
@@ -221,12 +217,12 @@ class Crew:
 
     def _interrupt_running(self) -> None:
         """Settle jobs as interrupted whose handlers still run. Those on threads cannot be ended."""
-        running = [held for held in self.holdings.all() if not held.is_over]
+        running = [held for held in self.holdings.all() if held.phase is not Phase.ENDED]
         if running:
             logger.warning("Worker interrupts %s running job(s): %s", len(running), named(running))
         for held in running:
-            seconds = monotonic() - (held.started or held.since)
-            self._settler.put(Ended(held, Interrupted("the worker ended"), seconds))
+            ended = Ended(held, Interrupted("the worker ended"), held.elapsed)
+            self.holdings.finish(ended, self._settler.put)
 
     def _log_abandoned(self) -> None:
         """Log which jobs ended and could not be settled."""

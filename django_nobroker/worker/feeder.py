@@ -5,17 +5,16 @@ from __future__ import annotations
 import contextlib
 import logging
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 
 from django.db import connections
 
 from .. import sql
 from .claimer import Claimer
 from .context import Context
-from .execution.loop import LoopRunner
 from .execution.runner import Runner
 from .execution.tasks import Tasks
-from .holdings import Ended, Held
+from .held import Held
 from .runtime.link import STATEMENT_ERRORS, Link, Unreachable
 from .runtime.standstill import waiting
 from .speedups.listener import Listener, NoListener, Watcher
@@ -44,16 +43,11 @@ class Feeder:
         context: Context,
         claimer: Claimer,
         runner: Runner,
-        loop: LoopRunner,
-        settle: Callable[[Ended], None],
         listener: Listener | Watcher | NoListener,
     ) -> None:
         self._context = context
         self._claimer = claimer
         self._runner = runner
-        self._loop = loop
-        # Called with a job that cannot be run here, and why.
-        self._settle = settle
         self._listener = listener
         self._stop_conditions = StopConditions(context.options, claimer)
         self._tasks = Tasks()
@@ -126,11 +120,8 @@ class Feeder:
         for held in claimed:
             if self._context.is_stopping:
                 return
-            if (error := self._tasks.assign(held)) is None:
-                (self._loop if held.handler.on_loop else self._runner).submit(held)
-            elif self._context.holdings.begin(held):
-                self._context.holdings.finished(held)
-                self._settle(Ended(held, error, 0.0))
+            self._tasks.assign(held)
+            self._runner.submit(held)
         if claimed:
             # Let a runner have the interpreter at once, not when this thread waits next.
             time.sleep(0)

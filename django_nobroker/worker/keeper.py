@@ -30,7 +30,7 @@ from .chores import (
     visibility_timeouts,
 )
 from .context import Context
-from .holdings import Held
+from .held import Held, Lease, Phase
 from .reporting.announcer import Announcer
 from .runtime.link import STATEMENT_ERRORS, Link, Unreachable
 from .runtime.standstill import waiting
@@ -58,6 +58,7 @@ class Keeper:
         self._stopped = threading.Event()
         # The last value of `PausedQueues.refusal`, so that only changes are logged.
         self._refusal: str | None = None
+        self._long_running: set[Held] = set()
         self.link = Link(context.alias, "keeper")
         self.reap = Reap(context, self.link, announcer)
         self.schedules = RunSchedules(context, self.link, announcer)
@@ -144,7 +145,7 @@ class Keeper:
         due = [
             held
             for held in self._context.holdings.all()
-            if not held.is_lost
+            if held.lease is not Lease.LOST
             and held.deadline - now < held.options.visibility_timeout * RENEW_BELOW
         ]
         if not due:
@@ -157,12 +158,11 @@ class Keeper:
         missing = []
         for held in due:
             if held.job.id in renewed:
-                held.deadline = now + held.options.visibility_timeout
-                held.job.lease_lost = False
-                warn_of_long_run(held, now)
+                held.renew(now)
             else:
                 missing.append(held)
         self._mark_lost(missing)
+        self._warn_of_long_runs(due)
 
     def sign_off(self) -> bool:
         """Release strays, flush the chart counts, and remove this worker's row.
@@ -182,9 +182,8 @@ class Keeper:
         if not missing:
             return
         kept = settle.still_held(self._alias, [held.job for held in missing])
-        present = {held.key for held in self._context.holdings.all()}
         for held in missing:
-            if held.job.id in kept or held.key not in present or held.is_over:
+            if held.job.id in kept or held.phase is Phase.ENDED or held.lease is Lease.SETTLED:
                 continue
             held.lose()
             logger.warning(
@@ -194,18 +193,17 @@ class Keeper:
                 extra=about(held.job),
             )
 
-
-def warn_of_long_run(held: Held, now: float) -> None:
-    """Log once that a handler has run for much longer than its visibility timeout."""
-    if held.warned or held.started is None or held.is_over:
-        return
-    if now - held.started > LONG_RUN * held.options.visibility_timeout:
-        held.warned = True
-        logger.warning(
-            "%s has been running for %.0f s, over %s times its visibility timeout. It is still "
-            "held.",
-            held.job,
-            now - held.started,
-            LONG_RUN,
-            extra=about(held.job),
-        )
+    def _warn_of_long_runs(self, renewed: list[Held]) -> None:
+        """Log once per attempt that it has run for much longer than its visibility timeout."""
+        warned = self._long_running = {h for h in self._long_running if h.phase is Phase.RUNNING}
+        for held in renewed:
+            is_long = held.elapsed > LONG_RUN * held.options.visibility_timeout
+            if is_long and held.phase is Phase.RUNNING and held not in warned:
+                warned.add(held)
+                logger.warning(
+                    "%s has been running for %.0f s, over %s times its visibility timeout.",
+                    held.job,
+                    held.elapsed,
+                    LONG_RUN,
+                    extra=about(held.job),
+                )

@@ -23,7 +23,7 @@ from ..failures import Failure
 from ..logs import about
 from ..models import Job
 from ..transitions import moves, settle
-from .holdings import Held
+from .held import Held, Lease
 from .runtime.link import Link, Unreachable
 
 logger = logging.getLogger("django_nobroker")
@@ -128,7 +128,7 @@ class SettlementWriter:
     def _write_once(self, group: Sequence[Settlement]) -> None:
         """Write what an earlier try has not written; find out why if a row did not change."""
         pending = [one for one in group if one.status in (Status.OPEN, Status.LOCKED)]
-        ours = [one for one in pending if not one.held.is_lost]
+        ours = [one for one in pending if one.held.lease is not Lease.LOST]
         changed, has_skipped = self._apply([one.verdict for one in ours])
         for one in ours:
             if one.verdict.job.id in changed:
@@ -158,7 +158,7 @@ class SettlementWriter:
 
     def _locked(self, unchanged: Sequence[Settlement]) -> set[tuple[int, int]]:
         """Return the keys of the jobs that this worker still holds: their rows are locked."""
-        ours = [one.held for one in unchanged if not one.held.is_lost]
+        ours = [one.held for one in unchanged if one.held.lease is not Lease.LOST]
         ids = settle.still_held(self._alias, [held.job for held in ours])
         if ids:
             self._skip_until = monotonic() + SKIP_FOR

@@ -19,13 +19,13 @@ from ..backoff import wait_after
 from ..clock import monotonic
 from ..failures import Failure
 from ..logs import about
+from ..middleware import sentry
 from ..outcomes import Snooze
 from ..sql.bulk import parts
 from ..tasks import FRAMEWORK
 from ..transitions import announce, moves, settle
 from .context import Context
-from .holdings import Ended, Fault, Held
-from .reporting import sentry
+from .held import Ended, Fault, Held, Lease
 from .reporting.announcer import Announcer
 from .runtime.link import Link, Unreachable
 from .runtime.standstill import waiting
@@ -79,7 +79,7 @@ class Settler:
         self._next_commit_at = 0.0
 
     def put(self, ended: Ended) -> None:
-        """Settle a job as it ended. From any thread; of two reports of a job the first counts."""
+        """Settle a job as it ended. From any thread."""
         self._learn(ended)
         self._outbox.put(ended)
 
@@ -129,7 +129,7 @@ class Settler:
             self._take_more(group)
             if not self._may_wait():
                 break
-        return [ended for ended in group if mark_reported(ended[0])]
+        return group
 
     def _may_wait(self) -> bool:
         """Return whether outcomes may wait for more: other jobs run, and no slot depends on it."""
@@ -169,11 +169,7 @@ class Settler:
         for log in self._loggers:
             # Setting up logging anew, as Alembic does, disables every logger that exists.
             log.disabled = False
-        interrupted = [
-            held.job
-            for held, error, _ in group
-            if error is not None and is_interruption(held, error)
-        ]
+        interrupted = [held.job for held, error, _ in group if is_interruption(error)]
         before: dict[int, int] = {}
         if interrupted:
             # Without an answer each counts as interrupted for the first time, which does no harm.
@@ -263,31 +259,24 @@ class Settler:
             delay = wait_after(held.options.backoff, held.job.attempts)
             outcome = settle.nacked(held.job, Failure.of(problem), delay)
         if error is not None and not (
-            held.is_lost or outcome.move is moves.POSTPONE or issubclass(type(error), Snooze)
+            held.lease is Lease.LOST
+            or outcome.move is moves.POSTPONE
+            or issubclass(type(error), Snooze)
         ):
             # Django's own log reports the death of a task.
             is_death = outcome.move is moves.BURY and not held.job.task
             if is_death:
-                sentry.capture(held, error)
+                sentry.capture(held.job, error)
             log_failure(held, error, is_death=is_death)
         # For an atomic handler its own transaction has written the outcome.
-        status = Status.SETTLED if held.is_settled else Status.OPEN
+        status = Status.SETTLED if held.lease is Lease.SETTLED else Status.OPEN
         return Settlement(held, outcome, error, seconds, status)
-
-
-def mark_reported(held: Held) -> bool:
-    """Note that it was reported how a job ended; return False if it was reported before.
-
-    A handler may end just when its thread is given up and the job reported as interrupted.
-    """
-    was_reported, held.is_reported = held.is_reported, True
-    return not was_reported
 
 
 def log_failure(held: Held, error: BaseException, *, is_death: bool) -> None:
     """Log that an attempt ended with an error, whose text is in the job's Attempt row."""
     job = held.job
-    if held.is_settled:
+    if held.lease is Lease.SETTLED:
         logger.error(
             "%s is done; what it had left to do after the commit ended with %.200s",
             job,

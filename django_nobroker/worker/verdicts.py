@@ -6,7 +6,6 @@ Expired leases do not pass through here: see `transitions.reap`.
 from __future__ import annotations
 
 import random
-from asyncio import CancelledError
 
 from .. import sql
 from ..arguments import seconds_of
@@ -15,7 +14,7 @@ from ..exceptions import Interrupted
 from ..failures import Failure
 from ..outcomes import Reject, Retry, Snooze
 from ..transitions import settle
-from .holdings import Fault, Held
+from .held import Fault, Held, Lease
 
 # After a conflict a job is snoozed for a random CONFLICT_PAUSE seconds, which costs no attempt,
 # until it has CONFLICTS snoozes. Snoozes that its handler asked for count too.
@@ -38,9 +37,9 @@ def verdict(held: Held, error: BaseException | None, interruptions: int = 0) -> 
     `interruptions` is how often the job was interrupted before.
     """
     job, policy = held.job, held.handler.policy
-    if error is None or held.is_settled:
+    if error is None or held.lease is Lease.SETTLED:
         return settle.acked(job, held.result, forget=held.options.keep_done == 0)
-    if is_interruption(held, error):
+    if is_interruption(error):
         return _interrupted(held, error, interruptions)
     if isinstance(error, Snooze):
         return settle.snoozed(job, seconds_of(error.seconds, "Snooze", at_least=1.0))
@@ -68,19 +67,14 @@ def _excused(held: Held, error: BaseException) -> tuple[float, float] | None:
     return CONFLICT_PAUSE if held.fault is Fault.CONFLICT else None
 
 
-def is_interruption(held: Held, error: BaseException | None) -> bool:
+def is_interruption(error: BaseException | None) -> bool:
     """Return whether a handler was cut off because its worker ends."""
     # By its type: an exception of the user's own may raise when it is asked for its class.
-    wanted = (Interrupted, CancelledError) if held.interrupted else Interrupted
-    return issubclass(type(error), wanted)
+    return issubclass(type(error), Interrupted)
 
 
 def _interrupted(held: Held, error: BaseException, before: int) -> settle.Verdict:
     job = held.job
-    if not isinstance(error, Interrupted):
-        cause, error = error, Interrupted()
-        # The traceback says where the handler was.
-        error.__cause__ = cause
     failure = Failure.of(error)
     if job.max_attempts == 1:
         # It must not begin a second time.

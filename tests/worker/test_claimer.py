@@ -11,7 +11,7 @@ from django_nobroker.worker import claimer, holdings
 from django_nobroker.worker.speedups import scans
 from tests.rows import alter, insert
 from tests.work import Quiet, fresh, states, with_speedups
-from tests.workbench import Bench
+from tests.workbench import Bench, end_attempt
 
 
 @with_speedups
@@ -41,7 +41,7 @@ class RoomTests(Quiet, TestCase):
         bench = Bench(concurrency=3)
         claimed = bench.claimer.claim()
         for one in claimed:
-            bench.holdings.finished(one)
+            end_attempt(bench.holdings, one)
         with mock.patch.object(holdings, "MOST_UNSETTLED", 2):
             self.assertEqual(bench.claimer.claim(), [])
             bench.wakes = 0

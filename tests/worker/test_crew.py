@@ -124,10 +124,12 @@ class DeathTests(CrewCase):
         """What had finished is settled, and what could not begin is given back."""
         error, real = RuntimeError("can't start new thread"), WorkerThread.start
         # Named before it starts: its thread may be quicker than this one.
-        up = Background(worker(lambda job: None, burst=False, concurrency=2))
+        up = Background(worker(lambda job: needed.wait(DEADLINE), burst=False, concurrency=2))
+        needed = threading.Event()
 
         def start(part):
             if part.name == "nobroker-runner-1":
+                needed.set()
                 eventually(lambda: up.worker._crew.holdings.unfinished < 2)
                 raise error
             real(part)

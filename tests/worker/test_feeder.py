@@ -157,7 +157,7 @@ class OutageTests(Quiet, TransactionTestCase):
         for max_time, is_over in ((None, False), (0.0, True)):
             with self.subTest(max_time=max_time):
                 bench = Bench(burst=True, max_time=max_time)
-                parts = (bench.context, bench.claimer, None, None, None)
+                parts = (bench.context, bench.claimer, None)
                 feeder.Feeder(*parts, NoListener()).stop_if_due(busy=False)
                 self.assertEqual(bench.context.is_stopping, is_over)
 
@@ -170,7 +170,7 @@ class PauseTests(TestCase):
         bench.context.speedups.peers = Peers(workers)
         listener = NoListener()
         listener.is_listening = is_notified
-        parts = (bench.context, bench.claimer, None, None, None)
+        parts = (bench.context, bench.claimer, None)
         lazy = feeder.Feeder(*parts, listener)
         bench.holdings._moved_at -= 3600
         return [lazy.seconds_to_next_poll() for _ in range(20)][-1]

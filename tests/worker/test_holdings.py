@@ -7,14 +7,16 @@ from django.test import SimpleTestCase
 from django_nobroker.conf import QueueOptions
 from django_nobroker.models import Job
 from django_nobroker.worker.execution.handlers import Handler
-from django_nobroker.worker.holdings import Held, Holdings
+from django_nobroker.worker.held import Held, Lease, Phase
+from django_nobroker.worker.holdings import Holdings
+from tests.workbench import end_attempt
 
 LONG_AGO, NEVER = 0.0, float("inf")
 
 
-def held(pk, *, fence=1, solo=False, deadline=NEVER):
+def held(pk, *, fence=1, deadline=NEVER):
     job = Job(id=pk, queue="default", payload_text="{}", fence=fence)
-    return Held(job, Handler.of(print), QueueOptions(), deadline=deadline, solo=solo)
+    return Held(job, Handler.of(print), QueueOptions(), deadline=deadline)
 
 
 class HeldTests(SimpleTestCase):
@@ -28,12 +30,19 @@ class HeldTests(SimpleTestCase):
         self.assertTrue(one.lapsed)
         self.assertTrue(one.job.lease_lost)
 
-    def test_losing_it_cancels_what_can_be_cancelled(self):
-        calls = []
+    def test_a_committed_ack_is_never_lost(self):
         one = held(1)
-        one.cancel = lambda: calls.append("cancelled")
+        one.mark_settled()
         one.lose()
-        self.assertEqual(calls, ["cancelled"])
+        one.mark_locked(False)
+        self.assertIs(one.lease, Lease.SETTLED)
+
+    def test_an_ended_job_stays_ended(self):
+        one = held(1)
+        self.assertTrue(one.end())
+        one.pause(Phase.WAITING)
+        one.stop()
+        self.assertEqual((one.begin(), one.end(), one.phase), (False, False, Phase.ENDED))
 
 
 class HoldingsTests(SimpleTestCase):
@@ -48,9 +57,9 @@ class HoldingsTests(SimpleTestCase):
         first, second = held(1), held(2)
         self.holdings.add([first, second])
         self.assertEqual((len(self.holdings), self.holdings.unfinished), (2, 2))
-        self.holdings.finished(first)
+        end_attempt(self.holdings, first)
         self.assertEqual((len(self.holdings), self.holdings.unfinished), (2, 1))
-        self.assertTrue(first.is_over)
+        self.assertIs(first.phase, Phase.ENDED)
         self.holdings.remove([first])
         self.assertEqual(self.holdings.all(), [second])
 
@@ -74,26 +83,26 @@ class HoldingsTests(SimpleTestCase):
         self.assertEqual(answers, [True])
 
     def test_settling_twice_is_settling_once(self):
-        solo = held(1, solo=True)
-        self.holdings.add([solo])
+        solo = held(1)
+        self.holdings.add([solo], solo=True)
         self.holdings.remove([solo])
         self.holdings.remove([solo])
         self.assertFalse(self.holdings.has_solo)
-        self.holdings.add([held(2, solo=True)])
+        self.holdings.add([held(2)], solo=True)
         self.assertTrue(self.holdings.has_solo)
 
     def test_a_suspect_is_one_until_it_is_settled(self):
-        solo = held(1, solo=True)
-        self.holdings.add([solo])
-        self.holdings.finished(solo)
+        solo = held(1)
+        self.holdings.add([solo], solo=True)
+        end_attempt(self.holdings, solo)
         self.assertTrue(self.holdings.has_solo)
         self.holdings.remove([solo])
         self.assertFalse(self.holdings.has_solo)
 
     def test_nothing_waits_for_what_is_set_aside_and_it_is_still_held(self):
-        stuck = held(1, solo=True)
-        self.holdings.add([stuck])
-        self.holdings.finished(stuck)
+        stuck = held(1)
+        self.holdings.add([stuck], solo=True)
+        end_attempt(self.holdings, stuck)
         self.assertTrue(self.holdings.set_aside(stuck))
         self.assertFalse(self.holdings.set_aside(stuck))
         self.assertEqual((len(self.holdings), self.holdings.has_solo), (0, False))
@@ -105,9 +114,9 @@ class HoldingsTests(SimpleTestCase):
         jobs = [held(pk) for pk in range(4)]
         self.holdings.add(jobs)
         self.holdings.wake_at = 2
-        self.holdings.finished(jobs[0])
+        end_attempt(self.holdings, jobs[0])
         self.assertEqual(self.wakes, 0)
-        self.holdings.finished(jobs[1])
+        end_attempt(self.holdings, jobs[1])
         self.assertEqual(self.wakes, 1)
 
     def test_wakes_the_claimer_that_waits_for_a_settled_job(self):
@@ -125,17 +134,18 @@ class HoldingsTests(SimpleTestCase):
         self.holdings.add([one])
         self.assertTrue(self.holdings.is_stalled(-1))
         self.assertFalse(self.holdings.is_stalled(3600))
-        self.holdings.finished(one)
+        end_attempt(self.holdings, one)
         self.assertFalse(self.holdings.is_stalled(-1))
 
     def test_one_that_is_given_back_unstarted_is_no_end_of_a_stall(self):
         slow, waiting, quick = held(1), held(2), held(3)
         self.holdings.add([slow, waiting, quick])
-        quick.started = 1.0
+        slow.begin()
+        quick.begin()
         self.holdings._moved_at -= 3600
-        self.holdings.finished(waiting)
+        self.assertEqual(self.holdings.withdraw(), [waiting])
         self.assertTrue(self.holdings.is_stalled(60))
-        self.holdings.finished(quick)
+        end_attempt(self.holdings, quick)
         self.assertFalse(self.holdings.is_stalled(60))
 
     def test_the_longest_wait_is_that_of_the_first_that_is_still_to_be_started(self):
@@ -145,12 +155,12 @@ class HoldingsTests(SimpleTestCase):
             one.since -= 3600 * (4 - number)
         self.holdings.add(jobs)
         self.assertGreater(self.holdings.longest_wait(), 4 * 3600)
-        jobs[0].started = 1.0
-        self.holdings.finished(jobs[1])
+        jobs[0].begin()
+        end_attempt(self.holdings, jobs[1])
         self.assertLess(self.holdings.longest_wait(), 3 * 3600)
         self.assertGreater(self.holdings.longest_wait(), 2 * 3600)
         self.holdings.remove(jobs[:3])
-        jobs[3].started = 1.0
+        jobs[3].begin()
         self.assertEqual(self.holdings.longest_wait(), 0.0)
 
     def test_two_leases_of_one_job_are_held_side_by_side(self):
@@ -158,7 +168,7 @@ class HoldingsTests(SimpleTestCase):
         for one in (older, newer):
             self.holdings.add([one])
         self.assertEqual(self.holdings.all(), [older, newer])
-        self.assertEqual((older.is_lost, newer.is_lost), (True, False))
+        self.assertEqual((older.lease is Lease.LOST, newer.lease is Lease.LOST), (True, False))
         self.holdings.remove([older])
         self.assertEqual(self.holdings.all(), [newer])
 
@@ -168,5 +178,5 @@ class HoldingsTests(SimpleTestCase):
         self.assertEqual(self.holdings.mark_lapsed(), [lapsed])
         self.assertTrue(lapsed.job.lease_lost)
         # The database has not said so yet: it may be renewed after all.
-        self.assertFalse(lapsed.is_lost)
+        self.assertIs(lapsed.lease, Lease.HELD)
         self.assertEqual(self.holdings.mark_lapsed(), [])

@@ -15,7 +15,7 @@ from django_nobroker.worker import keeper
 from django_nobroker.worker.runtime.link import Unreachable
 from tests.rows import HOUR, alter, expire, seen_expired
 from tests.work import Quiet, fresh, states
-from tests.workbench import Bench
+from tests.workbench import Bench, end_attempt, fake_task
 
 
 class KeeperCase(Quiet, TestCase):
@@ -41,7 +41,7 @@ class RenewTests(KeeperCase):
 
     def test_all_that_is_held_started_or_not(self):
         bench, held = self.held(3)
-        held[0].started = time.monotonic()
+        held[0].begin()
         self.near(*held)
         bench.keeper.beat()
         for one in held:
@@ -64,7 +64,7 @@ class RenewTests(KeeperCase):
         bench, (kept, lost) = self.held(2)
         self.near(kept, lost)
         cancelled = []
-        lost.cancel = lambda: cancelled.append(1)
+        lost.task = fake_task(lambda: cancelled.append(1))
         transitions.cancel(Job.objects.filter(pk=lost.job.pk))
         with self.assertLogs("django_nobroker", "WARNING") as log:
             bench.keeper.renew()
@@ -78,7 +78,8 @@ class RenewTests(KeeperCase):
 
     def test_one_that_runs_long_is_warned_of_once(self):
         bench, [held] = self.held()
-        held.started = time.monotonic() - 10 * HOUR
+        held.begin()
+        held.since -= 10 * HOUR
         with self.assertLogs("django_nobroker", "WARNING") as log:
             for _ in range(2):
                 self.near(held)
@@ -88,8 +89,9 @@ class RenewTests(KeeperCase):
 
     def test_one_that_waits_for_its_settlement_does_not_run(self):
         bench, [held] = self.held()
-        held.started = time.monotonic() - 10 * HOUR
-        bench.holdings.finished(held)
+        held.begin()
+        held.since -= 10 * HOUR
+        end_attempt(bench.holdings, held)
         self.near(held)
         with self.assertNoLogs("django_nobroker", "WARNING"):
             bench.keeper.renew()
@@ -108,7 +110,7 @@ class ChoresTests(KeeperCase):
 
     def test_the_row_of_a_worker_is_written_with_what_it_runs(self):
         bench, [held] = self.held()
-        bench.holdings.begin(held)
+        held.begin()
         bench.keeper.beat()
         self.assertEqual(WorkerProcess.objects.get(pk="bench").running, 1)
 
@@ -211,7 +213,7 @@ class ShowTests(KeeperCase):
         row = WorkerProcess.objects.get()
         self.assertEqual(row.identity, "bench")
         self.assertEqual(row.running, 0)
-        first.started = time.monotonic()
+        first.begin()
         bench.make_due()
         bench.keeper.beat()
         self.assertEqual(WorkerProcess.objects.get().running, 1)

@@ -12,10 +12,11 @@ from django_nobroker.clock import Ahead
 from django_nobroker.models import Job
 from django_nobroker.transitions import settle, sweep
 from django_nobroker.worker import crew
+from django_nobroker.worker.held import Lease
 from django_nobroker.worker.runtime.threads import WorkerThread
 from tests.rows import alter, bring_forward, expire, snapshot
 from tests.work import DEADLINE, Background, Quiet, fresh, states, worker
-from tests.workbench import Bench
+from tests.workbench import Bench, end_attempt, fake_task
 
 
 def near(*held, left=1.0):
@@ -33,7 +34,7 @@ class LeasedAgainTests(Quiet, TestCase):
         self.bench = Bench(concurrency=2)
         [self.older] = self.bench.claimer.claim()
         self.cancels = []
-        self.older.cancel = lambda: self.cancels.append(1)
+        self.older.task = fake_task(lambda: self.cancels.append(1))
         job = Job.objects.filter(pk=self.older.job.pk)
         transitions.cancel(job)
         transitions.requeue(job)
@@ -46,9 +47,9 @@ class LeasedAgainTests(Quiet, TestCase):
         return stats.succeeded, stats.failed, stats.lost_leases
 
     def test_the_older_lease_is_lost_and_its_handler_told(self):
-        self.assertTrue(self.older.is_lost and self.older.job.lease_lost)
+        self.assertEqual((self.older.lease, self.older.job.lease_lost), (Lease.LOST, True))
         self.assertEqual(self.cancels, [1])
-        self.assertFalse(self.newer.is_lost or self.newer.job.lease_lost)
+        self.assertEqual((self.newer.lease, self.newer.job.lease_lost), (Lease.HELD, False))
 
     def test_both_handlers_take_up_room(self):
         self.assertEqual((len(self.bench.holdings), self.bench.holdings.unfinished), (2, 2))
@@ -88,7 +89,7 @@ class LeasedAgainTests(Quiet, TestCase):
 
     def test_and_though_both_end_at_once(self):
         for one in (self.older, self.newer):
-            self.bench.holdings.finished(one)
+            end_attempt(self.bench.holdings, one)
         self.bench.settler.settle_group(
             [(self.older, None, 0.1), (self.newer, None, 0.1)], self.bench.link
         )
@@ -139,7 +140,7 @@ class ReadAgainTests(Quiet, TestCase):
         near(self.held)
         self.bench.keeper.renew()
         self.assertEqual(snapshot(self.job), before)
-        self.assertTrue(self.held.is_lost)
+        self.assertIs(self.held.lease, Lease.LOST)
 
     def test_it_notes_no_progress(self):
         self.take_away()
@@ -158,7 +159,7 @@ class ReadAgainTests(Quiet, TestCase):
         self.job.refresh_from_db()
         near(self.held)
         self.bench.keeper.renew()
-        self.assertFalse(self.held.is_lost)
+        self.assertIs(self.held.lease, Lease.HELD)
         self.bench.finish(self.held)
         self.assertEqual(fresh(self.job).state, "done")
 

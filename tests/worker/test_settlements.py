@@ -13,11 +13,11 @@ from django_nobroker.exceptions import Interrupted, UnknownTask
 from django_nobroker.models import Attempt, Job
 from django_nobroker.transitions import settle
 from django_nobroker.worker import settlements
-from django_nobroker.worker.holdings import Fault
+from django_nobroker.worker.held import Fault
 from django_nobroker.worker.runtime import link
 from tests.rows import HOUR, expire
 from tests.work import Quiet, fresh, states, work
-from tests.workbench import Bench
+from tests.workbench import Bench, end_attempt
 
 
 @contextlib.contextmanager
@@ -164,7 +164,7 @@ class UnheardTests(Quiet, TransactionTestCase):
         bench = Bench()
         [held] = bench.claimer.claim()
         held.fault = fault
-        bench.holdings.finished(held)
+        end_attempt(bench.holdings, held)
         real, calls = settle.apply, []
 
         def apply(*args, **options):

@@ -11,11 +11,12 @@ from django_nobroker.exceptions import Interrupted
 from django_nobroker.models import Attempt, Job
 from django_nobroker.transitions import settle
 from django_nobroker.worker import settlements, settler
+from django_nobroker.worker.held import Ended
 from django_nobroker.worker.runtime import link
 from tests.elsewhere import Elsewhere
 from tests.rows import HOUR, expire
 from tests.work import Quiet, eventually, fresh, states
-from tests.workbench import Bench
+from tests.workbench import Bench, end_attempt
 
 
 class GroupTests(Quiet, TestCase):
@@ -35,7 +36,7 @@ class GroupTests(Quiet, TestCase):
     def test_each_in_its_own_way(self):
         bench, (good, bad, rejected, snoozed, unstarted) = self.held(5)
         for one in (good, bad, rejected, snoozed, unstarted):
-            bench.holdings.finished(one)
+            end_attempt(bench.holdings, one)
         bench.settler.settle_group(
             [
                 (good, None, 0.1),
@@ -89,7 +90,7 @@ class LockedAttemptsTests(Quiet, TransactionTestCase):
         bench = Bench(concurrency=3)
         failed, *others = bench.claimer.claim()
         for one in (failed, *others):
-            bench.holdings.finished(one)
+            end_attempt(bench.holdings, one)
         ended = [(failed, ValueError("no"), 0.1), *((one, None, 0.1) for one in others)]
         with transaction.atomic():
             with connection.cursor() as cursor:
@@ -116,8 +117,7 @@ class RunningSettler(Quiet, TransactionTestCase):
 
     def end(self, *held, error=None):
         for one in held:
-            self.bench.holdings.finished(one)
-            self.settler.put((one, error, 0.1))
+            self.bench.holdings.finish(Ended(one, error, 0.1), self.settler.put)
 
 
 class PauseTests(RunningSettler):
@@ -176,8 +176,7 @@ class PauseTests(RunningSettler):
 
     def test_beside_a_solo_job_none_waits(self):
         first, second, third, solo = self.held
-        solo.solo = True
-        self.bench.holdings._solo = 1
+        self.bench.holdings._solo.add(solo)
         self.end(first)
         self.settled(first)
         self.end(second, third)

@@ -5,7 +5,7 @@ from django.test import TestCase
 from django_nobroker import Queue, transitions
 from tests.rows import alter
 from tests.work import Quiet, fresh, with_speedups
-from tests.workbench import Bench
+from tests.workbench import Bench, end_attempt
 
 
 class SuspectTests(Quiet, TestCase):
@@ -29,7 +29,7 @@ class SuspectTests(Quiet, TestCase):
         bench = self.quick()
         for _ in range(3):
             [held] = bench.claimer.claim()
-            self.assertTrue(held.solo)
+            self.assertTrue(held.job.lease_losses > 0)
             self.assertEqual(bench.claimer.claim(), [])
             bench.finish(held)
         self.assertEqual(bench.claimer.claim(), [])
@@ -40,14 +40,14 @@ class SuspectTests(Quiet, TestCase):
         Queue().enqueue_many(range(50))
         bench = self.quick()
         [suspect] = bench.claimer.claim()
-        self.assertTrue(suspect.solo)
-        bench.holdings.finished(suspect)
+        self.assertTrue(suspect.job.lease_losses > 0)
+        end_attempt(bench.holdings, suspect)
         # It has returned and is not settled: a crash now would lose it a second time.
         self.assertEqual(bench.claimer.claim(), [])
         bench.finish(suspect)
         innocents = bench.claimer.claim()
         self.assertGreater(len(innocents), 1)
-        self.assertFalse(any(held.solo for held in innocents))
+        self.assertFalse(any(held.job.lease_losses > 0 for held in innocents))
 
     @with_speedups
     def test_not_while_innocents_are_unsettled(self):
@@ -55,19 +55,19 @@ class SuspectTests(Quiet, TestCase):
         self.suspects(1)
         bench = self.quick()
         innocents = bench.claimer.claim()
-        self.assertEqual([held.solo for held in innocents], [False, False])
+        self.assertEqual([held.job.lease_losses > 0 for held in innocents], [False, False])
         for held in innocents:
-            bench.holdings.finished(held)
+            end_attempt(bench.holdings, held)
         self.assertEqual(bench.claimer.claim(), [])
         bench.finish(*innocents)
-        self.assertEqual([held.solo for held in bench.claimer.claim()], [True])
+        self.assertEqual([held.job.lease_losses > 0 for held in bench.claimer.claim()], [True])
 
     def test_beside_others_only_in_a_slot_that_is_free(self):
         self.suspects(1)
         Queue().enqueue_many(range(50))
         bench = self.quick(concurrency=3)
         claimed = bench.claimer.claim()
-        self.assertTrue(claimed[-1].solo)
+        self.assertTrue(claimed[-1].job.lease_losses > 0)
         claimed += bench.claimer.claim()
         self.assertLessEqual(len(claimed), 3)
         self.assertLessEqual(len(bench.claimer.claim()), 3 - len(claimed))

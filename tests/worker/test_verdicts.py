@@ -12,7 +12,7 @@ from django_nobroker.models import Job
 from django_nobroker.transitions import moves
 from django_nobroker.transitions.settle import INTERRUPTED
 from django_nobroker.worker.execution.handlers import Handler
-from django_nobroker.worker.holdings import Held
+from django_nobroker.worker.held import Held
 from django_nobroker.worker.verdicts import verdict
 
 OPTIONS = QueueOptions(backoff=BackoffPolicy(base=7, factor=1, jitter=0))
@@ -37,7 +37,7 @@ def held(attempts=1, max_attempts=5, options=OPTIONS, **chosen):
 
     job = Job(id=1, queue="a", payload_text="{}", attempts=attempts, max_attempts=max_attempts)
     handler = Handler.of(policy(**chosen)(handler))
-    return Held(job, handler, options, deadline=float("inf"), solo=False)
+    return Held(job, handler, options, deadline=float("inf"))
 
 
 class VerdictTests(SimpleTestCase):
@@ -76,15 +76,18 @@ class VerdictTests(SimpleTestCase):
 
     def test_interrupted_by_the_end_of_the_worker(self):
         cancelled = held()
-        cancelled.interrupted = True
-        for one, error in ((held(), Interrupted()), (cancelled, asyncio.CancelledError())):
+        cancelled.aborted_by = Interrupted()
+        for one, error in (
+            (held(), Interrupted()),
+            (cancelled, cancelled.final_error(asyncio.CancelledError())),
+        ):
             with self.subTest(error=repr(error)):
                 outcome = verdict(one, error)
                 self.assert_move(outcome, moves.INTERRUPT, error_class=INTERRUPTED)
                 self.assert_move(verdict(one, error, 8), moves.INTERRUPT)
                 # The tenth one counts as a failed attempt.
                 self.assert_move(verdict(one, error, 9), moves.RETRY, delay=7.0)
-        self.assert_move(verdict(cancelled, ValueError()), moves.RETRY)
+        self.assert_move(verdict(cancelled, cancelled.final_error(ValueError())), moves.RETRY)
         # Whatever attempt it is: that is given back.
         self.assert_move(verdict(held(attempts=5), Interrupted()), moves.INTERRUPT)
         self.assert_move(verdict(held(attempts=5), Interrupted(), 9), moves.BURY)

@@ -6,11 +6,10 @@ If the job was settled elsewhere meanwhile, all that the handler wrote is rolled
 from __future__ import annotations
 
 import time
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager, nullcontext
 from typing import Any
 
-from asgiref.sync import async_to_sync
 from django.db import Error, connections, transaction
 
 from ... import sql
@@ -18,12 +17,9 @@ from ...clock import monotonic
 from ...exceptions import QueueError
 from ...outcomes import Snooze
 from ...transitions import settle
-from ..holdings import Fault, Held
+from ..held import Fault, Held, Phase
 from ..runtime.link import write_lock
 
-# Seconds to snooze a job that was released while it waited for the write lock. Used only if this
-# report reaches the settler before the release does.
-RELEASED_PAUSE = 1.0
 # Other processes retry SQLite's write lock up to 0.1 s apart, so back-to-back atomic handlers would
 # starve them. Once a second the lock is left free for at least GAP seconds, and at least until
 # GAP_UNTIL past the full second. That makes the gaps of all workers overlap.
@@ -57,41 +53,38 @@ class _Turn:
 _turn = _Turn()
 
 
-def run_atomic(held: Held, args: Sequence[Any], kwargs: Mapping[str, Any]) -> None:
+def run_atomic(held: Held, call: Callable[[], Any]) -> None:
     """Call the handler and settle its job as done, in one transaction on the job's database.
 
-    Raises what the handler raises, and then has written nothing. An async handler runs on an
-    event loop of its own; its sync parts come back to this thread, and to its transaction.
+    Raises what the handler raises, and then has written nothing.
     """
     alias = held.job._state.db or ""
     connection = connections[alias]
-    function = (
-        async_to_sync(held.handler.function) if held.handler.is_async else held.handler.function
-    )
     _open(connection, held)
     # On SQLite, waiting for the write lock does not count towards the time limit.
-    holdings = held.holdings if sql.dialect(connection).has_single_writer else None
-    if holdings is not None:
-        holdings.await_lock(held)
+    single_writer = sql.dialect(connection).has_single_writer
+    if single_writer:
+        held.pause(Phase.AWAITING_LOCK)
     try:
-        turn = nullcontext() if holdings is None else _turn.take()
+        turn = _turn.take() if single_writer else nullcontext()
         with write_lock(alias), turn, transaction.atomic(using=alias):
-            if holdings is not None and not holdings.begin_locked(held):
-                raise Snooze(RELEASED_PAUSE)
+            if single_writer and not held.begin():
+                # The job was released. This only unwinds the middleware.
+                raise Snooze(1)
             if len(connection.atomic_blocks) == 1:
                 # This runs before the handler's own on_commit hooks. If one of those fails, the
                 # job is done all the same.
-                transaction.on_commit(lambda: _mark_settled(held), using=alias)
+                transaction.on_commit(held.mark_settled, using=alias)
             _lock_if_needed(connection, held)
-            _call(alias, held, lambda: function(*args, **kwargs))
+            _call(alias, held, call)
             _ack(alias, held)
-        _mark_settled(held)
+        held.mark_settled()
     except Error as error:
-        if held.started is None or sql.dialect(connection).is_rollback(error):
+        if held.phase is Phase.AWAITING_LOCK or sql.dialect(connection).is_rollback(error):
             held.fault = Fault.CONFLICT
         raise
     finally:
-        held.is_locked = False
+        held.mark_locked(False)
 
 
 def _open(connection: Any, held: Held) -> None:
@@ -133,10 +126,10 @@ def _lock_if_needed(connection: Any, held: Held) -> None:
     if not sql.dialect(connection).has_one_snapshot(connection):
         return
     if not settle.lock(connection.alias, held.job):
-        _mark_lost(held)
+        held.lose()
         raise settle.lease_lost(connection.alias, held.job)
     # While the row is locked, nobody can renew the lease or take the job.
-    held.is_locked = True
+    held.mark_locked(True)
 
 
 def _ack(alias: str, held: Held) -> None:
@@ -149,13 +142,5 @@ def _ack(alias: str, held: Held) -> None:
         )
     verdict = settle.acked(job, held.result, forget=held.options.keep_done == 0)
     if not (settle.apply(alias, [verdict]) or settle.ack_late(alias, verdict)):
-        _mark_lost(held)
+        held.lose()
         raise settle.lease_lost(alias, job)
-
-
-def _mark_lost(held: Held) -> None:
-    held.is_lost = held.job.lease_lost = True
-
-
-def _mark_settled(held: Held) -> None:
-    held.is_settled = True

@@ -7,8 +7,9 @@ from __future__ import annotations
 
 import inspect
 import logging
-from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass
+from collections.abc import Callable
+from dataclasses import dataclass, field
+from functools import partial
 from typing import Any
 
 from ... import conf
@@ -16,7 +17,7 @@ from ...clock import monotonic
 from ...exceptions import HandlerNotFound, SerializationError
 from ...paths import find_function
 from ...policies import Policy, policy_of
-from ..holdings import Fault, Held
+from ..held import Fault, Held
 
 logger = logging.getLogger("django_nobroker")
 
@@ -29,28 +30,28 @@ UNSTARTED: dict[Callable[[Any], bool], str] = {
 TRY_AGAIN = 5.0
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(eq=False)
 class Handler:
-    """A function that takes a job, and what it wants done with its failures."""
+    """A function that takes a job, and its policy. The subclasses in `tasks` run tasks."""
 
     function: Callable[..., Any]
     name: str
-    is_async: bool
-    policy: Policy
+    is_async: bool = False
+    policy: Policy = field(default_factory=Policy)
+    # Serial handlers share one thread, whatever the concurrency.
+    serial: bool = False
 
-    @property
-    def on_loop(self) -> bool:
-        """Whether it runs on the event loop: an atomic one needs a thread for its transaction."""
-        return self.is_async and not self.policy.atomic
+    def prepare_thread(self) -> None:
+        """Create what must outlive the attempt's context."""
 
-    def arguments(self, held: Held) -> tuple[Sequence[Any], Mapping[str, Any]]:
-        """Return what to call the function with; raise for a payload that is not JSON."""
+    def bind(self, held: Held) -> Callable[[], Any]:
+        """Return the function with its arguments; raise for a payload that is not JSON."""
         try:
-            _: Any = held.job.payload
+            _ = held.job.payload
         except SerializationError:
             held.fault = Fault.PERMANENT
             raise
-        return (held.job,), {}
+        return partial(self.function, held.job)
 
     def stored(self, held: Held, value: Any) -> str | None:
         """Return what is kept of the value that the function returned: nothing."""

@@ -12,20 +12,18 @@ from contextvars import copy_context
 from decimal import DefaultContext, setcontext
 from typing import Any
 
-from asgiref.sync import async_to_sync
 from django.db import connections
 from django.utils import timezone, translation
 
 from ... import sql
 from ..claimer import Claimer
 from ..context import Context
-from ..holdings import Ended, Held, unstarted
+from ..held import Ended, Held
 from ..keeper import Keeper
 from ..reporting.announcer import Announcer
 from ..runtime.link import Link
 from ..settler import Settler
-from .loop import run_async
-from .runner import run_plain
+from .pipeline import run_attempt
 from .tasks import Tasks
 
 
@@ -63,26 +61,23 @@ class Inline:
             if not self._context.is_stopping:
                 self._run(held)
         if left := self._holdings.withdraw():
-            self._settler.settle_group([unstarted(held) for held in left], self._link)
+            self._settler.settle_group([Ended(held) for held in left], self._link)
         return bool(claimed)
 
     def _run(self, held: Held) -> None:
-        error = self._tasks.assign(held)
+        self._tasks.assign(held)
+        if not held.begin():
+            return
         # As on the threads of a worker, which know nothing of the request that a test has made.
         context = copy_context()
         context.run(translation.deactivate)
         context.run(timezone.deactivate)
         context.run(setcontext, DefaultContext.copy())
-        if error is None and held.handler.on_loop:
-            with protect_transaction(self._link.alias):
-                error = context.run(async_to_sync(run_async), held, self._holdings)
-        elif self._holdings.begin(held) and error is None:
-            with protect_transaction(self._link.alias):
-                error = context.run(run_plain, held)
-        if held.started is None:
-            return
-        self._holdings.finished(held)
-        self._settler.settle_group([Ended(held, error, held.ended - held.started)], self._link)
+        with protect_transaction(self._link.alias):
+            ended = context.run(run_attempt, held)
+        group: list[Ended] = []
+        self._holdings.finish(ended, group.append)
+        self._settler.settle_group(group, self._link)
         self._announce()
 
     def _announce(self) -> None:

@@ -1,150 +1,93 @@
-"""Runs plain handlers on threads."""
+"""The threads that run attempts, each with database connections of its own."""
 
 from __future__ import annotations
 
-import os
 import queue
-import sys
-import threading
+import time
 from collections.abc import Callable
-from contextvars import copy_context
-from typing import Any, NoReturn
-
-from django.db import Error, connections
 
 from ...clock import monotonic
-from ...models import Job
-from ...outcomes import Snooze
+from ...exceptions import Interrupted
 from ..context import Context
-from ..holdings import Ended, Held
+from ..held import Ended, Held, Phase
 from ..runtime.sessions import Sessions
 from ..runtime.threads import WorkerThread
-from . import tracing
-from .atomic import run_atomic
-from .tasks import Forwarder
+from .loop import EventLoop
+from .pipeline import run_attempt
 
-# If a payload could not be read, its job is tried again after this many seconds.
-UNREAD_PAUSE = 1.0
+# Seconds that async handlers get to end after the shutdown has cancelled them.
+STOP_GRACE = 1.0
+
+
+class _Pool:
+    """Threads that share an inbox."""
+
+    def __init__(self, size: int) -> None:
+        self.size = size
+        self.inbox: queue.SimpleQueue[Held | None] = queue.SimpleQueue()
+        self.threads: list[WorkerThread] = []
+        # Those in the inbox or on a thread.
+        self.jobs: set[Held] = set()
 
 
 class Runner:
-    """Up to `concurrency` threads, started when there is work for them."""
+    """Up to `concurrency` threads and one event loop, started when jobs need them."""
 
     def __init__(self, context: Context, settle: Callable[[Ended], None]) -> None:
         self._context = context
         self._holdings = context.holdings
-        # Called with each job when its handler has ended.
         self._settle = settle
-        self._inbox: queue.SimpleQueue[Held | None] = queue.SimpleQueue()
-        self._threads: list[WorkerThread] = []
+        self._pool = _Pool(context.options.concurrency)
+        self._serial = self._pool if self._pool.size == 1 else _Pool(1)
+        self._loop: EventLoop | None = None
 
     def submit(self, held: Held) -> None:
-        """Have a job run as soon as a thread is free."""
-        self._inbox.put(held)
-        if len(self._threads) < self._context.options.concurrency:
-            thread = WorkerThread(
-                f"nobroker-runner-{len(self._threads)}", self._run, self._context.crash
-            )
-            # Fails where the system allows no more threads.
+        """Run a job as soon as a thread is free."""
+        if self._loop is None and held.on_loop:
+            self._loop = EventLoop(self._context.crash)
+        pool = self._serial if held.handler.serial else self._pool
+        pool.jobs.add(held)
+        pool.inbox.put(held)
+        if len(pool.threads) < min(pool.size, len(pool.jobs)):
+            name = f"nobroker-runner-{len(pool.threads)}"
+            thread = WorkerThread(name, lambda: self._run(pool), self._context.crash)
             thread.start()
-            self._threads.append(thread)
+            pool.threads.append(thread)
 
-    def stop(self, timeout: float | None = None) -> bool:
-        """End the threads when their handlers have ended; return whether they have."""
-        for _ in self._threads:
-            self._inbox.put(None)
-        until = None if timeout is None else monotonic() + timeout
-        for thread in self._threads:
-            thread.join(None if until is None else max(0.0, until - monotonic()))
-        return not any(thread.is_alive() for thread in self._threads)
+    def stop(self, timeout: float) -> None:
+        """Wait up to `timeout` seconds for the handlers, then cancel the async ones."""
+        until = monotonic() + timeout
+        for pool in {self._pool, self._serial}:
+            for _ in pool.threads:
+                pool.inbox.put(None)
+            for thread in pool.threads:
+                thread.join(max(0.0, until - monotonic()))
+        cancelled = [held for held in self._holdings.all() if held.abort(Interrupted())]
+        until = monotonic() + STOP_GRACE
+        while monotonic() < until and any(held.phase is not Phase.ENDED for held in cancelled):
+            time.sleep(0.01)
+        if (loop := self._loop) is not None:
+            self._loop = None
+            loop.stop(STOP_GRACE)
 
-    def _run(self) -> None:
-        sessions, thread = Sessions(), threading.current_thread()
+    def _run(self, pool: _Pool) -> None:
+        sessions = Sessions()
         try:
-            while (held := self._inbox.get()) is not None:
-                # Before anything else: until a job has begun, other threads may release it.
-                if self._holdings.begin(held):
-                    sessions.before_job()
-                    held.sessions = sessions
-                    self._holdings.start_clock(held)
-                    self._settle(self._one(held, sessions, thread))
+            while (held := pool.inbox.get()) is not None:
+                if held.begin():
+                    self._run_one(held, sessions)
+                pool.jobs.remove(held)
         finally:
             sessions.close()
 
-    def _one(self, held: Held, sessions: Sessions, thread: threading.Thread) -> Ended:
-        began = monotonic()
-        if isinstance(held.handler, Forwarder):
-            held.handler.prepare()
-        # In a context of its own: no other job finds its language, time zone or variables.
-        error = copy_context().run(run_plain, held)
-        if threading.main_thread() is thread:
-            # The thread that forks is the main thread of the child.
-            _end_child(error)
-        if held.times_out_at is not None:
-            self._holdings.stop_clock(held)
-            error = held.final_error(error)
-        seconds = monotonic() - began
-        if held.timed_out is None:
+    def _run_one(self, held: Held, sessions: Sessions) -> None:
+        sessions.before_job()
+        held.sessions = sessions
+        ended = run_attempt(held, self._loop)
+        if held.aborted_by is None:
             sessions.after_job()
-        else:
-            # The server may still be about to cancel a statement. It must not be the next job's.
+        if held.aborted_by is not None or held.on_loop:
+            # A late cancel must not hit the next job's statement. And async handlers may have far
+            # more slots than the server allows connections.
             sessions.replace()
-        self._holdings.finished(held)
-        return Ended(held, error, seconds)
-
-
-def _end_child(error: BaseException | None) -> NoReturn:
-    """End a process that the handler forked and let return, as Python ends a program.
-
-    At once: the connections that it would close are those of the worker.
-    """
-    code = error.code if isinstance(error, SystemExit) else error is not None
-    if error is not None and not isinstance(error, SystemExit):
-        sys.excepthook(type(error), error, error.__traceback__)
-    os._exit(code if isinstance(code, int) else bool(code))
-
-
-def read_payload(held: Held) -> None:
-    """Read a payload that was too large to come with the lease.
-
-    Raises Snooze if there is no connection to read it with: that costs no attempt, and the pause
-    keeps the job from being tried again at once. After any other error the handler meets the same
-    one when it reads the payload.
-    """
-    job = held.job
-    if job.holds("payload_text"):
-        return
-    held.is_large = True
-    try:
-        _: Any = job.payload_text
-    except Job.DoesNotExist:
-        # The row was deleted. The settler finds that out, and counts the job as lost.
-        raise Snooze(UNREAD_PAUSE) from None
-    except Error as error:
-        connection = connections[job._state.db or ""]
-        # is_usable() needs an open connection.
-        if connection.connection is None or not connection.is_usable():
-            raise Snooze(UNREAD_PAUSE) from error
-
-
-def run_plain(held: Held) -> BaseException | None:
-    """Run a job on this thread; return what it raised, whatever that is."""
-    try:
-        if tracing.is_possible():
-            with tracing.attempt(held):
-                _run(held)
-        else:
-            _run(held)
-    except BaseException as error:
-        return error
-    return None
-
-
-def _run(held: Held) -> None:
-    read_payload(held)
-    handler = held.handler
-    args, kwargs = handler.arguments(held)
-    if handler.policy.atomic:
-        run_atomic(held, args, kwargs)
-    else:
-        held.result = handler.stored(held, handler.function(*args, **kwargs))
+        self._holdings.finish(ended, self._settle, Phase.CLEANUP)

@@ -8,10 +8,9 @@ from __future__ import annotations
 
 import inspect
 import logging
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable
 from contextlib import suppress
-from dataclasses import dataclass, field
-from functools import cached_property
+from functools import cached_property, partial
 from typing import TYPE_CHECKING, Any, NoReturn
 
 from django.db import Error, connections
@@ -19,11 +18,12 @@ from django.db import Error, connections
 from ... import sql, tasks
 from ...clock import monotonic
 from ...exceptions import NotATask, SerializationError, UnknownTask
-from ...policies import Policy, policy_of
-from ...tasks import calls
+from ...policies import policy_of
+from ...tasks import calls, typed
 from ...tasks.signals import is_received
-from ..holdings import Fault, Held
+from ..held import Fault, Held
 from ..reporting.task_signals import Senders, log_state, send_signal
+from .handlers import Handler
 
 if tasks.SUPPORTED:
     from ...tasks import forwarding, results
@@ -44,50 +44,45 @@ ALWAYS_FITS = 500
 MOST_UNKNOWN = 1000
 
 
-@dataclass
-class TaskHandler:
-    """A task as a worker runs it; beside `Handler`, which runs payloads."""
+class TaskHandler(Handler):
+    """Runs a task."""
 
-    task: Task[..., Any]
-    name: str
-    policy: Policy
-    # What runs instead where the backend of a job hands the task to another one.
-    forwarders: Mapping[str, Forwarder] = field(default_factory=dict)
-    # Whether it was logged that the arguments of some job do not fit.
-    is_misfit_logged: bool = False
-    # Calls that are known to fit: the number of positional arguments, and the names of the others.
-    _fitting: set[tuple[object, ...]] = field(default_factory=set)
-    _senders: Senders = field(default_factory=Senders)
-    # The time of the last claim whose tasks need no log line: that is checked once per claim.
-    _unlogged_claim: float | None = None
+    def __init__(self, task: Task[..., Any], path: str) -> None:
+        is_async = inspect.iscoroutinefunction(task.func)
+        super().__init__(task.func, path, is_async, policy_of(task.func))
+        self.task = task
+        # What runs instead, for each backend that hands the task to another one.
+        targets = forwarding.targets(task)
+        self.forwarders = {alias: Forwarder(task, path, other) for alias, other in targets.items()}
+        self._is_misfit_logged = False
+        # Calls that are known to fit: the number of positional arguments, and the keywords.
+        self._fitting: set[tuple[object, ...]] = set()
+        self._senders = Senders()
 
-    @property
-    def function(self) -> Callable[..., Any]:
-        """The task's function."""
-        return self.task.func
-
-    @cached_property
-    def is_async(self) -> bool:
-        """Whether the function is a coroutine function."""
-        return inspect.iscoroutinefunction(self.task.func)
-
-    @property
-    def on_loop(self) -> bool:
-        """Whether it runs on the event loop: an atomic one needs a thread for its transaction."""
-        return self.is_async and not self.policy.atomic
-
-    def arguments(self, held: Held) -> tuple[Sequence[Any], Mapping[str, Any]]:
-        """Return what to call the function with, and send `task_started`.
+    def bind(self, held: Held) -> Callable[[], Any]:
+        """Return the function with its arguments, and send `task_started`.
 
         Raises SerializationError for a payload that is no call, UnknownTask for one that does
-        not fit the function as it is here.
+        not fit the function's signature in this release.
         """
         call = read_call(held)
-        self._bind(held, call)
-        if not (self.task.takes_context or is_received(task_started) or is_received(task_finished)):
-            if held.leased_at != self._unlogged_claim:
-                self._log_start(held)
-            return call.args, call.kwargs
+        self._check_signature(held, call)
+        if self.task.takes_context or is_received(task_started) or is_received(task_finished):
+            self._send_started(held, call)
+        else:
+            log_state(task_started, held.job, "RUNNING")
+        # Receivers may have changed the arguments.
+        source = held.task_result or call
+        try:
+            args, kwargs = typed.load(self.task, source.args, source.kwargs)
+        except SerializationError:
+            held.fault = Fault.PERMANENT
+            raise
+        if self.task.takes_context:
+            args = [results.JobContext(task_result=held.task_result, job=held.job), *args]
+        return partial(self.function, *args, **kwargs)
+
+    def _send_started(self, held: Held, call: calls.Call) -> None:
         try:
             # After a failed attempt this reads the earlier ones from the database.
             result = held.task_result = results.running(held.job, self.task, call)
@@ -95,10 +90,6 @@ class TaskHandler:
             held.fault = Fault.CONFLICT
             raise
         send_signal(task_started, self._senders[result.backend], result)
-        if not self.task.takes_context:
-            return result.args, result.kwargs
-        context = results.JobContext(task_result=result, job=held.job)
-        return [context, *result.args], result.kwargs
 
     def stored(self, held: Held, value: Any) -> str:
         """Return what the task returned, as JSON; raise TypeError or ValueError if it cannot be."""
@@ -114,15 +105,11 @@ class TaskHandler:
                 value.close()
             raise
 
-    def _log_start(self, held: Held) -> None:
-        if not log_state(task_started, held.job, "RUNNING"):
-            self._unlogged_claim = held.leased_at
-
     @cached_property
     def _signature(self) -> inspect.Signature:
         return tasks.signature_of(self.task)
 
-    def _bind(self, held: Held, call: calls.Call) -> None:
+    def _check_signature(self, held: Held, call: calls.Call) -> None:
         shape = (len(call.args), *call.kwargs)
         if shape in self._fitting:
             return
@@ -133,28 +120,23 @@ class TaskHandler:
         except TypeError as error:
             held.fault = Fault.UNKNOWN_TASK
             misfit = UnknownTask(f"The arguments of {held.job} do not fit {self.name}: {error}.")
-            if not self.is_misfit_logged:
-                self.is_misfit_logged = True
+            if not self._is_misfit_logged:
+                self._is_misfit_logged = True
                 log_unknown(misfit, self.name)
             raise misfit from None
 
 
-@dataclass(frozen=True, slots=True)
-class Forwarder:
+class Forwarder(Handler):
     """Hands a task to another backend, where another worker would run it.
 
     It has no policy of its own: the hand-over follows the queue's options, not the task's policy.
     """
 
-    task: Task[..., Any]
-    name: str
-    alias: str
-    policy: Policy = field(default_factory=Policy)
-    # A backend may block, also for an async task.
-    is_async: bool = False
-    on_loop: bool = False
+    def __init__(self, task: Task[..., Any], path: str, alias: str) -> None:
+        super().__init__(forwarding.hand_over, path)
+        self.task, self.alias = task, alias
 
-    def prepare(self) -> None:
+    def prepare_thread(self) -> None:
         """Create the other backend for all jobs of this thread.
 
         Each job runs in a copy of the thread's context. What is created in the copy is gone after
@@ -166,42 +148,28 @@ class Forwarder:
         with suppress(Exception):
             task_backends[self.alias]
 
-    @property
-    def function(self) -> Callable[..., str]:
-        """What enqueues the task there."""
-        return forwarding.hand_over
-
-    def arguments(self, held: Held) -> tuple[Sequence[Any], Mapping[str, Any]]:
-        """Return what to hand over; raise SerializationError for a payload that is no call."""
+    def bind(self, held: Held) -> Callable[[], Any]:
+        """Return the hand-over; raise SerializationError for a payload that is no call."""
         call = read_call(held)
-        return (self.alias, results.as_enqueued(self.task, held.job, call), call), {}
+        task = results.as_enqueued(self.task, held.job, call)
+        return partial(self.function, self.alias, task, call)
 
     def stored(self, held: Held, value: str) -> str:
         """Return where the task is."""
-        held.is_forwarded = True
         return value
 
 
-@dataclass(frozen=True, slots=True)
-class NoHandler:
-    """Takes the place of a handler in a job that cannot run here."""
+class NoHandler(Handler):
+    """Fails a job whose task cannot be looked up."""
 
-    name: str
-    policy: Policy = field(default_factory=Policy)
-    is_async: bool = False
-    on_loop: bool = False
+    def __init__(self, path: str, error: BaseException) -> None:
+        super().__init__(self.bind, path)
+        self.error = error
 
-    def function(self) -> NoReturn:
-        """Raise UnknownTask."""
-        raise UnknownTask(f"There is no handler {self.name} here.")
-
-    def arguments(self, held: Held) -> NoReturn:
-        """Raise UnknownTask."""
-        self.function()
-
-    def stored(self, held: Held, value: Any) -> NoReturn:
-        """Raise UnknownTask."""
-        self.function()
+    def bind(self, held: Held) -> NoReturn:
+        """Raise the error of the lookup."""
+        held.fault = Fault.PERMANENT if isinstance(self.error, NotATask) else Fault.UNKNOWN_TASK
+        raise self.error
 
 
 class Tasks:
@@ -212,26 +180,16 @@ class Tasks:
         # Why a path could not be imported, and until when it is not tried again.
         self._unknown: dict[str, tuple[str, float]] = {}
 
-    def assign(self, held: Held) -> BaseException | None:
-        """Give a leased job its task; return why it cannot run here, if it cannot."""
-        path = held.job.task
-        if not path:
-            return None
+    def assign(self, held: Held) -> None:
+        """Give a job that names a task its handler."""
+        if not (path := held.job.task):
+            return
         try:
-            held.handler = handler = self._handler(path)
-            if handler.forwarders:
-                held.handler = handler.forwarders.get(held.job.backend, handler)
+            if (handler := self._found.get(path)) is None:
+                handler = self._found[path] = self._look_up(path)
+            held.handler = handler.forwarders.get(held.job.backend, handler)
         except BaseException as error:
-            held.handler = NoHandler(path)
-            held.fault = Fault.PERMANENT if isinstance(error, NotATask) else Fault.UNKNOWN_TASK
-            return error
-        return None
-
-    def _handler(self, path: str) -> TaskHandler:
-        found = self._found.get(path)
-        if found is None:
-            found = self._found[path] = self._look_up(path)
-        return found
+            held.handler = NoHandler(path, error)
 
     def _look_up(self, path: str) -> TaskHandler:
         known, until = self._unknown.get(path, (None, 0.0))
@@ -248,9 +206,7 @@ class Tasks:
             raise
         if self._unknown.pop(path, None) is not None:
             logger.warning("The task %s can be imported now.", path, extra={"task": path})
-        targets = forwarding.targets(task)
-        forwarders = {alias: Forwarder(task, path, other) for alias, other in targets.items()}
-        return TaskHandler(task, path, policy_of(task.func), forwarders)
+        return TaskHandler(task, path)
 
 
 def read_call(held: Held) -> calls.Call:

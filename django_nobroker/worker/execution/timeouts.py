@@ -1,6 +1,6 @@
 """Ends attempts that take longer than their time limit.
 
-The limit is per attempt: the policy's `timeout`, else the queue's. `Holdings.start_clock` sets it.
+The limit is per attempt: the policy's `timeout`, else the queue's.
 
 A handler on the event loop is cancelled. For one on a thread, as all atomic ones are, its running
 SQL statement is cancelled: that ends most handlers that hang. One that still runs five seconds
@@ -25,10 +25,10 @@ from ...clock import monotonic
 from ...exceptions import JobTimeout
 from ...logs import about
 from ..context import Context
-from ..holdings import Ended, Held
+from ..held import Ended, Held, Phase
 from ..runtime.link import release_write_lock
 from ..runtime.sessions import OnSession
-from .runner import run_plain
+from .pipeline import run_attempt
 
 logger = logging.getLogger("django_nobroker")
 
@@ -48,49 +48,46 @@ class Timeouts:
         self._settle = settle
         # Whether a handler was given up: it may run until the process ends.
         self.limit_was_ignored = False
+        # When the attempts that were cancelled are given up.
+        self._grace_ends: dict[Held, float] = {}
 
     def check(self) -> None:
         """Cancel what is over its limit, and give up what was cancelled and still runs."""
-        holdings, now = self._context.holdings, monotonic()
-        for held in list(holdings.limited.values()):
-            if not _is_due(held, now):
-                continue
-            with holdings.clock_lock:
-                if held.key not in holdings.limited or not _is_due(held, now):
-                    # It has just ended, and its thread may run another job. Or it has only just got
-                    # the write lock, and its limit begins anew.
-                    continue
-                is_ignored = held.timed_out is not None
-                if is_ignored:
-                    del holdings.limited[held.key]
-                done = self._end(held, now, _end_session if is_ignored else _cancel_statement)
-            if is_ignored:
-                self._give_up(held, now, done)
+        overdue = [held for held in self._context.holdings.all() if held.is_overdue]
+        now = monotonic()
+        self._grace_ends = {held: self._grace_ends.get(held, now + GRACE) for held in overdue}
+        for held in overdue:
+            if held.aborted_by is None:
+                self._cancel(held)
+            elif now >= self._grace_ends[held]:
+                self._give_up(held, held.aborted_by)
 
-    def _end(self, held: Held, now: float, on_session: OnSession) -> Event:
-        """Cancel a handler, or end its database sessions; return an event set on completion."""
-        done = Event()
-        if held.timed_out is None:
-            seconds = now - (held.started or now)
-            message = f"{held.job} still ran after {seconds:.1f} s, longer than its limit."
-            held.timed_out = JobTimeout(message)
-            held.times_out_at = now + GRACE
-        cancel = held.cancel
-        if cancel is not None:
-            # Its traceback comes with the CancelledError, unless it ignores that.
-            cancel()
-            if held.task is not None:
-                held.task.get_loop().call_soon_threadsafe(done.set)
-            return done
-        held.timed_out.__traceback__ = held.timed_out.__traceback__ or stack_of(held.thread)
-        if held.sessions is not None:
-            # On another thread: a server may take its time.
-            Thread(
-                target=_call, args=[held.sessions.each_open(on_session), done], daemon=True
-            ).start()
-        return done
+    def _cancel(self, held: Held) -> None:
+        error = JobTimeout(
+            f"{held.job} still ran after {held.elapsed:.1f} s, longer than its limit."
+        )
+        if held.task is None:
+            # That of a coroutine comes with its CancelledError.
+            error.__traceback__ = stack_of(held.thread)
+        cancel = _on_sessions(held, _cancel_statement, Event())
+        if held.abort(error):
+            cancel.start()
 
-    def _give_up(self, held: Held, now: float, ended: Event) -> None:
+    def _give_up(self, held: Held, error: BaseException) -> None:
+        ended, answered, task = Event(), Event(), held.task
+        end = _on_sessions(held, _end_session, ended)
+        is_blocking = False
+        if task is not None and held.on_loop:
+            task.get_loop().call_soon_threadsafe(answered.set)
+            is_blocking = not answered.wait(LOOP_GRACE)
+        error.__traceback__ = error.__traceback__ or (
+            stack_of(held.thread) if task is None or is_blocking else stack_of_task(task)
+        )
+        holdings = self._context.holdings
+        if not holdings.finish(Ended(held, error, held.elapsed), self._settle, Phase.RUNNING):
+            return
+        self._context.stop()
+        end.start()
         self.limit_was_ignored = True
         logger.error(
             "%s: its handler %s ignores its time limit. The job fails, and the worker stops: only "
@@ -99,14 +96,6 @@ class Timeouts:
             held.handler.name,
             extra=about(held.job),
         )
-        is_blocking = held.handler.on_loop and not ended.wait(LOOP_GRACE)
-        if held.timed_out is not None and held.timed_out.__traceback__ is None:
-            task = held.task
-            held.timed_out.__traceback__ = (
-                stack_of(held.thread) if task is None or is_blocking else stack_of_task(task)
-            )
-        self._context.holdings.finished(held)
-        self._settle(Ended(held, held.timed_out, now - (held.started or now)))
         # Nothing else can end beside a coroutine that blocks the event loop, or an atomic handler
         # that keeps SQLite's write lock.
         dialect = sql.dialect(connections[self._context.alias])
@@ -117,10 +106,6 @@ class Timeouts:
         self._context.stop(at_once=is_blocking or has_lock)
 
 
-def _is_due(held: Held, now: float) -> bool:
-    return held.times_out_at is not None and now >= held.times_out_at
-
-
 def _cancel_statement(dialect: sql.Dialect, alias: str, session: Any, number: int) -> None:
     dialect.cancel_statement(alias, session, number)
 
@@ -129,16 +114,17 @@ def _end_session(dialect: sql.Dialect, alias: str, session: Any, number: int) ->
     dialect.end_session(alias, session, number)
 
 
-def _call(end: Callable[[], bool], done: Event) -> None:
-    if end():
-        done.set()
+def _on_sessions(held: Held, action: OnSession, done: Event) -> Thread:
+    """Return a thread that acts on the sessions which are open now: a server may take its time."""
+    act = held.sessions.each_open(action) if held.sessions else bool
+    return Thread(target=lambda: done.set() if act() else None, daemon=True)
 
 
 def stack_of(thread: int | None) -> TracebackType | None:
     """Return where a handler on another thread is, as the traceback of an error raised there."""
     frame: FrameType | None = sys._current_frames().get(thread or 0)
     frames = []
-    while frame is not None and frame.f_code is not run_plain.__code__:
+    while frame is not None and frame.f_code is not run_attempt.__code__:
         frames.append(frame)
         frame = frame.f_back
     return _traceback(frames)

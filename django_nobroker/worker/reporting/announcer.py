@@ -16,6 +16,7 @@ from typing import Any
 
 from ...clock import monotonic
 from ...logs import about
+from ...middleware import sentry
 from ...models import Job
 from ...signals import job_enqueued
 from ...sql import Move
@@ -24,12 +25,12 @@ from ...tasks.signals import is_received, is_written
 from ...transitions import moves, settle
 from ...transitions.sweep import error_of
 from ..context import Context
-from ..execution.tasks import NoHandler
-from ..holdings import Held
+from ..execution.tasks import Forwarder, NoHandler
+from ..held import Held
 from ..runtime.link import Link, Unreachable
 from ..runtime.sessions import Sessions
 from ..runtime.threads import WorkerThread
-from . import admin_mail, sentry
+from . import admin_mail
 from .job_signals import Event, events, events_of_expired, is_heard
 from .task_signals import FAILED, Senders, log_state, send_signal
 
@@ -63,7 +64,8 @@ def announced_tasks(finished: Sequence[Finished]) -> list[Finished]:
     for held, outcome, error in finished:
         move = None if outcome is None else outcome.move
         # A task that was forwarded goes on at the other backend.
-        if move in wanted and held.job.task and (move is moves.BURY or not held.is_forwarded):
+        is_forwarded = isinstance(held.handler, Forwarder)
+        if move in wanted and held.job.task and (move is moves.BURY or not is_forwarded):
             found.append((held, outcome, error))
     return found
 
@@ -128,7 +130,7 @@ class Announcer:
     def _as_held(self, job: Job) -> Held:
         """Return a job of a worker that vanished as if this one had held it."""
         options = self._context.queue_options(job.queue)
-        return Held(job, NoHandler(job.task), options, deadline=monotonic(), solo=False)
+        return Held(job, NoHandler(job.task, LookupError()), options, monotonic())
 
     def _put_news(self, news: list[Finished | Event]) -> None:
         if not news:
@@ -239,7 +241,7 @@ class Announcer:
         """Send `task_finished`, or only write what Django's own receiver would log."""
         held, outcome, error = finished
         if error is not None and outcome is not None and outcome.move is moves.BURY:
-            sentry.capture(held, error)
+            sentry.capture(held.job, error)
         if not is_received(task_finished):
             self._log(finished)
         elif (result := self._result(finished)) is not None:
@@ -308,4 +310,4 @@ class Announcer:
 def _finished_at(held: Held) -> datetime:
     """Return when a job was done, by the clock of its database as far as this process knows it."""
     leased_at: datetime = held.job.leased_at
-    return leased_at + timedelta(seconds=max(held.ended - held.leased_at, 0.0))
+    return leased_at + timedelta(seconds=held.elapsed)

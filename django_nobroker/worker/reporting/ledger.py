@@ -17,7 +17,7 @@ from ...clock import Ahead
 from ...fields import seconds_between
 from ...models import Job, Minute, Total, WorkerProcess
 from ...transitions import moves, settle
-from ..holdings import Held
+from ..held import Held
 
 # After these moves a job was not tried: it counts neither as done nor as failed.
 UNTRIED = (moves.RELEASE, moves.POSTPONE)

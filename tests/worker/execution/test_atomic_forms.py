@@ -10,11 +10,10 @@ from django.test import TransactionTestCase, override_settings
 from django_nobroker import LeaseLost, Queue, policy, transitions
 from django_nobroker.models import Job
 from django_nobroker.tasks import SUPPORTED
-from django_nobroker.worker.execution.runner import run_plain
 from tests.elsewhere import Elsewhere
 from tests.rows import HOUR, bring_forward, expire
 from tests.work import Quiet, elsewhere, fresh, states, work
-from tests.workbench import Bench
+from tests.workbench import Bench, attempt
 from tests.worker.execution.test_tasks import drain
 
 if SUPPORTED:
@@ -91,8 +90,8 @@ class LateTests(Quiet, TransactionTestCase):
                     self.job = Queue().enqueue(1)
                     held = self.lease_twice()
                     with suppress(RolledBack), transaction.atomic():
-                        self.assertIsNone(run_plain(held[first]))
-                        other = Elsewhere(run_plain, held[second])
+                        self.assertIsNone(attempt(held[first]))
+                        other = Elsewhere(attempt, held[second])
                         # Not needed: the outcome is the same if it comes too late to wait.
                         other.wait(0.05)
                         if not commits:

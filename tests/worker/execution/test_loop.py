@@ -9,11 +9,12 @@ from asgiref.sync import sync_to_async
 from django.test import SimpleTestCase
 
 from django_nobroker.conf import QueueOptions
+from django_nobroker.exceptions import Interrupted
 from django_nobroker.models import Job
-from django_nobroker.policies import Policy
 from django_nobroker.worker.execution.handlers import Handler
-from django_nobroker.worker.execution.loop import LoopRunner
-from django_nobroker.worker.holdings import Held, Holdings
+from django_nobroker.worker.execution.runner import Runner
+from django_nobroker.worker.held import Held
+from django_nobroker.worker.holdings import Holdings
 from tests.work import DEADLINE, eventually
 from tests.workbench import runner_context
 
@@ -28,14 +29,14 @@ class LoopTests(SimpleTestCase):
         self.started = queue.SimpleQueue()
 
     def loop(self, concurrency=2):
-        loop = LoopRunner(runner_context(self, concurrency), self.ended.put)
+        loop = Runner(runner_context(self, concurrency), self.ended.put)
         self.addCleanup(loop.stop, 0)
         return loop
 
     def held(self, handler, payload="{}", deadline=NEVER):
         job_id = id(handler) + len(self.holdings)
         job = Job(id=job_id, queue="a", task="", payload_text=payload)
-        one = Held(job, Handler.of(handler), QueueOptions(), deadline=deadline, solo=False)
+        one = Held(job, Handler.of(handler), QueueOptions(), deadline=deadline)
         self.holdings.add([one])
         return one
 
@@ -111,30 +112,27 @@ class LoopTests(SimpleTestCase):
 
         loop = self.loop(3)
         jobs = [self.held(block) for _ in range(3)]
-        for one in jobs:
-            loop.submit(one)
+        loop.submit(jobs[0])
         self.started.get(timeout=DEADLINE)
+        for one in jobs[1:]:
+            loop.submit(one)
+        eventually(lambda: all(one.job.handler_name for one in jobs) and self.holdings.running == 1)
         self.assertEqual(self.holdings.withdraw(), jobs[1:])
         free.set()
         self.assertIs(self.end()[0], jobs[0])
-        self.assertTrue(loop.stop(DEADLINE))
+        loop.stop(DEADLINE)
         self.assertTrue(self.ended.empty(), "begun after it was taken back")
 
     def task(self, function, prepare=lambda: None):
         """Return a held job of a task; `prepare` is called when its arguments are made."""
 
-        class Prepared:
-            policy, name, on_loop = Policy(), "a task", True
-            stored = staticmethod(lambda held, value: None)
-
-            def arguments(self, held):
+        class Prepared(Handler):
+            def bind(self, held):
                 prepare()
-                return (held.job,), {}
+                return super().bind(held)
 
         one = self.held(function)
-        one.job.task = "a.task"
-        one.handler = Prepared()
-        Prepared.function = staticmethod(function)
+        one.handler = Prepared.of(function)
         return one
 
     def test_a_task_cannot_be_taken_back_while_its_start_is_announced(self):
@@ -167,7 +165,7 @@ class LoopTests(SimpleTestCase):
         eventually(lambda: self.holdings.withdraw() == [one])
         free.set()
         self.assertIs(self.end()[0], blocker)
-        self.assertTrue(loop.stop(DEADLINE))
+        loop.stop(DEADLINE)
         self.assertTrue(self.ended.empty(), "begun after it was taken back")
 
     def test_a_handler_that_stops_the_loop_is_told_of_and_the_others_go_on(self):
@@ -194,7 +192,7 @@ class LoopTests(SimpleTestCase):
         held, error, _ = self.end()
         self.assertIs(held, one)
         self.assertIsInstance(error, asyncio.CancelledError)
-        self.assertIsNone(one.cancel)
+        self.assertIsNone(one.task)
 
     def test_what_lapsed_unstarted_is_not_started(self):
         ran = []
@@ -216,10 +214,8 @@ class LoopTests(SimpleTestCase):
         one = self.held(self.hang)
         loop.submit(one)
         self.started.get(timeout=DEADLINE)
-        self.assertTrue(loop.stop(0))
-        held, error, _ = self.end()
-        self.assertTrue(held.interrupted)
-        self.assertIsInstance(error, asyncio.CancelledError)
+        loop.stop(0)
+        self.assertIsInstance(self.end().error, Interrupted)
 
     def test_stopping_leaves_behind_what_does_not_let_itself_be_cancelled(self):
         free = threading.Event()
@@ -235,15 +231,17 @@ class LoopTests(SimpleTestCase):
         loop = self.loop()
         loop.submit(self.held(stubborn))
         self.started.get(timeout=DEADLINE)
-        self.assertFalse(loop.stop(0))
+        events = loop._loop._loop
+        loop.stop(0)
         self.assertTrue(self.ended.empty())
         # Not left to the test's process: the loop is run once more, to its end.
         free.set()
-        loop._loop.run_until_complete(asyncio.gather(*loop._tasks))
-        loop._loop.close()
+        events.run_until_complete(asyncio.gather(*asyncio.all_tasks(events)))
+        events.close()
 
     def test_stopping_what_never_started(self):
-        self.assertTrue(self.loop().stop(0))
+        self.loop().stop(0)
+        self.assertEqual(self.crashes, [])
 
     def test_each_job_has_a_thread_of_its_own_for_sync_code(self):
         threads = []
@@ -256,5 +254,5 @@ class LoopTests(SimpleTestCase):
         loop.submit(self.held(handler))
         self.end()
         self.assertEqual(len(set(threads)), 1)
-        self.assertNotIn(loop._thread.ident, threads)
+        self.assertNotIn(loop._loop._thread.ident, threads)
         eventually(lambda: self.holdings.unfinished == 0)

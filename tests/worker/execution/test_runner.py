@@ -11,10 +11,11 @@ from django_nobroker.conf import QueueOptions
 from django_nobroker.exceptions import SerializationError
 from django_nobroker.models import Job
 from django_nobroker.outcomes import Snooze
-from django_nobroker.worker.execution import runner
+from django_nobroker.worker.execution import pipeline
 from django_nobroker.worker.execution.handlers import Handler
 from django_nobroker.worker.execution.runner import Runner
-from django_nobroker.worker.holdings import Fault, Held, Holdings
+from django_nobroker.worker.held import Fault, Held
+from django_nobroker.worker.holdings import Holdings
 from tests.work import DEADLINE
 from tests.workbench import runner_context
 
@@ -33,7 +34,7 @@ class RunnerMixin:
 
     def held(self, handler, payload="{}", deadline=float("inf")):
         job = Job(id=next(self.numbers), queue="a", payload_text=payload)
-        one = Held(job, Handler.of(handler), QueueOptions(), deadline=deadline, solo=False)
+        one = Held(job, Handler.of(handler), QueueOptions(), deadline=deadline)
         self.holdings.add([one])
         return one
 
@@ -69,8 +70,7 @@ class RunnerTests(RunnerMixin, SimpleTestCase):
 
     def test_a_large_payload_is_let_go_of_when_its_handler_is_through(self):
         runner = self.runner()
-        small, large = (self.held(lambda job: job.payload, '"x"') for _ in range(2))
-        large.is_large = True
+        small, large = self.held(lambda job: job.payload), self.unread(lambda: None)
         for held in (small, large):
             runner.submit(held)
             self.assertIsNone(self.end()[1])
@@ -80,14 +80,14 @@ class RunnerTests(RunnerMixin, SimpleTestCase):
 
     def test_the_payload_of_a_job_that_was_given_back_is_not_read(self):
         runner = self.runner()
-        large = self.held(lambda job: None)
-        del large.job.__dict__["payload_text"]
+        read = mock.Mock()
+        large = self.unread(read)
         self.holdings.withdraw()
         small = self.held(lambda job: None)
         for held in (large, small):
             runner.submit(held)
         self.assertIs(self.end()[0], small)
-        self.assertFalse(large.is_large)
+        read.assert_not_called()
 
     def test_what_a_handler_raises_is_handed_on_and_the_thread_lives(self):
         threads = []
@@ -131,7 +131,7 @@ class RunnerTests(RunnerMixin, SimpleTestCase):
         unopened = mock.Mock(connection=None, is_usable=mock.Mock(side_effect=AttributeError))
         for dead in (broken, unopened):
             one = self.unread(fail)
-            with mock.patch.object(runner, "connections", {"": dead}):
+            with mock.patch.object(pipeline, "connections", {"": dead}):
                 self.runner().submit(one)
                 held, error, _ = self.end()
             self.assertIs(held, one)
@@ -155,7 +155,7 @@ class RunnerTests(RunnerMixin, SimpleTestCase):
         self.assertEqual(self.holdings.withdraw(), [])
         free.set()
         self.assertIs(self.end()[0], jobs[0])
-        self.assertTrue(runner.stop(DEADLINE))
+        runner.stop(DEADLINE)
         self.assertTrue(self.ended.empty(), "begun after it was taken back")
 
     def test_what_lapsed_unstarted_is_not_started(self):
@@ -163,7 +163,7 @@ class RunnerTests(RunnerMixin, SimpleTestCase):
         runner = self.runner()
         one = self.held(ran.append, deadline=0.0)
         runner.submit(one)
-        self.assertTrue(runner.stop(DEADLINE))
+        runner.stop(DEADLINE)
         self.assertEqual(ran, [])
         self.assertEqual(self.holdings.withdraw(), [one])
 
@@ -177,11 +177,22 @@ class RunnerTests(RunnerMixin, SimpleTestCase):
         self.assertIs(one.fault, Fault.PERMANENT)
         self.assertEqual(ran, [])
 
+    def test_serial_handlers_share_one_thread(self):
+        runner, threads = self.runner(3), set()
+        jobs = [self.held(lambda job: threads.add(threading.get_ident())) for _ in range(6)]
+        for one in jobs:
+            one.handler.serial = True
+            runner.submit(one)
+        self.assertEqual([self.end().held for _ in jobs], jobs)
+        self.assertEqual(threads, {thread.ident for thread in runner._serial.threads})
+        self.assertEqual(len(threads), 1)
+
     def test_stopping(self):
         runner = self.runner(2)
         runner.submit(self.held(print_nothing))
         self.end()
-        self.assertTrue(runner.stop(DEADLINE))
+        runner.stop(DEADLINE)
+        self.assertEqual([thread.is_alive() for thread in runner._pool.threads], [False])
 
     def test_stopping_does_not_wait_for_what_does_not_end(self):
         runner = self.runner()
@@ -194,7 +205,8 @@ class RunnerTests(RunnerMixin, SimpleTestCase):
 
         runner.submit(self.held(handler))
         self.assertTrue(started.wait(DEADLINE))
-        self.assertFalse(runner.stop(0))
+        runner.stop(0)
+        self.assertEqual(self.holdings.running, 1)
 
 
 @skipIf(connection.vendor == "sqlite", "its connections do not break")

@@ -16,10 +16,10 @@ from django_nobroker.exceptions import JobTimeout
 from django_nobroker.models import Attempt
 from django_nobroker.worker.execution import timeouts
 from django_nobroker.worker.execution.handlers import Handler
-from django_nobroker.worker.execution.runner import run_plain
-from django_nobroker.worker.holdings import Fault, Held, Holdings
+from django_nobroker.worker.held import Fault, Held, Phase
+from django_nobroker.worker.holdings import Holdings
 from tests.work import DEADLINE, Background, Quiet, eventually, fresh, states, work, worker
-from tests.workbench import Bench
+from tests.workbench import attempt
 
 LIMIT = 0.2
 IS_PLAIN = type(sql.dialect(connection)) is sql.Dialect
@@ -228,7 +228,9 @@ class WriteLockTests(Quiet, TransactionTestCase):
         with Background(worker(handler, burst=False, concurrency=3)) as up:
             self.assertTrue(self.hangs.wait(DEADLINE))
             holdings = up.worker._crew.holdings
-            eventually(lambda: sum(held.awaits_lock for held in holdings.all()) == 2)
+            eventually(
+                lambda: sum(held.phase is Phase.AWAITING_LOCK for held in holdings.all()) == 2
+            )
             up.worker.stop()
             eventually(lambda: holdings.unfinished == 1)
             self.free.set()
@@ -240,37 +242,29 @@ class WriteLockTests(Quiet, TransactionTestCase):
     def test_a_limit_that_is_over_just_before_they_wait_for_it_does_not_count(self):
         Queue().enqueue(1)
         handler = Handler.of(policy(atomic=True, timeout=LIMIT)(lambda job: None))
-        held = Held(Queue().lease_one(), handler, QueueOptions(), deadline=0.0, solo=False)
+        held = Held(Queue().lease_one(), handler, QueueOptions(), deadline=float("inf"))
         Holdings(lambda: None).add([held])
-        held.times_out_at, held.timed_out = 0.0, JobTimeout("late")
-        self.assertIsNone(held.final_error(run_plain(held)))
+        held.aborted_by = JobTimeout("late")
+        self.assertIsNone(attempt(held))
         self.assertEqual(states(held.job), ["done"])
-        self.assertIsNone(held.timed_out)
+        self.assertIsNone(held.aborted_by)
 
     def test_a_limit_that_begins_anew_while_it_is_checked_cancels_nothing(self):
         Queue().enqueue(1)
         handler = Handler.of(policy(atomic=True, timeout=DEADLINE)(lambda job: None))
-        bench = Bench()
-        held = Held(Queue().lease_one(), handler, QueueOptions(), deadline=0.0, solo=False)
-        holdings = bench.context.holdings
-        holdings.add([held])
-        holdings.start_clock(held)
-        held.times_out_at = 0.0
-        lock = holdings.clock_lock
-        with mock.patch.object(holdings, "clock_lock") as watched:
-
-            def enter():
-                watched.__enter__.side_effect = lock.__enter__
-                holdings.begin_locked(held)
-
-            watched.__enter__.side_effect = enter
-            timeouts.Timeouts(bench.context, self.fail).check()
-        self.assertIsNone(held.timed_out)
+        held = Held(Queue().lease_one(), handler, QueueOptions(), deadline=float("inf"))
+        held.begin()
+        held.since -= DEADLINE
+        self.assertTrue(held.is_overdue)
+        held.pause(Phase.AWAITING_LOCK)
+        held.begin()
+        self.assertFalse(held.abort(JobTimeout("late")))
+        self.assertIsNone(held.aborted_by)
 
     def test_another_process_that_keeps_it_is_a_conflict(self):
         Queue().enqueue(1)
         handler = Handler.of(policy(atomic=True)(lambda job: self.hang_first(job)))
-        held = Held(Queue().lease_one(), handler, QueueOptions(), deadline=0.0, solo=False)
+        held = Held(Queue().lease_one(), handler, QueueOptions(), deadline=float("inf"))
         Holdings(lambda: None).add([held])
         other = connection.copy()
         self.addCleanup(other.close)
@@ -279,5 +273,5 @@ class WriteLockTests(Quiet, TransactionTestCase):
             cursor.execute("PRAGMA busy_timeout = 0")
         with other.cursor() as cursor:
             cursor.execute("BEGIN IMMEDIATE")
-        self.assertIn("locked", str(run_plain(held)))
+        self.assertIn("locked", str(attempt(held)))
         self.assertEqual((held.fault, self.called), (Fault.CONFLICT, []))

@@ -197,7 +197,7 @@ class InlineTests(EndsCase, TestCase):
 
         def put_renewed(self, group):
             for held, _, _ in group:
-                held.leased_at -= 100
+                held.since -= 100
                 # As each renewal does.
                 held.deadline += 1000
             finished(self, group)

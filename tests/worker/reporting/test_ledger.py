@@ -9,7 +9,7 @@ from django.test import TestCase, TransactionTestCase, skipUnlessDBFeature
 from django_nobroker import Queue, Reject, Snooze, conf, transitions
 from django_nobroker.clock import Ahead
 from django_nobroker.models import Minute, Total, WorkerProcess
-from django_nobroker.worker.holdings import Fault
+from django_nobroker.worker.held import Fault
 from django_nobroker.worker.reporting import ledger
 from django_nobroker.worker.runtime.link import take_own
 from tests.elsewhere import elsewhere

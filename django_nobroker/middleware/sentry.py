@@ -4,24 +4,29 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Iterator
-from contextlib import AbstractContextManager, contextmanager, nullcontext
-from typing import Any
+from contextlib import AbstractContextManager, contextmanager
+from typing import TYPE_CHECKING, Any
 
-from ...fields import seconds_between
-from ...outcomes import Snooze
-from ..holdings import Held
+from ..fields import seconds_between
+from ..outcomes import Snooze
 
-# What it costs without Sentry.
-_NOTHING: AbstractContextManager[None] = nullcontext()
-
-
-def attempt(held: Held) -> AbstractContextManager[None]:
-    """Record what is done inside as a transaction: one attempt of a job."""
-    sentry = _sentry()
-    return _NOTHING if sentry is None else _attempt(sentry, held)
+if TYPE_CHECKING:
+    from ..models import Job
 
 
-def capture(held: Held, error: BaseException) -> None:
+def is_on() -> bool:
+    """Return whether the project has initialized Sentry."""
+    return _sentry() is not None
+
+
+class SentryMiddleware:
+    """Records each attempt as a transaction."""
+
+    def run(self, job: Job) -> AbstractContextManager[None]:
+        return _attempt(_sentry(), job)
+
+
+def capture(job: Job, error: BaseException) -> None:
     """Report the error of which a job died, in the trace of its last attempt.
 
     To be called just before the error is logged: where Sentry also makes events of the log, it
@@ -29,7 +34,7 @@ def capture(held: Held, error: BaseException) -> None:
     """
     sentry = _sentry()
     if sentry is not None:
-        with _about(sentry, held):
+        with _about(sentry, job):
             sentry.capture_exception(error)
 
 
@@ -42,10 +47,10 @@ def _sentry() -> Any:
 
 
 @contextmanager
-def _attempt(sentry: Any, held: Held) -> Iterator[None]:
+def _attempt(sentry: Any, job: Job) -> Iterator[None]:
     snooze = None
-    with _about(sentry, held), _transaction(sentry, held):
-        held.sentry_trace = {
+    with _about(sentry, job), _transaction(sentry, job):
+        vars(job)["sentry_trace"] = {
             "sentry-trace": sentry.get_traceparent(),
             "baggage": sentry.get_baggage(),
         }
@@ -59,22 +64,20 @@ def _attempt(sentry: Any, held: Held) -> Iterator[None]:
 
 
 @contextmanager
-def _about(sentry: Any, held: Held) -> Iterator[None]:
+def _about(sentry: Any, job: Job) -> Iterator[None]:
     """Have the events of what is done inside name a job, and belong to the trace of its attempt."""
-    job = held.job
     with sentry.isolation_scope() as scope:
         scope.clear_breadcrumbs()
-        sentry.continue_trace(held.sentry_trace or {})
-        scope.set_transaction_name(_name(held), source="task")
-        found = {"id": str(job.id), "queue": job.queue, "task": _name(held)}
+        sentry.continue_trace(vars(job).get("sentry_trace") or {})
+        scope.set_transaction_name(_name(job), source="task")
+        found = {"id": str(job.id), "queue": job.queue, "task": _name(job)}
         scope.set_tags({f"job.{name}": value for name, value in found.items()})
         attempts = {"attempt": job.attempts, "max_attempts": job.max_attempts}
         scope.set_context("job", {**found, **attempts})
         yield
 
 
-def _transaction(sentry: Any, held: Held) -> Any:
-    job = held.job
+def _transaction(sentry: Any, job: Job) -> Any:
     data = {
         "messaging.system": "django-nobroker",
         "messaging.message.id": str(job.id),
@@ -91,12 +94,12 @@ def _transaction(sentry: Any, held: Held) -> Any:
             "sentry.origin": origin,
             "sentry.segment.name.source": "task",
         }
-        return sentry.start_span(name=_name(held), attributes={**own, **data}, parent_span=None)
-    span = sentry.start_transaction(op=operation, name=_name(held), source="task", origin=origin)
+        return sentry.start_span(name=_name(job), attributes={**own, **data}, parent_span=None)
+    span = sentry.start_transaction(op=operation, name=_name(job), source="task", origin=origin)
     for name, value in data.items():
         span.set_data(name, value)
     return span
 
 
-def _name(held: Held) -> str:
-    return held.job.task or held.handler.name
+def _name(job: Job) -> str:
+    return job.task or job.handler_name
