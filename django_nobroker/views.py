@@ -15,6 +15,7 @@ from django.views.decorators.http import require_safe
 
 from . import sql
 from .conf import current
+from .reports.access import may
 from .reports.health import Health, check, check_all
 from .reports.metrics import CONTENT_TYPE, text
 from .tasks.databases import job_databases
@@ -55,9 +56,7 @@ def has_token(request: HttpRequest) -> bool:
 
 def may_see_jobs(request: HttpRequest) -> bool:
     """Return whether a user is logged in who may view jobs in the admin."""
-    # A project without Django's users has no such attribute.
-    user = getattr(request, "user", None)
-    return user is not None and user.has_perm("nobroker.view_job")
+    return may(request, "view_job")
 
 
 @for_monitors

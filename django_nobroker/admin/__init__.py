@@ -1,16 +1,12 @@
-"""The pages of the admin. They show what is in the tables, and change jobs through `transitions`.
+"""The admin pages. They read the tables directly, and change jobs through `transitions`.
 
-Nothing that comes out of a row is trusted: all of it is escaped, and what looks like a secret is
-masked. `JobsAboutIt` is for the project's own admin.
+Nothing from a row is trusted: everything is escaped, and secrets are masked by `reports.texts`.
 
-Each page has a module: `dead_letters`, `jobs`, `job_page`, `groups` (jobs by error), `queues`,
-`schedules`, `workers`, `action_log`. The two job changelists share `lists`, `change_list`,
-`filters` and `searching`. `operations` defines the changes to jobs: `actions` applies them in bulk,
-`job_actions` to one job, and `journal` logs them. `figures`, `cells`, `texts` and `reasons` format
-values for display; `masked` hides secrets.
+Each page has a module here. `changelist` has the parts of the job lists, `detail` those of a job's
+page, and `display` shared HTML. `operations` defines the changes to jobs, and `journal` logs them.
 
-The templates extend `admin/base_site.html` and `admin/change_list.html`, and use nothing else of
-Django's: a theme may replace all the rest.
+The templates depend only on `admin/base_site.html` and `admin/change_list.html`, so a theme may
+replace any other template.
 """
 
 from .dead_letters import DeadLetterPages

@@ -111,7 +111,7 @@ def log_view(pages: JobPage, request: HttpRequest) -> HttpResponse:
     kept = {"each": "yes" if is_each else None, "user": user}
     older = {**kept, "before": shown[-1].oldest} if has_older else {}
     context = {
-        "title": _("Who did what"),
+        "title": _("Activity log"),
         "rows": _named(pages, shown, {one.pk: one.model for one in types.values()}),
         "older": urlencode({name: value for name, value in older.items() if value is not None}),
         "is_part": before is not None or user is not None,

@@ -48,8 +48,8 @@ class DeadLetterPages(ListPages):
 
     def search_help(self, request: HttpRequest) -> str:
         if sees_secrets(request):
-            return _("A number, key or subject, whole; or a part of a payload or an error.")
-        return _("A number, key or subject, whole; or a part of an error class.")
+            return _("Search by exact ID, key or subject, or by text in the payload or error.")
+        return _("Search by exact ID, key or subject, or by part of the error class.")
 
     def get_urls(self) -> list[URLPattern]:
         wrap = self.admin_site.admin_view
@@ -76,7 +76,7 @@ class DeadLetterPages(ListPages):
         """The error class and the first line of its message."""
         return cells.error(job)
 
-    @admin.display(description=gettext_lazy("died"))
+    @admin.display(description=gettext_lazy("failed at"))
     def died(self, job: Any) -> SafeString:
         """When it died, as relative and absolute time."""
         return self.when(job)

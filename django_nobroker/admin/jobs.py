@@ -6,10 +6,10 @@ from typing import Any
 from urllib.parse import urlencode
 
 from django.contrib import admin
+from django.contrib.admin.utils import unquote
 from django.contrib.admin.views.main import SEARCH_VAR
 from django.http import HttpRequest, HttpResponse
 from django.urls import URLPattern, path
-from django.utils.html import format_html
 from django.utils.safestring import SafeString
 from django.utils.translation import gettext as _
 from django.utils.translation import gettext_lazy
@@ -19,12 +19,14 @@ from ..reports.states import DELAYED, FAILING, Status
 from .action_log import log_view
 from .changelist import actions
 from .changelist.exporting import export
-from .changelist.filters import ByAnyQueue, ByError, ByState, ByTask
+from .changelist.filters import ByAnyQueue, ByError, ByState, ByTask, ByWorker
 from .changelist.groups import failing_view
 from .changelist.lists import ListPages
+from .changelist.searching import whole_number_in
 from .detail.job_page import JobPage
 from .display import cells
 from .operations import RUN_NOW
+from .tasks import tasks_view
 
 
 @admin.register(Job)
@@ -33,7 +35,7 @@ class JobPages(ListPages, JobPage):
 
     styles = ("lists", "job")
     list_display = ("job", "work", "shown_state", "priority", "tries", "when")
-    list_filter = (ByState, ByAnyQueue, ByTask, ByError)
+    list_filter = (ByState, ByAnyQueue, ByTask, ByError, ByWorker)
     ordering = ("-id",)
     actions = (actions.retry, actions.run_now, actions.cancel, actions.discard, export)
 
@@ -41,6 +43,9 @@ class JobPages(ListPages, JobPage):
         wrap = self.admin_site.admin_view
         return [
             path("failing/", wrap(self.failing_view), name="nobroker_job_failing"),
+            path("cells/", wrap(self.cells_view), name="nobroker_job_cells"),
+            path("tasks/", wrap(self.tasks_view), name="nobroker_job_tasks"),
+            path("tasks/<path:task>/", wrap(self.tasks_view), name="nobroker_job_task"),
             path("log/", wrap(self.log_view), name="nobroker_job_log"),
             *super().get_urls(),
         ]
@@ -67,23 +72,29 @@ class JobPages(ListPages, JobPage):
         """Show the jobs awaiting a retry, grouped by error."""
         return failing_view(self, request)
 
+    def tasks_view(self, request: HttpRequest, task: str | None = None) -> HttpResponse:
+        """Show the counts, failure rate and run times of one task, or of all tasks."""
+        return tasks_view(self, request, task and unquote(task))
+
+    def cells_view(self, request: HttpRequest) -> HttpResponse:
+        """Render the changing cells of some jobs, so a list can refresh without moving rows."""
+        self.check_access(request)
+        given = request.GET.get("ids", "").split(",")
+        ids = {pk for pk in map(whole_number_in, given[: self.list_max_show_all]) if pk}
+        jobs = self.read(request, self.get_queryset(request).filter(pk__in=ids))
+        found = [cell(job) for job in jobs for cell in (self.shown_state, self.tries, self.when)]
+        deleted = [cells.live("state", pk, _("Deleted")) for pk in ids - {job.pk for job in jobs}]
+        is_live = any(job.state not in SETTLED for job in jobs)
+        return self.render(request, "job_cells", {"cells": found + deleted, "is_live": is_live})
+
     def log_view(self, request: HttpRequest) -> HttpResponse:
         """Show what people did to jobs and queues."""
         return log_view(self, request)
 
     def search_help(self, request: HttpRequest) -> str:
-        return _("A number, key or subject, whole. Payloads and errors are not searched here.")
+        return _("Search by exact ID, key or subject. Payloads and errors are not searched here.")
 
     @admin.display(description=gettext_lazy("state"))
-    def shown_state(self, job: Any) -> SafeString | str:
+    def shown_state(self, job: Any) -> SafeString:
         """The status, with the progress of a running job or the last error of a failed one."""
-        status = job.summary.status
-        if status == Status.RUNNING and (job.progress is not None or job.progress_note):
-            detail = cells.progress(job.progress, job.summary.progress_note)
-        elif status in {Status.RETRYING, Status.DEAD, Status.CANCELLED} and (
-            job.error_class or job.summary.error_message
-        ):
-            detail = cells.error(job)
-        else:
-            return cells.badge(status)
-        return format_html("{}<br>{}", cells.badge(status), detail)
+        return cells.live("state", job.pk, cells.state(job))

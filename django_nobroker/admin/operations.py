@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
+from datetime import UTC, datetime
 from typing import Any
 
 from django import forms
@@ -16,7 +17,9 @@ from django.utils.translation import gettext_lazy as _
 from .. import transitions
 from ..clock import Now
 from ..models import SETTLED, Job, JobQuerySet, State
+from ..reports.failing import PARKED
 from ..reports.figures import counted
+from ..reports.states import status_of
 from . import journal
 
 # Seconds of work per request, well below the usual web server timeout of 30.
@@ -28,19 +31,19 @@ class Times(forms.Form):
     """The delay and spread of a retry, entered in minutes and cleaned to seconds."""
 
     delay = forms.FloatField(
-        label=_("Start in how many minutes"),
+        label=_("Delay (minutes)"),
         min_value=0,
         max_value=YEAR,
         initial=0,
         required=False,
     )
     spread = forms.FloatField(
-        label=_("Spread over how many minutes"),
+        label=_("Spread over (minutes)"),
         min_value=0,
         max_value=YEAR,
         initial=0,
         required=False,
-        help_text=_("So that what they call is not overrun by all of them at once."),
+        help_text=_("Avoids overloading downstream services."),
     )
 
     def clean(self) -> dict[str, float]:
@@ -112,10 +115,12 @@ class Operation:
     def _log_message(self, job: Job, chosen: Mapping[str, Any]) -> str:
         params = {
             "what": self.label,
-            "state": job.get_state_display(),
+            "state": status_of(job, datetime.now(UTC)).label,
             "priority": job.priority,
             "attempts": f"{job.attempts}/{job.max_attempts}",
-            "due": f"{job.available_at:%Y-%m-%d %H:%M:%S} UTC",
+            "due": f"{job.available_at:%Y-%m-%d %H:%M:%S} UTC"
+            if job.available_at < PARKED
+            else "–",
             "after": self.became % chosen,
         }
         text = gettext(
@@ -131,15 +136,15 @@ RETRY = Operation(
     states=(State.DEAD, State.CANCELLED),
     run=transitions.requeue,
     label=_("Retry"),
-    became=_("ready, with all attempts"),
+    became=_("ready, attempts reset"),
     done=ngettext_lazy("The job is ready again.", "%(count)s jobs are ready again.", "number"),
     question=ngettext_lazy("Retry the job?", "Retry %(count)s jobs?", "number"),
     explanation=_(
-        "A job that is retried has all its attempts again. What failed before stays in its history."
+        "Retrying resets a job's attempt count. Earlier failures remain in its timeline."
     ),
     form=Times,
     starts=True,
-    instead=_("Jobs that wait for their time or for a retry are started by “Run now”."),
+    instead=_("To start scheduled or retrying jobs, use “Run now”."),
 )
 RUN_NOW = Operation(
     name="run-now",
@@ -151,12 +156,11 @@ RUN_NOW = Operation(
     done=ngettext_lazy("The job is due now.", "%(count)s jobs are due now.", "number"),
     question=ngettext_lazy("Run the job now?", "Run %(count)s jobs now?", "number"),
     explanation=_(
-        "A job that waits for its time, or for a retry after an error, is due now. It keeps the "
-        "attempts that it has left."
+        "Scheduled and retrying jobs become due immediately. Their attempt counts are not reset."
     ),
     among=Q(available_at__gt=Now()),
     starts=True,
-    instead=_("None of them waits for a later time. Dead and cancelled jobs are run by “Retry”."),
+    instead=_("To run dead or cancelled jobs again, use “Retry”."),
 )
 PRIORITY = Operation(
     name="priority",
@@ -178,8 +182,8 @@ CANCEL = Operation(
     done=ngettext_lazy("The job was cancelled.", "%(count)s jobs were cancelled.", "number"),
     question=ngettext_lazy("Cancel the job?", "Cancel %(count)s jobs?", "number"),
     explanation=_(
-        "A job that is cancelled is not run. If a worker runs it now, an async handler is stopped "
-        "at the next renewal of its lease; any other runs to its end, and its result is lost."
+        "Cancelled jobs will not start. A running async job is stopped when its lease is next "
+        "renewed. A running synchronous job finishes, but its result is discarded."
     ),
     loses=True,
 )
@@ -189,12 +193,12 @@ DISCARD = Operation(
     states=SETTLED,
     run=transitions.delete,
     label=_("Discard"),
-    became=_("gone"),
+    became=_("deleted"),
     done=ngettext_lazy("The job was discarded.", "%(count)s jobs were discarded.", "number"),
     question=ngettext_lazy("Discard the job?", "Discard %(count)s jobs?", "number"),
     explanation=_(
-        "A job that is discarded is deleted, with its payload, its errors and its result. This "
-        "cannot be undone."
+        "Discarding a job deletes it along with its payload, errors and result. This cannot "
+        "be undone."
     ),
     loses=True,
     flag=DELETION,

@@ -19,16 +19,12 @@ from django.utils.text import capfirst
 from django.utils.translation import gettext as _
 
 from .. import sql
+from ..reports.access import may as may
 
 if TYPE_CHECKING:
     _Base = admin.ModelAdmin[Any]
 else:
     _Base = admin.ModelAdmin
-
-
-def may(request: HttpRequest, permission: str) -> bool:
-    """Return whether this user has a permission of ours, such as `retry_job`."""
-    return request.user.has_perm(f"nobroker.{permission}")
 
 
 def sees_secrets(request: HttpRequest) -> bool:
@@ -38,7 +34,7 @@ def sees_secrets(request: HttpRequest) -> bool:
 
 def choose_again(request: HttpRequest, address: str) -> HttpResponse:
     """Handle a GET to a POST-only view, such as the redirect after a login."""
-    messages.warning(request, _("Nothing was done. Choose it again."))
+    messages.warning(request, _("Nothing was done. Please try again."))
     return redirect(address)
 
 
@@ -65,7 +61,12 @@ class QueuePages(_Base):
     @property
     def media(self) -> Media:
         """What Django's lists need, and our styles."""
-        return super().media + Media(css={"all": self.sheets})
+        return super().media + self.style_sheets
+
+    @property
+    def style_sheets(self) -> Media:
+        """Our style sheets, without Django's."""
+        return Media(css={"all": self.sheets})
 
     @property
     def sheets(self) -> list[str]:
@@ -106,6 +107,11 @@ class QueuePages(_Base):
     def has_delete_permission(self, request: HttpRequest, obj: Any = None) -> bool:
         return False
 
+    def changelist_view(
+        self, request: HttpRequest, extra_context: dict[str, Any] | None = None
+    ) -> HttpResponse:
+        return super().changelist_view(request, _refresh_context(request) | (extra_context or {}))
+
     def check_access(self, request: HttpRequest, *permissions: str) -> None:
         """Raise PermissionDenied unless the user has `view_job` and all of `permissions`."""
         if not (
@@ -131,6 +137,7 @@ class QueuePages(_Base):
             "opts": self.opts,
             "sheets": self.sheets,
             "tools": self.object_tools(context.get("original")),
+            **_refresh_context(request),
             **context,
         }
         return TemplateResponse(request, f"admin/nobroker/{template}.html", given)
@@ -141,3 +148,8 @@ class QueuePages(_Base):
         if original is not None:
             links.append((self.address("history", quote(original.pk)), _("History")))
         return links
+
+
+def _refresh_context(request: HttpRequest) -> dict[str, Any]:
+    """Keep a live refresh from consuming messages that are meant for the user's next page."""
+    return {"messages": ()} if "X-Nobroker-Live" in request.headers else {}

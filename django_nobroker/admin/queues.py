@@ -60,7 +60,10 @@ class QueueControlPages(QueuePages):
         context = {
             "title": _("Queues"),
             "rows": rows,
-            "tools": [(self.address("log", model="job"), _("Who did what"))],
+            "tools": [
+                (self.address("tasks", model="job"), _("Tasks")),
+                (self.address("log", model="job"), _("Activity log")),
+            ],
         }
         return self._show(request, "queues", context | (extra_context or {}))
 
@@ -86,7 +89,7 @@ class QueueControlPages(QueuePages):
             "original": QueueControl(queue=name),
             "row": QueueRow(queue),
             "is_known": bool(found),
-            "periods": [charted(_("The last hour"), hour), charted(_("The last day"), day)],
+            "periods": [charted(_("Last hour"), hour), charted(_("Last 24 hours"), day)],
         }
         return self._show(request, "queue", context | (extra_context or {}))
 
@@ -96,10 +99,10 @@ class QueueControlPages(QueuePages):
         with transaction.atomic(using=alias):
             done = transitions.pause(alias, name, by=request.user.get_username()[:KEY_LENGTH])
             if done:
-                self._log(request, name, _("Paused; it was running before."))
+                self._log(request, name, _("Paused."))
         text = _(
-            "The queue %(name)s is paused: workers start no more of its jobs, and finish those "
-            "that run. It still accepts jobs."
+            "The queue %(name)s is paused. Running jobs will finish, and all others will wait "
+            "until it is resumed."
         )
         return self._back(request, name, done, text, _("The queue %(name)s is already paused."))
 
@@ -109,8 +112,8 @@ class QueueControlPages(QueuePages):
         with transaction.atomic(using=alias):
             done = transitions.resume(alias, name)
             if done:
-                self._log(request, name, _("Resumed; it was paused before."))
-        text = _("The queue %(name)s is resumed.")
+                self._log(request, name, _("Resumed."))
+        text = _("The queue %(name)s was resumed.")
         return self._back(request, name, done, text, _("The queue %(name)s is not paused."))
 
     def _by_post(self, view: Callable[..., HttpResponse]) -> Callable[..., HttpResponse]:

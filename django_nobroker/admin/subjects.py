@@ -60,7 +60,7 @@ class JobsAboutIt(_Base):
             placed.append((_("Background jobs"), {"fields": [FIELD]}))
         return placed
 
-    @admin.display(description=_("Jobs about it"))
+    @admin.display(description=_("Related jobs"))
     def jobs_about_it(self, obj: Model) -> SafeString:
         """Return the table of jobs."""
         about = Job.objects.using(sql.database()).about(subject_of(obj) or "")

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from datetime import datetime
 from typing import Any
+from urllib.parse import urlencode
 
 from django.contrib import admin
 from django.contrib.admin.views.main import ChangeList
@@ -73,40 +74,41 @@ class WorkerPages(QueuePages):
         """Return its name, host and pid, and the identity stored in `leased_by`."""
         # No thousands separators in a pid.
         place = _("%(host)s, process %(pid)s") % {"host": worker.host, "pid": str(worker.pid)}
-        return cells.two_lines(
-            format_html("<strong>{}</strong> {}", worker.name, place), worker.identity
-        )
+        name = format_html("<strong>{}</strong> {}", worker.name, place)
+        return cells.two_lines(self._jobs_link(worker, name), worker.identity)
 
-    @admin.display(description=gettext_lazy("last sign of life"), ordering="heartbeat_at")
+    @admin.display(description=gettext_lazy("status"), ordering="heartbeat_at")
     def status(self, worker: Any) -> str:
         """Return the heartbeat's age and, for a dead worker, what happens to its jobs."""
         heartbeat_age = figures.duration(round(overview.silence(worker, worker.now)))
         if not overview.is_gone(worker, worker.now):
-            return _("Up. Heard of %(time)s ago.") % {"time": heartbeat_age}
+            return _("Last heartbeat %(time)s ago") % {"time": heartbeat_age}
         return format_html(
             '<strong class="nobroker-gone">{}</strong> {} {}',
-            _("Gone."),
-            _("Not heard of for %(time)s.") % {"time": heartbeat_age},
+            _("Offline."),
+            _("No heartbeat for %(time)s.") % {"time": heartbeat_age},
             _orphaned_jobs(worker.holding, worker.now),
         )
 
-    @admin.display(description=gettext_lazy("running now"))
+    @admin.display(description=gettext_lazy("running jobs"))
     def running_now(self, worker: Any) -> str:
         """Return its running jobs, its concurrency, and any prefetched jobs."""
         if overview.is_gone(worker, worker.now):
-            return "–"
+            count = worker.holding.count
+            return self._jobs_link(worker, figures.number(count), state="running") if count else "–"
         running = min(worker.holding.count, worker.concurrency)
         ahead = worker.holding.count - running
         text = (
-            _("%(running)s of %(most)s, and %(ahead)s next")
+            _("%(running)s of %(most)s, %(ahead)s prefetched")
             if ahead
             else _("%(running)s of %(most)s")
         )
-        return text % {
+        text %= {
             "running": figures.number(running),
             "most": figures.number(worker.concurrency),
             "ahead": figures.number(ahead),
         }
+        return self._jobs_link(worker, text, state="running")
 
     @admin.display(description=gettext_lazy("queues"))
     def served(self, worker: Any) -> str:
@@ -118,30 +120,33 @@ class WorkerPages(QueuePages):
         asked = _("all") if asked == "*" else asked or _("none")
         if not left_out:
             return asked
-        return _("%(queues)s but %(others)s") % {"queues": asked, "others": left_out}
+        return _("%(queues)s except %(others)s") % {"queues": asked, "others": left_out}
 
-    @admin.display(description=gettext_lazy("up since"), ordering="started_at")
+    @admin.display(description=gettext_lazy("started"), ordering="started_at")
     def up_since(self, worker: Any) -> str:
         """Return when it started."""
         return cells.when(Moment(worker.started_at, worker.now))
+
+    def _jobs_link(self, worker: WorkerProcess, text: str, **filters: str) -> str:
+        url = self.address("changelist", model="job")
+        query = urlencode({"worker": worker.identity, **filters})
+        return format_html('<a href="{}?{}">{}</a>', url, query, text)
 
 
 def _orphaned_jobs(holding: Holding, now: datetime) -> str:
     """Return what becomes of the jobs that a worker held when it vanished."""
     if not holding.count or holding.until is None:
-        return _("It holds no job.")
+        return _("It has no unfinished jobs.")
     if holding.until <= now:
         text = ngettext_lazy(
-            "The lease of the job that it held has ended: the next worker that is up takes it.",
-            "The leases of the %(count)s jobs that it held have ended: the next worker that is up "
-            "takes them.",
+            "%(count)s job has an expired lease and will be recovered by another worker.",
+            "%(count)s jobs have expired leases and will be recovered by other workers.",
             "number",
         )
         return counted(text, holding.count)
     text = ngettext_lazy(
-        "The job that it held is taken up by another worker when its lease has ended, %(when)s.",
-        "The %(count)s jobs that it held are taken up by other workers when their leases have "
-        "ended, the last %(when)s.",
+        "Another worker will recover %(count)s job when its lease expires %(when)s.",
+        "Other workers will recover %(count)s jobs when their leases expire %(when)s.",
         "number",
     )
     return counted(text, holding.count, when=Moment(holding.until, now).away)

@@ -42,8 +42,16 @@ FILTERS = {
     DELAYED: _("Scheduled or retrying"),
     FAILING: Status.RETRYING.label,
 }
-# The columns that `status_of` reads.
-STATUS_COLUMNS = ("state", "available_at", "attempts", "unknown_since")
+_WAITING = Q(state=State.READY, available_at__lt=PARKED)
+# `status_of` as conditions, for counting. To filter, use `matching`, which can use the indexes.
+CONDITIONS = {
+    Status.READY.value: _WAITING & ~HAS_FAILED & Q(available_at__lte=Now()),
+    Status.SCHEDULED.value: _WAITING & ~HAS_FAILED & Q(available_at__gt=Now()),
+    Status.RETRYING.value: _WAITING & HAS_FAILED,
+    Status.BLOCKED.value: Q(state=State.READY, available_at__gte=PARKED),
+    Status.RUNNING.value: Q(state=State.LEASED),
+    **{state: Q(state=state) for state in SETTLED},
+}
 
 
 def status_of(job: Job, now: datetime) -> Status:

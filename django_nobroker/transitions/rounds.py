@@ -29,6 +29,7 @@ WITNESSED = (
     "max_attempts",
     "available_at",
     "error_class",
+    "unknown_since",
 )
 
 Change = Callable[[JobQuerySet], Any]

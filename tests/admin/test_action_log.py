@@ -31,7 +31,7 @@ class ActionLogTests(AskingMixin, TestCase):
         page = self.client.get(LOG)
         paused, retried = page.context["rows"]
         self.assertEqual((str(paused["user"]), retried["line"].count), ("root", 5))
-        self.assertContains(page, "Paused; it was running before.")
+        self.assertContains(page, "Paused.")
         self.assertContains(page, '<td class="nobroker-error">Retry</td>', html=True)
         self.assertContains(page, "and 2 more")
         self.assertContains(page, reverse("admin:nobroker_queuecontrol_change", args=["emails"]))
@@ -97,7 +97,7 @@ class ActionLogTests(AskingMixin, TestCase):
         self.assertEqual(rest["line"].count, 2)
 
     def test_absurd_addresses_and_no_entries(self):
-        self.assertContains(self.client.get(LOG), "Nobody has changed")
+        self.assertContains(self.client.get(LOG), "No activity has been")
         for word in ("-1", "abc", "9" * 99, "\0"):
             for name in ("before", "user"):
                 self.assertEqual(self.client.get(LOG, {name: word}).status_code, 200)

@@ -63,7 +63,7 @@ class RetryTests(Asking):
         waiting = Queue().enqueue_many([1, 2], delay=60)
         question = self.ask("retry", [*dead(1), *waiting], JOBS)
         self.assertContains(question, "Retry the job?")
-        self.assertContains(question, "2 of the selected jobs are left out")
+        self.assertContains(question, "2 selected jobs will be skipped")
         self.assertContains(question, "“Run now”")
 
     def test_nothing_happens_before_the_answer(self):
@@ -118,7 +118,7 @@ class RetryTests(Asking):
             self.told(response),
             [
                 "The job is ready again.",
-                "3 jobs were left alone: they have changed meanwhile.",
+                "3 jobs were skipped because they changed in the meantime.",
             ],
         )
         self.assertEqual(Job.objects.get(pk=kept.pk).state, "ready")
@@ -137,7 +137,7 @@ class RetryTests(Asking):
         with mock.patch.object(operations, "STEP", 0), mock.patch.object(operate, "BATCH", 2):
             page = self.answer(self.ask("retry", jobs[:1], across=True), delay=10)
             for done in (2, 4):
-                self.assertContains(page, f"{done} of 5 jobs done so far")
+                self.assertContains(page, f"{done} of 5 jobs processed")
                 self.assertEqual(Queue("emails").stats().delayed, done)
                 page = self.answer(page)
         self.assertEqual(self.told(page), ["5 jobs are ready again."])
@@ -162,14 +162,20 @@ class RetryTests(Asking):
         entries = LogEntry.objects.order_by("object_id")
         self.assertEqual({entry.object_id for entry in entries}, {str(job.pk) for job in jobs})
         self.assertIn("Before: Dead, priority 0, attempts 5/5, due ", entries[0].change_message)
-        self.assertIn("After: ready, with all attempts.", entries[0].change_message)
+        self.assertIn("After: ready, attempts reset.", entries[0].change_message)
 
     def test_a_form_that_was_tampered_with(self):
         question = self.ask("retry", dead())
         response = self.answer(question, plan="x")
-        self.assertEqual(self.told(response), ["Nothing was done: please begin again."])
+        self.assertEqual(
+            self.told(response),
+            ["Nothing was done because the form was invalid. Please try again."],
+        )
         response = self.answer(question, action="discard")
-        self.assertEqual(self.told(response), ["Nothing was done: please begin again."])
+        self.assertEqual(
+            self.told(response),
+            ["Nothing was done because the form was invalid. Please try again."],
+        )
         self.assertEqual(self.states(), ["dead"])
 
     def test_nothing_of_a_row_is_markup(self):
@@ -202,14 +208,14 @@ class OtherTests(Asking):
         jobs = [Queue().enqueue({})]
         for action in ("discard", "retry"):
             response = self.ask(action, jobs, JOBS)
-            self.assertIn("Nothing was done", self.told(response)[0])
+            self.assertIn("does not apply", self.told(response)[0])
         self.assertEqual(self.states(), ["ready"])
 
     def test_a_job_cancelled_before_the_answer(self):
         jobs = Queue().enqueue_many(range(2))
         question = self.ask("cancel", jobs, JOBS)
         alter(jobs[0], state="done", finished_at="2020-01-01T00:00Z")
-        self.assertIn("One job was left alone", self.told(self.answer(question))[1])
+        self.assertIn("1 job was skipped", self.told(self.answer(question))[1])
 
 
 class RunNowTests(Asking):
@@ -251,9 +257,9 @@ class RunNowTests(Asking):
 
     def test_who_chose_the_wrong_one_is_told_the_right_one(self):
         told = self.told(self.ask("retry", Job.objects.all(), JOBS))
-        self.assertIn("started by “Run now”", told[0])
+        self.assertIn("use “Run now”", told[0])
         told = self.told(self.ask("run_now", dead(), JOBS))
-        self.assertIn("run by “Retry”", told[0])
+        self.assertIn("use “Retry”", told[0])
 
 
 class PermissionTests(Asking):

@@ -56,7 +56,7 @@ class ExportTests(TestCase):
     def test_no_more_than_a_browser_waits_for(self):
         jobs = dead(3)
         with mock.patch.object(exporting, "MOST_JOBS", 2):
-            self.assertContains(self.export(jobs), "the first 2 of them")
+            self.assertContains(self.export(jobs), "the first 2 jobs")
             found = self.exported(jobs)
         self.assertEqual((len(found["jobs"]), found["complete"]), (2, False))
         with mock.patch.object(exporting, "MOST_BYTES", 10):

@@ -45,7 +45,7 @@ class FailingTests(TestCase):
         fail(error=KeyError("x"))
         page = self.client.get(FAILING)
         self.assertEqual([group.count for group in page.context["groups"]], [3, 1])
-        self.assertContains(page, "4 jobs wait for another attempt after an error.")
+        self.assertContains(page, "4 jobs are waiting to be retried.")
         self.assertContains(page, "the server is down")
 
     def test_what_does_not_fail_is_left_out(self):
@@ -72,13 +72,13 @@ class FailingTests(TestCase):
         Queue("emails").enqueue_many(range(9))
         with mock.patch.object(windows, "LOOKED_THROUGH", 3):
             self.assertEqual(self.listed(), {job.pk for job in jobs})
-            self.assertNotContains(self.client.get(FAILING), "looked through")
+            self.assertNotContains(self.client.get(FAILING), "were searched")
 
     def test_what_is_left_out_is_said(self):
         fail(5)
         with mock.patch.object(windows, "LOOKED_THROUGH", 3):
             page = self.client.get(FAILING)
-            self.assertContains(page, "Only the newest 3 delayed jobs and failed attempts")
+            self.assertContains(page, "Only the newest 3 scheduled jobs and failed attempts")
             self.assertEqual(page.context["groups"][0].count, 3)
             self.assertEqual(self.groups(depth="all")[0].count, 5)
             self.assertContains(self.client.get(JOBS, {"state": "failing"}), "Only the newest 3")

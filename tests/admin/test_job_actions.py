@@ -89,7 +89,7 @@ class JobActionTests(TestCase):
         job = self.queue.enqueue({})
         # As after a login that came between.
         answer = self.client.get(page(job, "act", "cancel"), follow=True)
-        self.assertContains(answer, "Nothing was done. Choose it again.")
+        self.assertContains(answer, "Nothing was done. Please try again.")
         self.assertEqual(fresh(job).state, "ready")
         self.assertEqual(self.client.post(page(job, "act", "save")).status_code, 404)
 

@@ -130,8 +130,8 @@ class SearchTests(ListCase):
         dead(4, last_error="Timeout")
         with mock.patch.object(searching, "MOST_FOUND", 3):
             response = self.client.get(LETTERS, {"q": "Timeout"})
-        self.assertContains(response, "More may match: a search lists the newest 3.")
-        self.assertNotContains(self.client.get(LETTERS, {"q": "Timeout"}), "More may match")
+        self.assertContains(response, "Only the newest 3 matches are shown.")
+        self.assertNotContains(self.client.get(LETTERS, {"q": "Timeout"}), "matches are shown")
 
     def test_who_may_not_see_secrets_cannot_guess_them(self):
         [job] = dead(payload_text='{"password": "hunter2"}', last_error="hunter2 refused")
@@ -163,7 +163,7 @@ class DepthTests(ListCase):
         old, *_, new = dead(5)
         with mock.patch.object(windows, "LOOKED_THROUGH", 3):
             response = self.client.get(LETTERS, {"queue": "emails"})
-            self.assertContains(response, "Only the newest 3 were looked through.")
+            self.assertContains(response, "Only the newest 3 jobs were searched.")
             self.assertEqual(response.context["cl"].result_count, 3)
             self.assertEqual(self.listed(LETTERS, q=old.pk), [old.pk])
             every = self.listed(LETTERS, queue="emails", depth="all")
@@ -185,7 +185,7 @@ class DepthTests(ListCase):
     def test_nothing_is_said_where_nothing_is_left_out(self):
         dead(3)
         with mock.patch.object(windows, "LOOKED_THROUGH", 3):
-            self.assertNotContains(self.client.get(LETTERS, {"queue": "emails"}), "looked through")
+            self.assertNotContains(self.client.get(LETTERS, {"queue": "emails"}), "were searched")
 
     def test_all_jobs_are_never_counted(self):
         Queue().enqueue_many(range(9))

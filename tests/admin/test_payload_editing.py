@@ -99,7 +99,7 @@ class PayloadEditingTests(TestCase):
             before = fresh(self.job).payload_text
             answer = self.post(values, payload='{"to": "mine"}', retry="yes")
             with self.subTest(change=name):
-                self.assertContains(answer, "has changed since this form was opened")
+                self.assertContains(answer, "changed the job while you were editing")
                 self.assertContains(answer, "mine")
                 self.assertEqual(fresh(self.job).payload_text, before)
         self.assertFalse(LogEntry.objects.exists())
@@ -108,7 +108,7 @@ class PayloadEditingTests(TestCase):
         values = self.form()
         with mock.patch.object(payload_editing.transitions, "correct", return_value=False):
             answer = self.post(values, save="yes")
-        self.assertContains(answer, "has changed since this form was opened")
+        self.assertContains(answer, "changed the job while you were editing")
 
     def test_back_to_the_form_with_the_text_as_it_was(self):
         answer = self.post(self.form(), payload='{"to": 5}', back="yes")

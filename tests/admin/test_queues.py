@@ -86,7 +86,7 @@ class QueuePageTests(TestCase):
             at = timezone.localtime(written.minute).strftime("%H:%M")
         self.assertIn(f" {at} 12 3 1 2 s 200 ms ", text(page))
         self.assertContains(page, f"<title>{at}: done 12</title>", html=False)
-        self.assertContains(page, f"<title>{at}: tried again 2, dead 1</title>")
+        self.assertContains(page, f"<title>{at}: retried 2, dead 1</title>")
         self.assertEqual(page.content.count(b'<svg class="nobroker-chart"'), 6)
 
     def test_statements(self):
@@ -96,7 +96,7 @@ class QueuePageTests(TestCase):
             self.client.get(address("mail"))
 
     def test_a_queue_that_nobody_knows(self):
-        self.assertContains(self.client.get(address("nosuch")), "no setting has this name")
+        self.assertContains(self.client.get(address("nosuch")), "not listed in the settings")
 
     def test_what_is_no_name(self):
         for name in ("<script>alert(1)</script>", "a b", "x" * 129):
@@ -126,8 +126,8 @@ class PauseTests(TestCase):
         for button in ("pause", "resume"):
             self.client.post(address("my_mail", button))
         history = self.client.get(address("my_mail", "history"))
-        self.assertContains(history, "Paused; it was running before.")
-        self.assertContains(history, "Resumed; it was paused before.")
+        self.assertContains(history, "Paused.")
+        self.assertContains(history, "Resumed.")
         entry = LogEntry.objects.first()
         self.assertEqual((entry.user, entry.object_id), (self.user, "my_mail"))
         self.assertEqual(entry.get_admin_url(), address("my_mail"))
@@ -142,7 +142,7 @@ class PauseTests(TestCase):
     def test_a_look_at_the_address_changes_nothing(self):
         page = self.client.get(address("my_mail", "pause"), follow=True)
         self.assertRedirects(page, address("my_mail"))
-        self.assertContains(page, "Nothing was done. Choose it again.")
+        self.assertContains(page, "Nothing was done. Please try again.")
         self.assertFalse(QueueControl.objects.exists())
 
     def test_who_may_only_look_has_no_button_and_is_refused(self):

@@ -38,7 +38,7 @@ class JobsAboutItTests(TestCase):
         Queue("a").enqueue_many(range(40), subject=self.order)
         with self.assertNumQueries(len(few)):
             answer = self.client.get(self.address)
-        self.assertContains(answer, "there are more")
+        self.assertContains(answer, "Only the newest")
         self.assertEqual(answer.content.decode().count("/nobroker/job/"), 10 + 1)
 
     def test_who_may_not_view_jobs_sees_nothing_of_them(self):
@@ -51,7 +51,7 @@ class JobsAboutItTests(TestCase):
 
     def test_the_page_for_a_new_object_has_none_and_saving_works(self):
         self.client.force_login(User.objects.create_superuser("root"))
-        self.assertNotContains(self.client.get(reverse("admin:shop_order_add")), "Jobs about it")
+        self.assertNotContains(self.client.get(reverse("admin:shop_order_add")), "Related jobs")
         values = {
             "customer": self.order.customer.pk,
             "placed_at_0": "2030-01-02",

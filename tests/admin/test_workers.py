@@ -33,26 +33,32 @@ class WorkerTests(TestCase):
         self.add(name="mailer", queues="*, !slow", versions="Django 6.1", running=99)
         self.hold(2)
         page = text(self.listed())
-        for expected in ("mailer", "web-1, process 4411", "2 of 4", "all but slow", "Django 6.1"):
+        for expected in (
+            "mailer",
+            "web-1, process 4411",
+            "2 of 4",
+            "all except slow",
+            "Django 6.1",
+        ):
             self.assertIn(expected, page)
-        self.assertIn("Up. Heard of", page)
+        self.assertIn("Last heartbeat", page)
 
     def test_jobs_leased_ahead_do_not_run(self):
         self.add()
         self.hold(7)
-        self.assertIn("4 of 4, and 3 next", text(self.listed()))
+        self.assertIn("4 of 4, 3 prefetched", text(self.listed()))
 
     def test_one_that_is_gone(self):
         self.add(heartbeat_at=Ahead(-60))
-        self.assertIn("Gone. Not heard of for 1 min", text(self.listed()))
-        self.assertIn("It holds no job.", text(self.listed()))
+        self.assertIn("Offline. No heartbeat for 1 min", text(self.listed()))
+        self.assertIn("It has no unfinished jobs.", text(self.listed()))
         self.hold(2)
-        self.assertIn("The 2 jobs that it held are taken up by other workers", text(self.listed()))
+        self.assertIn("Other workers will recover 2 jobs", text(self.listed()))
         Job.objects.update(lease_expires_at=Ahead(-5))
-        self.assertIn("leases of the 2 jobs that it held have ended", text(self.listed()))
+        self.assertIn("2 jobs have expired leases", text(self.listed()))
 
     def test_none(self):
-        self.assertContains(self.listed(), "No worker is up")
+        self.assertContains(self.listed(), "No workers are running")
 
     def test_nothing_that_a_worker_says_is_markup(self):
         self.add(EVIL, name=EVIL, host=EVIL, queues=EVIL, versions=EVIL)

@@ -57,21 +57,21 @@ def pages(letter):
     """Return the addresses of pages, each with what must be on it."""
     job, history = f"job/{letter.pk}/", f'/{letter.pk}/history/">History<'
     return [
-        ("job/", f"{job}change/", "Failing now"),
-        ("job/failing/", "wait for another attempt"),
-        ("job/log/", "Nobody has changed"),
+        ("job/", f"{job}change/", "Retries by error"),
+        ("job/failing/", "waiting to be retried"),
+        ("job/log/", "No activity has been"),
         (f"{job}change/", history, "Last error", "nobroker/job.css", "Discard"),
         (f"{job}payload/", "Payload as JSON"),
         (f"{job}history/",),
         ("deadletter/", "Retry all 3", "Group by error", 'x-model="action"'),
         ("deadletter/groups/", "ValueError", "Retry all"),
         ("queuecontrol/", "emails", "Pause"),
-        ("queuecontrol/emails/change/", "The last hour", 'history/">History<'),
+        ("queuecontrol/emails/change/", "Last hour", 'history/">History<'),
         ("queuecontrol/emails/history/",),
         ("schedule/", "sync", "Add periodic job"),
         ("schedule/add/", "Payload as JSON"),
         ("schedule/sync/change/", "All its jobs"),
-        ("workerprocess/", "No worker is up"),
+        ("workerprocess/", "No workers are running"),
     ]
 
 

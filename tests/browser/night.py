@@ -198,11 +198,11 @@ def note_actions(user, now):
     ]
     deeds = [
         *(
-            (30, jobs, *job, "Retry. Before: Dead. After: ready, with all attempts.")
+            (30, jobs, *job, "Retry. Before: Dead. After: ready, attempts reset.")
             for job in retried
         ),
         (12, jobs, *retried[3], 'Payload edited and job retried. - "width": 48 + "width": 480'),
-        (0, queues, "newsletter", "queue newsletter", "Paused; it was running before."),
+        (0, queues, "newsletter", "queue newsletter", "Paused."),
     ]
     LogEntry.objects.bulk_create(
         LogEntry(

@@ -43,7 +43,7 @@ class NightShiftTests(BrowserTestCase):
         self.press(page, "Edit payload")
         field = page.get_by_label("Payload as JSON")
         field.fill(field.input_value().replace("kim@example", "kim@example.org"))
-        self.press(page, "Show what changes")
+        self.press(page, "Preview changes")
         self.see(page.locator("ins")).to_contain_text('"kim@example.org"')
         self.press(page, "Save and retry")
         self.see(page.get_by_text("Payload edited and job retried").first).to_be_visible()

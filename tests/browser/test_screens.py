@@ -56,7 +56,7 @@ class ScreenTests(BrowserTestCase):
         self.go("job_payload", self.letter.pk)
         field = self.page.get_by_label("Payload as JSON")
         field.fill(field.input_value().replace("confirmation", "apology"))
-        self.page.get_by_role("button", name="Show what changes").click()
+        self.page.get_by_role("button", name="Preview changes").click()
         self.see(self.page.locator("ins")).to_contain_text("apology")
 
     def ask_to_retry(self):

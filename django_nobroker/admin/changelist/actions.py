@@ -24,7 +24,7 @@ from .plans import FIELD, Plan, plan_for, plan_in
 from .scope import scope
 
 
-@admin.action(description=gettext_lazy("Retry selected jobs, now or later"), permissions=["retry"])
+@admin.action(description=gettext_lazy("Retry selected jobs"), permissions=["retry"])
 def retry(pages: Any, request: HttpRequest, jobs: Any) -> HttpResponse | None:
     """dead, cancelled -> ready."""
     return act(pages, request, jobs, RETRY)
@@ -55,7 +55,9 @@ def act(pages: Any, request: HttpRequest, jobs: Any, operation: Operation) -> Ht
         return _ask(pages, request, jobs, operation)
     plan = plan_in(request)
     if plan is None or plan.operation != operation.name:
-        messages.error(request, _("Nothing was done: please begin again."))
+        messages.error(
+            request, _("Nothing was done because the form was invalid. Please try again.")
+        )
         return None
     if plan.chosen is None:
         form = operation.form(request.POST)
@@ -86,14 +88,14 @@ def answer_fields(request: HttpRequest, action: str, **more: str) -> list[tuple[
 def _ask(pages: Any, request: HttpRequest, jobs: Any, operation: Operation) -> HttpResponse | None:
     plan = plan_for(operation.name, jobs)
     if not plan.count:
-        text = _("Nothing was done: “%(what)s” is not possible in the state of any of these jobs.")
+        text = _("“%(what)s” does not apply to any of the selected jobs.")
         messages.warning(request, f"{text % {'what': operation.label}} {operation.instead}".strip())
         return None
     ticked = len(request.POST.getlist(ACTION_CHECKBOX_NAME))
     if request.POST.get("select_across") != "1" and ticked > plan.count:
         some = ngettext_lazy(
-            "One of the selected jobs is left out: there is nothing to do for it.",
-            "%(count)s of the selected jobs are left out: there is nothing to do for them.",
+            "%(count)s selected job will be skipped because this action does not apply to it.",
+            "%(count)s selected jobs will be skipped because this action does not apply to them.",
             "number",
         )
         messages.info(request, f"{counted(some, ticked - plan.count)} {operation.instead}".strip())
@@ -138,8 +140,8 @@ def _report(request: HttpRequest, operation: Operation, plan: Plan) -> None:
         messages.success(request, counted(operation.done, plan.done))
     if plan.skipped:
         text = ngettext_lazy(
-            "One job was left alone: it has changed meanwhile.",
-            "%(count)s jobs were left alone: they have changed meanwhile.",
+            "%(count)s job was skipped because it changed in the meantime.",
+            "%(count)s jobs were skipped because they changed in the meantime.",
             "number",
         )
         messages.warning(request, counted(text, plan.skipped))

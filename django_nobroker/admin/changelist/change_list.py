@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING, Any
 from django.contrib.admin.views.main import ChangeList
 from django.http import HttpRequest
 
+from ...models import SETTLED
 from ...reports.figures import number
 from ..pages import sees_secrets
 from . import searching, windows
@@ -58,6 +59,12 @@ class JobList(ChangeList):
         found = self.result_list.values_list("pk", flat=True) if self.result_count else ()
         rows = self.root_queryset.filter(pk__in=list(found)).order_by(*self.queryset.query.order_by)
         self.result_list = self.model_admin.read(request, rows)
+
+    @property
+    def live_url(self) -> str:
+        """The URL that refreshes the unfinished jobs on this page; "" if there are none."""
+        ids = ",".join(str(job.pk) for job in self.result_list if job.state not in SETTLED)
+        return ids and f"{self.model_admin.address('cells', model='job')}?ids={ids}"
 
     @property
     def url_of_all(self) -> str:

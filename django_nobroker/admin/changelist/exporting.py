@@ -46,11 +46,10 @@ def export(pages: Any, request: HttpRequest, jobs: Any) -> HttpResponse:
         return _file(request, jobs)
     count = plan_for("export", jobs).count
     text = ngettext_lazy("Export the job?", "Export %(count)s jobs?", "number")
-    explanation = _("A file of JSON, with all of each job that you may see.")
+    explanation = _("The JSON file contains the job details that you have permission to view.")
     if count > MOST_JOBS:
         explanation = _(
-            "The file has the first %(most)s of them, and says that it is not complete. Filter the "
-            "list to get the others."
+            "Only the first %(most)s jobs will be exported. Filter the list to export the rest."
         ) % {"most": number(MOST_JOBS)}
     context = {
         "title": _("Export"),

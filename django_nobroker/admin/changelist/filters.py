@@ -117,6 +117,18 @@ class ByError(OneOf):
     place = 2
 
 
+class ByWorker(OneOf):
+    """By the worker that claimed the job. It is only shown after a link from the worker list."""
+
+    title = gettext_lazy("worker")
+    parameter_name = "worker"
+    column = "leased_by"
+
+    def lookups(self, request: HttpRequest, model_admin: Any) -> list[tuple[str, str]]:
+        chosen = self.value()
+        return [] if chosen is None else [(chosen, self.label(chosen))]
+
+
 class ByState(JobFilter):
     """By state, using that state's index."""
 

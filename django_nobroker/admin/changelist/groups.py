@@ -106,7 +106,7 @@ class DeadGroup(Group):
     def spark(self) -> SafeString:
         """A sparkline of when they died, with a text alternative."""
         params = {"counts": ", ".join(map(str, self.bars))}
-        return sparkline(self.bars, _("From the first to the last: %(counts)s") % params)
+        return sparkline(self.bars, _("Dead letters over time: %(counts)s") % params)
 
 
 @dataclass(kw_only=True)
@@ -125,7 +125,7 @@ def dead_view(pages: ListPages, request: HttpRequest) -> HttpResponse:
     condition = None if most is None else windows.newest(dead, most)
     context = {
         "title": _("Dead letters by error"),
-        "tools": [(pages.address("failing", model="job"), _("Failing now"))],
+        "tools": [(pages.address("failing", model="job"), _("Retries by error"))],
         "whole": whole,
         "whole_in_digits": number(whole),
         "is_cut": condition is not None,
@@ -142,7 +142,7 @@ def failing_view(pages: ListPages, request: HttpRequest) -> HttpResponse:
     groups = waiting(jobs.filter(found.condition))
     whole = sum(group.count for group in groups)
     context = {
-        "title": _("Failing now"),
+        "title": _("Retries by error"),
         "tools": [(pages.address("groups", model="deadletter"), _("Dead letters by error"))],
         "whole": whole,
         "whole_in_digits": number(whole),

@@ -10,6 +10,7 @@ from typing import Any
 
 from django.contrib import admin
 from django.contrib.admin.helpers import ACTION_CHECKBOX_NAME
+from django.contrib.admin.utils import quote
 from django.contrib.admin.views.main import ChangeList
 from django.core.exceptions import BadRequest, PermissionDenied
 from django.db import connections, transaction
@@ -71,7 +72,7 @@ class ListPages(QueuePages):
 
     def search_help(self, request: HttpRequest) -> str:
         """Return the help text of the search box."""
-        return gettext("A number, key or subject, whole.")
+        return gettext("Search by exact ID, key or subject.")
 
     def get_search_results(
         self, request: HttpRequest, queryset: Any, search_term: str
@@ -86,15 +87,16 @@ class ListPages(QueuePages):
         if not self.has_view_permission(request) or asked - set(self.get_actions(request)):
             raise PermissionDenied
         if None in map(whole_number_in, request.POST.getlist(ACTION_CHECKBOX_NAME)):
-            raise BadRequest("What is selected is no job.")
+            raise BadRequest("The selection contains an invalid job ID.")
         context = {"title": capfirst(self.opts.verbose_name_plural), "tools": self.tools()}
         return super().changelist_view(request, {**context, **(extra_context or {})})
 
     def tools(self) -> list[tuple[str, str]]:
         """Return (URL, label) pairs for the related views."""
         return [
-            (self.address("failing", model="job"), gettext("Failing now")),
-            (self.address("log", model="job"), gettext("Who did what")),
+            (self.address("failing", model="job"), gettext("Retries by error")),
+            (self.address("tasks", model="job"), gettext("Tasks")),
+            (self.address("log", model="job"), gettext("Activity log")),
         ]
 
     def has_retry_permission(self, request: HttpRequest) -> bool:
@@ -127,6 +129,9 @@ class ListPages(QueuePages):
     def work(self, job: Any) -> SafeString:
         """The task or handler, the masked arguments, and the queue."""
         name = cells.work(job.task, job.queue)
+        if job.task:
+            url = self.address("task", quote(job.task), model="job")
+            name = format_html('<a href="{}">{}</a>', url, name)
         call = format_html(
             '{} <code class="nobroker-arguments">{}</code>', name, job.summary.arguments
         )
@@ -135,11 +140,11 @@ class ListPages(QueuePages):
     @admin.display(description=_("attempts"))
     def tries(self, job: Job) -> str:
         """Attempts used and allowed."""
-        return f"{job.attempts}/{job.max_attempts}"
+        return cells.live("attempts", job.pk, f"{job.attempts}/{job.max_attempts}")
 
-    @admin.display(description=_("ended or due"))
+    @admin.display(description=_("due or finished"))
     def when(self, job: Any) -> SafeString:
         """The finish or due time, absolute and relative to the database's clock."""
-        if job.summary.status == Status.BLOCKED:
-            return SafeString("–")
-        return cells.when(Moment(job.finished_at or job.available_at, job.now))
+        moment = Moment(job.finished_at or job.available_at, job.now)
+        is_blocked = job.summary.status == Status.BLOCKED
+        return cells.live("when", job.pk, "–" if is_blocked else cells.when(moment))

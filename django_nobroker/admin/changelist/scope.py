@@ -45,5 +45,8 @@ def scope(jobs: Any, *, names_pauses: bool) -> dict[str, Any]:
 def _pause(control: QueueControl) -> str:
     params = {"queue": control.queue, "who": control.paused_by}
     if control.paused_by:
-        return _("%(who)s has paused queue %(queue)s: its jobs wait until it is resumed.") % params
-    return _("Queue %(queue)s is paused: its jobs wait until it is resumed.") % params
+        return (
+            _("%(who)s has paused queue %(queue)s. Its jobs will wait until it is resumed.")
+            % params
+        )
+    return _("Queue %(queue)s is paused. Its jobs will wait until it is resumed.") % params

@@ -84,6 +84,8 @@ def _refused(page: JobPage, request: HttpRequest, job: Job) -> HttpResponse:
     now = page.find(request, str(job.pk))
     if now is None:
         return page.missing(request, job.pk)
-    text = _("Nothing was done: %(job)s has changed meanwhile, and is now in state “%(state)s”.")
+    text = _(
+        "Nothing was done because %(job)s changed in the meantime. Its state is now “%(state)s”."
+    )
     messages.warning(request, text % {"job": job, "state": status_of(now, now.now).label})
     return redirect(page.address_of(request, "change", job.pk))

@@ -86,9 +86,9 @@ def state_of(job: Job) -> str:
 def _form(page: JobPage, request: HttpRequest, job: Job) -> HttpResponse:
     problem = ""
     if job.state not in transitions.EDITABLE:
-        problem = _("Only the payload of a job that is ready or dead can be edited.")
+        problem = _("Only waiting and dead jobs can be edited.")
     elif len(job.payload_text) > MOST_EDITED:
-        problem = _("This payload is too long for a form. Edit it by transitions.edit().")
+        problem = _("This payload is too large to edit here. Use transitions.edit() instead.")
     if problem:
         messages.warning(request, problem)
         return redirect(page.address_of(request, "change", job.pk))
@@ -104,10 +104,10 @@ def _check(edited: Edit, *, with_secrets: bool) -> None:
         edited.changed_meanwhile = True
         return
     try:
-        typed = payloads.decode(edited.text, lambda: "The text")
+        typed = payloads.decode(edited.text, lambda: _("The text"))
         original = _value_of(job)
         value = typed if with_secrets else masks.unmask(typed, original, keys, positions)
-        edited.stored = payloads.encode(value, "The payload")
+        edited.stored = payloads.encode(value, _("The payload"))
     except SerializationError as error:
         edited.error = str(error)
         return

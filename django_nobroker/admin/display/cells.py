@@ -56,3 +56,21 @@ def progress(fraction: float | None, note: str) -> SafeString:
         return format_html("{}", note)
     bar = '<progress aria-label="{}" max="1" value="{}"></progress> {} {}'
     return format_html(bar, _("Progress"), fraction, f"{fraction:.0%}", note)
+
+
+def state(job: Any) -> SafeString:
+    """Return the status of a summarized job, with its progress or its last error."""
+    status = job.summary.status
+    has_error = job.error_class or job.summary.error_message
+    if status == Status.RUNNING:
+        detail = progress(job.progress, job.summary.progress_note)
+    elif has_error and status in {Status.RETRYING, Status.DEAD, Status.CANCELLED}:
+        detail = error(job)
+    else:
+        return badge(status)
+    return format_html("{}<br>{}", badge(status), detail)
+
+
+def live(column: str, pk: int, content: str) -> SafeString:
+    """Return a cell that live.js refreshes."""
+    return format_html('<span id="nobroker-{}-{}" data-live>{}</span>', column, pk, content)

@@ -75,16 +75,16 @@ def _at_present(queue: QueueOverview) -> list[Figure]:
         Figure(_("Scheduled or retrying"), delayed, jobs, urlencode({**named, "state": DELAYED})),
         Figure(_("Running"), leased, jobs, urlencode({**named, "state": Status.RUNNING.value})),
         Figure(_("Dead"), dead, letters, urlencode(named), is_bad=queue.dead > 0),
-        Figure(_("Oldest wait"), figures.duration(waiting.seconds)),
+        Figure(_("Longest wait"), figures.duration(waiting.seconds)),
     ]
 
 
 def _lately(queue: QueueOverview) -> list[Figure]:
     return [
-        Figure(_("Done a minute"), figures.rate(queue.a_minute("done"))),
-        Figure(_("Failed a minute"), figures.rate(queue.a_minute("failed"))),
-        Figure(_("Mean wait"), figures.duration(queue.recent.mean_wait)),
-        Figure(_("Mean run"), figures.duration(queue.recent.mean_run)),
+        Figure(_("Done/min"), figures.rate(queue.a_minute("done"))),
+        Figure(_("Failed/min"), figures.rate(queue.a_minute("failed"))),
+        Figure(_("Average wait"), figures.duration(queue.recent.mean_wait)),
+        Figure(_("Average run time"), figures.duration(queue.recent.mean_run)),
     ]
 
 
@@ -114,16 +114,16 @@ def charted(name: str, steps: Sequence[Activity]) -> Period:
                 _("Failed attempts"),
                 labels,
                 [
-                    series(_("tried again"), "failed", again),
+                    series(_("retried"), "failed", again),
                     series(_("dead"), "dead", [s.dead for s in steps]),
                 ],
             ),
             charts.steps(
-                _("Mean times"),
+                _("Average times"),
                 labels,
                 [
-                    series(_("waited"), "wait", [s.mean_wait for s in steps]),
-                    series(_("ran"), "run", [s.mean_run for s in steps]),
+                    series(_("wait time"), "wait", [s.mean_wait for s in steps]),
+                    series(_("run time"), "run", [s.mean_run for s in steps]),
                 ],
             ),
         ],

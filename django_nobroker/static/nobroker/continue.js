@@ -1,6 +1,5 @@
 'use strict';
-// Takes the next step by itself, once the person can see how far it has come. Without this script
-// there is the button.
+// Submits the next step of a bulk action, after a pause that lets the progress bar render.
 window.addEventListener('load', function() {
     setTimeout(function() {
         document.getElementById('nobroker-continue').submit();

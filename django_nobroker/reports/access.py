@@ -1,0 +1,30 @@
+"""Decides whether a request may see or change jobs.
+
+With django-tenants, each tenant has its own superusers while the job table is shared. Permissions
+granted in a tenant's schema therefore give no access to it.
+"""
+
+from __future__ import annotations
+
+from django.conf import settings
+from django.db import DEFAULT_DB_ALIAS, connections
+from django.http import HttpRequest
+
+from .. import sql
+
+
+def may(request: HttpRequest, permission: str) -> bool:
+    """Return whether the request's user has a permission of this app, such as `retry_job`."""
+    # There is no user without AuthenticationMiddleware.
+    if not hasattr(request, "user") or _is_tenant_of_shared_table():
+        return False
+    return request.user.has_perm(f"nobroker.{permission}")
+
+
+def _is_tenant_of_shared_table() -> bool:
+    alias = getattr(settings, "TENANT_DB_ALIAS", DEFAULT_DB_ALIAS)
+    public = getattr(settings, "PUBLIC_SCHEMA_NAME", "public")
+    if getattr(connections[alias], "schema_name", public) == public:
+        return False
+    packages = {app.partition(".")[0] for app in getattr(settings, "TENANT_APPS", ())}
+    return "django_nobroker" not in packages or sql.database() != alias
