@@ -60,6 +60,8 @@ def prepare(kind, *, django=None, extras=()):
     name = "py{}{}-django{}-{}".format(*sys.version_info[:2], django.replace(".", ""), kind)
     path = ROOT / ".venvs" / name
     wanted = {*KINDS[kind][0], *extras}
+    if django == "5.2":
+        wanted.add("backport")
     path.parent.mkdir(exist_ok=True)
     with _alone(path.with_suffix(".lock")):
         key, stamp = _key(kind), path / "stamp.json"

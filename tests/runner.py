@@ -91,7 +91,8 @@ class Runner(DiscoverRunner):
     def setup_test_environment(self, **kwargs):
         super().setup_test_environment(**kwargs)
         # Many tests make jobs fail; the log of that would look like a fault of the run.
-        logging.getLogger("django_nobroker").addHandler(logging.NullHandler())
+        for name in ("django_nobroker", "django_tasks"):
+            logging.getLogger(name).addHandler(logging.NullHandler())
 
     def build_suite(self, *args, **kwargs):
         if self.parallel > 1 and not can_clone():

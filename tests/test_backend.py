@@ -366,20 +366,3 @@ class CheckTests(SimpleTestCase):
         self.assertEqual(self.ids(OPTIONS={"RETRIES": 3}), ["nobroker.E020"])
         self.assertEqual(self.ids(QUEUES=["a b"]), ["nobroker.E021"])
         self.assertEqual(self.ids(OPTIONS={"DATABASE": "nosuch"}), ["nobroker.E022"])
-
-
-@skipUnless(not SUPPORTED, "Django 5.2 has no django.tasks")
-class WithoutTasksTests(SimpleTestCase):
-    def test_the_backend_can_be_imported_and_says_what_to_do(self):
-        from django.core.exceptions import ImproperlyConfigured
-
-        from django_nobroker.backend import NobrokerBackend
-
-        with self.assertRaisesMessage(ImproperlyConfigured, "django-nobroker[backport]"):
-            NobrokerBackend("default", {})
-
-    def test_so_does_a_check(self):
-        with override_settings(TASKS={"default": {"BACKEND": BACKEND}}):
-            self.assertEqual([message.id for message in run_checks()], ["nobroker.E023"])
-        with override_settings(TASKS={"default": {"BACKEND": "other.Backend"}}):
-            self.assertEqual(run_checks(), [])

@@ -1,14 +1,17 @@
 """The private APIs that the package uses still exist, and the fallbacks work without them."""
 
 import asyncio
+import logging
 from types import SimpleNamespace
 from unittest import mock
 
 from asgiref.sync import async_to_sync
 from django.db import connection, transaction
+from django.dispatch import Signal
 from django.test import SimpleTestCase, TestCase
 
 from django_nobroker import Job, Queue, compat
+from tests.task_samples import add
 
 
 class AtomicBlockTests(TestCase):
@@ -63,3 +66,24 @@ class EventLoopTests(SimpleTestCase):
         loop = asyncio.get_running_loop()
         with mock.patch.object(compat, "SyncToAsync", object):
             self.assertNotIn(loop, await asyncio.to_thread(self.loops, loop))
+
+
+class TaskTests(TestCase):
+    def test_receiver_ids(self):
+        signal, receiver = Signal(), lambda **kwargs: None
+        signal.connect(receiver)
+        self.assertEqual(compat.receiver_ids(signal), [id(receiver)])
+        self.assertEqual(compat.receiver_ids(object()), [None])
+
+    def test_unknown_logger_counts_as_patched(self):
+        self.assertTrue(callable(logging.root.callHandlers))
+        self.assertTrue(compat.is_patched(object()))
+
+    def test_update_result(self):
+        for result in (add.enqueue(1), SimpleNamespace()):
+            compat.update_result(result, status="SUCCESSFUL", return_value=7)
+            self.assertEqual(result.return_value, 7)
+
+    def test_unvalidated_task(self):
+        task = compat.unvalidated_task(type(add), func=add.func, priority=1000)
+        self.assertEqual((task.name, task.priority, task.job_id), ("add", 1000, None))

@@ -105,8 +105,3 @@ class PeriodicSettingTests(SimpleTestCase):
                 if found is not None:
                     self.assertEqual(messages[0][0], f"nobroker.{found[0]}")
                     self.assertIn(found[1], messages[0][1])
-
-    @unittest.skipIf(SUPPORTED, "Django has tasks")
-    def test_tasks_need_the_backport(self):
-        [(_, message)] = self.check({"task": "tests.task_samples.add", "every": 60})
-        self.assertIn("django-nobroker[backport]", message)

@@ -52,7 +52,17 @@ WRITTEN = (
     "overlap",
 )
 # Fields of the read-only view.
-READ = ("name", "task", "queue", "payload", "priority", "when", "overlap", "from_settings")
+READ = (
+    "name",
+    "task",
+    "queue",
+    "payload",
+    "priority",
+    "when",
+    "overlap",
+    "expiry",
+    "from_settings",
+)
 STATE = ("next_slot", "last_run", "skips", "jobs")
 
 
@@ -360,6 +370,13 @@ class SchedulePages(QueuePages):
     def when(self, schedule: Schedule) -> str:
         """When it is due."""
         return schedule.when
+
+    @admin.display(description=gettext_lazy("jobs expire"))
+    def expiry(self, schedule: Schedule) -> Any:
+        """When its jobs are cancelled if they have not started."""
+        if isinstance(expires := schedule.expires, float):
+            return _("After %g s") % expires
+        return expires or self.get_empty_value_display()
 
     @admin.display(description=gettext_lazy("payload"))
     def payload(self, schedule: Any) -> str:

@@ -121,7 +121,7 @@ def notes(findings: Findings) -> list[str]:
         for found in findings.rounds.get("kill", [])
     ]
     if findings.rounds.keys() & {"enqueue", "drain"} and not SUPPORTED:
-        told.append("Left out: @task, which needs Django 6.0.")
+        told.append("Left out: @task, which on Django 5.2 needs django-nobroker[backport].")
     return told + [f"Note: {warning}" for warning in findings.about["warnings"]]
 
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from datetime import datetime
 from typing import Any
 
 from django.db import models
@@ -45,6 +46,8 @@ class Schedule(models.Model):
     timezone = KeyField(max_length=ZONE_LENGTH, db_default="UTC")
     # Whether a slot also runs while the last job is unfinished.
     overlap = models.BooleanField(db_default=False)
+    # Seconds, or a time in ISO 8601.
+    expires_text = KeyField(db_column="expires", max_length=64, null=True, blank=True)
     from_settings = models.BooleanField(db_default=False)
     # Optimistic lock: a worker claims a slot with an UPDATE conditional on the revision it read.
     revision = models.BigIntegerField(db_default=0)
@@ -105,6 +108,13 @@ class Schedule(models.Model):
     def inherited(self) -> list[str]:
         """The columns that follow the task's code."""
         return ["max_attempts", *(self.inherits or "").split()]
+
+    @property
+    def expires(self) -> float | datetime | None:
+        """When its jobs are cancelled if they have not started."""
+        if not (text := self.expires_text):
+            return None
+        return datetime.fromisoformat(text) if ":" in text else float(text)
 
     @property
     def when(self) -> str:

@@ -14,6 +14,8 @@ from django.utils.translation import gettext as _
 
 from .. import conf
 from ..models import Job
+from ..policies import ON_DEAD
+from ..transitions.on_dead import DEAD_JOB
 from .failing import PARKED
 from .texts import JobTexts, pretty_json
 
@@ -45,7 +47,7 @@ class Fact:
 
 def facts(job: Job, texts: JobTexts) -> list[Fact]:
     """Return the details of a job, in display order."""
-    return [*_definition(job, texts), *_execution(job), *_times(job)]
+    return [*_definition(job, texts), *_failure_hook(job), *_execution(job), *_times(job)]
 
 
 def _definition(job: Job, texts: JobTexts) -> Iterator[Fact]:
@@ -58,6 +60,15 @@ def _definition(job: Job, texts: JobTexts) -> Iterator[Fact]:
     yield Fact("subject", _("Subject"), job.subject)
     yield Fact("priority", _("Priority"), job.priority)
     yield Fact("metadata", _("Metadata"), texts.metadata)
+
+
+def _failure_hook(job: Job) -> Iterator[Fact]:
+    system = job.system_metadata
+    if isinstance(hook := system.get(ON_DEAD), dict):
+        target = hook.get("task") or _("Queue %s") % hook.get("queue")
+        yield Fact("on_dead", _("Failure hook"), hook, str(target))
+    if isinstance(dead := system.get(DEAD_JOB), int):
+        yield Fact("dead_job", _("Failure hook of job"), dead, page=("job_change", dead))
 
 
 def _execution(job: Job) -> Iterator[Fact]:
@@ -74,6 +85,7 @@ def _times(job: Job) -> Iterator[Fact]:
     has_due_time = job.available_at < PARKED
     yield Fact("created_at", _("Created at"), job.created_at)
     yield Fact("available_at", _("Due at"), job.available_at if has_due_time else None)
+    yield Fact("expires_at", _("Must start by"), job.expires_at)
     yield Fact("started_at", _("Started at"), job.started_at)
     yield Fact("finished_at", _("Finished at"), job.finished_at)
     yield Fact("lease_expires_at", _("Lease expires at"), job.lease_expires_at)

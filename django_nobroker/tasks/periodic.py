@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import hashlib
 import json
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import cache, cached_property
 from typing import Any
@@ -16,11 +16,11 @@ from django.conf import settings
 from django.core.checks import CheckMessage, Error, Warning
 
 from .. import conf, payloads, sql
-from ..arguments import whole_number
+from ..arguments import checked_expires, whole_number
 from ..exceptions import NotATask, QueueError, SerializationError, UnknownTask
 from ..models import Schedule
 from ..periodic import checked_cron, checked_every, checked_name, checked_timezone, step_warning
-from . import INSTALL_BACKPORT, SUPPORTED, calls, find, find_or_none, forwarding
+from . import INSTALL_BACKPORT, SUPPORTED, calls, find, find_or_none, forwarding, typed
 from .databases import default_database, is_same_database
 from .signatures import check_arguments
 
@@ -35,6 +35,7 @@ KEYS = (
     "cron",
     "timezone",
     "overlap",
+    "expires",
 )
 # The columns of a schedule.
 Columns = dict[str, Any]
@@ -66,7 +67,7 @@ class Wanted:
             # Keep what a worker that can import the task has stored.
             from_task = {key: getattr(stored, key) for key in stored.inherited}
         defaults = {**DEFAULTS, **(from_task or {}), "inherits": inherits(columns)}
-        return {**defaults, **columns, "from_settings": True}
+        return {**defaults, "expires_text": None, **columns, "from_settings": True}
 
 
 def wanted(alias: str | None = None) -> Wanted:
@@ -165,6 +166,8 @@ def columns_of(raw: Any, where: str) -> Columns:
     if "priority" in raw:
         priority = whole_number(raw["priority"], f"{where}['priority']", least=-100, most=100)
         columns["priority"] = priority
+    if (expires := checked_expires(raw.get("expires"), f"{where}['expires']")) is not None:
+        columns["expires_text"] = str(expires)
     return columns
 
 
@@ -182,7 +185,7 @@ def terms_of(columns: Columns, where: str) -> Columns:
     try:
         task = find(path)
         call = calls.read(columns["payload_text"], lambda: "The payload")
-        check_arguments(task, call.args, call.kwargs)
+        check_arguments(task, *typed.dump(task, call.args, call.kwargs))
     except (NotATask, SerializationError, TypeError) as error:
         raise QueueError(f"{where}: {error}") from None
     return {name: columns.get(name, value) for name, value in _task_columns(task).items()}
@@ -229,6 +232,16 @@ def _work(raw: Mapping[str, Any], where: str) -> Columns:
             if args or kwargs:
                 raise QueueError(f"{where}: 'args' and 'kwargs' are for a 'task'.")
             return {"task": "", "payload_text": payloads.encode(raw.get("payload", {}))}
-        return {"task": path, "payload_text": calls.encoded(args, kwargs, None).text}
+        return {"task": path, "payload_text": _call(path, args, kwargs).text}
     except (SerializationError, TypeError, ValueError) as error:
         raise QueueError(f"{where}: {error}") from None
+
+
+def _call(path: str, args: Sequence[Any], kwargs: Mapping[str, Any]) -> calls.Call:
+    """Serialize the arguments of an entry. Only those that are not JSON depend on its task."""
+    try:
+        return calls.encoded(args, kwargs, None)
+    except (SerializationError, TypeError):
+        if (task := find_or_none(path)) is None:
+            raise
+        return calls.encoded(*typed.dump(task, args, kwargs), None)

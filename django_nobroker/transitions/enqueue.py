@@ -97,7 +97,7 @@ def terms_of(**given: Any) -> Terms:
     return _cached_terms(**given) if is_plain else Terms(**given)
 
 
-def task_terms(task: Task[..., Any], **overrides: Any) -> Terms:
+def task_terms(task: Task[..., Any], /, **overrides: Any) -> Terms:
     """Return the terms of a task's jobs, from the task, its policy and its queue."""
     policy = policy_of(task.func)
     queue = overrides.get("queue", task.queue_name)

@@ -22,7 +22,7 @@ from ..clock import Ahead, Now
 from ..models import GONE_AFTER, LARGEST, UNFINISHED, Job, PeriodicSetting, Schedule, State
 from ..periodic import key_of
 from ..tasks.periodic import DEFAULTS, Columns, Wanted, load_tasks
-from .enqueue import Terms, enqueue_text
+from .enqueue import Terms, enqueue_text, task_terms
 from .operate import cancel
 
 logger = logging.getLogger("django_nobroker")
@@ -335,16 +335,21 @@ def _unfinished(schedule: Any) -> int | None:
 
 def _terms(schedule: Schedule, slot: datetime) -> Terms:
     """Return the terms of the job for a slot."""
-    return Terms(
-        queue=schedule.queue,
-        task=schedule.task,
-        priority=schedule.priority,
-        max_attempts=schedule.max_attempts or conf.current().options(schedule.queue).max_attempts,
-        job_id=key_of(schedule.name, slot),
-        subject=schedule.subject,
+    options = conf.current().options(schedule.queue)
+    own: dict[str, Any] = {
+        "queue": schedule.queue,
+        "task": schedule.task,
+        "backend": "",
+        "priority": schedule.priority,
+        "max_attempts": schedule.max_attempts or options.max_attempts,
+        "job_id": key_of(schedule.name, slot),
+        "subject": schedule.subject,
         # A periodic job has no caller whose context middleware could record.
-        metadata={},
-    )
+        "metadata": {},
+    }
+    if schedule.expires is not None:
+        own["expires"] = schedule.expires
+    return task_terms(schedule.loaded_task, **own) if schedule.loaded_task else Terms(**own)
 
 
 def _change(schedule: Schedule, **values: Any) -> bool:

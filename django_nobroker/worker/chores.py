@@ -8,7 +8,7 @@ from __future__ import annotations
 import logging
 import math
 from collections.abc import Sequence
-from functools import lru_cache
+from functools import lru_cache, partial
 
 from django.db import connections
 
@@ -17,7 +17,7 @@ from ..clock import Ahead, Now, monotonic
 from ..models import GONE_AFTER, HEARTBEAT_EVERY, Schedule, WorkerProcess
 from ..tasks.databases import is_same_database, job_databases
 from ..tasks.periodic import load_tasks, wanted
-from ..transitions import periodic, settle
+from ..transitions import expiry, periodic, settle
 from .context import Context
 from .reporting.announcer import Announcer
 from .reporting.ledger import forget_minutes
@@ -188,6 +188,30 @@ class Prune(Chore):
                 # There may be more: go on at the next beat.
                 self.due_at = 0.0
                 return
+
+
+class CancelExpired(Chore):
+    """Cancels expired jobs that no claim reaches, such as those of a paused queue."""
+
+    every = 10.0
+
+    def __init__(self, context: Context, link: Link) -> None:
+        super().__init__(context, link)
+        # The lanes that the last run had no time for.
+        self._lanes: list[sql.Lane] = []
+
+    def run(self) -> None:
+        self._lanes = self._lanes or self.link.run(self._read_lanes)
+        until = monotonic() + BUDGET
+        while self._lanes and monotonic() < until:
+            lane = self._lanes.pop()
+            if self.link.run(partial(expiry.sweep, self.context.alias, lane)):
+                # More may have moved up to its head.
+                self._lanes.insert(0, lane)
+
+    def _read_lanes(self) -> list[sql.Lane]:
+        connection = connections[self.context.alias]
+        return sql.dialect(connection).lanes(connection, self.context.options.queues)
 
 
 class Heartbeat(Chore):

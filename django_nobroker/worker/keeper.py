@@ -19,6 +19,7 @@ from ..models import WorkerProcess
 from ..reports.waiting import LONG_RUN
 from ..transitions import settle
 from .chores import (
+    CancelExpired,
     ChartMinutes,
     DeclareSchedules,
     ForgetMinutes,
@@ -64,6 +65,7 @@ class Keeper:
         self.schedules = RunSchedules(context, self.link, announcer)
         self.chores = (
             self.reap,
+            CancelExpired(context, self.link),
             Prune(context, self.link),
             Heartbeat(context, self.link),
             ForgetWorkers(context, self.link),

@@ -73,7 +73,7 @@ class SignatureTests(SimpleTestCase):
                 self.assertEqual(written(found[key]), written(parameters_of(function)))
 
     def test_queue(self):
-        twins = {"aenqueue", "aenqueue_many"}
+        twins = {"aenqueue", "aenqueue_many", "aenqueue_on_commit"}
         functions = {n: getattr(Queue, n) for n in public(Queue) - twins - PROPERTIES}
         self.compare("docs/reference/queue.md", {"Queue": Queue, **functions})
         text = page("docs/reference/queue.md").text
@@ -108,6 +108,7 @@ class SignatureTests(SimpleTestCase):
 PROJECT = {
     "METRICS_TOKEN",
     "DATABASE",
+    "COMMIT_DATABASE",
     "ENVIRONMENT",
     "NOTIFY",
     "MIDDLEWARE",

@@ -28,7 +28,7 @@ class Command(BaseCommand):
 
     def handle(self, *args: Any, **options: Any) -> None:
         if not tasks.SUPPORTED:
-            raise CommandError("Tasks need Django 6.0 or newer.", returncode=BAD_USAGE)
+            raise CommandError(tasks.INSTALL_BACKPORT, returncode=BAD_USAGE)
         alias = sql.database(options["database"])
         # This runs before the deploy, so the new migrations may not be applied yet.
         require_database(alias, newest=False)

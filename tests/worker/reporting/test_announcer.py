@@ -1,22 +1,21 @@
 """The end of a task is told as it is in the database, and nothing that goes wrong there spreads."""
 
 import threading
-from unittest import mock, skipIf, skipUnless
+from unittest import mock, skipUnless
 
 from django.db import OperationalError, connection
 from django.test import TestCase, TransactionTestCase
 from django.test.utils import CaptureQueriesContext
 
 from django_nobroker import Queue
-from django_nobroker.clock import Ahead
 from django_nobroker.models import Job
 from django_nobroker.tasks import FRAMEWORK, SUPPORTED
 from django_nobroker.transitions import settle
 from django_nobroker.worker import settler
 from django_nobroker.worker.reporting import announcer
 from django_nobroker.worker.runtime.link import Link, Unreachable
-from tests.rows import alter, expire, insert, seen_expired
-from tests.work import DEADLINE, Quiet, fresh, work
+from tests.rows import alter, expire, seen_expired
+from tests.work import DEADLINE, Quiet, fresh
 from tests.worker.execution.test_tasks import drain
 
 if SUPPORTED:
@@ -36,18 +35,6 @@ class EndsCase(Quiet):
         if self.raises is not None:
             raise self.raises
         self.ends.append((task_result.id, str(task_result.status), len(task_result.errors)))
-
-
-@skipIf(SUPPORTED, "This Django has tasks.")
-class WithoutTasksTests(TestCase):
-    def test_a_worker_that_knows_no_tasks_ends_the_lease_of_one(self):
-        insert("{}", task="shop.tasks.charge", max_attempts=1)
-        job = Job.objects.get()
-        alter(job, state="leased", attempts=1, leased_by="gone", lease_expires_at=Ahead(-60))
-        seen_expired(job, seconds=31)
-        with self.assertNoLogs("django_nobroker", "ERROR"):
-            work(print)
-        self.assertEqual(fresh(job).state, "dead")
 
 
 @skipUnless(SUPPORTED, "needs a tasks framework")

@@ -1,0 +1,104 @@
+"""`manage.py check` finds mistakes in tasks that nothing has imported yet."""
+
+import sys
+import tempfile
+from pathlib import Path
+from unittest import skipIf
+
+import django
+from django.core.checks import run_checks
+from django.test import SimpleTestCase, TransactionTestCase, tag
+from django.test.utils import extend_sys_path
+
+from django_nobroker import Job, Queue
+from django_nobroker.clock import Ahead
+from django_nobroker.tasks import FRAMEWORK
+from tests.processes import finish, spawn
+from tests.rows import alter, seen_expired
+from tests.task_samples import add
+from tests.work import states
+
+MODULE = f"""
+from uuid import UUID
+from {FRAMEWORK} import task
+from django_nobroker import policy
+
+@task
+def takes_one(dead_id): ...
+
+@task
+def takes_two(dead_id, error): ...
+
+@task
+@policy({{}})
+def sample({{}}): ...
+"""
+WITHOUT_BACKPORT = """
+import sys, types
+sys.modules["django_tasks"] = {}
+import django
+django.setup()
+from django.core.checks import run_checks
+from django.test import override_settings
+from django_nobroker import Worker, testing
+with override_settings(NOBROKER=dict(PERIODIC=dict(a=dict(task="a.b", every=60)))):
+    print(*(f"{{one.id}} {{'[backport]' in str(one)}}" for one in run_checks()))
+with override_settings(TASKS=dict(default=dict(BACKEND="other.Backend"))):
+    assert run_checks() == []
+try:
+    testing.NobrokerBackend("default", dict())
+except django.core.exceptions.ImproperlyConfigured as error:
+    print("refused:", error)
+Worker("default", print, idle_timeout=0.1).run(inline=True)
+"""
+
+
+class PolicyCheckTests(SimpleTestCase):
+    def check(self, options, parameters=""):
+        with tempfile.TemporaryDirectory() as root, extend_sys_path(root):
+            app = Path(root, "checked")
+            app.mkdir()
+            (app / "tasks.py").write_text(MODULE.format(options, parameters))
+            try:
+                with self.modify_settings(INSTALLED_APPS={"append": "checked"}):
+                    return "\n".join(map(str, run_checks()))
+            finally:
+                sys.modules.pop("checked.tasks", None)
+                del sys.modules["checked"]
+
+    def test_valid(self):
+        self.assertEqual(self.check("typed=True, on_dead=takes_one", "key: list['UUID']"), "")
+        with self.settings(NOBROKER={"QUEUES": {"failures": {}}}):
+            self.assertEqual(self.check("on_dead='failures'"), "")
+
+    def test_unusable_annotation(self):
+        for annotation in ("'Missing'", "UUID | str", "tuple[UUID, int]", "dict[UUID, int]"):
+            found = self.check("typed=True", f"key: {annotation}")
+            self.assertRegex(found, "E050.*checked.tasks.sample.*parameter 'key'")
+
+    def test_unusable_hook(self):
+        self.assertRegex(self.check("on_dead=takes_two"), "E051.*'error'")
+        self.assertRegex(self.check("on_dead=print"), "E052.*Put @task")
+        self.assertIn("W050", self.check("on_dead='checked.tasks.takes_one'"))
+
+
+@tag("any-database")
+@skipIf(django.VERSION >= (6, 0), "Only Django 5.2 needs the backport.")
+class WithoutBackportTests(TransactionTestCase):
+    def run_with(self, backport):
+        abandoned, waiting = (Job.objects.get(pk=add.enqueue(n).id) for n in (1, 2))
+        alter(abandoned, state="leased", attempts=21, lease_expires_at=Ahead(-60))
+        seen_expired(abandoned, seconds=31)
+        job = Queue().enqueue({})
+        output = finish(spawn("-c", WITHOUT_BACKPORT.format(backport)))
+        self.assertIn("nobroker.E023 True", output)
+        self.assertIn("nobroker.E031 True", output)
+        self.assertRegex(output, r"refused: .*django-nobroker\[backport\]")
+        self.assertNotIn("Traceback", output)
+        self.assertEqual(states(abandoned, waiting, job), ["dead", "ready", "done"])
+
+    def test_not_installed(self):
+        self.run_with("None")
+
+    def test_too_old(self):
+        self.run_with("types.SimpleNamespace(__version__='0.7.0')")

@@ -1,0 +1,149 @@
+"""expires=: a job that has not started in time is cancelled."""
+
+from datetime import UTC, datetime, timedelta
+from unittest import mock
+
+from django.test import TestCase, override_settings
+
+from django_nobroker import Job, Queue, QueueError, Snooze, policy, transitions
+from django_nobroker.clock import Ahead
+from django_nobroker.exceptions import JobExpired
+from django_nobroker.models import Schedule
+from django_nobroker.tasks.framework import task
+from django_nobroker.testing import run_due
+from django_nobroker.transitions import expiry, periodic, settle
+from tests.rows import HOUR, SELDOM, alter, bring_forward, expire
+from tests.work import fresh, states
+
+PAST = datetime(2020, 1, 1, tzinfo=UTC)
+FUTURE = datetime(2999, 1, 1, tzinfo=UTC)
+queue = Queue()
+
+
+@task
+@policy(expires=HOUR, typed=True)
+def remind(at: datetime | None = None):
+    pass
+
+
+def lifetime(job):
+    return round((job.expires_at - job.created_at).total_seconds(), -1)
+
+
+class ExpiryTests(TestCase):
+    def assert_expired(self, *jobs):
+        for job in map(fresh, jobs):
+            self.assertEqual((job.state, job.attempts, job.started_at), ("cancelled", 0, None))
+            self.assertEqual(job.last_error, "JobExpired: the job expired before it started")
+
+    def pass_deadline(self, job):
+        """Move the deadline of a job that was leased in time into the past."""
+        alter(job, started_at=Ahead(-20), expires_at=Ahead(-10))
+        bring_forward(job)
+
+    def test_every_insert_stores_the_deadline(self):
+        for expires in (60, timedelta(minutes=1), FUTURE):
+            jobs = [
+                queue.enqueue(1, expires=expires),
+                queue.enqueue(2, expires=expires, job_id=str(expires), delay=5),
+                *queue.enqueue_many([3, 4], expires=expires),
+            ]
+            for job in jobs:
+                self.assertEqual(job.expires_at, fresh(job).expires_at)
+                self.assertTrue(job.expires_at == expires or lifetime(job) == 60)
+
+    def test_lease_fills_its_count_from_behind_expired_jobs(self):
+        first = queue.enqueue(0)
+        late = queue.enqueue_many(range(12), expires=PAST)
+        rest = queue.enqueue_many(range(3), expires=HOUR)
+        with mock.patch.object(expiry, "BATCH", 3):
+            leased = queue.lease(3)
+        self.assertEqual(leased, [first, *rest[:2]])
+        self.assertEqual({job.attempts for job in leased}, {1})
+        self.assert_expired(*late)
+
+    def test_using_overrides_the_policy(self):
+        timely, late = remind.enqueue(), remind.using(expires=0).using(priority=1).enqueue()
+        self.assertEqual(lifetime(Job.objects.get(pk=timely.id)), HOUR)
+        self.assertEqual(run_due().succeeded, 1)
+        late.refresh()
+        self.assertEqual((late.status, late.attempts), ("FAILED", 0))
+        self.assertIs(late.errors[0].exception_class, JobExpired)
+
+    @override_settings(TASKS={"default": {"BACKEND": "django_nobroker.testing.ImmediateBackend"}})
+    def test_immediate_backend(self):
+        self.assertEqual(remind.enqueue().status, "SUCCESSFUL")
+        self.assertIs(remind.using(expires=PAST).enqueue().errors[0].exception_class, JobExpired)
+
+    def test_policy_of_a_handler(self):
+        for expires in (60, PAST):
+            handler = policy(expires=expires)(lambda job: None)
+            late, own = queue.enqueue_many(range(30)), queue.enqueue(0, expires=HOUR)
+            Job.objects.update(created_at=Ahead(-100))
+            run_due(queue, handler)
+            self.assert_expired(*late)
+            self.assertEqual(states(own), ["done"])
+            transitions.requeue(Job.objects.all())
+            self.assertEqual(run_due(queue, handler).succeeded, 30)
+
+    def test_started_job_does_not_expire(self):
+        for error in (ValueError(), Snooze(60)):
+            job = queue.enqueue(0, expires=HOUR)
+            with self.settings(NOBROKER={"BACKOFF": {"base": 100}}):
+                run_due(queue, mock.Mock(side_effect=error))
+            self.pass_deadline(job)
+            self.assertEqual(run_due(queue, lambda job: None).succeeded, 1)
+
+    def test_released_job_has_not_started(self):
+        job = queue.enqueue(0, expires=HOUR)
+        settle.apply("default", [settle.released(queue.lease_one())])
+        self.pass_deadline(job)
+        self.assertEqual(queue.lease(), [])
+        self.assert_expired(job)
+
+    def test_crash_between_lease_and_cancellation(self):
+        job = queue.enqueue(0, expires=PAST)
+        with mock.patch.object(expiry, "cancel_leased", side_effect=SystemExit):
+            self.assertRaises(SystemExit, queue.lease)
+        expire(job)
+        list(transitions.recover("default"))
+        bring_forward(job)
+        self.assertEqual((queue.lease(), states(job)), ([], ["cancelled"]))
+
+    def test_worker_cancels_jobs_that_it_cannot_lease(self):
+        transitions.pause("default", "paused")
+        late = queue.enqueue(0, delay=HOUR, expires=0), Queue("paused").enqueue(0, expires=0)
+        kept = queue.enqueue(0, delay=HOUR, expires=HOUR), Queue("paused").enqueue(0)
+        run_due()
+        self.assert_expired(*late)
+        self.assertEqual(states(*kept), ["ready", "ready"])
+
+    def test_requeue_removes_the_deadline(self):
+        job = queue.enqueue(0, expires=0)
+        self.assertEqual(queue.lease(), [])
+        transitions.requeue(Job.objects.all())
+        self.assertEqual(queue.lease(), [job])
+
+    def periodic_job(self, **entry):
+        with self.settings(NOBROKER={"PERIODIC": {"tick": {"every": SELDOM, **entry}}}):
+            Job.objects.all().delete()
+            run_due()
+            Schedule.objects.update(last_job=None)
+            return fresh(periodic.run_now("default", "tick"))
+
+    def test_periodic_entry(self):
+        self.assertEqual(lifetime(self.periodic_job(payload=1, expires=timedelta(minutes=1))), 60)
+        self.assertEqual(self.periodic_job(payload=1, expires=FUTURE).expires_at, FUTURE)
+        self.assertIsNone(self.periodic_job(payload=1).expires_at)
+
+    def test_periodic_task_follows_its_policy(self):
+        job = self.periodic_job(task=remind.module_path, args=[PAST])
+        self.assertEqual((lifetime(job), job.payload["args"]), (HOUR, [PAST.isoformat()]))
+        self.assertEqual(lifetime(self.periodic_job(task=remind.module_path, expires=60)), 60)
+
+    def test_invalid_values(self):
+        for value in ("60", True, -1, float("nan"), 1e30, PAST.date(), PAST.replace(tzinfo=None)):
+            for call in (policy, remind.using, lambda **given: queue.enqueue(0, **given)):
+                with self.subTest(value), self.assertRaisesMessage(QueueError, "expires"):
+                    call(expires=value)
+        self.assertFalse(Job.objects.exists())

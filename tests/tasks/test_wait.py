@@ -1,0 +1,54 @@
+"""wait() and async_wait()."""
+
+from datetime import timedelta
+from unittest import mock
+
+from asgiref.sync import async_to_sync
+from django.db import transaction
+from django.test import TestCase, TransactionTestCase
+
+from django_nobroker import JobNotFound, Queue, QueueError, async_wait, wait
+from django_nobroker.testing import run_due
+from tests.task_samples import add, fail_twice
+from tests.work import DEADLINE, Background, worker
+
+BOTH = (wait, async_to_sync(async_wait))
+
+
+class WorkerTests(TransactionTestCase):
+    def test_returns_the_ended_job_or_result(self):
+        with Background(worker(lambda job: None, burst=False)):
+            for call in BOTH:
+                self.assertEqual(call(add.enqueue(1, 2), DEADLINE).return_value, 3)
+                self.assertEqual(len(call(fail_twice.enqueue(), DEADLINE).errors), 2)
+                self.assertEqual(call(Queue().enqueue(1, delay=0.05), DEADLINE).state, "done")
+                self.assertEqual(call(Queue().enqueue(1, expires=0), DEADLINE).state, "cancelled")
+
+
+class WaitTests(TestCase):
+    def test_timeout(self):
+        for call in BOTH:
+            for waiting in (add.enqueue(1), Queue().enqueue(1)):
+                with self.assertRaisesMessage(TimeoutError, f"job {waiting.id} in queue default"):
+                    call(waiting, timedelta(milliseconds=20))
+
+    def test_every_field_is_loaded_for_async_callers(self):
+        job, _ = Queue().enqueue_many([1, 2])
+        run_due("default", mock.Mock())
+        self.assertEqual(wait(job, 0).get_deferred_fields(), set())
+
+    def test_refused_in_a_transaction(self):
+        for call in BOTH:
+            for waiting in (add.enqueue(1), Queue().enqueue(1)):
+                with transaction.atomic(), self.assertRaisesMessage(QueueError, "transaction"):
+                    call(waiting, DEADLINE)
+
+    def test_deleted_job(self):
+        job = Queue().enqueue(1)
+        Queue().purge()
+        self.assertRaises(JobNotFound, wait, job, DEADLINE)
+
+    def test_invalid_arguments(self):
+        self.assertRaisesMessage(TypeError, "a Job or a TaskResult", wait, None, 1)
+        for timeout in (None, -1, "1", float("inf")):
+            self.assertRaisesMessage(QueueError, "timeout", wait, Queue().enqueue(1), timeout)
