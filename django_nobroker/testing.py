@@ -16,9 +16,10 @@ from typing import TYPE_CHECKING, Any
 
 from django.utils import timezone
 
-from . import compat, sql
+from . import compat, metadata, sql
 from .arguments import checked_expires
 from .backend import NobrokerBackend
+from .middleware import chain
 from .models import Job, State
 from .policies import policy_of
 from .queue import Queue
@@ -138,11 +139,13 @@ class ImmediateBackend(NobrokerBackend):
     def _write(self, task: Task[..., Any], made: Sequence[calls.Call], terms: Terms) -> list[Job]:
         texts = [call.text for call in made]
         new = replace(terms, max_attempts=1).new
+        values = chain.collect_metadata() if terms.metadata is None else terms.metadata
         now = datetime.now(UTC)
         jobs = [
             Job(
                 id=next(self._ids),
                 payload_text=text,
+                metadata_text=metadata.encode(values, terms.system_metadata),
                 task=task.module_path,
                 backend=self.alias,
                 available_at=task.run_after or now,
@@ -176,9 +179,9 @@ class ImmediateBackend(NobrokerBackend):
         """Return the result with this id, of this thread."""
         from .tasks.framework import TaskResultDoesNotExist
 
-        if result_id not in self._results:
+        if str(result_id) not in self._results:
             raise TaskResultDoesNotExist(result_id)
-        return self._results[result_id]
+        return self._results[str(result_id)]
 
     def _run_unless_expired(self, result: Any, terms: Terms) -> None:
         from .tasks.framework import TaskError, TaskResultStatus
@@ -202,7 +205,6 @@ class ImmediateBackend(NobrokerBackend):
             self._enqueue(hook, made, replace(terms, system_metadata={DEAD_JOB: dead_id}))
 
     def _run(self, result: Any) -> None:
-        from .tasks import results
         from .tasks.framework import TaskError, TaskResultStatus, task_finished, task_started
 
         put = partial(compat.update_result, result)
@@ -210,14 +212,10 @@ class ImmediateBackend(NobrokerBackend):
         put(status=TaskResultStatus.RUNNING, started_at=now, last_attempted_at=now)
         result.worker_ids.append("immediate")
         task_started.send(type(self), task_result=result)
-        task = result.task
-        context: list[Any] = []
-        if task.takes_context:
-            context.append(results.JobContext(task_result=result, job=self._jobs[result.id]))
         try:
-            args, kwargs = typed.load(task, result.args, result.kwargs)
-            value = task.call(*context, *args, **kwargs)
-            put(return_value=calls.read_result(calls.stored_result(value)))
+            failure = chain.run(self._jobs[result.id], partial(self._attempt, result))
+            if failure is not None:
+                raise failure
         except KeyboardInterrupt:
             raise
         except BaseException as error:
@@ -230,6 +228,19 @@ class ImmediateBackend(NobrokerBackend):
         else:
             put(status=TaskResultStatus.SUCCESSFUL, finished_at=timezone.now())
             task_finished.send(type(self), task_result=result)
+
+    def _attempt(self, result: Any) -> BaseException | None:
+        from .tasks.results import JobContext
+
+        try:
+            args, kwargs = typed.load(result.task, result.args, result.kwargs)
+            if result.task.takes_context:
+                args.insert(0, JobContext(task_result=result, job=self._jobs[result.id]))
+            text = calls.stored_result(result.task.call(*args, **kwargs))
+        except BaseException as error:
+            return error
+        compat.update_result(result, return_value=calls.read_result(text))
+        return None
 
 
 def _databases() -> set[str]:

@@ -9,7 +9,13 @@ from django.test import TransactionTestCase
 from django.utils import translation
 
 from django_nobroker import Job, Queue, QueueError, SerializationError, conf
+from django_nobroker.tasks.framework import task
 from tests.task_samples import add
+
+
+@task
+def language():
+    return translation.get_language()
 
 
 def enqueue_both(value):
@@ -79,14 +85,14 @@ class OnCommitTests(TransactionTestCase):
             self.assertRaises(TypeError, add.enqueue_on_commit, {1})
         self.assertFalse(Job.objects.exists())
 
-    def test_immediate_backend_runs_at_the_commit(self):
+    def test_immediate_backend_runs_at_the_commit_inside_middleware(self):
         with self.settings(
             TASKS={"default": {"BACKEND": "django_nobroker.testing.ImmediateBackend"}}
         ):
-            with transaction.atomic("data"):
-                add.enqueue_on_commit(1, 2)
+            with transaction.atomic("data"), translation.override("de"):
+                language.enqueue_on_commit()
                 self.assertEqual(add.enqueue(0).id, "1")
-            self.assertEqual(add.get_result("2").return_value, 3)
+            self.assertEqual(language.get_result(2).return_value, "de")
 
     def test_unknown_alias(self):
         with self.settings(NOBROKER={"COMMIT_DATABASE": "nowhere"}):
