@@ -8,6 +8,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import os
+import sys
 import threading
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -105,3 +106,26 @@ def async_to_sync_on(loop: asyncio.AbstractEventLoop) -> Iterator[None]:
         yield
     finally:
         vars(local).clear()
+
+
+def is_from_command_line(command: object) -> bool:
+    """Return whether a management command was started from a shell, not by call_command()."""
+    return getattr(command, "_called_from_command_line", False)
+
+
+def driver_socket(driver: Any) -> Any:
+    """Return what has the fileno() of a driver's connection. PyMySQL has no public name for it."""
+    return getattr(driver, "_sock", driver)
+
+
+def detach_pools() -> list[object]:
+    """Make Django forget its PostgreSQL connection pools without closing them; return them."""
+    backend = sys.modules.get("django.db.backends.postgresql.base")
+    pools = getattr(getattr(backend, "DatabaseWrapper", None), "_connection_pools", {})
+    return [pools.pop(alias) for alias in list(pools)]
+
+
+def forget_running_loop() -> None:
+    """Unmark the event loop that a suspended greenlet has left running on this thread."""
+    if forget := getattr(asyncio, "_set_running_loop", None):
+        forget(None)

@@ -23,10 +23,11 @@ from .counting import (
 )
 from .moves import Given, Move, Row
 from .mysql import MySQL
-from .own_sessions import cut, descriptor, has_spoken, open_connection, own_connection
+from .own_sessions import adopt, cut, descriptor, has_spoken, open_connection, own_connection
 from .poolers import OWN, has_pooler, is_crowded, needed_sessions, pool_size
 from .postgresql import PostgreSQL
 from .repeated import Repeated
+from .sessions import Session, call_all
 from .sqlite import SQLite
 
 __all__ = [
@@ -42,10 +43,13 @@ __all__ = [
     "NewJobs",
     "Repeated",
     "Row",
+    "Session",
     "Start",
+    "adopt",
     "by_queue",
     "by_queue_and_state",
     "by_state",
+    "call_all",
     "count_ahead",
     "cut",
     "database",

@@ -23,6 +23,7 @@ from ..fields import UTCDateTimeField
 from ..models import Attempt, Job, JobQuerySet, State
 from .claims import Claim, Lane, Mark, Start
 from .moves import Move, Row
+from .sessions import Session
 
 # Changes or deletes the jobs with these ids; returns how many.
 Change = Callable[[list[int]], int]
@@ -93,6 +94,8 @@ class Dialect:
     has_local_settings = False
     # Whether the driver reports an open transaction, whoever began it.
     reports_transactions = False
+    # Interrupts a session from another thread.
+    session = Session
 
     # Enqueueing
 
@@ -316,25 +319,23 @@ class Dialect:
         """Return whether the session accepts statements, as far as the driver knows."""
         return True
 
-    def session_number(self, connection: Any) -> int:
-        """Return the number by which the server knows the session of an open connection."""
-        return 0
+    def search_path(self, connection: Any) -> str | None:
+        """Return the schemas that the session searches, if the database has such a setting."""
+        return None
+
+    def set_search_path(self, connection: Any, path: str) -> None:
+        """Restore what `search_path` returned."""
+
+    def same_transaction(self, connection: Any) -> AbstractContextManager[None]:
+        """Return a context manager that fails if the current transaction ends within it."""
+        # A savepoint cannot be released once its transaction is over.
+        return transaction.atomic(using=connection.alias)
 
     def limit_lock_wait(self, connection: Any) -> None:
         """Wait for any lock in this transaction for at most about a second, then fail.
 
         That is a conflict. Sessions of a worker that have such a limit anyway need no other.
         """
-
-    def cancel_statement(self, alias: str, session: Any, number: int) -> None:
-        """Cancel what a session is waiting for, from any thread.
-
-        `session` is the driver's: Django's connection may have another one by then.
-        """
-
-    def end_session(self, alias: str, session: Any, number: int) -> None:
-        """End a session, and with it its transaction, from any thread."""
-        session.close()
 
     def is_private(self, connection: Any) -> bool:
         """Return whether the database is in memory, so that other threads cannot work on it."""

@@ -21,9 +21,9 @@ from .base import Change, NewJobs, Problem
 from .bulk import BatchDialect, Condition, parts
 from .claims import Claim, Mark, time_parameter
 from .moves import GivenParameter, Move, Row, assignments, compile_assignments, filled
-from .own_sessions import execute_elsewhere
 from .rows import future_columns, layout, read
 from .session_values import asked, session_value
+from .sessions import MySQLSession
 
 # Error codes.
 NEWER_ROW = 1020
@@ -48,6 +48,7 @@ class MySQL(BatchDialect):
     """No RETURNING from UPDATE, and READ COMMITTED for every claim."""
 
     name = "MySQL"
+    session = MySQLSession
     lively_interval = 0.02
     now = "UTC_TIMESTAMP(6)"
     # As text: the driver takes longer to convert a datetime than for the rest of the row.
@@ -322,15 +323,6 @@ SET {sets}"""
     def session_is_idle(self, connection: Any) -> bool:
         # The driver knows whether the session is closed, but not whether a transaction is open.
         return bool(connection.connection.open)
-
-    def session_number(self, connection: Any) -> int:
-        return int(connection.connection.thread_id())
-
-    def cancel_statement(self, alias: str, session: Any, number: int) -> None:
-        execute_elsewhere(alias, "KILL QUERY %s", number)
-
-    def end_session(self, alias: str, session: Any, number: int) -> None:
-        execute_elsewhere(alias, "KILL %s", number)
 
     # Storage and settings
 

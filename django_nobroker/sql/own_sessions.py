@@ -10,6 +10,8 @@ from typing import Any
 
 from django.db import connections
 
+from .. import compat
+
 # Seconds to open a connection, unless OPTIONS have fewer.
 CONNECTING = {"postgresql": {"connect_timeout": 5}, "mysql": {"connect_timeout": 5}}
 # Seconds to wait for any response. MySQL's driver sets up the session itself, before the worker
@@ -43,14 +45,17 @@ def own_connection(alias: str) -> Any:
     return connection
 
 
-def execute_elsewhere(alias: str, statement: str, number: int) -> None:
-    """Execute a statement on the same server, on a new connection that is closed again."""
-    other = own_connection(alias)
+def adopt(connection: Any, driver: Any) -> bool:
+    """Open a Django connection on an existing session, as a pool does; return whether it worked."""
+    connection.get_new_connection = lambda params: driver
     try:
-        with other.cursor() as cursor:
-            cursor.execute(statement, [number])
+        connection.ensure_connection()
+    except Exception:
+        # Receivers of connection_created may raise anything.
+        return False
     finally:
-        other.close()
+        del connection.get_new_connection
+    return True
 
 
 def open_connection(connection: Any, opened: Callable[[Any], None]) -> None:
@@ -85,8 +90,7 @@ def _limited(options: Mapping[str, Any], limits: Mapping[str, int]) -> dict[str,
 def descriptor(session: Any) -> int | None:
     """Return the file descriptor of a session's socket, or None if it has none."""
     try:
-        # PyMySQL has no fileno(), and no public name for its socket.
-        return int(getattr(session, "_sock", session).fileno())
+        return int(compat.driver_socket(session).fileno())
     except Exception:
         return None
 

@@ -6,7 +6,8 @@ would otherwise scan the table for a long list of ids.
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
 from typing import Any
 
 from django.db import Error, connections, transaction
@@ -19,8 +20,9 @@ from .bulk import BatchDialect, Condition
 from .claims import Mark, time_parameter
 from .listening import CHANNEL, ListeningSession
 from .moves import GivenParameter, Move, assignments, filled
-from .own_sessions import execute_elsewhere
 from .session_values import asked, session_value
+from .sessions import PostgreSQLSession
+from .statements import REOPENS
 
 ARRAYS = {"float": "double precision[]", "integer": "bigint[]", "text": "text[]"}
 
@@ -37,6 +39,7 @@ class PostgreSQL(BatchDialect):
     """SKIP LOCKED, batches as arrays, and each step in one statement."""
 
     name = "PostgreSQL"
+    session = PostgreSQLSession
     has_notices = True
     skips_locked_freely = True
     has_local_settings = True
@@ -246,15 +249,41 @@ SELECT job.queue, job.priority, job.lease_losses, {self.due_in}, {self.begins_at
         # 3 is INERROR: a statement failed, and all others will until a rollback.
         return bool(connection.connection.info.transaction_status != 3)
 
-    def session_number(self, connection: Any) -> int:
-        return int(connection.connection.info.backend_pid)
+    def search_path(self, connection: Any) -> str:
+        return str(asked(connection, "SHOW search_path"))
 
-    def cancel_statement(self, alias: str, session: Any, number: int) -> None:
-        # Before 3.2, psycopg has only the one that does not encrypt.
-        getattr(session, "cancel_safe", session.cancel)()
+    def set_search_path(self, connection: Any, path: str) -> None:
+        asked(connection, "SELECT pg_catalog.set_config('search_path', %s, false)", [path])
 
-    def end_session(self, alias: str, session: Any, number: int) -> None:
-        execute_elsewhere(alias, "SELECT pg_terminate_backend(%s)", number)
+    @contextmanager
+    def same_transaction(self, connection: Any) -> Iterator[None]:
+        # The driver knows the transaction's status, which saves the round trips of a savepoint.
+        driver, has_begun, has_ended = connection.connection, False, False
+
+        def check() -> None:
+            nonlocal has_ended
+            has_ended = has_ended or connection.connection is not driver
+            has_ended = has_ended or (has_begun and self.session_is_idle(connection))
+            if has_ended:
+                raise transaction.TransactionManagementError(
+                    "An atomic handler must not commit or roll back its transaction."
+                )
+
+        def watch(
+            execute: Callable[..., Any], statement: Any, params: Any, many: bool, context: Any
+        ) -> Any:
+            nonlocal has_begun, has_ended
+            check()
+            began = REOPENS.search(str(statement)) and asked(connection, "SELECT now()")
+            result = execute(statement, params, many, context)
+            # executemany() without rows sends nothing.
+            has_begun = has_begun or not (many and self.session_is_idle(connection))
+            has_ended = bool(began) and began != asked(connection, "SELECT now()")
+            return result
+
+        with connection.execute_wrapper(watch):
+            yield
+        check()
 
     # Wake-ups
 

@@ -15,6 +15,7 @@ from .base import NewJobs, Problem
 from .bulk import BatchDialect, Condition
 from .claims import Mark, time_parameter
 from .moves import Move
+from .sessions import SQLiteSession
 
 # Times are compared as text, with or without digits after the third.
 MARGIN = timedelta(milliseconds=1)
@@ -34,6 +35,7 @@ class SQLite(BatchDialect):
     """One writer at a time, and batches as JSON."""
 
     name = "SQLite"
+    session = SQLiteSession
     has_single_writer = True
     has_data_version = True
     index_keeps_leased = False
@@ -128,16 +130,6 @@ RETURNING {table}.id"""
 
     def session_is_idle(self, connection: Any) -> bool:
         return not connection.connection.in_transaction
-
-    def cancel_statement(self, alias: str, session: Any, number: int) -> None:
-        session.interrupt()
-
-    def end_session(self, alias: str, session: Any, number: int) -> None:
-        session.interrupt()
-        # Fails while a result is half read. A session closed then would keep the write lock, and
-        # its own thread could not roll back any more.
-        session.rollback()
-        session.close()
 
     def is_private(self, connection: Any) -> bool:
         return bool(connection.is_in_memory_db())

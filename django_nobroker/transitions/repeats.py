@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import random
 import time
 from collections.abc import Callable
@@ -10,24 +11,24 @@ from typing import TypeVar
 from django.db import Error, connections
 
 from .. import sql
+from ..clock import monotonic
 
 Result = TypeVar("Result")
-TRIES = 10
 
 
-def repeated(alias: str, work: Callable[[], Result]) -> Result:
-    """Return `work()`, repeated after a deadlock or a serialization failure.
+def repeated(
+    alias: str, work: Callable[[], Result], *, tries: int = 10, seconds: float = math.inf
+) -> Result:
+    """Return `work()`, retried after a deadlock or a serialization failure for up to `seconds`.
 
-    Not inside the caller's transaction: only the caller can repeat that.
+    Nothing is retried inside the caller's transaction: only the caller can repeat that.
     """
-    connection = connections[alias]
-    for attempt in range(1, TRIES):
-        if connection.in_atomic_block:
-            break
+    connection, until = connections[alias], monotonic() + seconds
+    for attempt in range(1, 1 if connection.in_atomic_block else tries):
         try:
             return work()
         except Error as error:
-            if not sql.dialect(connection).is_conflict(error):
+            if not sql.dialect(connection).is_conflict(error) or monotonic() > until:
                 raise
-        time.sleep(random.random() * 0.01 * attempt)
+        time.sleep(random.random() * 0.1 * attempt / tries)
     return work()

@@ -29,13 +29,9 @@ from __future__ import annotations
 
 import os
 import platform
-import signal
 import socket
-import sys
-import threading
 import uuid
-from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from collections.abc import Callable
 from datetime import timedelta
 from typing import Any
 
@@ -52,47 +48,10 @@ from .crew import Crew
 from .execution.handlers import Handlers
 from .options import WorkerOptions
 from .reporting.ledger import WorkerStats
+from .runtime import process
 from .runtime.sessions import report_needs
 
 __all__ = ["Worker", "WorkerOptions", "WorkerStats"]
-
-STOPPING = (signal.SIGINT, signal.SIGTERM)
-# What these signals did before the worker. A process that a handler forks gets these actions back,
-# or no signal could end it.
-_before: dict[int, Any] = {}
-
-
-def exit_on_signals() -> None:
-    """Make SIGINT and SIGTERM exit with code 0, until a worker installs its own handlers."""
-    for number in STOPPING:
-        _before[number] = signal.signal(number, lambda number, frame: sys.exit(0))
-
-
-def _restore_signals() -> None:
-    while _before:
-        signal.signal(*_before.popitem())
-
-
-# The signals that a thread had blocked before it forked.
-_blocked = threading.local()
-
-
-def _block() -> None:
-    _blocked.before = signal.pthread_sigmask(signal.SIG_BLOCK, STOPPING)
-
-
-def _unblock() -> None:
-    signal.pthread_sigmask(signal.SIG_SETMASK, _blocked.before)
-
-
-def _unblock_in_child() -> None:
-    _restore_signals()
-    _unblock()
-
-
-if hasattr(os, "register_at_fork"):
-    # Blocked meanwhile, so that no signal comes before the child has its own handlers.
-    os.register_at_fork(before=_block, after_in_parent=_unblock, after_in_child=_unblock_in_child)
 
 
 class Worker:
@@ -154,8 +113,8 @@ class Worker:
         self.limit_was_ignored = False
         # Called once signals are listened to, before the first lease.
         self.on_start: Callable[[], None] | None = None
-        # Called several times a second for as long as the worker does not stand still.
-        self.on_beat: Callable[[], None] = lambda: None
+        # Called several times a second; see `Parent.heartbeat`.
+        self.on_beat: Callable[[float, bool], None] = lambda patience, retiring: None
         # Called when a part of it stands still, before that is logged and ends the run.
         self.on_standstill: Callable[[], None] = lambda: None
         self._handlers = Handlers(handler)
@@ -180,11 +139,12 @@ class Worker:
         context = Context(
             self.alias, self._process(), self.options, self._handlers, self._queue_options
         )
-        crew = self._crew = Crew(context, self.on_beat, self.on_standstill)
+        context.on_beat = self.on_beat
+        crew = self._crew = Crew(context, self.on_standstill)
         if self._stop_asked:
             context.stop()
         try:
-            with self._signals(context):
+            with process.running(context.stop, handle_signals=self.options.handle_signals):
                 if self.on_start is not None:
                     self.on_start()
                 dialect = sql.dialect(connection)
@@ -230,27 +190,6 @@ class Worker:
                 f"Python {platform.python_version()}, {sql.driver(connections[self.alias])}"
             ),
         )
-
-    @contextmanager
-    def _signals(self, context: Context) -> Iterator[None]:
-        """Stop on SIGINT and SIGTERM; leave at once on the second."""
-        main = threading.current_thread() is threading.main_thread()
-        if not (self.options.handle_signals and main):
-            yield
-            return
-        received = []
-
-        def receive(number: int, frame: object) -> None:
-            received.append(number)
-            context.stop(at_once=len(received) > 1)
-
-        for number in STOPPING:
-            # If exit_on_signals() has saved the original handlers, keep those.
-            _before.setdefault(number, signal.signal(number, receive))
-        try:
-            yield
-        finally:
-            _restore_signals()
 
 
 def new_identity() -> str:

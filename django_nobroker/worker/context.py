@@ -50,6 +50,7 @@ class Context:
         self.is_stopping = False
         # Whether to leave at once, whatever runs.
         self.is_aborting = False
+        self.on_beat: Callable[[float, bool], None] = lambda patience, retiring: None
         self.crashed_by: BaseException | None = None
 
     def poll_now(self, lanes: Sequence[Lane] = ()) -> None:

@@ -8,11 +8,11 @@ from collections.abc import Callable
 from ..clock import monotonic
 from ..exceptions import Interrupted
 from ..logs import about
+from .chores import visibility_timeouts
 from .claimer import Claimer
 from .context import Context
 from .execution.inline import Inline
 from .execution.runner import Runner
-from .execution.timeouts import Timeouts
 from .feeder import Feeder
 from .held import Ended, Phase
 from .keeper import Keeper
@@ -50,12 +50,8 @@ class Crew:
     every signal, whatever a connection is waiting for.
     """
 
-    def __init__(
-        self, context: Context, on_beat: Callable[[], None], on_standstill: Callable[[], None]
-    ) -> None:
+    def __init__(self, context: Context, on_standstill: Callable[[], None]) -> None:
         self.context = context
-        # See the attributes of Worker with these names.
-        self._on_beat = on_beat
         self._on_standstill = on_standstill
         self.holdings = context.holdings
         self.ledger = context.ledger
@@ -63,7 +59,6 @@ class Crew:
         self._settler = Settler(context, self._announcer)
         self._claimer = Claimer(context, self._announcer)
         self._keeper = Keeper(context, self._announcer)
-        self._timeouts = Timeouts(context, self._settler.put)
         self._runner = Runner(context, self._settler.put)
         self._listener = choose_listener(context)
         self._feeder = Feeder(context, self._claimer, self._runner, self._listener)
@@ -113,7 +108,6 @@ class Crew:
     def _watch(self, seconds: float = NAP) -> None:
         """Wait a moment, and do what other threads cannot do while they are blocked."""
         self.context.stop_event.wait(seconds)
-        self._on_beat()
         standstill = self._standstill_watch.check(cut_overdue())
         if standstill is not None:
             # Before crash(), which logs: logging may be what hangs.
@@ -121,7 +115,7 @@ class Crew:
             self.context.crash(standstill)
         self._announcer.warn_if_stuck()
         self._release_waiting()
-        self._timeouts.check()
+        self._runner.timeouts.check(max(visibility_timeouts(self.context)))
         for held in self.holdings.mark_lapsed():
             logger.warning(
                 "%s: lease lost: it ran out before it could be renewed. Another worker may have "
@@ -154,10 +148,10 @@ class Crew:
         self._release_waiting()
         if running := self.holdings.running:
             logger.info("Worker waits for %s running job(s).", running)
-        self._wait_while(lambda: self.holdings.unfinished > 0, until)
+        self._wait_while(self._runner.timeouts.is_draining, until)
         # Wait for the settler. Jobs with locked rows count only if a timeout bounds the wait.
         self._wait_while(
-            lambda: len(self.holdings) > 0 or (until is not None and bool(self.holdings.all())),
+            lambda: len(self.holdings.all() if until else self.holdings) > self.holdings.unfinished,
             until,
         )
 
@@ -170,7 +164,7 @@ class Crew:
     def _end(self) -> None:
         """End all threads. Jobs whose handlers still run are interrupted: no result counts."""
         all_finished = not self.holdings.unfinished
-        self.limit_was_ignored = self._timeouts.limit_was_ignored
+        self.limit_was_ignored = bool(self._runner.timeouts.abandoned)
         self.gave_up = self.limit_was_ignored or not all_finished
         is_late = self._shutdown_deadline is not None and monotonic() > self._shutdown_deadline
         # If only settling is left when --shutdown-timeout is over, it gets no more than a moment.
@@ -221,7 +215,7 @@ class Crew:
         if running:
             logger.warning("Worker interrupts %s running job(s): %s", len(running), named(running))
         for held in running:
-            ended = Ended(held, Interrupted("the worker ended"), held.elapsed)
+            ended = Ended(held, held.aborted_by or Interrupted("the worker ended"), held.elapsed)
             self.holdings.finish(ended, self._settler.put)
 
     def _log_abandoned(self) -> None:

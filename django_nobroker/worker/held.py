@@ -22,7 +22,7 @@ from ..conf import QueueOptions
 from ..exceptions import Interrupted, JobTimeout
 from ..models import Job
 from ..policies import Policy
-from .runtime.sessions import Sessions
+from .runtime.scope import Scope
 
 
 class Phase(Enum):
@@ -90,7 +90,7 @@ class Held:
     aborted_by: JobTimeout | Interrupted | None = None
     # Where the handler runs, for whoever has to abort it.
     thread: int | None = None
-    sessions: Sessions | None = None
+    scope: Scope | None = None
     task: asyncio.Task[Any] | None = None
     fault: Fault | None = None
     # A task's return value as JSON, and the TaskResult that was sent with task_started.
@@ -114,9 +114,14 @@ class Held:
         return self.handler.is_async and not self.handler.policy.atomic
 
     @property
+    def time_limit(self) -> float | None:
+        """The seconds that the attempt may take."""
+        return self.handler.policy.timeout or self.options.timeout
+
+    @property
     def is_overdue(self) -> bool:
         """Whether the attempt has exceeded its time limit."""
-        limit = self.handler.policy.timeout or self.options.timeout
+        limit = self.time_limit
         return self.phase is Phase.RUNNING and limit is not None and self.elapsed >= limit
 
     @property

@@ -2,9 +2,8 @@
 
 from __future__ import annotations
 
-import sys
-
 from ..clock import monotonic
+from ..system import resident_bytes
 from .claimer import Claimer
 from .options import WorkerOptions
 
@@ -57,17 +56,3 @@ class StopConditions:
             return False
         self._weighed_at = now
         return resident_bytes() > self._options.max_memory * MEBIBYTE
-
-
-def resident_bytes() -> int:
-    """Return the memory in use, or its peak where only that is known; 0 on Windows."""
-    try:
-        import resource
-    except ImportError:
-        return 0
-    try:
-        with open("/proc/self/statm") as statm:
-            return int(statm.read().split()[1]) * resource.getpagesize()
-    except OSError:
-        peak = resource.getrusage(resource.RUSAGE_SELF).ru_maxrss
-        return peak if sys.platform == "darwin" else peak * 1024

@@ -42,8 +42,7 @@ class PoolTests(Quiet, TransactionTestCase):
         def handler(job):
             Group.objects.count()
             if job.payload == 1:
-                number = sql.dialect(connection).session_number(connection)
-                sql.dialect(connection).end_session("default", None, number)
+                sql.dialect(connection).session("default", connection.connection).end()
 
         jobs = Queue(max_attempts=1).enqueue_many([1, 2])
         self.pool(min_size=1, max_size=1)

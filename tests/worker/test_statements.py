@@ -2,7 +2,7 @@
 
 from django.test import SimpleTestCase
 
-from django_nobroker.worker.runtime.sessions import LOCAL, changes_session
+from django_nobroker.sql.statements import LOCAL, changes_session
 
 
 class StatementTests(SimpleTestCase):

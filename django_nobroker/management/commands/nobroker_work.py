@@ -14,12 +14,13 @@ import traceback
 from argparse import ArgumentParser, ArgumentTypeError
 from typing import Any, NoReturn, TextIO
 
+from django.conf import settings
 from django.core.exceptions import ImproperlyConfigured
 from django.core.management.base import BaseCommand, CommandError
 from django.db import Error, connections
 from django.utils import autoreload
 
-from django_nobroker import sql
+from django_nobroker import compat, sql, system
 from django_nobroker.clock import monotonic
 from django_nobroker.exceptions import QueueError, Standstill
 from django_nobroker.management.database import (
@@ -29,7 +30,9 @@ from django_nobroker.management.database import (
     unusable,
 )
 from django_nobroker.reports import stats
-from django_nobroker.worker import Worker, WorkerOptions, WorkerStats, exit_on_signals
+from django_nobroker.worker import Worker, WorkerOptions, WorkerStats
+from django_nobroker.worker.runtime import sessions
+from django_nobroker.worker.runtime.process import exit_on_signals
 from django_nobroker.worker.runtime.supervisor import Parent, Supervisor
 from django_nobroker.worker.speedups.collector import spare_collector
 
@@ -139,24 +142,30 @@ class Command(BaseCommand):
             )
         except (QueueError, ImproperlyConfigured, ImportError) as error:
             raise CommandError(str(error), returncode=BAD_USAGE) from error
+        self._work(worker, parent, options["verbosity"])
+
+    def _work(self, worker: Worker, parent: Parent | None, verbosity: int) -> None:
         if parent is not None:
-            worker.on_beat = parent.report
-            parent.watch(worker)
+            worker.on_beat = parent.heartbeat
+            parent.watch(worker.stop)
         require_database(worker.alias)
-        if options["verbosity"]:
-            # Print only once signal handlers are installed: a reader may send a signal at once.
-            worker.on_start = lambda: self._announce(worker)
         warn_of_unknown_queues(worker)
+        if parent is not None:
+            check_memory(worker.options)
+        # Print only once signal handlers are installed: a reader may send a signal at once.
+        worker.on_start = lambda: self._announce(worker, verbosity)
         # A restart of --reload ends the process while the worker is on another thread.
         atexit.register(stop_and_wait, worker)
         done = self._run(worker)
         atexit.unregister(stop_and_wait)
-        if options["verbosity"]:
+        if verbosity:
             told = ", ".join(f"{name.replace('_', ' ')} {n}" for name, n in done._asdict().items())
             # A handler may have closed it.
             with contextlib.suppress(OSError, ValueError):
                 self.stdout.write(f"Worker {worker.identity} ended: {told}.")
         self._leave_behind(worker, STUCK if worker.limit_was_ignored else 0)
+        if parent is not None and not done.leased:
+            check_memory(worker.options)
 
     def _work_until_reload(self, **options: Any) -> None:
         """Run the worker in the child process of Django's autoreloader."""
@@ -172,9 +181,10 @@ class Command(BaseCommand):
     def _check_reload(self, options: dict[str, Any]) -> None:
         if options["processes"] is not None:
             raise CommandError("--reload is for one process.", returncode=BAD_USAGE)
-        if not sys.stderr.isatty():
+        if not (settings.DEBUG or sys.stderr.isatty()):
             raise CommandError(
-                "--reload is for development, in a terminal. Restart workers after a deploy.",
+                "--reload is for development, in a terminal or with DEBUG = True. In production, "
+                "restart workers after a deploy.",
                 returncode=BAD_USAGE,
             )
         try:
@@ -190,10 +200,14 @@ class Command(BaseCommand):
                 " On Windows, start several workers instead.",
                 returncode=BAD_USAGE,
             )
-        is_short = options["burst"] or options["idle_timeout"] is not None
-        sys.exit(Supervisor(options["processes"], replaces=not is_short).run())
+        finite = options["burst"] or options["idle_timeout"] is not None
+        sys.exit(
+            Supervisor(options["processes"], finite=finite, max_time=options["max_time"]).run()
+        )
 
     def _run(self, worker: Worker) -> WorkerStats:
+        # Children that no job started, such as those of an entrypoint script.
+        self._inherited = system.children()
         if self._is_program:
             spare_collector()
             keep_open(sys.stdout, sys.stderr)
@@ -202,7 +216,7 @@ class Command(BaseCommand):
             return worker.run()
         except Standstill:
             if self._is_program:
-                leave(STOOD_STILL)
+                leave(STOOD_STILL, self._inherited)
             raise
         except BaseException:
             if worker.gave_up:
@@ -213,7 +227,7 @@ class Command(BaseCommand):
     def _leave_behind(self, worker: Worker, code: int) -> None:
         """Exit now if the process would otherwise wait for abandoned handlers."""
         if worker.gave_up and self._is_program:
-            leave(code)
+            leave(code, self._inherited)
 
     @property
     def _is_program(self) -> bool:
@@ -222,7 +236,7 @@ class Command(BaseCommand):
         The autoreloader has its own exit codes, and runs the worker on another thread.
         """
         is_main = threading.current_thread() is threading.main_thread()
-        return is_main and getattr(self, "_called_from_command_line", False)
+        return is_main and compat.is_from_command_line(self)
 
     def _options(self, options: dict[str, Any], parent: Parent | None) -> WorkerOptions:
         limits = {
@@ -240,11 +254,14 @@ class Command(BaseCommand):
             )
         }
         if parent is not None:
-            limits |= parent.shares(limits)
+            parent.stagger(limits)
         queues = None if options["queue"] == "*" else names(options["queue"])
         return WorkerOptions.checked(queues=queues, exclude=names(options["exclude"]), **limits)
 
-    def _announce(self, worker: Worker) -> None:
+    def _announce(self, worker: Worker, verbosity: int) -> None:
+        worker.on_beat(0, False)
+        if not verbosity:
+            return
         served = ", ".join(worker.options.queues or ("all queues",))
         without = f" without {', '.join(worker.options.exclude)}" if worker.options.exclude else ""
         dialect = sql.dialect(connections[worker.alias])
@@ -266,6 +283,17 @@ def warn_of_unknown_queues(worker: Worker) -> None:
         )
 
 
+def check_memory(options: WorkerOptions) -> None:
+    """Refuse a --max-memory under which the supervisor would restart idle workers forever."""
+    used = system.resident_bytes() / 2**20
+    if options.max_memory is not None and used > options.max_memory:
+        raise CommandError(
+            f"--max-memory is {options.max_memory:g} MiB, but a worker uses {used:.0f} MiB before "
+            "its first job. Raise the limit.",
+            returncode=BAD_USAGE,
+        )
+
+
 def names(text: str) -> list[str]:
     """Return the queue names of a comma-separated list."""
     return [name.strip() for name in text.split(",") if name.strip()]
@@ -282,11 +310,9 @@ def stop_and_wait(worker: Worker) -> None:
 def number_of_processes(text: str) -> int:
     """Return how many processes an option asks for."""
     if text == "auto":
-        # Respect CPU affinity where the platform supports it.
-        cores = getattr(os, "sched_getaffinity", lambda pid: range(os.cpu_count() or 1))
-        return len(cores(0))
+        return system.cpu_count()
     if not text.isdecimal() or int(text) < 1:
-        raise ArgumentTypeError(f"{text!r:.80} is not auto, and no number from 1")
+        raise ArgumentTypeError(f"{text!r:.80} must be auto or a positive integer")
     return int(text)
 
 
@@ -321,11 +347,17 @@ def leave_soon() -> None:
     threading.Thread(target=wait, daemon=True).start()
 
 
-def leave(code: int) -> NoReturn:
-    """End the process without waiting for handlers that would not stop."""
+def leave(code: int, spare: set[int]) -> NoReturn:
+    """Exit without waiting for running handlers, and stop their statements and subprocesses."""
+    sql.call_all(session.cancel for session in sessions.all_open().values())
     for stream in (sys.stdout, sys.stderr):
         # A handler may have closed or replaced it.
         with contextlib.suppress(OSError, ValueError, AttributeError):
             stream.flush()
     logging.shutdown()
+    # Last, so that no handler gets to start another. Daemons have a session of their own.
+    for pid in system.children() - spare:
+        with contextlib.suppress(OSError):
+            if os.getsid(pid) == os.getsid(0):
+                system.kill_trees([pid])
     os._exit(code)

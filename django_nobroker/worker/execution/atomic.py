@@ -12,7 +12,7 @@ from typing import Any
 
 from django.db import Error, connections, transaction
 
-from ... import sql
+from ... import compat, sql
 from ...clock import monotonic
 from ...exceptions import QueueError
 from ...outcomes import Snooze
@@ -71,7 +71,7 @@ def run_atomic(held: Held, call: Callable[[], Any]) -> None:
             if single_writer and not held.begin():
                 # The job was released. This only unwinds the middleware.
                 raise Snooze(1)
-            if len(connection.atomic_blocks) == 1:
+            if compat.atomic_depth(connection) == 1:
                 # This runs before the handler's own on_commit hooks. If one of those fails, the
                 # job is done all the same.
                 transaction.on_commit(held.mark_settled, using=alias)
@@ -97,20 +97,18 @@ def _open(connection: Any, held: Held) -> None:
 
 
 def _call(alias: str, held: Held, call: Callable[[], Any]) -> None:
-    # The savepoint shows whether our transaction is still open. If the handler sent a COMMIT, or
-    # took no notice when the database rolled back, the savepoint is gone: its release fails, and
-    # the job is not marked as done.
-    with transaction.atomic(using=alias):
-        depth = len(connections[alias].atomic_blocks)
+    # If the handler commits, or ignores a rollback by the database, the job must not be done.
+    with sql.dialect(connections[alias]).same_transaction(connections[alias]):
+        depth = compat.atomic_depth(connections[alias])
         held.result = held.handler.stored(held, call())
-        if len(connections[alias].atomic_blocks) > depth:
+        if compat.atomic_depth(connections[alias]) > depth:
             # Ours would never be committed.
             raise transaction.TransactionManagementError(
                 f"{held.handler.name} entered an atomic() block and did not leave it: write "
                 "`with transaction.atomic():`."
             )
         if connections[alias].needs_rollback:
-            # Django would roll back to the savepoint without an error.
+            # Django would roll back without an error.
             raise transaction.TransactionManagementError(
                 f"{held.handler.name} caught an error of the database, or marked its transaction "
                 "for rollback: put what may fail into an atomic() block of its own, inside the try."

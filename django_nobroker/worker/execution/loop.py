@@ -8,22 +8,46 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import sys
 import threading
 from collections.abc import Awaitable, Callable
+from concurrent.futures import ThreadPoolExecutor
 from typing import Any
 
 from asgiref.sync import async_to_sync
 
-from ... import compat
+from ... import compat, system
+from ...exceptions import QueueError
 from ...outcomes import Snooze
-from ..held import Held, Phase
+from ..held import Fault, Held, Phase
+from ..runtime.scope import track_loop
 from ..runtime.threads import WorkerThread
 
 logger = logging.getLogger("django_nobroker")
 
 
+def has_gevent() -> bool:
+    """Return whether threads are greenlets. A running loop would then bar them all from the ORM."""
+    monkey = sys.modules.get("gevent.monkey")
+    return monkey is not None and monkey.is_module_patched("threading")
+
+
+def run_function(call: Callable[[], Any]) -> Any:
+    """Call a sync handler. It may leave a loop running on this thread, as Playwright does."""
+    try:
+        return call()
+    finally:
+        compat.forget_running_loop()
+
+
 def run_coroutine(held: Held, call: Callable[[], Awaitable[Any]]) -> Any:
     """Await `call()` in a task that `held` can cancel; return its value or raise its error."""
+    if has_gevent():
+        held.fault = Fault.PERMANENT
+        raise QueueError(
+            f"{held.job} is async, but gevent has patched this worker. Serve its queue with a "
+            "worker that doesn't call gevent.monkey.patch_all()."
+        )
     value, error = async_to_sync(_await)(held, call)
     if error is not None:
         raise error
@@ -34,6 +58,8 @@ async def _await(
     held: Held, call: Callable[[], Awaitable[Any]]
 ) -> tuple[Any, BaseException | None]:
     runner = held.thread
+    if held.scope is not None and not held.on_loop:
+        track_loop(asyncio.get_running_loop())
     held.task, held.thread = (
         asyncio.current_task(),
         threading.get_ident() if held.on_loop else runner,
@@ -53,8 +79,12 @@ async def _await(
 class EventLoop:
     """The loop that a worker's async handlers share, so that they can share clients and pools."""
 
-    def __init__(self, crash: Callable[[BaseException], None]) -> None:
+    def __init__(self, crash: Callable[[BaseException], None], concurrency: int) -> None:
         self._loop = asyncio.new_event_loop()
+        track_loop(self._loop)
+        # More threads than asyncio's default, so that jobs that hang in one don't starve the rest.
+        threads = min(32, system.cpu_count() + 4) + min(32, concurrency)
+        self._loop.set_default_executor(ThreadPoolExecutor(threads, "asyncio"))
         self._is_stopping = False
         self._thread = WorkerThread("nobroker-loop", self._run, crash)
         running = threading.Event()

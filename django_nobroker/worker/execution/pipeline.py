@@ -22,7 +22,7 @@ from ...models import Job
 from ...outcomes import Snooze
 from ..held import Ended, Held
 from .atomic import run_atomic
-from .loop import EventLoop, run_coroutine
+from .loop import EventLoop, run_coroutine, run_function
 
 # Seconds until a job is tried again whose payload could not be read.
 UNREAD_PAUSE = 1.0
@@ -39,6 +39,8 @@ def run_attempt(held: Held, loop: EventLoop | None = None) -> Ended:
     error = copy_context().run(chain.run, job, partial(_attempt, held, loop))
     if os.getpid() != pid:
         _exit_child(error)
+    if held.scope is not None and held.aborted_by is not None:
+        held.scope.join()
     held.stop()
     if is_large:
         job.let_go_of_payload()
@@ -53,6 +55,8 @@ def _attempt(held: Held, loop: EventLoop | None) -> BaseException | None:
         call = handler.bind(held)
         if handler.is_async:
             call = partial(loop.run if loop and held.on_loop else run_coroutine, held, call)
+        else:
+            call = partial(run_function, call)
         if handler.policy.atomic:
             run_atomic(held, call)
         else:

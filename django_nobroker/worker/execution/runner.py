@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import asyncio
 import queue
 import time
 from collections.abc import Callable
+from contextlib import suppress
 
 from ...clock import monotonic
 from ...exceptions import Interrupted
@@ -12,8 +14,9 @@ from ..context import Context
 from ..held import Ended, Held, Phase
 from ..runtime.sessions import Sessions
 from ..runtime.threads import WorkerThread
-from .loop import EventLoop
+from .loop import EventLoop, has_gevent
 from .pipeline import run_attempt
+from .timeouts import Timeouts
 
 # Seconds that async handlers get to end after the shutdown has cancelled them.
 STOP_GRACE = 1.0
@@ -34,6 +37,7 @@ class Runner:
     """Up to `concurrency` threads and one event loop, started when jobs need them."""
 
     def __init__(self, context: Context, settle: Callable[[Ended], None]) -> None:
+        self.timeouts = Timeouts(context)
         self._context = context
         self._holdings = context.holdings
         self._settle = settle
@@ -43,8 +47,8 @@ class Runner:
 
     def submit(self, held: Held) -> None:
         """Run a job as soon as a thread is free."""
-        if self._loop is None and held.on_loop:
-            self._loop = EventLoop(self._context.crash)
+        if self._loop is None and held.on_loop and not has_gevent():
+            self._loop = EventLoop(self._context.crash, self._pool.size)
         pool = self._serial if held.handler.serial else self._pool
         pool.jobs.add(held)
         pool.inbox.put(held)
@@ -81,13 +85,16 @@ class Runner:
             sessions.close()
 
     def _run_one(self, held: Held, sessions: Sessions) -> None:
-        sessions.before_job()
-        held.sessions = sessions
-        ended = run_attempt(held, self._loop)
-        if held.aborted_by is None:
-            sessions.after_job()
-        if held.aborted_by is not None or held.on_loop:
-            # A late cancel must not hit the next job's statement. And async handlers may have far
-            # more slots than the server allows connections.
-            sessions.replace()
+        with sessions:
+            if held.time_limit is None:
+                ended = run_attempt(held, self._loop)
+            else:
+                with self.timeouts.scope_for(held).thread():
+                    ended = run_attempt(held, self._loop)
+        if held.on_loop:
+            # Async handlers may have far more slots than the server allows connections.
+            sessions.close()
+        with suppress(RuntimeError):
+            if asyncio.get_event_loop().is_closed():
+                asyncio.set_event_loop(None)
         self._holdings.finish(ended, self._settle, Phase.CLEANUP)

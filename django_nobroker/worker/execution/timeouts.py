@@ -1,123 +1,136 @@
-"""Ends attempts that take longer than their time limit.
+"""Enforces time limits, in two steps.
 
-The limit is per attempt: the policy's `timeout`, else the queue's.
-
-A handler on the event loop is cancelled. For one on a thread, as all atomic ones are, its running
-SQL statement is cancelled: that ends most handlers that hang. One that still runs five seconds
-later is given up. Its attempt fails, a thread's database sessions are ended to free their locks,
-and the worker stops, because only the end of the process ends a thread.
+At the limit, the attempt's statements and coroutine are cancelled. If anything in its scope still
+runs after a grace period, the attempt is abandoned: it loses its sessions and subprocesses, and the
+worker drains and exits, which is the only way to stop a thread. The job stays leased until then, so
+that its retry cannot run beside it.
 """
 
 from __future__ import annotations
 
 import asyncio
 import logging
+import math
 import sys
-from collections.abc import Callable, Iterable
-from threading import Event, Thread
+from collections.abc import Iterable
+from contextlib import suppress
+from threading import Event
 from types import FrameType, TracebackType
 from typing import Any
 
 from django.db import connections
 
-from ... import sql
+from ... import sql, system
 from ...clock import monotonic
 from ...exceptions import JobTimeout
 from ...logs import about
 from ..context import Context
-from ..held import Ended, Held, Phase
+from ..held import Held, Phase
 from ..runtime.link import release_write_lock
-from ..runtime.sessions import OnSession
+from ..runtime.scope import Scope
 from .pipeline import run_attempt
 
 logger = logging.getLogger("django_nobroker")
 
-# Seconds that a handler has to end after it was cancelled.
+# Seconds that an attempt has to end after it was cancelled.
 GRACE = 5.0
-# Seconds that SQLite has to end the session of a handler that is given up.
-LOCK_GRACE = 1.0
-# Seconds that the event loop has to answer, unless the handler blocks it.
-LOOP_GRACE = 1.0
+# Seconds that jobs without a limit get beside an abandoned one, unless --shutdown-timeout is set.
+DRAIN = 60.0
+# Seconds for a session to end, and for the event loop to show that it isn't blocked.
+RESPONSE_TIMEOUT = 2.0
 
 
 class Timeouts:
     """Checked by the main thread, several times a second."""
 
-    def __init__(self, context: Context, settle: Callable[[Ended], None]) -> None:
+    def __init__(self, context: Context) -> None:
         self._context = context
-        self._settle = settle
-        # Whether a handler was given up: it may run until the process ends.
-        self.limit_was_ignored = False
-        # When the attempts that were cancelled are given up.
+        self.abandoned: set[Held] = set()
         self._grace_ends: dict[Held, float] = {}
+        self._drain_ends = math.inf
+        self._is_loop_blocked = False
+        # The silence that the supervisor was last told to tolerate.
+        self._patience = 0.0
 
-    def check(self) -> None:
-        """Cancel what is over its limit, and give up what was cancelled and still runs."""
-        overdue = [held for held in self._context.holdings.all() if held.is_overdue]
+    def scope_for(self, held: Held) -> Scope:
+        """Give an attempt with a time limit its scope. Called by its runner."""
+        held.scope = Scope()
+        if held.time_limit and held.time_limit + GRACE < self._patience:
+            self._heartbeat(held.time_limit + GRACE)
+        return held.scope
+
+    def check(self, lease: float) -> None:
+        """Cancel or abandon overdue attempts. `lease` is the longest visibility timeout."""
+        running = [one for one in self._context.holdings.all() if one.phase is Phase.RUNNING]
         now = monotonic()
+        overdue = {held: held.scope for held in running if held.scope and held.is_overdue}
         self._grace_ends = {held: self._grace_ends.get(held, now + GRACE) for held in overdue}
-        for held in overdue:
+        for held, scope in overdue.items():
             if held.aborted_by is None:
-                self._cancel(held)
+                self._cancel(held, scope)
             elif now >= self._grace_ends[held]:
-                self._give_up(held, held.aborted_by)
+                if held not in self.abandoned:
+                    self._abandon(held, scope, held.aborted_by)
+                system.kill_trees(scope.subprocesses())
+        self._heartbeat(
+            min([lease, *(one.time_limit + GRACE for one in running if one.time_limit)])
+        )
 
-    def _cancel(self, held: Held) -> None:
+    def is_draining(self) -> bool:
+        """Return whether a stopping worker has jobs left that it should wait for."""
+        jobs = {held for held in self._context.holdings.all() if held.phase is not Phase.ENDED}
+        if jobs & self.abandoned:
+            jobs -= self.abandoned
+            if self._is_loop_blocked:
+                jobs = {held for held in jobs if not held.on_loop}
+            if monotonic() > self._drain_ends:
+                jobs = {held for held in jobs if held.time_limit}
+        return bool(jobs)
+
+    def _heartbeat(self, patience: float) -> None:
+        # If a handler holds the GIL, only the supervisor can enforce a limit.
+        self._patience = patience
+        self._context.on_beat(patience, bool(self.abandoned))
+
+    def _cancel(self, held: Held, scope: Scope) -> None:
         error = JobTimeout(
             f"{held.job} still ran after {held.elapsed:.1f} s, longer than its limit."
         )
         if held.task is None:
             # That of a coroutine comes with its CancelledError.
             error.__traceback__ = stack_of(held.thread)
-        cancel = _on_sessions(held, _cancel_statement, Event())
         if held.abort(error):
-            cancel.start()
+            sql.call_all([session.cancel for session in scope.interrupt()], timeout=0)
 
-    def _give_up(self, held: Held, error: BaseException) -> None:
-        ended, answered, task = Event(), Event(), held.task
-        end = _on_sessions(held, _end_session, ended)
-        is_blocking = False
-        if task is not None and held.on_loop:
-            task.get_loop().call_soon_threadsafe(answered.set)
-            is_blocking = not answered.wait(LOOP_GRACE)
-        error.__traceback__ = error.__traceback__ or (
-            stack_of(held.thread) if task is None or is_blocking else stack_of_task(task)
-        )
-        holdings = self._context.holdings
-        if not holdings.finish(Ended(held, error, held.elapsed), self._settle, Phase.RUNNING):
-            return
+    def _abandon(self, held: Held, scope: Scope, error: BaseException) -> None:
+        self.abandoned.add(held)
         self._context.stop()
-        end.start()
-        self.limit_was_ignored = True
+        if self._context.options.shutdown_timeout is None:
+            self._drain_ends = min(self._drain_ends, monotonic() + DRAIN)
         logger.error(
-            "%s: its handler %s ignores its time limit. The job fails, and the worker stops: only "
-            "the end of the process ends the handler.",
+            "%s: its handler %s ignores its time limit. The attempt fails, and the worker exits "
+            "to stop it.",
             held.job,
             held.handler.name,
             extra=about(held.job),
         )
-        # Nothing else can end beside a coroutine that blocks the event loop, or an atomic handler
-        # that keeps SQLite's write lock.
-        dialect = sql.dialect(connections[self._context.alias])
-        has_lock = held.handler.policy.atomic and dialect.has_single_writer
-        if has_lock and ended.wait(LOCK_GRACE):
-            release_write_lock(held.thread or 0)
-            has_lock = False
-        self._context.stop(at_once=is_blocking or has_lock)
+        if (task := held.task) is not None and held.on_loop:
+            self._is_loop_blocked = self._is_loop_blocked or _is_blocked(task.get_loop())
+        error.__traceback__ = error.__traceback__ or (
+            stack_of(held.thread) if task is None or self._is_loop_blocked else stack_of_task(task)
+        )
+        if sql.call_all([one.end for one in scope.interrupt(for_good=True)], RESPONSE_TIMEOUT):
+            release_write_lock(scope.runner)
+        elif sql.dialect(connections[self._context.alias]).has_single_writer:
+            # No other job can finish while this one keeps SQLite's write lock.
+            self._context.stop(at_once=True)
 
 
-def _cancel_statement(dialect: sql.Dialect, alias: str, session: Any, number: int) -> None:
-    dialect.cancel_statement(alias, session, number)
-
-
-def _end_session(dialect: sql.Dialect, alias: str, session: Any, number: int) -> None:
-    dialect.end_session(alias, session, number)
-
-
-def _on_sessions(held: Held, action: OnSession, done: Event) -> Thread:
-    """Return a thread that acts on the sessions which are open now: a server may take its time."""
-    act = held.sessions.each_open(action) if held.sessions else bool
-    return Thread(target=lambda: done.set() if act() else None, daemon=True)
+def _is_blocked(loop: asyncio.AbstractEventLoop) -> bool:
+    answered = Event()
+    with suppress(RuntimeError):  # It is closed.
+        loop.call_soon_threadsafe(answered.set)
+    return not answered.wait(RESPONSE_TIMEOUT)
 
 
 def stack_of(thread: int | None) -> TracebackType | None:

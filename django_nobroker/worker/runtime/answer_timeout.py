@@ -1,8 +1,8 @@
 """Bounds how long the worker's own sessions wait for an answer, whatever OPTIONS say.
 
 After a failover an old connection may be neither answered nor reset, and its driver waits for many
-minutes. So the main thread watches how long each call waits, and cuts the connection of one that is
-overdue. That call fails, and is repeated on a new connection.
+minutes. So the main thread watches each call. An overdue one is cancelled and its connection cut;
+it fails, and is repeated on a new connection.
 """
 
 from __future__ import annotations
@@ -63,8 +63,7 @@ class AnswerTimeout:
                 raise OperationalError(f"no answer for {wait.seconds:g} s") from error
             raise
         finally:
-            # The main thread holds this lock while it cuts. Meanwhile this connection cannot be
-            # closed, and its file descriptor cannot go to another one.
+            # Keeps the connection open, and its descriptor its own, while it is being cut.
             with _watch.lock:
                 _watch.waits.discard(wait)
 
@@ -82,6 +81,7 @@ class _Wait:
         self.timeout = timeout
         self.seconds = seconds
         self.is_cut = False
+        self._cancel: list[Callable[[], None]] = []
 
     def begin(self, session: Any) -> None:
         """Watch a driver's session, unless it has no network connection that could be cut."""
@@ -89,8 +89,18 @@ class _Wait:
         descriptor = sql.descriptor(session)
         if descriptor is not None:
             self.session, self.descriptor = session, descriptor
+            if alias := getattr(self.connection, "alias", None):
+                self._cancel = [sql.dialect(self.connection).session(alias, session).cancel]
             self.restart()
             _watch.waits.add(self)
+
+    def cut(self) -> None:
+        # A server that waits for a lock doesn't notice a hang-up, and would keep the session.
+        sql.call_all(self._cancel)
+        with _watch.lock:
+            # If the session was closed meanwhile, another connection may have its descriptor.
+            if self in _watch.waits and self.connection.connection is self.session:
+                sql.cut(self.descriptor)
 
     def restart(self) -> None:
         """Give the next answer the whole time."""
@@ -128,10 +138,8 @@ def cut_overdue() -> float:
         _watch.now += min(LONGEST_CHECK, now - _watch.looked_at)
         _watch.looked_at = now
         for wait in _watch.waits.copy():
-            # If the session was closed meanwhile, another connection may have its descriptor.
-            if wait.until < _watch.now and wait.connection.connection is wait.session:
+            if wait.until < _watch.now and not wait.is_cut:
                 wait.is_cut = True
                 wait.timeout.note_cut()
-                _watch.waits.discard(wait)
-                sql.cut(wait.descriptor)
+                threading.Thread(target=wait.cut, daemon=True).start()
         return _watch.now

@@ -6,7 +6,6 @@ import logging
 import math
 import random
 import threading
-import time
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
 from typing import Any, TypeVar
@@ -16,6 +15,7 @@ from django.db.utils import NotSupportedError
 
 from ... import sql
 from ...clock import monotonic
+from ...transitions.repeats import repeated
 from .answer_timeout import AnswerTimeout
 from .standstill import waiting
 
@@ -24,10 +24,7 @@ Result = TypeVar("Result")
 
 FIRST_PAUSE = 0.1
 LONGEST_PAUSE = 5.0
-CONFLICT_TRIES = 20
-# Seconds after which a conflict counts as an outage: on SQLite each try waits for the lock.
-CONFLICT_FOR = 10.0
-# Errors of the statement, which another connection would not mend.
+# Errors of the statement, which another connection would not fix.
 STATEMENT_ERRORS = (IntegrityError, DataError, NotSupportedError)
 # On SQLite only one connection can write. The threads of a worker wait for this lock, which is
 # quicker than SQLite's own waiting by sleeps.
@@ -36,15 +33,7 @@ _write_lock = threading.Lock()
 # itself and the one that finds it hanging may both release the lock.
 _writers: set[int] = set()
 _last_break = -math.inf
-
-
-class _Thread(threading.local):
-    """Whether the connection of the calling thread is one of the worker's own."""
-
-    is_own = False
-
-
-_thread = _Thread()
+_thread = threading.local()
 
 
 def take_own(alias: str) -> None:
@@ -102,33 +91,23 @@ class Link:
         self._down_since: float | None = None
 
     def run(self, work: Callable[[], Result]) -> Result:
-        """Return `work()`; repeat it when it lost against another transaction.
+        """Return `work()`, retried if it conflicts with another transaction.
 
-        Raises Unreachable, after dropping the connection, when the database is not to be used;
-        errors of the statement itself pass through.
+        If the database is unusable, or conflicts for 10 seconds, drop the connection and raise
+        Unreachable. Errors of the statement itself pass through.
         """
-        until = monotonic() + CONFLICT_FOR
-        for attempt in range(1, CONFLICT_TRIES + 1):
-            try:
-                result = self._once(work)
-            except STATEMENT_ERRORS:
+        try:
+            result = repeated(self.alias, lambda: self._once(work), tries=20, seconds=10)
+        except Error as error:
+            # An open transaction belongs to a test, and must not be dropped.
+            if isinstance(error, STATEMENT_ERRORS) or connections[self.alias].in_atomic_block:
                 raise
-            except Error as error:
-                if connections[self.alias].in_atomic_block:
-                    # The transaction belongs to a test: it cannot be repeated or dropped here.
-                    raise
-                may_repeat = attempt < CONFLICT_TRIES and monotonic() < until
-                if may_repeat and self._is_conflict(error):
-                    # Jitter; not for anything secret.
-                    time.sleep(random.random() * 0.005 * attempt)
-                    continue
-                self._drop(error)
-                raise Unreachable(str(error)) from error
-            if connections[self.alias].connection is not None:
-                # Without a connection the work sent no query: the database may still be away.
-                self._up()
-            return result
-        raise AssertionError("the last attempt returns or raises")
+            self._drop(error)
+            raise Unreachable(str(error)) from error
+        if connections[self.alias].connection is not None:
+            # Otherwise the work sent no query, and the database may still be down.
+            self._up()
+        return result
 
     def accepts_writes(self, work: Callable[[], Result]) -> bool:
         """Return whether the database accepts a write; log nothing if it does not."""
@@ -162,9 +141,6 @@ class Link:
             connection.wrap_database_errors,
         ):
             return work()
-
-    def _is_conflict(self, error: Error) -> bool:
-        return sql.dialect(connections[self.alias]).is_conflict(error)
 
     def _drop(self, error: Exception) -> None:
         global _last_break
@@ -207,17 +183,15 @@ def one_line(error: Exception) -> str:
 def discard(alias: str) -> None:
     """Drop this thread's connection whatever state it is in; the next use opens a new one."""
     connection: Any = connections[alias]
-    try:
-        if connection.connection is not None:
-            # The driver's own first: a pool would keep the session for somebody else.
+    if connection.connection is not None:
+        # Close the driver's first, or a pool would lend the session again.
+        with suppress(Exception):
             connection.connection.close()
-    except Exception:
-        logger.debug("The driver could not close a connection of %r.", alias)
     try:
         connection.close()
     except Exception:
         # Broken beyond closing.
         connection.connection = None
     del connections[alias]
-    if _thread.is_own:
+    if hasattr(_thread, "is_own"):
         take_own(alias)

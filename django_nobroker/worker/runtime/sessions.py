@@ -1,195 +1,220 @@
-"""The connections that handlers use: kept between jobs, and clean for the next one.
+"""The connections that jobs use: kept open between jobs, and clean for the next one.
 
-A handler may leave a transaction open, turn autocommit off, change its session's settings or
-break its connection. What it left behind is rolled back with the connection it was left on.
+A job may leave a transaction open, turn autocommit off, change a setting or break its connection.
+Such a connection is replaced. Only a changed search path is common enough to be reset instead.
 """
 
 from __future__ import annotations
 
-import contextlib
 import logging
 import threading
 from collections.abc import Callable
+from contextlib import suppress
 from typing import Any
+from weakref import WeakKeyDictionary
 
 from django.core.exceptions import ImproperlyConfigured
 from django.db import Error, connections
 from django.db.backends.signals import connection_created
-from django.dispatch import receiver
 
 from ... import sql
 from ...clock import monotonic
+from ...exceptions import JobTimeout
+from ...sql.statements import LOCAL, SET_SEARCH_PATH, changes_session
 from . import link
 from .answer_timeout import AnswerTimeout
-from .link import discard
 
 logger = logging.getLogger("django_nobroker")
 
-# What can be done with a session: takes its dialect, alias and driver's connection, and its number.
-OnSession = Callable[[sql.Dialect, str, Any, int], None]
-
-# If the last job began longer ago than this many seconds, connections are tested before the next.
+# Connections are pinged before a job if the previous one started this many seconds ago.
 IDLE = 1.0
-# Statements that begin like this leave the session as it was. After any other one (SET, LOCK,
-# PRAGMA, CREATE TEMP ...) the handler's connection is closed at the end of its job.
-HARMLESS = (
-    "SELECT",
-    "INSERT",
-    "UPDATE",
-    "DELETE",
-    "WITH",
-    "SAVEPOINT",
-    "RELEASE",
-    "ROLLBACK TO",
-    "EXPLAIN",
-    "MERGE",
-    "VALUES",
-    "REPLACE",
-)
-# In a transaction the effect of these ends with it, so there they are harmless too. On MySQL they
-# change the session or the next transaction, and are not.
-LOCAL: tuple[str, ...] = ("SET LOCAL", "SET TRANSACTION", "SET CONSTRAINTS")
-# Words that make any statement change the session.
-LASTING = ("SET_CONFIG", "ADVISORY_LOCK", "GET_LOCK")
-# Django's atomic() sends this on SQLite. It is harmless where the driver can tell that a
-# transaction was left open.
-OPENING: tuple[str, ...] = ("BEGIN",)
+
+# The latest session of every Django connection in this process.
+_sessions: WeakKeyDictionary[Any, sql.Session] = WeakKeyDictionary()
+_thread = threading.local()
 
 
-class _Here(threading.local):
-    """What is known of the calling thread: whether one of its connections may be open."""
-
-    may_be_open = True
-
-
-_here = _Here()
+def track_connections() -> None:
+    """Start recording the connections that any thread opens, for `all_open`."""
+    connection_created.connect(_track)
 
 
-@receiver(connection_created, dispatch_uid="nobroker.sessions")
-def _note_opened(**kwargs: Any) -> None:
-    _here.may_be_open = True
+def _track(connection: Any, **kwargs: Any) -> None:
+    _sessions[connection] = sql.dialect(connection).session(connection.alias, connection.connection)
+    _thread.has_connected = True
+
+
+def all_open() -> dict[Any, sql.Session]:
+    """Return the open connections of all threads, with their sessions."""
+    found = [reference() for reference in _sessions.keyrefs()]
+    return {one: _sessions[one] for one in found if one and one.connection is not None}
+
+
+class Watch:
+    """Notices what jobs do to one Django connection, and lets a time limit interrupt it."""
+
+    def __init__(self, connection: Any, timeout: AnswerTimeout, search_path: str | None) -> None:
+        self.connection = connection
+        # None while the connection is closed, or back in Django's pool.
+        self.session = _sessions.get(connection) if connection.connection else None
+        # What a new session has, if the database has a search path.
+        self.search_path = search_path
+        self.is_dirty = self.has_other_path = self._is_ended = False
+        self._timeout = timeout
+        self._connect, connection.connect = connection.connect, self.connect
+        self._close, connection.close = connection.close, self.close
+        connection.execute_wrappers.insert(0, self)
+
+    def __call__(self, execute: Callable[..., Any], statement: Any, *args: Any) -> Any:
+        if not self.is_dirty:
+            dialect = sql.dialect(self.connection)
+            # atomic() sends BEGIN on SQLite. is_clean() notices if that is left open.
+            allowed: tuple[str, ...] = ("BEGIN",) if dialect.reports_transactions else ()
+            if self.connection.in_atomic_block and dialect.has_local_settings:
+                allowed += LOCAL
+            if self.search_path is not None and SET_SEARCH_PATH.match(str(statement)):
+                self.has_other_path = True
+            elif changes_session(str(statement), allowed):
+                self.is_dirty = True
+        return execute(statement, *args)
+
+    def connect(self) -> None:
+        if self._is_ended:
+            raise JobTimeout("This attempt is over its time limit and cannot use the database.")
+        self._connect()
+        while sql.pool_size(self.connection) is not None and not self.ping():
+            self.connection.connection.close()
+            self._close()
+            self._connect()
+        if self.search_path is None and self.connection.autocommit:
+            self.search_path = sql.dialect(self.connection).search_path(self.connection)
+        # What Django and the project do to set up a session is not the job's doing.
+        self.is_dirty = self.has_other_path = False
+        self.session = _sessions[self.connection]
+
+    def close(self) -> None:
+        # The reverse order of interrupt(), so that one of the two always sees the other.
+        self.session = None
+        is_pooled = self.connection.connection and sql.pool_size(self.connection)
+        if is_pooled and (self.is_dirty or not self.reset()):
+            # Keep the pool from lending it to another job.
+            self.connection.connection.close()
+        self._close()
+
+    def interrupt(self, *, for_good: bool) -> sql.Session | None:
+        """Return the open session, which no other job will ever use. Call from any thread."""
+        self.is_dirty, self._is_ended = True, for_good
+        return self.session
+
+    def ping(self) -> bool:
+        with self._timeout.on(self.connection):
+            return bool(self.connection.is_usable())
+
+    def reset(self) -> bool:
+        """Restore the search path if it was changed; return whether it is the original now."""
+        if self.has_other_path and self.search_path is not None and self.is_clean():
+            with suppress(Error), self._timeout.on(self.connection):
+                sql.dialect(self.connection).set_search_path(self.connection, self.search_path)
+                self.has_other_path = False
+        return not self.has_other_path
+
+    def is_clean(self) -> bool:
+        """Return whether the connection is unchanged, outside a transaction and has not failed."""
+        connection = self.connection
+        # The driver may have been closed behind Django's back.
+        with suppress(Exception):
+            return (
+                not (self.is_dirty or connection.errors_occurred)
+                and not (connection.in_atomic_block or connection.needs_rollback)
+                and self in connection.execute_wrappers
+                and connection.autocommit == connection.settings_dict["AUTOCOMMIT"]
+                and sql.dialect(connection).session_is_idle(connection)
+            )
+        return False
 
 
 class Sessions:
-    """The handlers' connections of one thread."""
+    """The connections that jobs use on one thread."""
 
     def __init__(self) -> None:
-        self._watches: dict[str, _Watch] = {}
-        # The driver's session of each open connection, and its number on the server.
-        self._numbers: dict[Any, tuple[Any, int]] = {}
+        track_connections()
+        _thread.sessions, _thread.has_connected = self, True
+        self._watches: dict[str, Watch] = {}
         self._checked_at = monotonic()
-        self._answer_timeout = AnswerTimeout()
+        self._timeout = AnswerTimeout()
         for alias in connections:
-            # An alias whose driver is not installed here is of no use to any handler.
-            with contextlib.suppress(ImproperlyConfigured, ImportError):
-                self._watch(alias)
+            # The driver of an alias may not be installed on this host.
+            with suppress(ImproperlyConfigured, ImportError):
+                self._watches[alias] = Watch(connections[alias], self._timeout, None)
+
+    @classmethod
+    def of_this_thread(cls) -> Sessions:
+        return getattr(_thread, "sessions", None) or cls()
+
+    def all(self) -> list[Watch]:
+        return list(self._watches.values())
+
+    def __enter__(self) -> None:
+        self.before_job()
+
+    def __exit__(self, *exc_info: object) -> None:
+        self.after_job()
 
     def before_job(self) -> None:
-        """Drop connections that died while they were idle, or with one of the worker's own."""
-        if not _here.may_be_open:
+        """Replace connections that have died since the start of the previous job."""
+        if not _thread.has_connected:
             return
-        # From before the last job, not after it: a handler may hold a connection through a break
-        # without using it.
         before, self._checked_at = self._checked_at, monotonic()
-        has_broken = link.last_break() >= before
-        if not has_broken and self._checked_at - before < IDLE:
-            # Too soon for a ping. But unread data on a socket most likely means a closed session.
-            for connection, (session, _) in list(self._numbers.items()):
-                if connection.connection is session and sql.has_spoken(session):
-                    self._replace(connection.alias)
-            return
-        for connection in self._open():
-            # After a break, replace without a ping: on a dead connection it is slow to time out.
-            if has_broken or not self._is_usable(connection):
-                self._replace(connection.alias)
+        for alias, watch in self._watches.items():
+            if (driver := watch.connection.connection) is None:
+                continue
+            # After a failover, a ping would be slow to time out.
+            is_dead = link.last_break() >= before or sql.has_spoken(driver)
+            if is_dead or (self._checked_at - before > IDLE and not watch.ping()):
+                self._replace(alias)
 
     def after_job(self) -> None:
-        """Roll back and close what a handler did not leave as it found it."""
-        if not _here.may_be_open:
-            # Looking at each of them would cost as much as running the job.
+        """Undo what a job has left behind."""
+        if not _thread.has_connected:
+            # Looking at each connection costs as much as a job that does nothing.
             return
-        for connection in self._open():
-            if self._is_dirty(connection) or not is_clean(connection):
+        _thread.has_connected = False
+        for connection in connections.all(initialized_only=True):
+            if connection.connection is None and not connection.in_atomic_block:
+                continue
+            _thread.has_connected = True
+            watch = self._watches.get(connection.alias)
+            if watch is None or watch.connection is not connection or not watch.is_clean():
                 self._replace(connection.alias)
+                continue
+            connection.queries_log.clear()
+            if watch.has_other_path:
+                self._reset(watch)
             elif sql.pool_size(connection) is not None:
-                # Back to the pool: another thread may wait for it.
-                self._numbers.pop(connection, None)
                 connection.close()
-            elif connection.queries_logged:
-                connection.queries_log.clear()
-
-    def replace(self) -> None:
-        """Close all of them; the next job gets new ones."""
-        for connection in self._open():
-            self._replace(connection.alias)
-
-    def each_open(self, call: OnSession) -> Callable[[], bool]:
-        """Return a function that makes this call for each connection that is open now.
-
-        The list is taken now because the function runs later, on another thread, when the runner
-        may have begun its next job. The function returns whether all calls succeeded.
-        """
-        found = list(self._numbers.items())
-
-        def call_all() -> bool:
-            failed = 0
-            for connection, (session, number) in found:
-                try:
-                    call(sql.dialect(connection), connection.alias, session, number)
-                except Exception:
-                    # It may have ended meanwhile.
-                    failed += 1
-            return not failed
-
-        return call_all
 
     def close(self) -> None:
-        """Close all of them."""
-        for connection in self._open():
-            discard(connection.alias)
+        """Close all connections, whatever state they are in. The next use opens new ones."""
+        dirty = {watch.connection for watch in self.all() if watch.is_dirty}
+        for connection in connections.all(initialized_only=True):
+            if connection.connection or connection.in_atomic_block or connection in dirty:
+                self._replace(connection.alias)
 
-    def _open(self) -> list[Any]:
-        found = [
-            connection
-            for connection in connections.all(initialized_only=True)
-            if connection.connection is not None or connection.in_atomic_block
-        ]
-        _here.may_be_open = bool(found)
-        return found
-
-    def _is_usable(self, connection: Any) -> bool:
-        with self._answer_timeout.on(connection):
-            return bool(connection.is_usable())
-
-    def _is_dirty(self, connection: Any) -> bool:
-        watch = self._watches.get(connection.alias)
-        # A handler that put another wrapper in the place of the watched one is not trusted.
-        return watch is None or watch not in connection.execute_wrappers or watch.dirty
+    def _reset(self, watch: Watch) -> None:
+        """Move a session to a new Django connection: multi-tenant backends keep state on theirs."""
+        old, driver = watch.connection, None
+        if sql.pool_size(old) is not None:
+            old.close()
+        elif watch.reset():
+            driver, old.connection = old.connection, None
+        self._replace(old.alias)
+        if driver is not None and not sql.adopt(connections[old.alias], driver):
+            self._replace(old.alias)
 
     def _replace(self, alias: str) -> None:
-        self._numbers.pop(connections[alias], None)
-        discard(alias)
-        self._watch(alias)
-
-    def _watch(self, alias: str) -> None:
-        connection: Any = connections[alias]
-        watch = self._watches[alias] = _Watch()
-        connection.execute_wrappers.append(watch)
-        connect = connection.connect
-
-        def connect_and_forget() -> None:
-            connect()
-            while sql.pool_size(connection) is not None and not self._is_usable(connection):
-                # It died in the pool, which must not get it back alive.
-                connection.connection.close()
-                connection.close()
-                connect()
-            # What Django and the project set up for a new session is not the handler's doing.
-            watch.dirty = False
-            number = sql.dialect(connection).session_number(connection)
-            self._numbers[connection] = connection.connection, number
-
-        connection.connect = connect_and_forget
+        link.discard(alias)
+        search_path = self._watches[alias].search_path if alias in self._watches else None
+        self._watches[alias] = Watch(connections[alias], self._timeout, search_path)
 
 
 def report_needs(connection: Any, concurrency: int) -> None:
@@ -204,7 +229,7 @@ def report_needs(connection: Any, concurrency: int) -> None:
             size,
             needed,
         )
-    with contextlib.suppress(Error):
+    with suppress(Error):
         # Only if already connected: this hint must not delay start-up.
         if connection.connection is not None and sql.has_pooler(connection):
             logger.info(
@@ -213,54 +238,3 @@ def report_needs(connection: Any, concurrency: int) -> None:
                 connection.alias,
                 needed + sql.OWN,
             )
-
-
-class _Watch:
-    """An execute wrapper that notices statements which change the session."""
-
-    __slots__ = ("dirty",)
-
-    def __init__(self) -> None:
-        self.dirty = False
-
-    def __call__(
-        self, execute: Callable[..., Any], statement: Any, params: Any, many: bool, context: Any
-    ) -> Any:
-        if not self.dirty:
-            connection = context["connection"]
-            dialect = sql.dialect(connection)
-            allowed = OPENING if dialect.reports_transactions else ()
-            if connection.in_atomic_block and dialect.has_local_settings:
-                allowed += LOCAL
-            self.dirty = changes_session(str(statement), allowed)
-        return execute(statement, params, many, context)
-
-
-def changes_session(statement: str, allowed: tuple[str, ...] = ()) -> bool:
-    """Return whether a statement changes its session, judged by its text.
-
-    `allowed` are first words that do no harm here, beside those that never do.
-    """
-    text = statement.strip(" \t\r\n(;").upper()
-    # What comes after a semicolon is a statement of its own.
-    return (
-        not text.startswith(HARMLESS + allowed)
-        or ";" in text
-        or any(word in text for word in LASTING)
-    )
-
-
-def is_clean(connection: Any) -> bool:
-    """Return whether a connection is outside any transaction and has not failed."""
-    try:
-        return (
-            connection.connection is not None
-            and not connection.in_atomic_block
-            and not connection.needs_rollback
-            and not connection.errors_occurred
-            and connection.autocommit == connection.settings_dict["AUTOCOMMIT"]
-            and sql.dialect(connection).session_is_idle(connection)
-        )
-    except Exception:
-        # A driver's session that cannot even be asked, such as one that was closed beneath Django.
-        return False

@@ -1,286 +1,269 @@
-"""Runs a worker in several processes, and replaces those that end or stand still.
+"""Runs a worker in several processes, and replaces those that exit or freeze.
 
-The parent uses no database and runs no job. Each child is the same program, started anew, in a
-session of its own, so that Ctrl-C reaches only the parent. The two are tied by a socket. The child
-reports on it that it is alive, is told to stop, and finds it closed if the parent dies.
+The supervisor uses no database and runs no job. Each child is the same command, started afresh in
+its own session, so that Ctrl-C reaches only the supervisor. A socket connects the two: the child
+sends heartbeats, receives requests to stop, and finds it closed if the supervisor dies.
 """
 
 from __future__ import annotations
 
-import contextlib
 import logging
+import math
 import os
+import re
 import signal
 import socket
 import subprocess
 import sys
 import threading
 import time
-from typing import TYPE_CHECKING, Any
+from collections.abc import Callable
+from contextlib import suppress
+from dataclasses import dataclass
+from typing import Any
 
 from ...clock import monotonic
 from .waker import Waker
 
-if TYPE_CHECKING:
-    from .. import Worker
-
 logger = logging.getLogger("django_nobroker")
 
-# Tells a child the number of its socket, its place among the children, and how many there are.
+# Gives a child its socket's descriptor, its index and the number of children.
 VARIABLE = "NOBROKER_WORKER_CHILD"
-# Exit codes that no new start mends: bad usage, missing tables, unknown format.
+# Start-up errors that a restart cannot fix: bad usage, missing tables, unknown format.
 FATAL = (2, 4, 5)
-# Exit codes that are no error during shutdown. 3: no database yet; 6: a handler was abandoned.
-HARMLESS = (0, 3, 6)
-# Seconds between two reports of a child, and without one until it is killed.
-REPORT_EVERY = 1.0
-SILENT_FOR = 60.0
-# Exit codes of a child that has worked, and ended by one of its limits or by that of a handler.
+# Exit codes after a limit of the worker, and after a time limit of a job.
 PLANNED = (0, 6)
-# A child that lives for fewer seconds is replaced after a pause, which grows each time.
-SETTLED_AFTER = 10.0
-FIRST_PAUSE = 0.5
-LONGEST_PAUSE = 30.0
-# Seconds that running jobs have when the parent is dead.
+# Exit codes that are ignored during shutdown. 3: no database yet.
+HARMLESS = (*PLANNED, 3)
+# A child is killed after this many seconds without a heartbeat, unless it has asked for more.
+SILENT_FOR = 60.0
+# A child that fails sooner than this is restarted with exponential backoff.
+STABLE_AFTER = 10.0
+FIRST_PAUSE, LONGEST_PAUSE = 0.5, 30.0
+# Seconds that running jobs get after the supervisor has died.
 ORPHANED_FOR = 5.0
-# Seconds between two looks at the children. A signal and the end of a child wake the parent.
-NAP = 0.5
-# What the parent sends to its children. Not signals: a service manager may send these to all
-# processes, and two of them would end running jobs.
+# Messages to a child. Not signals: a service manager may also signal every process, and a second
+# signal interrupts running jobs.
 STOP, STOP_AT_ONCE = b".", b"!"
+# Message from a child that takes no more jobs and wants to be replaced while it drains.
+RETIRING = b"R"
+
+
+@dataclass
+class Slot:
+    """One of the --processes, which successive children fill."""
+
+    index: int
+    # When to start the next child. Infinite while the slot is filled or finished.
+    starts_at: float = 0.0
+    pause: float = 0.0
+    # Each child that is killed during start-up doubles the time that the next one gets.
+    slow_starts: int = 0
+
+    def restart(self, *, back_off: bool = False) -> None:
+        self.pause = min(max(2 * self.pause, FIRST_PAUSE), LONGEST_PAUSE) if back_off else 0.0
+        self.starts_at = monotonic() + self.pause
 
 
 class Child:
-    """One place among the children, and the process that has it."""
+    """A worker process, as the supervisor sees it."""
 
-    def __init__(self, place: int, count: int) -> None:
-        self.place = place
-        self._count = count
-        self._process: subprocess.Popen[bytes] | None = None
-        self._socket: socket.socket | None = None
-        self._started_at = 0.0
-        self._pause = 0.0
-        self.starts_at = 0.0
-        # When it reported last; None until it does, since an import may take long.
-        self.heard_at: float | None = None
-
-    @property
-    def is_running(self) -> bool:
-        """Whether it has a process that was not seen to end."""
-        return self._process is not None
-
-    @property
-    def pid(self) -> int | None:
-        """The number of its process."""
-        return None if self._process is None else self._process.pid
-
-    def start(self) -> None:
-        """Start the program of this process once more, as a child."""
-        self._socket, theirs = socket.socketpair()
-        self._socket.setblocking(False)
+    def __init__(self, slot: Slot, count: int) -> None:
+        self.slot = slot
+        self.socket, theirs = socket.socketpair()
+        self.socket.setblocking(False)
         with theirs:
-            number = theirs.fileno()
-            self._process = subprocess.Popen(
+            self.process = subprocess.Popen(
                 [sys.executable, *sys.orig_argv[1:]],
-                env={**os.environ, VARIABLE: f"{number} {self.place} {self._count}"},
-                pass_fds=[number],
+                env={**os.environ, VARIABLE: f"{theirs.fileno()} {slot.index} {count}"},
+                pass_fds=[theirs.fileno()],
                 start_new_session=True,
             )
-        self._started_at = monotonic()
-        self.heard_at = None
+        self.started_at = monotonic()
+        # Seconds until it is killed, unless a heartbeat arrives.
+        self.time_left: float = SILENT_FOR * 2**slot.slow_starts
+        # Whether start-up is over. From then on, a job may have chosen its exit code.
+        self.is_ready = False
+        self.is_retiring = self.is_replaced = False
 
-    def ended(self) -> int | None:
-        """Return its exit code once it has ended, and plan the next start; else None."""
-        code = None if self._process is None else self._process.poll()
-        if code is None:
-            return None
-        now = monotonic()
-        is_planned = self.heard_at is not None and code in PLANNED
-        is_short = now - self._started_at < SETTLED_AFTER and not is_planned
-        self._pause = min(max(2 * self._pause, FIRST_PAUSE), LONGEST_PAUSE) if is_short else 0.0
-        self.starts_at = now + self._pause
-        self._process = self.heard_at = None
-        if self._socket is not None:
-            self._socket.close()
-        return code
-
-    def listen(self, now: float) -> None:
-        """Read its reports."""
-        if self._socket is not None and self.is_running:
-            with contextlib.suppress(OSError):
-                if self._socket.recv(4096):
-                    self.heard_at = now
+    def receive(self) -> None:
+        with suppress(OSError):
+            while data := self.socket.recv(65536):
+                self.is_ready = True
+                self.is_retiring |= RETIRING in data
+                asked = re.findall(rb"<(\d+)>", data)
+                self.time_left = SILENT_FOR + (int(asked[-1]) if asked else 0)
 
     def stop(self, message: bytes) -> None:
-        """Have it stop, gently or at once. One that is still starting does so as soon as it can."""
-        if self._socket is not None and self.is_running:
-            with contextlib.suppress(OSError):
-                self._socket.send(message)
+        with suppress(OSError):
+            self.socket.send(message)
+        if not self.is_ready:
+            # It may hang before it ever reads the socket.
+            self.process.terminate()
 
     def kill(self) -> None:
-        """End its process."""
-        if self._process is not None:
-            self._process.kill()
+        """Kill the process and the subprocesses that its jobs have started."""
+        with suppress(OSError):
+            os.killpg(self.process.pid, signal.SIGKILL)
 
 
 class Supervisor:
-    """The parent of some workers."""
+    """Keeps `count` workers running.
 
-    def __init__(self, count: int, *, replaces: bool) -> None:
-        self._children = [Child(place, count) for place in range(count)]
-        # Whether a child that ended by one of its limits gets a successor.
-        self._replaces = replaces
+    With `finite` (--burst, --idle-timeout), only a worker that crashes is replaced, and none is
+    after `max_time` seconds.
+    """
+
+    def __init__(self, count: int, *, finite: bool = False, max_time: float | None = None) -> None:
+        self._slots = [Slot(index) for index in range(count)]
+        self._children: list[Child] = []
+        self._finite = finite
+        self._ends_at = monotonic() + max_time if finite and max_time else math.inf
         self._waker = Waker()
-        self._signals: list[int] = []
-        # Whether all end because of an exit code, and how often the children were told to stop.
-        self._is_over = False
-        self._told = 0
+        # The message that all children are to get, and the last one sent.
+        self._stop = self._sent = b""
         self._code = 0
-        self._checked_at = monotonic()
-        # Whether a child has come as far as to run jobs. Until then there is only one, so that an
-        # error in the options or the database is reported once.
+        # Until one child has started up there is only one, so that a bad option is reported once.
         self._is_proven = False
 
     def run(self) -> int:
-        """Keep the children running until a signal comes; return the exit code of the program."""
+        """Supervise until all children have exited for good; return the exit code."""
         for number in (signal.SIGINT, signal.SIGTERM, signal.SIGCHLD):
-            signal.signal(number, self._signalled)
-        while self._turn():
-            self._wait()
+            signal.signal(number, self._on_signal)
+        if signal.getsignal(signal.SIGHUP) != signal.SIG_IGN:  # As under nohup.
+            signal.signal(signal.SIGHUP, self._on_signal)
+        elapsed = 0.0
+        while self.tick(elapsed):
+            before = monotonic()
+            self._waker.wait(0.5)
+            # If this process was suspended, the children probably were too.
+            elapsed = min(monotonic() - before, 1.0)
+            self._reap_orphans()
         return self._code
 
-    def _signalled(self, number: int, frame: object) -> None:
-        if number != signal.SIGCHLD:
-            self._signals.append(number)
+    def _on_signal(self, number: int, frame: object) -> None:
+        if number == signal.SIGHUP:
+            self._stop = self._stop or STOP
+        elif number != signal.SIGCHLD:
+            self._stop = STOP_AT_ONCE if self._stop else STOP
         self._waker.wake()
 
-    def _turn(self) -> bool:
-        """Do what is due; return whether a child runs or is to be started."""
-        now = monotonic()
-        if now - self._checked_at > SILENT_FOR / 4:
-            # This process stood still itself: what the children sent meanwhile is not yet read.
+    def tick(self, elapsed: float = 0.0) -> bool:
+        """Check, stop and start children; return whether any runs or will be started."""
+        for child in list(self._children):
+            child.time_left -= elapsed
+            self._check(child)
+        if self._sent != self._stop:
+            self._sent = self._stop
             for child in self._children:
-                child.heard_at = now if child.heard_at else None
-        self._checked_at = now
-        for child in self._children:
-            child.listen(now)
-            self._is_proven = self._is_proven or child.heard_at is not None
-            if (code := child.ended()) is not None:
-                self._replace(child, code)
-            elif child.heard_at is not None and now - child.heard_at > SILENT_FOR:
-                logger.error("Worker process %s stands still and is killed.", child.place + 1)
+                child.stop(self._sent)
+        if self._stop:
+            return bool(self._children)
+        slots = self._slots if self._is_proven else self._slots[:1]
+        for slot in slots:
+            # Retiring children must not pile up.
+            if slot.starts_at <= monotonic() and len(self._children) < 2 * len(self._slots):
+                self._start(slot)
+        return bool(self._children) or any(slot.starts_at < math.inf for slot in slots)
+
+    def _check(self, child: Child) -> None:
+        # In this order, so that the last messages of a child that has exited are read.
+        code = child.process.poll()
+        child.receive()
+        self._is_proven |= child.is_ready
+        if code is not None:
+            self._children.remove(child)
+            child.socket.close()
+            if code != 0:
                 child.kill()
-        self._stop_children()
-        if not self._told:
-            for child in self._children:
-                is_allowed = self._is_proven or child.place == 0
-                if is_allowed and not child.is_running and now >= child.starts_at:
-                    self._start(child)
-            return True
-        return any(child.is_running for child in self._children)
+            if not child.is_replaced:
+                self._on_exit(child, code)
+        elif child.time_left < 0:
+            logger.error("Worker process %s does not respond and is killed.", child.slot.index + 1)
+            child.slot.slow_starts += not child.is_ready
+            child.time_left = math.inf
+            child.kill()
+        elif child.is_retiring and not child.is_replaced and monotonic() < self._ends_at:
+            child.is_replaced = True
+            child.slot.restart()
 
-    def _start(self, child: Child) -> None:
-        try:
-            child.start()
-        except OSError as error:
-            # The others work on.
-            logger.error("Worker process %s cannot be started: %s", child.place + 1, error)
-            child.starts_at = monotonic() + LONGEST_PAUSE
-
-    def _replace(self, child: Child, code: int) -> None:
-        """Plan the successor of a child that has ended, or the end of all."""
-        self._is_proven = self._is_proven or code == 0
-        if self._told:
-            # One that was stopped before it listened to signals has a negative code.
+    def _on_exit(self, child: Child, code: int) -> None:
+        slot, now = child.slot, monotonic()
+        is_hopeless = not child.is_ready or slot.pause == LONGEST_PAUSE or now > self._ends_at
+        if self._stop:
+            # A child that was terminated during start-up has a negative code.
             self._code = self._code or (0 if code in HARMLESS else max(0, code))
-        elif code in FATAL:
-            self._code = code
-            self._is_over = True
-        elif code == 0 and not self._replaces:
-            child.starts_at = float("inf")
-            if not any(one.is_running or one.starts_at < child.starts_at for one in self._children):
-                self._is_over = True
-        elif code != 0:
-            logger.warning(
-                "Worker process %s ended with %s; another starts.", child.place + 1, code
-            )
+        elif code in FATAL and not child.is_ready:
+            self._code, self._stop = code, STOP
+        elif self._finite and (code == 0 or is_hopeless):
+            self._code = self._code or (code if code >= 0 else 1)
+        else:
+            if code != 0:
+                logger.warning(
+                    "Worker process %s exited with %s; restarting.", slot.index + 1, code
+                )
+            is_planned = child.is_ready and code in PLANNED
+            slot.restart(back_off=not is_planned and now - child.started_at < STABLE_AFTER)
 
-    def _stop_children(self) -> None:
-        """Tell the children once to let jobs finish, and to stop at once after a second signal."""
-        wanted = min(2, len(self._signals)) or int(self._is_over)
-        while self._told < wanted:
-            self._told += 1
-            for child in self._children:
-                child.stop(STOP if self._told == 1 else STOP_AT_ONCE)
-
-    def _wait(self) -> None:
-        self._waker.wait(NAP)
-        while os.getpid() == 1 and (pid := self._orphan()) is not None:
-            os.waitpid(pid, 0)
-
-    def _orphan(self) -> int | None:
-        """Return a process that has ended and is nobody's: process 1 inherits those of handlers."""
+    def _start(self, slot: Slot) -> None:
+        slot.starts_at = math.inf
         try:
-            ended = os.waitid(os.P_ALL, 0, os.WEXITED | os.WNOHANG | os.WNOWAIT)
-        except ChildProcessError:
-            return None
-        own = {child.pid for child in self._children}
-        return None if ended is None or ended.si_pid in own else ended.si_pid
+            self._children.append(Child(slot, len(self._slots)))
+        except OSError as error:
+            logger.error("Worker process %s cannot be started: %s", slot.index + 1, error)
+            if self._finite:
+                self._code = 1
+            else:
+                slot.restart(back_off=True)
+
+    def _reap_orphans(self) -> None:
+        """As PID 1, collect the exited processes that jobs have left behind."""
+        own = {child.process.pid for child in self._children}
+        with suppress(ChildProcessError):
+            while os.getpid() == 1:
+                exited = os.waitid(os.P_ALL, 0, os.WEXITED | os.WNOHANG | os.WNOWAIT)
+                if exited is None or exited.si_pid in own:
+                    return
+                os.waitpid(exited.si_pid, 0)
 
 
 class Parent:
-    """What a child knows of its parent."""
+    """The supervisor, as a child sees it."""
 
-    def __init__(self, number: int, place: int, count: int) -> None:
-        self._socket = socket.socket(fileno=number)
+    def __init__(self, descriptor: int, index: int, count: int) -> None:
+        self._socket = socket.socket(fileno=descriptor)
         self._socket.set_inheritable(False)
-        self.place = place
-        self.count = count
-        self._reported_at = 0.0
+        self._share = 1 - 0.2 * index / count
 
     @classmethod
     def of_this_process(cls) -> Parent | None:
-        """Return the parent that started this process as a child, or None."""
-        # Not for the programs that handlers start.
+        # Removed, so that subprocesses of jobs don't inherit it.
         given = os.environ.pop(VARIABLE, None)
         return None if given is None else cls(*map(int, given.split()))
 
-    def report(self) -> None:
-        """Tell the parent, at most once a second, that this process does not stand still."""
-        now = monotonic()
-        if now - self._reported_at >= REPORT_EVERY:
-            self._reported_at = now
-            # It may be dead, or stopped for so long that nothing more fits.
-            with contextlib.suppress(OSError):
-                self._socket.send(b".", socket.MSG_DONTWAIT)
+    def heartbeat(self, patience: float = 0.0, retiring: bool = False) -> None:
+        """Report that this process is alive, and may be silent for `patience` seconds."""
+        message = b"<%d>" % max(0, patience - SILENT_FOR) + (RETIRING if retiring else b"")
+        with suppress(OSError):
+            self._socket.send(message, socket.MSG_DONTWAIT)
 
-    def watch(self, worker: Worker) -> None:
-        """Stop a worker when the parent says so or dies. If it dies, jobs get 5 s to finish."""
+    def watch(self, stop: Callable[..., None]) -> None:
+        """Call `Worker.stop` when the supervisor asks for it, or dies."""
 
         def wait() -> None:
-            while message := self._message():
-                worker.stop(at_once=message == STOP_AT_ONCE)
+            with suppress(OSError):
+                while message := self._socket.recv(1):
+                    stop(at_once=message == STOP_AT_ONCE)
             logger.warning("The parent of this worker is gone: the worker stops.")
-            worker.stop()
+            stop()
             time.sleep(ORPHANED_FOR)
-            worker.stop(at_once=True)
+            stop(at_once=True)
 
         threading.Thread(target=wait, name="nobroker-parent", daemon=True).start()
 
-    def _message(self) -> bytes:
-        """Wait for a message; return none if the parent is dead."""
-        try:
-            return self._socket.recv(1)
-        except OSError:
-            return b""
-
-    def shares(self, limits: dict[str, Any]) -> dict[str, Any]:
-        """Return lower limits for all children but one, so that they do not all end together."""
-        part = 1 - 0.2 * self.place / self.count
-        found = {}
-        # 0 is refused later.
+    def stagger(self, limits: dict[str, Any]) -> None:
+        """Lower this child's limits by up to 20%, so that the children don't restart together."""
         if limits["max_jobs"]:
-            found["max_jobs"] = max(1, round(part * limits["max_jobs"]))
+            limits["max_jobs"] = round(self._share * limits["max_jobs"])
         if limits["max_time"]:
-            found["max_time"] = part * limits["max_time"]
-        return found
+            limits["max_time"] *= self._share

@@ -90,8 +90,7 @@ class KilledTests(Quiet, TransactionTestCase):
         def handler(job):
             Group.objects.create(name=job.pk)
             if job.payload == "busy":
-                number = sql.dialect(connection).session_number(connection)
-                sql.dialect(connection).end_session("default", None, number)
+                sql.dialect(connection).session("default", connection.connection).end()
                 eventually(lambda: sql.has_spoken(connection.connection))
 
         jobs = Queue(max_attempts=1).enqueue_many(["busy", "next"])

@@ -1,74 +1,152 @@
-"""What a parent makes of the ends of its children. tests.concurrency starts real ones."""
+"""The supervisor's decisions, with fake processes. tests.concurrency starts real ones."""
 
+import os
 import signal
 from unittest import mock
 
 from django.test import SimpleTestCase, tag
 
-from django_nobroker.clock import monotonic
-from django_nobroker.worker.runtime.supervisor import SILENT_FOR, Child, Supervisor
+from django_nobroker.worker.runtime import supervisor
+from django_nobroker.worker.runtime.supervisor import SILENT_FOR, Parent, Supervisor
+from tests.work import Quiet
 
 
 @tag("any-database")
-class ExitCodeTests(SimpleTestCase):
-    def test_at_a_stop_only_an_error_is_passed_on(self):
-        for ends, expected in (((0, 0), 0), ((3, 0), 0), ((6, 0), 0), ((-15, 0), 0), ((0, 1), 1)):
-            supervisor = Supervisor(len(ends), replaces=True)
-            children = [mock.Mock(heard_at=0.0, ended=lambda code=code: code) for code in ends]
-            for child in children:
-                child.is_running = False
-            supervisor._children = children
-            supervisor._signals.append(15)
-            supervisor._told = 1
-            with self.subTest(ends):
-                self.assertEqual(supervisor.run(), expected)
-
-
-@tag("any-database")
-class SilenceTests(SimpleTestCase):
-    def test_a_child_that_has_ended_is_not_reported_as_hanging(self):
-        supervisor = Supervisor(1, replaces=False)
-        [child] = supervisor._children
-        child._process = mock.Mock(poll=lambda: 0)
-        child.heard_at = monotonic() - 2 * SILENT_FOR
-        with self.assertNoLogs("django_nobroker"):
-            supervisor._turn()
-            supervisor._turn()
-
-
-@tag("any-database")
-class PauseTests(SimpleTestCase):
-    """Seconds until a child that has ended gets a successor."""
-
-    def pauses(self, code, *, has_worked):
-        child = Child(0, 1)
-        found = []
-        for _ in range(3):
-            child._process = mock.Mock(poll=lambda: code)
-            child._started_at = monotonic()
-            child.heard_at = 0.0 if has_worked else None
-            self.assertEqual(child.ended(), code)
-            found.append(child._pause)
-        return found
-
-    def test_none_after_a_limit_and_longer_ones_after_errors(self):
-        for code in (0, 6):
-            self.assertEqual(self.pauses(code, has_worked=True), [0.0] * 3)
-        for code, has_worked in ((0, False), (3, False), (1, True), (-9, True)):
-            with self.subTest(code=code):
-                self.assertEqual(self.pauses(code, has_worked=has_worked), [0.5, 1.0, 2.0])
-
-
-@tag("any-database")
-class WakingTests(SimpleTestCase):
-    def test_a_signal_and_the_end_of_a_child_end_the_wait(self):
-        numbers = (signal.SIGINT, signal.SIGTERM, signal.SIGCHLD)
-        for number in numbers:
+class SupervisorTests(Quiet, SimpleTestCase):
+    def setUp(self):
+        super().setUp()
+        self.started, self.now = [], 0.0
+        self.enterContext(mock.patch.object(supervisor.subprocess, "Popen", self.popen))
+        self.enterContext(mock.patch.object(supervisor, "monotonic", lambda: self.now))
+        self.killpg = self.enterContext(mock.patch.object(os, "killpg"))
+        for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP, signal.SIGCHLD):
             self.addCleanup(signal.signal, number, signal.getsignal(number))
-        supervisor = Supervisor(0, replaces=True)
-        supervisor._signals.append(signal.SIGTERM)
-        supervisor.run()
-        for number in numbers:
-            with self.subTest(number.name), mock.patch.object(supervisor, "_waker") as waker:
+
+    def popen(self, args, pass_fds, **kwargs):
+        process = mock.Mock(**{"poll.return_value": None})
+        process.link = Parent(os.dup(pass_fds[0]), 0, 1)
+        self.addCleanup(process.link._socket.close)
+        self.started.append(process)
+        return process
+
+    def start(self, count=1, *, ready=True, **options):
+        self.started.clear()
+        self.supervisor = Supervisor(count, **options)
+        children = self.supervisor._children
+        self.addCleanup(lambda: [child.socket.close() for child in children])
+        self.tick()
+        if ready:
+            self.started[0].link.heartbeat()
+            self.tick()
+        return self.started[0]
+
+    def tick(self, seconds=0.0):
+        self.now += seconds
+        return self.supervisor.tick(seconds)
+
+    def exit(self, code, index=-1):
+        self.started[index].poll.return_value = code
+        return self.tick()
+
+    def assert_exits_with(self, code):
+        self.assertFalse(self.tick())
+        self.assertEqual(self.supervisor.run(), code)
+
+    def test_only_errors_are_passed_on_at_shutdown(self):
+        for codes, expected in (((0, 0), 0), ((3, 0), 0), ((6, 0), 0), ((-15, 0), 0), ((0, 1), 1)):
+            with self.subTest(codes):
+                self.start(2)
+                self.supervisor._on_signal(signal.SIGTERM, None)
+                for index, code in enumerate(codes):
+                    self.exit(code, index)
+                self.assert_exits_with(expected)
+
+    def test_exit_codes_are_fatal_only_at_startup(self):
+        for code in supervisor.FATAL:
+            with self.subTest(code):
+                self.start()
+                self.exit(code)
+                self.tick(1)
+                self.assertEqual(len(self.started), 2)
+                self.exit(code)
+                self.assert_exits_with(code)
+
+    def test_burst_passes_on_startup_errors(self):
+        for code in (1, 3):
+            self.start(2, ready=False, finite=True)
+            self.exit(code)
+            self.assert_exits_with(code)
+
+    def test_burst_replaces_crashed_workers_until_max_time(self):
+        self.start(finite=True, max_time=5)
+        self.exit(-9)
+        self.tick(6)
+        self.started[1].link.heartbeat()
+        self.exit(-9)
+        self.assert_exits_with(1)
+
+    def test_backoff_applies_to_errors_only(self):
+        for code, ready in ((0, True), (6, True), (0, False), (3, False), (1, True), (-9, True)):
+            self.start(ready=False)
+            pauses = []
+            for _ in range(3):
+                if ready:
+                    self.started[-1].link.heartbeat()
+                self.exit(code)
+                pauses.append(self.supervisor._slots[0].pause)
+                self.tick(pauses[-1])
+            self.assertEqual(pauses, [0, 0, 0] if ready and code in (0, 6) else [0.5, 1, 2])
+
+    def test_silent_child_is_killed_after_the_time_it_asked_for(self):
+        child = self.start()
+        child.link.heartbeat(600)
+        self.tick()
+        self.tick(599)
+        self.killpg.assert_not_called()
+        self.tick(2)
+        self.killpg.assert_called_once_with(child.pid, signal.SIGKILL)
+
+    def test_child_that_hangs_at_startup_is_killed_and_the_next_gets_longer(self):
+        self.start(ready=False)
+        self.tick(SILENT_FOR + 1)
+        self.killpg.assert_called_once()
+        self.exit(-9)
+        self.killpg.reset_mock()
+        self.tick(SILENT_FOR + 1)
+        self.killpg.assert_not_called()
+        self.supervisor._on_signal(signal.SIGTERM, None)
+        self.tick()
+        self.started[1].terminate.assert_called_once()
+
+    def test_exited_child_is_not_reported_as_silent(self):
+        self.start(finite=True).poll.return_value = 0
+        with self.assertNoLogs("django_nobroker"):
+            self.assertFalse(self.tick(2 * SILENT_FOR))
+        self.killpg.assert_not_called()
+
+    def test_retiring_children_are_replaced_at_once_but_do_not_pile_up(self):
+        first = self.start()
+        for _ in range(2):
+            self.started[-1].link.heartbeat(retiring=True)
+            self.tick()
+            self.assertEqual(len(self.started), 2)
+        self.exit(6, 0)
+        self.killpg.assert_called_once_with(first.pid, signal.SIGKILL)
+        self.exit(6, 1)
+        self.assertEqual(len(self.started), 3)
+
+    def test_sighup_never_interrupts_jobs(self):
+        child = self.start()
+        for _ in range(2):
+            self.supervisor._on_signal(signal.SIGHUP, None)
+            self.tick()
+        self.assertEqual(child.link._socket.recv(9), supervisor.STOP)
+
+    def test_signals_end_the_wait(self):
+        signal.signal(signal.SIGHUP, signal.SIG_DFL)
+        parent = Supervisor(0)
+        parent.run()
+        for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP, signal.SIGCHLD):
+            with self.subTest(number.name), mock.patch.object(parent, "_waker") as waker:
                 signal.raise_signal(number)
                 waker.wake.assert_called_once_with()

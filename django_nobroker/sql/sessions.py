@@ -1,0 +1,140 @@
+"""Interrupts a database session from another thread than the one that uses it."""
+
+from __future__ import annotations
+
+import ctypes
+import sys
+import threading
+import weakref
+from collections.abc import Callable, Iterable
+from contextlib import closing, suppress
+from functools import cache, partial
+from typing import Any
+
+from ..clock import monotonic
+from .own_sessions import cut, descriptor, own_connection
+from .poolers import has_pooler
+
+# Seconds to wait for the server to accept a cancel request.
+CANCEL_TIMEOUT = 1.0
+
+
+def call_all(functions: Iterable[Callable[[], object]], timeout: float = CANCEL_TIMEOUT) -> bool:
+    """Call each function on its own thread; return whether all succeeded in time.
+
+    Errors are ignored: the session may be over already, or the server unreachable.
+    """
+    results = []
+
+    def call(function: Callable[[], object]) -> None:
+        with suppress(Exception):
+            results.append(function())
+
+    until = monotonic() + timeout
+    threads = [threading.Thread(target=call, args=[one], daemon=True) for one in functions]
+    for thread in threads:
+        thread.start()
+    for thread in threads:
+        thread.join(max(0.0, until - monotonic()))
+    return len(results) == len(threads)
+
+
+class Session:
+    """A handle on a driver's connection. Create it on the thread that uses the connection.
+
+    Its methods may be called from any thread. They may block or fail: use `call_all`.
+    """
+
+    def __init__(self, alias: str, driver: Any) -> None:
+        self.alias = alias
+        self.driver = driver
+
+    def cancel(self) -> None:
+        """Cancel the running statement, if any."""
+
+    def end(self) -> None:
+        """End the session, which rolls back its transaction and frees its locks."""
+        self.driver.close()
+
+
+class SQLiteSession(Session):
+    """Acts on the connection itself, which Django lets threads share."""
+
+    def cancel(self) -> None:
+        self.driver.interrupt()
+
+    def end(self) -> None:
+        self.cancel()
+        # This fails while a result is half read. Closing then would keep the write lock for good.
+        self.driver.rollback()
+        self.driver.close()
+
+
+class MySQLSession(Session):
+    """Sends KILL on a new connection."""
+
+    def __init__(self, alias: str, driver: Any) -> None:
+        super().__init__(alias, driver)
+        self._id = driver.thread_id()
+
+    def cancel(self) -> None:
+        self._kill("KILL QUERY %s")
+
+    def end(self) -> None:
+        self._kill("KILL %s")
+
+    def _kill(self, statement: str) -> None:
+        with closing(own_connection(self.alias)) as other, other.cursor() as cursor:
+            cursor.execute(statement, [self._id])
+
+
+class PostgreSQLSession(Session):
+    """Uses cancel requests, which poolers forward to the right server process."""
+
+    def __init__(self, alias: str, driver: Any) -> None:
+        super().__init__(alias, driver)
+        self._pid = driver.info.backend_pid
+        self._cancel = _canceller(driver)
+
+    def cancel(self) -> None:
+        self._cancel()
+
+    def end(self) -> None:
+        # Hanging up works through any pooler, but a busy server would not notice it.
+        is_cancelled = call_all([self.cancel])
+        if (number := descriptor(self.driver)) is not None:
+            cut(number)
+        if not is_cancelled:
+            with closing(own_connection(self.alias)) as other, other.cursor() as cursor:
+                # A pooler invents the pids that it gives to its clients.
+                if not has_pooler(other):
+                    cursor.execute("SELECT pg_terminate_backend(%s)", [self._pid])
+
+
+def _canceller(driver: Any) -> Callable[[], object]:
+    """Return a function that sends a cancel request without holding the GIL.
+
+    Before psycopg 3.2 with libpq 17, the driver's cancel() freezes the process until the server
+    answers. The same call through ctypes doesn't.
+    """
+    if hasattr(driver, "cancel_safe") and sys.modules["psycopg"].capabilities.has_cancel_safe():
+        return partial(driver.cancel_safe)
+    pgconn = getattr(driver, "pgconn", driver)
+    libpq = _libpq("psycopg2._psycopg" if pgconn is driver else type(pgconn).__module__)
+    if libpq is None:
+        return partial(driver.cancel)
+    request = ctypes.c_void_p(libpq.PQgetCancel(ctypes.c_void_p(pgconn.pgconn_ptr)))
+    cancel = partial(libpq.PQcancel, request, ctypes.create_string_buffer(256), 256)
+    weakref.finalize(cancel, libpq.PQfreeCancel, request).atexit = False
+    return cancel
+
+
+@cache
+def _libpq(extension: str) -> ctypes.CDLL | None:
+    """Return the libpq that an extension module is linked to, if it can be reached."""
+    try:
+        library = ctypes.CDLL(sys.modules[extension].__file__)
+        library.PQgetCancel.restype = ctypes.c_void_p
+    except (OSError, KeyError, AttributeError):
+        return None
+    return library

@@ -1,0 +1,29 @@
+"""Tells from the text of a statement whether it changes its session."""
+
+from __future__ import annotations
+
+import re
+
+# Statements that leave the session as it was, unlike SET, LOCK, PRAGMA or CREATE TEMP.
+HARMLESS = (
+    *("SELECT", "INSERT", "UPDATE", "DELETE", "WITH", "MERGE", "VALUES", "REPLACE", "EXPLAIN"),
+    *("SAVEPOINT", "RELEASE", "ROLLBACK TO", "SHOW"),
+)
+# On PostgreSQL, the effect of these ends with the transaction.
+LOCAL: tuple[str, ...] = ("SET LOCAL", "SET TRANSACTION", "SET CONSTRAINTS")
+# Words that make any statement change the session.
+LASTING = ("SET_CONFIG", "ADVISORY_LOCK", "GET_LOCK", "INTO TEMP ", "INTO TEMPORARY ", "INTO @")
+# A statement that changes the search path and nothing else.
+SET_SEARCH_PATH = re.compile(r"\s*SET\s+(SESSION\s+)?search_path\b[^;]*(;\s*)?\Z", re.IGNORECASE)
+# A statement that may end one transaction and begin another.
+REOPENS = re.compile(r";.*\b(BEGIN|START)\b|\bAND\s+CHAIN\b", re.IGNORECASE | re.DOTALL)
+
+
+def changes_session(statement: str, allowed: tuple[str, ...] = ()) -> bool:
+    """Return whether a statement may change its session, unless it starts with one of `allowed`."""
+    text = statement.strip(" \t\r\n(;").upper()
+    return (
+        not text.startswith(HARMLESS + allowed)
+        or ";" in text
+        or any(word in text for word in LASTING)
+    )

@@ -1,0 +1,74 @@
+"""What the operating system knows about this process: its CPUs, memory and subprocesses."""
+
+from __future__ import annotations
+
+import math
+import os
+import signal
+import sys
+from collections.abc import Iterable, Iterator
+from contextlib import suppress
+from glob import glob
+from pathlib import Path
+
+CGROUPS = Path("/sys/fs/cgroup")
+OWN_CGROUPS = Path("/proc/self/cgroup")
+
+
+def cpu_count() -> int:
+    """Return the number of CPUs that this process may use, within its affinity and CPU quota."""
+    cores = len(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else os.cpu_count()
+    return min([cores or 1, *_cpu_quotas()])
+
+
+def _cpu_quotas() -> Iterator[int]:
+    """Yield the quota of each cgroup (v2 or v1) that contains this process, rounded up."""
+    for line in _read(OWN_CGROUPS).splitlines():
+        _, controllers, name = line.split(":", 2)
+        own = Path(name.lstrip("/"))
+        for group in (own, *own.parents):
+            files = ("cpu.max", "cpu.cfs_quota_us", "cpu.cfs_period_us")
+            match " ".join(_read(CGROUPS / controllers / group / file) for file in files).split():
+                case [quota, period] if quota.isdecimal():
+                    yield math.ceil(int(quota) / int(period))
+
+
+def resident_bytes() -> int:
+    """Return the memory in use, or its peak where only that is known; 0 on Windows."""
+    try:
+        import resource
+    except ImportError:
+        return 0
+    if pages := _read("/proc/self/statm").split():
+        return int(pages[1]) * resource.getpagesize()
+    peak = resource.getrusage(resource.RUSAGE_SELF).ru_maxrss
+    return peak if sys.platform == "darwin" else peak * 1024
+
+
+def children(pid: int | str = "self", thread: int | str = "*") -> set[int]:
+    """Return the live children of a process, or of one of its native threads. Linux only."""
+    files = glob(f"/proc/{pid}/task/{thread}/children")
+    return set(filter(is_alive, (int(child) for file in files for child in _read(file).split())))
+
+
+def is_alive(pid: int) -> bool:
+    """Return whether a process exists and is not a zombie. Linux only."""
+    return _read(f"/proc/{pid}/stat").rpartition(") ")[2][:1] not in ("", "Z")
+
+
+def kill_trees(pids: Iterable[int]) -> None:
+    """Kill processes and all their descendants."""
+    for pid in pids:
+        with suppress(OSError):
+            # Stop it first, so that it cannot replace its children.
+            os.kill(pid, signal.SIGSTOP)
+            kill_trees(children(pid))
+            os.kill(pid, signal.SIGKILL)
+
+
+def _read(path: str | Path) -> str:
+    try:
+        with open(path, "rb") as file:
+            return os.fsdecode(file.read())
+    except OSError:
+        return ""
