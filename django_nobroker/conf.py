@@ -23,7 +23,10 @@ from .paths import find_function
 from .policies import MOST_ATTEMPTS, Policy, checked_limit, policy_of
 
 TOKEN = re.compile(r"[!-~]+\Z")
+CLIENT_NAME = re.compile(r"[A-Za-z0-9_.-]{1,50}\Z")
 ENVIRONMENT_NAME = re.compile(r"[A-Za-z0-9_.-]{1,36}\Z")
+API_RIGHTS = ("enqueue", "work", "manage")
+API_MAX_BODY = 2**20
 
 
 @dataclass(frozen=True, slots=True)
@@ -54,6 +57,16 @@ class QueueOptions:
 
 
 @dataclass(frozen=True, slots=True)
+class APIClient:
+    """A program that may use the HTTP API."""
+
+    name: str
+    token: str = field(repr=False)
+    queues: tuple[str, ...]
+    allow: tuple[str, ...]
+
+
+@dataclass(frozen=True, slots=True)
 class Settings:
     """The options of the project."""
 
@@ -67,6 +80,9 @@ class Settings:
     secret_keys: tuple[str, ...] = SECRET_KEYS
     # What a monitor must send to read metrics and health without a user; None: no token does.
     metrics_token: str | None = field(default=None, repr=False)
+    # Only those that have a token.
+    api_clients: tuple[APIClient, ...] = ()
+    api_max_body: int = API_MAX_BODY
     defaults: QueueOptions = field(default_factory=QueueOptions)
     queues: Mapping[str, QueueOptions] = field(default_factory=dict)
     # As they are in the settings: `tasks.periodic` reads them.
@@ -75,6 +91,10 @@ class Settings:
     def options(self, queue: str) -> QueueOptions:
         """Return the options of a queue: its own, or the project's."""
         return self.queues.get(queue, self.defaults)
+
+    def has_http_workers(self, queue: str) -> bool:
+        """Return whether an API client may run the jobs of a queue, which then needs no HANDLER."""
+        return any("work" in client.allow and queue in client.queues for client in self.api_clients)
 
 
 def current() -> Settings:
@@ -159,6 +179,8 @@ def _parsed() -> tuple[Settings, list[Problem]]:
         "MIDDLEWARE",
         "SECRET_KEYS",
         "METRICS_TOKEN",
+        "API_CLIENTS",
+        "API_MAX_BODY",
         "QUEUES",
         "PERIODIC",
     ]
@@ -172,6 +194,8 @@ def _parsed() -> tuple[Settings, list[Problem]]:
             middleware=_middleware(raw.get("MIDDLEWARE", ()), found),
             secret_keys=_secret_keys(raw.get("SECRET_KEYS", SECRET_KEYS), found),
             metrics_token=_metrics_token(raw.get("METRICS_TOKEN"), found),
+            api_clients=_api_clients(raw.get("API_CLIENTS", {}), found),
+            api_max_body=_api_max_body(raw.get("API_MAX_BODY", API_MAX_BODY), found),
             defaults=defaults,
             queues=_queues(raw.get("QUEUES", {}), defaults, found),
             periodic=_periodic(raw.get("PERIODIC", {}), found),
@@ -296,6 +320,44 @@ def _metrics_token(value: Any, found: list[Problem]) -> str | None:
         )
     )
     return None
+
+
+def _api_clients(raw: Any, found: list[Problem]) -> tuple[APIClient, ...]:
+    if not isinstance(raw, Mapping):
+        found.append(Problem("nobroker.E060", "NOBROKER['API_CLIENTS'] must be a dictionary."))
+        return ()
+    by_token: dict[str, APIClient] = {}
+    for name, options in raw.items():
+        try:
+            client = _api_client(name, options)
+            if client.token and by_token.setdefault(client.token, client) is not client:
+                raise QueueError(f"TOKEN must differ from that of {by_token[client.token].name}.")
+        except QueueError as error:
+            found.append(Problem("nobroker.E060", f"NOBROKER['API_CLIENTS'][{name!r}]: {error}"))
+    return tuple(by_token.values())
+
+
+def _api_client(name: Any, raw: Any) -> APIClient:
+    if not isinstance(name, str) or not CLIENT_NAME.match(name):
+        raise QueueError("A name must be 1 to 50 letters, digits, underscores, dots or hyphens.")
+    if not isinstance(raw, Mapping) or set(raw) != {"TOKEN", "QUEUES", "ALLOW"}:
+        raise QueueError("A client must be a dictionary with the keys TOKEN, QUEUES and ALLOW.")
+    token, queues, allow = raw["TOKEN"] or "", raw["QUEUES"], raw["ALLOW"]
+    if token and not (isinstance(token, str) and TOKEN.match(token)):
+        raise QueueError("TOKEN must be a string of visible ASCII characters, without spaces.")
+    if not isinstance(queues, list | tuple):
+        raise QueueError("QUEUES must be a list of queue names.")
+    if not isinstance(allow, list | tuple) or any(right not in API_RIGHTS for right in allow):
+        raise QueueError(f"ALLOW must be a list with any of: {', '.join(API_RIGHTS)}.")
+    return APIClient(name, token, tuple(map(checked_queue_name, queues)), tuple(allow))
+
+
+def _api_max_body(value: Any, found: list[Problem]) -> int:
+    try:
+        return whole_number(value, "NOBROKER['API_MAX_BODY']", least=1)
+    except QueueError as error:
+        found.append(Problem("nobroker.E061", str(error)))
+        return API_MAX_BODY
 
 
 def _reset(*, setting: str, **kwargs: Any) -> None:

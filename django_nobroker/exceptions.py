@@ -36,6 +36,10 @@ class JobExpired(NobrokerError):
     """Recorded on a job that was cancelled because it had not started by its `expires`."""
 
 
+class RemoteError(NobrokerError):
+    """A failure that another program reported, over HTTP or in a ukue file."""
+
+
 class Standstill(NobrokerError):
     """A part of the worker made no progress for minutes, so the worker ended."""
 

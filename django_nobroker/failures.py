@@ -40,6 +40,11 @@ class Failure:
             traceback=clean(_traceback_of(error), MAX_TRACEBACK),
         )
 
+    @classmethod
+    def remote(cls, message: str) -> Failure:
+        """Return the failure that another program reported, without a prefix to its message."""
+        return cls("django_nobroker.exceptions.RemoteError", clean(message, MAX_MESSAGE))
+
 
 def clean(text: str, limit: int) -> str:
     """Return `text` without NUL and lone surrogates, cut in its middle to `limit` characters."""

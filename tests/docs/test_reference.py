@@ -107,6 +107,8 @@ class SignatureTests(SimpleTestCase):
 
 PROJECT = {
     "METRICS_TOKEN",
+    "API_CLIENTS",
+    "API_MAX_BODY",
     "DATABASE",
     "COMMIT_DATABASE",
     "ENVIRONMENT",
