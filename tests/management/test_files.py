@@ -1,12 +1,23 @@
 """Files of payloads, as people and spreadsheets save them."""
 
+import csv
 import io
 import json
+import tracemalloc
+from unittest import mock, skipUnless
 
-from django.test import SimpleTestCase
+from django.core.management import CommandError, call_command
+from django.test import SimpleTestCase, TestCase, override_settings, tag
+from hypothesis import given, settings
+from hypothesis import strategies as st
 
 from django_nobroker.exceptions import NobrokerError
 from django_nobroker.management.files import Source
+from django_nobroker.management.files.sheet import NO_SEPARATOR
+from django_nobroker.management.files.text import copy
+from django_nobroker.models import Job
+from django_nobroker.payloads import MAX_BYTES
+from django_nobroker.tasks import SUPPORTED
 
 CLEAN = "id,city,price\n1,Köln,12.5\n2,Bonn,3\n"
 JOBS = [{"id": 1, "city": "Köln", "price": 12.5}, {"id": 2, "city": "Bonn", "price": 3}]
@@ -143,3 +154,189 @@ class JsonLinesTests(SimpleTestCase):
     def test_a_list_of_jobs_on_one_line_is_no_job(self):
         with self.assertRaisesMessage(NobrokerError, "jq"):
             read('[{"a": 1}, {"a": 2}]\n')
+
+
+@tag("any-database")
+class AmbiguityTests(SimpleTestCase):
+    def assert_refused(self, content, line, option):
+        with self.assertRaisesRegex(NobrokerError, f"^Line {line}\\b.*{option}"):
+            read(content, is_csv=True)
+
+    def test_missing_header(self):
+        for rows in (
+            ["ann@example.org", "bob@example.org"],
+            ["ann@example.org"],
+            ["Ann,Bonn", "Bob,Köln"],
+            ["ann,vip", "bob,vip"],
+            ["Ann,n/a", "Bob,x5"],
+            ["user1", "user2"],
+            ["cat.jpg", "dog.png"],
+            ["https://a.example/", "https://b.example/"],
+            ["Ann,2026-01-05", "Bob,2026-02-07"],
+        ):
+            with self.subTest(rows):
+                self.assert_refused("\n".join(rows), 1, "--columns")
+                jobs = read("\n".join(rows), columns=["a", "b"][: rows[0].count(",") + 1])
+                self.assertEqual([",".join(job.values()) for job in jobs], rows)
+
+    def test_headers_that_are_recognized(self):
+        for header, row in {
+            "Name,City": "Ann,Bonn",
+            "Kunde,Betrag": "Ann,5",
+            "fruit,colour": "apple,red",
+            "OBST,FARBE": "Apfel,Rot",
+            "Q1,Q2": "5,6",
+            "name,2026-01": "Ann,5",
+            "客户,邮箱": "安,an@example.org",
+        }.items():
+            with self.subTest(header):
+                [job] = read(f"{header}\n{row}\n")
+                self.assertEqual(",".join(job), header)
+
+    def test_header_is_one_column_short(self):
+        for header in ("name,city", "name", "name,,"):
+            with self.subTest(header):
+                content = f"{header}\nAnn,Bonn,vip\nBob,Köln,new\n"
+                self.assert_refused(content, 1, "--columns")
+                jobs = read(content, header=1, columns=["name", "city", "tier"])
+                self.assertEqual([job["tier"] for job in jobs], ["vip", "new"])
+
+    def test_single_column_with_commas(self):
+        names = ["Ann Lee", "Ray, Bob", "Doe, Cy"]
+        content = "\n".join(["name", *names])
+        self.assert_refused(content, 1, "--separator none")
+        self.assertEqual(read(content, separator=NO_SEPARATOR), [{"name": one} for one in names])
+
+    def test_two_possible_separators(self):
+        content = "name;price, EUR\nAnn;1,5\n"
+        self.assert_refused(content, 1, "--separator")
+        self.assertEqual(read(content, separator=";"), [{"name": "Ann", "price, EUR": 1.5}])
+
+    def test_concatenated_files(self):
+        self.assert_refused(CLEAN + CLEAN, 4, "--header 1")
+
+    def test_numbers_that_may_be_something_else(self):
+        for name, value, other, decimal, number in (
+            ("orders", "12,15", "7", ",", 12.15),
+            ("orders", "101,102", "7", ".", 101102),
+            ("python", "3.10", "3.9", ".", 3.1),
+            ("version", "1.10", "2.11", ".", 1.1),
+            ("host", "192.168.100.200", "", ",", 192168100200),
+        ):
+            with self.subTest(value):
+                content = f'id,{name}\n1,"{value}"\n2,{other}\n'
+                self.assert_refused(content, 2, f"--decimal '{decimal}'.*--text-column")
+                self.assertEqual(read(content, text_columns=[name])[0], {"id": 1, name: value})
+                self.assertEqual(read(content, decimal=decimal)[0][name], number)
+
+    def test_changed_spelling_is_reported(self):
+        [note] = Source(io.BytesIO(b"id,price\n1,12.50\n2,3.5\n")).notes
+        self.assertIn("12.50 on line 2 becomes 12.5", note)
+
+    def test_values_are_preserved(self):
+        self.assertEqual(
+            read('\ufeffname,n\n" a ",9.000000000000001\n', encoding="utf-8"),
+            [{"name": " a ", "n": "9.000000000000001"}],
+        )
+
+    def test_spreadsheet(self):
+        with self.assertRaisesMessage(NobrokerError, "save as CSV"):
+            read(b"PK\x03\x04\x14\x00\xff", encoding="cp1252")
+
+    def test_oversized_input_is_refused_in_bounded_memory(self):
+        for start, unit in ((b"1\n", b"x" * 1000), (b"a,b\n", b'"' + b"x" * 996 + b'\n",')):
+            content = start + unit * 100_000
+            tracemalloc.start()
+            try:
+                with self.assertRaisesMessage(NobrokerError, "Line 2 exceeds the payload limit"):
+                    read(content)
+                self.assertLess(tracemalloc.get_traced_memory()[1], 8 * MAX_BYTES)
+            finally:
+                tracemalloc.stop()
+
+    def test_endless_stream(self):
+        with self.assertRaisesMessage(NobrokerError, "Line 1 exceeds"):
+            copy(mock.Mock(read=bytes), mock.Mock(write=len))
+
+
+NAMES = st.sampled_from(["id", "name", "E-Mail", "Größe", "unit price", "a;b", "price, EUR", "x"])
+VALUES = st.one_of(
+    st.sampled_from(["", "Ann", "Ray, Bob", "a@example.org", "12,15", "1.10", "007", "2026-01-05"]),
+    st.integers(-5, 5000).map(str),
+    st.text("abÖ1 ,;|\t\"'\n", max_size=8).map(str.strip),
+)
+TABLES = st.lists(NAMES, min_size=1, max_size=4, unique=True).flatmap(
+    lambda names: st.lists(
+        st.fixed_dictionaries(dict.fromkeys(names, VALUES)).filter(lambda row: any(row.values())),
+        min_size=1,
+        max_size=5,
+    )
+)
+DIALECTS = st.fixed_dictionaries(
+    {
+        "delimiter": st.sampled_from(",;\t|"),
+        "lineterminator": st.sampled_from(["\n", "\r\n"]),
+        "quoting": st.sampled_from([csv.QUOTE_MINIMAL, csv.QUOTE_ALL]),
+    }
+)
+
+
+@tag("any-database")
+class PropertyTests(SimpleTestCase):
+    @settings(derandomize=True, deadline=None, database=None, max_examples=300)
+    @given(TABLES, DIALECTS, st.sampled_from(["utf-8", "utf-8-sig", "utf-16"]))
+    def test_table_is_read_correctly_or_refused_with_an_option(self, rows, dialect, encoding):
+        names = list(rows[0])
+        text = io.StringIO(newline="")
+        writer = csv.DictWriter(text, names, **dialect)
+        writer.writeheader()
+        writer.writerows(rows)
+        content = text.getvalue().encode(encoding)
+        self.assertEqual(
+            read(content, separator=dialect["delimiter"], header=1, is_text=True), rows
+        )
+        if names in (["a;b"], ["price, EUR"]):
+            # Unquoted, this can be byte for byte a file with two columns.
+            return
+        try:
+            jobs = read(content, is_csv=True, is_text=True)
+        except NobrokerError as error:
+            self.assertRegex(str(error), r"^Line \d+.* --\w+")
+        else:
+            self.assertEqual(jobs, rows)
+
+
+class CommandTests(TestCase):
+    def enqueue(self, *args, stdin=""):
+        out, err = io.StringIO(), io.StringIO()
+        with mock.patch("sys.stdin", io.TextIOWrapper(io.BytesIO(stdin.encode()))):
+            call_command("nobroker", "enqueue", *args, stdout=out, stderr=err)
+        return out.getvalue(), err.getvalue()
+
+    def test_dry_run(self):
+        rows = "".join(f"{number}\thunter2\n" for number in range(7))
+        args = ("-", "--dry-run", "--separator", "tab", "--columns", "id,password")
+        text, _ = self.enqueue(*args, stdin=rows)
+        self.assertIn("Would enqueue 7 jobs", text)
+        self.assertNotIn("hunter2", text)
+        found = json.loads(self.enqueue(*args, "--json", stdin=rows)[0])
+        self.assertEqual(found["columns"], {"id": "number", "password": "text"})
+        self.assertEqual([row["id"] for row in found["first"]], [0, 1, 2, 3, 4])
+        self.assertIn("Would enqueue 1 job", self.enqueue("5", "--dry-run", "--job-id", "k")[0])
+        self.assertFalse(Job.objects.exists())
+
+    def test_dry_run_validates_options(self):
+        with self.assertRaisesMessage(CommandError, "priority"):
+            self.enqueue("5", "--dry-run", "--priority", "101")
+
+    @skipUnless(SUPPORTED, "needs the tasks framework")
+    def test_dry_run_validates_every_call(self):
+        args = ("-", "--dry-run", "--task", "tests.task_samples.add")
+        with self.assertRaisesMessage(CommandError, "Line 9"):
+            self.enqueue(*args, stdin="[1]\n" * 8 + "[]\n")
+
+    @override_settings(NOBROKER={"QUEUES": {"email": {}}})
+    def test_mistyped_queue_warns_every_time(self):
+        self.assertEqual(self.enqueue("1", "-q", "email")[1], "")
+        for _ in range(2):
+            self.assertIn("Queue emial is not in the settings", self.enqueue("1", "-q", "emial")[1])

@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
-import shutil
+import json
 import sys
 import tempfile
-from argparse import ArgumentParser
-from collections.abc import Callable, Iterator, Sequence
+from argparse import ArgumentParser, ArgumentTypeError
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from datetime import timedelta
+from functools import partial
 from itertools import islice
 from pathlib import Path
 from typing import Any, BinaryIO
@@ -15,6 +16,7 @@ from typing import Any, BinaryIO
 from django.core.management.base import CommandError
 from django.db import transaction
 from django.utils import timezone
+from django.utils.text import Truncator
 
 from django_nobroker import Queue, payloads, tasks
 from django_nobroker.arguments import seconds_of
@@ -23,11 +25,19 @@ from django_nobroker.lines import in_a_line
 from django_nobroker.management.base import Verb, counted
 from django_nobroker.management.database import BAD_USAGE
 from django_nobroker.management.files import Source
+from django_nobroker.management.files.sheet import NO_SEPARATOR
+from django_nobroker.management.files.text import copy
 from django_nobroker.models import Job
+from django_nobroker.models.keys import checked_key
+from django_nobroker.reports import stats
+from django_nobroker.reports.texts import JobTexts
+from django_nobroker.tasks import calls, typed
 from django_nobroker.tasks.signatures import check_arguments
 
 # Jobs that are in memory at a time.
 BATCH = 500
+# Payloads that --dry-run shows.
+PREVIEW = 5
 CSV = {".csv": True, ".tsv": True, ".jsonl": False, ".ndjson": False, ".json": False}
 # A task's args and kwargs.
 Arguments = tuple[list[Any], dict[str, Any]]
@@ -38,63 +48,49 @@ Write = Callable[[Sequence[Any]], Sequence[Written]]
 
 
 class Command(Verb):
-    """Read, check all of it, write."""
+    """Validate all input, then write the jobs in one transaction."""
 
     help = (
-        "Enqueues a job, or one for each line of a file. A file is JSON Lines, or CSV with a "
-        "header, and all of its jobs are written or none."
+        "Enqueues one job, or one for each row of a JSON Lines or CSV file. If any row is "
+        "invalid, nothing is enqueued."
     )
     done = "Nothing was enqueued."
 
     def add_options(self, parser: ArgumentParser) -> None:
         add = parser.add_argument
+        add("payload", nargs="?", help="The payload as JSON, or - to read a file from stdin.")
+        add("-q", "--queue", help="The queue. Default: the task's queue, or 'default'.")
+        add("--priority", type=int, help="From -100 to 100. Higher runs first. Default: 0.")
+        add("--delay", type=float, default=0.0, metavar="SECONDS", help="Wait before running.")
+        add("--job-id", help="A unique key. Nothing is enqueued if the queue already has it.")
+        add("--task", metavar="PATH", help="Enqueue this task. Rows of a file are its arguments.")
+        add("--args", dest="task_args", metavar="JSON", help="The task's positional arguments.")
+        add("--kwargs", dest="task_kwargs", metavar="JSON", help="The task's keyword arguments.")
+        add("--dry-run", action="store_true", help="Validate and preview, but enqueue nothing.")
+        self._add_file_options(parser.add_argument_group("files").add_argument)
+
+    def _add_file_options(self, add: Callable[..., Any]) -> None:
+        add("--file", help="Enqueue a job for each row of this file.")
+        add("--encoding", help="The file's encoding. UTF-8 and UTF-16 are detected.")
         add(
-            "payload",
-            nargs="?",
-            help="The payload as JSON, or - for a job for each line of standard input.",
+            "--separator",
+            type=separator,
+            help="The CSV column separator: a character, 'tab', or 'none' for a single column.",
         )
-        add("--file", help="Enqueue a job for each line or row of this file.")
-        add("-q", "--queue", help="Default: the queue of the task, or 'default'.")
-        add("--priority", type=int, help="From -100 to 100; higher ones run first. Default: 0.")
+        add("--header", type=int, metavar="LINE", help="The line that has the CSV column names.")
         add(
-            "--delay",
-            type=float,
-            default=0.0,
-            metavar="SECONDS",
-            help="Run it after this time. Default: as soon as a worker is free.",
+            "--columns",
+            type=lambda names: names.split(","),
+            metavar="NAME,...",
+            help="Column names for a CSV file without a header. With --header, they replace it.",
         )
+        add("--decimal", choices=(".", ","), metavar="SIGN", help="The decimal separator: . or ,")
+        add("--text", action="store_true", help="Keep all CSV values as text.")
         add(
-            "--job-id",
-            help="A key of your own. If the queue has a job with it, nothing is enqueued.",
-        )
-        add(
-            "--task",
-            metavar="PATH",
-            help="Enqueue this task, such as shop.tasks.report. Lines of a file are its arguments.",
-        )
-        add(
-            "--args",
-            dest="task_args",
-            metavar="JSON",
-            help="The positional arguments of the task, as a list.",
-        )
-        add(
-            "--kwargs",
-            dest="task_kwargs",
-            metavar="JSON",
-            help="The keyword arguments of the task, as an object.",
-        )
-        add("--encoding", help="The encoding of the file. Default: found out, else UTF-8.")
-        add(
-            "--decimal",
-            choices=(".", ","),
-            metavar="SIGN",
-            help="The decimal separator of the CSV file: '.' or ','. Default: found out.",
-        )
-        add(
-            "--text",
-            action="store_true",
-            help="Enqueue the numbers of a CSV file as texts. Default: as numbers.",
+            "--text-column",
+            action="append",
+            metavar="NAME",
+            help="Keep this CSV column as text. Can be repeated.",
         )
 
     def run(self, alias: str, options: dict[str, Any]) -> None:
@@ -104,19 +100,51 @@ class Command(Verb):
             alias, write = self._task(alias, options)
         else:
             write = self._queue(alias, options)
+        if options["job_id"] is not None:
+            checked_key(options["job_id"], "job_id")
+        # Validates the options and writes nothing.
+        write([])
+        if options["queue"] not in (None, "default"):
+            self._warn_if_unknown(alias, options["queue"])
         if is_many:
             self._enqueue_file(alias, options, write)
-            return
-        [(pk, queue, created)] = write([self._payload(options)])
-        name = "a job" if pk is None else f"job {pk}"
-        self.say(
-            f"Enqueued {name} in queue {queue}."
-            if created
-            else f"Nothing was enqueued: {name} in queue {queue} has this key.",
-            id=pk,
-            queue=queue,
-            created=created,
-        )
+        elif options["dry_run"]:
+            self._preview([self._payload(options)], {})
+        else:
+            [(pk, queue, created)] = write([self._payload(options)])
+            job = f"a job in queue {queue}" if pk is None else f"job {pk} in queue {queue}"
+            text = f"Enqueued {job}." if created else f"Nothing was enqueued: {job} has this key."
+            self.say(text, id=pk, queue=queue, created=created)
+
+    def _warn_if_unknown(self, alias: str, queue: str) -> None:
+        if not any(
+            queue in names for names in [stats.configured_queues(), *stats.served_now(alias)]
+        ):
+            self.warn(
+                f"Queue {queue} is not in the settings, and no running worker names it. Check the "
+                "spelling."
+            )
+
+    def _preview(self, values: Iterable[Any], columns: dict[str, str]) -> None:
+        """Read all values, then print the columns, the first payloads and the count."""
+        values = iter(values)
+        first = [self._masked(value) for value in islice(values, PREVIEW)]
+        count = len(first) + sum(1 for _ in values)
+        if not self.options["json"]:
+            if columns:
+                rows = [{"column": name, "type": kind} for name, kind in columns.items()]
+                self.print_table(("column", "type"), rows, "")
+                self.stdout.write("")
+            for value in first:
+                line = in_a_line(json.dumps(value, ensure_ascii=False))
+                self.stdout.write(Truncator(line).chars(500))
+        text = f"Would enqueue {counted(count)}. Nothing was written."
+        self.say(text, enqueued=0, count=count, columns=columns, first=first)
+
+    def _masked(self, value: Any) -> Any:
+        task = self.options["task"] or ""
+        text = calls.encoded(value[0], value[1], None).text if task else payloads.encode(value)
+        return JobTexts(Job(task=task, payload_text=text)).payload_value
 
     def _check(self, options: dict[str, Any], *, is_many: bool) -> None:
         """Refuse options that do not go together."""
@@ -130,7 +158,7 @@ class Command(Verb):
         elif not options["task"] and not is_many and options["payload"] is None:
             problem = "Give a payload, such as '{\"id\": 5}', or --file or --task."
         elif is_many and options["job_id"] is not None:
-            problem = "--job-id is the key of one job: it cannot be that of a whole file."
+            problem = "--job-id identifies one job, so it cannot be used with a file."
         else:
             return
         raise CommandError(problem, returncode=BAD_USAGE)
@@ -138,13 +166,13 @@ class Command(Verb):
     def _payload(self, options: dict[str, Any]) -> Any:
         """Return the payload, or the arguments of the task."""
         if not options["task"]:
-            hint = "" if options["payload"][:1] in '{["' else " A text needs quotes: '\"text\"'."
+            hint = "" if options["payload"][:1] in '{["' else " A string needs quotes: '\"text\"'."
             return decoded(options["payload"], "The payload", hint)
         args = decoded(options["task_args"] or "[]", "--args")
         kwargs = decoded(options["task_kwargs"] or "{}", "--kwargs")
         if not isinstance(args, list) or not isinstance(kwargs, dict):
             raise QueueError("--args takes a list, '[1, 2]', and --kwargs an object, '{\"a\": 1}'.")
-        return args, kwargs
+        return checked_call(tasks.find(options["task"]), (args, kwargs))
 
     # Writers
 
@@ -153,10 +181,10 @@ class Command(Verb):
         terms = {"priority": options["priority"] or 0, "delay": options["delay"]}
 
         def write(values: Sequence[Any]) -> Sequence[Written]:
-            if options["job_id"] is None:
+            if options["job_id"] is None or not values:
                 jobs = queue.enqueue_many(values, **terms)
             else:
-                jobs = [queue.enqueue(values[0], job_id=options["job_id"], **terms)]
+                jobs = [queue.enqueue(one, job_id=options["job_id"], **terms) for one in values]
             return [(job.id, job.queue, job.created) for job in jobs]
 
         return write
@@ -164,23 +192,21 @@ class Command(Verb):
     def _task(self, alias: str, options: dict[str, Any]) -> tuple[str, Write]:
         """Return the task's database alias, and a function that enqueues it."""
         if not tasks.SUPPORTED:
-            raise CommandError("Tasks need Django 6.0 or newer.", returncode=BAD_USAGE)
+            raise CommandError(tasks.INSTALL_BACKPORT, returncode=BAD_USAGE)
         from django_nobroker.backend import NobrokerBackend
-
-        from ...tasks.framework import InvalidTask
+        from django_nobroker.tasks.framework import InvalidTask
 
         task: Any = tasks.find(options["task"])
         backend = task.get_backend()
         if not isinstance(backend, NobrokerBackend):
             raise QueueError(
-                f"{task.module_path} is a task of {task.backend!r}, not of this queue."
+                f"{task.module_path} uses the backend {task.backend!r}, not django-nobroker."
             )
         if options["database"] and backend.database != alias:
             raise QueueError(
                 f"The jobs of {task.module_path} are in the database {backend.database!r}: leave "
                 "out --database."
             )
-        alias = backend.database
         chosen = {
             "queue_name": options["queue"],
             "priority": options["priority"],
@@ -190,34 +216,16 @@ class Command(Verb):
         if options["delay"]:
             delay = seconds_of(options["delay"], "delay")
             chosen["run_after"] = timezone.now() + timedelta(seconds=delay)
-        task = task.using(**chosen)
-        key = options["job_id"]
-
-        def write(calls: Sequence[Any]) -> Sequence[Written]:
-            same = (
-                Job.objects.using(alias).with_key(task.queue_name, key)
-                if key
-                else Job.objects.none()
-            )
-            before = {str(pk) for pk in same.values_list("pk", flat=True)}
-            try:
-                results = backend.enqueue_many(task, calls)
-            except (TypeError, InvalidTask) as error:
-                raise QueueError(str(error)) from None
-            return [(result.id, task.queue_name, result.id not in before) for result in results]
-
-        return alias, write
+        try:
+            return backend.database, partial(write_tasks, task.using(**chosen))
+        except InvalidTask as error:
+            raise QueueError(str(error)) from None
 
     def _calls(self, source: Source, path: str) -> Iterator[Arguments]:
         """Return the arguments on each line; raise QueueError for those that the task refuses."""
         task = tasks.find(path)
         for value in source:
-            args, kwargs = call_of(value)
-            try:
-                check_arguments(task, args, kwargs)
-            except TypeError as error:
-                raise QueueError(f"Line {source.line}: {error}") from None
-            yield args, kwargs
+            yield checked_call(task, call_of(value), f"Line {source.line}: ")
 
     # Files
 
@@ -229,10 +237,18 @@ class Command(Verb):
                 encoding=options["encoding"],
                 decimal=options["decimal"],
                 is_text=options["text"],
+                text_columns=options["text_column"] or (),
+                separator=options["separator"],
+                header=options["header"],
+                columns=options["columns"],
             )
             for note in source.notes:
                 self.warn(in_a_line(note))
             values = self._calls(source, options["task"]) if options["task"] else iter(source)
+            if options["dry_run"]:
+                columns = source.sheet.columns if source.sheet else []
+                self._preview(values, {one.name: one.type for one in columns if one.name})
+                return
             written = 0
             with self.progress(source.count) as tell, transaction.atomic(using=alias):
                 while batch := list(islice(values, BATCH)):
@@ -246,12 +262,43 @@ class Command(Verb):
         try:
             if path is not None and path != "-":
                 with open(path, "rb") as file:
-                    shutil.copyfileobj(file, kept)
+                    copy(file, kept)
             else:
-                shutil.copyfileobj(sys.stdin.buffer, kept)
+                copy(sys.stdin.buffer, kept)
         except OSError as error:
             raise QueueError(f"The file cannot be read: {error}.") from None
         return kept
+
+
+def write_tasks(task: Any, arguments: Sequence[Arguments]) -> Sequence[Written]:
+    """Enqueue a task once for each pair of args and kwargs."""
+    from django_nobroker.tasks.framework import InvalidTask
+
+    backend = task.get_backend()
+    same = Job.objects.using(backend.database).with_key(task.queue_name, task.job_id)
+    before = {str(pk) for pk in same.values_list("pk", flat=True)} if task.job_id else set()
+    try:
+        results = backend.enqueue_many(task, arguments)
+    except (TypeError, InvalidTask) as error:
+        raise QueueError(str(error)) from None
+    return [(result.id, task.queue_name, result.id not in before) for result in results]
+
+
+def checked_call(task: Any, arguments: Arguments, prefix: str = "") -> Arguments:
+    """Return the arguments; raise QueueError if the task does not accept them."""
+    try:
+        check_arguments(task, *typed.dump(task, *arguments))
+    except (TypeError, ValueError) as error:
+        raise QueueError(f"{prefix}{error}") from None
+    return arguments
+
+
+def separator(value: str) -> str:
+    """Parse --separator."""
+    character = {"tab": "\t", r"\t": "\t", "none": NO_SEPARATOR}.get(value, value)
+    if len(character) != 1 or character in '"\r\n':
+        raise ArgumentTypeError("must be one character, 'tab' or 'none'")
+    return character
 
 
 def decoded(text: str, name: str, hint: str = "") -> Any:

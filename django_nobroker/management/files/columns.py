@@ -1,0 +1,176 @@
+"""Decides whether a CSV column holds numbers, and in which format.
+
+A column is numeric only if all its values are. Values that could also be lists, versions or
+addresses are refused, and any other conversion that changes how a value reads is reported.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Sequence
+from dataclasses import dataclass, field
+from decimal import Decimal
+from itertools import pairwise
+from typing import Any, NamedTuple
+
+from django_nobroker.exceptions import QueueError
+
+# Longer values are identifiers, such as account or tracking numbers, and stay strings.
+MAX_LENGTH = 17
+# So do integers with a leading zero.
+WHOLE = r"-?(?:0|[1-9]\d*)"
+GROUPED = r"-?[1-9]\d{{0,2}}(?:{0}\d{{3}})+"
+# Only the exponent form of spreadsheets (1E+05); 1E5 stays a string.
+POWER = r"(?:E[+-]\d\d)?"
+# By decimal separator.
+NUMBERS = {
+    ".": re.compile(rf"(?:{WHOLE}|{GROUPED.format(',')})(?:\.\d+)?{POWER}\Z", re.ASCII),
+    ",": re.compile(rf"(?:{WHOLE}|{GROUPED.format('[.]')})(?:,\d+)?{POWER}\Z", re.ASCII),
+}
+LIST = re.compile(r"[1-9]\d*(,[1-9]\d*)+")
+DOTTED = re.compile(r"\d+(\.\d+){2,}")
+VERSION = re.compile(r"(\d{1,4})\.(\d|[1-9]\d?0)")
+VERSION_NAME = re.compile(r"version|release|(\b|_)ver\b", re.IGNORECASE)
+
+
+class Cell(NamedTuple):
+    """A value and its line, for messages."""
+
+    line: int
+    text: str
+
+
+@dataclass(slots=True)
+class Column:
+    """A CSV column, and what its values have shown so far."""
+
+    name: str
+    # The decimal separators with which every value is a number. Empty for a text column.
+    decimals: set[str] = field(default_factory=lambda: {*NUMBERS})
+    numbers: int = 0
+    others: int = 0
+    # The first value of each kind.
+    non_number: Cell | None = None
+    non_integer: Cell | None = None
+    list_like: Cell | None = None
+    dotted: Cell | None = None
+    # By decimal separator, the first value that reads differently as a number.
+    respelled: dict[str, Cell] = field(default_factory=dict)
+    # Whether a value such as 0,5 or 1,234.5 shows that the commas do not separate a list.
+    has_numeric_comma: bool = False
+    # By major version: values like 1.10, and whether there is one like 1.9.
+    padded: dict[str, Cell] = field(default_factory=dict)
+    unpadded: set[str] = field(default_factory=set)
+
+    @property
+    def is_empty(self) -> bool:
+        """Whether no row has a value."""
+        return not (self.numbers or self.others)
+
+    @property
+    def type(self) -> str:
+        """The type of its values in the payloads: "number" or "text"."""
+        return "number" if self.decimals and not self.is_empty else "text"
+
+    def add(self, cell: Cell) -> None:
+        """Take a non-empty value into account."""
+        readings = {decimal: _parse(cell.text, decimal) for decimal in NUMBERS}
+        possible = {decimal for decimal, number in readings.items() if number is not None}
+        self.decimals &= possible
+        if possible or cell.text.isdecimal():
+            self.numbers += 1
+        else:
+            self.others += 1
+            self.non_number = self.non_number or Cell(cell.line, cell.text[:80])
+        for decimal in self.decimals:
+            if str(readings[decimal]) != cell.text:
+                self.respelled.setdefault(decimal, cell)
+        if self.decimals and not cell.text.removeprefix("-").isdecimal():
+            self._add_non_integer(cell)
+
+    def _add_non_integer(self, cell: Cell) -> None:
+        self.non_integer = self.non_integer or cell
+        if LIST.fullmatch(cell.text):
+            # IDs in a list have similar lengths, unlike the parts of 12,5 or 1,234.
+            lengths = map(len, cell.text.split(","))
+            if all(0 <= second - first <= 1 for first, second in pairwise(lengths)):
+                self.list_like = self.list_like or cell
+        elif "," in cell.text:
+            self.has_numeric_comma = True
+        elif DOTTED.fullmatch(cell.text):
+            self.dotted = self.dotted or cell
+        elif match := VERSION.fullmatch(cell.text):
+            if len(match[2]) == 1:
+                self.unpadded.add(match[1])
+            else:
+                self.padded.setdefault(match[1], cell)
+
+    def refuse_ambiguity(self, separator: str) -> None:
+        """Raise QueueError if the values have a second plausible reading."""
+        if len(self.decimals) > 1 and self.non_integer:
+            raise self._ambiguous(self.non_integer, "may have a thousands or a decimal separator")
+        # Spreadsheets separate cells with semicolons where the comma is the decimal separator.
+        is_local = separator == ";" and self.decimals == {","}
+        if not self.has_numeric_comma:
+            if self.list_like and not is_local:
+                raise self._ambiguous(self.list_like, "may be a number or a list")
+            if self.dotted and (not is_local or self.dotted.text.count(".") == 3):
+                raise self._ambiguous(self.dotted, "may be a number, a version or an address")
+        for major, cell in self.padded.items():
+            if major in self.unpadded or VERSION_NAME.search(self.name):
+                raise self._ambiguous(cell, "may be a number or a version")
+
+    def _ambiguous(self, cell: Cell, reason: str) -> QueueError:
+        options = " or ".join(f"--decimal '{decimal}'" for decimal in sorted(self.decimals))
+        return QueueError(
+            f"Line {cell.line}, column {self.name!r:.80}: {cell.text} {reason}. Pass {options} "
+            f"for numbers, or --text-column {self.name!r:.80} to keep the text."
+        )
+
+    def note(self) -> str | None:
+        """Return a warning if the column's type may be unexpected."""
+        if self.non_number and self.numbers > self.others:
+            line, text = self.non_number
+            return f"Column {self.name!r:.80} is read as text, because line {line} has {text!r}."
+        for decimal in self.decimals & self.respelled.keys():
+            line, text = self.respelled[decimal]
+            return (
+                f"Column {self.name!r:.80} is read as numbers: {text} on line {line} becomes "
+                f"{self.value(text)}. Pass --text-column {self.name!r:.80} to keep the text."
+            )
+        return None
+
+    def value(self, text: str) -> Any:
+        """Convert a cell to a string, or in a numeric column to a number or None."""
+        if self.type == "text":
+            return text
+        [decimal] = self.decimals
+        return _parse(text.strip(), decimal)
+
+
+def choose_formats(columns: Sequence[Column], separator: str, decimal: str | None) -> None:
+    """Give each numeric column one decimal separator: `decimal`, its own, or the file's."""
+    numeric = [column for column in columns if column.type == "number"]
+    evident = {one for column in numeric if len(column.decimals) == 1 for one in column.decimals}
+    if separator == "," and not evident:
+        evident = {"."}
+    for column in numeric:
+        if decimal:
+            column.decimals &= {decimal}
+        elif column.non_integer is None:
+            column.decimals = {"."}
+        else:
+            if len(evident) == 1:
+                column.decimals &= evident
+            column.refuse_ambiguity(separator)
+
+
+def _parse(text: str, decimal: str) -> int | float | None:
+    """Return the number, or None if the text is not one or a float would lose digits."""
+    if len(text) > MAX_LENGTH or not NUMBERS[decimal].match(text):
+        return None
+    plain = text.replace("," if decimal == "." else ".", "").replace(decimal, ".")
+    if plain.removeprefix("-").isdecimal():
+        return int(plain)
+    number = float(plain)
+    return number if Decimal(repr(number)) == Decimal(plain) else None

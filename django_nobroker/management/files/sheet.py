@@ -1,0 +1,251 @@
+"""Finds the separator and the header of a CSV file, and turns each row into a dictionary.
+
+Every non-empty row is the header, a payload, or a title that is reported as skipped.
+"""
+
+from __future__ import annotations
+
+import csv
+import io
+import re
+from collections import Counter
+from collections.abc import Iterator, Sequence
+from contextlib import suppress
+from dataclasses import dataclass
+from itertools import dropwhile, islice
+from typing import Any, NamedTuple
+
+from django_nobroker.exceptions import QueueError
+from django_nobroker.payloads import MAX_BYTES
+
+from .columns import Cell, Column, choose_formats
+from .headers import Verdict, is_typed, judge
+from .text import Text, too_long
+
+SEPARATORS = ",;\t|"
+# For a file with one column: a lone surrogate never occurs in decoded text.
+NO_SEPARATOR = "\ud800"
+# Excel's way to declare the separator, on the first line.
+DECLARATION = re.compile(r'"?sep=([^"\r\n])"?[,;\s]*', re.IGNORECASE)
+# The layout is detected from the first N rows, and the first N characters of their cells.
+SAMPLE = 100
+# The same limit as Excel's.
+MAX_COLUMNS = 16_384
+
+
+@dataclass(frozen=True, slots=True)
+class CsvOptions:
+    """The command-line options that override detection."""
+
+    separator: str | None = None
+    # The line of the header. Without it, `columns` means that there is no header.
+    header: int | None = None
+    columns: Sequence[str] | None = None
+    decimal: str | None = None
+    # Parse no numbers at all, or none in these columns.
+    is_text: bool = False
+    text_columns: Sequence[str] = ()
+
+    @property
+    def has_layout(self) -> bool:
+        """Whether the options imply that the file is CSV."""
+        return (self.separator, self.header, self.columns) != (None, None, None)
+
+
+class Row(NamedTuple):
+    """A non-empty row, and the line on which it starts."""
+
+    line: int
+    cells: list[str]
+
+    @property
+    def filled(self) -> list[str]:
+        """The cells that have a value."""
+        return [cell for cell in self.cells if cell]
+
+    def __str__(self) -> str:
+        return f"{', '.join(map(repr, self.filled)):.120}"
+
+
+class Sheet:
+    """A CSV file. The constructor reads all of it to find the type of each column."""
+
+    def __init__(self, text: Text, options: CsvOptions) -> None:
+        self._text, self._options = text, options
+        self.notes: list[str] = []
+        self._separator = options.separator or self._detect_separator()
+        self._header = self._read_header()
+        names = [name.strip() for name in options.columns or self._header.cells]
+        for name, count in Counter(filter(None, names)).items():
+            if count > 1:
+                raise self._bad_names(f"{count} columns are named {name!r:.80}")
+        for name in options.text_columns:
+            if name not in names:
+                raise QueueError(f"--text-column: {name!r:.80} is not one of {Row(0, names)}.")
+        self.columns = [Column(name) for name in names]
+        self._detect_types()
+
+    def payloads(self) -> Iterator[tuple[int, dict[str, Any]]]:
+        """Yield the line and the payload of each row below the header."""
+        for line, cells in self._body():
+            pairs = zip(self.columns, cells, strict=True)
+            yield line, {column.name: column.value(cell) for column, cell in pairs if column.name}
+
+    def _detect_separator(self) -> str:
+        """Return the separator that splits the largest share of rows into equal widths."""
+        if declared := DECLARATION.fullmatch(next(iter(self._text), "")):
+            return declared[1]
+        samples = {separator: self._sample(separator) for separator in SEPARATORS}
+        shares = {separator: _usual_width(rows)[1] for separator, rows in samples.items()}
+        best, second, *_ = sorted(SEPARATORS, key=lambda separator: -shares[separator])
+        if shares[best] == shares[second] > 0:
+            raise QueueError(
+                f"Line {samples[best][0].line}: the columns may be separated by {best!r} or by "
+                f"{second!r}. Choose with --separator, or pass --separator none for one column."
+            )
+        return NO_SEPARATOR if samples[best] and not shares[best] else best
+
+    def _sample(self, separator: str) -> list[Row]:
+        first = self._options.header or 0
+        rows = dropwhile(lambda row: row.line < first, _rows(self._text, separator))
+        sample: list[Row] = []
+        # Quotes look malformed with the wrong separator. Real errors are raised by the full read.
+        with suppress(QueueError):
+            for line, cells in islice(rows, SAMPLE):
+                sample.append(Row(line, [cell.strip()[:SAMPLE] for cell in cells]))
+        return sample
+
+    def _read_header(self) -> Row:
+        line = self._options.header
+        if line is None and self._options.columns:
+            return Row(0, [])
+        if line is None:
+            line = self._detect_header()
+        for row in _rows(self._text, self._separator):
+            if row.line == line:
+                return row
+        raise QueueError(f"The file has no header on line {line}.")
+
+    def _detect_header(self) -> int:
+        # A malformed row would cut the sample short, so report it first.
+        for _ in islice(_rows(self._text, self._separator), SAMPLE):
+            pass
+        rows = self._sample(self._separator)
+        if not rows:
+            raise QueueError("The file has no header: it is empty.")
+        width = _usual_width(rows)[0]
+        full = [row for row in rows if len(row.cells) == width]
+        header = next((row for row in full if len(row.filled) > 1), full[0])
+        above = [row for row in rows if row.line < header.line]
+        below = [row for row in full if row.line > header.line and row.cells != header.cells]
+        verdict = judge(header.cells, [row.cells for row in below])
+        if above and not _is_title(above, header, below, verdict):
+            raise QueueError(
+                f"Line {above[0].line} ({above[0]}) has fewer values than line {header.line} "
+                f"({header}), so either may be the header. Pass --header {header.line} to skip a "
+                f"title, --header {above[0].line} with --columns to name all {width} columns, or "
+                "--separator none if there is only one column."
+            )
+        if verdict is Verdict.DATA:
+            raise QueueError(
+                f"Line {header.line} ({header}) may be data rather than a header. Pass --header "
+                f"{header.line} if it names the columns. Otherwise name them with --columns."
+            )
+        self.notes += [f"Skipped line {row.line}, above the header: {row}." for row in above]
+        if verdict is Verdict.PLAUSIBLE:
+            self.notes.append(f"Line {header.line} is read as the header: {header}.")
+        return header.line
+
+    def _detect_types(self) -> None:
+        for line, cells in self._body():
+            for column, cell in zip(self.columns, cells, strict=True):
+                if text := cell.strip():
+                    column.add(Cell(line, text))
+        for number, column in enumerate(self.columns, 1):
+            if not column.name and not column.is_empty:
+                raise self._bad_names(f"column {number} has values but no name")
+            if self._options.is_text or column.name in self._options.text_columns:
+                column.decimals, column.non_number = set(), None
+        choose_formats(self.columns, self._separator, self._options.decimal)
+        self.notes += [note for column in self.columns if (note := column.note())]
+
+    def _body(self) -> Iterator[Row]:
+        names = [column.name for column in self.columns]
+        for row in _rows(self._text, self._separator):
+            if row.line <= self._header.line:
+                continue
+            if len(row.cells) != len(names):
+                raise QueueError(
+                    f"Line {row.line} has {len(row.cells)} values instead of {len(names)}. Correct "
+                    "the line, or set the layout with --separator, --header or --columns."
+                )
+            if row.cells == names and self._options.header is None:
+                raise QueueError(
+                    f"Line {row.line} repeats the column names. Remove it, or pass --header "
+                    f"{self._header.line or row.line} to enqueue every row below that line."
+                )
+            yield row
+
+    def _bad_names(self, problem: str) -> QueueError:
+        if self._options.columns:
+            return QueueError(f"--columns: {problem}.")
+        line = self._header.line
+        return QueueError(
+            f"Line {line}: {problem}. Rename the columns with --header {line} and --columns."
+        )
+
+
+def _is_title(above: Sequence[Row], header: Row, below: Sequence[Row], verdict: Verdict) -> bool:
+    """Return whether the rows above a presumed header are clearly not part of the table."""
+    if not below:
+        return False
+    is_set_apart = header.line - above[-1].line > below[0].line - header.line
+    if verdict is not Verdict.HEADER:
+        return is_set_apart and all(len(row.filled) == 1 for row in above)
+    # Several plain words may be a header that lacks a column.
+    return is_set_apart or all(
+        len(row.filled) == 1 or any(map(is_typed, row.cells)) for row in above
+    )
+
+
+def _usual_width(rows: Sequence[Row]) -> tuple[int, float]:
+    """Return the most common width above 1, and the share of rows that have it."""
+    widths = Counter(len(row.cells) for row in rows if len(row.cells) > 1)
+    count, width = max(((count, width) for width, count in widths.items()), default=(0, 1))
+    # One more, so that a sample that was cut short does not win.
+    return width, count / (len(rows) + 1)
+
+
+def _rows(text: Text, separator: str) -> Iterator[Row]:
+    """Yield the non-empty rows. Spaces around a value are removed unless they are quoted."""
+    start, raw = 1, io.StringIO(newline="")
+
+    def lines() -> Iterator[str]:
+        for line in text:
+            # Quoted values can continue a row over any number of lines.
+            if raw.tell() > MAX_BYTES:
+                raise too_long(start)
+            raw.write(line)
+            yield line
+
+    csv.field_size_limit(MAX_BYTES)
+    reader = csv.reader(lines(), delimiter=separator, strict=True, skipinitialspace=True)
+    try:
+        for cells in reader:
+            if len(cells) > MAX_COLUMNS:
+                raise QueueError(f"Line {start} has more than {MAX_COLUMNS:,} columns.")
+            source = raw.getvalue()
+            if any(map(str.strip, cells)) and not (start == 1 and DECLARATION.fullmatch(source)):
+                yield Row(start, [_trimmed(cell, source) for cell in cells])
+            start, raw = reader.line_num + 1, io.StringIO(newline="")
+    except csv.Error as error:
+        reason = str(error).replace(f"'{NO_SEPARATOR}'", "end of line")
+        raise QueueError(
+            f"Line {start} is not valid CSV ({reason}). Check its quotes, or pass --separator."
+        ) from None
+
+
+def _trimmed(cell: str, source: str) -> str:
+    stripped = cell.strip()
+    is_quoted = stripped != cell and '"' + cell.replace('"', '""') + '"' in source
+    return cell if is_quoted else stripped
