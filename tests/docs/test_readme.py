@@ -4,10 +4,12 @@ import json
 import sys
 
 from django.contrib.auth.models import User
+from django.core import mail
 from django.test import RequestFactory, SimpleTestCase, TestCase, tag
 
 from django_nobroker import Queue
 from django_nobroker.models import Job
+from django_nobroker.testing import run_due
 
 from .pages import page
 from .play import Play
@@ -25,8 +27,10 @@ class QuickstartTests(TestCase):
         sys.modules["mysite.views"].sign_up(request)
         bob = User.objects.get(username="bob")
         [job] = Queue("emails").list_jobs("ready")
-        self.assertEqual(json.loads(job.payload_text), {"user": bob.pk})
+        self.assertEqual(json.loads(job.payload_text), {"args": [bob.pk], "kwargs": {}})
         self.assertEqual(job.subject, f"auth.user:{bob.pk}")
+        run_due()
+        self.assertEqual([message.to for message in mail.outbox], [["bob@example.org"]])
 
     def test_a_request_that_fails_leaves_neither(self):
         before = User.objects.count(), Job.objects.count()
