@@ -14,7 +14,7 @@ from django.db.models import TextChoices
 from django.utils.translation import gettext_lazy as _
 
 from .. import sql
-from ..conf import QUEUE_NAME, current
+from ..arguments import QUEUE_NAME, current
 from ..models import Job, JobQuerySet, QueueControl, State, WorkerProcess
 
 

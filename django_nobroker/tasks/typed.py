@@ -40,7 +40,10 @@ if TYPE_CHECKING:
 
 Convert = Callable[[Any], Any]
 Arguments = tuple[list[Any], dict[str, Any]]
-VARIADIC = {inspect.Parameter.VAR_POSITIONAL: "*", inspect.Parameter.VAR_KEYWORD: "**"}
+VARIADIC: dict[int, str] = {
+    inspect.Parameter.VAR_POSITIONAL: "*",
+    inspect.Parameter.VAR_KEYWORD: "**",
+}
 # The annotations that are stored as a JSON array, and what the task receives for each.
 COLLECTIONS: dict[Any, Convert] = {
     list: list,
