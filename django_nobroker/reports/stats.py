@@ -14,7 +14,8 @@ from django.db.models import TextChoices
 from django.utils.translation import gettext_lazy as _
 
 from .. import sql
-from ..arguments import QUEUE_NAME, current
+from ..arguments import QUEUE_NAME
+from ..conf import current
 from ..models import Job, JobQuerySet, QueueControl, State, WorkerProcess
 
 
