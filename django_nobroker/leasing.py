@@ -21,6 +21,7 @@ from .clock import monotonic
 from .conf import QueueOptions
 from .failures import clean
 from .models import Job, QueueControl
+from .reporting import report_and_count
 from .sql import Lane
 from .transitions.settle import Verdict
 
@@ -119,7 +120,7 @@ class Leaser:
         self,
         alias: str,
         options: QueueOptions,
-        report: Callable[[Sequence[Verdict]], None] | None = None,
+        report: Callable[[Sequence[Verdict]], None] = report_and_count,
     ) -> None:
         """End the leases that were seen expired a visibility timeout ago, and mark new ones."""
         asked = monotonic()

@@ -5,6 +5,7 @@ from __future__ import annotations
 from datetime import timedelta
 
 from .arguments import seconds_of
+from .exceptions import Interrupted
 
 
 class Outcome(Exception):
@@ -43,3 +44,8 @@ class Retry(Outcome):
     ) -> None:
         self.delay = seconds_of(delay, "Retry(delay=...)")
         super().__init__(reason)
+
+
+def is_failure(error: BaseException) -> bool:
+    """Return whether an attempt that ends with this error has failed, and is not just put off."""
+    return not issubclass(type(error), Snooze | Interrupted)

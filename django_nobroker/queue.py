@@ -14,9 +14,9 @@ from typing import Any, Self
 
 from asgiref.sync import sync_to_async
 from django.core.exceptions import SynchronousOnlyOperation
-from django.db import connections, models
+from django.db import connections, models, transaction
 
-from . import conf, sql, transitions
+from . import compat, conf, sql, transitions
 from .arguments import Expires, seconds_of, whole_number
 from .backoff import BackoffPolicy, checked_backoff, wait_after
 from .exceptions import JobNotFound, QueueError
@@ -26,9 +26,10 @@ from .models import Job, JobQuerySet, State
 from .models.keys import checked_key
 from .payloads import encode
 from .policies import checked_attempts
+from .reporting import report_and_count
 from .reports import stats
 from .reports.stats import QueueStats
-from .transitions import CompactionResult, settle
+from .transitions import CompactionResult, moves, settle
 from .transitions.enqueue import Terms, on_commit, terms_of
 
 Seconds = float | timedelta
@@ -277,8 +278,17 @@ class Queue:
             seconds = wait_after(self.options.backoff, job.attempts)
         else:
             seconds = seconds_of(delay, "delay")
-        self._settle(settle.nacked(job, Failure.of(error), seconds))
-        return self.get(id=job.id)
+        verdict = settle.nacked(job, Failure.of(error), seconds)
+        self._settle(verdict)
+        row = self.get(id=job.id)
+        # A worker reports the jobs that its handlers settle.
+        if verdict.move is moves.BURY and not job.handler_name:
+            cause = error if isinstance(error, BaseException) else None
+            if compat.in_atomic_block(connections[self.alias]):
+                transaction.on_commit(lambda: report_and_count([verdict], cause), using=self.alias)
+            else:
+                report_and_count([verdict], cause)
+        return row
 
     def extend(self, job: Job, seconds: Seconds) -> Job:
         """Move the deadline of a leased job to `seconds` from now; return the job.

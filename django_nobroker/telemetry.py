@@ -1,21 +1,26 @@
-"""OpenTelemetry, where the project has set it up: a span for each enqueue and each attempt.
+"""Finds, silences and flushes Sentry and OpenTelemetry, and records enqueues as spans.
 
-The context of the first travels in the row of the job, so that both are in one trace.
+Neither is imported unless the project has done so. Attempts are recorded in `middleware`.
 """
 
 from __future__ import annotations
 
 import sys
-from collections.abc import Callable
-from contextlib import AbstractContextManager, nullcontext
+import threading
+import time
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, contextmanager, nullcontext, suppress
 from typing import TYPE_CHECKING, Any
 
 if TYPE_CHECKING:
     from .models import Job
 
+# Seconds for which an exit waits until events and spans are sent.
+FLUSH_WITHIN = 2.0
+
 
 def is_on() -> bool:
-    """Return whether the project has chosen where spans go."""
+    """Return whether the project has set an OpenTelemetry tracer provider."""
     # Packages import the API without being asked to. The SDK may be another vendor's.
     if "opentelemetry.trace" not in sys.modules:
         return False
@@ -24,16 +29,51 @@ def is_on() -> bool:
     return not isinstance(api.get_tracer_provider(), api.ProxyTracerProvider)
 
 
-def silence() -> AbstractContextManager[None]:
-    """Let no library record what is done inside.
+def sentry() -> Any:
+    """Return sentry_sdk if the project has initialized version 2 or later, else None."""
+    sdk = sys.modules.get("sentry_sdk")
+    return sdk if sdk and hasattr(sdk, "is_initialized") and sdk.is_initialized() else None
 
-    For the polls of a worker: outside of any span, each statement would be a trace of its own.
-    """
-    library = sys.modules.get("opentelemetry.instrumentation.utils")
-    silenced: AbstractContextManager[None] = getattr(
-        library, "suppress_instrumentation", nullcontext
-    )()
-    return silenced
+
+def streams_spans(sdk: Any) -> bool:
+    """Return whether Sentry sends single spans, not transactions. Version 3 always does."""
+    if not hasattr(sdk, "start_transaction"):
+        return True
+    is_enabled = getattr(sdk.tracing_utils, "has_span_streaming_enabled", None)
+    return bool(is_enabled and is_enabled(sdk.get_client().options))
+
+
+@contextmanager
+def silence() -> Iterator[None]:
+    """Record no spans in the block. Each statement of a worker's polling would be a trace."""
+    with ExitStack() as stack:
+        library = sys.modules.get("opentelemetry.instrumentation.utils")
+        stack.enter_context(getattr(library, "suppress_instrumentation", nullcontext)())
+        if (sdk := sentry()) and streams_spans(sdk):
+            # The children of an unsampled span are dropped, whatever traces_sampler says.
+            scope = stack.enter_context(sdk.new_scope())
+            with suppress(AttributeError, TypeError):
+                unsampled = getattr(sdk.traces, "NoOpSpan", None) or sdk.traces.NoOpStreamedSpan
+                stack.enter_context(unsampled(scope=scope))
+        yield
+
+
+def flush() -> None:
+    """Send pending events and spans. For exits that skip the SDKs' atexit handlers."""
+    calls = [sdk.flush] if (sdk := sentry()) else []
+    if is_on():
+        from opentelemetry.trace import get_tracer_provider
+
+        calls.append(getattr(get_tracer_provider(), "force_flush", None))
+    # On threads, because exporters retry for longer than any timeout that they are given.
+    threads = [threading.Thread(target=call, daemon=True) for call in calls]
+    until = time.monotonic() + FLUSH_WITHIN
+    # The process may have run out of threads.
+    with suppress(RuntimeError):
+        for thread in threads:
+            thread.start()
+        for thread in threads:
+            thread.join(max(0.0, until - time.monotonic()))
 
 
 def send(queue: str, write: Callable[[str | None], list[Job]]) -> list[Job]:

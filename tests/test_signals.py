@@ -10,7 +10,7 @@ from django.test import TestCase, TransactionTestCase
 from django_nobroker import Queue, Reject, Snooze, signals
 from django_nobroker.exceptions import LeaseLost
 from django_nobroker.models import Job
-from django_nobroker.worker.reporting import announcer
+from django_nobroker.worker import announcer
 from tests.rows import HOUR, expire, seen_expired
 from tests.work import DEADLINE, Quiet, states, work
 

@@ -4,6 +4,7 @@ from types import SimpleNamespace
 
 from django_nobroker import conf
 from django_nobroker.models import Job, WorkerProcess
+from django_nobroker.reporting.log import record
 from django_nobroker.worker.claimer import Claimer
 from django_nobroker.worker.context import Context
 from django_nobroker.worker.execution.handlers import Handlers
@@ -44,7 +45,6 @@ class Bench:
         announcer = SimpleNamespace(
             is_behind=False,
             put=self._note_settled,
-            put_expired=lambda reaped: None,
             put_enqueued=lambda jobs: None,
         )
         self.claimer = Claimer(self.context, announcer)
@@ -62,8 +62,10 @@ class Bench:
             end_attempt(self.holdings, one)
         self.settler.settle_group([(one, error, seconds) for one in held], self.link)
 
-    def _note_settled(self, ended):
-        self.finished += [one for one in ended if one[1] is not None]
+    def _note_settled(self, events):
+        self.ledger.count(events)
+        record(events)
+        self.finished += [one for one in events if not (one.is_lost or one.is_expiry)]
 
     def make_due(self):
         """Have the keeper do all its chores at the next beat."""

@@ -8,17 +8,15 @@ from __future__ import annotations
 from collections.abc import Callable
 from functools import lru_cache, partial
 from inspect import isasyncgenfunction, iscoroutinefunction, isgeneratorfunction, unwrap
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from django.core.checks import CheckMessage, Error
 from django.core.exceptions import ImproperlyConfigured
 from django.utils.module_loading import import_string
 
 from .. import conf, telemetry
+from ..models import Job
 from . import opentelemetry, sentry
-
-if TYPE_CHECKING:
-    from ..models import Job
 
 
 def collect_metadata() -> dict[str, Any]:
@@ -61,7 +59,7 @@ def installed() -> list[Any]:
     """Return the middleware instances; raise ImproperlyConfigured if one is unusable."""
     found = list(map(_load, conf.current().middleware))
     # Tracing turns on by itself. It is outermost, so that it sees the errors of all others.
-    if sentry.is_on():
+    if telemetry.sentry() is not None:
         found.insert(0, sentry.SentryMiddleware())
     if telemetry.is_on():
         found.insert(0, opentelemetry.OpenTelemetryMiddleware())

@@ -1,38 +1,57 @@
-"""OpenTelemetry, where the project has set it up: a span for each enqueue and each attempt.
-
-The context of the first travels in the row of the job, so that both are in one trace.
-"""
+"""OpenTelemetry: each attempt is a child of the span that enqueued its job, and linked to it."""
 
 from __future__ import annotations
 
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
-from ..exceptions import Interrupted
+from django.db import Error
+
+from .. import telemetry
 from ..failures import Failure
-from ..outcomes import Snooze
-from ..telemetry import span
-
-if TYPE_CHECKING:
-    from ..models import Job
+from ..models import Job
+from ..outcomes import is_failure
+from ..reports.texts import JobTexts
 
 
 class OpenTelemetryMiddleware:
-    """Records each attempt as a child of the span that enqueued its job, and links the two."""
+    """Installed automatically once the project has set a tracer provider."""
 
     @contextmanager
     def run(self, job: Job) -> Iterator[None]:
-        with _process(job) as current:
+        with _fresh_context(), _start_span(job) as span:
+            job.traces["opentelemetry"] = span
             try:
                 yield
-            except Exception as error:
-                if not isinstance(error, Snooze | Interrupted):
-                    _record_error(current, error)
+            except BaseException as error:
+                _end(span, error if is_failure(error) else None, JobTexts(job))
                 raise
+            _end(span, None, JobTexts(job))
 
 
-def _process(job: Job) -> Any:
+def end_attempt(job: Job, error: BaseException, texts: JobTexts) -> None:
+    """Record a failure that the middleware did not see: the handler hangs, or ran elsewhere."""
+    if span := job.traces.get("opentelemetry"):
+        _end(span, error, texts)
+    elif telemetry.is_on():
+        with _fresh_context(), _start_span(job) as span:
+            _end(span, error, texts)
+
+
+@contextmanager
+def _fresh_context() -> Iterator[None]:
+    """Leave the context that the thread inherited: the worker's own threads are silenced."""
+    from opentelemetry.context import Context, attach, detach
+
+    token = attach(Context())
+    try:
+        yield
+    finally:
+        detach(token)
+
+
+def _start_span(job: Job) -> Any:
     from opentelemetry.context import Context
     from opentelemetry.trace import Link, SpanKind, get_current_span
     from opentelemetry.trace.propagation.tracecontext import TraceContextTextMapPropagator
@@ -40,7 +59,7 @@ def _process(job: Job) -> Any:
     headers = {"traceparent": (job.holds("traceparent") and job.traceparent) or ""}
     parent = TraceContextTextMapPropagator().extract(headers, Context())
     sender = get_current_span(parent).get_span_context()
-    return span(
+    return telemetry.span(
         "process",
         job.queue,
         context=parent,
@@ -53,14 +72,23 @@ def _process(job: Job) -> Any:
         },
         record_exception=False,
         set_status_on_exception=False,
+        end_on_exit=False,
     )
 
 
-def _record_error(current: Any, error: BaseException) -> None:
+def _end(span: Any, error: BaseException | None, texts: JobTexts) -> None:
     from opentelemetry.trace import StatusCode
 
-    failure = Failure.of(error)
-    current.set_attribute("error.type", failure.error_class)
-    current.set_status(StatusCode.ERROR, failure.message)
-    with suppress(Exception):
-        current.record_exception(error)
+    if not span.is_recording():
+        return
+    if error is not None:
+        failure = Failure.of(error)
+        details = {"exception.type": failure.error_class.removeprefix("builtins.")}
+        # Masking may have to read the payload.
+        with suppress(Error, Job.DoesNotExist):
+            details["exception.message"] = texts.text(failure.message)
+            details["exception.stacktrace"] = texts.text(failure.traceback)
+        span.set_attribute("error.type", failure.error_class)
+        span.set_status(StatusCode.ERROR, details.get("exception.message"))
+        span.add_event("exception", details)
+    span.end()

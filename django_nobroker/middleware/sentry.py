@@ -1,105 +1,138 @@
-"""Sentry, if the project has set it up: each attempt is a transaction, each dead job an event."""
+"""Sentry: each attempt is a transaction in the trace of its request, each dead job an event."""
 
 from __future__ import annotations
 
-import sys
 from collections.abc import Iterator
-from contextlib import AbstractContextManager, contextmanager
-from typing import TYPE_CHECKING, Any
+from contextlib import contextmanager, suppress
+from functools import partial
+from typing import Any
 
+from .. import masks, telemetry
+from ..exceptions import SerializationError
 from ..fields import seconds_between
-from ..outcomes import Snooze
+from ..models import Job
+from ..outcomes import is_failure
+from ..reports.texts import JobTexts
 
-if TYPE_CHECKING:
-    from ..models import Job
-
-
-def is_on() -> bool:
-    """Return whether the project has initialized Sentry."""
-    return _sentry() is not None
+# Baggage comes from the request's headers, and must not use up the room for metadata.
+MAX_BAGGAGE = 1000
+# The parts of an event that may quote a job's arguments.
+MASKED = ("exception", "threads", "message", "logentry", "extra", "breadcrumbs", "contexts")
+OPERATION, ORIGIN = "queue.process", "auto.queue.nobroker"
 
 
 class SentryMiddleware:
-    """Records each attempt as a transaction."""
+    """Installed automatically once the project has called sentry_sdk.init()."""
 
-    def run(self, job: Job) -> AbstractContextManager[None]:
-        return _attempt(_sentry(), job)
+    def enqueue(self, metadata: dict[str, Any]) -> None:
+        metadata["sentry"] = _current_trace(telemetry.sentry())
 
-
-def capture(job: Job, error: BaseException) -> None:
-    """Report the error of which a job died, in the trace of its last attempt.
-
-    To be called just before the error is logged: where Sentry also makes events of the log, it
-    drops an error that this thread has reported last.
-    """
-    sentry = _sentry()
-    if sentry is not None:
-        with _about(sentry, job):
-            sentry.capture_exception(error)
-
-
-def _sentry() -> Any:
-    """Return the package if the project has imported and initialized it, else None."""
-    found = sys.modules.get("sentry_sdk")
-    # Releases before 2 do not have it.
-    is_initialized = getattr(found, "is_initialized", None)
-    return found if is_initialized is not None and is_initialized() else None
+    @contextmanager
+    def run(self, job: Job) -> Iterator[None]:
+        sdk, outcome = telemetry.sentry(), None
+        with sdk.isolation_scope() as scope:
+            _describe(scope, job, JobTexts(job))
+            with _start_span(sdk, job):
+                job.traces["sentry"] = scope, _current_trace(sdk)
+                try:
+                    yield
+                except BaseException as error:
+                    if is_failure(error):
+                        raise
+                    outcome = error
+        # Outside the span, which would record it as an error.
+        if outcome is not None:
+            raise outcome
 
 
 @contextmanager
-def _attempt(sentry: Any, job: Job) -> Iterator[None]:
-    snooze = None
-    with _about(sentry, job), _transaction(sentry, job):
-        vars(job)["sentry_trace"] = {
-            "sentry-trace": sentry.get_traceparent(),
-            "baggage": sentry.get_baggage(),
-        }
-        try:
-            yield
-        except Snooze as error:
-            # That is no error, and must not look like one.
-            snooze = error
-    if snooze is not None:
-        raise snooze
-
-
-@contextmanager
-def _about(sentry: Any, job: Job) -> Iterator[None]:
-    """Have the events of what is done inside name a job, and belong to the trace of its attempt."""
-    with sentry.isolation_scope() as scope:
-        scope.clear_breadcrumbs()
-        sentry.continue_trace(vars(job).get("sentry_trace") or {})
-        scope.set_transaction_name(_name(job), source="task")
-        found = {"id": str(job.id), "queue": job.queue, "task": _name(job)}
-        scope.set_tags({f"job.{name}": value for name, value in found.items()})
-        attempts = {"attempt": job.attempts, "max_attempts": job.max_attempts}
-        scope.set_context("job", {**found, **attempts})
+def capture(job: Job, error: BaseException, texts: JobTexts) -> Iterator[None]:
+    """Send the error of a dead job. What the block logs about it becomes no second event."""
+    if (sdk := telemetry.sentry()) is None:
+        yield
+        return
+    # With the tags and breadcrumbs of the last attempt, if it ran in this process.
+    scope, trace = job.traces.get("sentry") or (None, _stored_trace(job))
+    if scope is None:
+        scope = sdk.get_isolation_scope().fork()
+        _describe(scope, job, texts)
+    with sdk.scope.use_isolation_scope(scope), sdk.scope.use_scope(sdk.Scope()) as current:
+        # The error may raise when it is inspected. The death must still be logged.
+        with suppress(BaseException):
+            current.generate_propagation_context(trace)
+            sdk.capture_exception(error)
+        current.add_event_processor(lambda event, hint: None)
         yield
 
 
-def _transaction(sentry: Any, job: Job) -> Any:
+def _current_trace(sdk: Any) -> dict[str, str]:
+    headers = {"sentry-trace": sdk.get_traceparent(), "baggage": sdk.get_baggage()}
+    return {name: text for name, text in headers.items() if text and len(text) <= MAX_BAGGAGE}
+
+
+def _stored_trace(job: Job) -> dict[str, str]:
+    """Return the trace that enqueued a job. Other programs may have written anything there."""
+    with suppress(SerializationError):
+        if isinstance(headers := job.metadata.get("sentry"), dict):
+            return {name: text for name, text in headers.items() if isinstance(text, str)}
+    return {}
+
+
+def _describe(scope: Any, job: Job, texts: JobTexts) -> None:
+    """Make the events of a scope name a job, and mask its secrets in them."""
+    facts = {"id": str(job.id), "queue": job.queue, "task": _name(job)}
+    scope.clear_breadcrumbs()
+    scope.set_tags({f"job.{name}": value for name, value in facts.items()})
+    scope.set_context("job", {**facts, "attempt": job.attempts, "max_attempts": job.max_attempts})
+    scope.add_event_processor(partial(_process, _name(job), texts))
+
+
+def _process(name: str, texts: JobTexts, event: dict[str, Any], hint: Any) -> Any:
+    try:
+        masked = {part: _mask(event[part], texts) for part in MASKED if part in event}
+    except Exception:
+        # The payload cannot be read. sentry-sdk 2 would send the event unmasked.
+        return None
+    return {"transaction": name, **event, **masked}
+
+
+def _mask(value: Any, texts: JobTexts) -> Any:
+    if isinstance(value, list | tuple):
+        return [_mask(item, texts) for item in value]
+    if not isinstance(value, dict):
+        text = str(value)
+        masked = texts.text(text)
+        return value if masked == text else masked
+    if "trace_id" in value and "span_id" in value:
+        return value
+    if "vars" in value and str(value.get("module")).startswith(("django_nobroker.", "asgiref.")):
+        # These frames hold the arguments without the names that mark them as secret.
+        value = {**value, "vars": {}}
+    return {
+        key: masks.MASK if masks.is_secret(str(key), texts.keys) else _mask(item, texts)
+        for key, item in value.items()
+    }
+
+
+def _start_span(sdk: Any, job: Job) -> Any:
+    latency = max(0.0, seconds_between(job, "available_at", "leased_at")) if job.leased_at else 0.0
     data = {
         "messaging.system": "django-nobroker",
         "messaging.message.id": str(job.id),
         "messaging.destination.name": job.queue,
         "messaging.message.retry.count": job.attempts - 1,
-        "messaging.message.receive.latency": 1000
-        * max(0.0, seconds_between(job, "available_at", "leased_at")),
+        "messaging.message.receive.latency": 1000 * latency,
     }
-    operation, origin = "queue.process", "auto.queue.nobroker"
-    if not hasattr(sentry, "start_transaction"):
-        # From 3.0 on.
-        own = {
-            "sentry.op": operation,
-            "sentry.origin": origin,
-            "sentry.segment.name.source": "task",
-        }
-        return sentry.start_span(name=_name(job), attributes={**own, **data}, parent_span=None)
-    span = sentry.start_transaction(op=operation, name=_name(job), source="task", origin=origin)
+    if telemetry.streams_spans(sdk):
+        sdk.traces.continue_trace(_stored_trace(job))
+        own = {"op": OPERATION, "origin": ORIGIN, "segment.name.source": "task"}
+        data |= {f"sentry.{name}": value for name, value in own.items()}
+        return sdk.traces.start_span(name=_name(job), attributes=data, parent_span=None)
+    span = sdk.continue_trace(_stored_trace(job), OPERATION, _name(job), "task", ORIGIN)
     for name, value in data.items():
         span.set_data(name, value)
-    return span
+    return sdk.start_transaction(span)
 
 
 def _name(job: Job) -> str:
-    return job.task or job.handler_name
+    return str(job.task or job.handler_name or job.queue)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Mapping, Sequence
 from datetime import datetime
+from functools import cached_property
 from typing import Any
 
 from django.db import models
@@ -251,7 +252,14 @@ class Job(models.Model):
     def __getstate__(self) -> Any:
         # Create the lazy _state first: Django expects it in __dict__.
         self._state  # noqa: B018
-        return super().__getstate__()
+        state = super().__getstate__()
+        state.pop("traces", None)
+        return state
+
+    @cached_property
+    def traces(self) -> dict[str, Any]:
+        """What tracing middleware keeps of an attempt until its outcome is reported."""
+        return {}
 
     def refresh_from_db(
         self,

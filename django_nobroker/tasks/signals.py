@@ -1,4 +1,4 @@
-"""Whether anybody receives Django's signals about tasks.
+"""Sends Django's signals about tasks, if anybody receives them.
 
 Each carries a result, which takes as long to make as leasing and settling the job. Django's own
 receivers only write a line to the log.
@@ -11,18 +11,41 @@ from typing import Any
 
 from django.conf import settings
 from django.utils.log import RequireDebugTrue
+from django.utils.module_loading import import_string
 
 from .. import compat
+from ..models import Job
 from . import FRAMEWORK, SUPPORTED
 
 if SUPPORTED:
-    from .framework import signals
+    from .framework import signals, task_backends
 
+logger = logging.getLogger("django_nobroker")
+
+# The sender for a backend that is no longer in TASKS.
+DEFAULT_BACKEND = {"BACKEND": "django_nobroker.backend.NobrokerBackend"}
 # Where Django's own receivers write, and their ids.
 LOG_OF_TASKS = logging.getLogger(FRAMEWORK)
 LOGGING: set[object] = set()
 if SUPPORTED:
     LOGGING = {id(value) for name, value in vars(signals).items() if name.startswith("log_task_")}
+
+
+def send_signal(signal: Any, result: Any) -> None:
+    """Send a signal. An error of a receiver is logged and goes no further."""
+    sender = import_string(task_backends.settings.get(result.backend, DEFAULT_BACKEND)["BACKEND"])
+    for receiver, outcome in signal.send_robust(sender, task_result=result):
+        if isinstance(outcome, Exception):
+            message = "The receiver %r of a signal about task id=%s raised %s."
+            logger.error(message, receiver, result.id, type(outcome).__name__, exc_info=outcome)
+
+
+def log_state(signal: Any, job: Job, state: str) -> None:
+    """Log what Django's own receiver of a signal would."""
+    level, info = (logging.ERROR, True) if state == "FAILED" else (logging.INFO, None)
+    if is_logged(signal, level):
+        message = "Task id=%s path=%s state=%s"
+        LOG_OF_TASKS.log(level, message, job.id, job.task, state, exc_info=info)
 
 
 def is_received(signal: Any) -> bool:
@@ -45,13 +68,17 @@ def is_written(level: int) -> bool:
         return False
     if level > logging.INFO or LOG_OF_TASKS.filters or compat.is_patched(LOG_OF_TASKS):
         return True
-    logger: logging.Logger | None = LOG_OF_TASKS
-    while logger is not None:
-        for handler in logger.handlers:
-            if handler.level <= level and not _is_off(handler):
-                return True
-        logger = logger.parent if logger.propagate else None
-    return False
+    return bool(active_handlers(LOG_OF_TASKS, level))
+
+
+def active_handlers(owner: logging.Logger, level: int) -> list[logging.Handler]:
+    """Return the handlers that a logger's records of this level reach."""
+    found = []
+    current = owner if owner.isEnabledFor(level) else None
+    while current is not None:
+        found += [one for one in current.handlers if one.level <= level and not _is_off(one)]
+        current = current.parent if current.propagate else None
+    return found
 
 
 def _is_off(handler: logging.Handler) -> bool:

@@ -19,7 +19,6 @@ from .. import sql
 from ..backoff import wait_after
 from ..clock import Ahead, Now, monotonic
 from ..conf import QueueOptions, current
-from ..exceptions import LeaseLost
 from ..failures import Failure
 from ..logs import about
 from ..models import Job, JobQuerySet, State
@@ -39,6 +38,8 @@ _REAPED = (
     "id",
     "queue",
     "task",
+    "backend",
+    "traceparent",
     "job_id",
     "fence",
     "attempts",
@@ -91,21 +92,28 @@ def reap(
             if not expired.exists():
                 continue
         began = monotonic() if asked is None else asked
-        reaped = _reap(expired, options, began, timeout, is_reported=report is not None)
+        reaped = _reap(expired, options, began, timeout)
         if report is not None:
             report(reaped)
         ended += len(reaped)
     return ended
 
 
-def recover(alias: str) -> Iterator[tuple[int, bool]]:
+def recover(
+    alias: str, report: Callable[[Sequence[settle.Verdict]], None]
+) -> Iterator[tuple[int, bool]]:
     """End all expired leases at once; return each job's id, and whether it is dead.
 
     For a person who knows that the workers are gone: a live one has no time to renew.
     """
     reaped: list[settle.Verdict] = []
     options = current().options
-    while reap(alias, options, in_touch=math.inf, report=reaped.extend):
+
+    def collect(verdicts: Sequence[settle.Verdict]) -> None:
+        report(verdicts)
+        reaped.extend(verdicts)
+
+    while reap(alias, options, in_touch=math.inf, report=collect):
         yield from ((verdict.job.id, verdict.move is BURY) for verdict in reaped)
         reaped.clear()
 
@@ -128,8 +136,6 @@ def _reap(
     options: Callable[[str], QueueOptions],
     began: float,
     timeout: float,
-    *,
-    is_reported: bool,
 ) -> list[settle.Verdict]:
     """End these leases of one queue, or raise HeldUp if that took too long."""
     with transaction.atomic(using=expired.db):
@@ -137,29 +143,7 @@ def _reap(
         waited = monotonic() - began
         if waited > timeout * PATIENCE:
             raise HeldUp(f"It took {waited:.1f} s to end leases of {timeout:.1f} s.")
-    # After the commit: until then none of it has happened.
-    for verdict in reaped:
-        job = verdict.job
-        # As for any death: an ERROR, for error trackers. A worker reports the death of a task
-        # in Django's own log.
-        is_death = verdict.move is BURY and not (job.task and is_reported)
-        logger.log(
-            logging.ERROR if is_death else logging.WARNING,
-            "%s: lease expired, held by %s; attempt %s of %s is over.",
-            job,
-            job.leased_by,
-            job.attempts,
-            job.max_attempts,
-            exc_info=error_of(verdict) if is_death else None,
-            extra=about(job),
-        )
     return reaped
-
-
-def error_of(reaped: settle.Verdict) -> LeaseLost:
-    """Return the exception for a job whose worker vanished."""
-    message = reaped.failure.message if reaped.failure else ""
-    return LeaseLost(message.removeprefix("LeaseLost: "))
 
 
 def _locked(expired: JobQuerySet) -> list[Job]:

@@ -42,12 +42,12 @@ from .. import __version__, conf, sql
 from ..failures import clean
 from ..models import WorkerProcess
 from ..queue import Queue
+from ..reporting.ledger import WorkerStats
 from ..transitions import refuse_transaction
 from .context import Context
 from .crew import Crew
 from .execution.handlers import Handlers
 from .options import WorkerOptions
-from .reporting.ledger import WorkerStats
 from .runtime import process
 from .runtime.sessions import report_needs
 

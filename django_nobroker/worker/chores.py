@@ -15,12 +15,13 @@ from django.db import connections
 from .. import conf, sql, transitions
 from ..clock import Ahead, Now, monotonic
 from ..models import GONE_AFTER, HEARTBEAT_EVERY, Schedule, WorkerProcess
+from ..reporting import Event
+from ..reporting.ledger import forget_minutes
 from ..tasks.databases import is_same_database, job_databases
 from ..tasks.periodic import load_tasks, wanted
 from ..transitions import expiry, periodic, settle
+from .announcer import Announcer
 from .context import Context
-from .reporting.announcer import Announcer
-from .reporting.ledger import forget_minutes
 from .runtime.link import STATEMENT_ERRORS, Link, Unreachable
 
 logger = logging.getLogger("django_nobroker")
@@ -145,8 +146,7 @@ class Reap(Chore):
             return 0
 
     def _report(self, reaped: Sequence[settle.Verdict]) -> None:
-        self.context.ledger.count_reaped(reaped)
-        self._announcer.put_expired(reaped)
+        self._announcer.put([Event(verdict.job, verdict) for verdict in reaped])
 
     def _in_touch(self, timeout: float) -> float:
         """Return the seconds since the first successful query.

@@ -19,10 +19,10 @@ from ..exceptions import UnknownTask
 from ..leasing import lease_lanes
 from ..models import Job, JobQuerySet, State
 from ..sql import Lane
+from .announcer import Announcer
 from .context import Context
 from .execution.tasks import NoHandler
 from .held import Held
-from .reporting.announcer import Announcer
 from .speedups.pace import AHEAD
 
 logger = logging.getLogger("django_nobroker")

@@ -7,12 +7,12 @@ from collections.abc import Callable, Sequence
 
 from .. import conf
 from ..models import WorkerProcess
+from ..reporting.ledger import Ledger
 from ..sql import Lane
 from .execution.handlers import Handlers
 from .holdings import Holdings
 from .lanes import LaneReader, Lanes, PausedQueues
 from .options import WorkerOptions
-from .reporting.ledger import Ledger
 from .runtime.waker import Waker
 from .speedups import Speedups
 

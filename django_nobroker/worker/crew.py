@@ -8,6 +8,8 @@ from collections.abc import Callable
 from ..clock import monotonic
 from ..exceptions import Interrupted
 from ..logs import about
+from ..reporting.ledger import WorkerStats
+from .announcer import Announcer
 from .chores import visibility_timeouts
 from .claimer import Claimer
 from .context import Context
@@ -16,8 +18,6 @@ from .execution.runner import Runner
 from .feeder import Feeder
 from .held import Ended, Phase
 from .keeper import Keeper
-from .reporting.announcer import Announcer
-from .reporting.ledger import WorkerStats
 from .runtime.answer_timeout import cut_overdue
 from .runtime.link import Link
 from .runtime.standstill import StandstillWatch

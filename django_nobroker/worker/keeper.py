@@ -18,6 +18,7 @@ from ..logs import about
 from ..models import WorkerProcess
 from ..reports.waiting import LONG_RUN
 from ..transitions import settle
+from .announcer import Announcer
 from .chores import (
     CancelExpired,
     ChartMinutes,
@@ -32,7 +33,6 @@ from .chores import (
 )
 from .context import Context
 from .held import Held, Lease, Phase
-from .reporting.announcer import Announcer
 from .runtime.link import STATEMENT_ERRORS, Link, Unreachable
 from .runtime.standstill import waiting
 

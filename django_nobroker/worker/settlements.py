@@ -22,7 +22,9 @@ from ..clock import monotonic
 from ..failures import Failure
 from ..logs import about
 from ..models import Job
+from ..reporting import Event
 from ..transitions import moves, settle
+from .execution.tasks import Forwarder
 from .held import Held, Lease
 from .runtime.link import Link, Unreachable
 
@@ -65,6 +67,12 @@ class Settlement:
     in_doubt: bool = False
     # When the row was first found locked, by the monotonic clock.
     locked_since: float = math.inf
+
+    def event(self) -> Event:
+        """Return what to report once the job is settled or lost."""
+        held, is_lost = self.held, self.status is Status.LOST
+        facts = is_lost, isinstance(held.handler, Forwarder), held.task_result
+        return Event(held.job, self.verdict, self.error, self.seconds, *facts)
 
     @property
     def size(self) -> int:

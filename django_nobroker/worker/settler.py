@@ -19,14 +19,12 @@ from ..backoff import wait_after
 from ..clock import monotonic
 from ..failures import Failure
 from ..logs import about
-from ..middleware import sentry
-from ..outcomes import Snooze
 from ..sql.bulk import parts
 from ..tasks import FRAMEWORK
 from ..transitions import announce, moves, settle
+from .announcer import Announcer
 from .context import Context
 from .held import Ended, Fault, Held, Lease
-from .reporting.announcer import Announcer
 from .runtime.link import Link, Unreachable
 from .runtime.standstill import waiting
 from .settlements import Settlement, SettlementWriter, Status
@@ -64,7 +62,6 @@ class Settler:
         self._context = context
         self._alias = context.alias
         self._holdings = context.holdings
-        self._ledger = context.ledger
         self._announcer = announcer
         self._pace = context.speedups.pace
         self._outbox: queue.SimpleQueue[Ended | None] = queue.SimpleQueue()
@@ -204,24 +201,14 @@ class Settler:
         refused = [one for one in others if one.status is Status.REFUSED]
         for one in refused:
             self._holdings.leave_to_expire(one.held)
+        # Before they are removed: the worker may end as soon as it holds no job.
+        self._announcer.put([one.event() for one in (*settled, *lost)])
         self._holdings.remove([one.held for one in (*settled, *lost, *refused)])
         made = {one.verdict.move for one in settled}
         if not made.isdisjoint(BACK_TO_READY):
             self._context.poll_now()
         if not made.isdisjoint(DUE_AT_ONCE):
             self._notify_released(settled, link)
-        for one in lost:
-            self._ledger.count_lost()
-            log_lost(one.held, one.verdict, one.seconds)
-        self._ledger.count([(one.held, one.verdict, one.seconds) for one in settled])
-        if logger.isEnabledFor(logging.DEBUG):
-            for one in settled:
-                job, name = one.held.job, one.verdict.move.name
-                logger.debug("%s: %s after %.3f s", job, name, one.seconds, extra=about(job))
-        self._announcer.put(
-            [(one.held, one.verdict, one.error) for one in settled]
-            + [(one.held, None, None) for one in lost]
-        )
 
     def _give_up_locked(self, locked: Sequence[Settlement]) -> None:
         """Set aside and log jobs whose rows stay locked. Their writes are still retried."""
@@ -247,7 +234,7 @@ class Settler:
             link.run(lambda: announce(connections[self._alias], queues))
 
     def _decide(self, ended: Ended, interruptions: dict[int, int]) -> Settlement:
-        """Decide what becomes of a job; log it if its attempt failed."""
+        """Decide what becomes of a job."""
         held, error, seconds = ended
         if seconds is None:
             return Settlement(held, settle.released(held.job), None, 0.0)
@@ -258,57 +245,9 @@ class Settler:
             logger.exception("%s: its error cannot be judged.", held.job, extra=about(held.job))
             delay = wait_after(held.options.backoff, held.job.attempts)
             outcome = settle.nacked(held.job, Failure.of(problem), delay)
-        if error is not None and not (
-            held.lease is Lease.LOST
-            or outcome.move is moves.POSTPONE
-            or issubclass(type(error), Snooze)
-        ):
-            # Django's own log reports the death of a task.
-            is_death = outcome.move is moves.BURY and not held.job.task
-            if is_death:
-                sentry.capture(held.job, error)
-            log_failure(held, error, is_death=is_death)
         # For an atomic handler its own transaction has written the outcome.
         status = Status.SETTLED if held.lease is Lease.SETTLED else Status.OPEN
         return Settlement(held, outcome, error, seconds, status)
-
-
-def log_failure(held: Held, error: BaseException, *, is_death: bool) -> None:
-    """Log that an attempt ended with an error, whose text is in the job's Attempt row."""
-    job = held.job
-    if held.lease is Lease.SETTLED:
-        logger.error(
-            "%s is done; what it had left to do after the commit ended with %.200s",
-            job,
-            type(error).__qualname__,
-            extra=about(job),
-        )
-        return
-    # Without the error's own text, which may hold secrets, until the job is dead. Then error
-    # trackers and mail to ADMINS get all of it.
-    logger.log(
-        logging.ERROR if is_death else logging.WARNING,
-        "%s: attempt %s of %s by %s ended with %.200s",
-        job,
-        job.attempts,
-        job.max_attempts,
-        held.handler.name,
-        type(error).__qualname__,
-        exc_info=error if is_death else None,
-        extra=about(job),
-    )
-
-
-def log_lost(held: Held, outcome: settle.Verdict, seconds: float) -> None:
-    """Log that a job was no longer held when it was to be settled."""
-    logger.warning(
-        "%s: %s by %s came too late, after %.1f s: its lease was lost. Nothing changed.",
-        held.job,
-        outcome.move.name,
-        held.job.task or held.handler.name,
-        seconds,
-        extra=about(held.job),
-    )
 
 
 def named(held: Sequence[Held]) -> str:

@@ -11,8 +11,8 @@ from django.test import TestCase, override_settings
 from django_nobroker import Queue, Reject, transitions
 from django_nobroker.clock import Ahead
 from django_nobroker.models import Job, Minute, Total, WorkerProcess
+from django_nobroker.reporting import ledger
 from django_nobroker.reports import metrics
-from django_nobroker.worker.reporting import ledger
 from tests.docs.pages import page
 from tests.rows import HOUR, age, alter
 from tests.work import Quiet

@@ -9,6 +9,7 @@ from django_nobroker import BackoffPolicy, Queue, conf, transitions
 from django_nobroker.clock import Ahead
 from django_nobroker.exceptions import LeaseLost
 from django_nobroker.models import Attempt, Job
+from django_nobroker.reporting import report_and_count
 from django_nobroker.transitions import sweep
 
 from ..rows import age, alter, bring_forward, expire, insert, seen_expired, snapshot
@@ -57,7 +58,7 @@ class ReapTests(Quiet, TestCase):
         [held] = leased()
         expire(held)
         with self.assertLogs("django_nobroker", "WARNING") as logs:
-            reap()
+            reap(report=report_and_count)
         self.assertIn(str(held), logs.output[0])
         self.assertEqual((logs.records[0].job_id, logs.records[0].attempt), (held.id, 1))
 
@@ -65,7 +66,7 @@ class ReapTests(Quiet, TestCase):
         [held] = leased(max_attempts=1)
         expire(held)
         with self.assertLogs("django_nobroker", "ERROR") as logs:
-            reap()
+            reap(report=report_and_count)
         self.assertIn(str(held), logs.output[0])
         _, error, _ = logs.records[0].exc_info
         self.assertIsInstance(error, LeaseLost)

@@ -94,8 +94,8 @@ class LeasedAgainTests(Quiet, TestCase):
             [(self.older, None, 0.1), (self.newer, None, 0.1)], self.bench.link
         )
         self.assertEqual(self.outcome(), (1, 0, 1))
-        settled = [held for held, outcome, _ in self.bench.finished if outcome]
-        self.assertEqual(settled, [self.newer])
+        settled = [event.job.lease_fence for event in self.bench.finished]
+        self.assertEqual(settled, [self.newer.job.lease_fence])
 
     def test_both_fail_in_one_group(self):
         self.bench.finish(self.older, self.newer, error=ValueError())

@@ -182,9 +182,9 @@ class UnheardTests(Quiet, TransactionTestCase):
         self.assertEqual(calls, [{held.job.id}, set()])
         self.assertNotIn("too late", "\n".join(log.output))
         self.assertEqual((bench.ledger.stats.lost_leases, len(bench.holdings)), (0, 0))
-        [(_, verdict, reported)] = bench.finished
-        self.assertIs(reported, error)
-        return verdict.move.name, bench.ledger.stats
+        [event] = bench.finished
+        self.assertIs(event.error, error)
+        return event.move.name, bench.ledger.stats
 
     def test_each_outcome(self):
         for wanted, given in (

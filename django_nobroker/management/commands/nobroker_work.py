@@ -20,7 +20,7 @@ from django.core.management.base import BaseCommand, CommandError
 from django.db import Error, connections
 from django.utils import autoreload
 
-from django_nobroker import compat, sql, system
+from django_nobroker import compat, reporting, sql, system
 from django_nobroker.clock import monotonic
 from django_nobroker.exceptions import QueueError, Standstill
 from django_nobroker.management.database import (
@@ -341,6 +341,7 @@ def leave_soon() -> None:
         time.sleep(LEAVE_WITHIN)
         try:
             faulthandler.dump_traceback()
+            reporting.flush()
         finally:
             os._exit(STOOD_STILL)
 
@@ -354,6 +355,7 @@ def leave(code: int, spare: set[int]) -> NoReturn:
         # A handler may have closed or replaced it.
         with contextlib.suppress(OSError, ValueError, AttributeError):
             stream.flush()
+    reporting.flush()
     logging.shutdown()
     # Last, so that no handler gets to start another. Daemons have a session of their own.
     for pid in system.children() - spare:

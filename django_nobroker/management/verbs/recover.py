@@ -8,6 +8,7 @@ from django.core.management.base import CommandError
 
 from django_nobroker import transitions
 from django_nobroker.management.base import NOT_DONE, Verb, counted
+from django_nobroker.reporting import report_and_count
 
 
 class Command(Verb):
@@ -23,7 +24,7 @@ class Command(Verb):
         ready: list[int] = []
         dead: list[int] = []
         try:
-            for job, is_dead in transitions.recover(alias):
+            for job, is_dead in transitions.recover(alias, report_and_count):
                 (dead if is_dead else ready).append(job)
                 self.done = told(ready, dead)
         except transitions.HeldUp as error:

@@ -16,11 +16,11 @@ from django.db import connections
 from django.utils import timezone, translation
 
 from ... import sql
+from ..announcer import Announcer
 from ..claimer import Claimer
 from ..context import Context
 from ..held import Ended, Held
 from ..keeper import Keeper
-from ..reporting.announcer import Announcer
 from ..runtime.link import Link
 from ..settler import Settler
 from .pipeline import run_attempt

@@ -20,9 +20,8 @@ from ...clock import monotonic
 from ...exceptions import NotATask, SerializationError, UnknownTask
 from ...policies import policy_of
 from ...tasks import calls, typed
-from ...tasks.signals import is_received
+from ...tasks.signals import is_received, log_state, send_signal
 from ..held import Fault, Held
-from ..reporting.task_signals import Senders, log_state, send_signal
 from .handlers import Handler
 
 if tasks.SUPPORTED:
@@ -57,7 +56,6 @@ class TaskHandler(Handler):
         self._is_misfit_logged = False
         # Calls that are known to fit: the number of positional arguments, and the keywords.
         self._fitting: set[tuple[object, ...]] = set()
-        self._senders = Senders()
 
     def bind(self, held: Held) -> Callable[[], Any]:
         """Return the function with its arguments, and send `task_started`.
@@ -89,7 +87,7 @@ class TaskHandler(Handler):
         except Error:
             held.fault = Fault.CONFLICT
             raise
-        send_signal(task_started, self._senders[result.backend], result)
+        send_signal(task_started, result)
 
     def stored(self, held: Held, value: Any) -> str:
         """Return what the task returned, as JSON; raise TypeError or ValueError if it cannot be."""

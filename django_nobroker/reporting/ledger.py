@@ -1,35 +1,40 @@
-"""Counts what a worker has done: in total, and for the charts in each minute."""
+"""Counts outcomes: for one run of a worker, and by the minute for the charts and metrics."""
 
 from __future__ import annotations
 
 import threading
-from collections import Counter, defaultdict
+from collections import defaultdict
 from collections.abc import Iterable, Mapping, Sequence
+from contextlib import suppress
 from datetime import UTC, datetime, timedelta
 from itertools import groupby
+from operator import attrgetter
 from typing import Any, NamedTuple
 
 from django.db import Error, IntegrityError, connections, transaction
 from django.db.models import F
 
-from ... import sql
-from ...clock import Ahead
-from ...fields import seconds_between
-from ...models import Job, Minute, Total, WorkerProcess
-from ...transitions import moves, settle
-from ..held import Held
+from .. import sql
+from ..clock import Ahead
+from ..fields import seconds_between
+from ..models import Job, Minute, Total, WorkerProcess
+from ..transitions import moves
+from .events import Event
 
 # After these moves a job was not tried: it counts neither as done nor as failed.
 UNTRIED = (moves.RELEASE, moves.POSTPONE)
-TRIED = (moves.ACK, moves.RETRY, moves.BURY)
+# The columns of Minute, and the fields of WorkerStats, that a move adds to.
+COLUMNS: dict[sql.Move | None, tuple[str, ...]] = {
+    moves.ACK: ("done",),
+    moves.RETRY: ("failed",),
+    moves.BURY: ("failed", "dead"),
+}
+TOTALS = {**COLUMNS, moves.ACK: ("succeeded",), None: ("lost_leases",)}
+KIND = attrgetter("move", "job.queue", "is_expiry")
 # Seconds for which the minutes of a queue are kept.
 KEEP_MINUTES = 7 * 86400
-MINUTE = timedelta(minutes=1)
-NONE_YET: tuple[str, datetime, dict[str, float]] = ("", datetime.min.replace(tzinfo=UTC), {})
 # By queue and minute, what was counted in it.
 Counts = dict[tuple[str, datetime], dict[str, float]]
-# A job, what became of it, and the seconds that it ran.
-Settled = tuple[Held, settle.Verdict, float]
 
 
 class WorkerStats(NamedTuple):
@@ -54,8 +59,6 @@ class Ledger:
         self._totals = dict.fromkeys(WorkerStats._fields, 0)
         self._released = 0
         self._minutes: Counts = {}
-        # The queue, the minute and its counts for the last job: they often serve the next one too.
-        self._last = NONE_YET
         # What is being written, and its number.
         self._batch: Counts = {}
         self._batch_number = 0
@@ -65,48 +68,16 @@ class Ledger:
         with self._lock:
             self._totals["leased"] += count
 
-    def count(self, settled: Iterable[Settled]) -> None:
+    def count(self, events: Iterable[Event]) -> None:
         """Count jobs that were settled together."""
         with self._lock:
-            for queue, group in groupby(settled, key=queue_of):
-                self._count(queue, list(group))
-
-    def count_lost(self) -> None:
-        """Count a job that was no longer held when it was to be settled."""
-        with self._lock:
-            self._totals["lost_leases"] += 1
-
-    def count_reaped(self, reaped: Iterable[settle.Verdict]) -> None:
-        """Count attempts that ended with their lease, for the charts: their worker is dead.
-
-        They are not in this worker's own totals, and nobody knows how long they ran.
-        """
-        now = datetime.now(UTC)
-        with self._lock:
-            for verdict in reaped:
-                counts = self._minute(verdict.job.queue, now, 0.0)
-                counts["failed"] += 1
-                counts["dead"] += verdict.move is moves.BURY
-                counts["wait_seconds"] += waited(verdict.job)
-
-    def _count(self, queue: str, group: Sequence[Settled]) -> None:
-        """Count jobs of one queue that ended within a moment: all in the minute of the first."""
-        ends = Counter(outcome.move for _, outcome, _ in group)
-        self._released += sum(ends[move] for move in UNTRIED)
-        done, dead = ends[moves.ACK], ends[moves.BURY]
-        failed = ends[moves.RETRY] + dead
-        if not done + failed:
-            return
-        for name, number in {"succeeded": done, "failed": failed, "dead": dead}.items():
-            self._totals[name] += number
-        # The mean times are those of jobs that were done or failed, and of no others.
-        tried = [one for one in group if one[1].move in TRIED] if len(ends) > 1 else group
-        held, _, seconds = tried[0]
-        counts = self._minute(queue, held.job.leased_at, seconds)
-        for name, number in {"done": done, "failed": failed, "dead": dead}.items():
-            counts[name] += number
-        counts["wait_seconds"] += sum(waited(held.job) for held, _, _ in tried)
-        counts["run_seconds"] += sum(seconds for _, _, seconds in tried)
+            for (move, _, is_expiry), run in groupby(events, KIND):
+                group = list(run)
+                self._released += len(group) * (move in UNTRIED)
+                # An expired lease was another worker's attempt.
+                for name in () if is_expiry else TOTALS.get(move, ()):
+                    self._totals[name] += len(group)
+                _tally(self._minutes, group)
 
     @property
     def taken(self) -> int:
@@ -130,7 +101,7 @@ class Ledger:
         if not self._write_batch(alias, identity):
             return False
         with self._lock:
-            self._batch, self._minutes, self._last = self._minutes, {}, NONE_YET
+            self._batch, self._minutes = self._minutes, {}
         self._batch_number += 1
         return self._write_batch(alias, identity)
 
@@ -159,21 +130,31 @@ class Ledger:
         if is_new or not worker.exists():
             add_all(alias, self._batch)
 
-    def _minute(self, queue: str, leased_at: datetime | None, seconds: float) -> dict[str, float]:
-        """Return the counts of the minute in which a job ended, by the clock of its database."""
-        ended = (leased_at or datetime.now(UTC)) + timedelta(seconds=seconds)
-        last_queue, last_minute, counts = self._last
-        if queue == last_queue and last_minute <= ended < last_minute + MINUTE:
-            return counts
-        minute = ended.replace(second=0, microsecond=0)
-        counts = self._minutes.setdefault((queue, minute), defaultdict(float))
-        self._last = (queue, minute, counts)
-        return counts
+
+def count_now(events: Sequence[Event]) -> None:
+    """Add events of one database to its counters at once. An error costs only these counts."""
+    counts: Counts = {}
+    for event in events:
+        _tally(counts, [event])
+    if counts:
+        alias = events[0].job._state.db or ""
+        with suppress(Error), transaction.atomic(using=alias):
+            add_all(alias, counts)
 
 
-def queue_of(settled: Settled) -> str:
-    """Return the queue of a settled job."""
-    return str(settled[0].job.queue)
+def _tally(minutes: Counts, group: Sequence[Event]) -> None:
+    """Add events of one kind to the minute in which the first ended."""
+    first = group[0]
+    if first.move not in COLUMNS:
+        return
+    # By the database's clock, if the duration is known.
+    began = first.job.leased_at if first.seconds else datetime.now(UTC)
+    minute = (began + timedelta(seconds=first.seconds)).replace(second=0, microsecond=0)
+    counts = minutes.setdefault((first.job.queue, minute), defaultdict(float))
+    for name in COLUMNS[first.move]:
+        counts[name] += len(group)
+    counts["wait_seconds"] += sum(waited(event.job) for event in group)
+    counts["run_seconds"] += sum(event.seconds for event in group)
 
 
 def waited(job: Job) -> float:

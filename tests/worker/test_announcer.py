@@ -11,8 +11,8 @@ from django_nobroker import Queue
 from django_nobroker.models import Job
 from django_nobroker.tasks import FRAMEWORK, SUPPORTED
 from django_nobroker.transitions import settle
-from django_nobroker.worker import settler
-from django_nobroker.worker.reporting import announcer
+from django_nobroker.worker import announcer, settler
+from django_nobroker.worker.held import Held
 from django_nobroker.worker.runtime.link import Link, Unreachable
 from tests.rows import alter, expire, seen_expired
 from tests.work import DEADLINE, Quiet, fresh
@@ -114,7 +114,7 @@ class InlineTests(EndsCase, TestCase):
 
         def read_slowly(self, finished):
             self.warn_if_stuck()
-            seen.append(self._warned_of)
+            seen.append(self._sending)
             return read(self, finished)
 
         def receive(sender, **kwargs):
@@ -180,16 +180,14 @@ class InlineTests(EndsCase, TestCase):
         signals.task_finished.connect(receive)
         self.addCleanup(signals.task_finished.disconnect, receive)
         samples.add.enqueue(1)
-        finished = announcer.Announcer.put
+        stop = Held.stop
 
-        def put_renewed(self, group):
-            for held, _, _ in group:
-                held.since -= 100
-                # As each renewal does.
-                held.deadline += 1000
-            finished(self, group)
+        def stop_renewed(held):
+            held.since -= 100
+            held.renew(held.deadline + 1000)
+            stop(held)
 
-        with mock.patch.object(announcer.Announcer, "put", put_renewed):
+        with mock.patch.object(Held, "stop", stop_renewed):
             drain()
         self.assertGreaterEqual(told[0], 100)
         self.assertLess(told[0], 200)

@@ -9,8 +9,8 @@ from django.test import TestCase, TransactionTestCase, skipUnlessDBFeature
 from django_nobroker import Queue, Reject, Snooze, conf, transitions
 from django_nobroker.clock import Ahead
 from django_nobroker.models import Minute, Total, WorkerProcess
+from django_nobroker.reporting import Event, ledger
 from django_nobroker.worker.held import Fault
-from django_nobroker.worker.reporting import ledger
 from django_nobroker.worker.runtime.link import take_own
 from tests.elsewhere import elsewhere
 from tests.rows import HOUR, alter, expire
@@ -212,8 +212,9 @@ class ReapedTests(Quiet, TestCase):
         jobs += Queue("mail").enqueue_many(range(2))
         alter(jobs[0], available_at=Ahead(-60))
         expire(*Queue("mail").lease(5))
-        book = ledger.Ledger()
-        transitions.reap("default", conf.current().options, in_touch=HOUR, report=book.count_reaped)
+        book, reaped = ledger.Ledger(), []
+        transitions.reap("default", conf.current().options, in_touch=HOUR, report=reaped.extend)
+        book.count(Event(verdict.job, verdict) for verdict in reaped)
         book.write("default", "bench")
         row = Minute.objects.get(queue="mail")
         self.assertEqual((row.done, row.failed, row.dead, row.run_seconds), (0, 5, 3, 0.0))

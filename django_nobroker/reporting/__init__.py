@@ -1,0 +1,36 @@
+"""Reports how attempts ended. One `Event` feeds the log, tracing, signals, mail and counters.
+
+Whoever commits an outcome reports it: a worker, the HTTP API, `nobroker recover` or a `Queue`. A
+worker calls `record` at once and sends the `notifications` on another thread; all others call
+`report`, which does both.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Sequence
+
+from ..telemetry import flush
+from ..transitions.settle import Verdict
+from .events import Event
+from .ledger import Ledger, count_now
+from .log import contained, record
+from .notify import notifications
+
+__all__ = ["Event", "Ledger", "flush", "report", "report_and_count"]
+
+
+def report(events: Iterable[Event]) -> None:
+    """Log committed outcomes, and send their signals and mail on this thread."""
+    for event in events:
+        record([event])
+        with contained(event.job, Exception):
+            for _, send in notifications(event):
+                with contained(event.job, Exception):
+                    send()
+
+
+def report_and_count(verdicts: Sequence[Verdict], error: BaseException | None = None) -> None:
+    """Report committed verdicts, and add them to the charts, in a process without a `Ledger`."""
+    events = [Event(verdict.job, verdict, error) for verdict in verdicts]
+    report(events)
+    count_now(events)

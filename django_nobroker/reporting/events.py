@@ -1,0 +1,57 @@
+"""The outcome of one attempt, as everything that reports it gets it."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import Any
+
+from ..exceptions import LeaseLost, NobrokerError
+from ..models import Job
+from ..reports.texts import JobTexts
+from ..sql import Move
+from ..tasks import SUPPORTED
+from ..transitions.settle import Verdict
+
+
+@dataclass(slots=True)
+class Event:
+    """A committed verdict, or one that came too late."""
+
+    job: Job
+    verdict: Verdict
+    # What the handler raised. For other failures it is made from the verdict.
+    error: BaseException | None = None
+    # How long the attempt ran, if that is known.
+    seconds: float = 0.0
+    # The job was cancelled or leased again meanwhile, so the verdict was not written.
+    is_lost: bool = False
+    # The task goes on at another backend, which reports its result.
+    is_forwarded: bool = False
+    # The TaskResult that was sent with task_started.
+    task_result: Any = None
+
+    def __post_init__(self) -> None:
+        if self.error is None and (failure := self.verdict.failure) is not None:
+            kind = LeaseLost if self.is_expiry else NobrokerError
+            self.error = kind(failure.message.removeprefix(f"{kind.__name__}: "))
+
+    @property
+    def move(self) -> Move | None:
+        """The move that was written, if any."""
+        return None if self.is_lost else self.verdict.move
+
+    @property
+    def is_expiry(self) -> bool:
+        """Whether the attempt failed because its lease expired."""
+        return bool(self.verdict.values.get("losses"))
+
+    @property
+    def is_task(self) -> bool:
+        """Whether Django's task signals apply. The backends of other frameworks start with @."""
+        return SUPPORTED and bool(self.job.task) and not self.job.backend.startswith("@")
+
+    @property
+    def texts(self) -> JobTexts:
+        """Masks the job's secrets."""
+        # An expiry quotes nothing of the payload, whose size may be what killed the worker.
+        return JobTexts(self.job, with_secrets=self.is_expiry)

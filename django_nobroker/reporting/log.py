@@ -1,0 +1,119 @@
+"""Writes outcomes to the log, Sentry and OpenTelemetry. A dead job is exactly one ERROR."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Iterable, Iterator
+from contextlib import contextmanager
+from traceback import format_exception
+from typing import Any
+
+from django.conf import settings
+
+from ..lines import in_a_line
+from ..logs import about
+from ..middleware import opentelemetry, sentry
+from ..models import Job
+from ..reports.texts import JobTexts
+from ..transitions import moves
+from .events import Event
+
+logger = logging.getLogger("django_nobroker")
+
+# How many levels of causes and exception groups a masked error keeps.
+MAX_DEPTH = 10
+
+
+def record(events: Iterable[Event]) -> None:
+    """Log each event and end its trace. Never raises."""
+    is_verbose = logger.isEnabledFor(logging.DEBUG)
+    for event in events:
+        if is_verbose or event.is_lost or event.error is not None:
+            with contained(event.job):
+                _record(event)
+
+
+@contextmanager
+def contained(job: Job, kind: type[BaseException] = BaseException) -> Iterator[None]:
+    """Log what the block raises: receivers, log handlers and exceptions are the project's code."""
+    try:
+        yield
+    except kind as error:
+        name = type(error).__name__
+        logger.error("%s: reporting its outcome failed with %s.", job, name, extra=about(job))
+
+
+def _record(event: Event) -> None:
+    job, move, error = event.job, event.verdict.move, event.error
+    if event.is_lost:
+        message = "%s: %s by %s came too late, after %.1f s: its lease was lost. Nothing changed."
+        _log(logging.WARNING, event, message, move.name, _runner(job), event.seconds)
+    elif error is not None and move is moves.ACK:
+        message = "%s is done, but code that ran after its commit ended with %.200s."
+        _log(logging.ERROR, event, message, type(error).__qualname__)
+    elif error is not None and event.verdict.has_attempt:
+        _record_failure(event, error)
+    else:
+        _log(logging.DEBUG, event, "%s: %s (ran for %.3f s).", move.name, event.seconds)
+
+
+def _record_failure(event: Event, error: BaseException) -> None:
+    job = event.job
+    message = "%s: attempt %s of %s by %s ended with %.200s."
+    cause = "LeaseLost (lease expired)" if event.is_expiry else type(error).__qualname__
+    args = (job.attempts, job.max_attempts, _runner(job), cause)
+    if event.move is moves.BURY:
+        with sentry.capture(job, error, event.texts):
+            _log(logging.ERROR, event, f"{message} The job is dead.", *args)
+    else:
+        delay = event.verdict.values.get("delay", 0.0)
+        _log(logging.WARNING, event, f"{message} Retrying in %.1f s.", *args, delay)
+    opentelemetry.end_attempt(job, error, event.texts)
+
+
+def _log(level: int, event: Event, message: str, *args: object) -> None:
+    # In production the traceback of a retry is only stored with the attempt.
+    has_traceback = level == logging.ERROR or (settings.DEBUG and level == logging.WARNING)
+    info = exc_info(event) if has_traceback else None
+    logger.log(level, message, event.job, *args, exc_info=info, extra=about(event.job))
+
+
+def _runner(job: Job) -> str:
+    return in_a_line(job.handler_name or job.leased_by)
+
+
+def exc_info(event: Event) -> Any:
+    """Return the error for a log record: itself, or a copy if any of its text must be masked."""
+    if (error := event.error) is None:
+        return None
+    try:
+        texts, text = event.texts, "".join(format_exception(error))
+        if texts.text(text) != text:
+            error = _masked(error, texts, MAX_DEPTH)
+    except BaseException:
+        # The payload could not be read, or the error raises when it is inspected.
+        error = _stand_in(error, Exception, "(message not shown)")
+    return type(error), error, error.__traceback__
+
+
+def _masked(error: BaseException, texts: JobTexts, depth: int) -> Exception:
+    if depth and isinstance(error, BaseExceptionGroup):
+        members = [_masked(member, texts, depth // 2) for member in error.exceptions]
+        copy = _stand_in(error, ExceptionGroup, texts.text(error.message), members)
+    else:
+        copy = _stand_in(error, Exception, texts.text(str(error)))
+    for note in getattr(error, "__notes__", ()):
+        copy.add_note(texts.text(str(note)))
+    if depth and error.__cause__ is not None:
+        copy.__cause__ = _masked(error.__cause__, texts, depth - 1)
+    elif depth and error.__context__ is not None and not error.__suppress_context__:
+        copy.__context__ = _masked(error.__context__, texts, depth - 1)
+    return copy
+
+
+def _stand_in(error: BaseException, base: type[Exception], *args: object) -> Exception:
+    """Return an exception with the name and traceback of `error`, but none of its code or data."""
+    kind = type(error)
+    names = {"__module__": kind.__module__, "__qualname__": kind.__qualname__}
+    copy: Exception = type(kind.__name__, (base,), names)(*args)
+    return copy.with_traceback(error.__traceback__)

@@ -1,0 +1,155 @@
+"""Reports a worker's outcomes: counts and logs them at once, and sends signals and mail later.
+
+It sends on a thread of its own, so that no commit or lease renewal waits for a receiver.
+"""
+
+from __future__ import annotations
+
+import logging
+import queue
+import threading
+import time
+from collections.abc import Iterable, Sequence
+from contextlib import suppress
+from contextvars import copy_context
+from functools import partial
+from typing import Any
+
+from ..clock import monotonic
+from ..logs import about
+from ..models import Job
+from ..reporting import Event
+from ..reporting.log import contained, record
+from ..reporting.notify import Notification, notifications, read_result, with_listeners
+from ..signals import job_enqueued
+from .context import Context
+from .runtime.link import Link, Unreachable
+from .runtime.sessions import Sessions
+from .runtime.threads import WorkerThread
+
+logger = logging.getLogger("django_nobroker")
+
+# While more than N jobs wait to be announced, nothing is leased.
+BEHIND = 1000
+# After N seconds without progress the worker no longer waits for the announcer.
+STUCK_AFTER = 30.0
+# How often the row of a task is read if the database does not answer.
+TRIES = 5
+
+Batch = list[tuple[Job, Iterable[Notification]]]
+
+
+class Announcer:
+    """Takes events from the settler and the keeper."""
+
+    def __init__(self, context: Context) -> None:
+        self._ledger = context.ledger
+        self._link = Link(context.alias, "announcer")
+        # In batches: a thread that wakes up for each job takes time from those that run them.
+        self._inbox: queue.SimpleQueue[Batch | None] = queue.SimpleQueue()
+        self._lock = threading.Lock()
+        self._queued = self._sent = self._dropped = 0
+        # Since when no announcement has been completed, while one is being tried.
+        self._trying_since: float | None = None
+        # What is being sent, for which job, and since when.
+        self._sending: tuple[str, Job, float] | None = None
+        self._thread = WorkerThread("nobroker-announcer", self._run, context.crash)
+        # False in a worker without threads, which calls `drain` instead.
+        self.threaded = True
+
+    def put(self, events: list[Event]) -> None:
+        """Report committed outcomes."""
+        self._ledger.count(events)
+        record(events)
+        self._queue([(one.job, notifications(one, self._result)) for one in with_listeners(events)])
+
+    def put_enqueued(self, jobs: Sequence[Job]) -> None:
+        """Send `job_enqueued` for periodic jobs."""
+        for job in jobs:
+            if job.created and job_enqueued.has_listeners(Job):
+                send = partial(job_enqueued.send_robust, Job, job=job)
+                self._queue([(job, [("job_enqueued", send)])])
+
+    def _queue(self, batch: Batch) -> None:
+        with self._lock:
+            if self.is_stuck and self._queued - self._sent > BEHIND:
+                self._dropped += len(batch)
+            elif batch:
+                self._queued += len(batch)
+                self._inbox.put(batch)
+                if self.threaded and self._thread.ident is None:
+                    self._thread.start()
+
+    @property
+    def is_behind(self) -> bool:
+        """Whether no more jobs should be leased until the receivers have caught up."""
+        return self._queued - self._sent > BEHIND and not self.is_stuck
+
+    @property
+    def is_busy(self) -> bool:
+        """Whether there are announcements worth waiting for."""
+        return self._queued > self._sent and not self.is_stuck
+
+    @property
+    def is_stuck(self) -> bool:
+        """Whether a receiver hangs, or the rows of tasks cannot be read."""
+        since = self._trying_since
+        return since is not None and monotonic() - since > STUCK_AFTER
+
+    def warn_if_stuck(self) -> None:
+        """Log once per job that a receiver hangs."""
+        if (sending := self._sending) and monotonic() - sending[2] > STUCK_AFTER:
+            (name, job, _), self._sending = sending, None
+            message = "A receiver of %s hangs on %s. Signals are dropped once %s jobs wait for it."
+            logger.error(message, name, job, BEHIND, extra=about(job))
+
+    def stop(self) -> None:
+        """End the thread once it has sent what is left."""
+        self._inbox.put(None)
+
+    def join(self, timeout: float) -> None:
+        """Wait up to `timeout` seconds for the thread; log what is left unsent."""
+        self._thread.join(timeout)
+        self.warn_if_stuck()
+        if left := self._dropped + self._queued - self._sent:
+            logger.warning("The outcomes of %s job(s) were not announced by signal or mail.", left)
+
+    @property
+    def has_news(self) -> bool:
+        """Whether there is anything for `drain` to do."""
+        return not self._inbox.empty()
+
+    def drain(self) -> None:
+        """Send everything on this thread."""
+        while self.has_news:
+            for job, pending in self._inbox.get() or ():
+                self._announce(job, pending)
+
+    def _run(self) -> None:
+        sessions = Sessions()
+        try:
+            while (batch := self._inbox.get()) is not None:
+                for job, pending in batch:
+                    sessions.before_job()
+                    copy_context().run(self._announce, job, pending)
+                    sessions.after_job()
+        finally:
+            sessions.close()
+
+    def _announce(self, job: Job, pending: Iterable[Notification]) -> None:
+        self._trying_since = self._trying_since or monotonic()
+        with contained(job):
+            for name, send in pending:
+                self._sending = name, job, monotonic()
+                with contained(job):
+                    send()
+                self._sending = None
+            self._trying_since = None
+        self._sent += 1
+
+    def _result(self, event: Event) -> Any:
+        for _ in range(TRIES):
+            with suppress(Unreachable):
+                return self._link.run(lambda: read_result(event))
+            time.sleep(self._link.retry_delay)
+        raise Unreachable("the row could not be read")

@@ -1,1 +1,0 @@
-"""Reports what became of jobs: log, signals, mail and counters."""
