@@ -17,13 +17,14 @@ from django.contrib.auth import get_user_model
 from django.core.management.base import BaseCommand, CommandError
 from django.db import connection
 
-from django_nobroker import Queue
+from django_nobroker import Queue, wait
 from django_nobroker.models import Job
 from testproject.demo import promises, stage, tally, visitors
 from testproject.demo.progress import Progress
 from testproject.demo.warehouse import Warehouse
 from testproject.demo.worker import WorkerProcess
-from testproject.shop.models import Order, Product
+from testproject.shop.models import Order, OrderLine, Product
+from testproject.shop.tasks import add_to_order
 
 # Seconds that all jobs together may take before the demonstration gives up.
 PATIENCE = 60.0
@@ -58,6 +59,7 @@ class Command(BaseCommand):
             log = settings.VAR / "worker.log"
             with WorkerProcess(log, SHOP_WEBHOOK_URL=warehouse.url) as worker:
                 self._work(worker, warehouse)
+                self._run_task()
                 before = tally.count()
                 requeued = self._requeue(warehouse)
                 self._wait(worker)
@@ -134,6 +136,15 @@ class Command(BaseCommand):
             letters = Queue(queue).dlq()
             if letters:
                 self._say("Dead letters", f"{len(letters)} in {queue}: {_reason(letters[0])}")
+
+    def _run_task(self) -> None:
+        line = OrderLine.objects.earliest("pk")
+        result = wait(add_to_order.enqueue(line.pk, quantity=2), PATIENCE)
+        self._say(
+            "Task",
+            f"add_to_order, a Django task, raised a quantity from {line.quantity} to "
+            f"{result.return_value}; wait() returned its result.",
+        )
 
     def _requeue(self, warehouse: Warehouse) -> dict[str, int]:
         warehouse.repair()
