@@ -14,10 +14,10 @@ from django.shortcuts import redirect
 from django.urls import path
 from django.utils.translation import gettext as _
 
-from .. import conf, formats, sql, transitions
+from .. import conf, sql, transitions
 from ..exceptions import QueueError
 from ..models import KEY_LENGTH, QueueControl
-from ..reports import activity, figures, overview
+from ..reports import activity, figures, health, overview
 from . import journal
 from .display.queue_rows import QueueRow, charted
 from .pages import QueuePages, choose_again, may
@@ -56,10 +56,12 @@ class QueueControlPages(QueuePages):
     ) -> HttpResponse:
         """Show all queues."""
         self.check_access(request)
-        rows = [QueueRow(one) for one in overview.queues(sql.database())]
+        alias = sql.database()
+        queues = overview.queues(alias)
         context = {
             "title": _("Queues"),
-            "rows": rows,
+            "rows": [QueueRow(one) for one in queues],
+            "problems": health.problems_in(alias, queues, periodic=True),
             "tools": [
                 (self.address("tasks", model="job"), _("Tasks")),
                 (self.address("log", model="job"), _("Activity log")),
@@ -88,6 +90,7 @@ class QueueControlPages(QueuePages):
             "title": _("Queue %(name)s") % {"name": name},
             "original": QueueControl(queue=name),
             "row": QueueRow(queue),
+            "problems": health.problems_in(alias, found),
             "is_known": bool(found),
             "periods": [charted(_("Last hour"), hour), charted(_("Last 24 hours"), day)],
         }
@@ -153,7 +156,6 @@ class QueueControlPages(QueuePages):
         self, request: HttpRequest, template: str, context: Mapping[str, Any]
     ) -> HttpResponse:
         given = {
-            "guard": formats.guard(sql.database()),
             "may_pause": may(request, "pause_queue"),
             "as_of": figures.as_of_now(),
             "recent_minutes": overview.RECENT_MINUTES,

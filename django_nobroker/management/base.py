@@ -27,12 +27,19 @@ from django_nobroker.models import JobQuerySet
 
 from .database import BAD_USAGE, NO_DATABASE, add_database, require_database
 from .progress import bar, interruptions_late
+from .tables import layout
 
 # Exit code: not found, or the user declined.
 NOT_DONE = 1
 INTERRUPTED = 130
 # The style of a table row, by state.
-COLOURS = {"dead": "ERROR", "gone": "ERROR", "leased": "WARNING", "done": "SUCCESS"}
+COLOURS = {
+    "dead": "ERROR",
+    "offline": "ERROR",
+    "retrying": "WARNING",
+    "running": "HTTP_NOT_MODIFIED",
+    "done": "SUCCESS",
+}
 
 
 class Verb(BaseCommand):
@@ -77,7 +84,7 @@ class Verb(BaseCommand):
             raise CommandError(in_a_line(str(error)), returncode=BAD_USAGE) from error
         except (InterfaceError, OperationalError) as error:
             raise CommandError(
-                f"The database stopped the command: {in_a_line(str(error).strip())} {self.done}",
+                f"Database error: {in_a_line(str(error).strip())} {self.done}",
                 returncode=NO_DATABASE,
             ) from error
 
@@ -105,29 +112,31 @@ class Verb(BaseCommand):
         self.stderr.write(text, self.style.WARNING)
 
     def print_table(
-        self, header: Sequence[str], rows: Iterable[dict[str, Any]], nothing: str
+        self,
+        header: Sequence[str],
+        rows: Iterable[dict[str, Any]],
+        nothing: str,
+        display: Callable[[dict[str, Any]], dict[str, Any]] = dict,
     ) -> None:
-        """Print the columns in `header` as a table, or whole rows with --json."""
+        """Print the columns in `header` as a table, or whole rows with --json.
+
+        `display` returns the cells of a row that people see in place of the JSON values.
+        """
         if self.options["json"]:
             self._print_list(rows)
             return
         lines = [list(header)]
         styles: list[Callable[[str], str] | None] = [self.style.HTTP_INFO]
-        for row in rows:
+        for values in rows:
+            row = values | display(values)
             lines.append([cell(row[name.replace(" ", "_")]) for name in header])
             styles.append(self.colour(row["state"] if "state" in header else None))
         if len(lines) == 1:
             self.stdout.write(nothing)
             return
-        columns = list(zip(*lines, strict=True))
-        widths = [max(map(len, column)) for column in columns]
-        aligned = [str.rjust if is_numeric(column[1:]) else str.ljust for column in columns]
-        # Truncate to the terminal's width: wrapped lines would break the columns.
-        room = shutil.get_terminal_size().columns if self.stdout.isatty() else None
-        for line, style in zip(lines, styles, strict=True):
-            parts = zip(aligned, line, widths, strict=True)
-            cells = [align(text, width) for align, text, width in parts]
-            self.stdout.write("  ".join(cells).rstrip()[:room], style)
+        width = shutil.get_terminal_size().columns if self.stdout.isatty() else None
+        for line, style in zip(layout(lines, width), styles, strict=True):
+            self.stdout.write(line, style)
 
     def colour(self, state: str | None) -> Callable[[str], str] | None:
         """Return the style of a line about something in this state."""
@@ -150,7 +159,8 @@ class Verb(BaseCommand):
             return
         if not sys.stdin.isatty():
             raise CommandError(
-                f"{question} Nobody can answer here: add --yes.", returncode=BAD_USAGE
+                f"{question} Pass --yes to confirm when not running in a terminal.",
+                returncode=BAD_USAGE,
             )
         # Prompt on stderr: stdout may be redirected.
         self._write_stderr(f"{question} [y/N] ")
@@ -172,7 +182,7 @@ class Verb(BaseCommand):
         """Confirm, change the jobs in batches, and print the count; Ctrl-C stops after a batch."""
         total = jobs.count()
         if not total:
-            self.say(f"No {what} matches: nothing was {became}.", **{became: 0})
+            self.say(f"No {what}s matched, so nothing was {became}.", **{became: 0})
             return
         self.ask(question.format(counted(total, what)))
         changed = self.change(jobs, change, total, became, what)
@@ -211,11 +221,6 @@ def counted(number: int, what: str = "job") -> str:
 def plain(value: Any) -> str:
     """Serialize a value for JSON: datetimes as ISO 8601, others with str()."""
     return value.isoformat() if isinstance(value, datetime) else str(value)
-
-
-def is_numeric(texts: Iterable[str]) -> bool:
-    """Return whether all non-empty cells of a column are numbers."""
-    return all(text.replace(",", "").replace("/", "").isdecimal() for text in texts if text)
 
 
 def cell(value: Any) -> str:

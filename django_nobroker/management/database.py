@@ -23,7 +23,7 @@ def add_database(parser: ArgumentParser) -> None:
     parser.add_argument(
         "--database",
         metavar="ALIAS",
-        help="The alias of the database that holds the jobs. Default: as in the settings.",
+        help="The database alias to use. Defaults to the configured job database.",
     )
 
 
@@ -43,8 +43,8 @@ def require_database(alias: str, *, newest: bool = True) -> None:
         raise unusable(alias, error) from error
     if found != FORMAT_VERSION:
         raise CommandError(
-            f"The job tables are of format {found}; this release knows {FORMAT_VERSION}. "
-            "Run the commands of the release that migrated them.",
+            f"The job tables have format {found}, but this release requires {FORMAT_VERSION}. "
+            "Use the release that migrated them.",
             returncode=UNKNOWN_FORMAT,
         )
 

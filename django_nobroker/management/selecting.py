@@ -13,12 +13,12 @@ from .base import Verb
 
 def add_filters(parser: ArgumentParser) -> None:
     """Add --queue, --task and --error."""
-    parser.add_argument("-q", "--queue", help="Only jobs of this queue.")
-    parser.add_argument("--task", metavar="PATH", help="Only jobs of this task.")
+    parser.add_argument("-q", "--queue", help="Only jobs in this queue.")
+    parser.add_argument("--task", metavar="PATH", help="Only jobs for this task.")
     parser.add_argument(
         "--error",
         metavar="CLASS",
-        help="Only jobs whose last error is of this class, or has this in its name.",
+        help="Only jobs whose last error's class name contains this text.",
     )
 
 
@@ -36,7 +36,7 @@ def select(alias: str, options: dict[str, Any], *, state: str | None = None) -> 
 def warn_of_unknown(verb: Verb, alias: str, *queues: str | None) -> None:
     """Warn of queues that no setting names and that have no jobs: they may be misspelt."""
     for name in stats.unknown_queues(alias, [name for name in queues if name is not None]):
-        verb.warn(f"Queue {name} is not in NOBROKER['QUEUES'] and has no jobs: is its name right?")
+        verb.warn(f"Queue {name} is not in NOBROKER['QUEUES'] and has no jobs. Check its name.")
 
 
 def add_state(parser: ArgumentParser) -> None:
@@ -60,5 +60,5 @@ def add_limit(parser: ArgumentParser, what: str) -> None:
 def number(text: str) -> int:
     """Parse a positive integer, for argparse."""
     if not (text.isascii() and text.isdecimal() and 0 < int(text[:19]) < 2**62):
-        raise ArgumentTypeError(f"{text!r:.80} is no whole number from 1")
+        raise ArgumentTypeError(f"{text!r:.80} must be a positive integer")
     return int(text)

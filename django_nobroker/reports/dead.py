@@ -8,15 +8,21 @@ from typing import Any
 from django.db.models import Count, Max, Min
 
 from ..models import JobQuerySet
+from .summaries import summarized
 
 GROUP = ("queue", "task", "error_class")
 
 
 def by_error(letters: JobQuerySet) -> Iterable[dict[str, Any]]:
-    """Return a row for each queue, task and error class, the most frequent first."""
+    """Return a row for each queue, task and error class, the most frequent first.
+
+    Each row has the masked error message of its newest job.
+    """
     groups = letters.order_by().values(*GROUP)
     found = groups.annotate(
         jobs=Count("pk"), first=Min("finished_at"), last=Max("finished_at"), newest=Max("pk")
     )
-    rows: Iterable[dict[str, Any]] = found.order_by("-jobs", *GROUP)
-    return rows
+    rows = list(found.order_by("-jobs", *GROUP))
+    newest = summarized(letters.filter(pk__in=[row["newest"] for row in rows]))
+    messages = {job.pk: job.summary.error_message for job in newest}
+    return [{**row, "error_message": messages.get(row["newest"], "")} for row in rows]

@@ -27,6 +27,11 @@ _IN_ROW = (
 )
 
 
+def label(event: str) -> str:
+    """Return the name of an event as people see it."""
+    return "started" if event == "leased" else event
+
+
 class Event(NamedTuple):
     """One thing that happened to a job."""
 

@@ -5,7 +5,7 @@ It judges outcomes (see `stalls`), so it also reports failures whose cause it do
 
 from __future__ import annotations
 
-from collections.abc import Collection
+from collections.abc import Collection, Sequence
 from dataclasses import asdict, dataclass, field
 from typing import Any
 
@@ -94,6 +94,7 @@ def check(alias: str) -> Health:
             _check_workers(health)
             _check_queues(health)
             _check_schedules(health)
+            _check_periodic_setting(health)
             _check_environment(health)
         else:
             health.problems.append(
@@ -105,6 +106,28 @@ def check(alias: str) -> Health:
     except Error as error:
         health.problems.append(f"The database {alias!r} cannot be used: {str(error).strip()}")
     return health
+
+
+def problems_in(
+    alias: str, queues: Sequence[overview.QueueOverview], *, periodic: bool = False
+) -> list[str]:
+    """Return the problems of these queues (and of `periodic` jobs), for the admin.
+
+    Unlike `check`, this reuses the overview's data, so it is cheap enough for live pages.
+    """
+    if guard := formats.guard(alias):
+        return [guard]
+    active = [queue for queue in queues if queue.control is None]
+    heads = stalls.heads_of(alias, (queue.waiting for queue in active))
+    progress = ((one.queue, step.begins) for one in active for step in one.hour if step.done)
+    running = {queue.queue for queue in active if queue.leased}
+    expired = running and running.intersection(stalls.with_expired_leases(alias))
+    health = Health(alias)
+    # The overview already has a note for each unserved queue.
+    _report_stalls(health, stalls.Stalls(stalls.stalled(alias, heads, progress), set(), expired))
+    if periodic:
+        _check_schedules(health)
+    return health.problems
 
 
 def _check_workers(health: Health) -> None:
@@ -135,6 +158,10 @@ def _check_queues(health: Health) -> None:
         queue for queue in waiting if not any(stats.serves(names, queue) for names in served)
     )
     found = stalls.find(alias, waiting, served)
+    _report_stalls(health, found)
+
+
+def _report_stalls(health: Health, found: stalls.Stalls) -> None:
     health.stalled, health.expired = sorted(found.stalled), sorted(found.expired)
     _report(
         health,
@@ -175,6 +202,10 @@ def _check_schedules(health: Health) -> None:
             "that job, or cancel it."
         ),
     )
+
+
+def _check_periodic_setting(health: Health) -> None:
+    alias = health.database
     # With workers running, a missing entry only means that this process was deployed first.
     if not any(worker.up for worker in health.workers):
         _report(

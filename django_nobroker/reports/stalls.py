@@ -6,8 +6,9 @@ counts whether it was made by a worker, an HTTP client or plain SQL.
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from datetime import datetime, timedelta
+from itertools import chain
 from typing import Any, NamedTuple
 
 from django.db.models import Max, Min
@@ -16,10 +17,12 @@ from ..clock import Now
 from ..conf import current
 from ..indexes import WrittenOut
 from ..models import GONE_AFTER, Attempt, Job, Minute, QueueControl, State
-from .stats import Waiting, serves
+from .stats import Waiting, served_now, serves
 
 # Finished jobs and failed attempts have no index by queue, so only the latest N are searched.
 RECENT_ROWS = 5000
+# Queue names, each with a time at which it made progress.
+Progress = Iterable[tuple[str, datetime]]
 
 
 class Stalls(NamedTuple):
@@ -44,23 +47,32 @@ class Head(NamedTuple):
 def find(alias: str, waiting: Mapping[str, Waiting], served: Sequence[Sequence[str]]) -> Stalls:
     """Return the stalls, given the results of `stats.waiting()` and `stats.served_now()`."""
     paused = set(QueueControl.objects.using(alias).values_list("queue", flat=True))
-    heads = _heads(alias, [pk for name in waiting.keys() - paused for pk in waiting[name].heads])
-    overdue, unserved = {}, {}
+    heads = heads_of(alias, (waiting[name] for name in waiting.keys() - paused))
+    unserved = {
+        queue: max(head.since, head.now - timedelta(seconds=GONE_AFTER))
+        for queue, head in heads.items()
+        if not any(serves(names, queue) for names in served)
+    }
+    return Stalls(
+        stalled=stalled(alias, heads),
+        unserved=_idle(alias, unserved),
+        expired=set(with_expired_leases(alias, served)) - paused,
+    )
+
+
+def stalled(alias: str, heads: Mapping[str, Head], known: Progress = ()) -> dict[str, int]:
+    """Return `Stalls.stalled`. `known` is progress that the caller has already read."""
+    overdue = {}
     for queue, head in heads.items():
         max_wait = current().options(queue).max_wait
         if max_wait is not None and (head.now - head.since).total_seconds() >= max_wait:
             overdue[queue] = head.now - timedelta(seconds=max_wait)
-        if not any(serves(names, queue) for names in served):
-            unserved[queue] = max(head.since, head.now - timedelta(seconds=GONE_AFTER))
-    return Stalls(
-        stalled={queue: heads[queue].id for queue in _idle(alias, overdue)},
-        unserved=_idle(alias, unserved),
-        expired=set(_with_expired_leases(alias, served)) - paused,
-    )
+    return {queue: heads[queue].id for queue in _idle(alias, overdue, known)}
 
 
-def _heads(alias: str, ids: Collection[int]) -> dict[str, Head]:
-    """Return the longest-waiting due job of each queue, given the first job of each lane."""
+def heads_of(alias: str, waiting: Iterable[Waiting]) -> dict[str, Head]:
+    """Return the longest-waiting due job of each queue."""
+    ids = [pk for queue in waiting for pk in queue.heads]
     jobs: Any = Job.objects.using(alias).only("queue", "available_at", "unknown_since")
     heads: dict[str, Head] = {}
     for job in jobs.annotate(now=Now()).in_bulk(ids).values():
@@ -71,11 +83,11 @@ def _heads(alias: str, ids: Collection[int]) -> dict[str, Head]:
     return heads
 
 
-def _idle(alias: str, cutoffs: Mapping[str, datetime]) -> set[str]:
+def _idle(alias: str, cutoffs: Mapping[str, datetime], known: Progress = ()) -> set[str]:
     """Return the queues in which no attempt has started or ended since their cutoff."""
     idle = set(cutoffs)
     if idle:
-        for queue, time in _progress(alias, min(cutoffs.values())):
+        for queue, time in chain(known, _progress(alias, min(cutoffs.values()))):
             if queue in idle and time > cutoffs[queue]:
                 idle.remove(queue)
                 if not idle:
@@ -101,11 +113,13 @@ def _progress(alias: str, since: datetime) -> Iterator[tuple[str, datetime]]:
     yield from failed.values_list("job__queue", "ended_at")
 
 
-def _with_expired_leases(alias: str, served: Sequence[Sequence[str]]) -> Iterator[str]:
+def with_expired_leases(alias: str, served: Sequence[Sequence[str]] | None = None) -> Iterator[str]:
+    """Yield the queues with an expired lease that should have been recovered by now."""
     expired: Any = Job.objects.using(alias).expired().order_by().values_list("queue")
     for queue, since, now in expired.annotate(since=Min("lease_expires_at"), now=Max(Now())):
         # After an outage, workers give the holder one more visibility timeout to renew its lease.
         grace = current().options(queue).visibility_timeout + GONE_AFTER
+        served = served_now(alias) if served is None else served
         is_served = any(serves(names, queue) for names in served)
         if not is_served or (now - since).total_seconds() > grace:
             yield queue

@@ -93,6 +93,7 @@ def edit(
     priority: int | None = None,
     available_at: datetime | None = None,
     run_now: bool = False,
+    tell: Tell | None = None,
 ) -> int:
     """Change jobs that are ready or dead; return how many. None leaves a value unchanged.
 
@@ -113,7 +114,7 @@ def edit(
         values["available_at"] = Now()
     if not values:
         raise QueueError("Nothing to edit: give payload_text, priority, available_at or run_now.")
-    edited = _in_batches(jobs.filter(state__in=EDITABLE), **values)
+    edited = _in_batches(jobs.filter(state__in=EDITABLE), tell, **values)
     if edited and "available_at" in values:
         announce(connections[jobs.db], [EVERY_QUEUE])
     return edited

@@ -1,10 +1,12 @@
 """What all pages have in common: who sees them, and that they change nothing by themselves."""
 
+from django.contrib import admin
 from django.contrib.auth.models import Permission, User
 from django.test import TestCase, override_settings
 from django.urls import reverse
 
 from django_nobroker import Queue
+from django_nobroker.models import Job
 
 NAMES = ("deadletter", "job", "queuecontrol", "schedule", "workerprocess")
 
@@ -86,3 +88,10 @@ class AbsurdAddressTests(TestCase):
             with self.subTest(word=word[:20]):
                 data = {"action": "retry", "_selected_action": [str(self.job.pk), word]}
                 self.assertEqual(self.client.post(url, data).status_code, 400)
+
+
+class StyleSheetTests(TestCase):
+    def test_style_sheets_has_only_our_css(self):
+        media = admin.site.get_model_admin(Job).style_sheets
+        self.assertIn("nobroker/pages.css", str(media))
+        self.assertNotIn("admin/", str(media))

@@ -9,8 +9,10 @@ from django.urls import reverse
 from django.utils import timezone
 
 from django_nobroker import Queue, transitions
-from django_nobroker.models import Format, QueueControl, WorkerProcess
+from django_nobroker.clock import Ahead
+from django_nobroker.models import Format, QueueControl, Schedule, WorkerProcess
 from tests.reports.test_activity import minute
+from tests.rows import alter, expire
 
 from .test_pages import staff
 
@@ -46,9 +48,28 @@ class ListTests(TestCase):
         for number in range(30):
             Queue(f"q{number}").enqueue(1)
             minute(f"q{number}", back=2, done=1)
-        with self.assertNumQueries(12):
+        with self.assertNumQueries(MOST_QUERIES):
             self.client.get(reverse(LIST))
-        self.assertLessEqual(12, MOST_QUERIES)
+
+    def test_stalled_queue_is_reported_until_it_moves_or_is_paused(self):
+        alter(Queue("mail").enqueue(1), available_at=Ahead(-3600))
+        minute("mail", back=30, done=1)
+        for page in (reverse(LIST), address("mail")):
+            self.assertContains(self.client.get(page), "MAX_WAIT")
+        transitions.pause("default", "mail")
+        self.assertNotContains(self.client.get(reverse(LIST)), "MAX_WAIT")
+        transitions.resume("default", "mail")
+        minute("mail", back=2, done=1)
+        with self.assertNumQueries(MOST_QUERIES):
+            self.assertNotContains(self.client.get(reverse(LIST)), "MAX_WAIT")
+
+    def test_expired_leases_and_late_schedules_are_reported(self):
+        Queue("mail").enqueue(1)
+        expire(Queue("mail").lease_one())
+        Schedule.objects.create(name="sync", every=60, payload_text="1", next_at=Ahead(-600))
+        page = self.client.get(reverse(LIST))
+        self.assertContains(page, "Jobs in mail lost their worker")
+        self.assertContains(page, "Periodic jobs are late: sync")
 
     @override_settings(NOBROKER={"ENVIRONMENT": "staging"})
     def test_a_copy_of_another_environment(self):
@@ -92,7 +113,7 @@ class QueuePageTests(TestCase):
     def test_statements(self):
         Queue("mail").enqueue(1)
         minute("mail", done=1)
-        with self.assertNumQueries(13):
+        with self.assertNumQueries(14):
             self.client.get(address("mail"))
 
     def test_a_queue_that_nobody_knows(self):

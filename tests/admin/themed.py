@@ -59,6 +59,7 @@ def pages(letter):
     return [
         ("job/", f"{job}change/", "Retries by error"),
         ("job/failing/", "waiting to be retried"),
+        ("job/tasks/shop.pay/", "Failure rate"),
         ("job/log/", "No activity has been"),
         (f"{job}change/", history, "Last error", "nobroker/job.css", "Discard"),
         (f"{job}payload/", "Payload as JSON"),
@@ -71,7 +72,7 @@ def pages(letter):
         ("schedule/", "sync", "Add periodic job"),
         ("schedule/add/", "Payload as JSON"),
         ("schedule/sync/change/", "All its jobs"),
-        ("workerprocess/", "No workers are running"),
+        ("workerprocess/", "No workers are running", "live.js"),
     ]
 
 

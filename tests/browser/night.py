@@ -34,6 +34,7 @@ QUEUES = {
 }
 # The number of the first job: the shop has been open for a while.
 FIRST = 481_200
+TASK = "shop.tasks.invoice"
 
 
 def fall():
@@ -42,6 +43,7 @@ def fall():
     now = timezone.now()
     dead = [letter for trouble in TROUBLES for letter in letters(trouble, now, chance)]
     jobs = [*dead, *done(now, chance), *running(now), *waiting(now), *failing(now)]
+    jobs += invoices(now, chance)
     jobs.sort(key=lambda job: job.created_at)
     for number, job in enumerate(jobs, FIRST):
         job.id = number
@@ -128,6 +130,28 @@ def running(now):
             started_at=begun,
             lease_expires_at=begun + timedelta(seconds=30),
             created_at=begun,
+        )
+
+
+def invoices(now, chance):
+    """Yield jobs of a task. The newest ones are in different states."""
+    later = now + timedelta(minutes=5)
+    error = {"error_class": "builtins.TimeoutError", "last_error": "TimeoutError: no response"}
+    unfinished = [
+        {"attempts": 0, "available_at": later},
+        {"state": "leased", "lease_expires_at": later, "progress": 0.6},
+        {"available_at": later, **error},
+    ]
+    for number in range(60):
+        end = now - timedelta(seconds=30 * max(0, number - 3))
+        start = end - timedelta(seconds=chance.lognormvariate(0, 0.6))
+        ended = {"state": "done", "leased_at": start, "finished_at": end}
+        yield Job(
+            queue="emails",
+            task=TASK,
+            payload_text=json.dumps({"args": [], "kwargs": {"order": 900 - number, "token": "x"}}),
+            created_at=end,
+            **{"attempts": 1 + (number % 9 == 8)} | (unfinished[number] if number < 3 else ended),
         )
 
 

@@ -20,6 +20,8 @@ ADDRESSES = {
     "action-log": ("job_log",),
     "dead-letters": ("deadletter_changelist",),
     "jobs": ("job_changelist",),
+    "tasks": ("job_tasks",),
+    "task": ("job_task", night.TASK),
     "queues": ("queuecontrol_changelist",),
     "queue": ("queuecontrol_change", "emails"),
     "schedules": ("schedule_changelist",),

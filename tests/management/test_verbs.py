@@ -82,7 +82,7 @@ class BaseTests(VerbCase):
             said = io.StringIO()
             with terminal, mock.patch("builtins.input", side_effect=[answer]):
                 self.refused("purge", "a", code=1, stderr=said)
-            self.assertIn("Delete 1 job of queue a", said.getvalue())
+            self.assertIn("Delete 1 job from queue a", said.getvalue())
         self.assertEqual(states(job), ["ready"])
         with terminal, mock.patch("builtins.input", side_effect=["y"]):
             nobroker("purge", "a")

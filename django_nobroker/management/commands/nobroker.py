@@ -30,7 +30,7 @@ class Usual(BaseCommand):
 class Command(BaseCommand):
     """Find the verb, and run it as a command of its own."""
 
-    help = "Shows and changes the jobs of all queues. `nobroker VERB --help` explains a verb."
+    help = "Inspects and manages background jobs. Run `nobroker VERB --help` for details."
     requires_system_checks: list[str] = []
 
     # The verb, if it is the first argument: then only its module is imported.

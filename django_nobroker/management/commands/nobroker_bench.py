@@ -31,7 +31,7 @@ class Command(BaseCommand):
 
     help = (
         "Measures how fast the project's database server runs jobs, compared with bare SQL. It "
-        "creates a database of its own there, and drops it at the end: the project's jobs are not "
+        "creates a temporary database and drops it afterwards. The project's jobs are not "
         "touched."
     )
     requires_system_checks: list[str] = []
@@ -48,7 +48,7 @@ class Command(BaseCommand):
         add(
             "--quick",
             action="store_true",
-            help="Measure once, with small numbers. Takes about a minute instead of ten.",
+            help="Run once with fewer jobs. Takes about a minute instead of ten.",
         )
         for name, told in (
             ("rounds", "Measure everything N times."),
@@ -69,7 +69,7 @@ class Command(BaseCommand):
             nargs="+",
             choices=MEASUREMENTS,
             metavar="NAME",
-            help=f"Measure only these of {', '.join(MEASUREMENTS)}.",
+            help=f"Measurements to run. Choices: {', '.join(MEASUREMENTS)}.",
         )
 
     def handle(self, *args: Any, **options: Any) -> None:

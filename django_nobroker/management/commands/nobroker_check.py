@@ -18,8 +18,8 @@ class Command(BaseCommand):
     """Parse, check, render."""
 
     help = (
-        "Lists queued jobs whose task is gone from this release, or whose arguments no longer fit "
-        "it. Run it with the new code on the old queue, before the deploy. Exit code 1 if any."
+        "Lists queued jobs whose task was removed or no longer accepts their arguments. Run "
+        "it with the new code before deploying. Exits with code 1 if it finds any."
     )
     requires_system_checks: list[str] = []
 
@@ -36,13 +36,13 @@ class Command(BaseCommand):
         for found in readiness.unrunnable(alias):
             jobs += found.count
             self.stdout.write(
-                f"{found.task} in queue {found.queue}: {found.count} job(s), the first is "
+                f"{found.task} in queue {found.queue}: {found.count} job(s), starting with job "
                 f"{found.first}. {found.reason}"
             )
         if jobs:
             raise CommandError(
-                f"{jobs} queued job(s) could not be run by this release: keep the old name or "
+                f"{jobs} queued job(s) cannot run on this release. Keep the old name or "
                 "signature until they are done.",
                 returncode=FOUND,
             )
-        self.stdout.write("Every queued task can be run by this release.")
+        self.stdout.write("This release can run all queued tasks.")

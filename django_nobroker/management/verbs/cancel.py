@@ -24,19 +24,20 @@ class Command(Verb):
     """Select, ask, cancel."""
 
     help = (
-        "Cancels jobs that wait or run, by id, key or filters. A running async handler is stopped "
-        "at the next renewal of its lease; any other runs to its end, and its result is lost."
+        "Cancels waiting or running jobs by ID, key or filter. A running async job is stopped "
+        "when its lease is next renewed. A running synchronous job finishes, but its result "
+        "is discarded."
     )
 
     def add_options(self, parser: ArgumentParser) -> None:
-        parser.add_argument("jobs", nargs="*", metavar="ID", help="Ids or keys of jobs.")
+        parser.add_argument("jobs", nargs="*", metavar="ID", help="Job IDs or keys.")
         add_filters(parser)
         add_yes(parser)
 
     def run(self, alias: str, options: dict[str, Any]) -> None:
         names = options["jobs"]
         if not names and all(options[name] is None for name in ("queue", "task", "error")):
-            raise CommandError("Which jobs? Give ids, keys or filters.", returncode=BAD_USAGE)
+            raise CommandError("Specify job IDs, keys or filters.", returncode=BAD_USAGE)
         warn_of_unknown(self, alias, options["queue"])
         jobs = select(alias, options)
         if names:

@@ -15,13 +15,13 @@ class Command(Verb):
     """Confirm, delete, report the space reclaimed."""
 
     help = (
-        "Deletes done and cancelled jobs now, and returns their space to the database. Workers "
-        "delete them by themselves after KEEP_DONE. Dead letters stay."
+        "Deletes done and cancelled jobs and reclaims their disk space. Workers delete these "
+        "jobs automatically after KEEP_DONE. Dead letters are kept."
     )
-    done = "Finished jobs may have been deleted, and no others."
+    done = "Some done or cancelled jobs may have been deleted."
 
     def add_options(self, parser: ArgumentParser) -> None:
-        parser.add_argument("-q", "--queue", help="Only jobs of this queue.")
+        parser.add_argument("-q", "--queue", help="Only jobs in this queue.")
         add_yes(parser)
 
     def run(self, alias: str, options: dict[str, Any]) -> None:

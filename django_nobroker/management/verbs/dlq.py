@@ -22,38 +22,39 @@ from django_nobroker.management.selecting import (
 from django_nobroker.models import JobQuerySet, State
 from django_nobroker.reports import dead, selection
 
-HEADER = ("id", "queue", "task", "attempts", "finished at", "job id", "error")
-BY_ERROR = ("jobs", "queue", "task", "first", "last", "newest", "error class")
+HEADER = ("id", "queue", "task", "attempts", "finished at", "key", "error")
+BY_ERROR = ("jobs", "queue", "task", "first", "last", "newest", "error class", "error message")
 
 
 class Command(Verb):
     """Select dead letters; print, requeue or delete them."""
 
     help = (
-        "Lists dead letters, the newest first, or requeues or deletes them. They are jobs that "
-        "failed for good. Without an ID, --requeue and --discard take all that match -q, --task "
-        "and --error."
+        "Lists, requeues or deletes dead letters (jobs that failed permanently). Without IDs, "
+        "--requeue and --discard apply to every job that matches -q, --task and --error."
     )
 
     def add_options(self, parser: ArgumentParser) -> None:
         add = parser.add_argument
-        deeds = parser.add_mutually_exclusive_group()
-        deeds.add_argument("--by-error", action="store_true", help="Count them by error instead.")
-        deeds.add_argument("--requeue", nargs="*", metavar="ID", help="Run these again.")
-        deeds.add_argument("--discard", nargs="*", metavar="ID", help="Delete these.")
+        actions = parser.add_mutually_exclusive_group()
+        actions.add_argument(
+            "--by-error", action="store_true", help="Show counts grouped by error."
+        )
+        actions.add_argument("--requeue", nargs="*", metavar="ID", help="Run these jobs again.")
+        actions.add_argument("--discard", nargs="*", metavar="ID", help="Delete these jobs.")
         add_filters(parser)
         add(
             "--spread",
             type=float,
             metavar="SECONDS",
-            help="Spread what --requeue runs over this time. Default: all are due at once.",
+            help="Spread requeued jobs over this period. By default, all are due immediately.",
         )
         add_limit(parser, "dead letters")
         add_yes(parser)
 
     def run(self, alias: str, options: dict[str, Any]) -> None:
         if options["spread"] is not None and options["requeue"] is None:
-            raise CommandError("--spread is for --requeue.", returncode=BAD_USAGE)
+            raise CommandError("--spread requires --requeue.", returncode=BAD_USAGE)
         warn_of_unknown(self, alias, options["queue"])
         letters = select(alias, options, state=State.DEAD)
         if options["requeue"] is not None:
@@ -63,15 +64,21 @@ class Command(Verb):
             self.change_all(letters, requeue, "Requeue {}?", "requeued", "dead letter")
         elif options["discard"] is not None:
             letters = self._chosen(letters, options["discard"])
-            question = "Delete {}, with payload and history?"
+            question = "Delete {}, including payloads and history?"
             self.change_all(letters, transitions.delete, question, "discarded", "dead letter")
         elif options["by_error"]:
             self.print_table(BY_ERROR, dead.by_error(letters), "There are no dead letters.")
         else:
             rows = selection.listed(letters, options["limit"])
-            self.print_table(HEADER, rows, "There are no dead letters.")
+            self.print_table(HEADER, rows, "There are no dead letters.", display)
 
     def _chosen(self, letters: JobQuerySet, names: list[str]) -> JobQuerySet:
         if not names:
             return letters
         return letters.filter(pk__in=selection.named(letters.db, names, self.options["queue"]))
+
+
+def display(row: dict[str, Any]) -> dict[str, Any]:
+    """Return the cells that differ from the JSON output."""
+    error = ": ".join(filter(None, [row["error"], row["error_message"]]))
+    return {"key": row["job_id"], "error": error}

@@ -22,16 +22,16 @@ class Command(Verb):
     """Print the latest events; with --follow, poll for new ones."""
 
     help = (
-        "Prints the latest events, one a line, the oldest first: jobs that were enqueued, leased, "
-        "failed, done, dead or cancelled. With --json, each line is an object."
+        "Prints recent job events, oldest first. The events are enqueued, started, failed, "
+        "done, dead and cancelled. With --json, each line is a JSON object."
     )
     done = ""
 
     def add_options(self, parser: ArgumentParser) -> None:
-        parser.add_argument("-q", "--queue", help="Only jobs of this queue.")
+        parser.add_argument("-q", "--queue", help="Only jobs in this queue.")
         add_limit(parser, "events")
         parser.add_argument(
-            "-f", "--follow", action="store_true", help="Go on with new events until Ctrl-C."
+            "-f", "--follow", action="store_true", help="Keep printing new events until Ctrl-C."
         )
 
     def run(self, alias: str, options: dict[str, Any]) -> None:
@@ -54,9 +54,8 @@ class Command(Verb):
             if self.options["json"]:
                 self.stdout.write(json.dumps(event._asdict(), default=plain))
                 continue
+            name = events.label(event.event)
             about = (event.queue, event.task, event.worker, event.error_class)
-            text = (
-                f"{cell(event.at)}  {event.event:<9}  {event.id}  {'  '.join(filter(None, about))}"
-            )
+            text = f"{cell(event.at)}  {name:<9}  {event.id}  {'  '.join(filter(None, about))}"
             self.stdout.write(in_a_line(text), self.colour(event.event))
         self.stdout.flush()

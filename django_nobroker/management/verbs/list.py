@@ -15,15 +15,15 @@ from django_nobroker.management.selecting import (
 )
 from django_nobroker.reports.selection import listed
 
-HEADER = ("id", "state", "queue", "task", "attempts", "created at", "job id", "error")
+HEADER = ("id", "state", "queue", "task", "arguments", "attempts", "created at", "key", "error")
 
 
 class Command(Verb):
     """Select, print."""
 
     help = (
-        "Lists jobs, the newest first. With --state done, dead or cancelled, they are in the order "
-        "in which they ended, the last one first."
+        "Lists jobs, newest first. With --state done, dead or cancelled, they are ordered by "
+        "finish time."
     )
 
     def add_options(self, parser: ArgumentParser) -> None:
@@ -34,4 +34,9 @@ class Command(Verb):
     def run(self, alias: str, options: dict[str, Any]) -> None:
         warn_of_unknown(self, alias, options["queue"])
         jobs = select(alias, options, state=options["state"])
-        self.print_table(HEADER, listed(jobs, options["limit"]), "No jobs match.")
+        self.print_table(HEADER, listed(jobs, options["limit"]), "No jobs match.", display)
+
+
+def display(row: dict[str, Any]) -> dict[str, Any]:
+    """Return the cells that differ from the JSON output."""
+    return {"state": row["status"], "key": row["job_id"]}

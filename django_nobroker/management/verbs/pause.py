@@ -15,12 +15,12 @@ class Command(Verb):
     """Pause each queue."""
 
     help = (
-        "Pauses queues: workers start none of their jobs until `resume`. Running jobs finish, and "
-        "new ones are accepted."
+        "Pauses queues. Running jobs finish and new jobs can still be enqueued, but no job "
+        "starts until the queue is resumed."
     )
 
     def add_options(self, parser: ArgumentParser) -> None:
-        parser.add_argument("queues", nargs="+", metavar="QUEUE", help="The queues.")
+        parser.add_argument("queues", nargs="+", metavar="QUEUE", help="The queues to pause.")
 
     def run(self, alias: str, options: dict[str, Any]) -> None:
         names = [conf.checked_queue_name(name) for name in options["queues"]]
@@ -28,7 +28,7 @@ class Command(Verb):
         paused = [name for name in names if transitions.pause(alias, name, by=user())]
         before = [name for name in names if name not in paused]
         told = [f"Paused {', '.join(paused)}."] if paused else []
-        told += [f"Paused before: {', '.join(before)}."] if before else []
+        told += [f"Already paused: {', '.join(before)}."] if before else []
         self.say(" ".join(told), paused=paused, paused_before=before)
 
 

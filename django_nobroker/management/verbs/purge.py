@@ -14,15 +14,15 @@ from django_nobroker.reports import selection
 class Command(Verb):
     """Count, ask, delete."""
 
-    help = "Deletes all jobs of a queue, running ones too. With --state, only those in one state."
+    help = "Deletes all jobs in a queue, including running ones."
 
     def add_options(self, parser: ArgumentParser) -> None:
-        parser.add_argument("queue", metavar="QUEUE", help="The queue.")
+        parser.add_argument("queue", metavar="QUEUE", help="The queue to purge.")
         add_state(parser)
         add_yes(parser)
 
     def run(self, alias: str, options: dict[str, Any]) -> None:
         warn_of_unknown(self, alias, options["queue"])
         jobs = selection.select(alias, state=options["state"], queue=options["queue"])
-        question = f"Delete {{}} of queue {options['queue']}, with payload and history?"
+        question = f"Delete {{}} from queue {options['queue']}, including payloads and history?"
         self.change_all(jobs, transitions.delete, question, "deleted", "job")

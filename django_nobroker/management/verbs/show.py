@@ -105,8 +105,9 @@ def lines(known: dict[str, Any], details: list[Fact]) -> Iterator[str]:
             yield from block(name.capitalize(), text)
     yield from ("", "History")
     for event in known["events"]:
+        name = events.label(event["event"])
         more = "  ".join(filter(None, (event["worker"], event["error_class"])))
-        yield f"  {cell(event['at'])}  {event['event']:<9}  {in_a_line(more)}".rstrip()
+        yield f"  {cell(event['at'])}  {name:<9}  {in_a_line(more)}".rstrip()
     if known["failures"]:
         last = known["failures"][-1]
         yield ""

@@ -1,4 +1,4 @@
-"""nobroker workers: who is up, and who left jobs behind."""
+"""nobroker workers: list workers and their job counts."""
 
 from __future__ import annotations
 
@@ -7,16 +7,22 @@ from typing import Any
 from django_nobroker.management.base import Verb
 from django_nobroker.reports import overview
 
-HEADER = ("worker", "name", "state", "queues", "holds", "concurrency", "started at", "heard at")
+HEADER = ("worker", "name", "state", "queues", "jobs", "concurrency", "started at", "heartbeat")
 
 
 class Command(Verb):
     """Print the workers."""
 
     help = (
-        "Lists workers, with how many jobs each holds. One that is gone has sent no heartbeat for "
-        "30 seconds: its jobs are taken up again when their leases expire."
+        "Lists workers and the number of jobs each has claimed. A worker is offline after 30 "
+        "seconds without a heartbeat; its jobs are recovered when their leases expire."
     )
 
     def run(self, alias: str, options: dict[str, Any]) -> None:
-        self.print_table(HEADER, overview.workers(alias), "There are no workers.")
+        self.print_table(HEADER, overview.workers(alias), "There are no workers.", display)
+
+
+def display(row: dict[str, Any]) -> dict[str, Any]:
+    """Return the cells that differ from the JSON output."""
+    state = {"up": "online", "gone": "offline"}.get(row["state"], row["state"])
+    return {"state": state, "jobs": row["holds"], "heartbeat": row["heard_at"]}

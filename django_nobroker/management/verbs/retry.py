@@ -1,0 +1,62 @@
+"""nobroker retry: run waiting jobs now, and requeue dead or cancelled ones."""
+
+from __future__ import annotations
+
+from argparse import ArgumentParser
+from collections.abc import Callable
+from typing import Any
+
+from django.core.management.base import CommandError
+
+from django_nobroker import transitions
+from django_nobroker.clock import Now
+from django_nobroker.management.base import Verb
+from django_nobroker.management.database import BAD_USAGE
+from django_nobroker.management.selecting import add_filters, add_yes, select, warn_of_unknown
+from django_nobroker.models import JobQuerySet, State
+from django_nobroker.reports import selection
+from django_nobroker.reports.states import CONDITIONS, Status
+
+STATES = (Status.RETRYING, Status.SCHEDULED, Status.DEAD, Status.CANCELLED)
+
+
+class Command(Verb):
+    """Select jobs, confirm, and make them due."""
+
+    help = (
+        "Runs scheduled or retrying jobs now, and requeues dead or cancelled ones. Requeuing "
+        "resets a job's attempt count."
+    )
+
+    def add_options(self, parser: ArgumentParser) -> None:
+        parser.add_argument("jobs", nargs="*", metavar="ID", help="Job IDs or keys.")
+        parser.add_argument(
+            "--state",
+            choices=[state.value for state in STATES],
+            help="Only jobs in this state. Defaults to retrying unless IDs are given.",
+        )
+        add_filters(parser)
+        add_yes(parser)
+
+    def run(self, alias: str, options: dict[str, Any]) -> None:
+        names = options["jobs"]
+        if not names and all(options[name] is None for name in ("state", "queue", "task", "error")):
+            raise CommandError("Specify job IDs, keys or filters.", returncode=BAD_USAGE)
+        warn_of_unknown(self, alias, options["queue"])
+        jobs = select(
+            alias, options, state=options["state"] or (None if names else Status.RETRYING)
+        )
+        if names:
+            jobs = jobs.filter(pk__in=selection.named(alias, names, options["queue"]))
+        eligible = (
+            jobs.exclude(state__in=[State.LEASED, State.DONE])
+            .exclude(state=State.READY, available_at__lte=Now())
+            .exclude(CONDITIONS[Status.BLOCKED])
+        )
+        self.change_all(eligible, retry, "Run {} now?", "retried", "job")
+
+
+def retry(jobs: JobQuerySet, *, tell: Callable[[int], None]) -> int:
+    """Make the jobs due now; return how many were changed."""
+    count = transitions.edit(jobs.delayed(), run_now=True, tell=tell)
+    return count + transitions.requeue(jobs, tell=lambda requeued: tell(count + requeued))

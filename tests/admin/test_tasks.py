@@ -1,0 +1,76 @@
+"""The pages with figures per task."""
+
+from datetime import UTC, datetime, timedelta
+from unittest import mock
+
+from django.contrib.admin.utils import quote
+from django.test import TestCase, override_settings
+from django.urls import reverse
+
+from django_nobroker.admin.changelist import windows
+from django_nobroker.models import Job
+from tests.reports.test_states import one_of_each
+
+from .letters import EVIL
+from .test_pages import staff
+from .test_queues import text
+
+TASK = "shop.send_25_mails"
+LIST = reverse("admin:nobroker_job_tasks")
+PAGE = reverse("admin:nobroker_job_task", args=[quote(TASK)])
+
+
+def finished(state="done", *, ago=0, ran=1, attempts=1, task=TASK):
+    end = datetime.now(UTC) - timedelta(seconds=ago)
+    times = {"leased_at": end - timedelta(seconds=ran), "finished_at": end}
+    Job.objects.create(task=task, payload_text="{}", state=state, attempts=attempts, **times)
+
+
+class TaskPageTests(TestCase):
+    def setUp(self):
+        self.client.force_login(staff("view_job"))
+
+    def test_counts(self):
+        one_of_each(task=TASK)
+        one_of_each(task="other.task")
+        with self.assertNumQueries(12):
+            self.assertContains(self.client.get(LIST), f'href="{PAGE}"')
+        counts = "Ready 1 Scheduled 1 Retrying 1 Blocked 1 Running 1 Done 1 Dead 1 Cancelled 1"
+        self.assertIn(counts, text(self.client.get(PAGE)))
+
+    def test_failure_rate_and_run_times(self):
+        for seconds in range(1, 20):
+            finished(ran=seconds)
+        finished(ran=50, attempts=3)
+        finished("dead", ran=900, attempts=3)
+        finished("cancelled")
+        page = text(self.client.get(PAGE))
+        self.assertIn("Failed attempts 5 Failure rate 20.0%", page)
+        self.assertIn("Median 10 s 95th percentile 19 s Longest 50 s", page)
+
+    def test_old_dead_letters_do_not_inflate_the_failure_rate(self):
+        finished("dead", ago=9000)
+        for ago in range(4):
+            finished(ago=ago)
+        with override_settings(NOBROKER={"KEEP_DONE": 7200}):
+            self.assertIn("rate 0.0%", text(self.client.get(PAGE)))
+        with mock.patch.object(windows, "LOOKED_THROUGH", 2):
+            self.assertRegex(text(self.client.get(PAGE)), "newest 2 jobs.*rate 0.0%")
+            self.assertIn("rate 20.0%", text(self.client.get(PAGE, {"depth": "all"})))
+
+    def test_unusual_names(self):
+        for name in (EVIL, "a/history", "a\nb"):
+            finished(task=name)
+        rows = self.client.get(LIST).context["rows"]
+        self.assertEqual(len(rows), 3)
+        for row in rows:
+            page = self.client.get(row["url"])
+            self.assertIn("Done 1", text(page))
+            self.assertNotContains(page, "<script>alert")
+        self.assertIn("Done 0", text(self.client.get(PAGE)))
+        self.assertEqual(self.client.get(f"{LIST}%00/").status_code, 404)
+
+    def test_permission_is_required(self):
+        self.client.force_login(staff("retry_job", name="other"))
+        for url in (LIST, PAGE):
+            self.assertEqual(self.client.get(url).status_code, 403)
