@@ -17,7 +17,8 @@ if TYPE_CHECKING:
         QueueError,
         SerializationError,
     )
-    from .models import Job
+    from .gates import Limit, Rate, Unique
+    from .models import Batch, Job
     from .outcomes import Reject, Retry, Snooze
     from .policies import policy
     from .queue import Queue
@@ -30,18 +31,22 @@ __version__ = "0.1.0"
 
 _HOMES = {
     "BackoffPolicy": "backoff",
+    "Batch": "models",
     "CompactionResult": "transitions",
     "Job": "models",
     "JobNotFound": "exceptions",
     "LeaseLost": "exceptions",
+    "Limit": "gates",
     "NobrokerError": "exceptions",
     "Queue": "queue",
     "QueueError": "exceptions",
     "QueueStats": "reports.stats",
+    "Rate": "gates",
     "Reject": "outcomes",
     "Retry": "outcomes",
     "SerializationError": "exceptions",
     "Snooze": "outcomes",
+    "Unique": "gates",
     "Worker": "worker",
     "WorkerStats": "worker",
     "async_wait": "waiting",
@@ -51,18 +56,22 @@ _HOMES = {
 
 __all__ = [
     "BackoffPolicy",
+    "Batch",
     "CompactionResult",
     "Job",
     "JobNotFound",
     "LeaseLost",
+    "Limit",
     "NobrokerError",
     "Queue",
     "QueueError",
     "QueueStats",
+    "Rate",
     "Reject",
     "Retry",
     "SerializationError",
     "Snooze",
+    "Unique",
     "Worker",
     "WorkerStats",
     "async_wait",

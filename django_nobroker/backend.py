@@ -121,9 +121,10 @@ class NobrokerBackend(BaseTaskBackend):
         self, task: Task[..., Any], args: Sequence[Any], kwargs: Mapping[str, Any]
     ) -> None:
         """Raise now what enqueue() raises, and write the job when COMMIT_DATABASE commits."""
-        from .transitions.enqueue import on_commit
+        from .transitions.enqueue import check_gates_on_commit, on_commit
 
         made, terms = self._prepare(task, [(args, kwargs)])
+        check_gates_on_commit(self.database, terms, [call.text for call in made])
         on_commit(partial(self._enqueue, task, made), terms)
 
     def _prepare(
@@ -164,13 +165,16 @@ class NobrokerBackend(BaseTaskBackend):
     def get_result(self, result_id: str) -> Result:
         """Return the result with this id as it is now; raises TaskResultDoesNotExist.
 
-        That of a task that was handed to another backend is asked for there.
+        That of a task that was handed to another backend is asked for there. A task that was
+        merged into a unique job has the result of that job.
         """
         from .tasks import results
 
         job = self._job(result_id)
         if job is None:
             raise TaskResultDoesNotExist(result_id)
+        if (survivor := job.survivor()) is not job:
+            return forwarding.follow(survivor, results.read(survivor))
         return forwarding.follow(job, results.read(job, has_failed=job.has_failed))
 
     def check(self, **kwargs: Any) -> list[CheckMessage]:

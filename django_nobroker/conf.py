@@ -18,6 +18,7 @@ from django.core.signals import setting_changed
 from .arguments import QUEUE_NAME, seconds_of, whole_number
 from .backoff import BackoffPolicy, checked_backoff
 from .exceptions import QueueError
+from .gates import POLICY_OPTIONS, Gates, combine
 from .masks import SECRET_KEYS, plain_key
 from .paths import find_function
 from .policies import MOST_ATTEMPTS, Policy, checked_limit, policy_of
@@ -46,6 +47,8 @@ class QueueOptions:
     timeout: float | None = None
     # How long due jobs may wait without any progress before health fails; None: no limit.
     max_wait: float | None = 900.0
+    # The default gates of payload jobs.
+    gates: Gates | None = None
 
     def handler_policy(self) -> Policy:
         """Import HANDLER and return its policy, or the default if it cannot be imported."""
@@ -149,6 +152,17 @@ def _handler(value: Any, name: str) -> str | None:
     raise QueueError(f"{name} must be the dotted path of a function, not {value!r:.80}.")
 
 
+def _gates(value: Any, name: str) -> Gates | None:
+    if value is None:
+        return None
+    if not isinstance(value, Mapping) or value.keys() - POLICY_OPTIONS.keys():
+        raise QueueError(f"{name} must be a dictionary with any of {', '.join(POLICY_OPTIONS)}.")
+    try:
+        return combine(None, value)
+    except QueueError as error:
+        raise QueueError(f"{name}: {error}") from None
+
+
 _OPTIONS = {
     "VISIBILITY_TIMEOUT": ("visibility_timeout", _timeout),
     "MAX_ATTEMPTS": ("max_attempts", _attempts),
@@ -159,6 +173,7 @@ _OPTIONS = {
     "KEEP_DONE": ("keep_done", _period_or_none),
     "KEEP_DEAD": ("keep_dead", _period_or_none),
     "HANDLER": ("handler", _handler),
+    "GATES": ("gates", _gates),
 }
 
 

@@ -40,6 +40,14 @@ class RemoteError(NobrokerError):
     """A failure that another program reported, over HTTP or in a ukue file."""
 
 
+class JobMerged(NobrokerError):
+    """Recorded on a job that was cancelled as the duplicate of a unique job."""
+
+
+class DependencyCancelled(NobrokerError):
+    """Recorded on a job that was cancelled because a job that it waited for was."""
+
+
 class Standstill(NobrokerError):
     """A part of the worker made no progress for minutes, so the worker ended."""
 

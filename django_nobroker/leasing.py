@@ -15,18 +15,26 @@ from functools import lru_cache
 from itertools import takewhile
 
 from django.db import Error, connections
+from django.db.models import Value
 
 from . import formats, sql, transitions
 from .clock import monotonic
 from .conf import QueueOptions
 from .failures import clean
-from .models import Job, QueueControl
+from .fields import KeyField
+from .models import Job, QueueControl, Ticket
 from .reporting import report_and_count
 from .sql import Lane
+from .transitions.gates.gatekeeper import Gatekeeper
 from .transitions.settle import Verdict
 
 # How often a Leaser scans for expired leases, as a fraction of the visibility timeout.
 SCAN_EVERY = 0.25
+# Seconds that a Leaser may spend on admitting blocked jobs before it leases.
+GATES_BUDGET = 1.0
+# In the result of `paused_and_owners` if any job has gates. It is not a valid queue name.
+HAS_GATES = "?gates"
+shared_gatekeeper = lru_cache(Gatekeeper)
 
 
 def lease_lanes(
@@ -46,13 +54,16 @@ def lease_lanes(
 
 @lru_cache
 def paused_and_owners(alias: str) -> sql.Repeated:
-    """Return the query for the paused queues, and for the environments of a database.
+    """Return the query for the paused queues, the environments of a database, and HAS_GATES.
 
-    A UNION, so that the ENVIRONMENT check costs no extra query.
+    A UNION, so that the last two cost no extra query.
     """
     paused = QueueControl.objects.using(alias).values_list("queue", flat=True)
     owners = formats.owner_rows(alias).values_list("key", flat=True)
-    return sql.Repeated.of(paused.union(owners, all=True))
+    tickets = Ticket.objects.using(alias)
+    newest = tickets.filter(pk=tickets.order_by("-pk").values("pk")[:1])
+    gates = newest.values_list(Value(HAS_GATES, output_field=KeyField()), flat=True)
+    return sql.Repeated.of(paused.union(owners, gates, all=True))
 
 
 def process_name() -> str:
@@ -79,6 +90,8 @@ class Leaser:
         if not self.runs_in(alias, formats.names_in(controls)):
             return []
         self.maintain(alias, options)
+        if HAS_GATES in controls:
+            shared_gatekeeper(alias).catch_up(GATES_BUDGET)
         if self.queue in controls:
             return []
         jobs: list[Job] = []

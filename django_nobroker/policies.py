@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Any, TypeVar
 from .arguments import QUEUE_NAME, Expires, checked_expires, seconds_of, whole_number
 from .backoff import BackoffPolicy, checked_backoff
 from .exceptions import QueueError
+from .gates import Gates, Limit, Rate, Unique, combine
 
 if TYPE_CHECKING:
     from .tasks.framework import Task
@@ -53,6 +54,7 @@ class Policy:
     typed: bool = False
     # When a job that has not started is cancelled: seconds after its enqueue, or a time.
     expires: float | datetime | None = None
+    gates: Gates | None = None
 
     @property
     def hook(self) -> dict[str, Any] | None:
@@ -85,6 +87,10 @@ def policy(
     on_dead: Task[..., Any] | str | None = None,
     typed: bool = False,
     expires: Expires | None = None,
+    limit: Limit | None = None,
+    rate: Rate | None = None,
+    unique: Unique | None = None,
+    ordered: str | None = None,
 ) -> Callable[[Handler], Handler]:
     """Attach a policy to a handler or, below `@task`, to a task's function.
 
@@ -100,6 +106,8 @@ def policy(
     dies. With `typed`, a task takes the UUIDs, times, decimals and enums that its annotations name.
     A job that has not started by `expires`, a duration or a datetime, is cancelled.
 
+    `limit`, `rate`, `unique` and `ordered` decide when the jobs of a task may start.
+
     Raises TypeError above `@task`, and QueueError for values out of range.
     """
     chosen = Policy(
@@ -113,6 +121,7 @@ def policy(
         on_dead=_checked_hook(on_dead),
         typed=_checked_flag(typed, "typed"),
         expires=checked_expires(expires),
+        gates=combine(None, {"limit": limit, "rate": rate, "unique": unique, "ordered": ordered}),
     )
 
     def attach(function: Handler) -> Handler:
@@ -121,6 +130,8 @@ def policy(
                 "@policy goes below @task, on the function itself: "
                 "@task() on the first line, @policy(...) on the second."
             )
+        if chosen.gates is not None:
+            chosen.gates.check_keys(function)
         setattr(function, ATTRIBUTE, chosen)
         modules.add(getattr(function, "__module__", ""))
         return function

@@ -10,7 +10,7 @@ from collections.abc import Iterable
 from dataclasses import replace
 from datetime import datetime, timedelta
 from functools import partial
-from typing import Any, Self
+from typing import Any, Self, Unpack
 
 from asgiref.sync import sync_to_async
 from django.core.exceptions import SynchronousOnlyOperation
@@ -21,7 +21,8 @@ from .arguments import Expires, seconds_of, whole_number
 from .backoff import BackoffPolicy, checked_backoff, wait_after
 from .exceptions import JobNotFound, QueueError
 from .failures import Failure, clean
-from .leasing import Leaser, process_name
+from .gates import GateOptions, combine
+from .leasing import Leaser, process_name, shared_gatekeeper
 from .models import Job, JobQuerySet, State
 from .models.keys import checked_key
 from .payloads import encode
@@ -30,7 +31,7 @@ from .reporting import report_and_count
 from .reports import stats
 from .reports.stats import QueueStats
 from .transitions import CompactionResult, moves, settle
-from .transitions.enqueue import Terms, on_commit, terms_of
+from .transitions.enqueue import Terms, check_gates_on_commit, on_commit, terms_of
 
 Seconds = float | timedelta
 
@@ -102,12 +103,14 @@ class Queue:
         max_attempts: int | None = None,
         job_id: str | None = None,
         subject: str | models.Model | None = None,
+        **gates: Unpack[GateOptions],
     ) -> Job:
         """Write a job in the current transaction: it exists if and when that commits.
 
         If this queue has a job with the same `job_id`, in any state, that is returned instead, with
         `created` False. If the job has not started by `expires`, a duration or a datetime, it is
-        cancelled. Raises SerializationError or QueueError before it writes anything.
+        cancelled. `gates` decide when it may start. Raises SerializationError or QueueError before
+        it writes anything.
         """
         terms = self._terms(
             priority=priority,
@@ -117,6 +120,7 @@ class Queue:
             max_attempts=max_attempts,
             job_id=checked_key(job_id, "job_id"),
             subject=subject,
+            gates=combine(None, gates),
         )
         try:
             return transitions.enqueue(self.alias, payload, terms)
@@ -133,6 +137,7 @@ class Queue:
         expires: Expires | None = None,
         max_attempts: int | None = None,
         subject: str | models.Model | None = None,
+        **gates: Unpack[GateOptions],
     ) -> list[Job]:
         """Write one job for each payload, all or none, and return them in the same order."""
         terms = self._terms(
@@ -142,6 +147,7 @@ class Queue:
             expires=expires,
             max_attempts=max_attempts,
             subject=subject,
+            gates=combine(None, gates),
         )
         try:
             return transitions.enqueue_many(self.alias, payloads, terms)
@@ -159,6 +165,7 @@ class Queue:
         max_attempts: int | None = None,
         job_id: str | None = None,
         subject: str | models.Model | None = None,
+        **gates: Unpack[GateOptions],
     ) -> None:
         """Raise now what enqueue() raises, and write the job when COMMIT_DATABASE commits.
 
@@ -172,9 +179,12 @@ class Queue:
             max_attempts=max_attempts,
             job_id=checked_key(job_id, "job_id"),
             subject=subject,
+            gates=combine(None, gates),
         )
+        text = encode(payload)
         try:
-            on_commit(partial(transitions.enqueue_text, self.alias, encode(payload)), terms)
+            check_gates_on_commit(self.alias, terms, [text])
+            on_commit(partial(transitions.enqueue_text, self.alias, text), terms)
         except SynchronousOnlyOperation as error:
             raise would_block("aenqueue_on_commit") from error
 
@@ -264,6 +274,7 @@ class Queue:
 
     def _settle(self, verdict: settle.Verdict) -> None:
         settle.apply_one(self.alias, verdict)
+        shared_gatekeeper(self.alias).note_settled([verdict.job])
         # For the worker, if this is a handler that settles its own job.
         verdict.job.verdict_by_hand = verdict
 

@@ -6,7 +6,7 @@ import asyncio
 import time
 from collections.abc import Iterator
 from datetime import timedelta
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any, TypeVar, cast
 
 from asgiref.sync import sync_to_async
 from django.db import connections
@@ -29,21 +29,23 @@ LONGEST_PAUSE = 0.25
 def wait(job_or_result: Awaited, timeout: float | timedelta) -> Awaited:
     """Return a Job or TaskResult, refreshed, once it is done, dead or cancelled.
 
+    For the duplicate of a unique job, wait for and return the job that runs in its place.
+
     Raises TimeoutError after `timeout` seconds, QueueError inside a transaction on the job's
     database, and JobNotFound or TaskResultDoesNotExist if the job was deleted.
     """
     pauses = _pauses(job_or_result, seconds_of(timeout, "timeout", at_least=0))
-    while not _has_ended(job_or_result):
+    while (ended := _ended(job_or_result)) is None:
         time.sleep(next(pauses))
-    return job_or_result
+    return cast(Awaited, ended)
 
 
 async def async_wait(job_or_result: Awaited, timeout: float | timedelta) -> Awaited:  # noqa: ASYNC109
     """Like wait(), without blocking the event loop or holding a thread between polls."""
     pauses = _pauses(job_or_result, seconds_of(timeout, "timeout", at_least=0))
-    while not await sync_to_async(_has_ended)(job_or_result):  # noqa: ASYNC110
+    while (ended := await sync_to_async(_ended)(job_or_result)) is None:  # noqa: ASYNC110
         await asyncio.sleep(next(pauses))
-    return job_or_result
+    return cast(Awaited, ended)
 
 
 def _pauses(awaited: Any, timeout: float) -> Iterator[float]:
@@ -58,7 +60,8 @@ def _pauses(awaited: Any, timeout: float) -> Iterator[float]:
     )
 
 
-def _has_ended(awaited: Any) -> bool:
+def _ended(awaited: Any) -> Any:
+    """Refresh a job or a result, and return it if it has ended."""
     # Imported here, so that a module of tasks can import wait() before the apps are ready.
     from .models import UNFINISHED, Job
 
@@ -72,14 +75,15 @@ def _has_ended(awaited: Any) -> bool:
                 f"Cannot wait for {awaited}: it was rolled back or deleted. KEEP_DONE sets how "
                 "long a finished job is kept."
             ) from None
-        return awaited.state not in UNFINISHED
+        job = awaited.survivor()
+        return None if job.state in UNFINISHED else job
     if not hasattr(awaited, "is_finished"):
         raise TypeError(f"wait() takes a Job or a TaskResult, not {type(awaited).__name__}.")
     backend = awaited.task.get_backend()
     _refuse_transaction(awaited, getattr(backend, "database", None))
     if backend.supports_get_result or not awaited.is_finished:
         awaited.refresh()
-    return bool(awaited.is_finished)
+    return awaited if awaited.is_finished else None
 
 
 def _refuse_transaction(awaited: Any, alias: str | None) -> None:

@@ -1,9 +1,12 @@
 """The tables. Nothing here writes: every change of a job is in `transitions`."""
 
+from .batches import Batch, BatchProgress
 from .job import (
     COUNT_LIMIT,
     FENCE_LIMIT,
     KEY_LENGTH,
+    PARKED,
+    PARKED_OFFSET,
     QUEUE_LENGTH,
     SETTLED,
     SNOOZE_LIMIT,
@@ -27,6 +30,7 @@ from .records import (
     WorkerProcess,
 )
 from .schedules import PeriodicSetting, Schedule
+from .tickets import GateLock, Ticket
 
 __all__ = [
     "COUNT_LIMIT",
@@ -36,13 +40,18 @@ __all__ = [
     "HEARTBEAT_EVERY",
     "KEY_LENGTH",
     "LARGEST",
+    "PARKED",
+    "PARKED_OFFSET",
     "QUEUE_LENGTH",
     "SETTLED",
     "SNOOZE_LIMIT",
     "UNFINISHED",
     "Attempt",
+    "Batch",
+    "BatchProgress",
     "DeadLetter",
     "Format",
+    "GateLock",
     "Job",
     "JobQuerySet",
     "Minute",
@@ -50,6 +59,7 @@ __all__ = [
     "QueueControl",
     "Schedule",
     "State",
+    "Ticket",
     "Total",
     "WorkerProcess",
     "fence_after",

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping, Sequence
-from datetime import datetime
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from datetime import UTC, datetime
 from functools import cached_property
 from typing import Any
 
@@ -12,6 +12,7 @@ from django.db.models import F, Q, Value
 from django.utils.translation import gettext_lazy as _
 
 from .. import metadata, payloads
+from ..arguments import EARLIEST
 from ..clock import Now
 from ..constraints import Between, ValidName, ValidTime
 from ..exceptions import SerializationError
@@ -26,6 +27,8 @@ from ..fields import (
 from ..indexes import KeyConstraint, PartialIndex, WrittenOut
 from ..lines import in_a_line
 from ..periodic import slot_of
+from .batches import Batch
+from .tickets import Dependency, Ticket
 
 COUNT_LIMIT = 32_767
 SNOOZE_LIMIT = 2_000_000_000
@@ -33,6 +36,11 @@ SNOOZE_LIMIT = 2_000_000_000
 FENCE_LIMIT = 2**62
 QUEUE_LENGTH = 128
 KEY_LENGTH = 190
+# A job that waits at a gate is parked: it is ready, but PARKED_OFFSET is added to its
+# `available_at`, which puts it at or after PARKED, where no claim of any release reaches it.
+PARKED = datetime(9000, 1, 1, tzinfo=UTC)
+PARKED_OFFSET = PARKED - EARLIEST
+_BLOCKED = Q(gated=True, available_at__gte=PARKED)
 
 
 class State(models.TextChoices):
@@ -84,8 +92,12 @@ class JobQuerySet(models.QuerySet["Job"]):
         return self.filter(state=State.READY, available_at__lte=Now())
 
     def delayed(self) -> JobQuerySet:
-        """Return the ready jobs that are not due yet."""
-        return self.filter(state=State.READY, available_at__gt=Now())
+        """Return the ready jobs that are not due yet, except the blocked ones."""
+        return self.filter(~_BLOCKED, state=State.READY, available_at__gt=Now())
+
+    def blocked(self) -> JobQuerySet:
+        """Return the jobs that wait for a limit, a rate, their turn or other jobs."""
+        return self.filter(_BLOCKED, state=State.READY)
 
     def expired(self) -> JobQuerySet:
         """Return the leased jobs whose deadline has passed."""
@@ -137,8 +149,10 @@ class Job(models.Model):
     metadata_text = RawTextField(db_column="metadata", null=True, blank=True)
     # The job is cancelled if it has not started by then.
     expires_at = UncheckedTimeField(null=True, blank=True)
-    # Whether gates decide when it is due.
+    # Whether it has tickets, so that gates must be told of changes to it.
     gated = models.BooleanField(null=True, blank=True)
+    # For a duplicate of a unique job, which is cancelled: the job that runs in its place.
+    merged_into = models.BigIntegerField(null=True, blank=True)
     created_at = UTCDateTimeField(db_default=Now())
     finished_at = UTCDateTimeField(null=True, blank=True)
 
@@ -293,6 +307,38 @@ class Job(models.Model):
     def scheduled_for(self) -> datetime | None:
         """The slot of a periodic job, in UTC, or None for any other. It may have started later."""
         return slot_of(self.job_id)
+
+    @property
+    def is_blocked(self) -> bool:
+        """Whether it waits for a limit, a rate, its turn or other jobs."""
+        return bool(self.state == State.READY and self.due_at != self.available_at)
+
+    @property
+    def due_at(self) -> datetime:
+        """When it is due, gates aside. Unlike `available_at`, meaningful for a blocked job too."""
+        time: datetime = self.available_at
+        return time - PARKED_OFFSET if time >= PARKED and self.gated else time
+
+    @cached_property
+    def batch(self) -> Batch | None:
+        """The batch that it is a member of. Costs a query if the job has any gate."""
+        if not self.gated:
+            return None
+        tickets = Ticket.objects.using(self._state.db).filter(job=self.pk, kind=Ticket.Kind.MEMBER)
+        keys = (ticket.key for ticket in tickets.only("gate") if ticket.is_for_batch)
+        return next((Batch(key, using=self._state.db) for key in keys), None)
+
+    def dependencies(self) -> Iterator[Dependency]:
+        """Yield the id, state and result of each job that this one waits for, until it is done."""
+        return Ticket.objects.using(self._state.db).dependencies(self.pk)
+
+    def survivor(self) -> Job:
+        """Return the job that runs in place of this one if it was merged, else this job."""
+        job, seen = self, {self.pk}
+        while job.state == State.CANCELLED and job.merged_into and job.merged_into not in seen:
+            seen.add(job.merged_into)
+            job = Job.objects.using(self._state.db).filter(pk=job.merged_into).first() or job
+        return job
 
     @property
     def lease_fence(self) -> int:

@@ -29,6 +29,7 @@ from .postgresql import PostgreSQL
 from .repeated import Repeated
 from .sessions import Session, call_all
 from .sqlite import SQLite
+from .tickets import Line, read_lines
 
 __all__ = [
     "OWN",
@@ -38,6 +39,7 @@ __all__ = [
     "Dialect",
     "Given",
     "Lane",
+    "Line",
     "Mark",
     "Move",
     "NewJobs",
@@ -66,6 +68,7 @@ __all__ = [
     "open_connection",
     "own_connection",
     "pool_size",
+    "read_lines",
     "with_key_anywhere",
 ]
 

@@ -14,7 +14,7 @@ from operator import itemgetter
 from typing import Any, NamedTuple
 
 from django.db import Error, IntegrityError, connections, transaction
-from django.db.models import Expression, Min, Q, Value
+from django.db.models import Expression, Min, Model, Q, Value
 from django.db.models.functions import Greatest
 
 from .. import compat
@@ -25,6 +25,8 @@ from .claims import Claim, Lane, Mark, Start
 from .moves import Move, Row
 from .sessions import Session
 
+# Seconds that a `short_transaction` may sit idle before the server ends its session.
+IDLE_TIMEOUT = 5
 # Changes or deletes the jobs with these ids; returns how many.
 Change = Callable[[list[int]], int]
 
@@ -96,6 +98,8 @@ class Dialect:
     reports_transactions = False
     # Interrupts a session from another thread.
     session = Session
+    # Follows a table's name to keep a SELECT on the index {}.
+    index_hint = ""
 
     # Enqueueing
 
@@ -288,6 +292,16 @@ class Dialect:
         jobs = self.with_ids(jobs, ids).order_by()
         compat.raw_delete(Attempt.objects.using(jobs.db).filter(job__in=jobs))
         return compat.raw_delete(jobs)
+
+    # Gates
+
+    def short_transaction(self, connection: Any) -> AbstractContextManager[None]:
+        """Return a READ COMMITTED transaction that the server ends if this process freezes."""
+        return transaction.atomic(using=connection.alias)
+
+    def delete_rows(self, connection: Any, model: type[Model], ids: Iterable[int]) -> None:
+        """Delete rows by their ids, without waiting for the locks on any others."""
+        compat.raw_delete(model._default_manager.using(connection.alias).filter(pk__in=ids))
 
     # Errors and sessions
 

@@ -14,10 +14,11 @@ from operator import itemgetter
 from typing import Any
 
 from django.db import Error, IntegrityError, connections, transaction
+from django.db.models import Model
 
 from ..exceptions import SerializationError
 from ..models import Attempt, Job, JobQuerySet
-from .base import Change, NewJobs, Problem
+from .base import IDLE_TIMEOUT, Change, NewJobs, Problem
 from .bulk import BatchDialect, Condition, parts
 from .claims import Claim, Mark, time_parameter
 from .moves import GivenParameter, Move, Row, assignments, compile_assignments, filled
@@ -56,6 +57,7 @@ class MySQL(BatchDialect):
     due_in = "TIMESTAMPDIFF(MICROSECOND, UTC_TIMESTAMP(6), job.available_at) / 1000000.0"
     # As in `lanes_query`, where no id is at hand.
     head = "job.available_at"
+    index_hint = " FORCE INDEX ({})"
     forced = " FORCE INDEX (nobroker_job_lane)"
 
     # Enqueueing
@@ -305,6 +307,24 @@ SET {sets}"""
             with connection.cursor() as cursor:
                 cursor.execute("SET TRANSACTION ISOLATION LEVEL READ COMMITTED")
         return transaction.atomic(using=connection.alias)
+
+    # Gates
+
+    @contextmanager
+    def short_transaction(self, connection: Any) -> Iterator[None]:
+        # MySQL has no timeout for idle transactions, only for idle sessions.
+        usual = session_value(connection, "SELECT @@wait_timeout")
+        with connection.cursor() as cursor:
+            cursor.execute("SET wait_timeout = %s", [IDLE_TIMEOUT])
+        try:
+            with self.read_committed(connection):
+                yield
+        finally:
+            with suppress(Error), connection.cursor() as cursor:
+                cursor.execute("SET wait_timeout = %s", [usual])
+
+    def delete_rows(self, connection: Any, model: type[Model], ids: Iterable[int]) -> None:
+        self._delete(connection, connection.ops.quote_name(model._meta.db_table), ids)
 
     # Errors and sessions
 

@@ -15,7 +15,7 @@ from django.db.models import BooleanField, F, Func
 
 from .. import compat
 from ..models import Attempt, Job, JobQuerySet
-from .base import Change, NewJobs, Problem
+from .base import IDLE_TIMEOUT, Change, NewJobs, Problem
 from .bulk import BatchDialect, Condition
 from .claims import Mark, time_parameter
 from .listening import CHANNEL, ListeningSession
@@ -28,6 +28,13 @@ ARRAYS = {"float": "double precision[]", "integer": "bigint[]", "text": "text[]"
 
 ISOLATION = "SHOW transaction_isolation"
 READ_COMMITTED = "read committed"
+# Tickets come and go faster than their statistics are updated, so the planner gets no choice but to
+# follow the indexes. It would compile (JIT) any plan that it considers expensive for that reason.
+SHORT_TRANSACTION = f"""SELECT
+  set_config('idle_in_transaction_session_timeout', '{IDLE_TIMEOUT}s', true),
+  set_config('enable_seqscan', 'off', true), set_config('enable_bitmapscan', 'off', true),
+  set_config('enable_sort', 'off', true), set_config('enable_incremental_sort', 'off', true),
+  set_config('jit', 'off', true)"""
 
 SERIALIZATION_FAILURE = "40001"
 DEADLOCK = "40P01"
@@ -215,6 +222,18 @@ SELECT job.queue, job.priority, job.lease_losses, {self.due_in}, {self.begins_at
         if ids:
             compat.raw_delete(Attempt.objects.using(jobs.db).filter(AmongIds(ids, "job_id")))
         return compat.raw_delete(self.with_ids(Job.objects.using(jobs.db), ids))
+
+    # Gates
+
+    @contextmanager
+    def short_transaction(self, connection: Any) -> Iterator[None]:
+        # Inside a test's transaction, the settings would outlast this block.
+        is_outermost = not connection.in_atomic_block
+        with transaction.atomic(using=connection.alias), connection.cursor() as cursor:
+            if is_outermost:
+                cursor.execute("SET TRANSACTION ISOLATION LEVEL READ COMMITTED")
+                cursor.execute(SHORT_TRANSACTION)
+            yield
 
     # Errors and sessions
 

@@ -44,6 +44,7 @@ class SQLite(BatchDialect):
     small_payload = "CASE WHEN LENGTH({0}) <= 32768 THEN {0} END"
     now = "STRFTIME('%%Y-%%m-%%d %%H:%%M:%%f', 'NOW')"
     due_in = "(julianday(job.available_at) - julianday('now')) * 86400.0"
+    index_hint = " INDEXED BY {}"
     row_columns = "id, payload"
     row_values = f"{NEXT_ID}, %s"
 

@@ -6,7 +6,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
-from dataclasses import dataclass, fields, replace
+from dataclasses import dataclass, field, fields, replace
 from datetime import datetime
 from typing import TYPE_CHECKING, Any, Self
 
@@ -15,6 +15,7 @@ from django.db import transaction
 
 from .. import conf
 from ..arguments import Expires, checked_expires
+from ..gates import GateOptions, Gates, combine
 from .framework import InvalidTask, Task, task_backends
 
 if TYPE_CHECKING:
@@ -38,6 +39,11 @@ OF_POLICY = {
     "on_failure": "on_dead",
     "link_error": "on_dead",
     "typed": "typed",
+    "limit": "limit",
+    "rate": "rate",
+    "rate_limit": "rate",
+    "unique": "unique",
+    "ordered": "ordered",
 }
 # What tasks take, by the names that other queues have for it.
 OF_TASK = {
@@ -49,6 +55,7 @@ OF_TASK = {
 }
 # What using() takes.
 CHOICES = ("priority", "queue_name", "run_after", "backend", "job_id", "subject", "expires")
+GATES = tuple(GateOptions.__annotations__)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -61,6 +68,8 @@ class JobTask(Task):  # type: ignore[type-arg]
     subject: str | None = None
     # Overrides the `expires` of its policy.
     expires: Expires | None = None
+    # Overrides the gates of its policy, one by one.
+    gates: Gates | None = field(default=None, compare=False, repr=False)
 
     def __new__(cls, **given: Any) -> Self:
         """Refuse what no task takes, with what to write instead."""
@@ -86,18 +95,20 @@ class JobTask(Task):  # type: ignore[type-arg]
         expires: Expires | None = None,
         **given: Any,
     ) -> Self:
-        """Return the task with other options: Django's, `job_id`, `subject` and `expires`.
+        """Return the task with other options: Django's, `job_id`, `subject`, `expires` and gates.
 
         They mean what they mean for Queue.enqueue(). Raises QueueError for one that cannot be
         stored.
         """
         from ..models.keys import checked_key, subject_of
 
-        _refuse_unknown("using()", given, CHOICES)
+        gates = {name: given.pop(name) for name in GATES if name in given}
+        _refuse_unknown("using()", given, CHOICES + GATES)
         own = {
             "job_id": checked_key(job_id, "job_id"),
             "subject": subject_of(subject),
             "expires": checked_expires(expires),
+            "gates": combine(self.gates, gates),
         }
         chosen: Any = {name: value for name, value in own.items() if value is not None}
         task: Any = Task.using(self, **given) if given or not chosen else self

@@ -22,6 +22,7 @@ from .. import conf, metadata, payloads, sql, telemetry
 from ..arguments import Expires, checked_expires, checked_time, seconds_of, whole_number
 from ..clock import Ahead
 from ..exceptions import QueueError, SerializationError
+from ..gates import Gates, override
 from ..middleware import chain
 from ..models import Job, State
 from ..models.keys import checked_key, subject_of
@@ -29,6 +30,7 @@ from ..policies import ON_DEAD, checked_attempts, policy_of
 from ..signals import job_enqueued
 from ..sql.rows import instance
 from ..tasks import forwarding
+from .gates.issuing import Issuer
 from .notices import announce, lane_name
 from .repeats import repeated
 
@@ -54,6 +56,7 @@ class Terms:
     subject: str | models.Model | None = None
     task: str = ""
     backend: str = ""
+    gates: Gates | None = None
     # None: ask the middleware at each enqueue.
     metadata: Mapping[str, Any] | None = None
     system_metadata: Mapping[str, Any] | None = None
@@ -115,6 +118,7 @@ def task_terms(task: Task[..., Any], /, **overrides: Any) -> Terms:
         "expires": policy.expires if expires is None else expires,
         "job_id": getattr(task, "job_id", None),
         "subject": getattr(task, "subject", None),
+        "gates": override(policy.gates, getattr(task, "gates", None)),
         "system_metadata": {ON_DEAD: policy.hook} if policy.on_dead else None,
     }
     return terms_of(**(given | overrides))
@@ -187,6 +191,8 @@ def _traced(write: Write, connection: Any, terms: Terms, texts: list[str]) -> li
     new = terms.new
     if not texts:
         return []
+    if gates := _gates(terms):
+        write = partial(_write_gated, write, gates)
     if not telemetry.is_on():
         return write(connection, terms, _with_metadata(new, terms), texts)
     return telemetry.send(
@@ -213,6 +219,39 @@ def _write(connection: Any, terms: Terms, new: sql.NewJobs, texts: list[str]) ->
     jobs = sql.dialect(connection).insert(connection, new, texts)
     announce(connection, [terms.notice])
     return jobs
+
+
+def _gates(terms: Terms) -> Gates | None:
+    if terms.task:
+        return terms.gates
+    return override(conf.current().options(terms.queue).gates, terms.gates)
+
+
+def check_gates_on_commit(alias: str, terms: Terms, texts: Sequence[str]) -> None:
+    """Raise now the QueueError that `on_commit` would raise later because of gates."""
+    if gates := _gates(terms):
+        if gates.batch is not None:
+            raise QueueError(
+                "enqueue_on_commit() cannot add to a batch, which may have finished by then. "
+                "Create the whole batch in a function passed to transaction.on_commit()."
+            )
+        Issuer(alias, gates, terms.new, texts)
+
+
+def _write_gated(
+    write: Write, gates: Gates, connection: Any, terms: Terms, new: sql.NewJobs, texts: list[str]
+) -> list[Job]:
+    alias = connection.alias
+    issuer = Issuer(alias, gates, new, texts)
+
+    def write_both() -> list[Job]:
+        with nullcontext() if connection.in_atomic_block else transaction.atomic(using=alias):
+            jobs = write(connection, terms, issuer.rows(), texts)
+            if jobs[0].created:
+                issuer.issue(jobs)
+            return jobs
+
+    return repeated(alias, write_both)
 
 
 def _write_keyed(connection: Any, terms: Terms, new: sql.NewJobs, texts: list[str]) -> list[Job]:

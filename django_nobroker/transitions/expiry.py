@@ -21,6 +21,7 @@ from ..exceptions import UnknownTask
 from ..failures import Failure
 from ..models import Job, State
 from . import endings, settle
+from .gates import events
 from .moves import EXPIRE, EXPIRED
 from .repeats import repeated
 
@@ -66,11 +67,12 @@ def sweep(alias: str, lane: sql.Lane, default: float | datetime | None = None) -
     head = ready.filter(queue=lane.queue, priority=lane.priority, lease_losses=lane.lease_losses)
     expired = _is_late(default) & Q(attempts=0, snoozes=0, error_class__in=UNTRIED)
     rows = head.annotate(is_expired=expired).order_by("available_at", "id")
-    ids = [pk for pk, is_expired in rows.values_list("pk", "is_expired")[:BATCH] if is_expired]
-    if not ids:
+    found = rows.values_list("pk", "gated", "is_expired")[:BATCH]
+    gated = {pk: is_gated for pk, is_gated, is_expired in found if is_expired}
+    if not (ids := list(gated)):
         return 0
     jobs, dialect = ready.filter(expired), sql.dialect(connections[alias])
-    cancel = partial(endings.cancel, jobs, **EXPIRED)
+    cancel = partial(events.operate, alias, gated, partial(endings.cancel, jobs, **EXPIRED))
     count = repeated(alias, lambda: dialect.change_locked(jobs, ids, cancel, skip_locked=True))
     if count:
         _log(count, lane.queue)

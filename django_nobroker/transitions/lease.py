@@ -88,6 +88,8 @@ def return_strays(alias: str, worker: str, knows: Callable[[Job], bool]) -> None
         state=State.LEASED, lease_expires_at__isnull=False, leased_by=worker
     )
     # A job that is settled meanwhile has another fence, and is left alone.
-    strays = [job for job in leased.only("id", "queue", "job_id", "fence") if not knows(job)]
+    strays = [
+        job for job in leased.only("id", "queue", "job_id", "fence", "gated") if not knows(job)
+    ]
     if strays:
         settle.apply(alias, [settle.released(job) for job in strays])

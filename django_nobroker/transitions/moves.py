@@ -117,6 +117,20 @@ _EXPIRY = Failure.of(JobExpired("the job expired before it started"))
 # The columns of an expired job, in addition to those of any cancelled one.
 EXPIRED = {"error_class": _EXPIRY.error_class, "last_error": _EXPIRY.message, "started_at": None}
 EXPIRE = Move("expire", lambda given: {**_FREE, **_GIVE_BACK, **ending(State.CANCELLED), **EXPIRED})
+# These two are for jobs at gates, which hold no lease. RESCHEDULE must leave the fence alone,
+# because a late ack calculates with it.
+RESCHEDULE = Move(
+    "reschedule", lambda given: {"available_at": Ahead(given("delay"))}, {"delay": "float"}
+)
+DROP = Move(
+    "drop",
+    lambda given: {
+        **ending(State.CANCELLED),
+        "available_at": Now(),
+        **{name: given(name) for name in ("error_class", "last_error", "merged_into")},
+    },
+    {"error_class": "text", "last_error": "text", "merged_into": "integer"},
+)
 EXTEND = Move(
     "extend", lambda given: {"lease_expires_at": Ahead(given("seconds"))}, {"seconds": "float"}
 )

@@ -21,6 +21,7 @@ from ..logs import about
 from ..models import FENCE_LIMIT, Attempt, Job, State
 from ..sql import Move
 from . import endings
+from .gates import events
 from .moves import (
     ACK,
     BURY,
@@ -118,7 +119,7 @@ def apply(alias: str, verdicts: Iterable[Verdict], *, skip_locked: bool = False)
     groups: dict[str, list[Verdict]] = defaultdict(list)
     for verdict in verdicts:
         groups[verdict.move.name].append(verdict)
-    if list(groups) == [ACK.name] and not any(verdict.forget for verdict in groups[ACK.name]):
+    if list(groups) == [ACK.name] and not any(v.forget or v.job.gated for v in groups[ACK.name]):
         # One statement needs no transaction.
         return _apply(alias, groups[ACK.name], skip_locked)
     settled: set[int] = set()
@@ -140,6 +141,8 @@ def _apply(alias: str, verdicts: list[Verdict], skip_locked: bool) -> set[int]:
     if state := ENDINGS.get(verdicts[0].move.name):
         held = [verdict.job for verdict in verdicts if verdict.job.id in moved]
         endings.ended(alias, state, list(moved), held)
+    if gated := [v for v in verdicts if v.job.gated and v.job.id in moved]:
+        events.settled(alias, gated)
     forgotten = [v.job.id for v in verdicts if v.forget and v.job.id in moved]
     if forgotten:
         sql.dialect(connections[alias]).delete(Job.objects.using(alias), forgotten)
@@ -276,7 +279,14 @@ def only_expired(alias: str, job: Job) -> Job | None:
     """
     rows = Job.objects.using(alias).filter(pk=job.id)
     row = rows.only(
-        "fence", "state", "attempts", "lease_losses", "payload_text", "metadata_text", "gated"
+        "queue",
+        "fence",
+        "state",
+        "attempts",
+        "lease_losses",
+        "payload_text",
+        "metadata_text",
+        "gated",
     ).first()
     if row is None or row.payload_hash != job.payload_hash:
         return None

@@ -1,0 +1,150 @@
+"""The tables behind gates. Only `transitions.gates` writes to them."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import Any, NamedTuple
+
+from django.db import models
+from django.db.models import Q
+
+from .. import payloads
+from ..fields import AsciiField, KeyField, RawTextField, UTCDateTimeField
+from ..indexes import PartialIndex
+
+GATE_LENGTH = 190
+BATCH_PREFIX = "batch:"
+
+
+class Dependency(NamedTuple):
+    """A job that another job waits for."""
+
+    id: int
+    # "pending", "done", "dead" or "cancelled".
+    state: str
+    # The return value of a task that is done, else None.
+    result: Any
+
+
+class TicketQuerySet(models.QuerySet["Ticket"]):
+    """Tickets, for reading."""
+
+    def dependencies(self, job: int) -> Iterator[Dependency]:
+        """Yield the parents of a job and the members of the batches that it waits for."""
+        for ticket in self.filter(job=job, kind__in=Ticket.DEPENDENT).order_by("pk"):
+            members = self.filter(gate=ticket.gate, kind=Ticket.Kind.MEMBER)
+            for member in members._in_chunks() if ticket.is_for_batch else members.order_by("pk"):
+                yield Dependency(member.job, member.state, payloads.decode(member.result or "null"))
+
+    def _in_chunks(self, size: int = 500) -> Iterator[Ticket]:
+        # Not iterator(), which loads all rows at once on MySQL and behind a pooler.
+        for state in Ticket.MEMBER_STATES:
+            last = 0
+            while chunk := list(self.filter(state=state, job__gt=last).order_by("job")[:size]):
+                yield from chunk
+                last = chunk[-1].job
+
+
+class Ticket(models.Model):
+    """The place of a job at a gate. A gate is only a name, shared by its tickets."""
+
+    class Kind(models.TextChoices):
+        # A job passes its gates in this order, which rules out circular waits for slots.
+        AFTER = "after"
+        AFTER_ENDED = "after_ended"
+        UNIQUE = "unique"
+        ORDERED = "ordered"
+        LIMIT = "limit"
+        RATE = "rate"
+        # A parent, or a member of a batch: it keeps its gate closed until it has ended.
+        MEMBER = "member"
+        # Belongs to no gate: it tells the next round that its job has changed.
+        EVENT = "event"
+
+    class State(models.TextChoices):
+        # Not in line: the job is at an earlier gate, isn't due, or has ended.
+        IDLE = "idle"
+        WAITING = "waiting"
+        HOLDING = "holding"
+        # Through a gate that has no slots to hold.
+        PASSED = "passed"
+        # The states of a member. The holder of an ordered key can be dead too.
+        PENDING = "pending"
+        DONE = "done"
+        DEAD = "dead"
+        CANCELLED = "cancelled"
+
+    class Mode(models.TextChoices):
+        # The variants of Unique.
+        STARTED = "started"
+        FINISHED = "finished"
+        DEBOUNCE = "debounce"
+        # A member that counts as done if its job disappears without an event.
+        ASSUME_DONE = "assume_done"
+
+    MEMBER_STATES = (State.DONE, State.DEAD, State.CANCELLED, State.PENDING)
+    DEPENDENT = (Kind.AFTER, Kind.AFTER_ENDED)
+    # The kinds whose slots are taken for each attempt, rather than once.
+    PER_ATTEMPT = (Kind.LIMIT, Kind.RATE)
+    STAGES = (*DEPENDENT, Kind.UNIQUE, Kind.ORDERED, *PER_ATTEMPT)
+
+    id = models.BigAutoField(primary_key=True)
+    # Not a foreign key: tickets outlive jobs, and other programs delete jobs without knowing of
+    # them. Null for a slot that stays reserved until `check_at` after its job has left.
+    job: models.BigIntegerField[Any, Any] = models.BigIntegerField(null=True, blank=True)
+    gate = KeyField(max_length=GATE_LENGTH, blank=True)
+    kind = AsciiField(max_length=12, choices=Kind.choices)
+    state = AsciiField(max_length=10, choices=State.choices)
+    mode = AsciiField(max_length=12, choices=Mode.choices, blank=True)
+    # The ticket passes while its gate has fewer holders than this.
+    slots = models.IntegerField(default=1)
+    # The window of a rate, in seconds.
+    period = models.FloatField(default=0)
+    # The end of a debounce's `at_most`. For an event, the end of a lease that was revoked.
+    deadline = UTCDateTimeField(null=True, blank=True)
+    # When a round has to look at this ticket.
+    check_at = UTCDateTimeField(null=True, blank=True)
+    # A copy of a member's result, since its job may be pruned before its dependants run.
+    result = RawTextField(null=True, blank=True)
+
+    objects = TicketQuerySet.as_manager()
+
+    class Meta:
+        db_table = "nobroker_ticket"
+        default_permissions = ()
+        indexes = (
+            models.Index(name="nobroker_ticket_gate", fields=["gate", "state", "job", "id"]),
+            models.Index(name="nobroker_ticket_job", fields=["job"]),
+            models.Index(name="nobroker_ticket_state", fields=["state", "id"]),
+            PartialIndex(
+                name="nobroker_ticket_check",
+                fields=["check_at", "id"],
+                where=Q(check_at__isnull=False),
+            ),
+        )
+
+    def __str__(self) -> str:
+        return f"job {self.job} {self.state} at {self.gate}"
+
+    @property
+    def key(self) -> str:
+        """The name of the gate without its kind."""
+        return str(self.gate.partition(":")[2])
+
+    @property
+    def is_for_batch(self) -> bool:
+        """Whether the gate is that of a batch, whose id is then the key."""
+        return bool(self.gate.startswith(BATCH_PREFIX))
+
+
+class GateLock(models.Model):
+    """A single row, locked for the duration of a round."""
+
+    id = models.SmallIntegerField(primary_key=True)
+
+    class Meta:
+        db_table = "nobroker_gate_lock"
+        default_permissions = ()
+
+    def __str__(self) -> str:
+        return "gate lock"

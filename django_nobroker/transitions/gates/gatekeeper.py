@@ -1,0 +1,128 @@
+"""Decides when a round is needed, with reads alone.
+
+Older releases and other programs change jobs without reporting an event. The sweep finds what they
+did by comparing tickets with their jobs, a page at a time.
+"""
+
+from __future__ import annotations
+
+import math
+from collections import deque
+from collections.abc import Iterable
+from datetime import datetime
+
+from django.db.models import Case, F, OuterRef, Subquery, Value, When
+
+from ...clock import Ahead, Now, monotonic
+from ...fields import KeyField
+from ...models import PARKED, Job, State, Ticket
+from ..repeats import repeated
+from .admission import ROUND_SIZE, run_round
+from .tracking import DUE_SOON
+
+# Seconds between two steps of the sweep.
+SWEEP_INTERVAL = 0.25
+# Seconds until the next try while another process runs a round.
+LOCKED_INTERVAL = 0.01
+# Holders and members have a cursor each, so that a backlog doesn't delay them. None: all tickets.
+SWEPT = (Ticket.State.HOLDING, Ticket.State.PENDING, None)
+
+_STATUS = Case(
+    When(state=State.READY, available_at__gte=PARKED, then=Value("parked")),
+    When(state=State.READY, available_at__gt=Ahead(DUE_SOON.total_seconds()), then=Value("later")),
+    default=F("state"),
+    output_field=KeyField(),
+)
+_JOB_STATUS = Subquery(Job.objects.filter(pk=OuterRef("job")).values_list(_STATUS))
+_UNFINISHED = {"parked", "later", State.READY, State.LEASED}
+# The statuses of a job that agree with each state of its ticket.
+_EXPECTED: dict[str, set[str]] = {
+    Ticket.State.IDLE: {"parked", State.DEAD, State.CANCELLED},
+    Ticket.State.WAITING: {"parked"},
+    Ticket.State.HOLDING: _UNFINISHED,
+    Ticket.State.PASSED: {*_UNFINISHED, State.DEAD, State.CANCELLED},
+    Ticket.State.PENDING: _UNFINISHED,
+    Ticket.State.DONE: {State.DONE},
+    Ticket.State.DEAD: {State.DEAD},
+    Ticket.State.CANCELLED: {State.CANCELLED},
+}
+
+
+class Gatekeeper:
+    """Runs the rounds of one worker, or of a process that leases by hand. Threads can share one."""
+
+    def __init__(self, alias: str) -> None:
+        self.alias = alias
+        self._ended: deque[int] = deque(maxlen=ROUND_SIZE)
+        # When to call `step` again at the latest, by the monotonic clock.
+        self.due_at = math.inf
+        self._sweep_at = -math.inf
+        self._cursors = dict.fromkeys(SWEPT, 0)
+        self._stale: set[int] = set()
+
+    def note_settled(self, jobs: Iterable[Job]) -> None:
+        """Remember the jobs without gates: one may have become a parent after it was leased."""
+        self._ended.extend([job.id for job in jobs if not job.gated])
+
+    def catch_up(self, seconds: float) -> None:
+        """Run rounds until none is needed, another process runs one, or the time is up."""
+        until = monotonic() + seconds
+        while repeated(self.alias, self.step) and self.due_at <= monotonic() < until:
+            pass
+
+    def step(self, peers: int = 1) -> bool:
+        """Run a round if one is needed; return whether one was. `peers` share the sweeping."""
+        ids = self._stale | self._ended_parents()
+        if not self._stale and monotonic() >= self._sweep_at:
+            swept = set[int]().union(*map(self._sweep, SWEPT))
+            has_backlog = len(swept) > ROUND_SIZE // 2
+            self._sweep_at = monotonic() + (0 if has_backlog else SWEEP_INTERVAL * peers)
+            ids |= swept
+        if not ids and (seconds := self._seconds_to_next_check()) > 0:
+            self.due_at = monotonic() + seconds
+            return False
+        has_run = run_round(self.alias, ids)
+        self._stale = set() if has_run else ids
+        self.due_at = monotonic() + (0 if has_run else LOCKED_INTERVAL)
+        return True
+
+    def has_work(self) -> bool:
+        """Return whether a round is needed now, after sweeping all tickets if necessary."""
+        if self._stale or self._seconds_to_next_check() <= 0:
+            return True
+        self._cursors[None] = 0
+        while True:
+            self._stale = self._sweep(None)
+            if self._stale or not self._cursors[None]:
+                return bool(self._stale)
+
+    def _seconds_to_next_check(self) -> float:
+        checks = Ticket.objects.using(self.alias).filter(check_at__isnull=False)
+        row = checks.order_by("check_at").values_list("check_at", Now()).first()
+        return math.inf if row is None else (row[0] - row[1]).total_seconds()
+
+    def _ended_parents(self) -> set[int]:
+        if not self._ended:
+            return set()
+        ended, self._ended = self._ended, deque(maxlen=ROUND_SIZE)
+        tickets = Ticket.objects.using(self.alias).filter(job__in=list(ended))
+        return set(tickets.values_list("job", flat=True))
+
+    def _sweep(self, state: Ticket.State | None) -> set[int]:
+        """Return the jobs on the next page of tickets that disagree with them."""
+        tickets = Ticket.objects.using(self.alias).filter(pk__gt=self._cursors[state])
+        if state is not None:
+            tickets = tickets.filter(state=state)
+        columns = ("pk", "job", "kind", "state", "check_at", _JOB_STATUS)
+        rows = list(tickets.order_by("pk").values_list(*columns)[:ROUND_SIZE])
+        self._cursors[state] = rows[-1][0] if len(rows) == ROUND_SIZE else 0
+        return {job for _, job, *rest in rows if job is not None and _is_stale(*rest)}
+
+
+def _is_stale(kind: str, state: str, check_at: datetime | None, status: str | None) -> bool:
+    if check_at is not None and kind not in Ticket.STAGES:
+        # An event, or a member that is new or has outlived its job.
+        return False
+    if status == "later" and kind in Ticket.PER_ATTEMPT:
+        return True
+    return status not in _EXPECTED.get(state, ())

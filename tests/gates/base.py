@@ -1,0 +1,60 @@
+"""Drives gates by hand, without a worker."""
+
+from datetime import timedelta
+
+from django.db.models import F
+
+from django_nobroker import Job, Queue
+from django_nobroker.models import Ticket
+from django_nobroker.transitions.gates.gatekeeper import Gatekeeper
+
+HOUR = 3600
+
+
+def admit():
+    """Run rounds and sweeps until there is nothing left to do."""
+    gatekeeper = Gatekeeper("default")
+    for _ in range(200):
+        if not gatekeeper.has_work():
+            return
+        gatekeeper.step()
+    raise AssertionError(f"Rounds don't end: {list(Ticket.objects.values())}")
+
+
+def elapse(seconds):
+    """Move the times of all jobs and tickets into the past."""
+    times = {
+        Job: ("available_at", "created_at", "leased_at", "finished_at", "expires_at"),
+        Ticket: ("check_at", "deadline"),
+    }
+    for model, names in times.items():
+        model.objects.update(**{name: F(name) - timedelta(seconds=seconds) for name in names})
+
+
+def rows(*jobs):
+    return Job.objects.filter(pk__in=[job.id for job in jobs])
+
+
+class GatesMixin:
+    def setUp(self):
+        super().setUp()
+        self.queue = Queue()
+
+    def lease(self, *payloads):
+        """Lease everything that is due, and assert that it has these payloads."""
+        jobs = sorted(self.queue.lease(1000), key=lambda job: job.id)
+        self.assertEqual([job.payload for job in jobs], list(payloads))
+        return jobs
+
+    def finish(self, *payloads):
+        for job in self.lease(*payloads):
+            self.queue.ack(job)
+
+    def fail_once(self, payload, delay=0):
+        [job] = self.lease(payload)
+        return self.queue.nack(job, delay=delay)
+
+    def assert_states(self, jobs, *states):
+        admit()
+        found = [rows(job).get() for job in jobs]
+        self.assertEqual(["blocked" if job.is_blocked else job.state for job in found], [*states])

@@ -1,0 +1,103 @@
+"""Bad input, and how keys are computed."""
+
+from contextlib import suppress
+
+from django.db import transaction
+from django.test import SimpleTestCase, TestCase
+
+from django_nobroker import Batch, Job, Limit, QueueError, Rate, Unique, conf, policy
+from django_nobroker.models import Ticket
+
+from .base import GatesMixin
+
+
+class DefinitionTests(SimpleTestCase):
+    def test_invalid_options(self):
+        for message, create in (
+            ("count of a Limit", lambda: Limit(0)),
+            ("count of a Limit", lambda: Limit(True)),
+            ("count of a Rate", lambda: Rate(2**31)),
+            ("per must", lambda: Rate(1, per=0)),
+            ("per must", lambda: Rate(1, per=1e10)),
+            ("until must", lambda: Unique(until="ever")),
+            ("set debounce", lambda: Unique(at_most=5)),
+            ("shorter than debounce", lambda: Unique(debounce=5, at_most=1)),
+            ("cannot be combined", lambda: Unique(debounce=5, until="finished")),
+            ("must be a string", lambda: Limit(1, key="")),
+            ("not a valid format string", lambda: Limit(1, key="{a")),
+            ("must name its arguments", lambda: Limit(1, key="{0}")),
+            ("must name its arguments", lambda: Limit(1, key="{order.pk}")),
+            ("such as Unique()", lambda: policy(unique=True)),
+            ("cannot be combined", lambda: policy(unique=Unique(), ordered="a")),
+            ("names 'shop'", lambda: policy(ordered="{shop}")(lambda shop_id: None)),
+            ("not the id of a batch", lambda: Batch("imports")),
+        ):
+            with self.subTest(message), self.assertRaisesMessage(QueueError, message):
+                create()
+
+    def test_invalid_setting(self):
+        for gates in ({"limit": 2}, {"after": 1}, Limit(2)):
+            with self.subTest(gates), self.settings(NOBROKER={"GATES": gates}):
+                self.assertIn("GATES", conf.problems()[0].message)
+
+
+class EnqueueTests(GatesMixin, TestCase):
+    def assert_refused(self, message, **options):
+        with self.subTest(message), transaction.atomic():
+            before = Job.objects.count(), Ticket.objects.count()
+            with self.assertRaisesMessage(QueueError, message):
+                self.queue.enqueue_many([{"shop": 1}, {}], **options)
+            self.assertEqual((Job.objects.count(), Ticket.objects.count()), before)
+
+    def test_invalid_options(self):
+        job = self.queue.enqueue(0)
+        self.assert_refused("'shop' is missing", limit=Limit(1, key="{shop}"))
+        self.assert_refused("doesn't fit", ordered="{shop[id]}")
+        self.assert_refused("ordered cannot", ordered="a", delay=1)
+        self.assert_refused("ordered cannot", ordered="a", after=job)
+        self.assert_refused("debounce cannot", unique=Unique(debounce=1), delay=1)
+        self.assert_refused("unique cannot", unique=Unique(), batch=Batch())
+        self.assert_refused("must be a Batch", batch="imports")
+        with self.assertRaisesMessage(TypeError, "unexpected keyword argument 'limt'"):
+            self.queue.enqueue(0, limt=Limit(1))
+
+    def test_unknown_parents(self):
+        with suppress(KeyError), Batch() as batch:
+            job = self.queue.enqueue(0, batch=batch)
+            raise KeyError
+        self.assert_refused(f"job {job.id}, which doesn't exist", after=job)
+        self.assert_refused("doesn't exist", after_ended=batch)
+        self.assert_refused("not a job in database", after=Job())
+        self.assert_refused("not a job in database", after=2**63)
+        self.assert_refused("after takes", after="key")
+        self.assert_refused("after takes", after=[None])
+        self.assert_refused("another database", after=Batch(using="other"))
+
+    def test_cycles_and_closed_batches(self):
+        with Batch() as batch:
+            member = self.queue.enqueue(0, batch=batch)
+            self.queue.enqueue(1, batch=batch, after=member)
+            last = self.queue.enqueue(3, after=self.queue.enqueue(2, after=batch))
+            self.assert_refused("its own batch", batch=batch, after=batch)
+            self.assert_refused("its own batch", batch=batch, after_ended=last)
+        self.assert_refused("is closed", batch=batch)
+
+    def test_enqueue_on_commit_validates_at_once(self):
+        with self.captureOnCommitCallbacks(execute=True):
+            for options in ({"ordered": "{shop}"}, {"batch": Batch()}):
+                with self.assertRaises(QueueError):
+                    self.queue.enqueue_on_commit({}, **options)
+            self.queue.enqueue_on_commit({"shop": 1}, ordered="{shop}")
+        self.assertEqual(Ticket.objects.get().gate, "ordered:1")
+
+    def test_any_value_makes_a_distinct_key(self):
+        values = ["x" * 5000, "x" * 5001, "a\0", "a\n", "a", "🦆", "%s'", "", None, {"a": [1]}]
+        self.queue.enqueue_many(values * 2, ordered="{payload}")
+        self.lease(*values)
+
+    def test_secrets_are_hashed(self):
+        login = {"password": "hunter2"}
+        self.queue.enqueue(
+            {"token": "hunter2", "login": login}, ordered="{token} {login} {login[password]}"
+        )
+        self.assertNotIn("hunter2", Ticket.objects.get().gate)

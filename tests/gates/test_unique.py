@@ -1,0 +1,99 @@
+"""Unique jobs and debouncing."""
+
+from unittest import mock
+
+from django.test import TestCase
+
+from django_nobroker import Limit, Queue, Unique, transitions, wait
+
+from .base import HOUR, GatesMixin, admit, elapse, rows
+
+
+class UniqueTests(GatesMixin, TestCase):
+    def test_equal_payloads_of_one_queue_are_merged(self):
+        Queue("other").enqueue({"a": 2}, unique=Unique())
+        payloads = [{"a": 1, "b": 2}, {"b": 2, "a": 1}, {"a": 2}]
+        jobs = self.queue.enqueue_many(payloads, unique=Unique())
+        self.assert_states(jobs, "ready", "cancelled", "ready")
+        self.assertEqual(rows(jobs[1]).get().survivor(), jobs[0])
+
+    def test_one_successor_waits_behind_a_started_job(self):
+        self.queue.enqueue("a", unique=Unique("key"))
+        admit()
+        self.queue.enqueue("b", unique=Unique("key"))
+        [running] = self.lease("a")
+        self.queue.enqueue_many("cd", unique=Unique("key"))
+        self.lease()
+        self.queue.ack(running)
+        self.finish("c")
+        self.lease()
+
+    def test_until_finished(self):
+        unique = Unique("key", until="finished")
+        self.queue.enqueue("a", unique=unique)
+        [running] = self.lease("a")
+        self.queue.enqueue("b", unique=unique)
+        admit()
+        self.queue.enqueue("c", unique=unique)
+        elapse(1)
+        self.queue.ack(running)
+        self.queue.enqueue("d", unique=unique)
+        self.finish("d")
+        self.lease()
+
+    def test_nothing_is_merged_into_a_job_that_will_not_run(self):
+        self.queue.enqueue("dead", unique=Unique("key"), max_attempts=1)
+        self.fail_once("dead")
+        transitions.cancel(rows(self.queue.enqueue("cancelled", unique=Unique("key"))))
+        self.queue.enqueue("new", unique=Unique("key"))
+        self.finish("new")
+
+    def test_delayed_and_limited_jobs_are_merged(self):
+        jobs = self.queue.enqueue_many("aa", unique=Unique(), limit=Limit(1), delay=HOUR)
+        self.assert_states(jobs, "blocked", "cancelled")
+        elapse(HOUR)
+        self.finish("a")
+
+    def test_dependants_and_wait_follow_the_survivor(self):
+        first, duplicate = self.queue.enqueue_many("aa", unique=Unique())
+        self.queue.enqueue("next", after=duplicate)
+        [running] = self.lease("a")
+        with self.assertRaises(TimeoutError):
+            wait(duplicate, 0)
+        self.queue.ack(running)
+        self.finish("next")
+        self.assertEqual(wait(duplicate, 0), first)
+
+
+class DebounceTests(GatesMixin, TestCase):
+    def edit_every_40_minutes(self, unique):
+        for number in range(3):
+            self.lease()
+            self.queue.enqueue(number, unique=unique)
+            self.lease()
+            elapse(2400)
+
+    def test_each_job_restarts_the_wait(self):
+        self.edit_every_40_minutes(Unique("key", debounce=HOUR))
+        self.lease()
+        elapse(1201)
+        self.finish(2)
+        self.lease()
+
+    def test_at_most(self):
+        self.edit_every_40_minutes(Unique("key", debounce=HOUR, at_most=1.9 * HOUR))
+        self.finish(2)
+
+    def test_run_now(self):
+        job = self.queue.enqueue("a", unique=Unique(debounce=HOUR))
+        self.lease()
+        transitions.edit(rows(job), run_now=True)
+        self.finish("a")
+
+    @mock.patch("django_nobroker.transitions.gates.admission.ROUND_SIZE", 4)
+    def test_more_duplicates_than_fit_in_a_round(self):
+        jobs = self.queue.enqueue_many(range(15), unique=Unique("key", debounce=1))
+        elapse(2)
+        admit()
+        self.finish(14)
+        self.assertEqual(rows(jobs[0]).get().survivor(), jobs[-1])

@@ -1,0 +1,150 @@
+"""Dependencies and batches."""
+
+from unittest import mock
+
+from django.test import TestCase, override_settings
+
+from django_nobroker import Batch, Job, transitions
+from django_nobroker.models import BatchProgress, Ticket
+from django_nobroker.transitions import settle
+
+from .base import HOUR, GatesMixin, admit, elapse, rows
+
+
+class AfterTests(GatesMixin, TestCase):
+    def test_waits_for_all_parents(self):
+        self.queue.enqueue("c", after=self.queue.enqueue_many("ab"))
+        first, second = self.lease("a", "b")
+        self.queue.ack(first)
+        self.lease()
+        self.queue.ack(second)
+        self.finish("c")
+
+    def test_parent_is_running_or_done_already(self):
+        self.queue.enqueue("a")
+        [parent] = self.lease("a")
+        self.queue.enqueue("b", after=parent)
+        self.lease()
+        self.queue.ack(parent)
+        self.finish("b")
+        self.queue.enqueue("c", after=parent.id)
+        self.queue.compact()
+        self.finish("c")
+
+    def test_no_parents(self):
+        self.assertFalse(self.queue.enqueue("a", after=[]).gated)
+
+    def test_delay_still_applies(self):
+        self.queue.enqueue("b", after=self.queue.enqueue("a"), delay=HOUR)
+        self.finish("a")
+        self.lease()
+        elapse(HOUR + 60)
+        self.finish("b")
+
+    def test_cancellation_cascades_and_can_be_undone(self):
+        jobs = [self.queue.enqueue("a")]
+        for payload in "bc":
+            jobs.append(self.queue.enqueue(payload, after=jobs[-1]))
+        self.queue.enqueue("cleanup", after_ended=jobs[-1])
+        self.queue.cancel(id=jobs[0].id)
+        self.assert_states(jobs, "cancelled", "cancelled", "cancelled")
+        self.assertIn(f"job {jobs[1].id}", rows(jobs[2]).get().last_error)
+        self.finish("cleanup")
+        transitions.requeue(rows(*jobs))
+        for payload in "abc":
+            self.finish(payload)
+
+    def test_a_discarded_parent_cancels(self):
+        for keep_done in (0, HOUR):
+            with self.subTest(keep_done), self.settings(NOBROKER={"KEEP_DONE": keep_done}):
+                child = self.queue.enqueue("b", after=self.queue.enqueue("a", max_attempts=1))
+                transitions.delete(rows(self.fail_once("a")))
+                self.assert_states([child], "cancelled")
+
+    def test_results_outlive_their_jobs(self):
+        first, second = self.queue.enqueue_many("ab")
+        self.queue.enqueue("c", after=[second, first])
+        one, two = self.lease("a", "b")
+        settle.apply("default", [settle.acked(one, "[1]"), settle.acked(two, "2", forget=True)])
+        admit()
+        self.queue.compact()
+        for _ in range(2):
+            admit()
+            elapse(25 * HOUR)
+        [child] = self.lease("c")
+        self.assertEqual([*child.dependencies()], [(two.id, "done", 2), (one.id, "done", [1])])
+        self.queue.ack(child)
+        elapse(25 * HOUR)
+        admit()
+        self.assertFalse(Ticket.objects.exists())
+
+
+class BatchTests(GatesMixin, TestCase):
+    def batch(self, payloads):
+        with Batch() as batch:
+            self.queue.enqueue("success", after=batch)
+            self.queue.enqueue_many(payloads, batch=batch, max_attempts=1)
+            self.queue.enqueue("ended", after_ended=batch)
+        return batch
+
+    def test_retrying_a_dead_member_continues_the_workflow(self):
+        batch = self.batch("ab")
+        first, second = self.lease("a", "b")
+        self.queue.nack(first)
+        self.lease()
+        self.assertEqual(batch.progress(), BatchProgress(total=2, pending=1, dead=1))
+        self.queue.ack(second)
+        [ended] = self.lease("ended")
+        self.assertEqual([each.state for each in ended.dependencies()], ["done", "dead"])
+        self.queue.requeue_dead()
+        self.finish("a")
+        self.finish("success")
+        self.assertEqual(Batch(batch.id).progress(), BatchProgress(total=2, done=2))
+
+    def test_empty(self):
+        self.batch([])
+        self.finish("success", "ended")
+
+    @override_settings(NOBROKER={"KEEP_DONE": 0})
+    def test_a_running_member_adds_members(self):
+        batch = self.batch("a")
+        [member] = self.lease("a")
+        self.queue.enqueue("b", batch=member.batch)
+        self.queue.ack(member)
+        self.finish("b")
+        self.finish("success", "ended")
+        self.assertEqual(batch.progress().done, 2)
+
+    def test_an_exception_rolls_back(self):
+        with self.assertRaises(KeyError), Batch() as batch:
+            self.queue.enqueue("a", batch=batch)
+            raise KeyError
+        self.assertFalse(Job.objects.exists() or Ticket.objects.exists())
+
+    def test_several_batches_and_jobs(self):
+        batches = [Batch(), Batch()]
+        for number, batch in enumerate(batches):
+            self.queue.enqueue(number, batch=batch)
+        self.queue.enqueue("last", after=[*batches, self.queue.enqueue(2)])
+        for job in self.lease(0, 1, 2):
+            self.lease()
+            self.queue.ack(job)
+        self.finish("last")
+
+    @mock.patch("django_nobroker.transitions.gates.admission.ROUND_SIZE", 4)
+    def test_more_dependants_than_fit_in_a_round(self):
+        batch = self.batch("a")
+        self.queue.enqueue_many(range(10), after=batch)
+        self.queue.enqueue("last", after_ended=batch)
+        self.fail_once("a")
+        self.finish("ended", "last")
+        self.queue.requeue_dead()
+        self.finish("a")
+        admit()
+        self.finish("success", *range(10))
+
+    async def test_async(self):
+        batch = Batch()
+        await self.queue.aenqueue_many("ab", batch=batch)
+        await self.queue.aenqueue("last", after=batch)
+        self.assertEqual(await batch.aprogress(), BatchProgress(total=2, pending=2))
