@@ -52,7 +52,8 @@ def _summary(job: Any, *, with_secrets: bool) -> Summary:
     if not is_large:
         job.payload_text = job.small_payload
     texts = JobTexts(job, with_secrets=with_secrets)
-    arguments = _("(large payload)") if is_large else _first_line(texts.arguments)
+    # Masked for everyone, because lists are often left open on shared screens.
+    arguments = _("(large payload)") if is_large else _first_line(JobTexts(job).arguments)
     status = status_of(job, job.now)
     if is_large and not with_secrets:
         return Summary(status, arguments)

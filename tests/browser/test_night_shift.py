@@ -85,7 +85,7 @@ class NightShiftTests(BrowserTestCase):
 
         self.wait_for(is_left_alone, "a job that nobody takes from the paused queue")
         self.press(page, "Resume emails")
-        self.see(page.get_by_text("The queue emails is resumed.")).to_be_visible()
+        self.see(page.get_by_text("The queue emails was resumed.")).to_be_visible()
         self.wait_for(lambda: set(self.states()) == {State.DONE}, "the end of all jobs")
 
     def test_who_may_only_look_sees_no_button_and_is_refused(self):

@@ -92,7 +92,7 @@
         }
         const page = new DOMParser().parseFromString(await response.text(), 'text/html');
         for (const fresh of page.querySelectorAll('[id][data-live]')) {
-            const region = document.getElementById(fresh.id);
+            const region = document.querySelector(`#${CSS.escape(fresh.id)}[data-live]`);
             if (region) {
                 patch(region, fresh);
             }
