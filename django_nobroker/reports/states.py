@@ -7,8 +7,9 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from datetime import datetime
+from typing import Any
 
-from django.db.models import Q, TextChoices
+from django.db.models import Count, Q, TextChoices
 from django.utils.translation import gettext_lazy as _
 
 from ..clock import Now
@@ -84,6 +85,13 @@ def matching(alias: str, name: str, scan_limit: int | None = None) -> Match:
     if name in waiting:
         return Match(stored_as([State.READY]) & waiting[name])
     return Match(stored_as([State.LEASED if name == Status.RUNNING else State(name)]))
+
+
+def counts_by_queue(alias: str) -> dict[str, dict[str, int]]:
+    """Return the number of jobs with each status, by queue. It reads the whole table."""
+    counts = {status: Count("pk", filter=condition) for status, condition in CONDITIONS.items()}
+    rows: Any = Job.objects.using(alias).values("queue").annotate(**counts)
+    return {row.pop("queue"): row for row in rows}
 
 
 def stored_as(states: Sequence[str]) -> Q:

@@ -167,7 +167,7 @@ class StatsTests(TestCase):
         self.assertEqual(report["total"], 4)
         self.assertGreaterEqual(report["waiting_seconds"], 0)
         line = next(line for line in self.said().splitlines() if line.startswith("mail"))
-        self.assertEqual(line.split()[1:8], ["1", "1", "0", "1", "0", "1", "4"])
+        self.assertEqual(line.split()[1:10], list("110001014"))
 
     def test_why_a_queue_waits(self):
         Queue("mail").enqueue(1)

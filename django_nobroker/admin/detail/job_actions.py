@@ -6,7 +6,7 @@ may not want to cancel a running one.
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from django.contrib import messages
 from django.contrib.admin.models import DELETION
@@ -20,9 +20,7 @@ from ...reports.figures import counted
 from ...reports.states import status_of
 from ..operations import CANCEL, DISCARD, PRIORITY, RETRY, RUN_NOW, Operation
 from ..pages import choose_again, may
-
-if TYPE_CHECKING:
-    from .job_page import JobPage
+from .base import BaseJobPage
 
 OPERATIONS = {each.name: each for each in (RETRY, RUN_NOW, PRIORITY, CANCEL, DISCARD)}
 
@@ -39,7 +37,7 @@ def offered(request: HttpRequest, job: Any) -> list[Operation]:
     ]
 
 
-def act(page: JobPage, request: HttpRequest, pk: int, name: str) -> HttpResponse:
+def act(page: BaseJobPage, request: HttpRequest, pk: int, name: str) -> HttpResponse:
     """Run the operation, after confirmation if it is destructive; report and redirect."""
     operation = OPERATIONS.get(name)
     if operation is None:
@@ -70,7 +68,9 @@ def act(page: JobPage, request: HttpRequest, pk: int, name: str) -> HttpResponse
     )
 
 
-def _question(page: JobPage, request: HttpRequest, job: Job, operation: Operation) -> HttpResponse:
+def _question(
+    page: BaseJobPage, request: HttpRequest, job: Job, operation: Operation
+) -> HttpResponse:
     context = {
         **operation.asked(1),
         "title": capfirst(str(job)),
@@ -80,7 +80,7 @@ def _question(page: JobPage, request: HttpRequest, job: Job, operation: Operatio
     return page.show(request, job, "question", context)
 
 
-def _refused(page: JobPage, request: HttpRequest, job: Job) -> HttpResponse:
+def _refused(page: BaseJobPage, request: HttpRequest, job: Job) -> HttpResponse:
     now = page.find(request, str(job.pk))
     if now is None:
         return page.missing(request, job.pk)

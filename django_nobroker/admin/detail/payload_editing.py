@@ -7,7 +7,7 @@ was shown, nothing is saved and the form keeps the user's input.
 from __future__ import annotations
 
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from django.contrib import messages
 from django.http import HttpRequest, HttpResponse
@@ -21,10 +21,8 @@ from ...models import Job
 from ...reports.texts import JobTexts, pretty_json
 from .. import journal
 from ..pages import may, sees_secrets
+from .base import BaseJobPage
 from .differences import Line, differences
-
-if TYPE_CHECKING:
-    from .job_page import JobPage
 
 # Maximum length of a payload that can be edited in the browser.
 MOST_EDITED = 500_000
@@ -48,7 +46,7 @@ class Edit:
     logged: str = ""
 
 
-def edit(page: JobPage, request: HttpRequest, pk: int) -> HttpResponse:
+def edit(page: BaseJobPage, request: HttpRequest, pk: int) -> HttpResponse:
     """Show the form, then what it would change; save that when it is confirmed."""
     retry = "retry" in request.POST
     page.check_access(request, "edit_job_payload", *(["retry_job"] if retry else []))
@@ -83,7 +81,7 @@ def state_of(job: Job) -> str:
     return salted_hmac("django_nobroker.payload", seen, algorithm="sha256").hexdigest()
 
 
-def _form(page: JobPage, request: HttpRequest, job: Job) -> HttpResponse:
+def _form(page: BaseJobPage, request: HttpRequest, job: Job) -> HttpResponse:
     problem = ""
     if job.state not in transitions.EDITABLE:
         problem = _("Only waiting and dead jobs can be edited.")
@@ -144,6 +142,6 @@ def _changes(edited: Edit) -> str:
     )
 
 
-def _show(page: JobPage, request: HttpRequest, edited: Edit, template: str) -> HttpResponse:
+def _show(page: BaseJobPage, request: HttpRequest, edited: Edit, template: str) -> HttpResponse:
     context = {"edit": edited, "may_retry": may(request, "retry_job")}
     return page.show(request, edited.job, template, context)

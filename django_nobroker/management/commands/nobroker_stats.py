@@ -11,16 +11,19 @@ from django.core.management.base import BaseCommand
 
 from django_nobroker import sql
 from django_nobroker.management.database import add_database
+from django_nobroker.management.tables import layout
+from django_nobroker.models import QueueControl
 from django_nobroker.reports import stats
-from django_nobroker.reports.stats import Hindrance, QueueReport, QueueStats
+from django_nobroker.reports.states import Status, counts_by_queue
+from django_nobroker.reports.stats import Hindrance, QueueReport
 
-HEADER = ("queue", *QueueStats._fields, "waiting", "notes")
+HEADER = ("queue", *Status.values, "total", "waiting", "notes")
 
 
 class Command(BaseCommand):
     """Parse, count, render."""
 
-    help = "Shows how many jobs of each queue are in each state, and why they may be waiting."
+    help = "Shows job counts by queue and state, and anything that keeps jobs from running."
 
     def add_arguments(self, parser: ArgumentParser) -> None:
         add_database(parser)
@@ -28,20 +31,18 @@ class Command(BaseCommand):
 
     def handle(self, *args: Any, **options: Any) -> None:
         alias = sql.database(options["database"])
-        reports = stats.report(alias)
-        paused = {report.queue for report in reports if report.paused}
-        found = stats.hindrances(alias, stats.waiting(alias), paused)
-        noted = [(report, found.get(report.queue, [])) for report in reports]
+        paused = set(QueueControl.objects.using(alias).values_list("queue", flat=True))
+        waiting = stats.waiting(alias)
+        notes = stats.hindrances(alias, waiting, paused)
         if options["json"]:
-            self.stdout.write(json.dumps([as_dict(*each) for each in noted]))
+            reports = [as_dict(one, notes.get(one.queue, [])) for one in stats.report(alias)]
+            self.stdout.write(json.dumps(reports))
             return
-        rows = [HEADER, *(as_row(*each) for each in noted)]
-        widths = [max(len(row[column]) for row in rows) for column in range(len(HEADER))]
-        for row in rows:
-            cells = [row[0].ljust(widths[0]), *map(str.rjust, row[1:-1], widths[1:-1]), row[-1]]
-            self.stdout.write("  ".join(cells).rstrip())
-        if not reports:
-            self.stdout.write("There are no jobs.")
+        rows = [
+            as_row(queue, counts, waiting.get(queue, stats.Waiting()).seconds, notes.get(queue, []))
+            for queue, counts in sorted(counts_by_queue(alias).items())
+        ]
+        self.stdout.write("\n".join(layout([HEADER, *rows])) if rows else "There are no jobs.")
 
 
 def waiting_seconds(report: QueueReport) -> float | None:
@@ -51,11 +52,13 @@ def waiting_seconds(report: QueueReport) -> float | None:
     return max(0.0, (datetime.now(UTC) - report.waiting_since).total_seconds())
 
 
-def as_row(report: QueueReport, notes: list[Hindrance]) -> tuple[str, ...]:
+def as_row(
+    queue: str, counts: dict[str, int], waited: float | None, notes: list[Hindrance]
+) -> tuple[str, ...]:
     """Return the cells of a queue's line."""
-    waiting = waiting_seconds(report)
-    told = "" if waiting is None else f"{waiting:.0f} s"
-    return (report.queue, *map(str, report.stats), told, "; ".join(note.value for note in notes))
+    numbers = [*(counts[status] for status in Status), sum(counts.values())]
+    wait = "" if waited is None else f"{waited:.0f} s"
+    return (queue, *map(str, numbers), wait, "; ".join(note.value for note in notes))
 
 
 def as_dict(report: QueueReport, notes: list[Hindrance]) -> dict[str, Any]:

@@ -15,9 +15,9 @@ class Command(Verb):
     """Reap expired leases, and report the outcome."""
 
     help = (
-        "Takes back the jobs of dead workers, once their leases have expired. Workers do so by "
-        "themselves after a while. After an outage of the database, wait some seconds first: live "
-        "workers must renew their leases, or their jobs run twice."
+        "Recovers jobs whose leases have expired. Workers also do this automatically. After a "
+        "database outage, wait a few seconds so that running workers can renew their leases; "
+        "otherwise their jobs may run twice."
     )
 
     def run(self, alias: str, options: dict[str, Any]) -> None:

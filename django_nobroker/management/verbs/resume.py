@@ -16,7 +16,7 @@ class Command(Verb):
     help = "Resumes paused queues."
 
     def add_options(self, parser: ArgumentParser) -> None:
-        parser.add_argument("queues", nargs="+", metavar="QUEUE", help="The queues.")
+        parser.add_argument("queues", nargs="+", metavar="QUEUE", help="The queues to resume.")
 
     def run(self, alias: str, options: dict[str, Any]) -> None:
         names = [conf.checked_queue_name(name) for name in options["queues"]]
