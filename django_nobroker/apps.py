@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import Any
 
 from django.apps import AppConfig
+from django.conf import settings
 from django.core import checks as django_checks
 from django.db.models.signals import post_migrate
 from django.utils.translation import gettext_lazy as _
@@ -26,7 +27,7 @@ class NobrokerConfig(AppConfig):
         super().import_models()
 
     def ready(self) -> None:
-        from . import backend, checks
+        from . import backend, checks, conf
         from .middleware.chain import check_middleware
         from .sql import checks as database_checks
         from .tasks.checks import check_policies
@@ -41,6 +42,12 @@ class NobrokerConfig(AppConfig):
         django_checks.register(backend.check_django)
         django_checks.register(database_checks.check_databases, django_checks.Tags.database)
         post_migrate.connect(write_format, sender=self, dispatch_uid="nobroker.format")
+        # With the URL alone, the bridge's check asks for CELERY_APP.
+        has_url = getattr(settings, "CELERY_BROKER_URL", None) == "nobroker://"
+        if has_url or (not conf.problems() and conf.current().celery_app):
+            from .celery import install
+
+            install()
 
 
 def write_format(*, using: str, plan: Any = None, **kwargs: Any) -> None:

@@ -80,6 +80,8 @@ class Settings:
     environment: str | None = None
     notify: bool = True
     middleware: tuple[str, ...] = ()
+    # A dotted path, which the Celery bridge imports and checks.
+    celery_app: str | None = None
     secret_keys: tuple[str, ...] = SECRET_KEYS
     # What a monitor must send to read metrics and health without a user; None: no token does.
     metrics_token: str | None = field(default=None, repr=False)
@@ -192,6 +194,7 @@ def _parsed() -> tuple[Settings, list[Problem]]:
         "ENVIRONMENT",
         "NOTIFY",
         "MIDDLEWARE",
+        "CELERY_APP",
         "SECRET_KEYS",
         "METRICS_TOKEN",
         "API_CLIENTS",
@@ -206,6 +209,7 @@ def _parsed() -> tuple[Settings, list[Problem]]:
             commit_database=_database(raw, "COMMIT_DATABASE", found) or "default",
             environment=_environment(raw.get("ENVIRONMENT"), found),
             notify=_notify(raw.get("NOTIFY", True), found),
+            celery_app=raw.get("CELERY_APP"),
             middleware=_middleware(raw.get("MIDDLEWARE", ()), found),
             secret_keys=_secret_keys(raw.get("SECRET_KEYS", SECRET_KEYS), found),
             metrics_token=_metrics_token(raw.get("METRICS_TOKEN"), found),

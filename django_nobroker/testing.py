@@ -74,7 +74,7 @@ def enqueued(
     elif isinstance(task_or_queue, str):
         jobs = jobs.filter(queue=task_or_queue)
     elif task_or_queue is not None:
-        jobs = jobs.filter(task=task_or_queue.module_path)
+        jobs = jobs.filter(task=getattr(task_or_queue, "module_path", None) or task_or_queue.name)
     return list(jobs if state is None else jobs.filter(state=state))
 
 

@@ -6,9 +6,9 @@ import inspect
 from collections.abc import Iterator
 from dataclasses import dataclass
 
-from django.db.models import Count, Min
+from django.db.models import Case, Count, Min, When
 
-from .. import tasks
+from .. import adapters, tasks
 from ..exceptions import NotATask, SerializationError, UnknownTask
 from ..models import UNFINISHED, Job, JobQuerySet
 from ..tasks import calls
@@ -34,9 +34,12 @@ def unrunnable(alias: str) -> Iterator[Unrunnable]:
     Reads every payload of the tasks that exist, a thousand at a time.
     """
     waiting = Job.objects.using(alias).filter(state__in=UNFINISHED).exclude(task="").order_by()
-    groups = waiting.values_list("queue", "task").annotate(Count("pk"), Min("pk"))
-    for queue, path, count, first in groups.order_by("queue", "task"):
+    adapter = Case(When(backend__startswith=adapters.PREFIX, then="backend"))
+    groups = waiting.values_list("queue", "task", adapter).annotate(Count("pk"), Min("pk"))
+    for queue, path, backend, count, first in groups.order_by("queue", "task"):
         try:
+            if adapters.find(path, backend or ""):
+                continue
             signature = tasks.signature_of(tasks.find(path))
         except (NotATask, UnknownTask) as error:
             yield Unrunnable(queue, path, str(error), first, count)

@@ -129,7 +129,9 @@ class JobTexts:
 
     @cached_property
     def _words(self) -> list[str] | None:
-        payload = masks.words_of(self.job.payload_text, self.keys, self.positions)
+        # What is opaque is hidden as a whole, but not every word in it is a secret.
+        keys = conf.current().secret_keys
+        payload = masks.words_of(self.job.payload_text, keys, self.positions)
         metadata = masks.words_of(self._metadata_text, self.keys)
         if payload is None or metadata is None:
             return None

@@ -110,7 +110,7 @@ def _lacking(job: Job) -> list[Obstacle]:
     found = []
     if not is_served(job):
         found.append(Obstacle(Why.NO_WORKER))
-    if job.task and not tasks.SUPPORTED:
+    if job.task and not tasks.can_run():
         found.append(Obstacle(Why.NO_TASKS))
     elif not job.task and conf.current().options(job.queue).handler is None:
         found.append(Obstacle(Why.NO_HANDLER))

@@ -17,6 +17,7 @@ from typing import TYPE_CHECKING, Any
 import django
 from django.utils.version import get_version_tuple
 
+from .. import adapters
 from ..exceptions import NotATask, UnknownTask
 from ..failures import Failure
 from .signatures import signature_of
@@ -28,6 +29,7 @@ __all__ = [
     "FRAMEWORK",
     "INSTALL_BACKPORT",
     "SUPPORTED",
+    "can_run",
     "find",
     "find_or_none",
     "is_path",
@@ -57,12 +59,19 @@ INSTALL_BACKPORT = (
 NOT_IMPORTABLE = ("__main__", "__mp_main__", "<run_path>", None)
 
 
+def can_run() -> bool:
+    """Return whether this process can run jobs that name a task."""
+    return SUPPORTED or bool(adapters.registry)
+
+
 def find(path: str) -> Task[..., Any]:
     """Return the Task at a dotted path, which must be a module's attribute, as in Django.
 
     Raises UnknownTask if the path cannot be imported, whatever its module raises, and NotATask if
     it is something else. The standard library has no tasks, and is never imported for a job.
     """
+    if not SUPPORTED:
+        raise UnknownTask(f"The task {path:.200} cannot run here. {INSTALL_BACKPORT}")
     from .framework import Task
 
     module, _, name = path.rpartition(".")

@@ -15,7 +15,7 @@ from typing import Any
 from django.conf import settings
 from django.core.checks import CheckMessage, Error, Warning
 
-from .. import conf, payloads, sql
+from .. import adapters, conf, payloads, sql
 from ..arguments import checked_expires, whole_number
 from ..exceptions import NotATask, QueueError, SerializationError, UnknownTask
 from ..models import Schedule
@@ -70,12 +70,19 @@ class Wanted:
         return {**defaults, "expires_text": None, **columns, "from_settings": True}
 
 
+def _entries() -> dict[Any, Any]:
+    entries: dict[Any, Any] = {}
+    for adapter in adapters.registry.values():
+        entries |= adapter.periodic()
+    return {**entries, **conf.current().periodic}
+
+
 def wanted(alias: str | None = None) -> Wanted:
     """Return the schedules of one database, or of all. This imports their tasks."""
     schedules: dict[str, Columns | None] = {}
     from_tasks = {}
     problems = []
-    for name, raw in conf.current().periodic.items():
+    for name, raw in _entries().items():
         try:
             schedules[checked_name(name)] = None
             columns = columns_of(raw, place(name))
@@ -95,7 +102,7 @@ def wanted(alias: str | None = None) -> Wanted:
 
 def _database_of(path: str) -> str:
     """Return the database of a schedule: where its jobs would go if enqueued by hand."""
-    if not path:
+    if not path or adapters.find(path):
         return sql.database()
     try:
         return getattr(find(path).get_backend(), "database", None) or sql.database()
@@ -128,7 +135,7 @@ def check_periodic(**kwargs: Any) -> list[CheckMessage]:
     if conf.problems():
         return []
     found: list[CheckMessage] = []
-    for name, raw in conf.current().periodic.items():
+    for name, raw in _entries().items():
         try:
             columns = columns_of(raw, place(checked_name(name)))
             if warning := step_warning(columns["cron"]):
@@ -180,6 +187,8 @@ def terms_of(columns: Columns, where: str) -> Columns:
     path = columns["task"]
     if not path:
         return {}
+    if adapter := adapters.find(path):
+        return {"queue": columns.get("queue") or adapter.queue(path)}
     if not SUPPORTED:
         raise QueueError(f"{where}: {INSTALL_BACKPORT}")
     try:

@@ -11,7 +11,7 @@ from collections.abc import Callable, Container, Sequence
 from functools import lru_cache
 from typing import Any
 
-from .. import masks
+from .. import adapters, masks
 from ..exceptions import NotATask, UnknownTask
 from . import SUPPORTED, find
 from .signatures import without_context_managers
@@ -24,6 +24,8 @@ def secret_positions(path: str, keys: tuple[str, ...]) -> Container[int]:
     """Return the indexes of the secret positional arguments of the task at a dotted path."""
     if not path or not keys:
         return ()
+    if adapter := adapters.find(path):
+        return adapter.secret_positions(path, keys)
     if not SUPPORTED:
         return ALL
     try:

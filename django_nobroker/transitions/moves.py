@@ -131,6 +131,7 @@ DROP = Move(
     },
     {"error_class": "text", "last_error": "text", "merged_into": "integer"},
 )
+CANCEL = Move("cancel", lambda given: {**_FREE, **_GIVE_BACK, **ending(State.CANCELLED)})
 EXTEND = Move(
     "extend", lambda given: {"lease_expires_at": Ahead(given("seconds"))}, {"seconds": "float"}
 )
@@ -143,7 +144,12 @@ PROGRESS = Move(
 )
 
 # The moves that end a job.
-ENDINGS = {ACK.name: State.DONE, BURY.name: State.DEAD, EXPIRE.name: State.CANCELLED}
+ENDINGS = {
+    ACK.name: State.DONE,
+    BURY.name: State.DEAD,
+    EXPIRE.name: State.CANCELLED,
+    CANCEL.name: State.CANCELLED,
+}
 
 
 @lru_cache

@@ -149,7 +149,7 @@ class Claimer:
             if self._options.serves(queue) and queue not in self._context.paused
         ]
         ours = Q(queue__in=[queue for queue in queues if self._handlers.is_served(queue)], task="")
-        if tasks.SUPPORTED:
+        if tasks.can_run():
             ours |= Q(queue__in=queues) & ~Q(task="")
         return bool(leased.filter(ours).order_by("lease_expires_at").values_list("pk")[:1])
 
@@ -212,7 +212,7 @@ class Claimer:
             self._holdings.solo_waits = True
             raise NeedsFreeSlot
         handler = self._handlers.of_queue(lane.queue)
-        if handler is None and not tasks.SUPPORTED:
+        if handler is None and not tasks.can_run():
             return []
         since, until = self._speedups.watermarks[lane], None
         if handler is None:
@@ -227,7 +227,7 @@ class Claimer:
             self._context.process.identity,
             options.visibility_timeout,
             payloads=handler is not None,
-            tasks=tasks.SUPPORTED,
+            tasks=tasks.can_run(),
             since=since,
             until=until,
             free=free,
@@ -283,7 +283,7 @@ class Claimer:
         """Return whether a job that this worker could run waits for a retry, of the next 1,000."""
         delayed = self._ready(lane).filter(available_at__gt=Now()).values_list("attempts", "task")
         return any(
-            attempts > 0 and (tasks.SUPPORTED if task else self._handlers.is_served(lane.queue))
+            attempts > 0 and (tasks.can_run() if task else self._handlers.is_served(lane.queue))
             for attempts, task in delayed[:RETRIES_AMONG]
         )
 

@@ -27,7 +27,7 @@ class Command(BaseCommand):
         add_database(parser)
 
     def handle(self, *args: Any, **options: Any) -> None:
-        if not tasks.SUPPORTED:
+        if not tasks.can_run():
             raise CommandError(tasks.INSTALL_BACKPORT, returncode=BAD_USAGE)
         alias = sql.database(options["database"])
         # This runs before the deploy, so the new migrations may not be applied yet.

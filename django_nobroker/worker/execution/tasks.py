@@ -15,9 +15,10 @@ from typing import TYPE_CHECKING, Any, NoReturn
 
 from django.db import Error, connections
 
-from ... import sql, tasks
+from ... import adapters, sql, tasks
 from ...clock import monotonic
 from ...exceptions import NotATask, SerializationError, UnknownTask
+from ...models import Job
 from ...policies import policy_of
 from ...tasks import calls, typed
 from ...tasks.signals import is_received, log_state, send_signal
@@ -183,11 +184,33 @@ class Tasks:
         if not (path := held.job.task):
             return
         try:
+            if adapted := self._adapted(held.job):
+                held.handler = adapted
+                return
             if (handler := self._found.get(path)) is None:
                 handler = self._found[path] = self._look_up(path)
             held.handler = handler.forwarders.get(held.job.backend, handler)
         except BaseException as error:
             held.handler = NoHandler(path, error)
+
+    def _adapted(self, job: Job) -> Handler | None:
+        """Return the handler for a task of another framework, or None for a Django task."""
+        try:
+            adapter = adapters.find(job.task, job.backend)
+        except UnknownTask as error:
+            self._note_unknown(job.task, error, until=0.0)
+            raise
+        if adapter is None:
+            return None
+        function, policy = adapter.handler(job)
+        return Handler(function, job.task, policy=policy, serial=adapter.serial)
+
+    def _note_unknown(self, path: str, error: UnknownTask, until: float) -> None:
+        if path not in self._unknown:
+            log_unknown(error, path)
+        if len(self._unknown) >= MOST_UNKNOWN:
+            self._unknown.clear()
+        self._unknown[path] = (str(error), until)
 
     def _look_up(self, path: str) -> TaskHandler:
         known, until = self._unknown.get(path, (None, 0.0))
@@ -196,11 +219,7 @@ class Tasks:
         try:
             task = tasks.find(path)
         except UnknownTask as error:
-            if known is None:
-                log_unknown(error, path)
-            if len(self._unknown) >= MOST_UNKNOWN:
-                self._unknown.clear()
-            self._unknown[path] = (str(error), monotonic() + TRY_AGAIN)
+            self._note_unknown(path, error, until=monotonic() + TRY_AGAIN)
             raise
         if self._unknown.pop(path, None) is not None:
             logger.warning("The task %s can be imported now.", path, extra={"task": path})
