@@ -97,8 +97,12 @@ class Settings:
         """Return the options of a queue: its own, or the project's."""
         return self.queues.get(queue, self.defaults)
 
+    def lacks_handler(self, queue: str) -> bool:
+        """Return whether the settings name nothing that runs the payload jobs of a queue."""
+        return self.options(queue).handler is None and not self.has_http_workers(queue)
+
     def has_http_workers(self, queue: str) -> bool:
-        """Return whether an API client may run the jobs of a queue, which then needs no HANDLER."""
+        """Return whether an API client may run the jobs of a queue."""
         return any("work" in client.allow and queue in client.queues for client in self.api_clients)
 
 

@@ -2,6 +2,7 @@
 
 NOBROKER_DEMO_DATABASE  sqlite (the default), postgresql or mysql
 NOBROKER_DEMO_DIR       where the shop keeps its files, instead of testproject/var
+JOBS_TOKEN              the bearer token for the HTTP API at /jobs/, which is closed without it
 SHOP_WEBHOOK_URL        where orders are announced; `manage.py warehouse` listens there
 """
 
@@ -101,6 +102,13 @@ DATABASES = {"default": {**CHOICES[choice], "ATOMIC_REQUESTS": True}}
 
 NOBROKER = {
     "VISIBILITY_TIMEOUT": 30.0,
+    "API_CLIENTS": {
+        "demo": {
+            "TOKEN": env("JOBS_TOKEN"),
+            "QUEUES": ["emails", "thumbnails", "webhooks", "images"],
+            "ALLOW": ["enqueue", "work", "manage"],
+        },
+    },
     "QUEUES": {
         "emails": {"HANDLER": "testproject.shop.jobs.send_mail"},
         "thumbnails": {"HANDLER": "testproject.shop.jobs.make_thumbnail"},

@@ -8,5 +8,6 @@ from django.urls import include, path
 urlpatterns = [
     path("", include("testproject.shop.urls")),
     path("admin/", admin.site.urls),
+    path("jobs/", include("django_nobroker.api.urls")),
     *static(settings.MEDIA_URL, document_root=settings.MEDIA_ROOT),
 ]

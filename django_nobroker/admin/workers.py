@@ -74,6 +74,8 @@ class WorkerPages(QueuePages):
         """Return its name, host and pid, and the identity stored in `leased_by`."""
         # No thousands separators in a pid.
         place = _("%(host)s, process %(pid)s") % {"host": worker.host, "pid": str(worker.pid)}
+        if worker.is_http:
+            place = _("HTTP client")
         name = format_html("<strong>{}</strong> {}", worker.name, place)
         return cells.two_lines(self._jobs_link(worker, name), worker.identity)
 
@@ -93,7 +95,7 @@ class WorkerPages(QueuePages):
     @admin.display(description=gettext_lazy("running jobs"))
     def running_now(self, worker: Any) -> str:
         """Return its running jobs, its concurrency, and any prefetched jobs."""
-        if overview.is_gone(worker, worker.now):
+        if worker.is_http or overview.is_gone(worker, worker.now):
             count = worker.holding.count
             return self._jobs_link(worker, figures.number(count), state="running") if count else "–"
         running = min(worker.holding.count, worker.concurrency)

@@ -90,6 +90,9 @@ class WorkerQuerySet(models.QuerySet["WorkerProcess"]):
 class WorkerProcess(models.Model):
     """A running worker. Used for monitoring and charts only; recovery does not depend on it."""
 
+    # The prefix of an identity that stands for all HTTP workers of one client and queue.
+    HTTP = "http:"
+
     identity = KeyField(max_length=KEY_LENGTH, primary_key=True)
     name = KeyField(max_length=KEY_LENGTH, db_default="", blank=True)
     host = KeyField(max_length=255, db_default="", blank=True)
@@ -123,6 +126,11 @@ class WorkerProcess(models.Model):
 
     def __str__(self) -> str:
         return f"worker {self.identity}"
+
+    @property
+    def is_http(self) -> bool:
+        """Whether this is a client of the HTTP API, whose host and concurrency are unknown."""
+        return self.identity.startswith(self.HTTP)
 
 
 class Minute(models.Model):

@@ -13,7 +13,7 @@ from django.db import Error
 from django.utils.connection import ConnectionDoesNotExist
 from django.utils.translation import gettext as _
 
-from .. import formats
+from .. import conf, formats
 from ..clock import Now
 from ..exceptions import DatabaseNotReady
 from ..models import FORMAT_VERSION, WorkerProcess
@@ -163,9 +163,11 @@ def _check_queues(health: Health) -> None:
 
 def _report_stalls(health: Health, found: stalls.Stalls) -> None:
     health.stalled, health.expired = sorted(found.stalled), sorted(found.expired)
+    over_http = set(filter(conf.current().has_http_workers, found.unserved))
+    _report(health, over_http, _("No HTTP worker serves %s, where jobs are due. Start one."))
     _report(
         health,
-        found.unserved,
+        found.unserved - over_http,
         _("No worker serves %s, where jobs are due. Start one with manage.py nobroker_work."),
     )
     _report(

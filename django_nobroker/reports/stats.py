@@ -92,6 +92,7 @@ def configured_queues() -> list[str]:
     entries = [entry for entry in current().periodic.values() if isinstance(entry, Mapping)]
     names = chain(
         current().queues,
+        *(client.queues for client in current().api_clients),
         *(backend.get("QUEUES", ["default"]) or () for backend in backends),
         (entry.get("queue") for entry in entries),
     )
@@ -134,7 +135,7 @@ def hindrances(
     served = served_now(alias)
     found = {}
     for queue, jobs in waiting.items():
-        is_handled = current().options(queue).handler is not None
+        is_handled = not current().lacks_handler(queue)
         found[queue] = [
             hindrance
             for hindrance, is_so in (

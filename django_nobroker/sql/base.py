@@ -23,6 +23,7 @@ from ..fields import UTCDateTimeField
 from ..models import Attempt, Job, JobQuerySet, State
 from .claims import Claim, Lane, Mark, Start
 from .moves import Move, Row
+from .rows import LEASED
 from .sessions import Session
 
 # Seconds that a `short_transaction` may sit idle before the server ends its session.
@@ -171,6 +172,10 @@ class Dialect:
         ]
         # `claim.large` is ignored: the ORM has no length in bytes.
         return self.in_order(jobs.filter(pk__in=taken).only(*claim.columns)) if taken else []
+
+    def get_as_leased(self, connection: Any, pk: int) -> Job | None:
+        """Return a job with the columns that a lease loads, or None."""
+        return Job.objects.using(connection.alias).only(*LEASED).filter(pk=pk).first()
 
     def due(self, connection: Any, claim: Claim) -> JobQuerySet:
         """Return the jobs that a claim may lease, in the order of their lane."""

@@ -292,6 +292,13 @@ class BatchDialect(Dialect):
             rows = sorted(cursor.fetchall(), key=IN_LANE)
         return read(connection.alias, columns, rows)
 
+    def get_as_leased(self, connection: Any, pk: int) -> Job | None:
+        columns = layout(connection.alias, LEASED, self.time)
+        sql = f"SELECT {columns.select} FROM {self.table(connection)} WHERE id = %s"
+        with connection.cursor() as cursor:
+            cursor.execute(sql, [pk])
+            return next(iter(read(connection.alias, columns, cursor.fetchall())), None)
+
     def payload(self, claim: Claim) -> str:
         """Return how a claim selects payloads, with {0} for the column."""
         return "{0}" if claim.large else self.small_payload

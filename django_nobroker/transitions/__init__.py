@@ -32,6 +32,7 @@ from .sweep import (
     reap,
     recover,
 )
+from .transfers import export_jobs, import_jobs
 
 __all__ = [
     "EDITABLE",
@@ -55,6 +56,8 @@ __all__ = [
     "enqueue_many",
     "enqueue_text",
     "enqueue_texts",
+    "export_jobs",
+    "import_jobs",
     "lane_name",
     "lane_of",
     "lease",

@@ -154,7 +154,7 @@ def enqueue_text(
     write = _write if is_free or terms.job_id is None else _write_keyed
     [job] = _traced(write, connections[alias], terms, [text])
     if signal and job.created:
-        _signal(alias, [job])
+        signal_enqueued(alias, [job])
     return job
 
 
@@ -167,7 +167,7 @@ def enqueue_many(alias: str, values: Iterable[Any], terms: Terms) -> list[Job]:
 def enqueue_texts(alias: str, texts: list[str], terms: Terms) -> list[Job]:
     """Write jobs, as `enqueue_many` does, whose payloads are JSON text from `payloads.encode`."""
     jobs = _traced(_write, connections[alias], terms, texts)
-    _signal(alias, jobs)
+    signal_enqueued(alias, jobs)
     return jobs
 
 
@@ -176,7 +176,7 @@ def enqueue_with_times(alias: str, texts: list[str], terms: Terms) -> list[Job]:
     connection = connections[alias]
     if len(texts) == 1 and connection.features.can_return_columns_from_insert:
         jobs = _traced(_write, connection, terms, texts)
-        _signal(alias, jobs)
+        signal_enqueued(alias, jobs)
         return jobs
     # A refusal inside atomic() would mark the caller's own transaction for rollback.
     with nullcontext() if connection.in_atomic_block else transaction.atomic(using=alias):
@@ -272,7 +272,7 @@ def _write_keyed(connection: Any, terms: Terms, new: sql.NewJobs, texts: list[st
     )
 
 
-def _signal(alias: str, jobs: Sequence[Job]) -> None:
+def signal_enqueued(alias: str, jobs: Sequence[Job]) -> None:
     """Send `job_enqueued` for new jobs once they are committed, if anybody receives it."""
     if not job_enqueued.receivers or not jobs:
         return

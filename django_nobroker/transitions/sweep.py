@@ -63,12 +63,13 @@ def reap(
     in_touch: float,
     noted_for: float = 0.0,
     queues: Sequence[str] | None = None,
+    holder_prefix: str = "",
     asked: float | None = None,
     report: Callable[[Sequence[settle.Verdict]], None] | None = None,
 ) -> int:
     """End expired leases, up to 200 in each queue; return how many.
 
-    `queues` are those that have any; None finds out.
+    `queues` are those that have any; None finds out. `holder_prefix` limits it to some workers.
 
     After an outage every lease has expired, and live workers need time to renew theirs. So a lease
     is ended only if its holder had a whole visibility timeout for that: either the caller has been
@@ -86,6 +87,8 @@ def reap(
     for queue in queues:
         timeout = options(queue).visibility_timeout
         expired = Job.objects.using(alias).expired().filter(queue=queue)
+        if holder_prefix:
+            expired = expired.filter(leased_by__startswith=holder_prefix)
         noted = timeout if timeout > in_touch else noted_for
         if noted:
             expired = expired.filter(_SEEN, expired_seen_at__lte=Ahead(-noted))

@@ -254,6 +254,7 @@ class Heartbeat(Chore):
 def _up(alias: str, queues: str) -> sql.Repeated:
     """Return the query for the workers that are up for the same queues."""
     up = WorkerProcess.objects.using(alias).up().filter(queues=queues)
+    up = up.exclude(identity__startswith=WorkerProcess.HTTP)
     return sql.Repeated.of(up.values_list("pk", flat=True))
 
 

@@ -49,7 +49,18 @@ class TypingTests(SimpleTestCase):
 
 
 class FenceTests(SimpleTestCase):
-    LANGUAGES = {"python", "pycon", "console", "sql", "dockerfile", "ini", "text", "mermaid"}
+    LANGUAGES = {
+        "python",
+        "pycon",
+        "console",
+        "sh",
+        "js",
+        "sql",
+        "dockerfile",
+        "ini",
+        "text",
+        "mermaid",
+    }
 
     def test_every_block_says_what_it_is(self):
         for page in pages():

@@ -1,0 +1,233 @@
+"""Does for HTTP clients what nobroker_work does around a handler, as part of their requests.
+
+A lease is only its row and its token, so any web process can settle a job that another one leased.
+"""
+
+from __future__ import annotations
+
+import logging
+import math
+import threading
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
+from datetime import UTC, datetime
+from functools import cache
+from typing import Any
+
+from django.core.signals import setting_changed
+from django.db import Error
+from django.db.models.functions import Coalesce, Greatest
+from django.dispatch import receiver
+
+from .. import conf, formats, reporting, sql, transitions
+from ..backoff import wait_after
+from ..clock import Ahead, Now, monotonic
+from ..conf import QueueOptions
+from ..exceptions import LeaseLost, RemoteError
+from ..failures import Failure
+from ..leasing import Leaser
+from ..models import HEARTBEAT_EVERY, Attempt, Job, State, WorkerProcess
+from ..reporting.ledger import Ledger, forget_minutes
+from ..transitions import settle
+from ..transitions.repeats import repeated
+from .tokens import not_held
+
+logger = logging.getLogger("django_nobroker")
+
+DEFAULT_LEASE = 60.0
+# Seconds between two polls of an empty queue, and between two scans for expired leases.
+POLL_INTERVAL = 0.25
+PRUNE_INTERVAL = 10.0
+PRUNE_BATCH = 500
+# More outcomes than this in a second are added to the charts together.
+CHART_WRITES = 10
+
+
+class Throttle:
+    """Allows something up to `times` times in each period of `seconds`."""
+
+    def __init__(self, seconds: float, times: int = 1) -> None:
+        self._seconds = seconds
+        self._times = times
+        self._left = 0
+        self.reset()
+
+    def allows(self) -> bool:
+        """Return whether to do it now. Threads that race may exceed the limit slightly."""
+        if (now := monotonic()) >= self._until:
+            self._until, self._left = now + self._seconds, self._times
+        self._left -= 1
+        return self._left >= 0
+
+    def reset(self) -> None:
+        """Begin a new period."""
+        self._until = -math.inf
+
+
+class RemoteWorker(Leaser):
+    """All workers of one client for one queue, as this process sees them."""
+
+    leases_tasks = False
+
+    def __init__(self, client: str, queue: str) -> None:
+        super().__init__(queue)
+        self.client = client
+        self.identity = f"{WorkerProcess.HTTP}{client}:{queue}"
+        # Shared by the claims that are waiting.
+        self.polls = Throttle(POLL_INTERVAL)
+        self._scans = Throttle(POLL_INTERVAL)
+        self._prunes = Throttle(PRUNE_INTERVAL)
+        self._heartbeats = Throttle(HEARTBEAT_EVERY)
+        self._up_until = -math.inf
+        self._ledger = Ledger()
+        self._chart_writes = Throttle(1.0, CHART_WRITES)
+        self._chart_lock = threading.Lock()
+        self._is_new = True
+        self._refusal: str | None = None
+
+    @property
+    def alias(self) -> str:
+        return sql.database()
+
+    @property
+    def options(self) -> QueueOptions:
+        return conf.current().options(self.queue)
+
+    # Requests
+
+    def claim(self, seconds: float) -> Job | None:
+        """Lease the next due job, or return None."""
+        alias = self.alias
+        if self._is_new:
+            formats.claim(alias)
+            self._is_new = False
+        jobs = repeated(
+            alias,
+            lambda: self.lease(alias, self.options, count=1, seconds=seconds, holder=self.identity),
+        )
+        if not jobs:
+            self._write_charts()
+            return None
+        # There may be more for the next claim that waits.
+        self.polls.reset()
+        self._heartbeat(seconds)
+        return jobs[0]
+
+    def ack(self, job: Job) -> None:
+        """Mark a job as done."""
+        self._settle(settle.acked(job, forget=self.options.keep_done == 0))
+
+    def fail(self, job: Job, message: str, *, retry_in: float | None, dead: bool) -> float | None:
+        """Record a failed attempt; return the seconds until the retry, or None if there is none."""
+        failure = Failure.remote(message)
+        if retry_in is None:
+            retry_in = wait_after(self.options.backoff, job.attempts)
+        verdict = settle.rejected(job, failure) if dead else settle.nacked(job, failure, retry_in)
+        self._settle(verdict, RemoteError(failure.message))
+        return verdict.values.get("delay")
+
+    def extend(self, job: Job, seconds: float) -> None:
+        """Make a lease end `seconds` from now."""
+        if not repeated(self.alias, lambda: settle.extend(self.alias, [(job, seconds)])):
+            raise not_held(job.id)
+        self._heartbeat(seconds)
+
+    def release(self, job: Job) -> None:
+        """Put a job back without using up an attempt."""
+        if not self._apply(settle.released(job)):
+            raise not_held(job.id)
+
+    def _apply(self, verdict: settle.Verdict) -> bool:
+        return bool(repeated(self.alias, lambda: settle.apply(self.alias, [verdict])))
+
+    def _settle(self, verdict: settle.Verdict, error: Exception | None = None) -> None:
+        job, now = verdict.job, datetime.now(UTC)
+        seconds = max(0.0, (now - (job.leased_at or now)).total_seconds())
+        if not self._apply(verdict):
+            if not self._is_repeated(job):
+                reporting.report([reporting.Event(job, verdict, error, seconds, is_lost=True)])
+            raise not_held(job.id)
+        events = [reporting.Event(job, verdict, error, seconds)]
+        self._ledger.count(events)
+        if self._chart_writes.allows():
+            self._write_charts()
+        reporting.report(events)
+
+    def _is_repeated(self, job: Job) -> bool:
+        """Return whether the client itself has ended this lease, and so has not lost it."""
+        attempts = Attempt.objects.using(self.alias).filter(job=job.id, fence=job.lease_fence)
+        expired = attempts.filter(error_class=Failure.of(LeaseLost()).error_class)
+        return job.state != State.CANCELLED and not expired.exists()
+
+    # Housekeeping
+
+    def runs_in(self, alias: str, environments: list[str]) -> bool:
+        refusal = formats.refusal(alias, environments)
+        if refusal not in (None, self._refusal):
+            logger.warning("%s", refusal)
+        self._refusal = refusal
+        return refusal is None
+
+    def maintain(self, alias: str, options: QueueOptions) -> None:
+        self._heartbeat()
+        if self._scans.allows() and transitions.queues_with_expired(alias, [self.queue]):
+            # The protocol gives its leases no grace period. Those of other workers keep theirs.
+            with suppress(transitions.HeldUp):
+                transitions.reap(
+                    alias,
+                    lambda name: options,
+                    in_touch=math.inf,
+                    queues=[self.queue],
+                    holder_prefix=WorkerProcess.HTTP,
+                    report=reporting.report_and_count,
+                )
+        super().maintain(alias, options)
+        if self._prunes.allows():
+            self._prune()
+
+    def _prune(self) -> None:
+        settings = conf.current()
+        with self._best_effort("delete old jobs"):
+            queues = dict(settings.queues)
+            deleted = transitions.prune(self.alias, settings.defaults, queues, limit=PRUNE_BATCH)
+            if deleted == PRUNE_BATCH:
+                self._prunes.reset()
+            forget_minutes(self.alias)
+
+    def _heartbeat(self, lease: float = 0.0) -> None:
+        """Show this worker as up, at least until a lease of this many seconds ends."""
+        now = monotonic()
+        if not self._heartbeats.allows() and now + lease <= self._up_until:
+            return
+        self._up_until = max(self._up_until, now + lease + HEARTBEAT_EVERY)
+        until = Ahead(lease + HEARTBEAT_EVERY)
+        row = WorkerProcess.objects.using(self.alias).filter(identity=self.identity)
+        with self._best_effort("record a heartbeat"):
+            defaults = {"name": self.client, "queues": self.queue, "concurrency": 0}
+            row.get_or_create(identity=self.identity, defaults=defaults)
+            row.update(
+                heartbeat_at=Now(), quiet_until=Greatest(Coalesce("quiet_until", until), until)
+            )
+
+    def _write_charts(self) -> None:
+        with self._chart_lock, self._best_effort("update the charts"):
+            # No identity: processes share the worker's row, so it cannot number their batches.
+            self._ledger.write(self.alias, identity="")
+
+    @contextmanager
+    def _best_effort(self, action: str) -> Iterator[None]:
+        """Log a database error, which must not fail a request that has leased or settled a job."""
+        try:
+            yield
+        except Error as error:
+            name, extra = type(error).__name__, {"queue": self.queue}
+            logger.warning("Worker %s could not %s: %s.", self.identity, action, name, extra=extra)
+
+
+remote_worker = cache(RemoteWorker)
+
+
+@receiver(setting_changed)
+def _reset(*, setting: str, **kwargs: Any) -> None:
+    if setting == "NOBROKER":
+        remote_worker.cache_clear()

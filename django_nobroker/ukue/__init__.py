@@ -1,0 +1,1 @@
+"""Exchanges jobs with ukue, a queue in one SQLite file."""

@@ -1,0 +1,74 @@
+"""Moves payload jobs from the project into a ukue file, each at least once.
+
+A batch is committed to the file while its rows are locked in the project, and deleted there
+afterwards. A kill between the two commits leaves that batch in both places.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterator
+from datetime import datetime, timedelta
+
+from django.db.models import Count, Exists, Max, OuterRef, Q
+
+from .. import transitions
+from ..arguments import EARLIEST
+from ..models import Job, QueueControl, State, Ticket
+from . import codec
+from .file import Row, UkueFile
+
+# ukue would run these jobs without regard to their limits, order, dependencies or expiry.
+CONSTRAINED = (
+    Q(gated=True) | Q(expires_at__isnull=False) | Exists(Ticket.objects.filter(job=OuterRef("pk")))
+)
+
+
+class Export:
+    """One pass over the waiting and dead jobs that some queues have when it is created."""
+
+    def __init__(self, file: UkueFile, alias: str, queues: Collection[str]) -> None:
+        self.file = file
+        controls = QueueControl.objects.using(alias).filter(queue__in=queues)
+        paused = set(controls.values_list("queue", flat=True))
+        jobs = Job.objects.using(alias).filter(queue__in={*queues} - paused, task="")
+        # Two conditions, since each state has its own partial index.
+        waiting = jobs.filter(Q(state=State.READY) | Q(state=State.DEAD))
+        constrained = waiting.filter(CONSTRAINED).values_list("queue", flat=True).distinct()
+        self.problems = [
+            *(f"Queue {queue} is paused. Resume it to export its jobs." for queue in paused),
+            *(
+                f"Jobs in queue {queue} that have gates or an expiry stay in the project, because "
+                "ukue cannot enforce these. Run them here, or over HTTP."
+                for queue in constrained
+            ),
+        ]
+        movable = waiting.exclude(CONSTRAINED)
+        found = movable.aggregate(total=Count("pk"), last=Max("pk", default=0))
+        self._jobs = movable.filter(pk__lte=found["last"])
+        self.total: int = found["total"]
+        self.running = jobs.filter(state=State.LEASED).count()
+
+    def run(self) -> Iterator[int]:
+        """Move the jobs, and yield the size of each batch."""
+        return transitions.export_jobs(self._jobs, lambda jobs: self.file.add(map(row_of, jobs)))
+
+
+def row_of(job: Job) -> Row:
+    """Return the row to insert for a job."""
+    return Row(
+        id=None,
+        queue=job.queue,
+        state=job.state,
+        payload=codec.to_bytes(job.payload_text),
+        last_error=job.last_error,
+        priority=job.priority,
+        attempts=job.attempts,
+        max_attempts=job.max_attempts,
+        run_at=_milliseconds(job.available_at),
+        created_at=_milliseconds(job.created_at),
+        updated_at=_milliseconds(job.finished_at or job.created_at),
+    )
+
+
+def _milliseconds(instant: datetime) -> int:
+    return (instant - EARLIEST) // timedelta(milliseconds=1)

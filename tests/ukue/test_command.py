@@ -1,0 +1,284 @@
+"""nobroker ukue. UKUE_JOBS=100000 runs the tests with kills at full size."""
+
+import io
+import json
+import os
+import sqlite3
+import tempfile
+from contextlib import closing
+from datetime import UTC, datetime
+from pathlib import Path
+from unittest import mock
+
+from django.core.management import CommandError, call_command
+from django.test import TestCase
+
+from django_nobroker import Job, Limit, Queue, formats, transitions
+from django_nobroker.models import Format
+from django_nobroker.signals import job_enqueued
+from django_nobroker.ukue.file import NEVER, UkueFile, open_file
+from django_nobroker.ukue.importing import Import
+from tests.concurrency.stage import ProcessTestCase
+from tests.processes import finish, spawn
+from tests.rows import insert
+
+JOBS = int(os.environ.get("UKUE_JOBS", 3000))
+
+
+class Killed(BaseException):
+    pass
+
+
+class FileMixin:
+    def setUp(self):
+        super().setUp()
+        self.path = Path(self.enterContext(tempfile.TemporaryDirectory())) / "my jobs?.ukue"
+        with open_file(self.path, create=True):
+            self.queue = Queue("mail")
+
+    def sql(self, statement, *params):
+        with closing(sqlite3.connect(self.path, timeout=60, isolation_level=None)) as file:
+            return file.execute(statement, params).fetchall()
+
+    def add(self, **columns):
+        columns = {"queue": "mail", "payload": b"{}", **columns}
+        marks = ", ".join("?" * len(columns))
+        self.sql(
+            f"INSERT INTO ukue_jobs ({', '.join(columns)}) VALUES ({marks})", *columns.values()
+        )
+
+    def in_file(self, column="id"):
+        return [value for (value,) in self.sql(f"SELECT {column} FROM ukue_jobs ORDER BY id")]
+
+    def ukue(self, direction, *args, code=0):
+        """Run the command, assert its exit code, and return all of its output."""
+        out, found = io.StringIO(), 0
+        try:
+            call_command("nobroker", "ukue", direction, self.path, *args, stdout=out, stderr=out)
+        except CommandError as error:
+            found = error.returncode
+            out.write(str(error))
+        self.assertEqual(found, code, out.getvalue())
+        return out.getvalue()
+
+
+class ImportTests(FileMixin, TestCase):
+    def test_keeps_fields(self):
+        self.add(payload='{"to": "Zoë"}', priority=7, attempts=2, max_attempts=4, run_at=1500)
+        self.add(state="dead", last_error="bounced", updated_at=2000)
+        self.assertEqual(self.ukue("import"), "2 jobs imported.\n")
+        job = self.queue.lease_one()
+        found = (job.payload, job.priority, job.attempts, job.max_attempts)
+        self.assertEqual(found, ({"to": "Zoë"}, 7, 3, 4))
+        self.assertEqual(job.available_at, datetime.fromtimestamp(1.5, UTC))
+        [dead] = self.queue.dlq()
+        self.assertEqual((dead.last_error, dead.finished_at.timestamp()), ("bounced", 2))
+        self.assertEqual(self.in_file(), [])
+        self.assertFalse(Format.objects.filter(key__startswith="ukue:"))
+
+    def test_running_and_done_jobs_stay(self):
+        self.add(state="done")
+        self.add(state="running", lease_until=NEVER, token="theirs")
+        self.add(state="running", lease_until=1, attempts=1)
+        self.add(state="running", attempts=10)
+        answer = json.loads(self.ukue("import", "--json"))
+        self.assertEqual(answer, {"imported": 2, "running": 1, "problems": []})
+        self.assertEqual(self.in_file("token"), [None, "theirs"])
+        self.assertEqual([job.state for job in self.queue.list_jobs()], ["ready", "dead"])
+
+    def test_selected_queue(self):
+        self.add()
+        self.add(queue="other")
+        self.ukue("import", "-q", "mail")
+        self.assertEqual(self.in_file("queue"), ["other"])
+
+    def test_jobs_that_cannot_be_stored_stay(self):
+        self.add(queue="e mail\x1b")
+        self.add(queue=b"\xff")
+        self.add(run_at="tomorrow")
+        self.add(payload=b"x" * 9 * 2**20)
+        before = self.sql("SELECT * FROM ukue_jobs")
+        self.add()
+        output = self.ukue("import", code=1)
+        for text in (r"'e mail\x1b'", "Job 3 in queue mail", "Job 4 in", "1 job imported"):
+            self.assertIn(text, output)
+        self.assertEqual(self.sql("SELECT * FROM ukue_jobs"), before)
+
+    def test_extreme_values(self):
+        self.add(payload=5, max_attempts=2**62, run_at=2**62, created_at=-1, last_error=b"\0\xff")
+        self.ukue("import")
+        self.assertEqual((Job.objects.get().payload, self.queue.stats().delayed), ("5", 1))
+
+    def test_signal(self):
+        jobs = []
+
+        def receiver(job, **kwargs):
+            jobs.append(job)
+
+        job_enqueued.connect(receiver)
+        self.addCleanup(job_enqueued.disconnect, receiver)
+        self.add()
+        self.add(state="dead")
+        with self.captureOnCommitCallbacks(execute=True):
+            self.ukue("import")
+        self.assertEqual(jobs, self.queue.list_jobs("ready"))
+
+    def test_kill_before_insert(self):
+        self.add(state="dead")
+        with mock.patch.object(UkueFile, "reserved", side_effect=Killed), self.assertRaises(Killed):
+            self.ukue("import")
+        self.ukue("import")
+        self.assertEqual((Job.objects.get().state, self.in_file()), ("dead", []))
+
+    def test_kill_after_insert(self):
+        self.add()
+        kill = mock.patch.object(UkueFile, "delete_reserved", side_effect=Killed)
+        with kill, self.assertRaises(Killed):
+            self.ukue("import")
+        self.assertEqual(self.in_file("lease_until"), [NEVER])
+        # The job may be run and deleted before the import is started again.
+        self.assertEqual(self.queue.purge(), 1)
+        self.ukue("import")
+        self.assertEqual((Job.objects.count(), self.in_file()), (0, []))
+
+    def test_overtaken_by_another_importer(self):
+        def move_late(token):
+            self.ukue("import")
+            return Import._move_batch(slow, token)
+
+        self.add()
+        with open_file(self.path) as file:
+            slow = Import(file, "default")
+            slow._move_batch = move_late
+            self.assertEqual(sum(slow.run()), 0)
+        self.assertEqual(Job.objects.count(), 1)
+
+
+class ExportTests(FileMixin, TestCase):
+    def test_creates_file(self):
+        self.path.unlink()
+        self.queue.enqueue_many([{"to": 1}, "text"])
+        self.assertEqual(self.ukue("export", "-q", "mail"), "2 jobs exported.\n")
+        self.assertEqual(self.in_file("payload"), [b'{"to":1}', b"text"])
+        self.assertEqual(self.sql("PRAGMA journal_mode"), [("wal",)])
+        self.assertEqual(self.sql("PRAGMA application_id"), [(1969976677,)])
+        self.assertFalse(Job.objects.exists())
+
+    def test_round_trip(self):
+        self.add(payload=b"\x00\xff", priority=-3, attempts=1, run_at=4_000_000_000_123)
+        self.add(payload=' {"a": "🍐"}\n'.encode(), state="dead", last_error="bounced")
+        before = [row[1:] for row in self.sql("SELECT * FROM ukue_jobs")]
+        self.ukue("import")
+        self.ukue("export", "-q", "mail")
+        self.assertEqual([row[1:] for row in self.sql("SELECT * FROM ukue_jobs")], before)
+
+    def test_tasks_running_jobs_and_other_queues_stay(self):
+        self.queue.enqueue(1)
+        self.queue.lease_one()
+        insert(queue="mail", task="shop.tasks.bill")
+        insert(queue="other")
+        self.assertIn("1 running job left", self.ukue("export", "-q", "mail"))
+        self.assertEqual((Job.objects.count(), self.in_file()), (3, []))
+
+    def test_jobs_with_gates_or_expiry_stay(self):
+        self.queue.enqueue(1, limit=Limit(1, key="smtp"))
+        self.queue.enqueue(2, expires=3600)
+        Queue("other").enqueue(4, after=[self.queue.enqueue(3)])
+        self.assertIn("cannot enforce", self.ukue("export", "-q", "mail", code=1))
+        self.assertEqual((Job.objects.count(), self.in_file()), (4, []))
+
+    def test_paused_queue(self):
+        self.queue.enqueue(1)
+        transitions.pause("default", "mail")
+        self.assertIn("paused", self.ukue("export", "-q", "mail", code=1))
+        self.assertEqual(self.in_file(), [])
+
+    def test_failed_write_loses_nothing(self):
+        self.queue.enqueue_many([1, 2])
+        self.sql("CREATE UNIQUE INDEX one_job ON ukue_jobs (queue)")
+        self.ukue("export", "-q", "mail", code=2)
+        self.assertEqual((Job.objects.count(), self.in_file()), (2, []))
+
+    def test_requires_queue(self):
+        self.assertIn("-q NAME", self.ukue("export", code=2))
+
+
+class RefusalTests(FileMixin, TestCase):
+    def assert_refused(self, message):
+        self.queue.enqueue(1)
+        before = self.path.read_bytes()
+        for direction in ("import", "export"):
+            self.assertIn(message, self.ukue(direction, "-q", "mail", code=2))
+        self.assertEqual(self.path.read_bytes(), before)
+        self.assertEqual(list(self.path.parent.iterdir()), [self.path])
+        self.assertEqual(Job.objects.count(), 1)
+
+    def test_newer_format(self):
+        self.add()
+        self.sql("UPDATE ukue_meta SET value = 2 WHERE key = 'format_version'")
+        self.assert_refused("format version '2'")
+
+    def test_foreign_database(self):
+        self.path.unlink()
+        self.sql("CREATE TABLE orders (id)")
+        self.assert_refused("not a ukue file")
+
+    def test_not_a_database(self):
+        self.path.write_text("id,name\n")
+        self.assert_refused("not a database")
+
+    def test_one_byte(self):
+        # SQLite itself treats this as an empty database.
+        self.path.write_text("1")
+        self.assert_refused("not a ukue file")
+
+    def test_other_environment(self):
+        with self.settings(NOBROKER={"ENVIRONMENT": "production"}):
+            formats.claim("default")
+        with self.settings(NOBROKER={"ENVIRONMENT": "staging"}):
+            self.assert_refused("production")
+
+    def test_missing_file(self):
+        self.path.unlink()
+        self.assertIn("does not exist", self.ukue("import", code=2))
+        self.assertFalse(self.path.exists())
+
+
+class KillTests(FileMixin, ProcessTestCase):
+    WRITER = """
+import sqlite3, sys, time
+file = sqlite3.connect(sys.argv[1], timeout=60)
+for start in range(0, int(sys.argv[2]), 100):
+    with file:
+        rows = [(f"[{number}]",) for number in range(start, start + 100)]
+        file.executemany("INSERT INTO ukue_jobs (queue, payload) VALUES ('mail', ?)", rows)
+    time.sleep(0.04)
+file.close()
+"""
+
+    def follow_with_kills(self, direction, moved):
+        """Run two commands at once, and replace one after the other as jobs are moved."""
+        command = ["-m", "django", "nobroker", "ukue", direction, self.path, "-qmail", "--follow"]
+        programs = [self.start(direction, *command) for _ in range(2)]
+        for count in range(1, JOBS, min(JOBS // 3, 4000)):
+            self.wait_for(lambda count=count: moved() >= count, f"{count} moved jobs")
+            programs.pop(0).kill()
+            programs.append(self.start(direction, *command))
+
+    def tearDown(self):
+        self.assertEqual(self.sql("PRAGMA integrity_check"), [("ok",)])
+        self.assert_calm()
+
+    def test_import(self):
+        writer = self.enterContext(spawn("-c", self.WRITER, self.path, JOBS))
+        self.follow_with_kills("import", Job.objects.count)
+        finish(writer)
+        self.wait_for(lambda: not self.in_file(), "an empty file")
+        found = Job.objects.values_list("payload_text", flat=True)
+        self.assertCountEqual(found, [f"[{number}]" for number in range(JOBS)])
+
+    def test_export(self):
+        self.queue.enqueue_many(range(JOBS))
+        self.follow_with_kills("export", lambda: JOBS - Job.objects.count())
+        self.wait_for_states()
+        self.assertEqual(set(map(int, self.in_file("payload"))), set(range(JOBS)))
