@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import AsyncIterator, Iterable, Iterator, Mapping, Sequence
 from datetime import UTC, datetime
 from functools import cached_property
+from itertools import islice
 from typing import Any
 
+from asgiref.sync import sync_to_async
 from django.db import models
 from django.db.models import F, Q, Value
 from django.utils.translation import gettext_lazy as _
@@ -328,9 +330,20 @@ class Job(models.Model):
         keys = (ticket.key for ticket in tickets.only("gate") if ticket.is_for_batch)
         return next((Batch(key, using=self._state.db) for key in keys), None)
 
+    async def abatch(self) -> Batch | None:
+        """Return `batch`, from async code."""
+        return await sync_to_async(lambda: self.batch)()
+
     def dependencies(self) -> Iterator[Dependency]:
         """Yield the id, state and result of each job that this one waits for, until it is done."""
         return Ticket.objects.using(self._state.db).dependencies(self.pk)
+
+    async def adependencies(self) -> AsyncIterator[Dependency]:
+        """Yield `dependencies()`, from async code."""
+        found = self.dependencies()
+        while chunk := await sync_to_async(lambda: list(islice(found, 500)))():
+            for dependency in chunk:
+                yield dependency
 
     def survivor(self) -> Job:
         """Return the job that runs in place of this one if it was merged, else this job."""

@@ -22,6 +22,7 @@ from ..exceptions import QueueError
 from ..models import JobQuerySet, QueueControl, State
 from . import endings
 from .enqueue import Terms
+from .gates import events
 from .notices import EVERY_QUEUE, announce
 from .repeats import repeated
 
@@ -78,6 +79,7 @@ def requeue(
         unknown_since=None,
         expires_at=None,
         result=None,
+        merged_into=None,
         progress=None,
         progress_note="",
     )
@@ -170,17 +172,18 @@ def _by_ids(jobs: JobQuerySet, change: Callable[[list[int]], int], tell: Tell | 
     dialect = sql.dialect(connections[jobs.db])
     changed = 0
     for batch, _ in batches(jobs):
-        changed += repeated(jobs.db, partial(dialect.change_locked, jobs, batch, change))
+        work = partial(events.operate, jobs.db, batch, change)
+        changed += repeated(jobs.db, partial(dialect.change_locked, jobs, list(batch), work))
         if tell is not None:
             tell(changed)
     return changed
 
 
-def batches(jobs: JobQuerySet, after: int = 0) -> Iterator[tuple[list[int], bool]]:
+def batches(jobs: JobQuerySet, after: int = 0) -> Iterator[tuple[events.Gated, bool]]:
     """Yield the ids above `after` in ascending batches, and whether each is the last one known."""
-    ordered = jobs.order_by("pk").values_list("pk", flat=True)
-    while ids := list(ordered.filter(pk__gt=after)[:READ_AHEAD]):
-        after = ids[-1]
-        for start in range(0, len(ids), BATCH):
-            batch = ids[start : start + BATCH]
-            yield batch, len(ids) < READ_AHEAD and batch[-1] == after
+    ordered = jobs.order_by("pk").values_list("pk", "gated")
+    while rows := list(ordered.filter(pk__gt=after)[:READ_AHEAD]):
+        after = rows[-1][0]
+        for start in range(0, len(rows), BATCH):
+            batch = dict(rows[start : start + BATCH])
+            yield batch, len(rows) < READ_AHEAD and after in batch

@@ -54,8 +54,8 @@ def change_for(
     until = monotonic() + seconds
     changed = 0
     for batch, is_last in batches(jobs, after):
-        changed += change_batch(jobs, batch, change, witness)
-        after = batch[-1]
+        changed += change_batch(jobs, list(batch), change, witness)
+        after = max(batch)
         if monotonic() >= until:
             return Round(changed, after, is_last)
     return Round(changed, after, is_over=True)

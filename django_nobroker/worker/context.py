@@ -9,6 +9,7 @@ from .. import conf
 from ..models import WorkerProcess
 from ..reporting.ledger import Ledger
 from ..sql import Lane
+from .admitter import Admitter
 from .execution.handlers import Handlers
 from .holdings import Holdings
 from .lanes import LaneReader, Lanes, PausedQueues
@@ -45,6 +46,7 @@ class Context:
         reader = LaneReader(alias, options.queues, self.paused, self.speedups.watermarks)
         readings = self.speedups.readings(reader.read_all, reader.read_some)
         self.lanes = Lanes(options, readings, self.speedups.peers)
+        self.admitter = Admitter(self)
         # Whether the keeper has finished its first beat, in which it enqueues due periodic jobs.
         self.has_run_chores = False
         self.is_stopping = False

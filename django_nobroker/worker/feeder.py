@@ -76,9 +76,9 @@ class Feeder:
     def seconds_to_next_poll(self) -> float:
         """Return the seconds until the next poll: the poll interval, or until a job is due."""
         next_due = self._context.lanes.next_due()
-        interval = self._interval
+        interval = min(self._interval, self._context.admitter.seconds_to_next())
         # Soon after there was work there may be more, without a notice of it.
-        self._interval = min(2 * interval, self._longest_interval())
+        self._interval = min(2 * self._interval, self._longest_interval())
         return interval if next_due is None else min(interval, next_due)
 
     def _poll(self, link: Link) -> None:

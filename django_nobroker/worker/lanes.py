@@ -14,7 +14,8 @@ from django.db import connections
 
 from .. import formats, sql
 from ..clock import monotonic
-from ..leasing import paused_and_owners
+from ..leasing import HAS_GATES, paused_and_owners
+from ..models import PARKED
 from ..sql import Lane
 from .options import WorkerOptions
 from .speedups.peers import Peers
@@ -47,6 +48,8 @@ class PausedQueues:
         self._read_at = -math.inf
         # The message to log if the database does not belong to this ENVIRONMENT, else None.
         self.refusal: str | None = None
+        # Whether any job has gates, which the same query tells.
+        self.has_gates = False
 
     def __contains__(self, queue: str) -> bool:
         return self.refusal is not None or queue in self._names
@@ -56,15 +59,16 @@ class PausedQueues:
         """Whether they were read at all."""
         return self._read_at > -math.inf
 
-    def renew(self) -> None:
+    def renew(self, max_age: float = PAUSED_MAX_AGE) -> None:
         """Read the names again if they are too old."""
-        self._read(older_than=PAUSED_MAX_AGE)
+        self._read(older_than=max_age)
 
     def leave_out(self, lanes: list[Lane]) -> list[Lane]:
         """Return the lanes of queues that are not paused."""
         if not lanes:
             return lanes
-        self.renew()
+        has_blocked = any(lane.begins_at and lane.begins_at >= PARKED for lane in lanes)
+        self.renew(0.0 if has_blocked and not self.has_gates else PAUSED_MAX_AGE)
         if any(lane.queue in self for lane in lanes):
             # It may have been resumed since: no notice says so.
             self._read(older_than=0.0)
@@ -77,6 +81,7 @@ class PausedQueues:
                 formats.claim(self._alias)
             self._names = frozenset(paused_and_owners(self._alias).texts())
             self.refusal = formats.refusal(self._alias, formats.names_in(self._names))
+            self.has_gates = HAS_GATES in self._names
             self._read_at = now
 
 

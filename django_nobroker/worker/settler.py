@@ -203,6 +203,7 @@ class Settler:
             self._holdings.leave_to_expire(one.held)
         # Before they are removed: the worker may end as soon as it holds no job.
         self._announcer.put([one.event() for one in (*settled, *lost)])
+        self._context.admitter.note_settled([one.held.job for one in settled])
         self._holdings.remove([one.held for one in (*settled, *lost, *refused)])
         made = {one.verdict.move for one in settled}
         if not made.isdisjoint(BACK_TO_READY):

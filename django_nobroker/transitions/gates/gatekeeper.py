@@ -55,7 +55,7 @@ class Gatekeeper:
         self.alias = alias
         self._ended: deque[int] = deque(maxlen=ROUND_SIZE)
         # When to call `step` again at the latest, by the monotonic clock.
-        self.due_at = math.inf
+        self.due_at = 0.0
         self._sweep_at = -math.inf
         self._cursors = dict.fromkeys(SWEPT, 0)
         self._stale: set[int] = set()

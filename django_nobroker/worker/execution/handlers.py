@@ -14,7 +14,8 @@ from typing import Any
 
 from ... import conf
 from ...clock import monotonic
-from ...exceptions import HandlerNotFound, SerializationError
+from ...exceptions import HandlerNotFound, QueueError, SerializationError
+from ...gates import FOR_PAYLOADS
 from ...paths import find_function
 from ...policies import Policy, policy_of
 from ..held import Fault, Held
@@ -70,6 +71,8 @@ class Handler:
             function = find_function(function)
         if not callable(function):
             raise HandlerNotFound(f"The handler {name!r:.200} is not a function.")
+        if policy_of(function).gates is not None:
+            raise QueueError(f"The @policy of the handler {name} cannot have gates. {FOR_PAYLOADS}")
         return cls(function, name, _is_async(function), policy_of(function))
 
 

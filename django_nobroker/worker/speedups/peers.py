@@ -36,6 +36,11 @@ class Peers:
         self._place = (max(1, count), rank)
 
     @property
+    def count(self) -> int:
+        """How many there are, this one included."""
+        return self._place[0]
+
+    @property
     def are_there(self) -> bool:
         """Whether there is any beside this one."""
         return self._place[0] > 1

@@ -1,0 +1,71 @@
+"""Admits blocked jobs before each claim. Sends no query unless some job has gates."""
+
+from __future__ import annotations
+
+import logging
+import math
+from collections.abc import Sequence
+from typing import TYPE_CHECKING
+
+from ..clock import monotonic
+from ..models import Job
+from ..transitions.gates.gatekeeper import Gatekeeper
+from .runtime.link import STATEMENT_ERRORS
+
+if TYPE_CHECKING:
+    from .context import Context
+
+logger = logging.getLogger("django_nobroker")
+
+# Seconds until the next round after the database has refused one.
+RETRY_AFTER = 5.0
+
+
+class Admitter:
+    """Runs a Gatekeeper on the claimer's thread, so that whatever wakes the worker wakes both."""
+
+    def __init__(self, context: Context) -> None:
+        self._context = context
+        self._gatekeeper = Gatekeeper(context.alias)
+        self._retry_at = 0.0
+
+    @property
+    def is_active(self) -> bool:
+        """Whether any job has gates, and this worker may run rounds."""
+        paused = self._context.paused
+        return paused.has_gates and paused.refusal is None and monotonic() >= self._retry_at
+
+    def admit(self) -> None:
+        """Run one round, if it is needed."""
+        context = self._context
+        if self.is_active:
+            context.paused.renew()
+        if not self.is_active:
+            self._gatekeeper.due_at = 0.0
+            return
+        try:
+            if self._gatekeeper.step(context.speedups.peers.count):
+                context.lanes.expire()
+        except STATEMENT_ERRORS as error:
+            # Jobs without gates must go on. The error's text may show a whole row.
+            self._retry_at = monotonic() + RETRY_AFTER
+            logger.error("Blocked jobs could not be admitted: %s. Retrying.", type(error).__name__)
+
+    def note_settled(self, jobs: Sequence[Job]) -> None:
+        """Have the successors of these jobs admitted at once. Called on the settler's thread."""
+        paused = self._context.paused
+        if paused.has_gates or any(job.gated for job in jobs):
+            paused.has_gates = True
+            self._gatekeeper.note_settled(jobs)
+            self._context.work_event.wake()
+
+    def seconds_to_next(self) -> float:
+        """Return the seconds until `admit` should be called again at the latest."""
+        return max(self._gatekeeper.due_at - monotonic(), 0.0) if self.is_active else math.inf
+
+    def has_work(self) -> bool:
+        """Return whether a round might make a job due now. Call it after reading the lanes."""
+        if not self.is_active and self._context.lanes.next_due() is not None:
+            # A new blocked job may be hidden behind a delayed one.
+            self._context.paused.renew(max_age=0.0)
+        return self.is_active and self._gatekeeper.has_work()
