@@ -83,6 +83,7 @@ class Claimer:
         # Set before the poll, or a job that is settled during it would wake nobody.
         self._holdings.wake_when_settled = True
         self._return_strays()
+        self._context.admitter.admit()
         room = self.room()
         if self._lease_from(self._due_lanes() if room else [], room):
             self._holdings.wake_when_settled = self._holdings.has_solo
@@ -131,6 +132,13 @@ class Claimer:
 
         Lanes that gave no job at the last poll do not count: other transactions may lock the jobs.
         """
+        admitter = self._context.admitter
+        if self._has_due_lane() or admitter.has_work():
+            return True
+        # Another worker may have admitted a job between those two checks.
+        return admitter.is_active and self._has_due_lane()
+
+    def _has_due_lane(self) -> bool:
         return self.has_more_to_scan or any(
             not self.lanes.was_empty(lane) for lane in self.lanes.due_within(MOMENT)
         )
