@@ -91,6 +91,7 @@ def job(number, state, created, chance):
     }
     if state != "ready":
         columns |= {"finished_at": ended, "started_at": created, "attempts": 1, "fence": 2}
+        columns |= {"leased_at": created, "leased_by": f"web-{number % 20}:2211"}
     if state == "dead":
         name, message = ERRORS[min(int(chance.expovariate(0.4)), len(ERRORS) - 1)]
         columns |= {"error_class": name, "last_error": f"{name.rpartition('.')[2]}: {message}"}
@@ -182,10 +183,18 @@ def write_minutes():
 
 
 def write_workers():
-    """Write twenty workers that are up."""
-    from django_nobroker.models import WorkerProcess
+    """Write twenty workers that are up, and ten running jobs."""
+    from django_nobroker.models import Job, WorkerProcess
 
     WorkerProcess.objects.bulk_create(
         WorkerProcess(identity=f"web-{n}:2211", host=f"web-{n}", pid=2211, queues="*")
         for n in range(20)
+    )
+    newest = Job.objects.filter(state="ready").order_by("-pk").values_list("pk", flat=True)[:10]
+    Job.objects.filter(pk__in=list(newest)).update(
+        state="leased",
+        leased_by="web-0:2211",
+        leased_at=timezone.now(),
+        lease_expires_at=timezone.now() + timedelta(days=1),
+        progress=0.5,
     )

@@ -110,6 +110,8 @@ class Contents(HTMLParser):
         name, value = given.get("name"), given.get("value")
         if tag == "a" and given.get("href"):
             self.links.append(given["href"])
+        elif given.get("id") == "nobroker-live":
+            self.links.append(given["data-url"])
         elif tag == "select":
             self._select = name
         elif tag == "option" and self._select == "action" and value:

@@ -5,13 +5,16 @@ from __future__ import annotations
 import re
 import unicodedata
 from collections.abc import Sequence
+from datetime import datetime
+
+from django.utils import timezone
 
 GAP = "  "
 # Columns are not made narrower than this; on a very narrow terminal, lines wrap instead.
 MIN_WIDTH = 6
-# Numbers and times are never shortened, because a part of one would be misread.
 _NUMBER = re.compile(r"[\d,/]*")
 _TIME = re.compile(r"(\d{4}-\d\d-\d\d [\d:]+)?")
+_FIGURES = re.compile(r"[\d,/:-]*")
 _DOTTED_PATH = re.compile(r"\w+(\.\w+)+")
 
 
@@ -24,14 +27,11 @@ def layout(rows: Sequence[Sequence[str]], max_width: int | None = None) -> list[
 
 
 def _fitted(columns: list[tuple[str, ...]], max_width: int) -> list[tuple[str, ...]]:
-    """Omit empty columns if space is short, then narrow the widest text columns."""
-    if sum(_column_width(column) + len(GAP) for column in columns) - len(GAP) > max_width:
-        columns = [column for column in columns if any(column[1:])]
-    widths = [_column_width(column) for column in columns]
-    least = [
-        _column_width(column[1:]) if _all(_NUMBER, column) or _all(_TIME, column) else MIN_WIDTH
-        for column in columns
-    ]
+    """If space is short, omit empty columns, abbreviate times, and narrow the widest columns."""
+    if sum(_column_width(column) + len(GAP) for column in columns) - len(GAP) <= max_width:
+        return columns
+    columns = [_with_short_times(column) for column in columns if any(column[1:])]
+    widths, least = list(map(_column_width, columns)), list(map(_min_width, columns))
     for _ in range(sum(widths) + len(GAP) * (len(widths) - 1) - max_width):
         if flexible := [index for index, width in enumerate(widths) if width > least[index]]:
             widths[max(flexible, key=widths.__getitem__)] -= 1
@@ -39,6 +39,21 @@ def _fitted(columns: list[tuple[str, ...]], max_width: int) -> list[tuple[str, .
         tuple(_shortened(text, width) for text in column)
         for column, width in zip(columns, widths, strict=True)
     ]
+
+
+def _with_short_times(column: tuple[str, ...]) -> tuple[str, ...]:
+    """Show only the time for today, and only the date for other days."""
+    if not _all(_TIME, column):
+        return column
+    today = f"{datetime.now(timezone.get_current_timezone()):%Y-%m-%d} "
+    times = (text.removeprefix(today).partition(" ")[0] for text in column[1:])
+    return (column[0].removesuffix(" at"), *times)
+
+
+def _min_width(column: Sequence[str]) -> int:
+    # Part of a number, time or state would be misread.
+    keep_whole = column[0] == "state" or _all(_FIGURES, column)
+    return max(MIN_WIDTH, _column_width(column[1:]) if keep_whole else 0)
 
 
 def _shortened(text: str, width: int) -> str:
