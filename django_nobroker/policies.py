@@ -63,7 +63,12 @@ class Policy:
             return None
         if isinstance(target, str):
             return {"queue": target}
-        return {"task": target.module_path, "queue": target.queue_name, "priority": target.priority}
+        return {
+            "task": target.module_path,
+            "queue": target.queue_name,
+            "priority": target.priority,
+            "max_attempts": policy_of(target.func).max_attempts,
+        }
 
     def retries(self, error: BaseException) -> bool:
         """Return whether another attempt may help; `dead_on` beats `retry_on`."""

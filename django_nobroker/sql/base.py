@@ -244,7 +244,7 @@ class Dialect:
         """Return those of the jobs with these ids."""
         return jobs.filter(pk__in=ids)
 
-    def read_committed(self, connection: Any) -> AbstractContextManager[None]:
+    def read_committed(self, connection: Any) -> Any:
         """Return a transaction in which jobs can be leased."""
         return transaction.atomic(using=connection.alias)
 

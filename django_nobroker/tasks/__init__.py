@@ -32,6 +32,7 @@ __all__ = [
     "can_run",
     "find",
     "find_or_none",
+    "if_imported",
     "is_path",
     "signature_of",
     "why_unfindable",
@@ -102,6 +103,17 @@ def find_or_none(path: str) -> Task[..., Any] | None:
         return find(path) if SUPPORTED and path else None
     except (NotATask, UnknownTask):
         return None
+
+
+def if_imported(path: str) -> Task[..., Any] | None:
+    """Return the Task at a dotted path if its module is already imported, else None."""
+    module, _, name = path.rpartition(".")
+    found = getattr(sys.modules.get(module), "__dict__", {}).get(name)
+    if found is None or not SUPPORTED:
+        return None
+    from .framework import Task
+
+    return found if issubclass(type(found), Task) else None
 
 
 def is_path(path: str) -> bool:

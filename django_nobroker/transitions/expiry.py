@@ -7,6 +7,7 @@ nobody is leasing: in a paused queue, not yet due, or waiting for a busy worker.
 from __future__ import annotations
 
 import logging
+import math
 from collections.abc import Sequence
 from datetime import datetime, timedelta
 from functools import partial
@@ -33,15 +34,15 @@ BATCH = 500
 UNTRIED = ("", Failure.of(UnknownTask()).error_class)
 
 
-def has_expired(job: Job, default: float | datetime | None) -> bool:
-    """Return whether a job that was just leased is too late to start.
+def seconds_left(job: Job, default: float | datetime | None) -> float:
+    """Return how long after its lease a job may still start; 0 or less if it has expired.
 
     `default` is the `expires` of the handler's policy, for payload jobs without their own.
     """
     deadline = job.expires_at
     if deadline is None:
         if default is None or job.task:
-            return False
+            return math.inf
         deadline = (
             default
             if isinstance(default, datetime)
@@ -49,9 +50,9 @@ def has_expired(job: Job, default: float | datetime | None) -> bool:
         )
     elif job.started_at >= deadline:
         # Also true if a worker died between leasing the job and cancelling it.
-        return True
+        return 0.0
     is_untried = job.attempts == 1 and not job.snoozes and job.error_class in UNTRIED
-    return is_untried and job.leased_at >= deadline
+    return (deadline - job.leased_at).total_seconds() if is_untried else math.inf
 
 
 def cancel_leased(alias: str, expired: Sequence[Job], others: Sequence[Job]) -> None:

@@ -45,7 +45,7 @@ def lease(alias: str, claim: sql.Claim) -> list[Job]:
     until = monotonic() + EXPIRY_BUDGET
     while monotonic() < until:
         jobs = _lease(alias, claim)
-        expired = [job for job in jobs if expiry.has_expired(job, claim.policy.expires)]
+        expired = [job for job in jobs if expiry.seconds_left(job, claim.policy.expires) <= 0]
         if not expired:
             return jobs
         # Start over, so that no lease runs down while a backlog is cancelled.

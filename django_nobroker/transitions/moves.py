@@ -115,7 +115,11 @@ POSTPONE = Move(
 )
 _EXPIRY = Failure.of(JobExpired("the job expired before it started"))
 # The columns of an expired job, in addition to those of any cancelled one.
-EXPIRED = {"error_class": _EXPIRY.error_class, "last_error": _EXPIRY.message, "started_at": None}
+EXPIRED: dict[str, Any] = {
+    "error_class": _EXPIRY.error_class,
+    "last_error": _EXPIRY.message,
+    "started_at": None,
+}
 EXPIRE = Move("expire", lambda given: {**_FREE, **_GIVE_BACK, **ending(State.CANCELLED), **EXPIRED})
 # These two are for jobs at gates, which hold no lease. RESCHEDULE must leave the fence alone,
 # because a late ack calculates with it.

@@ -1,7 +1,8 @@
 """Enqueues the `on_dead` job of a dead job, in the transaction that buries it.
 
 The process that buries a job may not have its code, so the row names the hook too: a task's from
-the enqueue on, a handler's from the lease on. A broken hook never keeps a job from being buried.
+the enqueue on, a handler's from the lease on. No task is imported here, since that import may be
+what killed the job's worker. A broken hook never keeps a job from being buried.
 """
 
 from __future__ import annotations
@@ -61,7 +62,7 @@ def _hook_of(job: Job) -> dict[str, Any] | None:
     if DEAD_JOB in system:
         # An on_dead job has no hook of its own, so hooks cannot form a loop.
         return None
-    if task := tasks.find_or_none(job.task):
+    if task := tasks.if_imported(job.task):
         return policy_of(task.func).hook
     if isinstance(stored := system.get(ON_DEAD), dict):
         return stored
@@ -81,9 +82,10 @@ def _enqueue(alias: str, job: Job, hook: dict[str, Any]) -> None:
     }
     with suppress(SerializationError):
         options["metadata"] = job.metadata
-    if task := tasks.find_or_none(path):
+    if task := tasks.if_imported(path):
         terms = task_terms(task, job_id=None, **options)
     else:
-        terms = Terms(task=path, max_attempts=conf.current().options(queue).max_attempts, **options)
+        attempts = hook.get("max_attempts") or conf.current().options(queue).max_attempts
+        terms = Terms(task=path, max_attempts=attempts, **options)
     payload = calls.Call([job.id]).payload if path else {"id": job.id}
     enqueue_text(alias, payloads.encode(payload), terms)

@@ -22,6 +22,7 @@ from ..conf import QueueOptions
 from ..exceptions import Interrupted, JobTimeout
 from ..models import Job
 from ..policies import Policy
+from ..transitions.expiry import seconds_left
 from .runtime.scope import Scope
 
 
@@ -86,6 +87,8 @@ class Held:
     phase: Phase = Phase.WAITING
     # When the job began to wait or to run.
     since: float = field(default_factory=monotonic)
+    # When the job expires unless it has started. It is then released, and a claim cancels it.
+    start_by: float = field(init=False)
     lease: Lease = Lease.HELD
     aborted_by: JobTimeout | Interrupted | None = None
     # Where the handler runs, for whoever has to abort it.
@@ -97,6 +100,9 @@ class Held:
     result: str | None = None
     task_result: Any = None
     _lock: threading.Lock = field(default_factory=threading.Lock)
+
+    def __post_init__(self) -> None:
+        self.start_by = self.since + seconds_left(self.job, self.handler.policy.expires)
 
     @property
     def key(self) -> tuple[int, int]:
@@ -130,10 +136,11 @@ class Held:
         return monotonic() - self.since
 
     def begin(self) -> bool:
-        """Start the attempt and its time limit, unless the job was released or its lease lapsed."""
+        """Start the attempt and its time limit, unless the job was released or it is too late."""
         with self._lock:
             # No lease can be renewed behind the write lock. The ack shows whether it was lost.
-            if self.phase is Phase.ENDED or (self.phase is Phase.WAITING and self.lapsed):
+            is_late = self.lapsed or monotonic() > self.start_by
+            if self.phase is Phase.ENDED or (self.phase is Phase.WAITING and is_late):
                 return False
             self.phase, self.since = Phase.RUNNING, monotonic()
             return True

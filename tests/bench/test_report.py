@@ -94,7 +94,10 @@ class TableTests(SimpleTestCase):
     def test_tasks_left_out_of_enqueue_are_said_too(self):
         found = Findings(rounds={"enqueue": [{}]}, about=ABOUT)
         with mock.patch.object(report, "SUPPORTED", False):
-            self.assertIn("Left out: @task, which needs Django 6.0.", report.notes(found))
+            self.assertIn(
+                "Left out: @task, which on Django 5.2 needs django-nobroker[backport].",
+                report.notes(found),
+            )
 
 
 class NumberTests(SimpleTestCase):

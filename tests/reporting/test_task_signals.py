@@ -158,7 +158,7 @@ class ThreadedSignalTests(SignalMixin, TransactionTestCase):
         self.assertFalse(Group.objects.exists())
 
 
-@skipUnless(SUPPORTED, "needs a tasks framework")
+@skipUnless(FRAMEWORK == "django.tasks", "Django's default logging does not cover the backport.")
 class DefaultLoggingTests(TestCase):
     """Django enables INFO, and by default shows it only with DEBUG."""
 

@@ -1,17 +1,20 @@
 """expires=: a job that has not started in time is cancelled."""
 
+import math
 from datetime import UTC, datetime, timedelta
 from unittest import mock
 
 from django.test import TestCase, override_settings
 
 from django_nobroker import Job, Queue, QueueError, Snooze, policy, transitions
-from django_nobroker.clock import Ahead
+from django_nobroker.clock import Ahead, monotonic
 from django_nobroker.exceptions import JobExpired
 from django_nobroker.models import Schedule
 from django_nobroker.tasks.framework import task
 from django_nobroker.testing import run_due
 from django_nobroker.transitions import expiry, periodic, settle
+from django_nobroker.worker.execution.handlers import Handler
+from django_nobroker.worker.held import Held
 from tests.rows import HOUR, SELDOM, alter, bring_forward, expire
 from tests.work import fresh, states
 
@@ -101,12 +104,24 @@ class ExpiryTests(TestCase):
         self.assertEqual(queue.lease(), [])
         self.assert_expired(job)
 
+    def test_prefetched_job_does_not_start_after_its_deadline(self):
+        for expires, begins in ((60, False), (HOUR, True), (None, True)):
+            queue.enqueue(0, expires=expires)
+            held = Held(
+                queue.lease_one(),
+                Handler.of(print),
+                queue.options,
+                math.inf,
+                since=monotonic() - 100,
+            )
+            self.assertIs(held.begin(), begins)
+
     def test_crash_between_lease_and_cancellation(self):
         job = queue.enqueue(0, expires=PAST)
         with mock.patch.object(expiry, "cancel_leased", side_effect=SystemExit):
             self.assertRaises(SystemExit, queue.lease)
         expire(job)
-        list(transitions.recover("default"))
+        list(transitions.recover("default", mock.Mock()))
         bring_forward(job)
         self.assertEqual((queue.lease(), states(job)), ([], ["cancelled"]))
 

@@ -1,5 +1,6 @@
 """@policy(on_dead=...): exactly one job for each death, in the same transaction."""
 
+import sys
 from unittest import mock
 
 from django.db import transaction
@@ -100,9 +101,12 @@ class OnDeadTests(JobAssertions, TestCase):
         job = Queue().enqueue({}, max_attempts=1)
         with self.settings(NOBROKER=HANDLED):
             expire(*Queue().lease(2))
-        with mock.patch("django_nobroker.tasks.SUPPORTED", False):
-            list(transitions.recover("default"))
-        self.assertEnqueued(charge, args=[int(result.id)], count=1)
+        with mock.patch.dict(sys.modules):
+            del sys.modules[__name__]
+            list(transitions.recover("default", mock.Mock()))
+            self.assertNotIn(__name__, sys.modules)
+        [hook] = self.assertEnqueued(charge, args=[int(result.id)])
+        self.assertEqual(hook.max_attempts, 2)
         self.assertEnqueued("failures", {"id": job.id}, count=1)
 
     def test_row_from_another_program(self):
