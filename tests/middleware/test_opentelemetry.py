@@ -1,19 +1,22 @@
 """What OpenTelemetry gets of a job, with the real SDK and its exporter to memory."""
 
 import asyncio
+import io
 from unittest import mock
 
 from asgiref.sync import sync_to_async
+from django.core.management import call_command
 from django.test import TransactionTestCase
 from opentelemetry import trace
 from opentelemetry.instrumentation.utils import is_instrumentation_enabled
 from opentelemetry.sdk.trace import TracerProvider
-from opentelemetry.sdk.trace.export import SimpleSpanProcessor
+from opentelemetry.sdk.trace.export import BatchSpanProcessor, SimpleSpanProcessor
 from opentelemetry.sdk.trace.export.in_memory_span_exporter import InMemorySpanExporter
 
-from django_nobroker import Queue, Retry, Snooze, policy
+from django_nobroker import Queue, Retry, Snooze, policy, reporting
 from django_nobroker.worker.claimer import Claimer
-from tests.rows import HOUR, insert
+from tests.reporting.test_deaths import SECRET, leaking_handler
+from tests.rows import HOUR, expire, insert
 from tests.work import fresh, work
 
 
@@ -106,6 +109,31 @@ class TracingTests(TransactionTestCase):
         work(hang, ["mail"])
         [span] = self.spans("process mail")
         self.assertEqual(span.attributes["error.type"], "django_nobroker.exceptions.JobTimeout")
+
+    def test_a_crash_is_a_failed_span(self):
+        Queue("mail", max_attempts=1).enqueue(1)
+        expire(Queue("mail").lease_one())
+        call_command("nobroker", "recover", stdout=io.StringIO())
+        [span] = self.spans("process mail")
+        self.assertEqual(span.attributes["error.type"], "django_nobroker.exceptions.LeaseLost")
+        self.assertEqual(self.above(span), ["send mail", "process mail"])
+
+    def test_secrets_are_masked(self):
+        Queue("mail", max_attempts=1).enqueue({"token": SECRET})
+        work(leaking_handler, ["mail"])
+        [span] = self.spans("process mail")
+        self.assertIn("bad ●", span.status.description)
+        self.assertNotIn(SECRET, span.to_json())
+
+    def test_flush_exports_pending_spans(self):
+        self.provider = TracerProvider()
+        self.addCleanup(self.provider.shutdown)
+        batches = BatchSpanProcessor(self.exporter, schedule_delay_millis=1000 * HOUR)
+        self.provider.add_span_processor(batches)
+        Queue("mail").enqueue(1)
+        self.assertEqual(self.spans("send mail"), [])
+        reporting.flush()
+        self.assertEqual(len(self.spans("send mail")), 1)
 
     def test_jobs_of_other_programs(self):
         known = f"00-{'1' * 32}-{'2' * 16}-01"

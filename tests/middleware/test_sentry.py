@@ -1,7 +1,10 @@
 """What Sentry gets, with the real package and a local server in its place."""
 
 import gzip
+import io
 import json
+import logging
+import pickle
 import sys
 import threading
 from contextlib import contextmanager
@@ -10,13 +13,15 @@ from types import SimpleNamespace
 from unittest import mock, skipUnless
 
 import sentry_sdk
+from django.core.management import call_command
 from django.test import TransactionTestCase
 from sentry_sdk.integrations.dedupe import DedupeIntegration
 from sentry_sdk.integrations.logging import LoggingIntegration
 
-from django_nobroker import Queue, Snooze
+from django_nobroker import Queue, Snooze, telemetry
 from django_nobroker.tasks import SUPPORTED
-from tests.rows import HOUR
+from tests.reporting.test_deaths import SECRET, leaking_handler, leaking_task
+from tests.rows import HOUR, alter, expire
 from tests.work import states, work
 from tests.worker.execution.test_tasks import drain
 
@@ -45,14 +50,14 @@ def server():
     """Set Sentry up for a server that runs here; return the items that it gets."""
     with HTTPServer(("127.0.0.1", 0), Server) as http:
         http.items = []
-        thread = threading.Thread(target=http.serve_forever)
+        thread = threading.Thread(target=http.serve_forever, args=[0.01])
         thread.start()
         sentry_sdk.init(
             dsn=f"http://key@127.0.0.1:{http.server_port}/1",
             traces_sample_rate=1.0,
             default_integrations=False,
             auto_enabling_integrations=False,
-            integrations=[DedupeIntegration(), LoggingIntegration()],
+            integrations=[DedupeIntegration(), LoggingIntegration(event_level=logging.ERROR)],
         )
         try:
             yield http.items
@@ -119,6 +124,50 @@ class SentryTests(TransactionTestCase):
                 )
                 self.assertEqual(event["contexts"]["trace"]["trace_id"], traces[bad])
                 self.assertEqual(event["exception"]["values"][-1]["value"], "no such address")
+
+    def test_attempts_and_crashes_continue_the_trace_of_the_request(self):
+        with server() as items:
+            with sentry_sdk.isolation_scope():
+                sentry_sdk.continue_trace({"sentry-trace": f"{'a' * 32}-{'b' * 16}-1"})
+                crashed, _ = Queue().enqueue_many([1, 2], max_attempts=1)
+            expire(Queue().lease_one())
+            call_command("nobroker", "recover", stdout=io.StringIO())
+            # A handler may pass its job to another process.
+            self.assertEqual(work(pickle.dumps).succeeded, 1)
+        [event] = events(items)
+        self.assertEqual(event["tags"]["job.id"], str(crashed.id))
+        self.assertEqual(event["contexts"]["trace"]["trace_id"], "a" * 32)
+        self.assertEqual([one[0] for one in attempts(items)], ["a" * 32])
+
+    def test_invalid_trace_is_ignored(self):
+        for text in ("{", '{"sentry": 1}', '{"sentry": {"sentry-trace": "x", "baggage": 2}}'):
+            alter(Queue().enqueue("good"), metadata_text=text)
+        with server():
+            self.assertEqual(work(fail).succeeded, 3)
+
+    def test_tags_of_a_handler_reach_its_own_event_only(self):
+        async def handler(job):
+            sentry_sdk.set_tag(job.payload, "set")
+            raise ValueError
+
+        Queue().enqueue_many(["first", "second"], max_attempts=1)
+        with server() as items:
+            work(handler)
+        tags = [event["tags"].keys() & {"first", "second"} for event in events(items)]
+        self.assertEqual(tags, [{"first"}, {"second"}])
+
+    def test_secrets_are_masked(self):
+        with self.settings(NOBROKER={"MAX_ATTEMPTS": 1}), server() as items:
+            Queue().enqueue({"token": SECRET})
+            leaking_task.enqueue("ann", SECRET)
+            work(leaking_handler)
+        self.assertEqual(len(events(items)), 2)
+        self.assertNotIn(SECRET, str(items))
+
+    def test_silenced_code_sends_no_spans(self):
+        with server() as items, telemetry.silence(), sentry_sdk.start_span(name="poll"):
+            pass
+        self.assertEqual(attempts(items), [])
 
     def test_a_release_that_is_too_old_is_left_out(self):
         with mock.patch.dict(sys.modules, sentry_sdk=SimpleNamespace(init=None)):

@@ -1,0 +1,1 @@
+"""A django-tenants project that uses the middleware printed in the guide."""
