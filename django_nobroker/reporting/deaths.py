@@ -8,7 +8,6 @@ from __future__ import annotations
 import logging
 import threading
 from collections.abc import Callable
-from typing import cast
 
 from django.conf import settings
 from django.utils.log import AdminEmailHandler
@@ -41,7 +40,10 @@ def mail_admins(event: Event) -> None:
 
 
 def logged_once(event: Event, send: Callable[[], None]) -> None:
-    """Send `task_finished` for a dead task. Django's record goes only where ours did not."""
+    """Send `task_finished` for a dead or cancelled task, which Django logs as an ERROR.
+
+    That record goes only where ours did not, and nowhere for a cancelled task.
+    """
     thread, info = threading.get_ident(), exc_info(event)
     reached = [_destination(handler) for handler in active_handlers(logger, logging.ERROR)]
 
@@ -50,15 +52,18 @@ def logged_once(event: Event, send: Callable[[], None]) -> None:
             return True
         record.exc_info = record.exc_info and info
         for handler in active_handlers(LOG_OF_TASKS, logging.ERROR):
-            if _destination(handler) not in reached:
+            if not event.is_lost and _destination(handler) not in reached:
                 handler.handle(record)
         return False
 
     LOG_OF_TASKS.addFilter(divert)
     try:
-        # Receivers find the error in sys.exc_info(), as with Django's own backends.
-        raise cast(BaseException, event.error)
+        if event.error is not None:
+            # Receivers find the error in sys.exc_info(), as with Django's own backends.
+            raise event.error
     except BaseException:
+        send()
+    else:
         send()
     finally:
         LOG_OF_TASKS.removeFilter(divert)

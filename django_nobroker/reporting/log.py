@@ -40,7 +40,8 @@ def contained(job: Job, kind: type[BaseException] = BaseException) -> Iterator[N
         yield
     except kind as error:
         name = type(error).__name__
-        logger.error("%s: reporting its outcome failed with %s.", job, name, extra=about(job))
+        # Not an ERROR: the handler that mails errors may be what failed.
+        logger.warning("%s: reporting its outcome failed with %s.", job, name, extra=about(job))
 
 
 def _record(event: Event) -> None:

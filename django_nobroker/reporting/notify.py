@@ -61,7 +61,7 @@ def notifications(
         yield "the mail to ADMINS", partial(mail_admins, event)
     has_ended = move is moves.BURY or (move in (moves.ACK, None) and not event.is_forwarded)
     if event.is_task and has_ended and (send := _task_finished(event, read)):
-        yield "task_finished", partial(logged_once, event, send) if move is moves.BURY else send
+        yield "task_finished", send if move is moves.ACK else partial(logged_once, event, send)
 
 
 def _task_finished(event: Event, read: Callable[[Event], Any]) -> Callable[[], None] | None:

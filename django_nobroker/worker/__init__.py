@@ -40,6 +40,7 @@ from django.db import connections
 
 from .. import __version__, conf, sql
 from ..failures import clean
+from ..middleware import chain
 from ..models import WorkerProcess
 from ..queue import Queue
 from ..reporting.ledger import WorkerStats
@@ -132,6 +133,8 @@ class Worker:
         """
         connection = connections[self.alias]
         refuse_transaction(connection)
+        # Unusable middleware must fail here, and not each job.
+        chain.installed()
         if self._has_run:
             # A new identity for each run: the leases of an earlier one are not its own.
             self.identity = new_identity()

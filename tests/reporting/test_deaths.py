@@ -83,7 +83,7 @@ class DeathTests(TestCase):
             with transaction.atomic():
                 Queue().nack(job, error=OSError("committed"))
             self.assertEqual(self.signals, [])
-        self.assert_reported_once("OSError: committed")
+        self.assert_reported_once("committed")
 
     def test_nack_by_a_handler(self):
         Queue().enqueue(1)
@@ -93,18 +93,19 @@ class DeathTests(TestCase):
     def test_payload_secrets_are_masked_except_for_receivers(self):
         Queue().enqueue({"token": SECRET})
         work(leaking_handler)
-        self.assert_reported_once("FileNotFoundError: [Errno 2] refused\\x1b[2J\\r")
+        self.assert_reported_once("bad ●")
+        self.assertIn("FileNotFoundError: [Errno 2] refused\\x1b[2J\\r", self.output.getvalue())
         self.assertEqual(self.signals[0][2].args, (f"bad {SECRET}",))
 
     def test_secrets_of_a_large_payload_are_masked(self):
         Queue().enqueue({"token": SECRET, "text": "x" * 500_000})
         work(leaking_handler)
-        self.assert_reported_once("ValueError: bad ●")
+        self.assert_reported_once("bad ●")
 
     def test_task_secrets_are_masked(self):
         leaking_task.enqueue("ann", SECRET)
         work()
-        self.assert_reported_once("ValueError: bad ●")
+        self.assert_reported_once("bad ●")
 
     def test_task_if_only_our_logger_has_handlers(self):
         leaking_task.enqueue("ann", SECRET)
@@ -113,6 +114,15 @@ class DeathTests(TestCase):
         with mock.patch.object(logging.getLogger("django_nobroker"), "handlers", handlers):
             work()
         self.assert_reported_once("The job is dead")
+
+    def test_a_mail_handler_that_raises_stops_no_worker(self):
+        logging.root.handlers.append(handler := AdminEmailHandler())
+        handler.setLevel(logging.ERROR)
+        Queue().enqueue_many([{"token": SECRET}] * 2)
+        with mock.patch.object(handler, "send_mail", side_effect=OSError):
+            self.assertEqual(work(leaking_handler).dead, 2)
+        self.assertEqual(len(self.signals), 2)
+        self.assertIn("reporting its outcome failed with OSError", self.output.getvalue())
 
     @override_settings(DEBUG=True)
     def test_debug_shows_the_traceback_of_the_first_failure(self):

@@ -131,7 +131,7 @@ class ConformanceTests(TransactionTestCase):
 
     def assert_reported(self, state, error):
         is_dead = state == "dead"
-        records = [r for r in self.log.buffer if hasattr(r, "job_id") or r.levelname == "ERROR"]
+        records = [r for r in self.records if hasattr(r, "job_id") or r.levelname == "ERROR"]
         self.assertEqual([record.levelname for record in records], LEVELS[state])
         for record in records:
             self.assertEqual(record.job_id, Job.objects.get().id)
@@ -150,15 +150,20 @@ class ConformanceTests(TransactionTestCase):
             model.objects.all().delete()
         for state in (jobs.steps, jobs.started, jobs.proceed, mail.outbox):
             state.clear()
-        self.results, self.log = [], BufferingHandler(1000)
-        self.log.setLevel(logging.WARNING)
+        log = BufferingHandler(1000)
+        log.setLevel(logging.WARNING)
+        self.results, self.records = [], log.buffer
         task_finished.connect(self.finished)
-        self.addCleanup(task_finished.disconnect, self.finished)
         with (
-            mock.patch.object(logging.root, "handlers", [self.log]),
+            mock.patch.object(logging.root, "handlers", [log]),
             heard(*NAMES[1:]) as self.signals,
         ):
-            yield
+            try:
+                yield
+            finally:
+                task_finished.disconnect(self.finished)
+                # The parallel runner pickles the test case of a failed subtest.
+                del self.records, self.signals
 
     def finished(self, task_result, **kwargs):
         self.results.append(task_result.status)

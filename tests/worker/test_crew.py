@@ -101,7 +101,7 @@ class DeathTests(CrewCase):
         error = ValueError("I/O operation on closed file")
         with (
             mock.patch("django_nobroker.reporting.log.logger.log", side_effect=error),
-            mock.patch("django_nobroker.reporting.log.logger.error", side_effect=error),
+            mock.patch("django_nobroker.reporting.log.logger.warning", side_effect=error),
             mock.patch("django_nobroker.worker.context.logger.critical", side_effect=error),
             mock.patch("threading.excepthook"),
         ):

@@ -20,7 +20,7 @@ from django.core.management.base import BaseCommand, CommandError
 from django.db import Error, connections
 from django.utils import autoreload
 
-from django_nobroker import compat, reporting, sql, system
+from django_nobroker import compat, reporting, sql, system, telemetry
 from django_nobroker.clock import monotonic
 from django_nobroker.exceptions import QueueError, Standstill
 from django_nobroker.management.database import (
@@ -123,6 +123,11 @@ class Command(BaseCommand):
         )
         add("--name", default="", help="A name to show in the list of workers.")
         add_database(parser)
+
+    def execute(self, *args: Any, **options: Any) -> str | None:
+        # Each query of the start-up checks would be a trace of its own.
+        with telemetry.silence():
+            return super().execute(*args, **options)
 
     def handle(self, *args: Any, **options: Any) -> None:
         show_log(int(options["verbosity"]))

@@ -11,12 +11,8 @@ import threading
 import traceback
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
-from typing import TYPE_CHECKING
 
 from ...exceptions import Standstill
-
-if TYPE_CHECKING:
-    from .threads import WorkerThread
 
 # Seconds without a step. No answer of a database and no pause takes as long.
 LIMIT = 300.0
@@ -60,13 +56,19 @@ def waiting() -> Iterator[None]:
         steps.is_waiting = False
 
 
+class WatchedThread(threading.Thread):
+    """A thread whose steps are counted once it runs."""
+
+    steps: Steps | None = None
+
+
 class StandstillWatch:
     """Compares the steps of some threads. For the main thread."""
 
-    def __init__(self, threads: Sequence[WorkerThread]) -> None:
+    def __init__(self, threads: Sequence[WatchedThread]) -> None:
         self._threads = threads
         # The steps of each thread, and when it was last seen to make one or to wait.
-        self._seen: dict[WorkerThread, tuple[int, float]] = {}
+        self._seen: dict[WatchedThread, tuple[int, float]] = {}
 
     def check(self, now: float) -> Standstill | None:
         """Return an error if a thread has made no step for too long.
@@ -88,7 +90,7 @@ class StandstillWatch:
         return None
 
 
-def stack_of(thread: WorkerThread) -> str:
+def stack_of(thread: WatchedThread) -> str:
     """Return where a thread is, as a traceback shows it."""
     frame = sys._current_frames().get(thread.ident or 0)
     return "".join(traceback.format_stack(frame)).rstrip()

@@ -2,17 +2,16 @@
 
 from __future__ import annotations
 
-import threading
 from collections.abc import Callable
 
 from django.db import connections
 
 from ... import telemetry
 from .link import take_own
-from .standstill import Steps, own_steps
+from .standstill import WatchedThread, own_steps
 
 
-class WorkerThread(threading.Thread):
+class WorkerThread(WatchedThread):
     """A daemon thread that reports the error which ends it: then the whole worker ends.
 
     `own` is the alias of a database to which it has a connection that no handler uses.
@@ -29,8 +28,6 @@ class WorkerThread(threading.Thread):
         self._work = work
         self._crashed = crashed
         self._own = own
-        # Counted once it runs.
-        self.steps: Steps | None = None
 
     def join(self, timeout: float | None = None) -> None:
         """Wait for its end, unless it could not be started."""

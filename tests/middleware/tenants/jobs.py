@@ -1,4 +1,5 @@
 import json
+import sys
 
 from asgiref.sync import sync_to_async
 from django.db import connection
@@ -49,4 +50,4 @@ def main():
                     each.enqueue(f"{schema} {language}", fails)
                 Job.objects.filter(pk=each.enqueue("public en-us").id).update(metadata_text=None)
         work(concurrency=concurrency)
-    print(json.dumps(seen))
+    json.dump(seen, sys.stdout)
