@@ -1,0 +1,1 @@
+"""Jobs that use the ORM, on django-nobroker, Celery and procrastinate."""
