@@ -46,6 +46,17 @@ class Retry(Outcome):
         super().__init__(reason)
 
 
+class Suspend(BaseException):
+    """Leaves a handler at a checkpoint. The job resumes in `seconds`, without using an attempt.
+
+    It is not an Exception, so that the handler's own error handling lets it pass.
+    """
+
+    def __init__(self, seconds: float = 0.0) -> None:
+        self.seconds = seconds
+        super().__init__("suspended at a checkpoint")
+
+
 def is_failure(error: BaseException) -> bool:
     """Return whether an attempt that ends with this error has failed, and is not just put off."""
-    return not issubclass(type(error), Snooze | Interrupted)
+    return not issubclass(type(error), Snooze | Suspend | Interrupted)

@@ -30,6 +30,7 @@ from .policies import checked_attempts
 from .reporting import report_and_count
 from .reports import stats
 from .reports.stats import QueueStats
+from .steps import Checkpoints
 from .transitions import CompactionResult, moves, settle
 from .transitions.enqueue import Terms, check_gates_on_commit, on_commit, terms_of
 
@@ -244,9 +245,12 @@ class Queue:
         seconds = options.visibility_timeout
         if visibility_timeout is not None:
             seconds = seconds_of(visibility_timeout, "visibility_timeout", at_least=0.1)
-        return self._leaser.lease(
+        jobs = self._leaser.lease(
             self.alias, options, count=count, seconds=seconds, holder=process_name()
         )
+        for job in jobs:
+            job.checkpoints = Checkpoints(job, seconds)
+        return jobs
 
     def lease_one(self, *, visibility_timeout: Seconds | None = None) -> Job | None:
         """Lease one due job, or return None."""
@@ -312,6 +316,7 @@ class Queue:
         extended = self.get(id=job.id)
         # It is the same lease, unless that was lost before the row was read.
         extended.held_fence = job.held_fence
+        extended.checkpoints = Checkpoints(extended, ahead)
         return extended
 
     def progress(self, job: Job, fraction: float, note: str = "") -> None:

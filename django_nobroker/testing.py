@@ -13,6 +13,7 @@ from datetime import UTC, datetime
 from functools import partial
 from traceback import format_exception
 from typing import TYPE_CHECKING, Any
+from unittest import mock
 
 from django.utils import timezone
 
@@ -20,19 +21,23 @@ from . import compat, metadata, sql
 from .arguments import checked_expires
 from .backend import NobrokerBackend
 from .middleware import chain
-from .models import Job, State
+from .models import Job, State, Step
+from .outcomes import Suspend
 from .policies import policy_of
 from .queue import Queue
+from .steps import Checkpoints
 from .tasks import SUPPORTED, calls, typed
+from .transitions import steps
 from .transitions.enqueue import Terms
 from .transitions.moves import EXPIRED
 from .transitions.on_dead import DEAD_JOB
 from .worker import Worker, WorkerOptions, WorkerStats
+from .worker.execution.checkpoints import HeldCheckpoints
 
 if TYPE_CHECKING:
     from .tasks.framework import Task
 
-__all__ = ["ImmediateBackend", "JobAssertions", "enqueued", "run_due"]
+__all__ = ["ImmediateBackend", "JobAssertions", "enqueued", "run_due", "run_interrupted"]
 
 # Whether an ImmediateBackend is running a task, which called us.
 _in_task = ContextVar("nobroker_in_task", default=False)
@@ -57,6 +62,22 @@ def run_due(
         queues=None if queue is None else [queue], burst=True, handle_signals=False
     )
     return Worker.serving(options, handler, using=using).run(inline=True)
+
+
+def run_interrupted(
+    queue: Queue | str | None = None, handler: Any = None, *, using: str | None = None
+) -> WorkerStats:
+    """Run jobs like `run_due`, but interrupt and resume them at every checkpoint.
+
+    Sleeps interrupt a job too, but are not waited for.
+    """
+
+    def interrupt(checkpoints: Checkpoints, *args: Any, **kwargs: Any) -> None:
+        steps.wake(Job.objects.using(checkpoints.alias).filter(pk=checkpoints.job.pk))
+        raise Suspend
+
+    with mock.patch.multiple(HeldCheckpoints, committed=interrupt, suspend=interrupt):
+        return run_due(queue, handler, using=using)
 
 
 def enqueued(
@@ -120,6 +141,24 @@ class JobAssertions:
 
 # Columns of a job that a task with its context can read.
 SHOWN = ("queue", "priority", "max_attempts", "job_id", "subject")
+
+
+class _ImmediateCheckpoints(Checkpoints):
+    """For a job without a row: runs every step, stores none, and skips sleeps."""
+
+    def __init__(self, job: Job) -> None:
+        super().__init__(job, 0.0)
+        self.stored = {}
+
+    def in_transaction(self) -> bool:
+        # A worker would not share the transaction of the code that enqueues.
+        return False
+
+    def save(self, step: Step) -> None:
+        pass
+
+    def suspend(self, seconds: float) -> None:
+        pass
 
 
 class ImmediateBackend(NobrokerBackend):
@@ -235,7 +274,9 @@ class ImmediateBackend(NobrokerBackend):
         try:
             args, kwargs = typed.load(result.task, result.args, result.kwargs)
             if result.task.takes_context:
-                args.insert(0, JobContext(task_result=result, job=self._jobs[result.id]))
+                job = self._jobs[result.id]
+                job.checkpoints = _ImmediateCheckpoints(job)
+                args.insert(0, JobContext(task_result=result, job=job))
             text = calls.stored_result(result.task.call(*args, **kwargs))
         except BaseException as error:
             return error

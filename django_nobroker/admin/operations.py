@@ -146,6 +146,22 @@ RETRY = Operation(
     starts=True,
     instead=_("To start scheduled or retrying jobs, use “Run now”."),
 )
+RESTART = Operation(
+    name="restart",
+    permission="retry_job",
+    states=RETRY.states,
+    run=transitions.restart,
+    label=_("Restart from the beginning"),
+    became=_("ready, attempts reset, checkpoints deleted"),
+    done=RETRY.done,
+    question=_("Restart the job from the beginning?"),
+    explanation=_(
+        "The job's checkpoints are deleted, so it repeats all steps and rows that it has "
+        "finished. To continue where it stopped, use “Retry”."
+    ),
+    loses=True,
+    starts=True,
+)
 RUN_NOW = Operation(
     name="run-now",
     permission="retry_job",

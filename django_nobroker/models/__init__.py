@@ -30,6 +30,7 @@ from .records import (
     WorkerProcess,
 )
 from .schedules import PeriodicSetting, Schedule
+from .steps import Step
 from .tickets import GateLock, Ticket
 
 __all__ = [
@@ -59,6 +60,7 @@ __all__ = [
     "QueueControl",
     "Schedule",
     "State",
+    "Step",
     "Ticket",
     "Total",
     "WorkerProcess",

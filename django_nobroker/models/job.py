@@ -30,6 +30,7 @@ from ..indexes import KeyConstraint, PartialIndex, WrittenOut
 from ..lines import in_a_line
 from ..periodic import slot_of
 from .batches import Batch
+from .resumable import ResumableMixin
 from .tickets import Dependency, Ticket
 
 COUNT_LIMIT = 32_767
@@ -114,7 +115,7 @@ class JobQuerySet(models.QuerySet["Job"]):
         return self.filter(WrittenOut("state", SETTLED), state=state)
 
 
-class Job(models.Model):
+class Job(ResumableMixin, models.Model):
     """A payload, and the state of its delivery."""
 
     id = models.BigAutoField(primary_key=True)

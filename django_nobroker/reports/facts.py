@@ -16,6 +16,7 @@ from .. import conf
 from ..models import Job
 from ..policies import ON_DEAD
 from ..transitions.on_dead import DEAD_JOB
+from . import steps
 from .failing import PARKED
 from .texts import JobTexts, pretty_json
 
@@ -47,7 +48,13 @@ class Fact:
 
 def facts(job: Job, texts: JobTexts) -> list[Fact]:
     """Return the details of a job, in display order."""
-    return [*_definition(job, texts), *_failure_hook(job), *_execution(job), *_times(job)]
+    return [
+        *_definition(job, texts),
+        *_failure_hook(job),
+        *_execution(job),
+        _steps(job),
+        *_times(job),
+    ]
 
 
 def _definition(job: Job, texts: JobTexts) -> Iterator[Fact]:
@@ -78,6 +85,12 @@ def _execution(job: Job) -> Iterator[Fact]:
     yield Fact("lease_losses", _("Expired leases"), job.lease_losses, str(job.lease_losses or ""))
     yield Fact("leased_by", _("Worker"), job.leased_by)
     yield Fact("fence", _("Fencing token"), job.fence)
+
+
+def _steps(job: Job) -> Fact:
+    found = steps.latest(job)
+    text = "\n".join(map(steps.describe, found))
+    return Fact("steps", _("Steps"), list(map(steps.as_dict, found)), text)
 
 
 def _times(job: Job) -> Iterator[Fact]:

@@ -5,7 +5,7 @@ delete it. Each write names the state or fence that the row must still have, so 
 writes one wins and the other changes nothing.
 """
 
-from . import periodic, settle
+from . import periodic, settle, steps
 from .corrections import SEEN, correct
 from .enqueue import enqueue, enqueue_many, enqueue_text, enqueue_texts, load_times
 from .lease import lease, refuse_transaction, return_strays
@@ -19,6 +19,7 @@ from .operate import (
     edit,
     pause,
     requeue,
+    restart,
     resume,
 )
 from .rounds import Round, change_for
@@ -72,7 +73,9 @@ __all__ = [
     "recover",
     "refuse_transaction",
     "requeue",
+    "restart",
     "resume",
     "return_strays",
     "settle",
+    "steps",
 ]

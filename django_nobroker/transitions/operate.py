@@ -19,8 +19,8 @@ from .. import payloads, sql
 from ..arguments import seconds_of
 from ..clock import Ahead, Now
 from ..exceptions import QueueError
-from ..models import JobQuerySet, QueueControl, State
-from . import endings
+from ..models import JobQuerySet, QueueControl, State, Step
+from . import endings, steps
 from .enqueue import Terms
 from .gates import events
 from .notices import EVERY_QUEUE, announce
@@ -88,6 +88,18 @@ def requeue(
     return requeued
 
 
+def restart(jobs: JobQuerySet) -> int:
+    """Requeue jobs without their checkpoints, so that they start over; return how many."""
+    jobs = jobs.filter(state__in=[State.DEAD, State.CANCELLED])
+
+    def change(ids: list[int]) -> int:
+        batch = jobs.filter(pk__in=ids)
+        Step.objects.using(jobs.db).filter(job__in=batch).delete()
+        return requeue(batch)
+
+    return _by_ids(jobs, change, None)
+
+
 def edit(
     jobs: JobQuerySet,
     *,
@@ -116,6 +128,8 @@ def edit(
         values["available_at"] = Now()
     if not values:
         raise QueueError("Nothing to edit: give payload_text, priority, available_at or run_now.")
+    if run_now:
+        steps.wake(jobs.filter(state=State.READY))
     edited = _in_batches(jobs.filter(state__in=EDITABLE), tell, **values)
     if edited and "available_at" in values:
         announce(connections[jobs.db], [EVERY_QUEUE])

@@ -12,13 +12,13 @@ from dataclasses import dataclass, field, replace
 from typing import Any
 
 from django.db import connections, transaction
-from django.db.models import Count
+from django.db.models import Count, Exists, OuterRef
 
 from .. import compat, sql
 from ..exceptions import Interrupted, LeaseLost
 from ..failures import Failure
 from ..logs import about
-from ..models import FENCE_LIMIT, Attempt, Job, State
+from ..models import FENCE_LIMIT, Attempt, Job, State, Step
 from ..sql import Move
 from . import endings
 from .gates import events
@@ -301,8 +301,10 @@ def only_expired(alias: str, job: Job) -> Job | None:
 
 
 def interruptions(alias: str, jobs: Sequence[Job]) -> dict[int, int]:
-    """Return how many times each job was interrupted before, by its id."""
+    """Return how many times each job was interrupted since its last checkpoint, by its id."""
     attempts = Attempt.objects.using(alias).filter(job__in=[job.id for job in jobs])
+    progress = Step.objects.filter(job=OuterRef("job"), fence__gt=OuterRef("fence"))
+    attempts = attempts.exclude(Exists(progress))
     counts = attempts.filter(error_class=INTERRUPTED).values_list("job").annotate(Count("pk"))
     return dict(counts.order_by())
 

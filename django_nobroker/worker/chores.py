@@ -270,6 +270,17 @@ class ForgetWorkers(Chore):
         self.link.run(silent.exclude(quiet_until__gte=Now()).delete)
 
 
+class PruneSteps(Chore):
+    """Deletes the checkpoints of jobs that no longer exist, whoever deleted those."""
+
+    every = 60.0
+
+    def run(self) -> None:
+        if self.link.run(lambda: transitions.steps.delete_orphans(self.context.alias)):
+            # There may be more: go on at the next beat.
+            self.due_at = 0.0
+
+
 class ForgetMinutes(Chore):
     """Deletes the charts' per-minute counts after a week."""
 

@@ -10,9 +10,9 @@ import random
 from .. import sql
 from ..arguments import seconds_of
 from ..backoff import wait_after
-from ..exceptions import Interrupted
+from ..exceptions import Interrupted, StepError
 from ..failures import Failure
-from ..outcomes import Reject, Retry, Snooze
+from ..outcomes import Reject, Retry, Snooze, Suspend
 from ..transitions import settle
 from .held import Fault, Held, Lease
 
@@ -36,20 +36,27 @@ def verdict(held: Held, error: BaseException | None, interruptions: int = 0) -> 
 
     `interruptions` is how often the job was interrupted before.
     """
-    job, policy = held.job, held.handler.policy
+    job = held.job
     if error is None or held.lease is Lease.SETTLED:
         return settle.acked(job, held.result, forget=held.options.keep_done == 0)
     if is_interruption(error):
         return _interrupted(held, error, interruptions)
+    if isinstance(error, Suspend):
+        return settle.snoozed(job, error.seconds)
     if isinstance(error, Snooze):
         return settle.snoozed(job, seconds_of(error.seconds, "Snooze", at_least=1.0))
+    return _failed(held, error)
+
+
+def _failed(held: Held, error: BaseException) -> settle.Verdict:
+    job, policy = held.job, held.handler.policy
     failure = Failure.of(error)
     if held.fault is Fault.UNKNOWN_TASK:
         return _unknown(held, failure)
     is_dead = isinstance(error, policy.dead_on)
     if (pause := _excused(held, error)) and job.snoozes < CONFLICTS and not is_dead:
         return settle.snoozed(job, random.uniform(*pause))
-    if held.fault is Fault.PERMANENT:
+    if held.fault is Fault.PERMANENT or isinstance(error, StepError):
         return settle.rejected(job, failure)
     if isinstance(error, Reject) or not (isinstance(error, Retry) or policy.retries(error)):
         return settle.rejected(job, failure)

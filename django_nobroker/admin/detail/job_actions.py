@@ -18,11 +18,11 @@ from django.utils.translation import gettext as _
 from ...models import Job
 from ...reports.figures import counted
 from ...reports.states import status_of
-from ..operations import CANCEL, DISCARD, PRIORITY, RETRY, RUN_NOW, Operation
+from ..operations import CANCEL, DISCARD, PRIORITY, RESTART, RETRY, RUN_NOW, Operation
 from ..pages import choose_again, may
 from .base import BaseJobPage
 
-OPERATIONS = {each.name: each for each in (RETRY, RUN_NOW, PRIORITY, CANCEL, DISCARD)}
+OPERATIONS = {each.name: each for each in (RETRY, RESTART, RUN_NOW, PRIORITY, CANCEL, DISCARD)}
 
 
 def offered(request: HttpRequest, job: Any) -> list[Operation]:
@@ -34,6 +34,7 @@ def offered(request: HttpRequest, job: Any) -> list[Operation]:
         if job.state in operation.states
         and may(request, operation.permission)
         and not (is_due and operation is RUN_NOW)
+        and (operation is not RESTART or job.steps.using(job._state.db).exists())
     ]
 
 

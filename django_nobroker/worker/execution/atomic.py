@@ -53,6 +53,14 @@ class _Turn:
 _turn = _Turn()
 
 
+@contextmanager
+def write_turn(alias: str) -> Iterator[None]:
+    """Hold SQLite's write lock for a handler's transaction. Does nothing on other databases."""
+    single_writer = sql.dialect(connections[alias]).has_single_writer
+    with write_lock(alias), _turn.take() if single_writer else nullcontext():
+        yield
+
+
 def run_atomic(held: Held, call: Callable[[], Any]) -> None:
     """Call the handler and settle its job as done, in one transaction on the job's database.
 
@@ -66,8 +74,7 @@ def run_atomic(held: Held, call: Callable[[], Any]) -> None:
     if single_writer:
         held.pause(Phase.AWAITING_LOCK)
     try:
-        turn = _turn.take() if single_writer else nullcontext()
-        with write_lock(alias), turn, transaction.atomic(using=alias):
+        with write_turn(alias), transaction.atomic(using=alias):
             if single_writer and not held.begin():
                 # The job was released. This only unwinds the middleware.
                 raise Snooze(1)
@@ -75,7 +82,7 @@ def run_atomic(held: Held, call: Callable[[], Any]) -> None:
                 # This runs before the handler's own on_commit hooks. If one of those fails, the
                 # job is done all the same.
                 transaction.on_commit(held.mark_settled, using=alias)
-            _lock_if_needed(connection, held)
+            lock_if_needed(connection, held)
             _call(alias, held, call)
             _ack(alias, held)
         held.mark_settled()
@@ -115,7 +122,7 @@ def _call(alias: str, held: Held, call: Callable[[], Any]) -> None:
             )
 
 
-def _lock_if_needed(connection: Any, held: Held) -> None:
+def lock_if_needed(connection: Any, held: Held) -> None:
     """Lock the job's row first, where a renewal of its lease would make the final write fail.
 
     The keeper renews leases in transactions of its own. A transaction that sees one snapshot from

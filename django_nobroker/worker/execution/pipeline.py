@@ -22,6 +22,7 @@ from ...models import Job
 from ...outcomes import Snooze
 from ..held import Ended, Held
 from .atomic import run_atomic
+from .checkpoints import HeldCheckpoints
 from .loop import EventLoop, run_coroutine, run_function
 
 # Seconds until a job is tried again whose payload could not be read.
@@ -33,6 +34,7 @@ def run_attempt(held: Held, loop: EventLoop | None = None) -> Ended:
     job, pid = held.job, os.getpid()
     held.thread = threading.get_ident()
     job.handler_name = held.handler.name
+    job.checkpoints = HeldCheckpoints(held)
     is_large = not job.holds("payload_text")
     held.handler.prepare_thread()
     # In a copy of the context, so that no other job finds its language, time zone or variables.
@@ -42,6 +44,7 @@ def run_attempt(held: Held, loop: EventLoop | None = None) -> Ended:
     if held.scope is not None and held.aborted_by is not None:
         held.scope.join()
     held.stop()
+    job.checkpoints = None
     if is_large:
         job.let_go_of_payload()
     return Ended(held, held.final_error(error), held.elapsed)

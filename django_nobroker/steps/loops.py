@@ -1,0 +1,153 @@
+"""The loop of `job.each()`: one transaction per chunk, which also saves the cursor.
+
+A chunk commits when the handler asks for the row after it, or leaves the block without an error.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Iterator
+from contextlib import ExitStack
+from typing import TYPE_CHECKING, Any, Generic, NoReturn, Self, TypeVar
+
+from asgiref.sync import sync_to_async
+from django.db import connections
+
+from .. import compat
+from ..clock import Now, monotonic
+from ..models import Step
+from .keyset import Keyset
+
+if TYPE_CHECKING:
+    from .checkpoints import Checkpoints
+
+Row = TypeVar("Row")
+
+
+class Loop(Generic[Row]):
+    """Iterates over the rows that a job has not processed yet.
+
+    It must be entered with `with`, because an iterator cannot tell `break` from an exception.
+    """
+
+    def __init__(self, checkpoints: Checkpoints, keyset: Keyset, size: int, name: str) -> None:
+        self._checkpoints = checkpoints
+        self._keyset = keyset
+        self._size = size
+        self._name = name
+        # The rows of the current chunk that the handler has not received yet.
+        self._rows: deque[Row] = deque()
+        self._transaction = ExitStack()
+        self._is_entered = False
+        self._is_last_chunk = False
+        self._error: BaseException | None = None
+        self._in_chunk = False
+
+    def __enter__(self) -> Self:
+        self._step = step = self._checkpoints.begin(self._name, Step.Kind.EACH)
+        if step.finished_at is None:
+            with self._checkpoints.validating():
+                step.rows_total = step.rows_done + self._keyset.count(step.value)
+        self._is_entered = True
+        self._expected_depth = self._depth()
+        return self
+
+    def __exit__(self, kind: Any, error: BaseException | None, traceback: Any) -> None:
+        self._is_entered = False
+        self._step.rows_done -= len(self._rows)
+        self._rows.clear()
+        if error is not None:
+            self._transaction.__exit__(kind, error, traceback)
+        elif self._error is not None:
+            # The handler caught it inside the block, but the loop is not finished.
+            with self._transaction:
+                raise self._error
+        elif self._in_chunk:
+            self._commit(is_finished=True)
+            self._checkpoints.committed(is_early_exit=True)
+
+    def __iter__(self) -> Self:
+        return self
+
+    def __next__(self) -> Row:
+        if self._rows or self._advance():
+            return self._rows.popleft()
+        raise StopIteration
+
+    def __length_hint__(self) -> NoReturn:
+        # Called by list(), tuple() and sorted().
+        raise self._checkpoints.error(
+            "the rows of each() cannot be collected, because the cursor would pass them before "
+            "they are processed. Loop over them, or over their chunks()."
+        )
+
+    def chunks(self) -> Iterator[list[Row]]:
+        """Yield the rows of each transaction as a list, for bulk_update() and the like."""
+        while self._rows or self._advance():
+            chunk, self._rows = self._rows, deque()
+            yield list(chunk)
+
+    async def __aenter__(self) -> Self:
+        return await sync_to_async(self.__enter__)()
+
+    async def __aexit__(self, *exc_info: Any) -> None:
+        await sync_to_async(self.__exit__)(*exc_info)
+
+    def __aiter__(self) -> Self:
+        return self
+
+    async def __anext__(self) -> Row:
+        if self._rows or await sync_to_async(self._advance)():
+            return self._rows.popleft()
+        raise StopAsyncIteration
+
+    def _advance(self) -> bool:
+        """Commit the current chunk and load the next; return whether there are more rows."""
+        if not self._is_entered:
+            raise self._checkpoints.error(
+                "each() needs a with block. Write `with job.each(queryset) as rows:` and loop "
+                "over the rows inside it."
+            )
+        if self._error is not None:
+            raise self._error
+        try:
+            while not self._rows and self._step.finished_at is None:
+                self._refuse_open_block()
+                if not self._in_chunk:
+                    self._load_chunk()
+                else:
+                    self._commit(is_finished=self._is_last_chunk)
+                    self._checkpoints.committed()
+        except BaseException as error:
+            self._error = error
+            raise
+        return bool(self._rows)
+
+    def _load_chunk(self) -> None:
+        step = self._step
+        self._began = monotonic()
+        self._transaction.enter_context(self._checkpoints.transaction(step))
+        self._in_chunk, self._expected_depth = True, self._depth()
+        rows, step.value = self._keyset.page(step.value, self._size)
+        self._is_last_chunk = step.value is None
+        step.rows_done += len(rows)
+        self._rows.extend(rows)
+
+    def _refuse_open_block(self) -> None:
+        if self._depth() != self._expected_depth:
+            raise self._checkpoints.error(
+                "each() cannot commit a chunk while an atomic() block is open. Move the block "
+                "into the body of the loop."
+            )
+
+    def _commit(self, *, is_finished: bool) -> None:
+        step = self._step
+        step.seconds += monotonic() - self._began
+        # Rows may have been added or removed since they were counted.
+        step.rows_total = step.rows_done if is_finished else max(step.rows_total, step.rows_done)
+        step.finished_at = Now() if is_finished else None
+        self._transaction.close()
+        self._in_chunk, self._expected_depth = False, self._depth()
+
+    def _depth(self) -> int:
+        return compat.atomic_depth(connections[self._checkpoints.alias])

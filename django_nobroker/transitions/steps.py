@@ -1,0 +1,61 @@
+"""Writes the checkpoints of resumable jobs.
+
+A checkpoint is fenced like an ack: it commits only while its job is still held.
+"""
+
+from __future__ import annotations
+
+from django.db import connections
+from django.db.models import Exists, OuterRef
+
+from .. import sql
+from ..clock import Ahead, Now
+from ..models import Job, JobQuerySet, Step
+from . import settle
+
+BATCH = 2000
+
+CHECKPOINT = sql.Move(
+    "checkpoint",
+    lambda given: {
+        # Only attempts without progress count towards the limits.
+        "attempts": 1,
+        "snoozes": 0,
+        # The worker cannot renew the lease while consecutive chunks keep the row locked.
+        "lease_expires_at": Ahead(given("seconds")),
+        "progress": given("progress"),
+        "progress_note": given("note"),
+    },
+    {"seconds": "float", "progress": "float", "note": "text"},
+)
+
+
+def save(alias: str, job: Job, step: Step, lease: float) -> None:
+    """Save a step in the caller's transaction, and renew the job's lease for `lease` seconds.
+
+    Raises LeaseLost, and marks the transaction for rollback, if the job is no longer held.
+    """
+    progress = step.rows_done / step.rows_total if step.rows_total else None
+    connection = connections[alias]
+    row = (job.id, job.lease_fence, lease, progress, step.name)
+    if not sql.dialect(connection).move(connection, CHECKPOINT, [row]):
+        raise settle.lease_lost(alias, job)
+    step.fence = job.lease_fence
+    step.save(using=alias)
+
+
+def wake(jobs: JobQuerySet) -> None:
+    """End the sleeps of these jobs."""
+    steps = Step.objects.using(jobs.db)
+    sleeps = steps.filter(job__in=jobs, wake_at__gt=Now()).values_list("pk", flat=True)
+    # By id: on MySQL, an UPDATE with a subquery would lock every job that it reads.
+    while ids := list(sleeps[:BATCH]):
+        steps.filter(pk__in=ids).update(wake_at=Now())
+
+
+def delete_orphans(alias: str) -> int:
+    """Delete a batch of steps whose jobs no longer exist; return how many."""
+    steps = Step.objects.using(alias)
+    orphans = steps.filter(~Exists(Job.objects.filter(pk=OuterRef("job"))))
+    ids = list(orphans.values_list("pk", flat=True)[:BATCH])
+    return steps.filter(pk__in=ids).delete()[0] if ids else 0

@@ -1,0 +1,231 @@
+"""job.each() processes every row once, wherever the job is interrupted."""
+
+from contextlib import suppress
+from datetime import timedelta
+
+from django.db import IntegrityError, transaction
+from django.db.models import Count
+from django.test import TestCase
+from django.utils import timezone
+
+from django_nobroker import Queue, Retry, policy
+from django_nobroker.exceptions import LeaseLost
+from django_nobroker.models import Step
+from django_nobroker.testing import run_due, run_interrupted
+from tests.work import Quiet, fresh
+
+from .tables import CompositeRow, Row, Tables, UUIDRow, counts, increment
+
+
+def looping(queryset, body=increment, size=3):
+    def handler(job):
+        with job.each(queryset, size) as rows:
+            for row in rows:
+                body(row)
+
+    return handler
+
+
+class EachTestCase(Quiet, Tables, TestCase):
+    def run_job(self, handler, state="done", run=run_interrupted, **options):
+        job = Queue().enqueue(None, **options)
+        self.stats = run("default", handler)
+        job = fresh(job)
+        self.assertEqual(job.state, state, job.last_error)
+        return job
+
+
+class KeyTests(EachTestCase):
+    def test_integer_keys(self):
+        job = self.run_job(looping(Row.objects.all()), max_attempts=1)
+        self.assertEqual(counts(), [1] * 10)
+        self.assertEqual((self.stats.leased, job.attempts), (5, 1))
+
+    def test_uuid_keys(self):
+        UUIDRow.objects.bulk_create(UUIDRow() for _ in range(30))
+        self.run_job(looping(UUIDRow.objects.all()))
+        self.assertEqual(counts(UUIDRow), [1] * 30)
+
+    def test_composite_keys(self):
+        times = [timezone.now() + timedelta(microseconds=n) for n in range(4)]
+        CompositeRow.objects.bulk_create(CompositeRow(shop=s, at=t) for s in "aBc" for t in times)
+        self.run_job(looping(CompositeRow.objects.all()))
+        self.run_job(looping(CompositeRow.objects.order_by("-pk")))
+        self.assertEqual(counts(CompositeRow), [2] * 12)
+
+    def test_descending_keys(self):
+        for queryset in (Row.objects.order_by("-id"), Row.objects.order_by("pk").reverse()):
+            seen = []
+            self.run_job(looping(queryset.values_list("id", flat=True), seen.append))
+            self.assertEqual(seen, list(range(10, 0, -1)))
+
+    def test_values_without_the_key(self):
+        seen = []
+        self.run_job(looping(Row.objects.values("count"), seen.append))
+        self.assertEqual(seen, [{"count": 0}] * 10)
+
+    def test_locked_rows(self):
+        self.run_job(looping(Row.objects.select_for_update()))
+        self.assertEqual(counts(), [1] * 10)
+
+    def test_no_rows(self):
+        self.run_job(looping(Row.objects.none()))
+        self.assertIsNotNone(Step.objects.get().finished_at)
+
+
+class ChangingRowsTests(EachTestCase):
+    def test_rows_leave_the_filter(self):
+        self.run_job(looping(Row.objects.filter(count=0)))
+        self.assertEqual(counts(), [1] * 10)
+
+    def test_the_loop_deletes_its_rows(self):
+        self.run_job(looping(Row.objects.all(), Row.delete))
+        self.assertEqual(counts(), [])
+
+    def test_only_changes_ahead_of_the_cursor_are_seen(self):
+        seen = []
+
+        def body(row):
+            seen.append(row.pk)
+            if row.pk == 2:
+                Row.objects.bulk_create(Row(id=number) for number in (0, 11, 12, 13, 14, 15))
+                Row.objects.filter(pk=5).delete()
+                Row.objects.filter(pk=6).update(count=1)
+
+        job = self.run_job(looping(Row.objects.filter(count=0), body), run=run_due)
+        self.assertEqual(seen, [1, 2, 3, 4, *range(7, 16)])
+        self.assertEqual(job.progress, 1)
+
+
+class LeavingTests(EachTestCase):
+    def test_break_commits_and_finishes_the_loop(self):
+        def handler(job):
+            with job.each(Row.objects.all(), 3) as rows:
+                for row in rows:
+                    increment(row)
+                    if row.pk == 5:
+                        break
+
+        self.run_job(handler)
+        self.assertEqual(counts(), [1] * 5 + [0] * 5)
+        self.assertEqual(Step.objects.get().rows_done, 5)
+
+    def test_return_commits(self):
+        def handler(job):
+            with job.each(Row.objects.all(), 3) as rows:
+                for row in rows:
+                    increment(row)
+                    return
+
+        self.run_job(handler)
+        self.assertEqual(counts(), [1] + [0] * 9)
+
+    def test_exception_rolls_back_the_current_chunk(self):
+        def body(row):
+            increment(row)
+            if row.pk == 5:
+                raise Retry
+
+        job = self.run_job(looping(Row.objects.all(), body), "dead", run_due, max_attempts=3)
+        self.assertEqual(counts(), [1] * 3 + [0] * 7)
+        self.assertEqual(job.failed_attempts.count(), 3)
+
+    def test_progress_never_runs_out_of_attempts(self):
+        failed = {1}
+
+        def body(row):
+            increment(row)
+            if row.pk not in failed:
+                failed.add(row.pk)
+                raise Retry
+
+        job = self.run_job(looping(Row.objects.all(), body, 1), run=run_due, max_attempts=2)
+        self.assertEqual((counts(), job.failed_attempts.count()), ([1] * 10, 9))
+
+    def test_swallowed_database_error_does_not_advance_the_cursor(self):
+        def handler(job):
+            with job.each(Row.objects.all(), 1) as rows, suppress(Exception):
+                for row in rows:
+                    increment(row)
+                    with suppress(IntegrityError):
+                        Row.objects.create(id=row.pk)
+
+        self.run_job(handler, "dead", max_attempts=1)
+        self.assertEqual((counts(), Step.objects.count()), ([0] * 10, 0))
+
+    def test_lost_lease_rolls_back(self):
+        queue = Queue()
+        queue.enqueue(None)
+        job = queue.lease_one()
+        queue.cancel(id=job.id)
+        with self.assertRaises(LeaseLost):
+            looping(Row.objects.all())(job)
+        self.assertEqual(counts(), [0] * 10)
+
+    def test_chunks(self):
+        sizes = []
+
+        def handler(job):
+            with job.each(Row.objects.all(), 4) as rows:
+                sizes.extend(len(chunk) for chunk in rows.chunks())
+
+        self.run_job(handler)
+        self.assertEqual(sizes, [4, 4, 2])
+
+
+class MisuseTests(EachTestCase):
+    def assertRefused(self, handler, message):
+        job = self.run_job(handler, "dead")
+        self.assertIn(message, job.last_error)
+        self.assertIn(str(job), job.last_error)
+        self.assertEqual((counts(), Step.objects.count()), ([0] * 10, 0))
+
+    def test_querysets(self):
+        rows = Row.objects.order_by()
+        for queryset, message in [
+            (rows[:5], "sliced"),
+            (rows.order_by("?"), "ordering"),
+            (rows.order_by("count", "pk"), "ordering"),
+            (rows.using("other"), "database 'other'"),
+            (rows.union(rows), "combines"),
+            (rows.values("count").distinct(), "groups"),
+            (rows.values("count").annotate(Count("pk")), "groups"),
+            ([1], "not list"),
+        ]:
+            with self.subTest(message):
+                self.assertRefused(looping(queryset), message)
+
+    def test_chunk_size(self):
+        self.assertRefused(looping(Row.objects.all(), size=0), "chunk_size")
+
+    def test_atomic_policy(self):
+        self.assertRefused(policy(atomic=True)(looping(Row.objects.all())), "atomic=True")
+
+    def test_without_with(self):
+        self.assertRefused(lambda job: next(job.each(Row.objects.all())), "with block")
+
+    def test_collecting_the_rows(self):
+        def handler(job):
+            with job.each(Row.objects.all()) as rows:
+                list(rows)
+
+        self.assertRefused(handler, "cannot be collected")
+
+    def test_atomic_block_around_the_loop(self):
+        def handler(job):
+            with job.each(Row.objects.all(), 3) as rows, transaction.atomic():
+                for row in rows:
+                    increment(row)
+
+        self.assertRefused(handler, "atomic() block is open")
+
+    def test_step_inside_the_loop(self):
+        def handler(job):
+            looping(Row.objects.all(), lambda row: job.step("inner", increment, row))(job)
+
+        self.assertRefused(handler, "transaction of its own")
+
+    def test_changed_direction(self):
+        orderings = iter(["pk", "-pk"])
+        job = self.run_job(lambda job: looping(Row.objects.order_by(next(orderings)))(job), "dead")
+        self.assertIn("direction has changed", job.last_error)
