@@ -4,6 +4,7 @@ BENCHMARK_DATABASE  postgresql, mysql or sqlite
 BENCHMARK_NAME      the name of the database, or the path of the file
 BENCHMARK_APP       the app that is measured
 BENCHMARK_BACKEND   the backend for Django's tasks, if it has one
+BENCHMARK_CELERY    the Celery application that django-nobroker runs, if any
 BENCHMARK_NOBROKER  JSON: settings of django-nobroker, beside the handlers
 BENCHMARK_LOGGING   "default" leaves the logging as a new project has it
 """
@@ -26,6 +27,7 @@ NOBROKER = {
         "noop": {"HANDLER": "benchmarks.contestants.nobroker.noop"},
         "stamp": {"HANDLER": "benchmarks.contestants.nobroker.stamp"},
     },
+    "CELERY_APP": env("BENCHMARK_CELERY") or None,
     **json.loads(env("BENCHMARK_NOBROKER") or "{}"),
 }
 DEFAULT_AUTO_FIELD = "django.db.models.BigAutoField"

@@ -45,6 +45,11 @@ class Adapter(Protocol):
 registry: dict[str, Adapter] = {}
 
 
+def is_adapted(job: Job) -> bool:
+    """Return whether a job's task belongs to another framework."""
+    return job.backend.startswith(PREFIX) or find(job.task, job.backend) is not None
+
+
 def find(name: str, backend: str = "") -> Adapter | None:
     """Return the adapter that runs a task, or None for a Django task.
 

@@ -57,6 +57,14 @@ class Suspend(BaseException):
         super().__init__("suspended at a checkpoint")
 
 
+class Skip(Outcome):
+    """Raised by an adapter to cancel a job instead of starting it."""
+
+    def __init__(self, *, expired: bool) -> None:
+        super().__init__()
+        self.expired = expired
+
+
 def is_failure(error: BaseException) -> bool:
     """Return whether an attempt that ends with this error has failed, and is not just put off."""
-    return not issubclass(type(error), Snooze | Suspend | Interrupted)
+    return not issubclass(type(error), Skip | Snooze | Suspend | Interrupted)

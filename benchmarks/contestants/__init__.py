@@ -23,6 +23,7 @@ class Entry:
     # For those that live in a Django project.
     app: str = ""
     backend: str = ""
+    celery_app: str = ""
     # Whether a job survives a crash of the machine once enqueue has returned.
     durable: bool = True
 
@@ -39,6 +40,7 @@ class Entry:
                 "DJANGO_SETTINGS_MODULE": "benchmarks.settings",
                 "BENCHMARK_APP": self.app,
                 "BENCHMARK_BACKEND": self.backend,
+                "BENCHMARK_CELERY": self.celery_app,
             }
         return found
 
@@ -86,6 +88,14 @@ def _django(database):
 
 ENTRIES = [
     *_ours(POSTGRESQL),
+    Entry(
+        f"{NOBROKER} celery",
+        "nobroker_celery",
+        POSTGRESQL,
+        package=NOBROKER,
+        app="django_nobroker",
+        celery_app=f"{__name__}.nobroker_celery.app",
+    ),
     Entry("pgqueuer", "pgqueuer", POSTGRESQL, "pgqueuer"),
     Entry("procrastinate", "procrastinate", POSTGRESQL, "procrastinate"),
     *_django(POSTGRESQL),

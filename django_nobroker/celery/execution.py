@@ -16,13 +16,11 @@ from celery.app import trace
 from celery.worker.request import Request
 from django import db
 
-from .. import sql
 from ..exceptions import JobTimeout, SerializationError, UnknownTask
 from ..models import Job
-from ..outcomes import Retry
+from ..outcomes import Retry, Skip
 from ..policies import Policy
 from ..tasks import secrets
-from ..transitions import moves, settle
 from . import beat, chords, control, messages
 from .app import get_app, get_task, queue_of
 
@@ -79,9 +77,7 @@ def run(job: Job) -> None:
     expired = bool(request.expires and request.expires < datetime.now(UTC))
     if expired or control.is_revoked(request):
         control.report_revoked(request, expired=expired)
-        job.verdict_by_hand = settle.Verdict(job, moves.EXPIRE if expired else moves.CANCEL)
-        settle.apply(sql.database(job._state.db), [job.verdict_by_hand])
-        return
+        raise Skip(expired=expired)
     signals.task_received.send(sender=None, request=request)
     try:
         _trace(request, _time_limits(job)[1])

@@ -94,13 +94,13 @@ def _terms(queue: str, message: dict[str, Any]) -> Terms:
         priority=message["properties"].get("priority") or 0,
         run_after=maybe_make_aware(maybe_iso8601(eta), get_app().timezone) if eta else None,
         max_attempts=conf.current().options(queue).max_attempts,
-        gates=Gates(rate=rate_of(name)),
+        gates=_gates(name),
         # A worker needs them before it loads the payload.
         system_metadata={"time_limits": limits} if any(limits) else None,
     )
 
 
-def rate_of(name: str) -> Rate | None:
+def _gates(name: str) -> Gates | None:
     """Return the `rate_limit` of a task. As in Celery, "60/m" is one per second, not a burst."""
     app = get_app()
     task = app.tasks.get(name)
@@ -108,7 +108,7 @@ def rate_of(name: str) -> Rate | None:
     if not per_second or app.conf.worker_disable_rate_limits:
         return None
     count = math.ceil(per_second)
-    return Rate(count, per=count / per_second, key=f"celery:{name}")
+    return Gates(rate=Rate(count, per=count / per_second, key=f"celery:{name}"))
 
 
 def _call(function: Callable[..., object], *args: Any) -> None:

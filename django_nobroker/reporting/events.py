@@ -5,6 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Any
 
+from .. import adapters
 from ..exceptions import LeaseLost, NobrokerError
 from ..models import Job
 from ..reports.texts import JobTexts
@@ -47,8 +48,8 @@ class Event:
 
     @property
     def is_task(self) -> bool:
-        """Whether Django's task signals apply. The backends of other frameworks start with @."""
-        return SUPPORTED and bool(self.job.task) and not self.job.backend.startswith("@")
+        """Whether Django's task signals apply."""
+        return SUPPORTED and bool(self.job.task) and not adapters.is_adapted(self.job)
 
     @property
     def texts(self) -> JobTexts:

@@ -12,8 +12,8 @@ from ..arguments import seconds_of
 from ..backoff import wait_after
 from ..exceptions import Interrupted, StepError
 from ..failures import Failure
-from ..outcomes import Reject, Retry, Snooze, Suspend
-from ..transitions import settle
+from ..outcomes import Reject, Retry, Skip, Snooze, Suspend
+from ..transitions import moves, settle
 from .held import Fault, Held, Lease
 
 # After a conflict a job is snoozed for a random CONFLICT_PAUSE seconds, which costs no attempt,
@@ -43,6 +43,8 @@ def verdict(held: Held, error: BaseException | None, interruptions: int = 0) -> 
         return _interrupted(held, error, interruptions)
     if isinstance(error, Suspend):
         return settle.snoozed(job, error.seconds)
+    if isinstance(error, Skip):
+        return settle.Verdict(job, moves.EXPIRE if error.expired else moves.CANCEL)
     if isinstance(error, Snooze):
         return settle.snoozed(job, seconds_of(error.seconds, "Snooze", at_least=1.0))
     return _failed(held, error)

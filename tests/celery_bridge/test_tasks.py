@@ -1,0 +1,268 @@
+"""Publishing, running and revoking Celery tasks."""
+
+import asyncio
+import json
+import math
+from datetime import UTC, datetime, timedelta
+from decimal import Decimal
+from unittest import mock
+from uuid import uuid4
+
+from celery import chord, group
+from django.db import transaction
+from django.test import TestCase, TransactionTestCase
+from kombu import Exchange
+from kombu import Queue as CeleryQueue
+from kombu.common import Broadcast
+
+from django_nobroker import Job, Queue, QueueError, adapters
+from django_nobroker.reports.readiness import unrunnable
+from django_nobroker.testing import JobAssertions, run_due
+from tests.admin.test_job_page import page
+from tests.admin.test_pages import staff
+
+from .base import SETTINGS, BridgeMixin
+from .project import calls
+
+
+def states():
+    return list(Job.objects.order_by("pk").values_list("state", flat=True))
+
+
+class PublishTests(BridgeMixin, JobAssertions, TestCase):
+    def test_rollback(self):
+        with transaction.atomic():
+            self.task("echo").delay(1)
+            self.assertEnqueued(self.task("echo"), args=[1], count=1)
+            transaction.set_rollback(True)
+        self.assertNothingEnqueued()
+
+    def test_options(self):
+        eta = datetime(2100, 1, 1, tzinfo=UTC)
+        result = self.task("echo").apply_async([1], queue="mail", priority=7, eta=eta)
+        self.assertEqual(
+            Job.objects.values_list("task", "queue", "priority", "available_at", "subject").get(),
+            ("echo", "mail", 7, eta, f"celery:{result.id}"),
+        )
+
+    def test_exchanges(self):
+        feeds = CeleryQueue("feeds", Exchange("news", "topic"), "feed.#")
+        self.configure(task_queues=[CeleryQueue("celery"), feeds, Broadcast("everyone")])
+        send = self.task("echo").apply_async
+        send([1], exchange="news", routing_key="feed.rss")
+        with self.assertRaisesMessage(QueueError, "No queue is bound"):
+            send([1], exchange="news", routing_key="other")
+        with self.assertRaisesMessage(NotImplementedError, "broadcast"):
+            send([1], queue="everyone")
+        self.assertEqual(Job.objects.get().queue, "feeds")
+
+    def test_invalid_options(self):
+        for options in ({"queue": "a b"}, {"priority": 255}, {"time_limit": "soon"}):
+            with self.subTest(options), self.assertRaises(ValueError):
+                self.task("echo").apply_async([1], **options)
+        self.assertNothingEnqueued()
+
+    def test_protocol_1(self):
+        self.configure(task_protocol=1)
+        with self.assertRaisesMessage(NotImplementedError, "task_protocol 2"):
+            self.task("echo").delay(1)
+
+    def test_events_are_not_jobs(self):
+        self.configure(task_send_sent_event=True)
+        self.task("echo").delay(1)
+        self.assertEqual(states(), ["ready"])
+
+    def test_rate_limit(self):
+        self.task("limited").delay()
+        self.app.send_task("limited")
+        run_due()
+        self.assertEqual(states(), ["done", "ready"])
+
+
+class AsyncTests(BridgeMixin, TransactionTestCase):
+    def test_delay_in_event_loop(self):
+        async def view():
+            self.task("echo").delay(1)
+            self.task("echo").delay(2).revoke()
+
+        asyncio.run(view())
+        self.assertEqual(states(), ["ready", "cancelled"])
+
+
+class RunTests(BridgeMixin, TestCase):
+    def test_arguments_survive(self):
+        self.configure(accept_content=["json", "pickle"])
+        values = [uuid4(), Decimal("1.10"), datetime.now(UTC), b"\xff", "\0é", math.inf, 10**30]
+        for options in ({}, {"serializer": "pickle"}, {"compression": "zlib"}):
+            with self.subTest(options):
+                results = [self.task("echo").apply_async([value], **options) for value in values]
+                run_due()
+                self.assertEqual([result.result for result in results], values)
+
+    def test_retries_end_in_a_dead_letter(self):
+        result = self.task("flaky").apply_async([9], queue="mail")
+        run_due("mail")
+        self.assertEqual((calls, states()), ([0, 1, 2], ["done", "done", "dead"]))
+        self.assertIsInstance(result.result, KeyError)
+
+    def test_ignore_and_reject(self):
+        for requeue in (None, True, False):
+            self.task("refuse").delay(requeue)
+        run_due()
+        self.assertEqual(states(), ["done", "ready", "dead"])
+
+    def test_expires(self):
+        past = datetime.now(UTC) - timedelta(hours=1)
+        with self.assertLogs("celery.app.base"):
+            result = self.task("echo").apply_async([1], expires=past)
+        self.task("echo").apply_async([2], expires=3600)
+        with self.assertNoLogs("django_nobroker", "WARNING"):
+            run_due()
+        self.assertEqual((calls, states(), result.state), ([2], ["cancelled", "done"], "REVOKED"))
+
+    def test_soft_time_limit_can_be_caught(self):
+        result = self.task("loop").delay()
+        run_due()
+        self.assertEqual(result.result, "cleaned up")
+
+    def test_unregistered_task_waits(self):
+        self.app.send_task("os.getpid")
+        run_due()
+        job = Job.objects.get()
+        self.assertEqual((job.state, job.attempts), ("ready", 0))
+        self.assertIn("not registered", job.last_error)
+        self.task("echo").delay(1)
+        self.assertEqual([found.task for found in unrunnable("default")], ["os.getpid"])
+
+    def test_unregistered_task_fails_after_the_grace_period(self):
+        result = self.app.send_task("gone")
+        with self.settings(NOBROKER={**SETTINGS, "UNKNOWN_GRACE": 0}):
+            run_due()
+        self.assertEqual((states(), result.state), (["dead"], "FAILURE"))
+
+    def test_worker_without_the_bridge_leaves_the_job(self):
+        self.task("echo").delay(1)
+        adapters.registry.clear()
+        run_due()
+        self.assertEqual(Job.objects.values_list("state", "attempts").get(), ("ready", 0))
+
+    def test_pickle_is_refused_by_default(self):
+        result = self.task("echo").apply_async([1], serializer="pickle")
+        run_due()
+        self.assertEqual((calls, states(), result.state), ([], ["dead"], "FAILURE"))
+        self.assertIn("accept_content", Job.objects.get().last_error)
+
+    def test_broken_messages(self):
+        self.task("echo").delay(1)
+        good = Job.objects.get().payload
+        for payload in (None, [], {}, {**good, "args": "x"}, {**good, "celery": {}}):
+            with self.subTest(payload):
+                Queue("celery").requeue_dead()
+                Job.objects.update(payload_text=json.dumps(payload))
+                run_due()
+                self.assertIn("not a valid Celery message", Job.objects.dead().get().last_error)
+        self.assertEqual(calls, [])
+
+    def test_payload_job_is_not_a_message(self):
+        self.task("echo").delay(1)
+        Job.objects.update(task="")
+        run_due()
+        self.assertEqual(calls, [])
+
+
+class AdminTests(BridgeMixin, TestCase):
+    def setUp(self):
+        super().setUp()
+        self.client.force_login(staff("view_job", "retry_job"))
+
+    def test_dead_letter_is_masked_and_can_be_retried(self):
+        result = self.task("shop.log-in").delay("ann", password="hunter2")
+        run_due()
+        job = Job.objects.dead().get()
+        response = self.client.get(page(job))
+        self.assertContains(response, "shop.log-in")
+        self.assertContains(response, "ConnectionError: ann cannot log in")
+        self.assertNotContains(response, "hunter2")
+        calls.append("service is up")
+        self.client.post(page(job, "act", "retry"))
+        run_due()
+        self.assertEqual((states(), result.state), (["done"], "SUCCESS"))
+        self.assertEqual(calls, ["call", "ConnectionError", "service is up", "call", "success"])
+
+    def test_pickle_is_neither_loaded_nor_shown(self):
+        self.configure(accept_content=["pickle"], task_serializer="pickle")
+        self.task("shop.log-in").delay("ann", password="hunter2")
+        job = Job.objects.get()
+        with mock.patch("kombu.message.loads") as loads:
+            response = self.client.get(page(job))
+        loads.assert_not_called()
+        self.assertNotContains(response, "hunter2")
+        self.assertNotContains(response, job.payload["__opaque__"]["body"][:30])
+
+
+class ControlTests(BridgeMixin, TestCase):
+    def test_revoke(self):
+        result = self.task("echo").delay(1)
+        with self.captureOnCommitCallbacks(execute=True):
+            result.revoke()
+        self.assertEqual((states(), result.state), (["cancelled"], "REVOKED"))
+
+    def test_revoke_later_link_of_chain(self):
+        result = (self.task("echo").si(1) | self.task("echo").si(2)).delay()
+        result.revoke()
+        run_due()
+        self.assertEqual((calls, result.state), ([1], "REVOKED"))
+
+    def test_revoke_running_task_stops_its_retries(self):
+        self.task("flaky").delay(9, revoke=True)
+        run_due()
+        self.assertEqual(calls, [0])
+
+    def test_other_commands_raise(self):
+        result, control = self.task("echo").delay(1), self.app.control
+        for call in (control.ping, control.inspect().active, lambda: result.revoke(terminate=True)):
+            with self.assertRaisesMessage(NotImplementedError, "nobroker://"):
+                call()
+        self.assertEqual(states(), ["ready"])
+
+    def test_length_and_purge_ignore_other_jobs(self):
+        self.task("echo").delay(1)
+        Queue("celery").enqueue(1)
+        with self.app.connection() as connection:
+            declared = connection.default_channel.queue_declare("celery", passive=True)
+        self.assertEqual((declared.message_count, self.app.control.purge()), (1, 1))
+        self.assertEqual(states(), ["cancelled", "ready"])
+
+
+class ChordTests(BridgeMixin, TestCase):
+    def run_twice(self, queue):
+        run_due(queue)
+        Job.objects.filter(queue=queue).update(state="ready", finished_at=None)
+        run_due(queue)
+
+    def test_parts_run_twice(self):
+        echo = self.task("echo")
+        result = chord([echo.s(name).set(queue=name) for name in "ab"])(echo.s())
+        self.run_twice("a")
+        run_due("celery")
+        self.run_twice("b")
+        run_due()
+        self.assertEqual(calls, ["a", "a", "b", "b", ["a", "b"]])
+        self.assertEqual(result.result, ["a", "b"])
+
+    def test_nested_and_ignored_results(self):
+        echo = self.task("echo")
+        inner = group(echo.s(2), echo.s(3).set(ignore_result=True)) | echo.s()
+        result = chord([echo.s(1) | echo.s(), inner])(echo.s())
+        run_due()
+        self.assertEqual(result.result, [1, [2, 3]])
+
+    def test_failed_chord_completes_when_its_part_is_retried(self):
+        echo = self.task("echo")
+        chord([echo.s(1), self.task("shop.log-in").s("a", "b")])(echo.s().on_error(echo.si("oh")))
+        run_due()
+        self.assertEqual(calls, [1, "call", "ConnectionError", "oh"])
+        calls.append("service is up")
+        Queue("celery").requeue_dead()
+        run_due()
+        self.assertEqual(calls[-1], [1, None])
