@@ -47,8 +47,18 @@ def resident_bytes() -> int:
 
 def children(pid: int | str = "self", thread: int | str = "*") -> set[int]:
     """Return the live children of a process, or of one of its native threads. Linux only."""
+    if pid == "self" and not _has_children():
+        return set()
     files = glob(f"/proc/{pid}/task/{thread}/children")
     return set(filter(is_alive, (int(child) for file in files for child in _read(file).split())))
+
+
+def _has_children() -> bool:
+    # Much faster than reading /proc. WNOWAIT leaves the exit status for its owner.
+    with suppress(ChildProcessError, AttributeError):
+        os.waitid(os.P_ALL, 0, os.WEXITED | os.WNOHANG | os.WNOWAIT)
+        return True
+    return False
 
 
 def is_alive(pid: int) -> bool:

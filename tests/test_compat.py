@@ -6,6 +6,7 @@ from types import SimpleNamespace
 from unittest import mock
 
 from asgiref.sync import async_to_sync
+from django.core.management import BaseCommand
 from django.db import connection, transaction
 from django.dispatch import Signal
 from django.test import SimpleTestCase, TestCase
@@ -87,3 +88,15 @@ class TaskTests(TestCase):
     def test_unvalidated_task(self):
         task = compat.unvalidated_task(type(add), func=add.func, priority=1000)
         self.assertEqual((task.name, task.priority, task.job_id), ("add", 1000, None))
+
+
+class CommandLineTests(SimpleTestCase):
+    def test_only_run_from_argv_counts(self):
+        command = BaseCommand()
+        self.assertFalse(compat.is_from_command_line(command))
+        with mock.patch.object(command, "execute"), mock.patch("django.db.connections.close_all"):
+            command.run_from_argv(["manage.py", "name"])
+        self.assertTrue(compat.is_from_command_line(command))
+
+    def test_fallback(self):
+        self.assertFalse(compat.is_from_command_line(object()))

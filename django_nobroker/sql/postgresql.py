@@ -153,9 +153,14 @@ SELECT job.queue, job.priority, job.lease_losses, {self.due_in}, {self.begins_at
   SELECT id FROM {table} WHERE id = ANY (ARRAY(SELECT unnest(%s::bigint[]))) AND fence = %s
   ORDER BY id FOR UPDATE{skip}
 )) RETURNING id"""
+        among = array("integer", ids)
+        if len(ids) == 1 and not skip:
+            # An atomic handler waits for its ack, and one row needs no lock order.
+            sql = f"UPDATE {table} SET {sets} WHERE id = %s AND fence = %s RETURNING id"
+            among = ids[0]
         given = filled(params, dict(zip(move.columns, values, strict=True)))
         with connection.cursor() as cursor:
-            cursor.execute(sql, [*given, array("integer", ids), fence])
+            cursor.execute(sql, [*given, among, fence])
             if cursor.rowcount == len(ids):
                 return set(ids)
             return {pk for (pk,) in cursor.fetchall()}

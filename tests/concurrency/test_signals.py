@@ -1,6 +1,5 @@
 """SIGTERM and SIGINT: the first one drains, the second one leaves, and both end with code 0."""
 
-import os
 import random
 import signal
 import time
@@ -9,10 +8,10 @@ from django.contrib.auth.models import Group
 from django.db import connection
 from django.test import tag
 
-from django_nobroker import Job
+from django_nobroker import Job, system
 from django_nobroker.models import Attempt, WorkerProcess
 
-from .stage import QUICK, ProcessTestCase, process_is_there
+from .stage import QUICK, ProcessTestCase
 
 TERM, INT = signal.SIGTERM, signal.SIGINT
 
@@ -67,8 +66,7 @@ class SignalTests(ProcessTestCase):
         worker.send(TERM)
         self.wait_until_said(worker, "waits for 1 running job")
         worker.stop()
-        if process_is_there(child):
-            os.kill(child, signal.SIGKILL)
+        self.wait_for(lambda: not system.is_alive(child), "the end of the subprocess")
         self.assertEqual(self.states(), {"ready": 1})
 
     def test_a_coroutine_that_refuses_to_end_is_left_behind(self):

@@ -68,6 +68,10 @@ class SupervisorTests(SupervisorCase):
         self.supervisor("tests.concurrency.handlers:note", "--burst").wait()
         self.assertEqual(len(self.marks("done")), 20)
 
+    def test_max_memory_below_the_startup_size_is_refused(self):
+        parent = self.supervisor("tests.concurrency.handlers:note", "--max-memory", "1")
+        self.assertIn("Raise the limit", parent.wait(2))
+
 
 class HangingTests(SupervisorCase):
     """Whatever hangs fails with its stack, and the processes work on."""

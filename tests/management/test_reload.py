@@ -1,10 +1,8 @@
-"""`nobroker_work --reload` in a terminal, while its code changes."""
+"""`nobroker_work --reload` with DEBUG and without a terminal, while its code changes."""
 
-import contextlib
 import os
 import sys
 import tempfile
-import threading
 from pathlib import Path
 from unittest import skipIf
 
@@ -24,17 +22,9 @@ def handle(job):
 """
 
 
-def read_all(terminal):
-    """Read until nobody has the terminal open any more."""
-    with contextlib.suppress(OSError):
-        while os.read(terminal, 4096):
-            pass
-    os.close(terminal)
-
-
 @alone
 @tag("any-database")
-@skipIf(sys.platform == "win32", "It has no pseudo-terminals.")
+@skipIf(sys.platform == "win32", "needs signals")
 class ReloadTests(TransactionTestCase):
     def setUp(self):
         directory = tempfile.TemporaryDirectory(prefix="nobroker-reload-")
@@ -45,14 +35,11 @@ class ReloadTests(TransactionTestCase):
         env = environment() | {"PYTHONDONTWRITEBYTECODE": "1", "PYTHONWARNINGS": "ignore"}
         env["PYTHONPATH"] += os.pathsep + directory.name
         self.change(WORKS)
-        # The command asks whether it is in a terminal by its standard error.
-        terminal, stderr = os.openpty()
-        # Read, or what is written there would have to wait.
-        threading.Thread(target=read_all, args=[terminal], daemon=True).start()
+        env["DJANGO_SETTINGS_MODULE"] = "tests.concurrency.settings"
+        env["NOBROKER_TEST_CHANGES"] = '{"DEBUG": true}'
         command = ("-m", "django", "nobroker_work", "code_that_changes:handle", "--reload")
         with self.log.open("w") as stdout:
-            self.process = spawn(*command, env=env, stdout=stdout, stderr=stderr)
-        os.close(stderr)
+            self.process = spawn(*command, env=env, stdout=stdout)
         self.addCleanup(self.process.wait)
         self.addCleanup(self.process.terminate)
 

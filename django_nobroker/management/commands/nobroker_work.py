@@ -71,7 +71,7 @@ class Command(BaseCommand):
             help="Serve these queues: a,b runs all due jobs of a before those of b. Default: all "
             "queues, in turn.",
         )
-        add("--exclude", default="", metavar="QUEUES", help="Do not serve these queues, a,b.")
+        add("--exclude", default="", metavar="QUEUES", help="Comma-separated queues to skip.")
         add(
             "-c",
             "--concurrency",
@@ -85,7 +85,7 @@ class Command(BaseCommand):
             type=float,
             metavar="SECONDS",
             help="Time between two polls for new jobs. Default: 0.1, or 0.4 on SQLite and "
-            "where PostgreSQL notifies the worker. Beside other workers: 0.4 and 0.8.",
+            "where PostgreSQL notifies the worker. With other workers: 0.4 and 0.8.",
         )
         add("--max-jobs", type=int, metavar="N", help="Stop after N jobs.")
         add("--max-time", type=float, metavar="SECONDS", help="Stop after this time.")
@@ -113,8 +113,8 @@ class Command(BaseCommand):
             "--processes",
             type=number_of_processes,
             metavar="N",
-            help="Start N such workers, or with auto one for each core, and replace those that "
-            "end. Default: one worker, in this process.",
+            help="Run N worker processes and replace those that exit. Use auto for one per "
+            "available CPU. Default: one worker, in this process.",
         )
         add(
             "--reload",
@@ -355,16 +355,17 @@ def leave_soon() -> None:
 
 def leave(code: int, spare: set[int]) -> NoReturn:
     """Exit without waiting for running handlers, and stop their statements and subprocesses."""
-    sql.call_all(session.cancel for session in sessions.all_open().values())
     for stream in (sys.stdout, sys.stderr):
         # A handler may have closed or replaced it.
         with contextlib.suppress(OSError, ValueError, AttributeError):
             stream.flush()
     reporting.flush()
     logging.shutdown()
-    # Last, so that no handler gets to start another. Daemons have a session of their own.
+    # Last, so that no handler gets to start others.
+    sql.call_all(session.cancel for session in sessions.all_open().values())
     for pid in system.children() - spare:
         with contextlib.suppress(OSError):
+            # Daemons have their own session.
             if os.getsid(pid) == os.getsid(0):
                 system.kill_trees([pid])
     os._exit(code)

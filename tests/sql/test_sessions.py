@@ -1,0 +1,92 @@
+"""Interrupting a PostgreSQL session, and noticing that its transaction has ended."""
+
+from contextlib import suppress
+from unittest import mock, skipUnless
+
+from django.db import Error, connection, transaction
+from django.test import TransactionTestCase
+
+from django_nobroker import sql
+from django_nobroker.sql import sessions
+from django_nobroker.worker.runtime import answer_timeout
+from django_nobroker.worker.runtime.link import Link, Unreachable
+from tests.cases.test_tenants import execute
+from tests.concurrency.proxy import Proxy
+from tests.elsewhere import Elsewhere
+from tests.work import Quiet, eventually
+from tests.worker.runtime.test_answer_timeout import pass_time
+
+postgresql = skipUnless(sql.dialect(connection).name == "PostgreSQL", "needs PostgreSQL")
+CANCEL_REQUEST = (80877102).to_bytes(4)
+
+
+@postgresql
+class InterruptTests(Quiet, TransactionTestCase):
+    def connect(self, **settings):
+        other = connection.copy()
+        other.settings_dict.update(settings)
+        self.addCleanup(other.close)
+        other.ensure_connection()
+        return other
+
+    def test_unanswered_cancel_request_does_not_freeze_the_process(self):
+        proxy = Proxy(connection.settings_dict["HOST"], connection.settings_dict["PORT"])
+        self.addCleanup(proxy.close)
+        other = self.connect(HOST="127.0.0.1", PORT=proxy.port, OPTIONS={"sslmode": "disable"})
+        proxy.stall(CANCEL_REQUEST)
+        if capabilities := getattr(connection.Database, "capabilities", None):
+            self.enterContext(mock.patch.object(capabilities, "has_cancel_safe", lambda: False))
+        session = sessions.PostgreSQLSession("default", other.connection)
+        self.assertFalse(sql.call_all([session.cancel], timeout=0.1))
+        eventually(lambda: proxy.waiting)
+
+    def test_pid_from_a_pooler_is_not_terminated(self):
+        own, bystander = self.connect(), self.connect()
+        own.cursor().execute("SELECT pg_advisory_lock(1)")
+        session = sessions.PostgreSQLSession("default", own.connection)
+        session._pid = bystander.connection.info.backend_pid
+        session.cancel = mock.Mock(side_effect=Error)
+        with mock.patch.object(sessions, "has_pooler", return_value=True):
+            session.end()
+        eventually(lambda: execute("SELECT pg_try_advisory_xact_lock(1)")[0][0])
+        self.assertTrue(bystander.is_usable())
+
+    def test_worker_leaves_no_session_waiting_for_a_lock(self):
+        def wait():
+            with suppress(Unreachable):
+                Link("default", "test").run(lambda: execute("SELECT pg_advisory_xact_lock(1)"))
+
+        waiting = (
+            "SELECT 1 FROM pg_stat_activity"
+            " WHERE datname = current_database() AND wait_event_type = 'Lock'"
+        )
+        self.connect().cursor().execute("SELECT pg_advisory_lock(1)")
+        other = Elsewhere(wait)
+        eventually(lambda: execute(waiting))
+        pass_time(answer_timeout.FIRST + 1)
+        other.answer()
+        eventually(lambda: not execute(waiting))
+
+
+@postgresql
+class SameTransactionTests(TransactionTestCase):
+    def run_all(self, *steps):
+        with transaction.atomic(), sql.dialect(connection).same_transaction(connection):
+            for step in steps:
+                step() if callable(step) else execute(step)
+
+    def test_sends_no_statement(self):
+        with self.assertNumQueries(3):  # With BEGIN and COMMIT.
+            self.run_all("SELECT 1")
+
+    def test_harmless_statements(self):
+        self.run_all()
+        self.run_all(lambda: connection.cursor().executemany("SELECT %s", []))
+        self.run_all("SAVEPOINT a", "ROLLBACK TO a", "DO $$ DECLARE n int; BEGIN END $$")
+
+    def test_ended_transaction_is_an_error(self):
+        ends = ("COMMIT", "ROLLBACK", "ROLLBACK; BEGIN", "COMMIT AND CHAIN", "SELECT 1; END")
+        for end in (*ends, lambda: connection.connection.rollback()):
+            for after in ([], ["SELECT 2"]):
+                with self.subTest(end), self.assertRaisesMessage(Error, "must not commit"):
+                    self.run_all("SELECT 1", end, *after)

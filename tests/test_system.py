@@ -1,0 +1,43 @@
+"""CPU quotas of containers."""
+
+import os
+import tempfile
+from pathlib import Path
+from unittest import mock
+
+from django.test import SimpleTestCase, tag
+
+from django_nobroker import system
+
+
+@tag("any-database")
+class CpuCountTests(SimpleTestCase):
+    def count(self, own, files):
+        root = Path(self.enterContext(tempfile.TemporaryDirectory()))
+        for name, text in {"own": own, **files}.items():
+            (root / name).parent.mkdir(parents=True, exist_ok=True)
+            (root / name).write_text(text)
+        with (
+            mock.patch.multiple(system, CGROUPS=root, OWN_CGROUPS=root / "own"),
+            mock.patch.object(os, "sched_getaffinity", lambda pid: range(64), create=True),
+        ):
+            return system.cpu_count()
+
+    def test_without_cgroups(self):
+        self.assertEqual(self.count("", {}), 64)
+
+    def test_cgroup_v2(self):
+        for quota, expected in (("max", 64), (10_000, 1), (150_000, 2), (10**9, 64)):
+            self.assertEqual(self.count("0::/", {"cpu.max": f"{quota} 100000\n"}), expected)
+
+    def test_quota_of_an_ancestor(self):
+        files = {"a/cpu.max": "300000 100000", "a/b/cpu.max": "max 100000"}
+        self.assertEqual(self.count("0::/a/b", files), 3)
+
+    def test_cgroup_v1(self):
+        for quota, expected in (("-1", 64), ("200000", 2)):
+            files = {
+                "cpu,cpuacct/cpu.cfs_quota_us": quota,
+                "cpu,cpuacct/cpu.cfs_period_us": "100000",
+            }
+            self.assertEqual(self.count("3:cpu,cpuacct:/docker/abc", files), expected)
