@@ -15,6 +15,7 @@ from django.utils.translation import gettext as _
 from .. import conf
 from ..models import Job
 from ..policies import ON_DEAD
+from ..tasks import forwarding
 from ..transitions.on_dead import DEAD_JOB
 from . import steps
 from .failing import PARKED
@@ -63,6 +64,9 @@ def _definition(job: Job, texts: JobTexts) -> Iterator[Fact]:
     yield Fact("task", _("Task"), job.task, page=("job_task", job.task))
     yield Fact("handler", _("Handler"), handler)
     yield Fact("backend", _("Backend"), job.backend)
+    if place := forwarding.place_of(job):
+        value = {"backend": place[0], "id": place[1]}
+        yield Fact("forwarded", _("Forwarded to"), value, _("%(backend)s, ID %(id)s") % value)
     yield Fact("job_id", _("Key"), job.job_id)
     yield Fact("subject", _("Subject"), job.subject)
     yield Fact("priority", _("Priority"), job.priority)

@@ -1,18 +1,21 @@
-"""Hands tasks to another backend of TASKS, and asks it for their results.
+"""Forwards tasks to another backend in TASKS, and reads their results from it.
 
-The job is done once the other backend has the task. Its result then says which backend that is, and
-by which id the task is known there. Needs django.tasks.
+The job is done once the other backend has the task. Its metadata then records that backend and the
+task's ID there. Requires the tasks framework.
 """
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+import inspect
+from collections.abc import Iterator, Mapping
+from contextlib import suppress
 from dataclasses import fields, replace
 from typing import TYPE_CHECKING, Any
 
 from django.core.checks import CheckMessage, Error, Info, Warning
+from django.utils.module_loading import import_string
 
-from .. import payloads
+from .. import compat, metadata, payloads
 from ..exceptions import SerializationError
 from ..policies import Policy, policy_of
 from .calls import Call
@@ -22,21 +25,14 @@ if TYPE_CHECKING:
     from .framework import Task, TaskResult
 
 OPTION = "FORWARD_TO"
-# The keys of a result that is none yet, and what is before its JSON. What a task returns is stored
-# without such a blank, and cannot pass for it.
-ALIAS, ID = "nobroker.forwarded_to", "id"
-MARK = " "
-# What the other backend knows better. The rest is as it was enqueued.
-FOLLOWED = (
-    "started_at",
-    "finished_at",
-    "last_attempted_at",
-    "errors",
-    "worker_ids",
-    "_return_value",
-)
+# The key in a job's system metadata.
+FORWARDED = "forwarded"
+# The time limit for forwarding, in seconds, unless the queue has a TIMEOUT.
+TIMEOUT = 30.0
+# The fields of a result that come from the other backend.
+FOLLOWED = ("started_at", "finished_at", "last_attempted_at", "errors", "worker_ids")
 
-# The tasks of this process that are to be handed over, by their paths.
+# The forwarded tasks that this process has defined, by path.
 _forwarded: dict[str, Task[..., Any]] = {}
 
 
@@ -70,19 +66,19 @@ def _option(entry: Mapping[str, Any]) -> Any:
 
 
 def attempts(task: Task[..., Any], to: str | None) -> int | None:
-    """Return the most attempts by the task's policy, or None where those of the queue count.
+    """Return the task's own max_attempts, or None if the queue's applies.
 
-    If it is handed to another backend, they are for the run there, and not for handing it over. But
-    a task that must never be repeated is not handed over twice either.
+    A forwarded task's limit is for running it, not for forwarding it. The exception is 1: a task
+    that must not be repeated is not forwarded twice either.
     """
     own = policy_of(task.func).max_attempts
     return own if own == 1 or not to else None
 
 
 def as_taken_by(alias: str, task: Task[..., Any]) -> Task[..., Any]:
-    """Return a task as another backend takes it: without what that does not support.
+    """Return a copy of a task for another backend, without the options that it lacks.
 
-    Raises whatever the other backend raises for a task that it does not take at all.
+    Raises that backend's exception if it rejects the task.
     """
     from .framework import DEFAULT_TASK_QUEUE_NAME, task_backends
 
@@ -100,9 +96,9 @@ def as_taken_by(alias: str, task: Task[..., Any]) -> Task[..., Any]:
 
 
 def check_task(task: Task[..., Any], alias: str) -> None:
-    """Raise InvalidTask for a task that the backend does not take that it is to be handed to.
+    """Raise InvalidTask if the target backend rejects the task.
 
-    This costs no request. Some backends also learn here which tasks there are.
+    This does not contact the broker. Some backends also register the task here.
     """
     from .framework import InvalidTask, task_backends
 
@@ -118,36 +114,50 @@ def check_task(task: Task[..., Any], alias: str) -> None:
 
 
 def hand_over(alias: str, task: Task[..., Any], call: Call) -> str:
-    """Enqueue a task with another backend; return what is kept as the result of its job."""
-    result = as_taken_by(alias, task).enqueue(*call.args, **call.kwargs)
-    return MARK + payloads.encode({ALIAS: alias, ID: str(result.id)})
+    """Enqueue a task with another backend; return its ID there."""
+    task = as_taken_by(alias, task)
+    if task.priority and _inverts_priorities(task.get_backend()):
+        task = replace(task, priority=0)
+    return str(task.enqueue(*call.args, **call.kwargs).id)
 
 
-def place_of(text: str | None) -> tuple[str, str] | None:
-    """Return the backend that has a task, and the task's id there, by the result of its job.
+def _inverts_priorities(backend: Any) -> bool:
+    """Return whether this is django-tasks-celery on Redis, where higher priorities run last."""
+    if not type(backend).__module__.startswith("django_tasks_celery."):
+        return False
+    app = import_string(backend.options.get("CELERY_APP") or "celery.current_app")
+    return bool(app.connection_for_write().transport.driver_type == "redis")
 
-    None for the result of a task that ran here.
-    """
-    if text is None or not text.startswith(MARK):
-        return None
-    try:
-        result = payloads.decode(text)
-    except SerializationError:
-        return None
-    if isinstance(result, dict) and result.keys() == {ALIAS, ID}:
-        return result[ALIAS], result[ID]
+
+def metadata_with_place(job: Job, alias: str, result_id: str) -> str | None:
+    """Return the metadata column for a job whose task was forwarded."""
+    place = {FORWARDED: {"backend": alias, "id": result_id}}
+    return metadata.encode(job.metadata, job.system_metadata | place)
+
+
+def place_of(job: Job) -> tuple[str, str] | None:
+    """Return the backend that a job's task was forwarded to and its ID there, or None."""
+    match job.system_metadata.get(FORWARDED):
+        case {"backend": str(alias), "id": str(result_id)}:
+            return alias, result_id
+    # Earlier releases store it in the result, after a space that no return value starts with.
+    if job.result and job.result.startswith(" "):
+        with suppress(SerializationError):
+            match payloads.decode(job.result):
+                case {"nobroker.forwarded_to": str(alias), "id": str(result_id)}:
+                    return alias, result_id
     return None
 
 
 def follow(job: Job, result: TaskResult[..., Any]) -> TaskResult[..., Any]:
-    """Complete the result of a job with what the backend knows that its task was handed to.
+    """Update a job's result from the backend that its task was forwarded to, if any.
 
-    Raises TaskResultDoesNotExist if that backend has no result any more, and whatever else it
-    raises if it cannot be asked.
+    Raises TaskResultDoesNotExist if the result has expired there, and that backend's own exception
+    if it cannot be reached.
     """
     from .framework import TaskResultDoesNotExist, TaskResultStatus, task_backends
 
-    place = place_of(job.result)
+    place = place_of(job)
     if place is None or place[0] not in task_backends.settings:
         return result
     backend = task_backends[place[0]]
@@ -160,14 +170,16 @@ def follow(job: Job, result: TaskResult[..., Any]) -> TaskResult[..., Any]:
         if type(error).__name__ != TaskResultDoesNotExist.__name__:
             raise
         raise TaskResultDoesNotExist(result.id) from error
-    object.__setattr__(result, "status", TaskResultStatus(str(known.status)))
-    for name in FOLLOWED:
-        object.__setattr__(result, name, getattr(known, name))
+    values = {name: getattr(known, name) for name in FOLLOWED}
+    status = TaskResultStatus(str(known.status))
+    if status == TaskResultStatus.SUCCESSFUL:
+        values["return_value"] = known.return_value
+    compat.update_result(result, status=status, **values)
     return result
 
 
 def check(backend: Any) -> list[CheckMessage]:
-    """Return what is wrong with where a backend of ours hands tasks to, and what is lost there."""
+    """Check a backend's forwarding targets, and report the features that they lack."""
     from .framework import task_backends
 
     if fault := _fault(backend.alias):
@@ -182,9 +194,37 @@ def check(backend: Any) -> list[CheckMessage]:
     for alias, paths in policies.items():
         other = task_backends[alias]
         found += _check_support(backend, other)
+        for path in paths:
+            found += check_guarantees(_forwarded[path], alias)
         if not _is_ours(other):
             found += _check_policies(alias, paths)
     return found
+
+
+def check_guarantees(task: Task[..., Any], alias: str) -> Iterator[CheckMessage]:
+    """Yield a warning for each feature that the task's code relies on and forwarding breaks."""
+    from .framework import task_backends
+
+    other: Any = task_backends[alias]
+    own_database = getattr(task.get_backend(), "database", None)
+    hint = f"To run it without forwarding, add @policy(forward_to={task.backend!r})."
+    if _is_ours(other):
+        if policy_of(task.func).atomic and other.database != own_database:
+            yield Warning(
+                f"{task.module_path} has atomic=True, but is forwarded to the database "
+                f"{other.database!r}. Its writes to {own_database!r} are outside that "
+                "transaction, so a retry repeats them.",
+                hint=hint,
+                id="nobroker.W041",
+            )
+    elif task.takes_context:
+        code = getattr(inspect.unwrap(task.func), "__code__", None)
+        if code is not None and "job" in code.co_names:
+            yield Warning(
+                f"{task.module_path} uses context.job, which the backend {alias!r} lacks.",
+                hint=hint,
+                id="nobroker.W042",
+            )
 
 
 def _fault(alias: str) -> str | None:
@@ -197,30 +237,33 @@ def _fault(alias: str) -> str | None:
         if not isinstance(wanted, str) or wanted not in entries:
             return f"is {wanted!r:.80}, which is not in TASKS."
         if wanted in way:
-            return f"leads tasks in a circle: {', '.join([*way, wanted])}."
+            return f"forwards tasks in a circle: {', '.join([*way, wanted])}."
         way.append(wanted)
     return None
 
 
 def _check_support(backend: Any, other: Any) -> list[CheckMessage]:
     found: list[CheckMessage] = []
+    has_priorities = other.supports_priority and not _inverts_priorities(other)
     lacks = [
         text
         for is_there, text in (
-            (other.supports_priority, "priorities, which count until it has the task"),
-            (other.supports_get_result, "results, which stay READY"),
-            (other.supports_async_task, "async tasks, which cannot be defined"),
+            (has_priorities, "priorities (they only order the forwarding)"),
+            (other.supports_get_result, "results (they stay READY)"),
+            (other.supports_async_task, "async tasks"),
         )
         if not is_there
     ]
     if lacks:
-        text = f"TASKS[{other.alias!r}] takes tasks of {backend.alias!r}, and does not support "
+        text = (
+            f"TASKS[{other.alias!r}] receives tasks from {backend.alias!r}, but does not support "
+        )
         found.append(Info(f"{text}{'; '.join(lacks)}.", id="nobroker.I020"))
     if other.queues and (missing := backend.queues - other.queues):
         found.append(
             Warning(
-                f"TASKS[{other.alias!r}] takes tasks of {backend.alias!r}, and has no queue "
-                f"{', '.join(sorted(map(str, missing)))}: such tasks go to its queue default.",
+                f"TASKS[{other.alias!r}] receives tasks from {backend.alias!r}, but has no queue "
+                f"{', '.join(sorted(map(str, missing)))}. Those tasks go to its default queue.",
                 hint=f"Add them to TASKS[{other.alias!r}]['QUEUES'].",
                 id="nobroker.W020",
             )
@@ -229,8 +272,8 @@ def _check_support(backend: Any, other: Any) -> list[CheckMessage]:
 
 
 def _check_policies(alias: str, paths: list[str]) -> list[CheckMessage]:
-    """Return a warning if policies are for a run that another backend does by its own rules."""
-    idle = []
+    """Return a warning if forwarded tasks have policies that the other backend ignores."""
+    ignored = []
     for path in paths:
         policy = policy_of(_forwarded[path].func)
         names = [
@@ -239,13 +282,13 @@ def _check_policies(alias: str, paths: list[str]) -> list[CheckMessage]:
             if field.name != "forward_to" and getattr(policy, field.name) != field.default
         ]
         if names:
-            idle.append(f"{path} ({', '.join(names)})")
-    if not idle:
+            ignored.append(f"{path} ({', '.join(names)})")
+    if not ignored:
         return []
     return [
         Warning(
-            f"{alias!r} runs these tasks, and knows nothing of their @policy: {', '.join(idle)}.",
-            hint=f"Set retries and time limits where {alias!r} has them, and take them out here.",
+            f"{alias!r} ignores the @policy of these forwarded tasks: {', '.join(ignored)}.",
+            hint=f"Configure these in {alias!r}, or exempt the tasks with @policy(forward_to=...).",
             id="nobroker.W021",
         )
     ]

@@ -134,7 +134,7 @@ def _read(job: Job, history: Sequence[Attempt]) -> TaskResult[..., Any]:
         call = Call()
     task = as_enqueued(task_of(job.task), job, call)
     result = _result(job, task, call, job.backend, history)
-    if forwarding.place_of(job.result):
+    if forwarding.place_of(job):
         # Another backend has the task. Whether it has run, only that backend knows.
         compat.update_result(result, status=TaskResultStatus.READY, finished_at=None)
     elif job.state == State.DONE and job.result is not None:

@@ -9,7 +9,7 @@ from dataclasses import replace
 from functools import lru_cache
 from typing import Any
 
-from django.db.models import F
+from django.db.models import F, TextField
 from django.db.models.functions import Coalesce, Greatest, Least
 
 from ..clock import Ahead, Now
@@ -51,6 +51,15 @@ ACK = Move(
         "last_error": None,
     },
     {"result": "text"},
+)
+# For a batch in which some jobs also get new metadata.
+ACK_WITH_METADATA = Move(
+    "ack with metadata",
+    lambda given: {
+        **ACK.sets(given),
+        "metadata_text": Coalesce(given("metadata"), "metadata_text", output_field=TextField()),
+    },
+    {**ACK.columns, "metadata": "text"},
 )
 RETRY = Move(
     "retry",

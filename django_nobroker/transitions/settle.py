@@ -24,6 +24,7 @@ from . import endings
 from .gates import events
 from .moves import (
     ACK,
+    ACK_WITH_METADATA,
     BURY,
     ENDINGS,
     EXTEND,
@@ -68,9 +69,11 @@ class Verdict:
 # Each of these returns a verdict; `apply` writes it.
 
 
-def acked(job: Job, result: str | None = None, *, forget: bool = False) -> Verdict:
+def acked(
+    job: Job, result: str | None = None, *, forget: bool = False, metadata_text: str | None = None
+) -> Verdict:
     """Leased -> done; `forget` deletes the row instead."""
-    return Verdict(job, ACK, None, {"result": result}, forget)
+    return Verdict(job, ACK, None, {"result": result, "metadata": metadata_text}, forget)
 
 
 def nacked(job: Job, failure: Failure, delay: float, *, losses: int = 0) -> Verdict:
@@ -152,6 +155,8 @@ def _apply(alias: str, verdicts: list[Verdict], skip_locked: bool) -> set[int]:
 def _move(alias: str, move: Move, verdicts: list[Verdict], skip_locked: bool) -> set[int]:
     connection = connections[alias]
     jobs = [verdict.job for verdict in verdicts]
+    if move is ACK and any(verdict.values["metadata"] for verdict in verdicts):
+        move = ACK_WITH_METADATA
     given = [[verdict.values[name] for verdict in verdicts] for name in move.columns]
     rows = zip([job.id for job in jobs], [job.lease_fence for job in jobs], *given, strict=True)
     move = skipping(move) if skip_locked else move

@@ -99,6 +99,8 @@ class Held:
     # A task's return value as JSON, and the TaskResult that was sent with task_started.
     result: str | None = None
     task_result: Any = None
+    # Replaces the job's metadata when it is acknowledged.
+    metadata_text: str | None = None
     _lock: threading.Lock = field(default_factory=threading.Lock)
 
     def __post_init__(self) -> None:

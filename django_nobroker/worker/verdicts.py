@@ -38,7 +38,9 @@ def verdict(held: Held, error: BaseException | None, interruptions: int = 0) -> 
     """
     job = held.job
     if error is None or held.lease is Lease.SETTLED:
-        return settle.acked(job, held.result, forget=held.options.keep_done == 0)
+        return settle.acked(
+            job, held.result, forget=held.options.keep_done == 0, metadata_text=held.metadata_text
+        )
     if is_interruption(error):
         return _interrupted(held, error, interruptions)
     if isinstance(error, Suspend):

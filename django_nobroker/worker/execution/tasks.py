@@ -10,6 +10,7 @@ import inspect
 import logging
 from collections.abc import Callable
 from contextlib import suppress
+from dataclasses import replace
 from functools import cached_property, partial
 from typing import TYPE_CHECKING, Any, NoReturn
 
@@ -134,6 +135,11 @@ class Forwarder(Handler):
     def __init__(self, task: Task[..., Any], path: str, alias: str) -> None:
         super().__init__(forwarding.hand_over, path)
         self.task, self.alias = task, alias
+        # System checks miss tasks that only workers import.
+        with suppress(Exception):
+            for warning in forwarding.check_guarantees(task, alias):
+                if not warning.is_silenced():
+                    logger.warning("%s %s", warning.msg, warning.hint, extra={"task": path})
 
     def prepare_thread(self) -> None:
         """Create the other backend for all jobs of this thread.
@@ -150,12 +156,14 @@ class Forwarder(Handler):
     def bind(self, held: Held) -> Callable[[], Any]:
         """Return the hand-over; raise SerializationError for a payload that is no call."""
         call = read_call(held)
+        # Fail before forwarding if the metadata cannot be written back.
+        forwarding.metadata_with_place(held.job, self.alias, "")
         task = results.as_enqueued(self.task, held.job, call)
         return partial(self.function, self.alias, task, call)
 
-    def stored(self, held: Held, value: str) -> str:
-        """Return where the task is."""
-        return value
+    def stored(self, held: Held, value: str) -> None:
+        """Record where the task went. The job itself has no result."""
+        held.metadata_text = forwarding.metadata_with_place(held.job, self.alias, value)
 
 
 class NoHandler(Handler):
@@ -190,6 +198,8 @@ class Tasks:
             if (handler := self._found.get(path)) is None:
                 handler = self._found[path] = self._look_up(path)
             held.handler = handler.forwarders.get(held.job.backend, handler)
+            if isinstance(held.handler, Forwarder) and held.options.timeout is None:
+                held.options = replace(held.options, timeout=forwarding.TIMEOUT)
         except BaseException as error:
             held.handler = NoHandler(path, error)
 

@@ -1,6 +1,8 @@
 """Tasks that workers hand to another backend of TASKS."""
 
+import time
 from datetime import timedelta
+from importlib.util import find_spec
 from unittest import mock, skipUnless
 
 from django.core.checks import run_checks
@@ -9,8 +11,9 @@ from django.utils import timezone
 
 from django_nobroker import Queue, policy
 from django_nobroker.models import Job
-from django_nobroker.tasks import SUPPORTED
+from django_nobroker.tasks import SUPPORTED, forwarding
 from django_nobroker.testing import run_due
+from django_nobroker.transitions import settle
 from tests.work import Quiet, work
 
 if SUPPORTED:
@@ -48,6 +51,10 @@ def choosy(number):
     return number
 
 
+def reads_its_job(context):
+    return context.job.id
+
+
 OURS = {"BACKEND": "django_nobroker.backend.NobrokerBackend", "QUEUES": ["default", "sums"]}
 SHELF = {"BACKEND": "tests.worker.execution.test_forwarding.Shelf", "QUEUES": []}
 BARE = {"BACKEND": "tests.worker.execution.test_forwarding.BareShelf"}
@@ -55,8 +62,8 @@ BARE = {"BACKEND": "tests.worker.execution.test_forwarding.BareShelf"}
 
 def to(other):
     """Return TASKS whose default backend hands all to another one."""
-    forwarding = {**OURS, "OPTIONS": {"FORWARD_TO": "broker"}}
-    return override_settings(TASKS={"default": forwarding, "broker": other})
+    default = {**OURS, "OPTIONS": {"FORWARD_TO": "broker"}}
+    return override_settings(TASKS={"default": default, "broker": other})
 
 
 @skipUnless(SUPPORTED, "needs a tasks framework")
@@ -148,6 +155,57 @@ class ForwardingTests(Quiet, TestCase):
         result.refresh()
         self.assertEqual(result.return_value, value)
 
+    @to(SHELF)
+    def test_destination_is_in_the_metadata_or_in_the_result_of_an_old_row(self):
+        self.assertEqual(self.taken(), [])
+        result = samples.add.enqueue(1)
+        Job.objects.update(metadata_text='{"tenant": "a"}')
+        run_due()
+        job, [theirs] = Job.objects.get(), self.taken()
+        self.assertEqual((job.result, job.metadata), (None, {"tenant": "a"}))
+        self.assertEqual(forwarding.place_of(job), ("broker", theirs.id))
+        old = f' {{"nobroker.forwarded_to":"broker","id":"{theirs.id}"}}'
+        Job.objects.update(metadata_text=None, result=old)
+        finish(theirs, 3)
+        result.refresh()
+        self.assertEqual(result.return_value, 3)
+
+    @to(OURS)
+    def test_forwarded_and_ordinary_jobs_are_acknowledged_together(self):
+        Queue().enqueue_many([1, 2])
+        Job.objects.update(metadata_text='{"a": 1}')
+        first, second = Queue().lease(2)
+        verdicts = [settle.acked(first), settle.acked(second, metadata_text='{"a": 2}')]
+        settle.apply("default", verdicts)
+        self.assertEqual([job.metadata["a"] for job in Job.objects.order_by("pk")], [1, 2])
+
+    @to({**OURS, "OPTIONS": {"DATABASE": "jobs"}})
+    def test_atomic_task_forwarded_to_another_database_warns(self):
+        self.choosy()
+        self.assertIn("nobroker.W041", [message.id for message in default_task_backend.check()])
+
+    @to(SHELF)
+    @mock.patch.dict(forwarding._forwarded, clear=True)
+    def test_context_job_on_another_backend_warns(self):
+        task(takes_context=True)(reads_its_job)
+        self.assert_found(["nobroker.W042: .*reads_its_job uses context.job"])
+
+    @skipUnless(find_spec("celery"), "needs Celery")
+    def test_priorities_are_not_passed_to_celery_on_redis(self):
+        from celery import Celery
+
+        for broker, priority in (("redis://", 0), ("amqp://", 7)):
+            with (
+                self.subTest(broker),
+                to(SHELF),
+                mock.patch.object(Shelf, "__module__", "django_tasks_celery.backend"),
+                mock.patch("celery.current_app", Celery(broker=broker, set_as_current=False)),
+            ):
+                self.assertEqual(self.taken(), [])
+                samples.add.using(priority=7).enqueue(1)
+                run_due()
+                self.assertEqual(self.taken()[0].task.priority, priority)
+
     def test_checks(self):
         for tasks, messages in (
             ({"default": "nosuch"}, ["nobroker.E026: .*'nosuch', which is not in TASKS"]),
@@ -177,7 +235,19 @@ class ForwardingTests(Quiet, TestCase):
 
 
 @skipUnless(SUPPORTED, "needs a tasks framework")
-class ThreadedTests(TransactionTestCase):
+class ThreadedTests(Quiet, TransactionTestCase):
+    @to(SHELF)
+    @mock.patch.object(forwarding, "TIMEOUT", 0.1)
+    def test_silent_broker_fails_the_attempt(self):
+        def hang(*args):
+            for _ in range(3000):
+                time.sleep(0.01)
+
+        samples.add.enqueue(1)
+        with mock.patch.object(Shelf, "enqueue", hang):
+            self.assertEqual(work(max_jobs=1).failed, 1)
+        self.assertIn("JobTimeout", Job.objects.get().error_class)
+
     @to({"BACKEND": "tests.worker.execution.test_forwarding.CountedShelf"})
     def test_a_thread_keeps_its_connection_to_the_broker(self):
         CountedShelf.used.clear()
