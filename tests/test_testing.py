@@ -1,7 +1,7 @@
 """The helpers for the tests of projects."""
 
 import datetime as dt
-from unittest import skipUnless
+from unittest import mock, skipUnless
 
 from django.contrib.auth.models import Group
 from django.db import connection, transaction
@@ -10,7 +10,7 @@ from django.utils import timezone
 from django.utils.translation import get_language, override
 
 from django_nobroker import Queue, SerializationError
-from django_nobroker.exceptions import LeaseInTransaction
+from django_nobroker.exceptions import LeaseInTransaction, QueueError
 from django_nobroker.models import Job
 from django_nobroker.tasks import SUPPORTED
 from django_nobroker.testing import JobAssertions, enqueued, run_due
@@ -22,8 +22,14 @@ if SUPPORTED:
         TaskResultDoesNotExist,
         TaskResultStatus,
         default_task_backend,
+        task,
     )
     from tests import task_samples as samples
+
+    @task
+    def again():
+        again.enqueue()
+
 
 IMMEDIATE = {"default": {"BACKEND": "django_nobroker.testing.ImmediateBackend", "QUEUES": []}}
 
@@ -215,3 +221,27 @@ class SameAsTheRealOneTests(Quiet, TestCase):
             self.assertEqual((one.status, one._return_value), (other.status, other._return_value))
             self.assertEqual(len(one.errors), len(other.errors))
         self.assertEqual(Job.objects.count(), len(calls))
+
+
+@mock.patch("django_nobroker.testing._RecursionGuard.UNTRACKED", 2)
+class RecursionTests(Quiet, TestCase):
+    def test_cycle_that_grows(self):
+        def handler(job):
+            Queue("pong" if job.queue == "ping" else "ping").enqueue_many([1, 2])
+
+        Queue("ping").enqueue(1)
+        with self.assertRaisesRegex(QueueError, "queue p.ng.*max_recursion above 5"):
+            run_due(handler=handler, max_recursion=5)
+
+    @skipUnless(SUPPORTED, "needs a tasks framework")
+    def test_task_that_enqueues_itself_is_named(self):
+        again.enqueue()
+        with self.assertRaisesMessage(QueueError, "tests.test_testing.again kept"):
+            run_due(max_recursion=5)
+
+    def test_backlog_and_fan_out_are_not_recursion(self):
+        Queue().enqueue_many([2] * 10)
+        stats = run_due(
+            handler=lambda job: Queue().enqueue_many([0] * job.payload), max_recursion=0
+        )
+        self.assertEqual(stats.succeeded, 30)
