@@ -73,9 +73,11 @@ class Tracker:
         stages = entry.of_kind(*Ticket.STAGES)
         running_until = self._running_until(entry, events)
         for ticket in stages:
-            if ticket.state == WAITING and (events or self._is_due(ticket)):
+            is_due = self._is_due(ticket)
+            if ticket.state == WAITING and (events or is_due or not entry.is_parked):
                 self.changes.touch(ticket)
-            self.changes.update(ticket, check_at=None)
+            if is_due or entry.state != State.READY:
+                self.changes.update(ticket, check_at=None)
             self._correct_stage(entry, ticket, running_until)
         if entry.state == State.READY and stages:
             has_returned = entry.is_parked and entry.next_ticket() is None

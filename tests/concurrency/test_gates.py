@@ -1,0 +1,173 @@
+"""Gates with real processes, while workers are killed.
+
+CHAOS_SECONDS, CHAOS_SEED  as for test_chaos
+CHAOS_PREVIOUS             a checkout of a release without gates, whose worker then takes part
+CHAOS_WITHOUT              limit, rate, ordered, unique, after, batch or admission: turns that off,
+                           so that its check must fail
+"""
+
+import json
+import os
+import random
+import sys
+import time
+from collections import Counter, defaultdict
+from itertools import accumulate, count, pairwise
+from types import SimpleNamespace
+
+from django.contrib.auth.models import User
+
+from django_nobroker import Batch, Job, Limit, Rate, Unique
+from django_nobroker.models import UNFINISHED
+
+from .stage import DEADLINE, QUICK, ProcessTestCase
+
+SECONDS = float(os.environ.get("CHAOS_SECONDS", 5))
+PREVIOUS = os.environ.get("CHAOS_PREVIOUS")
+WITHOUT = os.environ.get("CHAOS_WITHOUT")
+WORK = ("nobroker_work", "tests.concurrency.gated:handle", "--concurrency", "4")
+RUN_PREVIOUS = f"""import runpy, sys
+sys.path.insert(0, {PREVIOUS!r})
+import django_nobroker
+del sys.path[0]
+runpy.run_module("django", run_name="__main__")"""
+GATES = {
+    "limit": Limit(2, key="{limit}"),
+    "rate": Rate(4, per=0.5, key="{rate}"),
+    "ordered": "{ordered}",
+    "unique": Unique("{unique}"),
+}
+
+
+class UniqueTests(ProcessTestCase):
+    def test_the_last_run_sees_the_last_committed_value(self):
+        User.objects.create(username="ann")
+        for _ in range(2):
+            self.start(
+                "worker", "-m", "django", "nobroker_work", "tests.concurrency.gated:read_name"
+            )
+        savers = [self.start("save", "-m", "tests.concurrency.gated", "save", 250) for _ in "abcd"]
+        for saver in savers:
+            saver.wait()
+        self.wait_for(lambda: self.states().keys() == {"done", "cancelled"}, "all jobs to end")
+        self.assertEqual(Job.objects.count(), 4 * 167)
+        self.assertEqual(self.marks("seen")[-1], User.objects.get().last_name)
+
+
+class ChaosTests(ProcessTestCase):
+    nobroker = QUICK | {"VISIBILITY_TIMEOUT": 3.0}
+
+    def test_no_gate_is_violated(self):
+        self.random = random.Random(os.environ.get("CHAOS_SEED", "1"))
+        self.start("sql", "-m", "tests.concurrency.gated", "sql")
+        if PREVIOUS:
+            self.forks = False
+            self.wait_until_said(self.start("previous", "-c", RUN_PREVIOUS, *WORK), "Ctrl-C")
+            self.forks = True
+        kills = self.enqueue_and_kill()
+        unfinished = Job.objects.filter(state__in=[*UNFINISHED, "dead"])
+        until = time.monotonic() + DEADLINE
+        while unfinished.exists() and time.monotonic() < until:
+            self.queue.requeue_dead()
+            time.sleep(0.1)
+        history = History(self.marks("runs"))
+        by = Counter(run.by for run in history.runs)
+        sys.stderr.write(f"\n{len(history.jobs)} jobs, {kills} kills, runs by {dict(by)}\n")
+        violations = dict(history.violations())
+        self.assertFalse(violations, self.everything_said())
+        self.assertTrue(by["previous"] or not PREVIOUS)
+
+    def enqueue_and_kill(self):
+        size = 0 if WITHOUT == "admission" else 2
+        workers = [self.start("worker", "-m", "django", *WORK) for _ in range(size)]
+        until, kills = time.monotonic() + SECONDS, 0
+        for step in count(1):
+            if time.monotonic() > until:
+                break
+            if Job.objects.blocked().count() < 150:
+                self.enqueue_workflow(step)
+            self.queue.requeue_dead()
+            time.sleep(self.random.uniform(0.1, 0.5))
+            if workers and step % 6 == 0:
+                workers.pop(0).kill()
+                workers.append(self.start("worker", "-m", "django", *WORK))
+                kills += 1
+        return kills
+
+    def enqueue(self, number, names=(), payload=(), **options):
+        """Enqueue jobs whose payloads record the gates that they should have."""
+        keys = {name: self.random.randrange(3) for name in names}
+        options |= {name: GATES[name] for name in names}
+        options.pop(WITHOUT, None)
+        return self.queue.enqueue_many([keys | dict(payload)] * number, **options)
+
+    def enqueue_workflow(self, step):
+        with Batch() as batch:
+            self.enqueue(4, ["limit"], {"member": step}, batch=batch)
+            self.enqueue(1, [], {"member": step, "grows": True}, batch=batch)
+            self.queue.enqueue({"batch": step}, after=batch)
+        parents = [
+            *self.enqueue(1),
+            *self.enqueue(3, ["rate"]),
+            *self.enqueue(3, ["ordered"]),
+            *self.enqueue(1, ["ordered", "limit", "rate"]),
+            *self.enqueue(3, ["unique"]),
+        ]
+        for names in ([], ["limit"]):
+            ids = [job.id for job in self.random.sample(parents, 2)]
+            parents += self.enqueue(1, names, {"after": ids}, after=ids)
+
+
+class History:
+    """Checks the runs that handlers have recorded against the payloads of their jobs."""
+
+    def __init__(self, marks):
+        self.jobs = Job.objects.in_bulk()
+        latest = {(run["start"], run["job"]): run for run in map(json.loads, marks)}
+        self.runs = [SimpleNamespace(**latest[key]) for key in sorted(latest)]
+        self.last_runs = {run.job: run for run in self.runs}
+
+    def by_key(self, name):
+        groups = defaultdict(list)
+        for run in self.runs:
+            groups[self.jobs[run.job].payload.get(name)].append(run)
+        return [runs for key, runs in groups.items() if key is not None]
+
+    def violations(self):
+        for name, slots in (("limit", GATES["limit"].count), ("ordered", 1), ("unique", 1)):
+            for runs in self.by_key(name):
+                steps = sorted(step for run in runs for step in ((run.start, 1), (run.end, -1)))
+                if (most := max(accumulate(change for _, change in steps))) > slots:
+                    yield name, f"{most} at once"
+        for runs in self.by_key("ordered"):
+            yield from (("ordered", (a, b)) for a, b in pairwise(runs) if a.job > b.job)
+        for runs in self.by_key("rate"):
+            starts, rate = sorted(self.counted_starts(runs)), GATES["rate"]
+            for first, last in zip(starts, starts[rate.count :], strict=False):
+                # SQLite's clock has milliseconds.
+                if last - first < rate.per - 0.002:
+                    yield "rate", (first, last)
+        yield from self.early_starts()
+        for job in self.jobs.values():
+            if job.survivor().state != "done":
+                yield "stuck", (job.id, job.state, job.payload)
+
+    def counted_starts(self, runs):
+        """Leave out the retries that a program without gates may have scheduled."""
+        last_by = {}
+        for run in runs:
+            by, last_by[run.job] = last_by.get(run.job), run.by
+            if by is None or (by == "current" and not self.jobs[run.job].lease_losses):
+                yield run.leased
+
+    def early_starts(self):
+        members = defaultdict(list)
+        for job in self.jobs.values():
+            members[job.payload.get("member")].append(job.id)
+        for run in self.runs:
+            payload = self.jobs[run.job].payload
+            name = "batch" if "batch" in payload else "after"
+            for pk in members[payload[name]] if name == "batch" else payload.get(name, ()):
+                last = self.last_runs.get(self.jobs[pk].survivor().id)
+                if last is None or not last.ok or last.end > run.start:
+                    yield name, (last, run)

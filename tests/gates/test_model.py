@@ -1,0 +1,214 @@
+"""Random operations on jobs with gates, compared after each step with a model in memory.
+
+GATES_SEEDS sets the number of histories.
+"""
+
+import os
+import random
+from dataclasses import dataclass, field, replace
+
+from django.test import TestCase
+
+from django_nobroker import Batch, Job, Limit, Rate, Unique, transitions
+from django_nobroker.models import Ticket
+from tests.rows import age
+
+from .base import HOUR, GatesMixin, admit, elapse, rows
+
+SEEDS = int(os.environ.get("GATES_SEEDS", 3))
+SLOTS = {"unique": 1, "ordered": 1, "limit": 2, "rate": 2}
+OPTIONS = {"unique": Unique("a"), "ordered": "a", "limit": Limit(2), "rate": Rate(2, per=HOUR)}
+COMBINATIONS = [[], *([name] for name in SLOTS), ["ordered", "limit"], ["unique", "limit", "rate"]]
+
+
+@dataclass(eq=False)
+class Item:
+    id: int
+    gates: list
+    parents: list
+    any_outcome: bool
+    is_delayed: bool
+    state: str = "ready"
+    holds: set = field(default_factory=set)
+    has_started: bool = False
+    is_deleted: bool = False
+    merged_into: "Item | None" = None
+
+    @property
+    def waits_at(self):
+        if self.state != "ready":
+            return None
+        missing = (gate for gate in self.gates if gate not in self.holds)
+        return "after" if self.parents else next(missing, None)
+
+    @property
+    def survivor(self):
+        return self.merged_into.survivor if self.merged_into else self
+
+
+class Model:
+    """The documented rules, with one key for each kind of gate. Every delay is one tick."""
+
+    def __init__(self):
+        self.items = []
+        # Slots that stay taken until the next tick.
+        self.reserved = []
+
+    def free(self, item, gates=SLOTS, *, is_running=False):
+        for gate in item.holds & set(gates):
+            item.holds.remove(gate)
+            if is_running or (gate == "rate" and (item.has_started or item.is_deleted)):
+                self.reserved.append(gate)
+
+    def cancel(self, item):
+        self.free(item, is_running=item.state == "leased")
+        item.state = "done" if item.state == "done" else "cancelled"
+
+    def settle(self):
+        while any(self.advance(item, gate) for gate in ("after", *SLOTS) for item in self.items):
+            pass
+
+    def advance(self, item, gate):
+        if item.waits_at != gate or (item.is_delayed and gate in ("limit", "rate")):
+            return False
+        if gate == "after":
+            item.parents = [parent.survivor for parent in item.parents]
+            states = {parent.state for parent in item.parents}
+            if states <= ({"done", "dead", "cancelled"} if item.any_outcome else {"done"}):
+                item.parents = []
+            elif "cancelled" in states and not item.any_outcome:
+                self.cancel(item)
+            return item.waits_at != gate
+        holders = [other for other in self.items if gate in other.holds]
+        if gate == "unique" and not item.has_started:
+            waiters = [other for other in self.items if other.waits_at == gate]
+            first = next(other for other in holders + waiters if not other.has_started)
+            if first is not item:
+                item.state, item.merged_into = "cancelled", first
+                for other in self.items:
+                    other.parents = [parent.survivor for parent in other.parents]
+                return True
+        if len(holders) + self.reserved.count(gate) < SLOTS[gate]:
+            item.holds.add(gate)
+        return gate in item.holds
+
+
+class ModelTests(GatesMixin, TestCase):
+    def test_histories(self):
+        steps = [self.add, self.claim, self.ack] * 3 + [self.add_batch, self.retry, self.bury]
+        steps += [self.cancel, self.requeue, self.purge, self.prune, self.run_now, self.tick]
+        for seed in range(SEEDS):
+            with self.subTest(seed=seed):
+                Job.objects.all().delete()
+                Ticket.objects.all().delete()
+                self.random, self.model, self.leases = random.Random(seed), Model(), {}
+                for step in self.random.choices(steps, k=80):
+                    step()
+                    self.compare(step.__name__)
+                self.queue.purge()
+                for _ in range(3):
+                    elapse(25 * HOUR)
+                    admit()
+                self.assertFalse(Ticket.objects.exists())
+
+    def compare(self, step):
+        admit()
+        self.model.settle()
+        self.assertEqual(
+            {job.id: (job.state, job.is_blocked) for job in Job.objects.all()},
+            {item.id: (item.state, bool(item.waits_at)) for item in self.existing()},
+            f"after {step}",
+        )
+
+    def existing(self, *states):
+        items = (item for item in self.model.items if not item.is_deleted)
+        return [item for item in items if item.state in states or not states]
+
+    def pick(self, *states):
+        items = self.existing(*states)
+        return self.random.sample(items, min(len(items), 1))
+
+    def enqueue(self, gates, parents=(), **options):
+        is_delayed = "ordered" not in gates and self.random.random() < 0.2
+        options |= {gate: OPTIONS[gate] for gate in gates}
+        job = self.queue.enqueue(0, delay=HOUR * is_delayed, **options)
+        self.model.items.append(Item(job.id, gates, parents, "after_ended" in options, is_delayed))
+        return self.model.items[-1]
+
+    def add(self):
+        gates = self.random.choice(COMBINATIONS)
+        if "ordered" in gates or self.random.random() < 0.6:
+            self.enqueue(gates)
+            return
+        parents = [item for item in self.pick() + self.pick() if not item.merged_into]
+        option = self.random.choice(["after", "after_ended"])
+        self.enqueue(gates, parents, **{option: [parent.id for parent in parents]})
+
+    def add_batch(self):
+        with Batch() as batch:
+            members = [self.enqueue(gates, batch=batch) for gates in ([], ["limit"])]
+            self.enqueue([], members, after=batch)
+
+    def claim(self):
+        due = [item for item in self.existing("ready") if not (item.waits_at or item.is_delayed)]
+        jobs = {job.id: job for job in self.queue.lease(100)}
+        self.assertCountEqual(jobs, [item.id for item in due])
+        self.leases |= jobs
+        for item in due:
+            item.state, item.has_started = "leased", True
+
+    def ack(self):
+        for item in self.pick("leased"):
+            # Jobs are quick: ticks don't count towards their duration.
+            rows(item).update(leased_at=self.leases[item.id].leased_at)
+            self.queue.ack(self.leases[item.id])
+            item.state = "done"
+            self.model.free(item)
+
+    def retry(self):
+        for item in self.pick("leased"):
+            self.queue.nack(self.leases[item.id], delay=HOUR)
+            item.state, item.is_delayed = "ready", True
+            self.model.free(item, ["limit", "rate"])
+
+    def bury(self):
+        for item in self.pick("leased"):
+            self.leases[item.id].max_attempts = 1
+            self.queue.nack(self.leases[item.id])
+            item.state = "dead"
+            self.model.free(item, ["unique", "limit", "rate"])
+
+    def cancel(self):
+        for item in self.pick("ready", "leased"):
+            self.queue.cancel(id=item.id)
+            self.model.cancel(item)
+
+    def requeue(self):
+        for item in self.pick("dead", "cancelled"):
+            transitions.requeue(rows(item))
+            item.state, item.is_delayed, item.merged_into = "ready", False, None
+
+    def purge(self):
+        for item in self.pick():
+            transitions.delete(rows(item))
+            item.is_deleted = True
+            self.model.cancel(item)
+
+    def prune(self):
+        for item in self.pick("done", "dead", "cancelled"):
+            age(*rows(item), seconds=2000 * HOUR)
+            options = replace(self.queue.options, keep_done=1000 * HOUR, keep_dead=1000 * HOUR)
+            transitions.prune("default", options, {})
+            item.is_deleted = True
+            self.model.cancel(item)
+
+    def run_now(self):
+        for item in self.pick("ready"):
+            transitions.edit(rows(item), run_now=True)
+            item.is_delayed = False
+
+    def tick(self):
+        elapse(2 * HOUR)
+        self.model.reserved.clear()
+        for item in self.model.items:
+            item.is_delayed = False
