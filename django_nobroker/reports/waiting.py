@@ -112,6 +112,6 @@ def _lacking(job: Job) -> list[Obstacle]:
         found.append(Obstacle(Why.NO_WORKER))
     if job.task and not tasks.can_run():
         found.append(Obstacle(Why.NO_TASKS))
-    elif not job.task and conf.current().options(job.queue).handler is None:
+    elif not job.task and conf.current().lacks_handler(job.queue):
         found.append(Obstacle(Why.NO_HANDLER))
     return found

@@ -108,7 +108,7 @@ class Handlers:
     def log_missing(self, queue: str) -> None:
         """Log once that the payload jobs of a queue wait because it has no handler."""
         self._logged.add(queue)
-        if conf.current().options(queue).handler is None:
+        if conf.current().lacks_handler(queue):
             logger.warning(
                 "Queue %s has jobs and no handler: they wait. Give the worker a handler, or "
                 "set NOBROKER['QUEUES'][%r]['HANDLER'].",
