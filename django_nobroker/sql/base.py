@@ -348,7 +348,8 @@ class Dialect:
     def same_transaction(self, connection: Any) -> AbstractContextManager[None]:
         """Return a context manager that fails if the current transaction ends within it."""
         # A savepoint cannot be released once its transaction is over.
-        return transaction.atomic(using=connection.alias)
+        savepoint: AbstractContextManager[None] = transaction.atomic(using=connection.alias)
+        return savepoint
 
     def limit_lock_wait(self, connection: Any) -> None:
         """Wait for any lock in this transaction for at most about a second, then fail.

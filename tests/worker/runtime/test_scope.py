@@ -106,16 +106,16 @@ class LeftoverTests(ScopeCase):
     def test_only_its_own_subprocesses_are_killed(self):
         other = self.enterContext(subprocess.Popen(["sleep", "600"]))
         self.addCleanup(other.kill)
-        script, pids = "sleep 600 & echo $!; wait", []
+        script, pids = "sleep 600 >&- & echo $!; exec >&-; wait", []
         options = {"stdout": subprocess.PIPE, "start_new_session": True}
 
         def sync(job):
             with subprocess.Popen(["sh", "-c", script], **options) as process:
-                pids.extend([process.pid, int(process.stdout.readline())])
+                pids.extend([process.pid, int(process.stdout.read())])
 
         async def coroutine(job):
             process = await asyncio.create_subprocess_shell(script, **options)
-            pids.extend([process.pid, int(await process.stdout.readline())])
+            pids.extend([process.pid, int(await process.stdout.read())])
             await process.wait()
 
         for handler in (sync, coroutine):

@@ -1,7 +1,7 @@
 """Run realistic handlers with the servers 1 ms away, and compare each queue with bare threads.
 
-python3 -m benchmarks.handlers.run
-python3 -m benchmarks.handlers.run --workload atomic --only django-nobroker --rounds 1
+python3 -m benchmarks.realistic
+python3 -m benchmarks.realistic --workload atomic --only django-nobroker --rounds 1
 """
 
 import os
@@ -10,26 +10,20 @@ import tempfile
 from contextlib import ExitStack
 from pathlib import Path
 
-from benchmarks import environment, measuring, projects, rounds, servers
-from benchmarks.marks import Marks
-from benchmarks.processes import Workers
-
-from .proxy import delayed
+from . import environment, measuring, projects, rounds, servers
+from .handlers.proxy import delayed
+from .marks import Marks
+from .processes import Workers
 
 BARE = "bare threads"
 QUEUES = ("django-nobroker", "Celery", "procrastinate")
-# The functions in workloads.py, and how many threads run each.
+# The functions in handlers/workloads.py, and how many threads run each.
 THREADS = {"orm": 4, "atomic": 4, "webhook": 32, "mixed": 4, "tenant": 4}
 
 
 def main():
     """Print each queue's rate, and its share of the rate of bare threads."""
-    parser = environment.parser(__doc__)
-    parser.add_argument("--workload", action="append", choices=THREADS, help="may be repeated")
-    parser.add_argument("--only", action="append", choices=QUEUES, help="may be repeated")
-    parser.add_argument("--rounds", type=environment.positive, default=3)
-    parser.add_argument("--jobs", type=environment.positive, default=1200)
-    options = parser.parse_args()
+    options = parse()
     environment.enter(options)
     names = [BARE, *(options.only or QUEUES)]
     print("| workload | queue | jobs/s | share of bare threads |\n|---|---|---|---|")
@@ -45,6 +39,16 @@ def main():
             rate = rounds.figures(results, name)["drain"]
             share = rounds.ratio(results, name, BARE, "drain")
             print(f"| {workload} | {name} | {rate} | {share} |", flush=True)
+
+
+def parse():
+    """Read the command line."""
+    parser = environment.parser(__doc__)
+    parser.add_argument("--workload", action="append", choices=THREADS, help="may be repeated")
+    parser.add_argument("--only", action="append", choices=QUEUES, help="may be repeated")
+    parser.add_argument("--rounds", type=environment.positive, default=3)
+    parser.add_argument("--jobs", type=environment.positive, default=1200)
+    return parser.parse_args()
 
 
 def measure(name, workload, jobs):
@@ -75,7 +79,7 @@ def prepare(name, workload, jobs):
     import django
 
     django.setup()
-    from . import queues, workloads
+    from .handlers import queues, workloads
 
     workloads.create_rows(jobs)
     queues.QUEUES[name](workload, jobs).enqueue()
