@@ -44,6 +44,7 @@ class Forked:
 def run(args, env, log):
     """Become the program: its variables, its output and its settings instead of those here."""
     from django.conf import empty, settings
+    from django.core.signals import setting_changed
     from django.db import connections
 
     os.environ.clear()
@@ -59,6 +60,7 @@ def run(args, env, log):
     settings._wrapped = empty
     vars(connections).clear()
     connections.__init__()
+    setting_changed.send(None, setting="NOBROKER", value=None, enter=True)
     # What a supervisor starts its children with.
     sys.orig_argv = [sys.executable, *args]
     _, module, *sys.argv[1:] = args
