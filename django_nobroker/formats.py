@@ -14,6 +14,7 @@ from django.db import connections, transaction
 from django.db.models import F, QuerySet, Value
 from django.db.models.lookups import Exact
 from django.db.utils import Error
+from django.utils.translation import gettext as _
 
 from .conf import current
 from .exceptions import DatabaseNotReady
@@ -126,15 +127,17 @@ def refusal(alias: str, owners: Sequence[str]) -> str | None:
     if environment is None or [*owners] == [environment]:
         return None
     if not owners:
-        return (
-            f"The database {alias!r} no longer belongs to {environment}, as while a backup is "
-            "loaded: this worker runs nothing. Once all is there, restart it."
+        message = _(
+            "The database '%(alias)s' no longer belongs to %(environment)s, so this worker will "
+            "not run jobs. If a backup is being restored, restart the worker afterwards."
         )
-    return (
-        f"The database {alias!r} belongs to {' and '.join(owners)}, and this is {environment}: "
-        "workers with these settings run nothing. If it is a copy, run manage.py nobroker adopt, "
-        "which cancels its jobs; if not, correct ENVIRONMENT in NOBROKER, or adopt it with --keep."
-    )
+    else:
+        message = _(
+            "The database '%(alias)s' belongs to %(owners)s, and this is %(environment)s, so "
+            "workers will not run jobs. If it is a copy, run manage.py nobroker adopt, which "
+            "cancels its jobs. Otherwise, correct ENVIRONMENT in NOBROKER or use adopt --keep."
+        )
+    return message % {"alias": alias, "environment": environment, "owners": " and ".join(owners)}
 
 
 def _write_owner(alias: str, *, replace: bool) -> None:

@@ -104,10 +104,11 @@ class ScheduleForm(_Form):
                 'For a task, its arguments: {"args": [1], "kwargs": {"copy": true}}'
             ),
             "cron": gettext_lazy(
-                "Or a cron expression: minute, hour, day, month and day of the week. 0 7 * * 1-5 "
-                "means 7:00 from Monday to Friday."
+                "Alternatively, a cron expression (minute, hour, day, month, weekday). For "
+                "example, 0"
+                "7 * * 1-5 runs at 7:00 from Monday to Friday."
             ),
-            "timezone": gettext_lazy("For the cron expression."),
+            "timezone": gettext_lazy("The time zone of the cron expression."),
             "overlap": gettext_lazy("Run even if the previous job is unfinished."),
         }
 

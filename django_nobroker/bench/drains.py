@@ -97,7 +97,7 @@ def timed(scene: Scene, jobs: int) -> dict[str, float]:
     ran = Job.objects.using(scene.alias).filter(started_at__isnull=False)
     done = ran.filter(state=State.DONE).count()
     if done != jobs:
-        raise Broken(f"Of {jobs} jobs {done} were done.")
+        raise Broken(f"Only {done} of {jobs} jobs finished.")
     took = ran.aggregate(first=Min("started_at"), last=Max("finished_at"))
     # SQLite's clock has millisecond resolution.
     return rate(jobs, max((took["last"] - took["first"]).total_seconds(), 0.001))

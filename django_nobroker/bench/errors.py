@@ -28,6 +28,6 @@ class Interrupted(BenchError):
 
     def __init__(self, number: int) -> None:
         super().__init__(
-            f"Ended by {signal.Signals(number).name}; what was made for it is dropped again."
+            f"Ended by {signal.Signals(number).name}; the temporary database was dropped."
         )
         self.number = number

@@ -65,5 +65,5 @@ def _await_runs(scene: Scene, worker: Child, mark: float) -> None:
             worker.answer()  # raises Broken if it failed
             return
         if time.monotonic() > until:
-            raise Broken("A worker came to a standstill after another one was killed.")
+            raise Broken("A worker stalled after another one was killed.")
         time.sleep(POLL_INTERVAL)

@@ -91,7 +91,7 @@ def _by_polling(scene: Scene, jobs: int) -> dict[int, float]:
             limit.ack([found[0]])
             until = now + TIMEOUT
         elif now > until:
-            raise Broken(f"Of {jobs} jobs {len(began)} were seen.")
+            raise Broken(f"Only {len(began)} of {jobs} jobs started.")
     return began
 
 

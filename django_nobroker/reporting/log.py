@@ -15,6 +15,7 @@ from ..logs import about
 from ..middleware import opentelemetry, sentry
 from ..models import Job
 from ..reports.texts import JobTexts
+from ..tasks.signals import LOG_OF_TASKS, active_handlers
 from ..transitions import moves
 from .events import Event
 
@@ -89,12 +90,24 @@ def exc_info(event: Event) -> Any:
         return None
     try:
         texts, text = event.texts, "".join(format_exception(error))
-        if texts.text(text) != text:
+        if texts.has_secrets and _mails_local_variables():
+            # Variables cannot be masked, so pass the traceback as text instead of as frames.
+            error = _masked(error, texts, 0).with_traceback(None)
+            error.add_note(texts.text(text))
+        elif texts.text(text) != text:
             error = _masked(error, texts, MAX_DEPTH)
     except BaseException:
         # The payload could not be read, or the error raises when it is inspected.
         error = _stand_in(error, Exception, "(message not shown)")
     return type(error), error, error.__traceback__
+
+
+def _mails_local_variables() -> bool:
+    return any(
+        getattr(handler, "include_html", False)
+        for owner in (logger, LOG_OF_TASKS, logging.getLogger("django"))
+        for handler in active_handlers(owner, logging.ERROR)
+    )
 
 
 def _masked(error: BaseException, texts: JobTexts, depth: int) -> Exception:

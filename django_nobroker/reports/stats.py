@@ -35,10 +35,10 @@ class Hindrance(TextChoices):
     """What keeps waiting jobs from running: a value for programs, and a label for people."""
 
     PAUSED = "paused", _("The queue is paused.")
-    UNSERVED = "no worker serves it", _("No worker that is up serves it.")
+    UNSERVED = "no worker serves it", _("No running worker serves this queue.")
     UNHANDLED = (
         "no HANDLER in settings",
-        _("Its settings have no HANDLER: only a worker that was started with one runs its jobs."),
+        _("This queue has no HANDLER setting, so it needs a worker with an explicit handler."),
     )
 
 

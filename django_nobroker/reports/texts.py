@@ -46,6 +46,11 @@ class JobTexts:
         return secret_positions(self.job.task, self.keys)
 
     @property
+    def has_secrets(self) -> bool:
+        """Whether the job has, or may have, values that must not appear in other texts."""
+        return self._words != []
+
+    @property
     def payload_value(self) -> Any:
         """The decoded payload, or its text if it is not valid JSON."""
         return self.value(self.job.payload_text, self.positions)

@@ -82,7 +82,7 @@ class ListTests(TestCase):
         transitions.pause("default", "mail", by="<b>ada</b>")
         page = self.client.get(reverse(LIST))
         self.assertContains(page, "Paused by &lt;b&gt;ada&lt;/b&gt; since")
-        self.assertContains(page, "No worker that is up serves it.")
+        self.assertContains(page, "No running worker serves this queue.")
         self.assertContains(page, "no HANDLER")
         self.assertNotContains(page, "The queue is paused.")
 

@@ -126,7 +126,7 @@ class DrainTests(TransactionTestCase):
     def test_jobs_that_were_not_done_are_no_figure(self):
         chores.add(connection, "plain", 2)
         drains.work(2, chores.nothing)
-        with self.assertRaisesMessage(Broken, "Of 3 jobs 2 were done."):
+        with self.assertRaisesMessage(Broken, "Only 2 of 3 jobs finished."):
             drains.timed(Here(), 3)
 
 

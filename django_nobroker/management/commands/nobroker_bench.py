@@ -53,9 +53,9 @@ class Command(BaseCommand):
         for name, told in (
             ("rounds", "Measure everything N times."),
             ("jobs", "Jobs in each drain."),
-            ("rows", "Other jobs, of each kind, that growth adds to the table."),
-            ("snapshot_jobs", "Jobs that run while snapshot holds a transaction open."),
-            ("memory_jobs", "Jobs after which the worker's memory is measured."),
+            ("rows", "Extra jobs of each kind for the growth measurement."),
+            ("snapshot_jobs", "Jobs to run in the snapshot measurement."),
+            ("memory_jobs", "Jobs to run before measuring the worker's memory."),
         ):
             usual, quick = getattr(FULL, name), getattr(QUICK, name)
             add(

@@ -84,11 +84,12 @@ class Command(BaseCommand):
             "--poll-interval",
             type=float,
             metavar="SECONDS",
-            help="Time between two polls for new jobs. Default: 0.1, or 0.4 on SQLite and "
-            "where PostgreSQL notifies the worker. With other workers: 0.4 and 0.8.",
+            help="How often to poll for new jobs. Default: 0.1, or 0.4 on SQLite and with "
+            "PostgreSQL notifications. These rise to 0.4 and 0.8 when other workers are "
+            "running.",
         )
         add("--max-jobs", type=int, metavar="N", help="Stop after N jobs.")
-        add("--max-time", type=float, metavar="SECONDS", help="Stop after this time.")
+        add("--max-time", type=float, metavar="SECONDS", help="Stop after running for this long.")
         add(
             "--max-memory",
             type=float,
@@ -99,15 +100,15 @@ class Command(BaseCommand):
             "--idle-timeout",
             type=float,
             metavar="SECONDS",
-            help="Stop when there has been no job for this time.",
+            help="Stop after being idle for this long.",
         )
         add("--burst", action="store_true", help="Stop when no job is due.")
         add(
             "--shutdown-timeout",
             type=float,
             metavar="SECONDS",
-            help="When stopping, interrupt jobs that still run after this time. Default: wait "
-            "until they end.",
+            help="On shutdown, interrupt jobs that are still running after this long. By "
+            "default, the worker waits for them to finish.",
         )
         add(
             "--processes",
@@ -185,7 +186,7 @@ class Command(BaseCommand):
 
     def _check_reload(self, options: dict[str, Any]) -> None:
         if options["processes"] is not None:
-            raise CommandError("--reload is for one process.", returncode=BAD_USAGE)
+            raise CommandError("--reload supports only one process.", returncode=BAD_USAGE)
         if not (settings.DEBUG or sys.stderr.isatty()):
             raise CommandError(
                 "--reload is for development, in a terminal or with DEBUG = True. In production, "
@@ -201,8 +202,8 @@ class Command(BaseCommand):
         """Run the worker in several processes, and end with their exit code."""
         if not self._is_program or not hasattr(os, "fork"):
             raise CommandError(
-                "--processes needs a program of its own, on Linux or macOS: start it from a shell."
-                " On Windows, start several workers instead.",
+                "--processes works only from a shell on Linux or macOS. On Windows, start "
+                "several workers instead.",
                 returncode=BAD_USAGE,
             )
         finite = options["burst"] or options["idle_timeout"] is not None
@@ -284,7 +285,7 @@ def warn_of_unknown_queues(worker: Worker) -> None:
         raise unusable(worker.alias, error) from error
     for name in unknown:
         logger.warning(
-            "Queue %s is not in NOBROKER['QUEUES'] and has no jobs: is its name right?", name
+            "Queue %s is not in NOBROKER['QUEUES'] and has no jobs. Check its name.", name
         )
 
 

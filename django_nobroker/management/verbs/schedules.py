@@ -12,6 +12,7 @@ from django_nobroker.management.base import NOT_DONE, Verb
 from django_nobroker.models import Job, Schedule
 from django_nobroker.periodic import checked_name
 from django_nobroker.reports import schedules
+from django_nobroker.reports.states import of_state
 from django_nobroker.tasks.databases import job_databases
 from django_nobroker.tasks.periodic import wanted
 from django_nobroker.transitions import periodic
@@ -40,7 +41,7 @@ class Command(Verb):
         stored = [one for each in aliases for one in schedules.schedules(each)]
         pending = [one for each in aliases for one in schedules.pending(each)]
         rows = sorted(map(asdict, stored + pending), key=lambda row: row["name"])
-        self.print_table(HEADER, rows, "There are no periodic jobs.")
+        self.print_table(HEADER, rows, "There are no periodic jobs.", display)
         if pending:
             names = ", ".join(one.name for one in pending)
             self.warn(f"Not scheduled until a worker starts with these settings: {names}.")
@@ -64,3 +65,8 @@ class Command(Verb):
             f"There is no periodic job {name!r:.150}. List them with manage.py nobroker schedules.",
             returncode=NOT_DONE,
         )
+
+
+def display(row: dict[str, Any]) -> dict[str, Any]:
+    """Return the cells that differ from the JSON output."""
+    return {"last_state": row["last_state"] and of_state(row["last_state"])}

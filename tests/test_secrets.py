@@ -1,0 +1,198 @@
+"""A job's secrets appear in no output."""
+
+import io
+import json
+import logging
+import re
+from contextlib import ExitStack
+from unittest import mock, skipUnless
+from urllib.parse import urlencode
+from uuid import uuid4
+
+import django
+from django.apps import apps
+from django.contrib.auth.management import create_permissions
+from django.contrib.contenttypes.models import ContentType
+from django.core import mail
+from django.test import SimpleTestCase, TestCase, TransactionTestCase, override_settings, tag
+from django.urls import reverse
+from django.utils.log import AdminEmailHandler
+
+from benchmarks.pages import Walk
+from django_nobroker import Queue
+from django_nobroker.clock import Now
+from django_nobroker.masks import MASK
+from django_nobroker.models import Job, Schedule
+from django_nobroker.reports.texts import JobTexts
+from django_nobroker.tasks import FRAMEWORK, SUPPORTED
+from tests.admin.letters import dead
+from tests.admin.test_pages import staff
+from tests.management.test_verbs import nobroker
+from tests.middleware.test_sentry import events, server
+
+if SUPPORTED:
+    from tests import secret_samples as samples
+
+# Generated, so that it cannot appear in the source lines of a traceback.
+CANARY = uuid4().hex[:12]
+CHARGE = "tests.secret_samples.charge"
+
+
+class CookieMiddleware:
+    def enqueue(self, metadata):
+        metadata["cookie"] = f"{CANARY}-metadata"
+
+
+@tag("any-database")
+@skipUnless(SUPPORTED, "Requires tasks.")
+@override_settings(
+    ADMINS=["ops@example.org" if django.VERSION >= (6, 0) else ("Ops", "ops@example.org")],
+    MAILERS={"default": {"BACKEND": "django.core.mail.backends.locmem.EmailBackend"}},
+    NOBROKER={
+        "MIDDLEWARE": [f"{__name__}.CookieMiddleware"],
+        "QUEUES": {"hooks": {"HANDLER": "tests.secret_samples.handler"}},
+    },
+)
+class EveryOutputTests(TransactionTestCase):
+    def enqueue(self):
+        for outcome in ("fail", "succeed"):
+            payload = {"outcome": outcome, "auth": {"token": f"{CANARY}-payload"}}
+            Queue("hooks").enqueue(payload, max_attempts=1)
+            for task in (samples.charge, samples.charge_async):
+                task.enqueue(outcome, f"{CANARY}-positional", api_key=f"{CANARY}-keyword")
+
+    def test_secrets_appear_in_no_output(self):
+        self.enqueue()
+        self.assert_clean(self.worker_outputs() | self.admin_outputs() | self.command_outputs())
+
+    def test_html_mail_has_a_traceback_but_no_secret_variables(self):
+        self.enqueue()
+        outputs = self.worker_outputs(include_html=True)
+        html = [message.alternatives[0].content for message in mail.outbox]
+        self.assert_clean(outputs | {"HTML": html})
+        self.assertIn("in respond", html[0])
+
+    def assert_clean(self, outputs):
+        for job in Job.objects.exclude(task="", state="done"):
+            self.assertIn(CANARY, job.last_error or job.result)
+        for name, texts in outputs.items():
+            with self.subTest(name):
+                self.assertIn("gateway saw", "".join(texts))
+                for text in texts:
+                    self.assertEqual(re.findall(f"(?:{CANARY}|\x1b).{{0,80}}", text), [])
+
+    def worker_outputs(self, **mail_options):
+        stream = io.StringIO()
+        handlers = [logging.StreamHandler(stream), AdminEmailHandler(**mail_options)]
+        handlers[1].setLevel(logging.ERROR)
+        with ExitStack() as stack, server() as items:
+            for name in ("django_nobroker", FRAMEWORK):
+                logger = logging.getLogger(name)
+                stack.enter_context(mock.patch.multiple(logger, handlers=handlers, propagate=False))
+                stack.callback(logger.setLevel, logger.level)
+                logger.setLevel(logging.DEBUG)
+            printed = nobroker("work", "--burst")
+        self.assertEqual(len(events(items)), 3)
+        return {
+            "log": [stream.getvalue(), printed],
+            "mail": [message.subject + message.body for message in mail.outbox],
+            "Sentry": [json.dumps(items)],
+        }
+
+    def admin_outputs(self):
+        # An earlier test may have flushed them.
+        ContentType.objects.clear_cache()
+        create_permissions(apps.get_app_config("nobroker"), verbosity=0)
+        self.client.force_login(staff("view_job", "edit_job_payload"))
+        urls = [page.address for page, _ in Walk(self.client) if "?" not in page.address]
+        ids = list(Job.objects.values_list("pk", flat=True))
+        jobs = reverse("admin:nobroker_job_changelist")
+        for pk in ids:
+            pages = ("change", "payload", "text/payload", "text/result", "text/error")
+            urls += [f"{jobs}cells/?ids={pk}", *(f"{jobs}{pk}/{page}/" for page in pages)]
+        export = {"action": "export", "_selected_action": ids, "confirmed": "yes"}
+        return {
+            "admin": [self.client.get(url).text for url in urls],
+            "export": [self.client.post(jobs, export).text],
+        }
+
+    def command_outputs(self):
+        verbs = [["list"], ["dlq"], ["dlq", "--by-error"], ["inspect"]]
+        verbs += [["show", str(job.pk)] for job in Job.objects.all()]
+        return {
+            "commands": [nobroker(*verb) for verb in verbs],
+            "commands with --json": [nobroker(*verb, "--json") for verb in verbs],
+        }
+
+
+def texts_of(payload, task=""):
+    return JobTexts(Job(task=task, payload_text=json.dumps(payload)))
+
+
+class JobTextsTests(SimpleTestCase):
+    @skipUnless(SUPPORTED, "Requires tasks.")
+    def test_positional_arguments(self):
+        for name, visible in {
+            "charge": ["a"],
+            "revoke": ["a"],
+            "echo": ["a", "b"],
+            "log_out": ["a", "b"],
+            "log_in": [],
+            "missing": [],
+            "handler": [],
+        }.items():
+            with self.subTest(name):
+                texts = texts_of({"args": ["a", "b"]}, f"tests.secret_samples.{name}")
+                shown = [arg for arg in texts.payload_value["args"] if MASK not in arg]
+                self.assertEqual(shown, visible)
+
+    def test_secret_in_a_url_in_bytes_or_as_a_number(self):
+        texts = texts_of({"token": "a/b é+", "iban": 123456})
+        self.assertEqual(texts.text(urlencode({"t": "a/b é+"})), f"t={MASK}")
+        self.assertEqual(texts.text(str("a/b é+".encode())), f"b'{MASK}'")
+        self.assertEqual(texts.value("[123456, 1.5e-7, null]"), [MASK, 1.5e-7, None])
+
+    def test_secret_repeated_in_the_payload(self):
+        texts = texts_of({"token": CANARY, "url": f"/?t={CANARY}"})
+        self.assertNotIn(CANARY, texts.payload + texts.arguments)
+
+    def test_invalid_json_that_names_a_secret_is_hidden(self):
+        texts = JobTexts(Job(task="", payload_text=f'{{"token": "{CANARY}'))
+        self.assertNotIn(CANARY, texts.payload + texts.payload_value + texts.editable_payload)
+
+    def test_deepest_valid_payload(self):
+        text = "[" * 498 + json.dumps({"token": CANARY}) + "]" * 498
+        self.assertIn(MASK, JobTexts(Job(task="", payload_text=text)).arguments)
+
+
+@skipUnless(SUPPORTED, "Requires tasks.")
+class EditingTests(TestCase):
+    payload = json.dumps({"args": ["ann", CANARY], "kwargs": {}})
+
+    def setUp(self):
+        self.client.force_login(staff("view_job", "edit_job_payload", "change_schedule"))
+
+    def edit(self, *args):
+        [job] = dead(task=CHARGE, payload_text=self.payload, last_error=CANARY)
+        url = reverse("admin:nobroker_job_payload", args=[job.pk])
+        seen = self.client.get(url).context["edit"].seen
+        data = {"payload": json.dumps({"args": args}), "seen": seen, "save": "yes"}
+        self.assertNotContains(self.client.post(url, data, follow=True), CANARY)
+        return Job.objects.get(pk=job.pk).payload["args"]
+
+    def test_positional_secret_can_be_kept_or_replaced_but_not_moved(self):
+        self.assertEqual(self.edit("bea", f"{MASK} 1"), ["bea", CANARY])
+        self.assertEqual(self.edit("bea", "new"), ["bea", "new"])
+        self.assertEqual(self.edit(f"{MASK} 1", "new"), ["ann", CANARY])
+
+    def test_changing_the_task_of_a_schedule_does_not_reveal_it(self):
+        Schedule.objects.create(
+            name="s", task=CHARGE, payload_text=self.payload, every=60, next_at=Now()
+        )
+        url = reverse("admin:nobroker_schedule_change", args=["s"])
+        text = self.client.get(url).context["adminform"].form.initial["payload_text"]
+        data = {"payload_text": text, "every": 60, "timezone": "UTC"}
+        self.assertEqual(self.client.post(url, {**data, "task": CHARGE}).status_code, 302)
+        self.client.post(url, {**data, "task": "tests.secret_samples.echo"})
+        self.assertNotContains(self.client.get(url), CANARY)
+        self.assertIn(CANARY, Schedule.objects.get().payload_text)
