@@ -17,10 +17,10 @@ from django.db.models import Q
 from django.db.models.lookups import GreaterThanOrEqual
 
 from .. import sql
-from ..clock import Ahead, Now
+from ..clock import Ahead
 from ..exceptions import UnknownTask
 from ..failures import Failure
-from ..models import Job, State
+from ..models import Job, JobQuerySet, State
 from . import endings, settle
 from .gates import events
 from .moves import EXPIRE, EXPIRED
@@ -55,24 +55,25 @@ def seconds_left(job: Job, default: float | datetime | None) -> float:
     return (deadline - job.leased_at).total_seconds() if is_untried else math.inf
 
 
-def cancel_leased(alias: str, expired: Sequence[Job], others: Sequence[Job]) -> None:
-    """Cancel the expired jobs of a claim, and release the others."""
-    verdicts = [*(settle.Verdict(job, EXPIRE) for job in expired), *map(settle.released, others)]
+def cancel_leased(alias: str, expired: Sequence[Job]) -> None:
+    """Cancel jobs that had expired when they were leased."""
+    verdicts = [settle.Verdict(job, EXPIRE) for job in expired]
     repeated(alias, lambda: settle.apply(alias, verdicts))
     _log(len(expired), expired[0].queue)
 
 
-def sweep(alias: str, lane: sql.Lane, default: float | datetime | None = None) -> int:
-    """Cancel the expired jobs at the head of a lane; return how many."""
-    ready = Job.objects.using(alias).filter(state=State.READY)
-    head = ready.filter(queue=lane.queue, priority=lane.priority, lease_losses=lane.lease_losses)
-    expired = _is_late(default) & Q(attempts=0, snoozes=0, error_class__in=UNTRIED)
-    rows = head.annotate(is_expired=expired).order_by("available_at", "id")
+def sweep(
+    alias: str, lane: sql.Lane, default: float | datetime | None = None, within: float = 0.0
+) -> int:
+    """Cancel the jobs at the head of a lane that expire `within` some seconds; return how many."""
+    expired = _expired(default, within)
+    rows = _lane(alias, lane).annotate(is_expired=expired)
     found = rows.values_list("pk", "gated", "is_expired")[:BATCH]
     gated = {pk: is_gated for pk, is_gated, is_expired in found if is_expired}
     if not (ids := list(gated)):
         return 0
-    jobs, dialect = ready.filter(expired), sql.dialect(connections[alias])
+    jobs = Job.objects.using(alias).filter(expired, state=State.READY)
+    dialect = sql.dialect(connections[alias])
     cancel = partial(events.operate, alias, gated, partial(endings.cancel, jobs, **EXPIRED))
     count = repeated(alias, lambda: dialect.change_locked(jobs, ids, cancel, skip_locked=True))
     if count:
@@ -80,13 +81,21 @@ def sweep(alias: str, lane: sql.Lane, default: float | datetime | None = None) -
     return count
 
 
-def _is_late(default: float | datetime | None) -> Q:
-    own = Q(expires_at__lte=Now())
-    if default is None:
-        return own
+def _lane(alias: str, lane: sql.Lane) -> JobQuerySet:
+    jobs = Job.objects.using(alias).order_by("available_at", "id")
+    return jobs.filter(
+        state=State.READY, queue=lane.queue, priority=lane.priority, lease_losses=lane.lease_losses
+    )
+
+
+def _expired(default: float | datetime | None, within: float) -> Q:
+    """Return the condition for ready jobs that have expired, or will within some seconds."""
+    late = Q(expires_at__lte=Ahead(within))
     if isinstance(default, datetime):
-        return own | Q(GreaterThanOrEqual(Now(), default), expires_at=None, task="")
-    return own | Q(created_at__lte=Ahead(-default), expires_at=None, task="")
+        late |= Q(GreaterThanOrEqual(Ahead(within), default), expires_at=None, task="")
+    elif default is not None:
+        late |= Q(created_at__lte=Ahead(within - default), expires_at=None, task="")
+    return late & Q(attempts=0, snoozes=0, error_class__in=UNTRIED)
 
 
 def _log(count: int, queue: str) -> None:

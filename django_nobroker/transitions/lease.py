@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from dataclasses import replace
 from typing import Any
 
-from django.db import connections
+from django.db import Error, connections
 from django.db.models import F
 from django.db.models.functions import Coalesce, Least
 
@@ -18,6 +19,9 @@ from . import expiry, on_dead, settle
 
 # Seconds that one claim may spend on a backlog of expired jobs.
 EXPIRY_BUDGET = 10.0
+# In an overloaded queue the first job may expire again between a sweep and the next claim, and no
+# job would ever start. The following sweep then also cancels jobs with this many seconds left.
+EXPIRY_MARGIN = 0.25
 LEASE = sql.Move(
     "lease",
     lambda given: {
@@ -42,16 +46,37 @@ def lease(alias: str, claim: sql.Claim) -> list[Job]:
     the jobs would run without a lease.
     """
     refuse_transaction(connections[alias])
-    until = monotonic() + EXPIRY_BUDGET
-    while monotonic() < until:
-        jobs = _lease(alias, claim)
-        expired = [job for job in jobs if expiry.seconds_left(job, claim.policy.expires) <= 0]
+    jobs: list[Job] = []
+    began = monotonic()
+    try:
+        for batch in _unexpired(alias, claim):
+            jobs += batch
+            # Nobody renews the leases until they are returned.
+            if monotonic() - began > (claim.seconds / 10 if jobs else EXPIRY_BUDGET):
+                break
+    except Error as error:
+        # After a lost connection a worker releases its strays; after a conflict it would not.
+        if not (jobs and sql.dialect(connections[alias]).is_conflict(error)):
+            raise
+    return jobs
+
+
+def _unexpired(alias: str, claim: sql.Claim) -> Iterator[list[Job]]:
+    """Yield batches of leased jobs, claiming again to replace those that had expired."""
+    default, margin = claim.policy.expires, 0.0
+    while True:
+        leased = _lease(alias, claim)
+        expired = [job for job in leased if expiry.seconds_left(job, default) <= 0]
         if not expired:
-            return jobs
-        # Start over, so that no lease runs down while a backlog is cancelled.
-        expiry.cancel_leased(alias, expired, [*{*jobs} - {*expired}])
-        expiry.sweep(alias, claim.lane, claim.policy.expires)
-    return []
+            yield leased
+            return
+        expiry.cancel_leased(alias, expired)
+        timely = [job for job in leased if expiry.seconds_left(job, default) > 0]
+        yield timely
+        free = claim.free and max(claim.free - len(timely), 0)
+        claim = replace(claim, count=claim.count - len(timely), free=free)
+        if expiry.sweep(alias, claim.lane, default, margin) < expiry.BATCH:
+            margin = EXPIRY_MARGIN
 
 
 def _lease(alias: str, claim: sql.Claim) -> list[Job]:

@@ -2,6 +2,7 @@
 
 import math
 from datetime import UTC, datetime, timedelta
+from importlib import import_module
 from unittest import mock
 
 from django.test import TestCase, override_settings
@@ -64,6 +65,24 @@ class ExpiryTests(TestCase):
         self.assertEqual(leased, [first, *rest[:2]])
         self.assertEqual({job.attempts for job in leased}, {1})
         self.assert_expired(*late)
+
+    def test_claim_succeeds_while_jobs_expire_faster_than_it_sweeps(self):
+        queue.enqueue(0, expires=0)
+        queue.enqueue_many(range(20), expires=300)
+        timely, sweep = queue.enqueue(0, expires=HOUR), expiry.sweep
+
+        def sweep_then_expire_one(*args):
+            count = sweep(*args)
+            if first := queue.jobs.due().exclude(pk=timely.pk).first():
+                alter(first, expires_at=PAST)
+            return count
+
+        with (
+            mock.patch.object(import_module(transitions.lease.__module__), "EXPIRY_MARGIN", 600),
+            mock.patch.object(expiry, "sweep", side_effect=sweep_then_expire_one) as sweeps,
+        ):
+            self.assertEqual(queue.lease(), [timely])
+        self.assertEqual(sweeps.call_count, 2)
 
     def test_using_overrides_the_policy(self):
         timely, late = remind.enqueue(), remind.using(expires=0).using(priority=1).enqueue()

@@ -80,6 +80,9 @@ class Runner:
             while (held := pool.inbox.get()) is not None:
                 if held.begin():
                     self._run_one(held, sessions)
+                if held.phase is Phase.WAITING and not held.lapsed:
+                    # It has expired. Release it at once, so that it takes up no slot.
+                    self._holdings.finish(Ended(held), self._settle, Phase.WAITING)
                 pool.jobs.remove(held)
         finally:
             sessions.close()
