@@ -271,6 +271,7 @@ class Job(ResumableMixin, models.Model):
         self._state  # noqa: B018
         state = super().__getstate__()
         state.pop("traces", None)
+        state.pop("checkpoints", None)
         return state
 
     @cached_property

@@ -31,4 +31,6 @@ class LinkTests(SimpleTestCase):
 
     def test_pages_are_of_a_size_to_read(self):
         for one in pages():
-            self.assertLessEqual(one.text.count("\n"), 250, one)
+            # Reference pages are searched, not read from the top.
+            limit = 400 if one.path.parent.name == "reference" else 250
+            self.assertLessEqual(one.text.count("\n"), limit, one)
