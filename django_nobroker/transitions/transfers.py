@@ -8,10 +8,12 @@ from functools import partial
 from django.db import connections
 from django.db.models import F
 
-from .. import sql
+from .. import conf, sql
 from ..models import Job, JobQuerySet, State
 from . import endings
 from .enqueue import signal_enqueued
+from .gates.events import parked_time
+from .gates.issuing import Issuer
 from .notices import announce
 from .operate import batches
 from .repeats import repeated
@@ -20,15 +22,36 @@ from .repeats import repeated
 LOADED_AT_ONCE = 50
 
 
-def import_jobs(alias: str, jobs: Sequence[Job]) -> None:
-    """Insert jobs that are ready or dead as they are, in the caller's transaction."""
+def check_import(alias: str, queue: str, text: str) -> None:
+    """Raise NobrokerError if `import_jobs` would refuse this payload."""
     connection = connections[alias]
+    sql.dialect(connection).refuse_large(connection, text, "payload")
+    _issuer(alias, queue, text)
+
+
+def _issuer(alias: str, queue: str, text: str) -> Issuer | None:
+    gates = conf.current().options(queue).gates
+    if not gates:
+        return None
+    return Issuer(alias, gates, sql.NewJobs({"queue": queue, "task": ""}), [text])
+
+
+def import_jobs(alias: str, jobs: Sequence[Job]) -> None:
+    """Insert ready or dead jobs with the GATES of their queue, in the caller's transaction."""
+    connection = connections[alias]
+    gated = [(job, one) for job in jobs if (one := _issuer(alias, job.queue, job.payload_text))]
+    for job, _ in gated:
+        job.gated = True
+        if job.state == State.READY:
+            job.available_at = parked_time(job.available_at)
     if connection.features.can_return_rows_from_bulk_insert:
         Job.objects.using(alias).bulk_create(jobs)
     else:
-        # Receivers need the ids.
+        # Tickets and receivers need the ids.
         for job in jobs:
             job.save(using=alias, force_insert=True)
+    for job, issuer in gated:
+        issuer.issue([job])
     ready = [job for job in jobs if job.state == State.READY]
     announce(connection, {job.queue for job in ready})
     signal_enqueued(alias, ready)

@@ -19,14 +19,15 @@ from datetime import datetime, timedelta
 from itertools import islice
 from typing import Any
 
-from django.db import connections, transaction
+from django.db import transaction
 
-from .. import conf, sql, transitions
+from .. import conf, transitions
 from ..arguments import EARLIEST
 from ..exceptions import NobrokerError, QueueError
 from ..failures import Failure
 from ..models import COUNT_LIMIT, PARKED, Format, Job, State
 from ..transitions.repeats import repeated
+from ..transitions.transfers import check_import
 from . import codec
 from .file import Row, UkueFile
 
@@ -69,7 +70,8 @@ class Import:
         unfinished = [token for token in tokens if TOKEN.fullmatch(str(token))]
         self.running += len(tokens) - len(unfinished)
         yield from map(self._move_batch, dict.fromkeys(unfinished))
-        for state in ("ready", "dead"):
+        # Dead letters first: they tend to be older, which matters in an ordered queue.
+        for state in ("dead", "ready"):
             after = 0
             while True:
                 token = f"nobroker:{state}:{secrets.token_hex(16)}"
@@ -85,10 +87,8 @@ class Import:
                 yield self._move_batch(token) if usable else 0
 
     def _can_store(self, row: Row) -> bool:
-        connection = connections[self.alias]
         try:
-            text = fields_of(row)["payload_text"]
-            sql.dialect(connection).refuse_large(connection, text, "payload")
+            check_import(self.alias, row.queue, fields_of(row)["payload_text"])
         except NobrokerError as error:
             self.problems.append(f"Job {row.id} in queue {row.queue} stays in the file: {error}")
             return False

@@ -84,7 +84,7 @@ class ImportTests(FileMixin, TestCase):
         answer = json.loads(self.ukue("import", "--json"))
         self.assertEqual(answer, {"imported": 2, "running": 1, "problems": []})
         self.assertEqual(self.in_file("token"), [None, "theirs"])
-        self.assertEqual([job.state for job in self.queue.list_jobs()], ["ready", "dead"])
+        self.assertEqual([job.state for job in self.queue.list_jobs()], ["dead", "ready"])
 
     def test_selected_queue(self):
         self.add()
@@ -108,6 +108,20 @@ class ImportTests(FileMixin, TestCase):
         self.add(payload=5, max_attempts=2**62, run_at=2**62, created_at=-1, last_error=b"\0\xff")
         self.ukue("import")
         self.assertEqual((Job.objects.get().payload, self.queue.stats().delayed), ("5", 1))
+
+    def test_gates_of_queue(self):
+        self.add(payload='{"shop": 1}', state="dead")
+        self.add(payload='{"shop": 1}', run_at=4_000_000_000_000)
+        for payload in ('{"shop": 1}', '{"shop": 1}', "no shop"):
+            self.add(payload=payload)
+        gates = {"limit": Limit(1, key="shop:{shop}")}
+        with self.settings(NOBROKER={"QUEUES": {"mail": {"GATES": gates}}}):
+            self.assertIn("Job 5 in queue mail stays", self.ukue("import", code=1))
+            for _ in range(3):
+                [job] = self.queue.lease(5)
+                self.queue.requeue_dead()
+                self.queue.ack(job)
+            self.assertEqual(self.queue.lease(5), [])
 
     def test_signal(self):
         jobs = []
@@ -165,8 +179,8 @@ class ExportTests(FileMixin, TestCase):
         self.assertFalse(Job.objects.exists())
 
     def test_round_trip(self):
-        self.add(payload=b"\x00\xff", priority=-3, attempts=1, run_at=4_000_000_000_123)
         self.add(payload=' {"a": "🍐"}\n'.encode(), state="dead", last_error="bounced")
+        self.add(payload=b"\x00\xff", priority=-3, attempts=1, run_at=4_000_000_000_123)
         before = [row[1:] for row in self.sql("SELECT * FROM ukue_jobs")]
         self.ukue("import")
         self.ukue("export", "-q", "mail")
