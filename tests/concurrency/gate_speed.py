@@ -1,4 +1,4 @@
-"""Prints what gates cost. Not part of the suite:
+"""Prints what gates cost. Not part of the suite.
 
 python3 runtests.py --database postgresql tests.concurrency.gate_speed
 """
