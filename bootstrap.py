@@ -30,6 +30,7 @@ KINDS = {
     "benchmarks": (("mysql", "postgresql"), "benchmarks/requirements.txt"),
     "browser": ((), None),
     "demo": ((), "testproject/requirements.txt"),
+    "docs": ((), None),
     "lint": (("postgresql",), None),
     "tests": ((), None),
 }
