@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Any
 
 from .. import adapters
@@ -30,21 +30,17 @@ class Event:
     is_forwarded: bool = False
     # The TaskResult that was sent with task_started.
     task_result: Any = None
+    # The move that was written, if any.
+    move: Move | None = field(init=False)
+    # Whether the attempt failed because its lease expired.
+    is_expiry: bool = field(init=False)
 
     def __post_init__(self) -> None:
+        self.move = None if self.is_lost else self.verdict.move
+        self.is_expiry = bool(self.verdict.values.get("losses"))
         if self.error is None and (failure := self.verdict.failure) is not None:
             kind = LeaseLost if self.is_expiry else NobrokerError
             self.error = kind(failure.message.removeprefix(f"{kind.__name__}: "))
-
-    @property
-    def move(self) -> Move | None:
-        """The move that was written, if any."""
-        return None if self.is_lost else self.verdict.move
-
-    @property
-    def is_expiry(self) -> bool:
-        """Whether the attempt failed because its lease expired."""
-        return bool(self.verdict.values.get("losses"))
 
     @property
     def is_task(self) -> bool:

@@ -40,12 +40,13 @@ def send_signal(signal: Any, result: Any) -> None:
             logger.error(message, receiver, result.id, type(outcome).__name__, exc_info=outcome)
 
 
-def log_state(signal: Any, job: Job, state: str) -> None:
-    """Log what Django's own receiver of a signal would."""
+def log_state(signal: Any, job: Job, state: str) -> bool:
+    """Log what Django's own receiver of a signal would; return whether anything was logged."""
     level, info = (logging.ERROR, True) if state == "FAILED" else (logging.INFO, None)
-    if is_logged(signal, level):
+    if logged := is_logged(signal, level):
         message = "Task id=%s path=%s state=%s"
         LOG_OF_TASKS.log(level, message, job.id, job.task, state, exc_info=info)
+    return logged
 
 
 def is_received(signal: Any) -> bool:

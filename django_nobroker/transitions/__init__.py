@@ -9,7 +9,7 @@ from . import periodic, settle, steps
 from .corrections import SEEN, correct
 from .enqueue import enqueue, enqueue_many, enqueue_text, enqueue_texts, load_times
 from .lease import lease, refuse_transaction, return_strays
-from .notices import EVERY_QUEUE, Notice, announce, call, lane_name, lane_of, notify_empty
+from .notices import EVERY_QUEUE, Notice, announce, call, lane_name, lane_of
 from .operate import (
     EDITABLE,
     CompactionResult,
@@ -64,7 +64,6 @@ __all__ = [
     "lease",
     "load_times",
     "note_expired",
-    "notify_empty",
     "pause",
     "periodic",
     "prune",

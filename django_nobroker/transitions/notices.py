@@ -4,8 +4,7 @@ A notice may be lost, late or superfluous without harm, since workers also poll.
 the commit: inside transactions PostgreSQL would let those that notify commit only one at a time.
 
 A notice names a queue, `mail`, or a lane of it, `mail:0`, and has a random number, which decides
-which worker polls first: `mail:0 4711`. A worker that has emptied the lane, or finds it empty,
-sends `mail:0 empty`.
+which worker polls first: `mail:0 4711`.
 """
 
 from __future__ import annotations
@@ -31,7 +30,6 @@ MOST_NAMES = 10_000
 # Stands for every queue; it is not a valid queue name.
 EVERY_QUEUE = "*"
 ATTRIBUTE = "_nobroker_notice"
-EMPTY = "empty"
 # Upper bound of the random numbers: far more than there are workers.
 NUMBERS = 100_000
 # When each name was last sent, by alias and name, on the monotonic clock.
@@ -43,18 +41,15 @@ class Notice(NamedTuple):
 
     # A lane, a queue or EVERY_QUEUE.
     name: str
-    # None if the lane is empty.
-    number: int | None
+    number: int
 
     def __str__(self) -> str:
-        return f"{self.name} {EMPTY if self.number is None else self.number}"
+        return f"{self.name} {self.number}"
 
     @classmethod
     def parse(cls, text: str) -> Notice | None:
         """Parse a notice; return None for any other text."""
         name, _, number = text.partition(" ")
-        if number == EMPTY:
-            return cls(name, None)
         try:
             return cls(name, int(number))
         except ValueError:
@@ -113,18 +108,9 @@ def _has_notices(connection: Any) -> bool:
 def call(alias: str, names: Iterable[str]) -> None:
     """Notify workers now, without the rate limit."""
     number = random.randrange(NUMBERS)
-    _notify(alias, [Notice(name, number) for name in names])
-
-
-def notify_empty(alias: str, lanes: Iterable[str]) -> None:
-    """Notify workers that these lanes are empty, whatever earlier notices said."""
-    _notify(alias, [Notice(name, None) for name in lanes])
-
-
-def _notify(alias: str, news: list[Notice]) -> None:
     connection = connections[alias]
     try:
-        sql.dialect(connection).notify(connection, list(map(str, news)))
+        sql.dialect(connection).notify(connection, [str(Notice(name, number)) for name in names])
     except Exception as error:
         # Whatever it is: the jobs are committed, and polling will find them.
         logger.debug("No worker could be told of new jobs: %s", type(error).__name__)

@@ -2,16 +2,16 @@
 
 Read it in this order:
 
-- `holdings`: the jobs that this worker has leased, and what it knows of each.
-- `context`: what all parts share.
-- `crew`: starts the threads, watches them, and ends them.
-- `feeder` polls for work on the claimer's thread, and `claimer` leases it, lane by lane (`lanes`).
-- `runner` runs jobs on threads, `loop` as coroutines, `atomic` in one transaction with their ack.
-  `timeouts` ends those that run for too long.
-- `settler` takes what has ended, `verdicts` decides what becomes of it, `settlements` writes that.
-- `keeper` renews leases and does the `chores`. One of them, `Reap`, ends expired leases.
+- `held` is one leased job, as a state machine. `holdings` has all of them, and counts the slots.
+- `crew` starts the threads, watches them, and ends them. They share a `context`.
+- Claim: `feeder` is the polling loop, and `claimer` leases jobs, lane by lane (`lanes`).
+- Run: `execution.pipeline` is the one path of every attempt. `execution.runner` drives it on
+  threads, and `execution.inline` on the caller's thread.
+- Settle: `settler` batches what has ended, `verdicts` decides what becomes of each job, and
+  `settlements` writes that. `announcer` passes the outcome to `django_nobroker.reporting`.
+- Renew: `keeper` renews leases and does the `chores`, such as ending expired leases.
 
-`link` is how each thread uses the database, and `supervisor` the parent of several processes.
+`runtime` has what all this runs on: connections, threads, the watchdog and the supervisor.
 `speedups` only makes workers faster, and can be skipped.
 
 Terms:
@@ -22,7 +22,7 @@ Terms:
 - lane: the ready jobs of one queue with the same priority and number of lost leases.
 - solo job: one that has lost a lease, so may have crashed a worker. It stops prefetching while it
   is held, but other jobs still run beside it.
-- notice: a PostgreSQL NOTIFY that tells workers of new jobs, or that a lane is empty.
+- notice: a PostgreSQL NOTIFY that tells workers of new jobs.
 """
 
 from __future__ import annotations

@@ -65,8 +65,6 @@ class Claimer:
         self._speedups = context.speedups
         # Whether the last poll has not scanned a lane to its end.
         self.has_more_to_scan = False
-        # The lanes that the last poll found or left empty; None if it could not take all jobs.
-        self._emptied: list[Lane] | None = None
         # How many searches for strays are left, and when the next one is due.
         self._stray_checks = 0
         self._stray_check_at = 0.0
@@ -78,7 +76,6 @@ class Claimer:
 
         Return all jobs that no runner was given yet, also those of a poll that failed half-way.
         """
-        self._emptied = None
         self.has_more_to_scan = False
         # Set before the poll, or a job that is settled during it would wake nobody.
         self._holdings.wake_when_settled = True
@@ -161,23 +158,6 @@ class Claimer:
             ours |= Q(queue__in=queues) & ~Q(task="")
         return bool(leased.filter(ours).order_by("lease_expires_at").values_list("pk")[:1])
 
-    @property
-    def empty_lanes(self) -> list[str] | None:
-        """The lanes whose notices other workers can ignore: the last poll left no job there.
-
-        None if the poll may have left due jobs for others, as when it had no room or no handler.
-        """
-        if self._emptied is None:
-            return None
-        for queue in {lane.queue for lane in self._emptied}:
-            if not (self._handlers.of_queue(queue) or self._handlers.is_missing(queue)):
-                return None
-        return [
-            transitions.lane_name(lane.queue, lane.priority)
-            for lane in self._emptied
-            if self.lanes.was_notified(lane)
-        ]
-
     def _due_lanes(self) -> list[Lane]:
         return self._context.paused.leave_out(self.lanes.due())
 
@@ -186,29 +166,23 @@ class Claimer:
 
         Stop at that job: one from a later lane would take the slot that it waits for.
         """
-        emptied: list[Lane] = []
 
         def lease(lane: Lane, wanted: int) -> list[Job]:
             jobs = self._lease(lane, wanted)
             # A queue without a handler is scanned for tasks, which may take several polls.
             if not jobs and self._speedups.scans.goes_on(lane):
                 self.has_more_to_scan = True
-            elif len(jobs) < wanted:
-                emptied.append(lane)
-                if not jobs:
-                    self.lanes.mark_empty(lane)
-                    self._log_missing_handler(lane)
+            elif not jobs:
+                self.lanes.mark_empty(lane)
+                self._log_missing_handler(lane)
             return jobs
 
         try:
             jobs = list(lease_lanes(lanes, room, lease))
         except NeedsFreeSlot:
             return False
-        if len(jobs) < room:
-            # The lanes behind a solo job were not tried.
-            self._emptied = None if jobs and jobs[-1].lease_losses else emptied
-            if lanes:
-                self.lanes.expire()
+        if lanes and len(jobs) < room:
+            self.lanes.expire()
         return True
 
     def _lease(self, lane: Lane, count: int) -> list[Job]:

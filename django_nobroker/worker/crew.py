@@ -23,7 +23,7 @@ from .runtime.link import Link
 from .runtime.standstill import StandstillWatch
 from .runtime.threads import WorkerThread
 from .settler import Settler, named
-from .speedups import choose_listener
+from .speedups.listener import choose_listener
 
 logger = logging.getLogger("django_nobroker")
 

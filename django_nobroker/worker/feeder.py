@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import contextlib
 import logging
 import time
 from collections.abc import Sequence
@@ -58,8 +57,6 @@ class Feeder:
         link = Link(self._context.alias, "claimer")
         while not self._context.is_stopping:
             self._poll(link)
-        with contextlib.suppress(Unreachable, *STATEMENT_ERRORS):
-            self._context.speedups.rechecks.after_poll(None, link)
         link.close()
 
     def stop_if_due(self, busy: bool) -> None:
@@ -86,8 +83,6 @@ class Feeder:
         try:
             claimed = link.run(self._claimer.claim)
             self._hand_out(claimed)
-            # Whether to poll again at once, although nothing was found.
-            again = self._context.speedups.rechecks.after_poll(self._claimer.empty_lanes, link)
             has_new_handler = self._context.handlers.import_missing()
             busy = bool(claimed) or has_new_handler or len(self._context.holdings) > 0
             link.run(lambda: self.stop_if_due(busy))
@@ -105,7 +100,7 @@ class Feeder:
             self.stop_if_due(busy=True)
             time.sleep(REFUSED_PAUSE)
             return
-        if claimed or again or self._claimer.has_more_to_scan:
+        if claimed or self._claimer.has_more_to_scan:
             self._interval = min(FIRST_INTERVAL, self._poll_interval)
         if has_new_handler:
             self._context.lanes.retry_empty()

@@ -102,14 +102,12 @@ class Held:
     # Replaces the job's metadata when it is acknowledged.
     metadata_text: str | None = None
     _lock: threading.Lock = field(default_factory=threading.Lock)
+    # Identifies the lease: a worker may hold a job again before it has settled a lost one.
+    key: tuple[int, int] = field(init=False)
 
     def __post_init__(self) -> None:
+        self.key = self.job.id, self.job.lease_fence
         self.start_by = self.since + seconds_left(self.job, self.handler.policy.expires)
-
-    @property
-    def key(self) -> tuple[int, int]:
-        """Identifies the lease: a worker may hold a job again before it has settled a lost one."""
-        return self.job.id, self.job.lease_fence
 
     @property
     def lapsed(self) -> bool:

@@ -150,10 +150,11 @@ class Holdings:
 
     def mark_lapsed(self) -> list[Held]:
         """Mark jobs whose lease has expired by this process's clock; return those newly marked."""
+        now = monotonic()
         lapsed = [
             held
             for held in self.all()
-            if held.lease is Lease.HELD and held.lapsed and not held.job.lease_lost
+            if now > held.deadline and held.lease is Lease.HELD and not held.job.lease_lost
         ]
         for held in lapsed:
             held.job.lease_lost = True

@@ -130,9 +130,8 @@ class Lanes:
         self._clock = monotonic
         self._lanes: list[Lane] = []
         self._read_at = 0.0
-        # Lanes named by notices: since the last call of `due`, and between that and the one before.
+        # Lanes named by notices since the last call of `due`.
         self._notified: dict[Lane, None] = {}
-        self._notified_before: dict[Lane, None] = {}
         # Due lanes that gave no job: the first job there, when the lane is polled again, and after
         # how many seconds that is.
         self._empty: dict[Lane, tuple[object, float, float]] = {}
@@ -143,7 +142,6 @@ class Lanes:
     def due(self) -> list[Lane]:
         """Return the lanes with jobs that are due now, the one to lease from first."""
         named, self._notified = self._notified, {}
-        self._notified_before = named
         if named and self._clock() - self._read_at < NOTHING_DUE_FOR and not self._due():
             # Nothing else was due a moment ago: lease at once. The next call reads all lanes.
             return self._in_order(named)
@@ -154,10 +152,6 @@ class Lanes:
         return self._in_order(
             lane for lane in self._due() if lane in named or not self._is_skipped(lane)
         )
-
-    def was_notified(self, lane: Lane) -> bool:
-        """Return whether a notice had named a lane before the last call of `due`."""
-        return lane in self._notified_before
 
     def due_within(self, seconds: float) -> list[Lane]:
         """Read all lanes; return those with jobs due within `seconds`, skipped ones too."""

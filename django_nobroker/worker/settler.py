@@ -166,7 +166,9 @@ class Settler:
         for log in self._loggers:
             # Setting up logging anew, as Alembic does, disables every logger that exists.
             log.disabled = False
-        interrupted = [held.job for held, error, _ in group if is_interruption(error)]
+        interrupted = [
+            held.job for held, error, _ in group if error is not None and is_interruption(error)
+        ]
         before: dict[int, int] = {}
         if interrupted:
             # Without an answer each counts as interrupted for the first time, which does no harm.

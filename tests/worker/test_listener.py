@@ -44,11 +44,6 @@ def make_listener(woken, serves=bool, peers=None):
     return listener.Listener("default", PendingNotices(serves, peers or Peers()), woken)
 
 
-def patience(peers):
-    """Let a worker leave everything to the others for half a second."""
-    return mock.patch.object(peers, "delay", return_value=0.5)
-
-
 @skipUnless(HEARS, "only psycopg 3 lets a worker listen")
 class ListenerTests(Quiet, TransactionTestCase):
     def setUp(self):
@@ -72,17 +67,6 @@ class ListenerTests(Quiet, TransactionTestCase):
         Queue("a").enqueue(1, delay=60)
         eventually(lambda: ears.wakes == 3)
         self.assertEqual(ears.told, [])
-
-    def test_is_not_woken_for_a_lane_that_another_found_empty(self):
-        first, last = Peers(4, 0), Peers(4, 3)
-        ears = [self.listen(peers=peers) for peers in (first, last)]
-        with mock.patch.object(notices.random, "randrange", return_value=0), patience(last):
-            Queue("a").enqueue(1)
-            eventually(lambda: ears[0].wakes == 2)
-            notices.notify_empty("default", ["a:0"])
-            notices.call("default", ["a:7"])
-            eventually(lambda: ears[1].wakes == 2)
-        self.assertEqual(ears[1].told, [sql.Lane("a", 7, 0)])
 
     def test_hears_of_all_of_them(self):
         ears = self.listen(serves=lambda queue: False)

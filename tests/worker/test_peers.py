@@ -1,16 +1,9 @@
-"""Many idle workers: few of them look for one job, and none is left over."""
+"""Many idle workers: they poll for a new job one after the other."""
 
-from unittest import mock, skipUnless
+from django.test import SimpleTestCase
 
-from django.db import connection
-from django.test import SimpleTestCase, TransactionTestCase
-
-from django_nobroker import Queue, sql
-from django_nobroker.transitions import EVERY_QUEUE, notices
-from django_nobroker.worker.runtime.link import Link
-from django_nobroker.worker.speedups.peers import RECHECK_FOR, Peers, PendingNotices, Rechecks
-
-DIALECT = sql.dialect(connection)
+from django_nobroker.transitions import EVERY_QUEUE
+from django_nobroker.worker.speedups.peers import Peers, PendingNotices
 
 
 class Clock:
@@ -68,50 +61,11 @@ class PendingNoticesTests(SimpleTestCase):
                 self.pending.add(f"mail:0 {number}" for number in numbers)
                 self.assertEqual(self.pending.pop_due(), ["mail:0"])
 
-    def test_not_once_the_lane_is_empty(self):
+    def test_an_empty_notice_of_an_older_worker_is_ignored(self):
         self.pending.add(["mail:0 2", "mail:5 2", "mail:0 empty"])
         self.clock.now += 1.0
-        self.assertEqual(self.pending.pop_due(), ["mail:5"])
+        self.assertEqual(self.pending.pop_due(), ["mail:0", "mail:5"])
 
     def test_what_others_say_on_the_channel_is_no_notice(self):
         self.pending.add(["", " ", "mail", "mail:0", "mail:0 soon", "?ab12", f"mail {'9' * 7000}"])
         self.assertEqual(self.pending.pop_due(), [])
-
-
-@skipUnless(DIALECT.has_notices, "only PostgreSQL has notices")
-class RecheckTests(TransactionTestCase):
-    def setUp(self):
-        notices._sent_at.clear()
-        self.sent = []
-        patch = mock.patch.object(
-            type(DIALECT), "notify", lambda dialect, connection, texts: self.sent.extend(texts)
-        )
-        patch.start()
-        self.addCleanup(patch.stop)
-        self.rechecks = Rechecks(Peers(4))
-        self.clock = self.rechecks._clock = Clock()
-
-    def after_poll(self, empty):
-        """Return whether to look again soon, and the names and kinds of what was sent."""
-        self.sent.clear()
-        again = self.rechecks.after_poll(empty, Link("default", "claimer"))
-        found = map(notices.Notice.parse, self.sent)
-        return again, [(notice.name, notice.number is None) for notice in found]
-
-    def test_says_that_a_lane_is_empty_and_looks_again(self):
-        self.assertEqual(self.after_poll(["mail:0"]), (True, [("mail:0", True)]))
-        self.assertEqual(self.after_poll([]), (True, []))
-        self.clock.now += RECHECK_FOR
-        self.assertEqual(self.after_poll([]), (False, []))
-
-    def test_calls_the_others_if_it_has_no_room_for_what_came_meanwhile(self):
-        """However late that is, and although this process has just told of the same lane."""
-        self.after_poll(["mail:0"])
-        Queue("mail").enqueue(1)
-        self.clock.now += RECHECK_FOR
-        self.assertEqual(self.after_poll(None), (False, [("mail:0", False)]))
-        self.assertEqual(self.after_poll(None), (False, []))
-
-    def test_has_nobody_to_tell_when_alone(self):
-        self.rechecks = Rechecks(Peers())
-        self.assertEqual(self.after_poll(["mail:0"]), (False, []))

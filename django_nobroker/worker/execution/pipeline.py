@@ -31,7 +31,7 @@ UNREAD_PAUSE = 1.0
 
 def run_attempt(held: Held, loop: EventLoop | None = None) -> Ended:
     """Run a job that has begun. Never raises, whatever the handler or a middleware does."""
-    job, pid = held.job, os.getpid()
+    job, main_thread = held.job, threading.main_thread()
     held.thread = threading.get_ident()
     job.handler_name = held.handler.name
     job.checkpoints = HeldCheckpoints(held)
@@ -39,7 +39,8 @@ def run_attempt(held: Held, loop: EventLoop | None = None) -> Ended:
     held.handler.prepare_thread()
     # In a copy of the context, so that no other job finds its language, time zone or variables.
     error = copy_context().run(chain.run, job, partial(_attempt, held, loop))
-    if os.getpid() != pid:
+    if threading.main_thread() is not main_thread:
+        # The thread that forks becomes the main thread of the child.
         _exit_child(error)
     if held.scope is not None and held.aborted_by is not None:
         held.scope.join()

@@ -56,6 +56,8 @@ class TaskHandler(Handler):
         targets = forwarding.targets(task)
         self.forwarders = {alias: Forwarder(task, path, other) for alias, other in targets.items()}
         self._is_misfit_logged = False
+        # The deadline of the last claim whose starts nobody logs. Asking for each job is slow.
+        self._unlogged = 0.0
         # Calls that are known to fit: the number of positional arguments, and the keywords.
         self._fitting: set[tuple[object, ...]] = set()
 
@@ -69,8 +71,8 @@ class TaskHandler(Handler):
         self._check_signature(held, call)
         if self.task.takes_context or is_received(task_started) or is_received(task_finished):
             self._send_started(held, call)
-        else:
-            log_state(task_started, held.job, "RUNNING")
+        elif held.deadline != self._unlogged and not log_state(task_started, held.job, "RUNNING"):
+            self._unlogged = held.deadline
         # Receivers may have changed the arguments.
         source = held.task_result or call
         try:

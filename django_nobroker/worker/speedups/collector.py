@@ -9,12 +9,11 @@ YOUNG_OBJECTS = 20_000
 
 
 def spare_collector() -> None:
-    """Exempt all existing objects from garbage collection, and collect less often.
+    """Collect garbage less often.
 
     The jobs of one claim are thousands of objects that are freed together: a collection before
     then would find all of them in use.
     """
-    gc.freeze()
     often, *seldom = gc.get_threshold()
     if often:
         gc.set_threshold(max(often, YOUNG_OBJECTS), *seldom)

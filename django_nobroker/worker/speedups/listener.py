@@ -16,9 +16,10 @@ from typing import Any
 
 from django.db import Error, connections
 
-from ... import sql
+from ... import conf, sql
 from ...clock import monotonic
 from ...transitions import lane_of
+from ..context import Context
 from ..runtime.answer_timeout import AnswerTimeout
 from ..runtime.link import discard, one_line
 from ..runtime.standstill import note_step
@@ -197,3 +198,20 @@ class NoListener:
 
     def stop(self) -> None:
         """Do nothing."""
+
+
+def choose_listener(context: Context) -> Listener | Watcher | NoListener:
+    """Return what wakes the feeder before its poll interval is over, if the database can."""
+    connection = connections[context.alias]
+    dialect = sql.dialect(connection)
+    if not context.speedups.may_listen:
+        return NoListener()
+    if dialect.can_listen(connection) and conf.current().notify:
+        pending = PendingNotices(context.options.serves, context.speedups.peers)
+        return Listener(context.alias, pending, context.poll_now)
+    if dialect.has_data_version:
+        holdings, peers = context.holdings, context.speedups.peers
+        return Watcher(
+            context.alias, peers, lambda: holdings.is_recently_active, context.work_event.wake
+        )
+    return NoListener()

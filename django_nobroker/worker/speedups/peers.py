@@ -1,26 +1,21 @@
-"""Keeps many idle workers from all polling for one new job.
+"""Keeps many idle workers from polling for a new job at the same moment.
 
-All workers hear the same notices. Each notice has a number, and each number puts the workers in
-another order: the first polls at once, the others later, in growing groups. A worker that finds a
-lane empty notifies the others, who then need not poll it, and polls it once more itself.
+All workers hear the same notices. A notice's random number puts them in an order: the first polls
+at once, the others later, in growing groups. Notices that arrive meanwhile share that one poll.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable
 
 from ... import transitions
 from ...clock import monotonic
-from ..runtime.link import Link
 
-# Seconds between two groups: a little more than the first worker needs to lease a job and to notify
-# the others. It needs longer the more of them there are, since they share the processors.
+# Seconds between two groups: a little more than the first worker needs to lease a job.
+# It needs longer the more workers there are, since they share the processors.
 GROUP_EVERY = 0.002
 MORE_FOR_EACH = 0.0002
 GROUP_EVERY_AT_MOST = 0.012
-# Seconds for which a lane reported as empty is polled again: longer than a process that enqueues
-# waits between two notices for one lane.
-RECHECK_FOR = 0.015
 
 
 class Peers:
@@ -54,7 +49,7 @@ class Peers:
 
 
 class NoPeers(Peers):
-    """Disabled: every worker polls at once, and notifies nobody."""
+    """Disabled: every worker polls at once."""
 
     are_there = False
 
@@ -72,11 +67,9 @@ class PendingNotices:
         self._due_at: dict[str, float] = {}
 
     def add(self, texts: Iterable[str]) -> None:
-        """Add notices of new jobs; drop those of lanes that another worker found empty."""
+        """Add notices of new jobs in the queues that this worker serves."""
         for notice in filter(None, map(transitions.Notice.parse, texts)):
-            if notice.number is None:
-                self._due_at.pop(notice.name, None)
-            elif notice.name == transitions.EVERY_QUEUE or self._serves(notice.queue):
+            if notice.name == transitions.EVERY_QUEUE or self._serves(notice.queue):
                 due_at = self._clock() + self._peers.delay(notice.number)
                 self._due_at[notice.name] = min(due_at, self._due_at.get(notice.name, due_at))
 
@@ -91,33 +84,3 @@ class PendingNotices:
         for name in names:
             del self._due_at[name]
         return names
-
-
-class Rechecks:
-    """The lanes that this worker has reported as empty, and has to poll again.
-
-    The notice of a job that came in between may have reached nobody, or others who then heard that
-    the lane is empty. If this worker cannot take that job, or ends, it notifies them.
-    """
-
-    def __init__(self, peers: Peers) -> None:
-        self._peers = peers
-        self._clock = monotonic
-        self._until: dict[str, float] = {}
-
-    def after_poll(self, empty: Sequence[str] | None, link: Link) -> bool:
-        """Notify the others of what a poll found, if need be; return whether to poll again soon.
-
-        `empty` names the lanes found or left empty; None: this worker cannot take all jobs.
-        """
-        if empty is None:
-            lanes, self._until = self._until, {}
-            if lanes:
-                link.run(lambda: transitions.call(link.alias, lanes))
-            return False
-        now = self._clock()
-        self._until = {lane: until for lane, until in self._until.items() if now < until}
-        if empty and self._peers.are_there:
-            link.run(lambda: transitions.notify_empty(link.alias, empty))
-            self._until |= dict.fromkeys(empty, now + RECHECK_FOR)
-        return bool(self._until)
