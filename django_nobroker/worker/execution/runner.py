@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import logging
 import queue
 import time
 from collections.abc import Callable
@@ -17,6 +18,8 @@ from ..runtime.threads import WorkerThread
 from .loop import EventLoop, has_gevent
 from .pipeline import run_attempt
 from .timeouts import Timeouts
+
+logger = logging.getLogger("django_nobroker")
 
 # Seconds that async handlers get to end after the shutdown has cancelled them.
 STOP_GRACE = 1.0
@@ -55,8 +58,15 @@ class Runner:
         if len(pool.threads) < min(pool.size, len(pool.jobs)):
             name = f"nobroker-runner-{len(pool.threads)}"
             thread = WorkerThread(name, lambda: self._run(pool), self._context.crash)
-            thread.start()
-            pool.threads.append(thread)
+            try:
+                thread.start()
+                pool.threads.append(thread)
+            except RuntimeError:
+                # A concurrency that suits async handlers may exceed a container's thread limit.
+                if not (held.on_loop and pool.threads):
+                    raise
+                pool.size = len(pool.threads)
+                logger.warning("Only %s threads could be started. Lower --concurrency.", pool.size)
 
     def stop(self, timeout: float) -> None:
         """Wait up to `timeout` seconds for the handlers, then cancel the async ones."""

@@ -4,6 +4,7 @@ import asyncio
 import queue
 import threading
 from decimal import getcontext, localcontext
+from unittest import mock
 
 from asgiref.sync import sync_to_async
 from django.test import SimpleTestCase
@@ -15,6 +16,7 @@ from django_nobroker.worker.execution.handlers import Handler
 from django_nobroker.worker.execution.runner import Runner
 from django_nobroker.worker.held import Held
 from django_nobroker.worker.holdings import Holdings
+from django_nobroker.worker.runtime.threads import WorkerThread
 from tests.work import DEADLINE, eventually
 from tests.workbench import runner_context
 
@@ -238,6 +240,19 @@ class LoopTests(SimpleTestCase):
         free.set()
         events.run_until_complete(asyncio.gather(*asyncio.all_tasks(events)))
         events.close()
+
+    def test_at_the_thread_limit_jobs_wait_for_the_threads_that_exist(self):
+        loop = self.loop(100)
+        first, second = self.held(self.hang), self.held(self.hang)
+        loop.submit(first)
+        self.started.get(timeout=DEADLINE)
+        with (
+            mock.patch.object(WorkerThread, "start", side_effect=RuntimeError),
+            self.assertLogs("django_nobroker", "WARNING"),
+        ):
+            loop.submit(second)
+        first.lose()
+        self.assertIs(self.started.get(timeout=DEADLINE), second.job)
 
     def test_stopping_what_never_started(self):
         self.loop().stop(0)
