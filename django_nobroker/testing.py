@@ -6,7 +6,7 @@ Everything uses the connection of the test, so it works in a TestCase too.
 from __future__ import annotations
 
 import itertools
-from collections import Counter
+from collections import Counter, defaultdict
 from collections.abc import Sequence
 from contextlib import ExitStack
 from contextvars import ContextVar
@@ -23,8 +23,10 @@ from . import compat, metadata, sql
 from .arguments import checked_expires
 from .backend import NobrokerBackend
 from .exceptions import QueueError
+from .gates import Gates
 from .middleware import chain
-from .models import Job, State, Step
+from .models import Batch, Job, State, Step
+from .models.tickets import Dependency
 from .outcomes import Suspend
 from .policies import policy_of
 from .queue import Queue
@@ -33,6 +35,7 @@ from .steps import Checkpoints
 from .tasks import SUPPORTED, calls, typed
 from .transitions import steps
 from .transitions.enqueue import Terms
+from .transitions.gates.issuing import keyed_tickets
 from .transitions.moves import EXPIRED
 from .transitions.on_dead import DEAD_JOB
 from .worker import Worker, WorkerOptions, WorkerStats
@@ -224,7 +227,8 @@ class ImmediateBackend(NobrokerBackend):
 
     Arguments and results go through the same JSON as the real backend's, and the same are
     refused. `run_after` is not waited for, and what fails is not tried again. What a running task
-    enqueues for later stays READY: a task that enqueues its own next run would never end.
+    enqueues for later stays READY: a task that enqueues its own next run would never end. Limits,
+    rates, order and uniqueness are validated but not applied.
     """
 
     def __init__(self, alias: str, params: Any) -> None:
@@ -232,10 +236,13 @@ class ImmediateBackend(NobrokerBackend):
         self._results: dict[str, Any] = {}
         self._jobs: dict[str, Job] = {}
         self._ids = itertools.count(1)
+        self._members: dict[Batch, list[int]] = defaultdict(list)
 
     def _write(self, task: Task[..., Any], made: Sequence[calls.Call], terms: Terms) -> list[Job]:
         texts = [call.text for call in made]
         new = replace(terms, max_attempts=1).new
+        if terms.gates is not None:
+            keyed_tickets(terms.gates, new, texts)
         values = chain.collect_metadata() if terms.metadata is None else terms.metadata
         now = datetime.now(UTC)
         jobs = [
@@ -259,17 +266,38 @@ class ImmediateBackend(NobrokerBackend):
 
     def _enqueue(self, task: Task[..., Any], made: list[calls.Call], terms: Terms) -> list[Any]:
         """Run the task once for each call; return the results, finished."""
+        gates = terms.gates or Gates()
+        required, optional = self._parents(gates.after), self._parents(gates.after_ended)
+        is_blocked = any(parent.state != State.DONE for parent in required)
         found = super()._enqueue(task, made, terms)
         is_later = task.run_after is not None and task.run_after > timezone.now()
         for result in found:
             self._results[result.id] = result
-            if is_later and _in_task.get():
+            job: Any = self._jobs[result.id]
+            job.batch, job.dependencies = gates.batch, partial(iter, required + optional)
+            if gates.batch is not None:
+                self._members[gates.batch].append(job.id)
+            if is_blocked or (is_later and _in_task.get()):
                 continue
             before = _in_task.set(True)
             try:
                 self._run_unless_expired(result, terms)
             finally:
                 _in_task.reset(before)
+        return found
+
+    def _parents(self, items: Sequence[Any]) -> list[Dependency]:
+        """Return the outcomes of these results, and of the members of these batches so far."""
+        found = []
+        for item in items:
+            for pk in (
+                self._members[item] if isinstance(item, Batch) else [getattr(item, "id", item)]
+            ):
+                if (result := self._results.get(str(pk))) is None:
+                    raise QueueError(f"after names {pk!r:.80}, which this backend has not run.")
+                state = "dead" if result.errors else "done" if result.is_finished else "pending"
+                value = result.return_value if state == "done" else None
+                found.append(Dependency(int(pk), state, value))
         return found
 
     def get_result(self, result_id: str) -> Any:

@@ -16,6 +16,7 @@ from django.utils.translation import gettext_lazy
 
 from ..models import SETTLED, Job
 from ..reports.states import DELAYED, FAILING, Status
+from . import gates
 from .action_log import log_view
 from .changelist import actions
 from .changelist.exporting import export
@@ -46,6 +47,8 @@ class JobPages(ListPages, JobPage):
             path("cells/", wrap(self.cells_view), name="nobroker_job_cells"),
             path("tasks/", wrap(self.tasks_view), name="nobroker_job_tasks"),
             path("tasks/<path:task>/", wrap(self.tasks_view), name="nobroker_job_task"),
+            path("gates/", wrap(self.gates_view), name="nobroker_job_gates"),
+            path("gates/<slug:slug>/", wrap(self.gates_view), name="nobroker_job_gate"),
             path("log/", wrap(self.log_view), name="nobroker_job_log"),
             *super().get_urls(),
         ]
@@ -75,6 +78,12 @@ class JobPages(ListPages, JobPage):
     def tasks_view(self, request: HttpRequest, task: str | None = None) -> HttpResponse:
         """Show the counts, failure rate and run times of one task, or of all tasks."""
         return tasks_view(self, request, task and unquote(task))
+
+    def gates_view(self, request: HttpRequest, slug: str | None = None) -> HttpResponse:
+        """Show one key or batch, or all that are in use."""
+        if slug is None:
+            return gates.list_view(self, request)
+        return gates.detail_view(self, request, slug)
 
     def cells_view(self, request: HttpRequest) -> HttpResponse:
         """Render the changing cells of some jobs, so a list can refresh without moving rows."""

@@ -15,11 +15,9 @@ from django.utils.translation import gettext, ngettext_lazy
 from django.utils.translation import gettext_lazy as _
 
 from .. import transitions
-from ..clock import Now
-from ..models import SETTLED, Job, JobQuerySet, State
-from ..reports.failing import PARKED
+from ..models import PARKED, SETTLED, Job, JobQuerySet, State
 from ..reports.figures import counted
-from ..reports.states import status_of
+from ..reports.states import NOT_DUE, status_of
 from . import journal
 
 # Seconds of work per request, well below the usual web server timeout of 30.
@@ -174,7 +172,7 @@ RUN_NOW = Operation(
     explanation=_(
         "Scheduled and retrying jobs become due immediately. Their attempt counts are not reset."
     ),
-    among=Q(available_at__gt=Now()),
+    among=NOT_DUE,
     starts=True,
     instead=_("To run dead or cancelled jobs again, use “Retry”."),
 )

@@ -64,6 +64,7 @@ class QueueControlPages(QueuePages):
             "problems": health.problems_in(alias, queues, periodic=True),
             "tools": [
                 (self.address("tasks", model="job"), _("Tasks")),
+                (self.address("gates", model="job"), _("Keys and batches")),
                 (self.address("log", model="job"), _("Activity log")),
             ],
         }

@@ -13,12 +13,11 @@ from typing import Any
 from django.utils.translation import gettext as _
 
 from .. import conf
-from ..models import Job
+from ..models import Job, State, Ticket
 from ..policies import ON_DEAD
 from ..tasks import forwarding
 from ..transitions.on_dead import DEAD_JOB
-from . import steps
-from .failing import PARKED
+from . import gates, steps
 from .texts import JobTexts, pretty_json
 
 
@@ -52,6 +51,7 @@ def facts(job: Job, texts: JobTexts) -> list[Fact]:
     return [
         *_definition(job, texts),
         *_failure_hook(job),
+        *_gates(job),
         *_execution(job),
         _steps(job),
         *_times(job),
@@ -82,6 +82,31 @@ def _failure_hook(job: Job) -> Iterator[Fact]:
         yield Fact("dead_job", _("Failure hook of job"), dead, page=("job_change", dead))
 
 
+def _gates(job: Job) -> Iterator[Fact]:
+    if job.merged_into and job.state == State.CANCELLED:
+        page = ("job_change", job.merged_into)
+        yield Fact("merged_into", _("Merged into"), job.merged_into, page=page)
+    # One fact of each kind: for the first gate that the job hasn't passed.
+    tickets: dict[str, Ticket] = {}
+    for ticket in sorted(gates.tickets_of(job), key=lambda one: one.state == Ticket.State.PASSED):
+        if ticket.kind != Ticket.Kind.MEMBER:
+            tickets.setdefault(ticket.kind, ticket)
+        else:
+            tickets.setdefault("batch" if ticket.is_for_batch else "required_by", ticket)
+    groups = [one.gate for one in tickets.values() if gates.Gate(one.gate).has_members]
+    counted = gates.counted(job._state.db or "", groups)
+    for name, ticket in tickets.items():
+        gate = counted.get(ticket.gate) or gates.Gate(ticket.gate)
+        label, value, text = str(gates.LABELS.get(name)), gate.key, gates.rule(ticket)
+        if name == "required_by":
+            label, text = _("Required by"), _("job %s") % gate.key
+        elif ticket.is_for_batch:
+            text = f"{gate.key}: {gate.summary}"
+        elif gate.has_members:
+            value = text = gate.summary
+        yield Fact(name, label, value, text, page=("job_gate", gate.slug))
+
+
 def _execution(job: Job) -> Iterator[Fact]:
     attempts = _("%(count)s of %(limit)s") % {"count": job.attempts, "limit": job.max_attempts}
     yield Fact("attempts", _("Attempts"), job.attempts, attempts)
@@ -98,10 +123,8 @@ def _steps(job: Job) -> Fact:
 
 
 def _times(job: Job) -> Iterator[Fact]:
-    # A blocked job has a placeholder date, which it keeps if it is cancelled.
-    has_due_time = job.available_at < PARKED
     yield Fact("created_at", _("Created at"), job.created_at)
-    yield Fact("available_at", _("Due at"), job.available_at if has_due_time else None)
+    yield Fact("available_at", _("Due at"), job.due_at)
     yield Fact("expires_at", _("Must start by"), job.expires_at)
     yield Fact("started_at", _("Started at"), job.started_at)
     yield Fact("finished_at", _("Finished at"), job.finished_at)

@@ -6,16 +6,14 @@ which stay few however large the backlog is.
 
 from __future__ import annotations
 
-from datetime import UTC, datetime
 from typing import Any, NamedTuple
 
 from django.db.models import Q
 
 from ..clock import Now
 from ..indexes import WrittenOut
-from ..models import Attempt, Job, State
+from ..models import PARKED, Attempt, Job, State
 
-PARKED = datetime(9000, 1, 1, tzinfo=UTC)
 # A requeued job keeps its last error until it runs, but has 0 attempts.
 HAS_FAILED = Q(attempts__gt=0) | Q(unknown_since__isnull=False)
 
@@ -28,12 +26,12 @@ class Match(NamedTuple):
 
 
 def failing(alias: str, most: int | None = None, *, needs_error_class: bool = True) -> Match:
-    """Return which jobs wait for another attempt after an error.
+    """Return which jobs wait for another attempt after an error, including blocked ones.
 
     Scans the newest `most` delayed jobs and failed attempts, or all jobs if `most` is None.
     """
     waiting = Job.objects.using(alias).filter(WrittenOut("state", (State.READY,)))
-    failed = waiting.filter(HAS_FAILED, available_at__lt=PARKED)
+    failed = waiting.filter(HAS_FAILED)
     if needs_error_class:
         failed = failed.exclude(error_class="")
     if most is None:

@@ -16,9 +16,9 @@ from django.utils.translation import gettext as _
 from .. import conf, formats
 from ..clock import Now
 from ..exceptions import DatabaseNotReady
-from ..models import FORMAT_VERSION, WorkerProcess
+from ..models import FORMAT_VERSION, QueueControl, WorkerProcess
 from ..tasks.databases import job_databases
-from . import overview, schedules, stalls, stats
+from . import gates, overview, schedules, stalls, stats
 
 # A message names at most this many queues.
 MOST_NAMED = 10
@@ -61,6 +61,10 @@ class Health:
     expired: list[str] = field(default_factory=list)
     # Periodic jobs that keep being skipped.
     skipping: list[str] = field(default_factory=list)
+    # The ids of dead jobs that blocked jobs wait for.
+    blocking: list[int] = field(default_factory=list)
+    # Queues with blocked jobs that no worker admits.
+    unadmitted: list[str] = field(default_factory=list)
 
     @property
     def ok(self) -> bool:
@@ -125,6 +129,7 @@ def problems_in(
     health = Health(alias)
     # The overview already has a note for each unserved queue.
     _report_stalls(health, stalls.Stalls(stalls.stalled(alias, heads, progress), set(), expired))
+    _check_gates(health, [queue.queue for queue in active if queue.waiting.blocked])
     if periodic:
         _check_schedules(health)
     return health.problems
@@ -159,6 +164,29 @@ def _check_queues(health: Health) -> None:
     )
     found = stalls.find(alias, waiting, served)
     _report_stalls(health, found)
+    if blocked := {queue for queue, jobs in waiting.items() if jobs.blocked}:
+        paused = QueueControl.objects.using(alias).values_list("queue", flat=True)
+        _check_gates(health, blocked.difference(paused))
+
+
+def _check_gates(health: Health, blocked: Collection[str]) -> None:
+    if not blocked:
+        return
+    health.blocking = gates.dead_blockers(health.database)
+    health.unadmitted = sorted(blocked) if gates.is_admission_overdue(health.database) else []
+    _report(
+        health,
+        [str(pk) for pk in health.blocking],
+        _("Blocked jobs are waiting for dead jobs: %s. Retry or discard the dead jobs."),
+    )
+    _report(
+        health,
+        health.unadmitted,
+        _(
+            "No worker is admitting the blocked jobs in %s. Start a worker of the current release "
+            "with manage.py nobroker_work."
+        ),
+    )
 
 
 def _report_stalls(health: Health, found: stalls.Stalls) -> None:

@@ -13,7 +13,7 @@ from django.db.models import Sum
 
 from .. import formats, sql
 from ..models import QueueControl, Schedule, State, Total, WorkerProcess
-from . import schedules, stalls, stats
+from . import gates, schedules, stalls, stats
 
 CONTENT_TYPE = "text/plain; version=0.0.4; charset=utf-8"
 # Count up to N waiting jobs per queue and priority, so that a scrape stays fast with a large
@@ -48,10 +48,12 @@ def text(alias: str) -> str:
     states = {
         "ready": {queue: jobs.due for queue, jobs in waiting.items()},
         "delayed": {queue: jobs.delayed for queue, jobs in waiting.items()},
+        "blocked": {queue: jobs.blocked for queue, jobs in waiting.items()},
         "leased": sql.by_queue(alias, State.LEASED),
         "dead": sql.by_queue(alias, State.DEAD),
     }
     paused = dict.fromkeys(QueueControl.objects.using(alias).values_list("queue", flat=True), 1)
+    has_blocked = any(jobs.blocked for queue, jobs in waiting.items() if queue not in paused)
     totals = _totals(alias)
     scheduled = Schedule.objects.using(alias).values_list("queue", flat=True).distinct()
     queues = _with_series(totals, [*states.values(), paused, scheduled])
@@ -69,7 +71,7 @@ def text(alias: str) -> str:
             ),
             *_queue_gauges(alias, queues, waiting, paused),
             *_workers(alias),
-            *_project_gauges(alias),
+            *_project_gauges(alias, has_blocked=has_blocked),
             *_counters(totals, queues),
         ]
     )
@@ -103,7 +105,7 @@ def _queue_gauges(
         yield _family(name, "gauge", description, _samples(values, queues, max))
 
 
-def _project_gauges(alias: str) -> Iterable[str]:
+def _project_gauges(alias: str, *, has_blocked: bool) -> Iterable[str]:
     gauges = {
         "nobroker_periodic_late": ("Periodic jobs that are overdue.", len(schedules.late(alias))),
         "nobroker_periodic_skipping": (
@@ -113,6 +115,13 @@ def _project_gauges(alias: str) -> Iterable[str]:
         "nobroker_periodic_conflict": (
             "1 if workers have different PERIODIC settings.",
             int(schedules.has_conflict(alias)),
+        ),
+        "nobroker_blocked_stuck": (
+            "1 if blocked jobs wait for a dead job, or no worker admits them.",
+            int(
+                has_blocked
+                and bool(gates.dead_blockers(alias) or gates.is_admission_overdue(alias))
+            ),
         ),
         "nobroker_other_environment": (
             "1 if the database belongs to another ENVIRONMENT: workers run nothing.",

@@ -41,6 +41,8 @@ def reasons(job: Job, now: datetime) -> list[str]:
 
 def explain(job: Job, obstacle: Obstacle, now: datetime) -> str:
     """Return the message for one obstacle."""
+    if obstacle.why == Why.BLOCKED:
+        return obstacle.detail
     when = Moment(obstacle.when or now, now)
     return _message(job, obstacle) % {
         "who": obstacle.who or gettext("(unknown)"),

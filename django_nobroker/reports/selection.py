@@ -69,7 +69,7 @@ def _in_state(alias: str, state: str | None) -> JobQuerySet:
 def listed(jobs: JobQuerySet, limit: int) -> Iterator[dict[str, Any]]:
     """Yield the LISTED columns and the masked summary of the first `limit` jobs."""
     for job in summarized(jobs[:limit]):
-        row = {name: getattr(job, name) for name in LISTED}
+        row = {name: getattr(job, name) for name in LISTED} | {"available_at": job.due_at}
         yield {**row, "error": job.error_class.rpartition(".")[2], **job.summary._asdict()}
 
 

@@ -12,10 +12,10 @@ from typing import Any
 from django.db.models import Count, Q, TextChoices
 from django.utils.translation import gettext_lazy as _
 
-from ..clock import Now
+from ..clock import Ahead, Now
 from ..indexes import WrittenOut
-from ..models import SETTLED, Job, State
-from .failing import HAS_FAILED, PARKED, Match, failing
+from ..models import PARKED, PARKED_OFFSET, SETTLED, Job, State
+from .failing import HAS_FAILED, Match, failing
 
 
 class Status(TextChoices):
@@ -43,6 +43,10 @@ FILTERS = {
     DELAYED: _("Scheduled or retrying"),
     FAILING: Status.RETRYING.label,
 }
+# Jobs whose due time is in the future, blocked or not: those that "run now" changes.
+NOT_DUE = Q(available_at__gt=Now()) & ~Q(
+    gated=True, available_at__gte=PARKED, available_at__lte=Ahead(PARKED_OFFSET.total_seconds())
+)
 _WAITING = Q(state=State.READY, available_at__lt=PARKED)
 # `status_of` as conditions, for counting. To filter, use `matching`, which can use the indexes.
 CONDITIONS = {

@@ -20,7 +20,7 @@ from ..models import Job, JobQuerySet, QueueControl, State, WorkerProcess
 
 
 class QueueStats(NamedTuple):
-    """The number of jobs in each state; `delayed` jobs are ready but not due yet."""
+    """The number of jobs in each state; `delayed` jobs are not due yet, or blocked."""
 
     ready: int
     delayed: int
@@ -56,6 +56,8 @@ class Waiting:
     has_more: bool = False
     # The ID of the first job in each lane.
     heads: tuple[int, ...] = field(default=(), compare=False)
+    blocked: int = 0
+    has_more_blocked: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -124,6 +126,8 @@ def waiting(alias: str, most: int = 1) -> dict[str, Waiting]:
             before.needs_handler or not count.first_task,
             before.has_more or max(count.due, count.delayed) > most,
             heads=before.heads if count.first_id is None else (*before.heads, count.first_id),
+            blocked=before.blocked + min(count.blocked, most),
+            has_more_blocked=before.has_more_blocked or count.blocked > most,
         )
     return found
 

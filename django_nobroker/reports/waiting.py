@@ -13,7 +13,7 @@ from django.db import connections
 
 from .. import conf, sql, tasks
 from ..models import Job, QueueControl, State
-from . import stats
+from . import gates, stats
 
 # Up to this many jobs ahead of one are counted.
 MOST_AHEAD = 1000
@@ -28,6 +28,7 @@ class Why(Enum):
     EXPIRED = auto()
     UNKNOWN_TASK = auto()
     DELAYED = auto()
+    BLOCKED = auto()
     PAUSED = auto()
     NO_WORKER = auto()
     NO_TASKS = auto()
@@ -45,6 +46,8 @@ class Obstacle:
     who: str = ""
     # Capped at MOST_AHEAD + 1.
     ahead: int = 0
+    # For BLOCKED, the whole explanation.
+    detail: str = ""
 
 
 def obstacles(job: Job, now: datetime) -> list[Obstacle]:
@@ -56,7 +59,7 @@ def obstacles(job: Job, now: datetime) -> list[Obstacle]:
         return _lease(job, now)
     if job.state != State.READY:
         return []
-    found = [*_delay(job, now), *_pause(job), *_lacking(job)]
+    found = [*_gate(job, now), *_delay(job, now), *_pause(job), *_lacking(job)]
     # Without a HANDLER, a worker that was started with a function may still run it.
     if all(obstacle.why == Why.NO_HANDLER for obstacle in found):
         found.append(_turn(job))
@@ -94,10 +97,15 @@ def _lease(job: Job, now: datetime) -> list[Obstacle]:
     return found
 
 
+def _gate(job: Job, now: datetime) -> list[Obstacle]:
+    detail = gates.why_blocked(job, now) if job.is_blocked else ""
+    return [Obstacle(Why.BLOCKED, detail=detail)] if detail else []
+
+
 def _delay(job: Job, now: datetime) -> list[Obstacle]:
     if job.unknown_since is not None:
         return [Obstacle(Why.UNKNOWN_TASK, when=job.unknown_since)]
-    return [Obstacle(Why.DELAYED, when=job.available_at)] if job.available_at > now else []
+    return [Obstacle(Why.DELAYED, when=job.due_at)] if job.due_at > now else []
 
 
 def _pause(job: Job) -> list[Obstacle]:

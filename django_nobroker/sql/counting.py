@@ -24,7 +24,7 @@ from django.db.models import (
 from ..clock import Now
 from ..fields import UTCDateTimeField
 from ..indexes import WrittenOut
-from ..models import SETTLED, Job, JobQuerySet, State
+from ..models import PARKED, SETTLED, Job, JobQuerySet, State
 from .claims import Lane
 
 # By state
@@ -82,7 +82,7 @@ def _plain(name: str) -> ExpressionWrapper[F]:
 
 
 class LaneCount(NamedTuple):
-    """How many jobs of a lane are due and how many delayed, and which job is first."""
+    """How many jobs of a lane are due, delayed and blocked, and which job is first."""
 
     due: int
     delayed: int
@@ -90,6 +90,7 @@ class LaneCount(NamedTuple):
     first_task: str
     # None if the lane has just become empty.
     first_id: int | None
+    blocked: int
 
 
 # SQLite refuses a statement with too many parts.
@@ -99,7 +100,7 @@ ANY_LANE = Lane("any lane", priority=-1001, lease_losses=-1002)
 
 
 def in_lanes(alias: str, lanes: Sequence[Lane], most: int) -> list[LaneCount]:
-    """Count up to `most` due and up to `most` delayed jobs in each of these lanes.
+    """Count the due, delayed and blocked jobs of these lanes, up to `most` of each.
 
     Each count reads only that much of the lane index.
     """
@@ -111,21 +112,26 @@ def in_lanes(alias: str, lanes: Sequence[Lane], most: int) -> list[LaneCount]:
         given = [_of_lane(lane).get(param, param) for lane in some for param in params]
         with connections[alias].cursor() as cursor:
             cursor.execute(" UNION ALL ".join(parts), given)
-            for place, due, delayed, task, pk in cursor.fetchall():
-                found[place] = LaneCount(due, delayed, task or "", pk)
+            for place, due, delayed, blocked, task, pk in cursor.fetchall():
+                found[place] = LaneCount(due, delayed, task or "", pk, blocked)
     return [found[place] for place in range(len(lanes))]
 
 
 def _lane_count(alias: str, most: int) -> tuple[str, Sequence[Any]]:
     """Return the SQL that counts ANY_LANE, with its parameters: compiled once for all lanes."""
     jobs = _ready_in(alias, ANY_LANE)
-    due, due_params = _compiled(jobs.filter(available_at__lte=Now()).values("pk")[:most])
-    later, later_params = _compiled(jobs.filter(available_at__gt=Now()).values("pk")[:most])
+    ranges = (
+        Q(available_at__lte=Now()),
+        Q(available_at__gt=Now(), available_at__lt=PARKED),
+        Q(available_at__gte=PARKED),
+    )
+    parts = [_compiled(jobs.filter(times).values("pk")[:most]) for times in ranges]
     ordered = jobs.order_by("available_at", "id")
     task, task_params = _compiled(ordered.values("task")[:1])
     pk, pk_params = _compiled(ordered.values("pk")[:1])
-    counts = f"(SELECT COUNT(*) FROM ({due}) due), (SELECT COUNT(*) FROM ({later}) later)"
-    return f"{counts}, ({task}), ({pk})", [*due_params, *later_params, *task_params, *pk_params]
+    counts = ", ".join(f"(SELECT COUNT(*) FROM ({part}) part)" for part, _ in parts)
+    params = [param for _, given in parts for param in given]
+    return f"{counts}, ({task}), ({pk})", [*params, *task_params, *pk_params]
 
 
 def _ready_in(alias: str, lane: Lane) -> JobQuerySet:

@@ -1,24 +1,35 @@
 """The shop's side of the Django admin. A new picture gets new thumbnails."""
 
 from django.contrib import admin
+from django.db.models import QuerySet
 from django.forms import ModelForm
 from django.http import HttpRequest
 
 from django_nobroker.admin import JobsAboutIt
 
-from .catalogue import enqueue_thumbnails
+from .catalogue import enqueue_thumbnails, remake_thumbnails
 from .models import Order, OrderLine, Product
+from .tasks import publish_prices
 
 
 @admin.register(Product)
 class ProductAdmin(admin.ModelAdmin):
     list_display = ("name", "price", "picture")
+    list_editable = ("price",)
     search_fields = ("name",)
+    actions = ("remake",)
 
     def save_model(self, request: HttpRequest, obj: Product, form: ModelForm, change: bool) -> None:
         super().save_model(request, obj, form, change)
         if "picture" in form.changed_data:
             enqueue_thumbnails(obj)
+        if "price" in form.changed_data:
+            publish_prices.enqueue()
+
+    @admin.action(description="Remake the thumbnails of selected products", permissions=["change"])
+    def remake(self, request: HttpRequest, products: QuerySet[Product]) -> None:
+        batch = remake_thumbnails(products, notify=request.user.email)
+        self.message_user(request, f"Started batch {batch.id}. You'll get an email when it's done.")
 
 
 class OrderLineInline(admin.TabularInline):

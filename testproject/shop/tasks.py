@@ -2,12 +2,14 @@
 
 import logging
 
+from django.core.files.base import ContentFile
+from django.core.files.storage import FileSystemStorage
 from django.core.mail import send_mail
 from django.db.models import F
 
-from django_nobroker import policy
+from django_nobroker import Unique, policy
 
-from .models import OrderLine
+from .models import OrderLine, Product
 
 try:
     from django.tasks import TaskContext, task
@@ -23,6 +25,14 @@ def email_users(context: TaskContext, emails: list[str], subject: str, message: 
     """Send one mail to many; return to how many."""
     logger.debug("Attempt %s, task result %s.", context.attempt, context.task_result.id)
     return send_mail(subject=subject, message=message, from_email=None, recipient_list=emails)
+
+
+@task
+@policy(unique=Unique(debounce=10, at_most=60))
+def publish_prices() -> None:
+    """Write the price list: once for a whole series of edits."""
+    lines = [f"{product.name}: {product.price} EUR\n" for product in Product.objects.all()]
+    FileSystemStorage(allow_overwrite=True).save("prices.txt", ContentFile("".join(lines).encode()))
 
 
 @task

@@ -41,7 +41,7 @@ class ListTests(TestCase):
         Queue("mail").enqueue(1, delay=60)
         Queue("mail").lease(2)
         page = self.client.get(reverse(LIST))
-        self.assertRegex(text(page), r" mail 1,198 1 2 0 ")
+        self.assertRegex(text(page), r" mail 1,198 1 0 2 0 ")
         self.assertContains(page, f'href="{address("mail")}"')
 
     def test_no_more_statements_for_many_queues(self):

@@ -15,7 +15,7 @@ def admit():
     """Run rounds and sweeps until there is nothing left to do."""
     gatekeeper = Gatekeeper("default")
     for _ in range(200):
-        if not gatekeeper.has_work():
+        if not gatekeeper.has_work([None]):
             return
         gatekeeper.step()
     raise AssertionError(f"Rounds don't end: {list(Ticket.objects.values())}")

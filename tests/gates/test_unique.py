@@ -5,6 +5,8 @@ from unittest import mock
 from django.test import TestCase
 
 from django_nobroker import Limit, Queue, Unique, transitions, wait
+from django_nobroker.gates import Gates
+from django_nobroker.transitions.enqueue import Terms
 
 from .base import HOUR, GatesMixin, admit, elapse, rows
 
@@ -27,6 +29,12 @@ class UniqueTests(GatesMixin, TestCase):
         self.queue.ack(running)
         self.finish("c")
         self.lease()
+
+    def test_jobs_of_different_tenants_are_not_merged(self):
+        options = {"queue": "default", "max_attempts": 1, "gates": Gates(unique=Unique("key"))}
+        for tenant in "aab":
+            transitions.enqueue("default", tenant, Terms(metadata={"tenant": tenant}, **options))
+        self.lease("a", "b")
 
     def test_until_finished(self):
         unique = Unique("key", until="finished")

@@ -14,13 +14,15 @@ from math import ceil
 from typing import TYPE_CHECKING, Any
 from urllib.parse import urlencode
 
-from django.db.models import Count, Max, Min
+from django.db.models import Case, Count, F, Max, Min, When
 from django.http import HttpRequest, HttpResponse
 from django.utils.safestring import SafeString
 from django.utils.translation import gettext as _
 
 from ... import sql
 from ...clock import Now
+from ...fields import UTCDateTimeField
+from ...models import PARKED, PARKED_OFFSET
 from ...reports.figures import Moment, number
 from ...reports.states import Status, matching
 from ..display import cells
@@ -205,6 +207,11 @@ def waiting(jobs: Any) -> list[FailingGroup]:
     """Return the groups of these jobs, which wait for another attempt; the largest first."""
     columns = ("queue", "task", "error_class")
     figures = {"count": Count("pk"), "newest": Max("pk")}
-    times = {"first": Min("available_at"), "last": Max("available_at"), "now": Max(Now())}
+    due = Case(
+        When(available_at__gte=PARKED, then=F("available_at") - PARKED_OFFSET),
+        default="available_at",
+        output_field=UTCDateTimeField(),
+    )
+    times = {"first": Min(due), "last": Max(due), "now": Max(Now())}
     found = jobs.order_by().values(*columns).annotate(**figures, **times)
     return [FailingGroup(**row) for row in found.order_by("-count", "queue", "task")]

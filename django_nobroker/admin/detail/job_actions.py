@@ -27,7 +27,7 @@ OPERATIONS = {each.name: each for each in (RETRY, RESTART, RUN_NOW, PRIORITY, CA
 
 def offered(request: HttpRequest, job: Any) -> list[Operation]:
     """Return what this user may do to a job as it is now."""
-    is_due = job.available_at <= job.now
+    is_due = job.due_at <= job.now
     return [
         operation
         for operation in OPERATIONS.values()

@@ -64,7 +64,7 @@ def state(job: Any) -> SafeString:
     has_error = job.error_class or job.summary.error_message
     if status == Status.RUNNING:
         detail = progress(job.progress, job.summary.progress_note)
-    elif has_error and status in {Status.RETRYING, Status.DEAD, Status.CANCELLED}:
+    elif has_error and status in {Status.RETRYING, Status.BLOCKED, Status.DEAD, Status.CANCELLED}:
         detail = error(job)
     else:
         return badge(status)

@@ -69,10 +69,12 @@ def _at_present(queue: QueueOverview) -> list[Figure]:
     named = {"queue": queue.queue}
     ready = figures.number(waiting.due, or_more=waiting.has_more)
     delayed = figures.number(waiting.delayed, or_more=waiting.has_more)
+    blocked = figures.number(waiting.blocked, or_more=waiting.has_more_blocked)
     leased, dead = figures.number(queue.leased), figures.number(queue.dead)
     return [
         Figure(_("Ready"), ready, jobs, urlencode({**named, "state": DUE})),
         Figure(_("Scheduled or retrying"), delayed, jobs, urlencode({**named, "state": DELAYED})),
+        Figure(_("Blocked"), blocked, jobs, urlencode({**named, "state": Status.BLOCKED.value})),
         Figure(_("Running"), leased, jobs, urlencode({**named, "state": Status.RUNNING.value})),
         Figure(_("Dead"), dead, letters, urlencode(named), is_bad=queue.dead > 0),
         Figure(_("Longest wait"), figures.duration(waiting.seconds)),

@@ -9,13 +9,12 @@ from typing import Any
 from django.core.management.base import CommandError
 
 from django_nobroker import transitions
-from django_nobroker.clock import Now
 from django_nobroker.management.base import Verb
 from django_nobroker.management.database import BAD_USAGE
 from django_nobroker.management.selecting import add_filters, add_yes, select, warn_of_unknown
 from django_nobroker.models import JobQuerySet, State
 from django_nobroker.reports import selection
-from django_nobroker.reports.states import CONDITIONS, Status
+from django_nobroker.reports.states import NOT_DUE, Status
 
 STATES = (Status.RETRYING, Status.SCHEDULED, Status.DEAD, Status.CANCELLED)
 
@@ -48,15 +47,13 @@ class Command(Verb):
         )
         if names:
             jobs = jobs.filter(pk__in=selection.named(alias, names, options["queue"]))
-        eligible = (
-            jobs.exclude(state__in=[State.LEASED, State.DONE])
-            .exclude(state=State.READY, available_at__lte=Now())
-            .exclude(CONDITIONS[Status.BLOCKED])
+        eligible = jobs.exclude(state__in=[State.LEASED, State.DONE]).exclude(
+            ~NOT_DUE, state=State.READY
         )
         self.change_all(eligible, retry, "Run {} now?", "retried", "job")
 
 
 def retry(jobs: JobQuerySet, *, tell: Callable[[int], None]) -> int:
     """Make the jobs due now; return how many were changed."""
-    count = transitions.edit(jobs.delayed(), run_now=True, tell=tell)
+    count = transitions.edit(jobs.filter(NOT_DUE, state=State.READY), run_now=True, tell=tell)
     return count + transitions.requeue(jobs, tell=lambda requeued: tell(count + requeued))

@@ -15,8 +15,8 @@ from django.db import connections
 from ... import sql
 from ...arguments import CENTURY, EARLIEST
 from ...clock import Now
-from ...models import FENCE_LIMIT, PARKED_OFFSET, Job, State, Ticket
-from ..moves import ACK, INTERRUPT, RELEASE, RESCHEDULE, RETRY, SNOOZE
+from ...models import FENCE_LIMIT, PARKED_OFFSET, SETTLED, Job, State, Ticket
+from ..moves import ENDINGS, INTERRUPT, RELEASE, RESCHEDULE, RETRY, SNOOZE
 from ..notices import announce
 
 if TYPE_CHECKING:
@@ -52,7 +52,7 @@ def settled(alias: str, verdicts: Sequence[Verdict]) -> None:
             if (job := each.job).id in rated
         ]
         sql.dialect(connection).move(connection, RESCHEDULE, rows)
-    state = Ticket.State.DONE if move is ACK else Ticket.State.IDLE
+    state = ENDINGS.get(move.name, Ticket.State.PENDING)
     events = [
         _event(each.job.id, state, result=each.values["result"] if each.forget else None)
         for each in verdicts
@@ -85,7 +85,8 @@ def operate(alias: str, gated: Gated, change: Callable[[list[int]], int], locked
             events.append(_event(old.id, state, deadline=old.lease_expires_at))
             continue
         revoked = old.lease_expires_at if new.state != State.LEASED else None
-        events.append(_event(old.id, Ticket.State.IDLE, deadline=revoked))
+        state = new.state if new.state in SETTLED else Ticket.State.PENDING
+        events.append(_event(old.id, state, deadline=revoked))
         was_admitted = old.state == State.READY and not old.is_blocked
         park = new.state == State.READY and new.id in with_gates and not was_admitted
         if park != (new.due_at != new.available_at):

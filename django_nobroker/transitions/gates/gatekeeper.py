@@ -20,12 +20,13 @@ from ..repeats import repeated
 from .admission import ROUND_SIZE, run_round
 from .tracking import DUE_SOON
 
-# Seconds between two steps of the sweep.
-SWEEP_INTERVAL = 0.25
 # Seconds until the next try while another process runs a round.
 LOCKED_INTERVAL = 0.01
-# Holders and members have a cursor each, so that a backlog doesn't delay them. None: all tickets.
-SWEPT = (Ticket.State.HOLDING, Ticket.State.PENDING, None)
+# Seconds between two pages of each sweep. Holders and members are swept apart from all tickets
+# (None), so that a backlog doesn't delay them.
+SWEEPS = {Ticket.State.HOLDING: 0.25, Ticket.State.PENDING: 0.25, None: 1.0}
+# The tickets that keep other jobs waiting if they are stale.
+BLOCKING = (Ticket.State.HOLDING, Ticket.State.PENDING, Ticket.State.DEAD)
 
 _STATUS = Case(
     When(state=State.READY, available_at__gte=PARKED, then=Value("parked")),
@@ -56,8 +57,8 @@ class Gatekeeper:
         self._ended: deque[int] = deque(maxlen=ROUND_SIZE)
         # When to call `step` again at the latest, by the monotonic clock.
         self.due_at = 0.0
-        self._sweep_at = -math.inf
-        self._cursors = dict.fromkeys(SWEPT, 0)
+        self._sweep_at = dict.fromkeys(SWEEPS, -math.inf)
+        self._cursors = dict.fromkeys(SWEEPS, 0)
         self._stale: set[int] = set()
 
     def note_settled(self, jobs: Iterable[Job]) -> None:
@@ -73,11 +74,12 @@ class Gatekeeper:
     def step(self, peers: int = 1) -> bool:
         """Run a round if one is needed; return whether one was. `peers` share the sweeping."""
         ids = self._stale | self._ended_parents()
-        if not self._stale and monotonic() >= self._sweep_at:
-            swept = set[int]().union(*map(self._sweep, SWEPT))
-            has_backlog = len(swept) > ROUND_SIZE // 2
-            self._sweep_at = monotonic() + (0 if has_backlog else SWEEP_INTERVAL * peers)
-            ids |= swept
+        for state, interval in SWEEPS.items():
+            if not self._stale and monotonic() >= self._sweep_at[state]:
+                stale, self._cursors[state] = self._sweep(state, self._cursors[state])
+                has_backlog = len(stale) > ROUND_SIZE // 2
+                self._sweep_at[state] = monotonic() + (0 if has_backlog else interval * peers)
+                ids |= stale
         if not ids and (seconds := self._seconds_to_next_check()) > 0:
             self.due_at = monotonic() + seconds
             return False
@@ -86,15 +88,17 @@ class Gatekeeper:
         self.due_at = monotonic() + (0 if has_run else LOCKED_INTERVAL)
         return True
 
-    def has_work(self) -> bool:
-        """Return whether a round is needed now, after sweeping all tickets if necessary."""
+    def has_work(self, states: Iterable[str | None] = BLOCKING) -> bool:
+        """Return whether a round is needed now, after sweeping all tickets in these states."""
         if self._stale or self._seconds_to_next_check() <= 0:
             return True
-        self._cursors[None] = 0
-        while True:
-            self._stale = self._sweep(None)
-            if self._stale or not self._cursors[None]:
-                return bool(self._stale)
+        for state in states:
+            self._stale, cursor = self._sweep(state, 0)
+            while cursor and not self._stale:
+                self._stale, cursor = self._sweep(state, cursor)
+            if self._stale:
+                return True
+        return False
 
     def _seconds_to_next_check(self) -> float:
         checks = Ticket.objects.using(self.alias).filter(check_at__isnull=False)
@@ -108,15 +112,15 @@ class Gatekeeper:
         tickets = Ticket.objects.using(self.alias).filter(job__in=list(ended))
         return set(tickets.values_list("job", flat=True))
 
-    def _sweep(self, state: Ticket.State | None) -> set[int]:
-        """Return the jobs on the next page of tickets that disagree with them."""
-        tickets = Ticket.objects.using(self.alias).filter(pk__gt=self._cursors[state])
+    def _sweep(self, state: str | None, cursor: int) -> tuple[set[int], int]:
+        """Return the jobs that disagree with a page of tickets, and the next cursor or 0."""
+        tickets = Ticket.objects.using(self.alias).filter(pk__gt=cursor)
         if state is not None:
             tickets = tickets.filter(state=state)
         columns = ("pk", "job", "kind", "state", "check_at", _JOB_STATUS)
         rows = list(tickets.order_by("pk").values_list(*columns)[:ROUND_SIZE])
-        self._cursors[state] = rows[-1][0] if len(rows) == ROUND_SIZE else 0
-        return {job for _, job, *rest in rows if job is not None and _is_stale(*rest)}
+        stale = {job for _, job, *rest in rows if job is not None and _is_stale(*rest)}
+        return stale, rows[-1][0] if len(rows) == ROUND_SIZE else 0
 
 
 def _is_stale(kind: str, state: str, check_at: datetime | None, status: str | None) -> bool:

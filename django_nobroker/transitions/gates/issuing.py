@@ -168,7 +168,7 @@ def keyed_tickets(
 
     Sends no query. Raises QueueError if the options don't fit the jobs.
     """
-    keys = Keys(new.columns["queue"], new.columns["task"])
+    keys = Keys(new.columns)
     found = []
 
     def add(kind: str, key: str | None, **values: Any) -> None:

@@ -19,9 +19,10 @@ from ...tasks.signatures import signature_of
 class Keys(Formatter):
     """Names the gates for the jobs of one task, or for the payload jobs of one queue."""
 
-    def __init__(self, queue: str, task: str) -> None:
-        self.task = task
-        self.default = task or f"queue {queue}"
+    def __init__(self, columns: Mapping[str, Any]) -> None:
+        self.task = columns["task"]
+        self.default = self.task or f"queue {columns['queue']}"
+        self.tenant = payloads.decode(columns.get("metadata_text") or "{}").get("tenant")
 
     def gate(self, kind: str, key: str | None, text: str) -> str:
         """Return the name of a gate for the job with this payload, or raise QueueError."""
@@ -32,6 +33,9 @@ class Keys(Formatter):
         elif "{" in key or "}" in key:
             key = self._fill(key, self._arguments(text))
         name = f"{kind}:{key}"
+        if kind == "unique" and self.tenant is not None:
+            # The same arguments name different objects in another tenant's schema.
+            name += f" (tenant {self.tenant})"
         if len(name) > GATE_LENGTH or not name.isprintable():
             suffix = f"… {_digest(name)}"
             name = "".join(filter(str.isprintable, name))[: GATE_LENGTH - len(suffix)] + suffix

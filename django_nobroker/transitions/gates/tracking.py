@@ -160,13 +160,12 @@ class Tracker:
 
     def _correct_orphan(self, ticket: Ticket, events: list[Ticket]) -> None:
         """Record how a member has ended whose job is deleted."""
-        reported = {event.state: event for event in events}
-        if ticket.state != Ticket.State.DONE and (done := reported.get(Ticket.State.DONE)):
-            self.changes.update(ticket, result=done.result)
+        last = events[-1] if events else ticket
+        if ticket.state != last.state == Ticket.State.DONE:
+            self.changes.update(ticket, result=last.result)
             self._set_state(ticket, Ticket.State.DONE)
         elif ticket.state in (Ticket.State.PENDING, Ticket.State.DEAD):
-            is_unobserved = ticket.state == Ticket.State.PENDING and not events
-            is_done = is_unobserved and ticket.mode == Ticket.Mode.ASSUME_DONE
+            is_done = last.state == Ticket.State.PENDING and ticket.mode == Ticket.Mode.ASSUME_DONE
             self._set_state(ticket, Ticket.State.DONE if is_done else Ticket.State.CANCELLED)
         elif self._is_due(ticket):
             self.outdated.append(ticket)

@@ -19,6 +19,13 @@ groups:
         annotations:
           summary: "A job in the queue {{ $labels.queue }} lost its worker and has not been recovered."
 
+      - alert: NobrokerBlockedJobsStuck
+        expr: max by (job, cluster, namespace, env) (nobroker_blocked_stuck) > 0
+        for: 5m
+        labels: { severity: ticket }
+        annotations:
+          summary: "Blocked jobs wait for a dead job, or no worker admits them. Run manage.py nobroker health."
+
       - alert: NobrokerNoWorker
         expr: |
           max by (job, cluster, namespace, env, queue) (

@@ -1,0 +1,123 @@
+"""What people and monitoring see of gates."""
+
+from io import StringIO
+
+from django.contrib.auth.models import User
+from django.core.management import call_command
+from django.test import TestCase
+from django.urls import reverse
+from django.utils.html import escape
+
+from django_nobroker import Batch, Limit, Rate, Unique, transitions
+from django_nobroker.clock import Now
+from django_nobroker.reports import health, metrics
+from django_nobroker.reports.gates import Gate
+from tests.rows import alter
+
+from .base import HOUR, GatesMixin, admit, rows
+
+PARKED_YEAR = r"\b90\d\d-\d\d-|, 90\d\d\b|\b7,?0\d\d years"
+
+
+def command(*args):
+    out = StringIO()
+    call_command("nobroker", *map(str, args), stdout=out)
+    return " ".join(out.getvalue().split())
+
+
+class PageTests(GatesMixin, TestCase):
+    def setUp(self):
+        super().setUp()
+        self.client.force_login(User.objects.create(is_staff=True, is_superuser=True))
+
+    def get(self, name, *args, **query):
+        return self.client.get(reverse(f"admin:nobroker_{name}", args=args), query)
+
+    def assert_shows(self, job, *texts):
+        page, shown = self.get("job_change", job.id), command("show", job.id)
+        for text in texts:
+            self.assertContains(page, escape(text))
+            self.assertIn(text, shown)
+        pages = [page, self.get("job_changelist"), self.get("job_failing")]
+        outputs = [command("show", job.id, "--json"), command("list"), command("list", "--json")]
+        for text in (shown, *outputs, *(each.content.decode() for each in pages)):
+            self.assertNotRegex(text, PARKED_YEAR)
+
+    def test_limit(self):
+        holder, waiter = self.queue.enqueue_many("ab", limit=Limit(1, key="../<b>%s"))
+        self.assert_shows(waiter, "Blocked", "Waiting for a worker to admit it.")
+        admit()
+        self.assert_shows(waiter, f"../<b>%s (1 at a time), held by job {holder.id}.")
+        slug = Gate("limit:../<b>%s").slug
+        self.assertContains(self.get("job_gates", q="<b>"), slug)
+        self.assertNotContains(self.get("job_gates", q="other\0"), slug)
+        page = self.get("job_gate", slug)
+        self.assertNotContains(page, "<b>")
+        for job in (holder, waiter):
+            self.assertContains(page, reverse("admin:nobroker_job_change", args=[job.id]))
+        transitions.cancel(rows(waiter))
+        self.assert_shows(waiter, "Cancelled")
+
+    def test_rate_and_retry(self):
+        failing, waiter = self.queue.enqueue_many("ab", rate=Rate(1, per=HOUR))
+        self.queue.nack(*self.lease("a"), error=TimeoutError(), delay=HOUR)
+        admit()
+        self.assert_shows(waiter, "The next slot is free in")
+        self.assert_shows(failing, "Attempt 1 of 21 failed.")
+        self.assertContains(self.get("job_failing"), "TimeoutError")
+
+    def test_debounce(self):
+        old, new = self.queue.enqueue_many("aa", unique=Unique(debounce=HOUR))
+        admit()
+        self.assert_shows(old, "Merged into", str(new.id))
+        self.assert_shows(new, "Scheduled for")
+        command("retry", new.id, "--yes")
+        self.lease("a")
+
+    def test_batch(self):
+        with Batch() as batch:
+            self.queue.enqueue_many("ab", batch=batch, max_attempts=1)
+            last = self.queue.enqueue("last", after=batch)
+        first, second = self.lease("a", "b")
+        self.assert_shows(last, f"Waiting for job {first.id}, job {second.id} to finish.")
+        self.queue.ack(first)
+        self.queue.nack(second)
+        admit()
+        self.assert_shows(last, f"job {second.id}, which is dead", "1 of 2 done, 1 dead")
+        self.assert_shows(first, batch.id)
+        self.assertContains(self.get("job_gate", Gate(batch.gate).slug), "50%")
+        self.assertContains(self.get("queuecontrol_changelist"), f"dead jobs: {second.id}")
+
+    def test_bad_addresses_and_permissions(self):
+        for slug in ("xyz", "ff", Gate("limit:\0").slug):
+            self.assertEqual(self.get("job_gate", slug).status_code, 404)
+        User.objects.update(is_superuser=False)
+        self.assertEqual(self.get("job_gates").status_code, 403)
+        self.assertEqual(self.get("job_gate", Gate("limit:a").slug).status_code, 403)
+
+
+class HealthTests(GatesMixin, TestCase):
+    def setUp(self):
+        super().setUp()
+        self.first, _ = self.queue.enqueue_many("ab", ordered="key", max_attempts=1)
+
+    def test_blocked_by_design_is_healthy(self):
+        self.lease("a")
+        self.assertEqual(health.check("default").problems, [])
+        self.assertIn('state="blocked"} 1\n', metrics.text("default"))
+        self.assertIn("\nnobroker_blocked_stuck{} 0", metrics.text("default"))
+
+    def test_behind_a_dead_job(self):
+        self.fail_once("a")
+        admit()
+        self.assertEqual(health.check("default").blocking, [self.first.id])
+        self.assertIn("\nnobroker_blocked_stuck{} 1", metrics.text("default"))
+
+    def test_nobody_admits(self):
+        self.assertEqual(health.check("default").unadmitted, ["default"])
+        admit()
+        self.assertEqual(health.check("default").unadmitted, [])
+        alter(self.first, state="done", finished_at=Now())
+        self.assertEqual(health.check("default").unadmitted, ["default"])
+        transitions.pause("default", "default")
+        self.assertEqual(health.check("default").problems, [])

@@ -1,0 +1,128 @@
+"""Gates with tasks, workers and the other ways in which jobs are enqueued and run."""
+
+import threading
+from unittest import skipUnless
+
+from django.test import TestCase, TransactionTestCase, override_settings
+
+from django_nobroker import Batch, Job, Limit, QueueError, Rate, Snooze, Worker, policy
+from django_nobroker.clock import Ahead
+from django_nobroker.models import Schedule, Ticket
+from django_nobroker.tasks import SUPPORTED
+from django_nobroker.testing import run_due
+from tests.rows import SELDOM
+from tests.work import DEADLINE, Background, Quiet, eventually, states, work, worker
+
+from .base import HOUR, GatesMixin, elapse
+
+if SUPPORTED:
+    from . import tasks
+
+
+def gates():
+    return [*Ticket.objects.exclude(gate="").order_by("pk").values_list("gate", flat=True)]
+
+
+@skipUnless(SUPPORTED, "needs a tasks framework")
+class TaskTests(Quiet, GatesMixin, TestCase):
+    def test_equal_calls_are_merged_and_share_their_result(self):
+        results = [tasks.double.enqueue(4), tasks.double.enqueue(factor=2, number=4)]
+        tasks.double.enqueue(4, 3)
+        self.assertEqual(run_due().succeeded, 2)
+        for result in results:
+            result.refresh()
+            self.assertEqual(result.return_value, 8)
+
+    def test_using_adds_to_and_overrides_the_policy(self):
+        tasks.sync.using(rate=Rate(1)).using(priority=1).enqueue(7)
+        tasks.sync.using(limit=Limit(1, key="all")).enqueue(7)
+        self.assertEqual(gates(), ["limit:shop:7", "rate:tests.gates.tasks.sync", "limit:all"])
+
+    def test_workflow(self):
+        with Batch() as batch:
+            tasks.sync.using(batch=batch).enqueue(1)
+            parents = [tasks.double.enqueue(3), tasks.double.enqueue(3)]
+            result = tasks.collect.using(after=[*parents, batch]).enqueue()
+        blocked = tasks.collect.using(after=tasks.broken.enqueue()).enqueue()
+        with self.assertRaises(QueueError):
+            tasks.sync.using(ordered="{missing}").enqueue(1)
+        run_due()
+        result.refresh()
+        blocked.refresh()
+        self.assertEqual((result.return_value, blocked.status), ([6, 6, 1], "READY"))
+
+    @override_settings(TASKS={"default": {"BACKEND": "django_nobroker.testing.ImmediateBackend"}})
+    def test_workflow_with_the_immediate_backend(self):
+        self.test_workflow()
+        self.assertFalse(Job.objects.exists())
+
+    def test_on_dead_jobs_have_their_gates(self):
+        result = tasks.broken.using(priority=1).enqueue()
+        tasks.sync.enqueue(int(result.id))
+        first, _ = self.queue.lease(2)
+        self.queue.nack(first, delay=0)
+        run_due()
+        self.assertEqual(Job.objects.blocked().get().task, tasks.sync.module_path)
+
+    def test_periodic_jobs_have_their_gates(self):
+        tasks.sync.enqueue(1)
+        self.queue.lease()
+        entry = {"task": tasks.sync.module_path, "args": [1], "every": SELDOM}
+        with self.settings(NOBROKER={"PERIODIC": {"sync": entry}}):
+            run_due()
+            Schedule.objects.update(next_at=Ahead(-1))
+            run_due()
+        self.assertEqual(Job.objects.blocked().get().pk, Schedule.objects.get().last_job)
+
+
+class InlineTests(GatesMixin, TestCase):
+    def test_the_first_gated_job_is_enqueued_by_a_handler(self):
+        def handle(job):
+            if job.payload == "first":
+                self.queue.enqueue("second", after=job)
+
+        self.queue.enqueue("first")
+        self.queue.enqueue("later", delay=HOUR)
+        self.assertEqual(run_due(self.queue, handle).succeeded, 2)
+
+    def test_snoozing_and_sleeping_jobs_free_their_slots(self):
+        def handle(job):
+            if job.payload == "snooze" and not job.snoozes:
+                raise Snooze(HOUR)
+            if job.payload == "sleep":
+                job.sleep("nap", 10 * HOUR)
+
+        jobs = self.queue.enqueue_many(["snooze", "sleep", "run"], limit=Limit(1), rate=Rate(9))
+        run_due(self.queue, handle)
+        self.assert_states(jobs, "blocked", "blocked", "done")
+        elapse(2 * HOUR)
+        run_due(self.queue, handle)
+        self.assert_states(jobs, "done", "blocked", "done")
+
+    def test_gates_on_a_handler_are_refused(self):
+        with self.assertRaisesMessage(QueueError, "GATES"):
+            Worker(self.queue, policy(limit=Limit(1))(lambda job: None))
+
+
+class ThreadTests(GatesMixin, TransactionTestCase):
+    def test_burst_runs_everything_that_becomes_due(self):
+        for atomic in (False, True):
+            seen = []
+            with Batch() as batch:
+                self.queue.enqueue_many(range(5), ordered="key", batch=batch)
+                self.queue.enqueue(5, after=batch)
+            handler = policy(atomic=atomic)(lambda job, seen=seen: seen.append(job.payload))
+            work(handler, concurrency=4)
+            self.assertEqual(seen, [*range(6)])
+
+    def test_successors_need_no_poll(self):
+        """Neither after a job has ended nor when a slot of a rate is free again."""
+        parent = self.queue.enqueue(0)
+        jobs = self.queue.enqueue_many("abc", after=parent, rate=Rate(1, per=0.05))
+        with Background(worker(lambda job: None, burst=False, poll_interval=HOUR)):
+            eventually(lambda: states(*jobs) == ["done"] * 3)
+
+    def test_all_slots_are_used(self):
+        barrier = threading.Barrier(3, timeout=DEADLINE)
+        self.queue.enqueue_many(range(6), limit=Limit(3))
+        self.assertEqual(work(lambda job: barrier.wait(), concurrency=5).succeeded, 6)
