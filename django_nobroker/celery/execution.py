@@ -5,7 +5,7 @@ from __future__ import annotations
 import ctypes
 import threading
 from collections.abc import Callable, Container, Iterator, Mapping, Sequence
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager, nullcontext, suppress
 from datetime import UTC, datetime
 from functools import cache
 from typing import Any
@@ -13,6 +13,7 @@ from typing import Any
 from billiard.einfo import ExceptionInfo
 from celery import Celery, exceptions, signals, states
 from celery.app import trace
+from celery.result import denied_join_result
 from celery.worker.request import Request
 from django import db
 
@@ -26,9 +27,13 @@ from .app import get_app, get_task, queue_of
 
 # Seconds that a task without a hard time limit may run beyond its soft one.
 CLEANUP_TIME = 5.0
-# Set on an exception that Celery has stored as the result of its task.
+# Set on a job whose outcome the tracer has handled.
 REPORTED = "_reported_to_celery"
 _start_lock = threading.Lock()
+
+
+class HardTimeLimit(BaseException):
+    """Ends a task. Not an Exception, so that neither the task nor the tracer handles it."""
 
 
 class CeleryAdapter:
@@ -80,7 +85,9 @@ def run(job: Job) -> None:
         raise Skip(expired=expired)
     signals.task_received.send(sender=None, request=request)
     try:
-        _trace(request, _time_limits(job)[1])
+        _trace(job, request)
+    except HardTimeLimit as error:
+        raise JobTimeout(f"{job} exceeded its time limit.") from error
     except exceptions.Reject as error:
         # retry() rejects a task whose next message cannot be written.
         if error.requeue or isinstance(error.reason, db.Error):
@@ -96,12 +103,19 @@ def _start_process(app: Celery) -> None:
     signals.worker_process_init.send(sender=None)
 
 
-def _trace(request: Request, soft_limit: float | None) -> None:
+def _trace(job: Job, request: Request) -> None:
+    hard, soft = _time_limits(job)
     call = (request.id, request.args, request.kwargs, request.request_dict)
-    with _soft_time_limit(soft_limit):
+    with (
+        # A serial task that waits for another would wait forever.
+        denied_join_result() if CeleryAdapter().serial else nullcontext(),
+        _raise_after(hard, HardTimeLimit),
+        _raise_after(soft, exceptions.SoftTimeLimitExceeded),
+    ):
         _, outcome, *_ = trace.trace_task(request.task, *call, app=request.app)
-    if outcome and outcome.state in (states.FAILURE, states.REJECTED):
-        vars(outcome.retval)[REPORTED] = outcome.state == states.FAILURE
+    state = outcome.state if outcome else states.SUCCESS
+    setattr(job, REPORTED, state != states.REJECTED)
+    if state in (states.FAILURE, states.REJECTED):
         raise outcome.retval
 
 
@@ -115,30 +129,29 @@ def _time_limits(job: Job) -> tuple[float | None, float | None]:
 
 
 @contextmanager
-def _soft_time_limit(seconds: float | None) -> Iterator[None]:
-    """Raise SoftTimeLimitExceeded in this thread once the time is up and it runs Python code."""
+def _raise_after(seconds: float | None, error: type[BaseException]) -> Iterator[None]:
+    """Raise an exception in this thread once the time is up and it runs Python code."""
     if seconds is None:
         yield
         return
     # Celery uses a signal, which only the main thread can receive.
     raise_in = ctypes.pythonapi.PyThreadState_SetAsyncExc
     thread = ctypes.c_ulong(threading.get_ident())
-    error = ctypes.py_object(exceptions.SoftTimeLimitExceeded)
-    timer = threading.Timer(seconds, raise_in, (thread, error))
+    timer = threading.Timer(seconds, raise_in, (thread, ctypes.py_object(error)))
     timer.daemon = True
     timer.start()
     try:
         yield
     finally:
         # If the timer fires just now, the exception arrives here and not in the next job.
-        with suppress(exceptions.SoftTimeLimitExceeded):
+        with suppress(error):
             timer.cancel()
             timer.join()
 
 
 def report_death(job: Job, error: BaseException, **kwargs: Any) -> None:
     """Tell Celery about a failure that its tracer did not see, such as a killed worker."""
-    if job.backend != messages.BACKEND or vars(error).get(REPORTED):
+    if job.backend != messages.BACKEND or getattr(job, REPORTED, False):
         return
     try:
         request = messages.to_request(job)

@@ -7,10 +7,11 @@ import math
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from contextvars import copy_context
+from types import SimpleNamespace
 from typing import Any, NoReturn
 
 from celery.utils.time import maybe_iso8601, maybe_make_aware, rate
-from django.db import connections
+from django.db import DatabaseError, connections
 from kombu import serialization
 from kombu.transport import virtual
 
@@ -25,6 +26,11 @@ from .app import get_app
 
 class Channel(virtual.Channel):
     """Publishes messages. Workers claim the jobs themselves, so nothing can be consumed."""
+
+    def __init__(self, *args: Any, **kwargs: Any) -> None:
+        super().__init__(*args, **kwargs)
+        # Health checks written for Redis call channel.client.llen(queue).
+        self.client = SimpleNamespace(llen=_length)
 
     def basic_publish(
         self, message: dict[str, Any], exchange: str, routing_key: str, **kwargs: Any
@@ -57,7 +63,7 @@ class Channel(virtual.Channel):
     def queue_declare(self, queue: str = "", passive: bool = False, **kwargs: Any) -> Any:
         # Monitors declare a queue passively to read its length.
         declared = super().queue_declare(queue, **kwargs)
-        return declared._replace(message_count=_waiting(queue).count()) if passive else declared
+        return declared._replace(message_count=_length(queue)) if passive else declared
 
     def _purge(self, queue: str) -> int:
         return transitions.cancel(_waiting(queue))
@@ -78,6 +84,14 @@ class Transport(virtual.Transport):
 def _waiting(queue: str) -> JobQuerySet:
     jobs = Job.objects.using(sql.database(None))
     return jobs.filter(queue=queue, state=State.READY, backend=messages.BACKEND)
+
+
+def _length(queue: str) -> int:
+    try:
+        return _waiting(queue).count()
+    except DatabaseError as error:
+        # What callers expect of a broker that is down. They may run before `migrate`.
+        raise ConnectionError(f"The jobs of queue {queue} cannot be read: {error}") from error
 
 
 def _terms(queue: str, message: dict[str, Any]) -> Terms:

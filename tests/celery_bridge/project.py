@@ -82,6 +82,11 @@ def loop():
         return "cleaned up"
 
 
+@app.task(name="wait", bind=True)
+def wait(self):
+    self.app.send_task("echo", [1]).get(timeout=1)
+
+
 @app.task(name="hang", base=Hooks)
 def hang():
     threading.Event().wait()

@@ -125,6 +125,18 @@ class RunTests(BridgeMixin, TestCase):
         run_due()
         self.assertEqual(result.result, "cleaned up")
 
+    def test_hard_time_limit_ends_a_chain(self):
+        echo, loop = self.task("echo"), self.task("loop").s().set(soft_time_limit=60)
+        (loop.set(time_limit=0.2).on_error(echo.si("errback")) | echo.si("next")).delay()
+        run_due()
+        self.assertEqual(calls, ["errback"])
+        self.assertIn("JobTimeout", Job.objects.dead().get().error_class)
+
+    def test_waiting_for_a_subtask_raises(self):
+        self.task("wait").delay()
+        run_due()
+        self.assertIn("Never call result.get()", Job.objects.dead().get().last_error)
+
     def test_unregistered_task_waits(self):
         self.app.send_task("os.getpid")
         run_due()
@@ -189,6 +201,14 @@ class AdminTests(BridgeMixin, TestCase):
         self.assertEqual((states(), result.state), (["done"], "SUCCESS"))
         self.assertEqual(calls, ["call", "ConnectionError", "service is up", "call", "success"])
 
+    def test_positional_secrets_are_masked(self):
+        log_in = self.task("shop.log-in")
+        (log_in.si("annabel", "hunter2") | log_in.si("bob", "hunter3")).delay()
+        run_due()
+        response = self.client.get(page(Job.objects.get()))
+        self.assertContains(response, "annabel")
+        self.assertNotContains(response, "hunter")
+
     def test_pickle_is_neither_loaded_nor_shown(self):
         self.configure(accept_content=["pickle"], task_serializer="pickle")
         self.task("shop.log-in").delay("ann", password="hunter2")
@@ -230,6 +250,7 @@ class ControlTests(BridgeMixin, TestCase):
         Queue("celery").enqueue(1)
         with self.app.connection() as connection:
             declared = connection.default_channel.queue_declare("celery", passive=True)
+            self.assertEqual(connection.default_channel.client.llen("celery"), 1)
         self.assertEqual((declared.message_count, self.app.control.purge()), (1, 1))
         self.assertEqual(states(), ["cancelled", "ready"])
 

@@ -1,0 +1,70 @@
+"""Celery tasks in worker processes. CELERY_CALLS=1000 enlarges the crash test."""
+
+import os
+
+from celery.exceptions import TimeLimitExceeded, WorkerLostError
+from django.db import transaction
+from django.test import tag
+
+from django_nobroker import Job
+from tests.concurrency.stage import QUICK, ProcessTestCase
+
+from .base import SETTINGS, BridgeMixin
+
+
+class WorkerTestCase(BridgeMixin, ProcessTestCase):
+    nobroker = QUICK | SETTINGS
+    forks = False
+
+    def setUp(self):
+        super().setUp()
+        self.configure(result_backend=f"file://{self.scene}")
+
+    def work_until(self, condition):
+        """Run a worker, and replace it whenever it dies."""
+        while not condition():
+            self.worker()
+            self.wait_for(lambda: self.programs[-1].has_ended or condition(), "the end")
+            self.assertLess(len(self.programs), 20, self.everything_said())
+
+
+class CrashTests(WorkerTestCase):
+    def test_exactly_the_committed_tasks_run(self):
+        numbers = range(int(os.environ.get("CELERY_CALLS", "90")))
+        for number in numbers:
+            with transaction.atomic():
+                self.task("crash" if number % 150 == 40 else "echo").delay(number)
+                transaction.set_rollback(number % 3 == 0)
+        self.work_until(lambda: set(self.states()) == {"done"})
+        self.assertGreater(len(self.programs), 1)
+        self.assertEqual({*map(int, self.marks("calls"))}, {n for n in numbers if n % 3})
+
+
+@tag("any-database")
+class WorkerTests(WorkerTestCase):
+    def test_one_task_at_a_time(self):
+        for _ in range(12):
+            self.task("thread").delay()
+        self.worker(None, "--concurrency=4", "--burst").wait()
+        self.assertEqual((self.states(), len({*self.marks("calls")})), ({"done": 12}, 1))
+
+    def test_thread_pool_runs_tasks_together(self):
+        self.task("meet").delay()
+        self.task("meet").delay()
+        nobroker = {"CELERY_APP": "tests.celery_bridge.project.threaded_app"}
+        self.worker(None, "--concurrency=2", "--burst", nobroker=nobroker).wait()
+        self.assertEqual(self.states(), {"done": 2})
+
+    def test_hard_time_limit(self):
+        result = self.task("hang").apply_async(time_limit=0.5)
+        worker = self.worker()
+        self.wait_for(lambda: worker.has_ended, "the worker to stop")
+        self.assertIsInstance(result.result, TimeLimitExceeded)
+        self.assertIn("JobTimeout", Job.objects.dead().get().error_class)
+
+    def test_lost_worker_calls_the_errback(self):
+        with self.settings(NOBROKER={**SETTINGS, "MAX_ATTEMPTS": 1}):
+            errback = self.task("echo").si("errback")
+            result = self.task("crash").apply_async([1], link_error=errback)
+        self.work_until(lambda: self.marks("calls") == ["errback"])
+        self.assertIsInstance(result.result, WorkerLostError)
