@@ -10,7 +10,7 @@ import logging
 import os
 import sys
 import threading
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import fields
 from types import FunctionType, MethodType
@@ -69,6 +69,21 @@ def receiver_ids(signal: Signal) -> list[object]:
         return [entry[0][0] for entry in signal.receivers]
     except (AttributeError, LookupError, TypeError):
         return [None]
+
+
+def logging_restorer(*names: str) -> Callable[[], None]:
+    """Return a function that undoes any later logging.disable(), and disabling of these loggers."""
+    manager = getattr(logging.root, "manager", None)
+    level = getattr(manager, "disable", logging.NOTSET)
+    enabled = [logger for logger in map(logging.getLogger, names) if not logger.disabled]
+
+    def restore() -> None:
+        if getattr(manager, "disable", level) != level:
+            logging.disable(level)
+        for logger in enabled:
+            logger.disabled = False
+
+    return restore
 
 
 def is_patched(logger: logging.Logger) -> bool:

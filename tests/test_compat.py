@@ -100,3 +100,19 @@ class CommandLineTests(SimpleTestCase):
 
     def test_fallback(self):
         self.assertFalse(compat.is_from_command_line(object()))
+
+
+class LoggingRestorerTests(SimpleTestCase):
+    def test_restores_the_threshold(self):
+        restore = compat.logging_restorer()
+        self.addCleanup(logging.disable, logging.root.manager.disable)
+        logging.disable()
+        restore()
+        self.assertTrue(logging.root.isEnabledFor(logging.CRITICAL))
+
+    def test_fallback_still_restores_loggers(self):
+        with mock.patch.object(logging.root, "manager", None):
+            restore = compat.logging_restorer(__name__)
+        logging.getLogger(__name__).disabled = True
+        restore()
+        self.assertFalse(logging.getLogger(__name__).disabled)

@@ -39,7 +39,7 @@ def mail_admins(event: Event) -> None:
             handler.handle(passed if isinstance(passed, logging.LogRecord) else record)
 
 
-def logged_once(event: Event, send: Callable[[], None]) -> None:
+def logged_once(event: Event, send: Callable[[], object]) -> None:
     """Send `task_finished` for a dead or cancelled task, which Django logs as an ERROR.
 
     That record goes only where ours did not, and nowhere for a cancelled task.

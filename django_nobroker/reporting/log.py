@@ -26,7 +26,7 @@ MAX_DEPTH = 10
 
 
 def record(events: Iterable[Event]) -> None:
-    """Log each event and end its trace. Never raises."""
+    """Log each event and end its trace."""
     is_verbose = logger.isEnabledFor(logging.DEBUG)
     for event in events:
         if is_verbose or event.is_lost or event.error is not None:

@@ -64,7 +64,7 @@ def notifications(
         yield "task_finished", send if move is moves.ACK else partial(logged_once, event, send)
 
 
-def _task_finished(event: Event, read: Callable[[Event], Any]) -> Callable[[], None] | None:
+def _task_finished(event: Event, read: Callable[[Event], Any]) -> Callable[[], object] | None:
     job, result = event.job, event.task_result
     if not is_received(task_finished):
         state = "SUCCESSFUL" if event.move is moves.ACK else "FAILED"

@@ -174,18 +174,14 @@ class Crew:
         def left() -> float:
             return max(0.0, until - monotonic())
 
-        def left_if_idle() -> float:
-            # A handler that still runs is not waited for any more, nor is its thread.
-            return left() if all_finished and not self.limit_was_ignored else 0.0
-
-        steps: tuple[Callable[[], object], ...] = (
+        self._run_all(
             self.context.stop,
             self._listener.stop,
             # The settler must outlive a claim that is under way: it releases what that leases. So
             # the claim gets half of the time.
             lambda: self._feeding.join(grace / 2),
             self._release_waiting,
-            lambda: self._runner.stop(left_if_idle()),
+            lambda: self._runner.stop(0.0 if self.gave_up else left()),
             self._release_waiting,
             self._interrupt_running,
             self._settler.stop,
@@ -202,6 +198,8 @@ class Crew:
             # After the claimer, whose last jobs may have come too late to be released.
             self._log_abandoned,
         )
+
+    def _run_all(self, *steps: Callable[[], object]) -> None:
         for step in steps:
             # If one step fails the next ones still run: what has finished must be settled.
             try:

@@ -15,10 +15,10 @@ from collections.abc import Sequence
 
 from django.db import connections
 
+from .. import compat
 from ..backoff import wait_after
 from ..clock import monotonic
 from ..failures import Failure
-from ..logs import about
 from ..sql.bulk import parts
 from ..tasks import FRAMEWORK
 from ..transitions import announce, moves, settle
@@ -51,8 +51,6 @@ DUE_AT_ONCE = (moves.RELEASE, moves.INTERRUPT)
 BACK_TO_READY = (*DUE_AT_ONCE, moves.RETRY, moves.SNOOZE, moves.POSTPONE)
 # One line of the log names at most this many jobs.
 MAX_NAMED = 20
-# What a worker logs to.
-LOGGERS = ("django_nobroker", FRAMEWORK)
 
 
 class Settler:
@@ -67,8 +65,7 @@ class Settler:
         self._outbox: queue.SimpleQueue[Ended | None] = queue.SimpleQueue()
         self._abandoned = threading.Event()
         self._writer = SettlementWriter(context.alias, self._abandoned)
-        self._log_threshold = logging.root.manager.disable
-        self._loggers = [log for log in map(logging.getLogger, LOGGERS) if not log.disabled]
+        self._restore_logging = compat.logging_restorer(logger.name, FRAMEWORK)
         self._stopping = False
         # Jobs whose rows another transaction has locked, and when they are tried again.
         self._locked: list[Settlement] = []
@@ -110,17 +107,10 @@ class Settler:
         Empty when it is time to try locked rows again, or to stop.
         """
         timeout = max(0.0, self._retry_at - monotonic()) if self._locked else None
-        try:
-            with waiting():
-                first = self._outbox.get(timeout=timeout)
-        except queue.Empty:
-            return []
-        if first is None:
-            self._stopping = True
-            return []
-        group = [first]
-        self._take_more(group)
-        while not self._stopping and len(group) < MAX_JOBS:
+        group: list[Ended] = []
+        with waiting():
+            self._take_more(group, timeout)
+        while not self._stopping and 0 < len(group) < MAX_JOBS:
             # At least once, so that the claimer can lease the next job before this one is saved.
             time.sleep(STEP)
             self._take_more(group)
@@ -136,11 +126,11 @@ class Settler:
             and not self._holdings.needs_settling
         )
 
-    def _take_more(self, group: list[Ended]) -> None:
-        """Add the jobs in the outbox."""
+    def _take_more(self, group: list[Ended], timeout: float | None = 0.0) -> None:
+        """Add the jobs in the outbox. Wait up to `timeout` seconds if the group is empty."""
         with contextlib.suppress(queue.Empty):
             while len(group) < MAX_JOBS:
-                ended = self._outbox.get_nowait()
+                ended = self._outbox.get(block=not group, timeout=timeout)
                 if ended is None:
                     self._stopping = True
                     break
@@ -160,12 +150,8 @@ class Settler:
 
     def _settle(self, group: Sequence[Ended], link: Link) -> None:
         """Decide what becomes of each job, and write it."""
-        if logging.root.manager.disable != self._log_threshold:
-            # A handler has called logging.disable(), which concerns the whole process.
-            logging.disable(self._log_threshold)
-        for log in self._loggers:
-            # Setting up logging anew, as Alembic does, disables every logger that exists.
-            log.disabled = False
+        # A handler may have disabled logging for the whole process, as Alembic does.
+        self._restore_logging()
         interrupted = [
             held.job for held, error, _ in group if error is not None and is_interruption(error)
         ]
@@ -245,7 +231,6 @@ class Settler:
             outcome = verdict(held, error, interruptions.get(held.job.id, 0))
         except BaseException as problem:
             # An exception class of the user's own may raise when it is inspected.
-            logger.exception("%s: its error cannot be judged.", held.job, extra=about(held.job))
             delay = wait_after(held.options.backoff, held.job.attempts)
             outcome = settle.nacked(held.job, Failure.of(problem), delay)
         # For an atomic handler its own transaction has written the outcome.
