@@ -2,16 +2,19 @@
 
 from __future__ import annotations
 
-import inspect
 from collections.abc import Iterator
 from dataclasses import dataclass
+from typing import TYPE_CHECKING, Any
 
 from django.db.models import Case, Count, Min, When
 
 from .. import adapters, tasks
-from ..exceptions import NotATask, SerializationError, UnknownTask
+from ..exceptions import NotATask, QueueError, SerializationError, UnknownTask
 from ..models import UNFINISHED, Job, JobQuerySet
-from ..tasks import calls
+from ..tasks import calls, typed
+
+if TYPE_CHECKING:
+    from ..tasks.framework import Task
 
 BATCH = 1000
 
@@ -40,15 +43,15 @@ def unrunnable(alias: str) -> Iterator[Unrunnable]:
         try:
             if adapters.find(path, backend or ""):
                 continue
-            signature = tasks.signature_of(tasks.find(path))
+            task = tasks.find(path)
         except (NotATask, UnknownTask) as error:
             yield Unrunnable(queue, path, str(error), first, count)
         else:
-            yield from _misfits(waiting.filter(queue=queue, task=path), queue, path, signature)
+            yield from _misfits(waiting.filter(queue=queue, task=path), queue, path, task)
 
 
 def _misfits(
-    jobs: JobQuerySet, queue: str, path: str, signature: inspect.Signature
+    jobs: JobQuerySet, queue: str, path: str, task: Task[..., Any]
 ) -> Iterator[Unrunnable]:
     """Return the jobs of a task whose arguments do not fit, grouped by the reason."""
     found: dict[str, Unrunnable] = {}
@@ -56,7 +59,7 @@ def _misfits(
     while batch := list(_next(jobs, after)):
         after = batch[-1][0]
         for pk, text in batch:
-            reason = _misfit(pk, text, signature)
+            reason = _misfit(pk, text, task)
             if reason is not None:
                 known = found.setdefault(reason, Unrunnable(queue, path, reason, pk, 0))
                 known.count += 1
@@ -68,10 +71,11 @@ def _next(jobs: JobQuerySet, after: int) -> Iterator[tuple[int, str]]:
     yield from rows[:BATCH]
 
 
-def _misfit(pk: int, text: str, signature: inspect.Signature) -> str | None:
+def _misfit(pk: int, text: str, task: Task[..., Any]) -> str | None:
     try:
         call = calls.read(text, lambda: "the payload")
-        signature.bind(*call.args, **call.kwargs)
-    except (SerializationError, TypeError) as error:
+        tasks.signature_of(task).bind(*call.args, **call.kwargs)
+        typed.load(task, call.args, call.kwargs)
+    except (QueueError, SerializationError, TypeError) as error:
         return str(error)
     return None

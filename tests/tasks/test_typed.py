@@ -17,6 +17,7 @@ from hypothesis import HealthCheck, given, seed, settings
 from hypothesis import strategies as st
 
 from django_nobroker import Job, policy
+from django_nobroker.reports.readiness import unrunnable
 from django_nobroker.tasks.framework import task
 from django_nobroker.testing import JobAssertions, run_due
 from tests.rows import insert
@@ -185,6 +186,7 @@ class TypedTests(JobAssertions, TestCase):
         names = [name for name in VALUES if name != "text"]
         for name in names:
             insert(f'{{"kwargs": {{"{name}": "hunter2"}}}}', task=everything.module_path)
+        self.assertEqual(len([*unrunnable("default")]), len(names))
         run_due()
         for name, job in zip(names, Job.objects.order_by("id"), strict=True):
             self.assertEqual((job.state, job.attempts), ("dead", 1))
