@@ -237,7 +237,9 @@ def _check_schedules(health: Health) -> None:
 def _check_periodic_setting(health: Health) -> None:
     alias = health.database
     # With workers running, a missing entry only means that this process was deployed first.
-    if not any(worker.up for worker in health.workers):
+    # HTTP workers do not enqueue periodic jobs.
+    running = [worker.identity for worker in health.workers if worker.up]
+    if all(identity.startswith(WorkerProcess.HTTP) for identity in running):
         _report(
             health,
             [one.name for one in schedules.pending(alias)],

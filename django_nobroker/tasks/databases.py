@@ -43,7 +43,8 @@ def _by_backend() -> dict[str, str]:
 
     # Other backends are not instantiated: some connect to their broker.
     return {
-        alias: sql.database((entry.get("OPTIONS") or {}).get("DATABASE"))
+        alias: database
         for alias, entry in task_backends.settings.items()
-        if getattr(import_string(entry["BACKEND"]), "task_class", None) is JobTask
+        if (database := (entry.get("OPTIONS") or {}).get("DATABASE"))
+        and getattr(import_string(entry["BACKEND"]), "task_class", None) is JobTask
     }

@@ -313,7 +313,12 @@ class DeclareSchedules(Chore):
         super().__init__(context, link)
         self.is_in_force: bool | None = None
         if not any(is_same_database(context.alias, alias) for alias in job_databases()):
-            # The settings are about the jobs of another database.
+            if conf.current().periodic:
+                logger.warning(
+                    "This worker does not apply PERIODIC, because neither NOBROKER nor TASKS "
+                    "stores jobs in the database %r.",
+                    context.alias,
+                )
             self.due_at = math.inf
             return
         # Read here, on the main thread, because it imports the tasks.

@@ -76,6 +76,14 @@ class DeployTests(Quiet, TestCase):
         next_slot(old)
         self.assertEqual((Schedule.objects.count(), jobs()), (0, []))
 
+    def test_worker_for_an_unrelated_database_warns(self):
+        with (
+            mock.patch("django_nobroker.sql.database", return_value="other"),
+            self.assertLogs("django_nobroker", "WARNING") as logs,
+        ):
+            deploy(sync=SYNC)
+        self.assertIn("does not apply PERIODIC", logs.output[0])
+
     def test_adopted_copy_runs_only_its_own_schedules(self):
         deploy(own=SYNC)
         deploy(production=SYNC)
@@ -129,6 +137,7 @@ ENTRIES = st.builds(
         [
             {"queue": "only"},
             {"payload": 1},
+            {"payload": 2, "expires": 60},
             {"task": TASK},
             {"task": "tests.task_samples.add", "args": [1]},
             {"task": "tests.task_samples.removed"},

@@ -207,6 +207,9 @@ class AmbiguityTests(SimpleTestCase):
         self.assert_refused(content, 1, "--separator none")
         self.assertEqual(read(content, separator=NO_SEPARATOR), [{"name": one} for one in names])
 
+    def test_column_name_is_not_skipped_as_a_title(self):
+        self.assert_refused("Address\nMain St, Bonn\nElm St, Apt 5\n", 1, "--separator none")
+
     def test_two_possible_separators(self):
         content = "name;price, EUR\nAnn;1,5\n"
         self.assert_refused(content, 1, "--separator")

@@ -191,6 +191,7 @@ class PeriodicTests(HealthCase):
     def test_no_worker_has_ever_run(self):
         self.assert_healthy()
         self.worker.delete()
+        WorkerProcess.objects.create(identity="http:resizer:sync", queues="sync")
         self.assertIn("not scheduled yet: sync", health.check("default").problems[0])
 
     @override_settings(

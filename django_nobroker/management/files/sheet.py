@@ -197,7 +197,7 @@ class Sheet:
 
 def _is_title(above: Sequence[Row], header: Row, below: Sequence[Row], verdict: Verdict) -> bool:
     """Return whether the rows above a presumed header are clearly not part of the table."""
-    if not below:
+    if not below or judge(above[0].filled, []) is not Verdict.DATA:
         return False
     is_set_apart = header.line - above[-1].line > below[0].line - header.line
     if verdict is not Verdict.HEADER:
