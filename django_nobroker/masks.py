@@ -145,7 +145,9 @@ def hide_inside(value: Any, words: Sequence[str]) -> Any:
         hidden = hide(text, words)
         return match[0] if hidden == text else json.dumps(hidden)
 
-    return json.loads(_SCALAR.sub(replace, json.dumps(value))) if words else value
+    encoded = json.dumps(value) if words else ""
+    words = [word for word in words if json.dumps(word)[1:-1] in encoded]
+    return json.loads(_SCALAR.sub(replace, encoded)) if words else value
 
 
 def marked(edited: Any, keys: Sequence[str], mark: str, positions: Container[int] = ()) -> Any:

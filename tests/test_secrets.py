@@ -160,6 +160,11 @@ class JobTextsTests(SimpleTestCase):
         texts = JobTexts(Job(task="", payload_text=f'{{"token": "{CANARY}'))
         self.assertNotIn(CANARY, texts.payload + texts.payload_value + texts.editable_payload)
 
+    def test_too_many_secrets_to_search_for(self):
+        texts = texts_of({"to": "ann", "tokens": [f"{CANARY}{n}" for n in range(2000)]})
+        self.assertEqual(texts.payload_value, {"to": "ann", "tokens": f"{MASK} 1"})
+        self.assertNotIn(CANARY, texts.text(f"{CANARY}7") + texts.json(f'"{CANARY}7"'))
+
     def test_deepest_valid_payload(self):
         text = "[" * 498 + json.dumps({"token": CANARY}) + "]" * 498
         self.assertIn(MASK, JobTexts(Job(task="", payload_text=text)).arguments)

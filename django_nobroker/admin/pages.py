@@ -19,7 +19,7 @@ from django.utils.text import capfirst
 from django.utils.translation import gettext as _
 
 from .. import sql
-from ..reports.access import may as may
+from ..reports.access import may
 
 if TYPE_CHECKING:
     _Base = admin.ModelAdmin[Any]

@@ -18,9 +18,10 @@ from .. import conf, sql, transitions
 from ..exceptions import QueueError
 from ..models import KEY_LENGTH, QueueControl
 from ..reports import activity, figures, health, overview
+from ..reports.access import may
 from . import journal
 from .display.queue_rows import QueueRow, charted
-from .pages import QueuePages, choose_again, may
+from .pages import QueuePages, choose_again
 
 
 @admin.register(QueueControl)

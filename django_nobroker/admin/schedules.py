@@ -25,15 +25,16 @@ from ..exceptions import QueueError, SerializationError, UnknownTask
 from ..models import KEY_LENGTH, Schedule
 from ..periodic import MOST_SECONDS, checked_cron, checked_name, checked_timezone, step_warning
 from ..reports import figures
+from ..reports.access import may
 from ..reports.figures import Moment
-from ..reports.schedules import is_late
-from ..reports.states import of_state
+from ..reports.schedules import is_late, with_status
+from ..reports.states import Status
 from ..reports.texts import JobTexts
 from ..tasks.periodic import DEFAULTS, Columns, inherits, terms_of
 from ..transitions import periodic
 from . import journal
 from .display import cells
-from .pages import QueuePages, may, sees_secrets
+from .pages import QueuePages, sees_secrets
 
 if TYPE_CHECKING:
     _Form = forms.ModelForm[Schedule]
@@ -227,7 +228,7 @@ class SchedulePages(QueuePages):
     show_add_link = True
 
     def get_queryset(self, request: HttpRequest) -> Any:
-        return super().get_queryset(request).with_last()  # type: ignore[attr-defined]
+        return with_status(super().get_queryset(request))
 
     def get_object(
         self, request: HttpRequest, object_id: str, from_field: str | None = None
@@ -403,7 +404,7 @@ class SchedulePages(QueuePages):
         if schedule.last_state is None:
             return cells.two_lines(_("Deleted"), when)
         url = self.address("change", schedule.last_job, model="job")
-        state = of_state(schedule.last_state).label
+        state = Status(schedule.last_status).label
         return cells.two_lines(format_html('<a href="{}">{}</a>', url, state), when)
 
     @admin.display(description=gettext_lazy("skipped"))

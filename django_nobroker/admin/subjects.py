@@ -19,9 +19,9 @@ from .. import sql
 from ..clock import Now
 from ..models import Job
 from ..models.keys import subject_of
+from ..reports.access import may
 from ..reports.figures import moment
 from ..reports.states import status_of
-from .pages import may
 
 if TYPE_CHECKING:
     _Base = admin.ModelAdmin[Any]

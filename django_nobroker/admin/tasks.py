@@ -28,7 +28,7 @@ def tasks_view(pages: QueuePages, request: HttpRequest, task: str | None) -> Htt
     report = task_stats.report(sql.database(), windows.scan_limit(request), task)
     tasks = {task: report.tasks.get(task, TaskStats())} if task else report.tasks
     depth = {windows.DEPTH: "all"} if windows.is_full_scan(request) else {}
-    context = {
+    context: dict[str, Any] = {
         "title": _("Task %(name)s") % {"name": task} if task else _("Tasks"),
         "sheets": [*pages.sheets, "nobroker/queues.css"],
         "rows": [_row(pages, name, tasks[name], depth) for name in sorted(tasks)],

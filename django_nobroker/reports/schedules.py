@@ -6,12 +6,13 @@ from dataclasses import dataclass
 from datetime import datetime
 from typing import Any
 
-from django.db.models import F
+from django.db.models import Case, F, OuterRef, Subquery, Value, When
 
 from ..clock import Ahead, Now
 from ..conf import current
-from ..models import GONE_AFTER, UNFINISHED, PeriodicSetting, QueueControl, Schedule
+from ..models import GONE_AFTER, UNFINISHED, Job, PeriodicSetting, QueueControl, Schedule
 from ..tasks.periodic import wanted
+from .states import CONDITIONS
 
 # Seconds after which a slot that no worker has taken is late.
 LATE_AFTER = GONE_AFTER
@@ -37,6 +38,8 @@ class ScheduleReport:
     last_job: int | None
     # The state of that job; None if it was deleted since.
     last_state: str | None
+    # The same as people see it; see `states.Status`.
+    last_status: str | None
     # The number of skipped slots, the last one, and the unfinished job that caused the skip (None
     # if no worker was up).
     skipped: int
@@ -48,7 +51,14 @@ class ScheduleReport:
 
 def schedules(alias: str) -> list[ScheduleReport]:
     """Return the stored periodic jobs, ordered by name."""
-    return [_report(one) for one in Schedule.objects.using(alias).with_last().order_by("name")]
+    return [_report(one) for one in with_status(Schedule.objects.using(alias)).order_by("name")]
+
+
+def with_status(queryset: Any) -> Any:
+    """Add the annotations of `with_last`, and `last_status`."""
+    status = Case(*(When(condition, then=Value(name)) for name, condition in CONDITIONS.items()))
+    last = Job.objects.filter(pk=OuterRef("last_job")).values(status=status)
+    return queryset.with_last().annotate(last_status=Subquery(last))
 
 
 def pending(alias: str) -> list[ScheduleReport]:

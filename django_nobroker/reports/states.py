@@ -62,17 +62,12 @@ CONDITIONS = {
 def status_of(job: Job, now: datetime) -> Status:
     """Return the status of a job. `now` is the database's current time."""
     if job.state != State.READY:
-        return of_state(job.state)
+        return Status.RUNNING if job.state == State.LEASED else Status(job.state)
     if job.available_at >= PARKED:
         return Status.BLOCKED
     if job.attempts or job.unknown_since:
         return Status.RETRYING
     return Status.SCHEDULED if job.available_at > now else Status.READY
-
-
-def of_state(state: str) -> Status:
-    """Return the closest status when only the stored state is known."""
-    return Status.RUNNING if state == State.LEASED else Status(state)
 
 
 def matching(alias: str, name: str, scan_limit: int | None = None) -> Match:

@@ -53,12 +53,12 @@ class JobTexts:
     @property
     def payload_value(self) -> Any:
         """The decoded payload, or its text if it is not valid JSON."""
-        return self.value(self.job.payload_text, self.positions)
+        return self.value(self.job.payload_text, is_payload=True)
 
     @property
     def payload(self) -> str:
         """The payload as indented JSON."""
-        return self.json(self.job.payload_text, self.positions)
+        return self.json(self.job.payload_text, is_payload=True)
 
     @property
     def editable_payload(self) -> str:
@@ -99,32 +99,35 @@ class JobTexts:
             return _("Hidden because it may contain secrets.")
         return masks.hide(text, self._words, is_cut=is_cut)
 
-    def value(self, text: str | None, positions: Container[int] = ()) -> Any:
+    def value(self, text: str | None, *, is_payload: bool = False) -> Any:
         """Return a JSON text, such as the result, decoded and masked. Invalid JSON stays text."""
         if text is None:
             return None
         try:
-            return self.mask(_decode(text), positions)
+            return self.mask(_decode(text), is_payload=is_payload)
         except SerializationError:
-            return self._invalid(text, positions)
+            return self._invalid(text, is_payload=is_payload)
 
-    def json(self, text: str, positions: Container[int] = ()) -> str:
+    def json(self, text: str, *, is_payload: bool = False) -> str:
         """Return a JSON text, masked and indented."""
         try:
-            return pretty_json(self.mask(_decode(text), positions), is_long=len(text) > LONG)
+            return pretty_json(
+                self.mask(_decode(text), is_payload=is_payload), is_long=len(text) > LONG
+            )
         except SerializationError:
-            return printable(self._invalid(text, positions))
+            return printable(self._invalid(text, is_payload=is_payload))
 
-    def mask(self, value: Any, positions: Container[int] = ()) -> Any:
+    def mask(self, value: Any, *, is_payload: bool = False) -> Any:
         """Return a JSON value with both its own secrets and the job's secrets masked."""
         if not self.keys:
             return value
-        if self._words is None:
+        if self._words is None and not is_payload:
             return _("Hidden because it may contain secrets.")
-        return masks.hide_inside(masks.mask(value, self.keys, positions), self._words)
+        masked = masks.mask(value, self.keys, self.positions if is_payload else ())
+        return masks.hide_inside(masked, self._words or ())
 
-    def _invalid(self, text: str, positions: Container[int]) -> str:
-        if positions or masks.is_secret(text, self.keys):
+    def _invalid(self, text: str, *, is_payload: bool) -> str:
+        if (is_payload and self.positions) or masks.is_secret(text, self.keys):
             return _("Hidden because it is not valid JSON and may contain secrets.")
         return self.hide(text)
 

@@ -2,7 +2,7 @@
 
 from django.contrib.sessions.models import Session
 
-from django_nobroker import Queue
+from django_nobroker import Batch, Queue
 from django_nobroker.models import Job, WorkerProcess
 from tests.rows import alter
 
@@ -81,3 +81,14 @@ class LiveTests(BrowserTestCase):
         self.faults[:] = [fault for fault in self.faults if "DISCONNECTED" not in fault]
         Session.objects.all().delete()
         self.see(warning).to_be_visible()
+
+    def test_batch_progress_moves(self):
+        queue = Queue("import")
+        with Batch() as batch:
+            job, _ = queue.enqueue_many([1, 2], batch=batch)
+        page = self.visit("job_change", job.pk)
+        page.locator(".nobroker-facts a[href*=gates]").click()
+        bar = page.locator("progress")
+        self.see(bar).to_have_js_property("position", 0)
+        queue.ack(queue.lease_one())
+        self.see(bar).to_have_js_property("position", 0.5)

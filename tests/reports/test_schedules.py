@@ -28,6 +28,8 @@ class ScheduleReportTests(TestCase):
     def test_the_last_job_and_its_state(self):
         job = periodic.run_now(ALIAS, "b")
         self.assertEqual(asdict(schedules(ALIAS)[1])["last_state"], "ready")
+        Job.objects.update(attempts=1)
+        self.assertEqual(schedules(ALIAS)[1].last_status, "retrying")
         Job.objects.filter(pk=job.pk).delete()
         self.assertEqual(schedules(ALIAS)[1].last_job, job.pk)
         self.assertIsNone(schedules(ALIAS)[1].last_state)

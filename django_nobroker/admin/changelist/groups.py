@@ -23,12 +23,12 @@ from ... import sql
 from ...clock import Now
 from ...fields import UTCDateTimeField
 from ...models import PARKED, PARKED_OFFSET
+from ...reports.access import may
 from ...reports.figures import Moment, number
 from ...reports.states import Status, matching
 from ..display import cells
 from ..display.charts import sparkline
 from ..operations import RETRY, RUN_NOW, Operation
-from ..pages import may
 from . import windows
 from .windows import DEPTH
 

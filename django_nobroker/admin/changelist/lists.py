@@ -23,13 +23,14 @@ from django.utils.translation import gettext
 from django.utils.translation import gettext_lazy as _
 
 from ...models import SETTLED, Job
+from ...reports.access import may
 from ...reports.figures import Moment, number
 from ...reports.states import Status
 from ...reports.summaries import summarized
 from ..detail import way_back
 from ..display import cells
 from ..operations import CANCEL, DISCARD, RETRY
-from ..pages import QueuePages, may, sees_secrets
+from ..pages import QueuePages, sees_secrets
 from . import searching, windows
 from .filters import JobFilter
 from .plans import plan_in

@@ -16,10 +16,11 @@ from django.utils.text import capfirst
 from django.utils.translation import gettext as _
 
 from ...models import Job
+from ...reports.access import may
 from ...reports.figures import counted
 from ...reports.states import status_of
 from ..operations import CANCEL, DISCARD, PRIORITY, RESTART, RETRY, RUN_NOW, Operation
-from ..pages import choose_again, may
+from ..pages import choose_again
 from .base import BaseJobPage
 
 OPERATIONS = {each.name: each for each in (RETRY, RESTART, RUN_NOW, PRIORITY, CANCEL, DISCARD)}

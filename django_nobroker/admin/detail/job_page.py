@@ -14,6 +14,7 @@ from django.urls import NoReverseMatch, URLPattern, path
 
 from ... import transitions
 from ...reports import waiting
+from ...reports.access import may
 from ...reports.facts import facts
 from ...reports.figures import moment
 from ...reports.reasons import reasons
@@ -21,7 +22,7 @@ from ...reports.states import status_of
 from ...reports.texts import JobTexts
 from ..changelist.searching import whole_number_in
 from ..display import cells
-from ..pages import may, sees_secrets
+from ..pages import sees_secrets
 from ..subjects import subject_url
 from . import job_actions, payload_editing
 from .base import BaseJobPage

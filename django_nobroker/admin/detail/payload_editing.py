@@ -18,9 +18,10 @@ from django.utils.translation import gettext as _
 from ... import masks, payloads, transitions
 from ...exceptions import SerializationError
 from ...models import Job
+from ...reports.access import may
 from ...reports.texts import JobTexts, pretty_json
 from .. import journal
-from ..pages import may, sees_secrets
+from ..pages import sees_secrets
 from .base import BaseJobPage
 from .differences import Line, differences
 

@@ -12,7 +12,6 @@ from django_nobroker.management.base import NOT_DONE, Verb
 from django_nobroker.models import Job, Schedule
 from django_nobroker.periodic import checked_name
 from django_nobroker.reports import schedules
-from django_nobroker.reports.states import of_state
 from django_nobroker.tasks.databases import job_databases
 from django_nobroker.tasks.periodic import wanted
 from django_nobroker.transitions import periodic
@@ -69,4 +68,4 @@ class Command(Verb):
 
 def display(row: dict[str, Any]) -> dict[str, Any]:
     """Return the cells that differ from the JSON output."""
-    return {"last_state": row["last_state"] and of_state(row["last_state"])}
+    return {"last_state": row["last_status"]}
