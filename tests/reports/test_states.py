@@ -1,0 +1,94 @@
+"""The states that people see are the same in the admin and in the terminal."""
+
+from django.contrib.auth.models import User
+from django.urls import reverse
+
+from django_nobroker.clock import Ahead
+from django_nobroker.models import PARKED, Job
+from django_nobroker.reports.states import CONDITIONS, STATUS_FILTERS
+from tests.management.test_verbs import VerbCase, as_json, dead, nobroker
+
+COLUMNS = {
+    "ready": {"available_at": Ahead(-1)},
+    "scheduled": {"available_at": Ahead(600)},
+    "retrying": {"available_at": Ahead(600), "attempts": 1, "error_class": "KeyError"},
+    "blocked": {"available_at": PARKED, "gated": True},
+    "running": {"state": "leased", "lease_expires_at": Ahead(600), "attempts": 1},
+    "done": {"state": "done", "finished_at": Ahead(0), "attempts": 1},
+    "dead": {"state": "dead", "finished_at": Ahead(0), "attempts": 5},
+    "cancelled": {
+        "state": "cancelled",
+        "finished_at": Ahead(0),
+        "available_at": PARKED,
+        "gated": True,
+    },
+}
+JOBS = reverse("admin:nobroker_job_changelist")
+
+
+def one_of_each(**columns):
+    """Create a job for each status, and return their IDs by status."""
+    return {
+        status: Job.objects.create(payload_text='{"to": "ann"}', **own, **columns).pk
+        for status, own in COLUMNS.items()
+    }
+
+
+class StateTests(VerbCase):
+    def setUp(self):
+        super().setUp()
+        self.ids = one_of_each()
+        self.client.force_login(User.objects.create_superuser("root"))
+
+    def test_labels(self):
+        for (status, pk), name in zip(self.ids.items(), STATUS_FILTERS, strict=True):
+            with self.subTest(status):
+                self.assertEqual(Job.objects.get(CONDITIONS[status]).pk, pk)
+                self.assertRegex(nobroker("list"), rf'{pk} +{status} .*"to": "ann"')
+                shown = nobroker("show", str(pk))
+                self.assertIn(f": {status.title()}\n", shown)
+                for url in (f"{JOBS}?state={name}", f"{JOBS}{pk}/change/"):
+                    page = self.client.get(url)
+                    self.assertContains(page, f'nobroker-is-{status}">{status.title()}<')
+                    self.assertNotRegex(page.text + shown, r"\b(8999|9000)[-,]")
+
+    def test_filters(self):
+        for name, statuses in {
+            **{status: [status] for status in COLUMNS},
+            "due": ["ready"],
+            "ready": ["ready", "scheduled", "retrying", "blocked"],
+            "delayed": ["scheduled", "retrying"],
+            "failing": ["retrying"],
+            "leased": ["running"],
+        }.items():
+            with self.subTest(name):
+                rows = as_json("list", "--state", name)
+                self.assertCountEqual([row["status"] for row in rows], statuses)
+                listed = self.client.get(JOBS, {"state": name}).context["cl"].result_list
+                self.assertEqual(
+                    [(job.pk, job.state) for job in listed],
+                    [(row["id"], row["state"]) for row in rows],
+                )
+
+    def due(self):
+        return {status for status, pk in self.ids.items() if Job.objects.due().filter(pk=pk)}
+
+    def test_retry_by_id(self):
+        self.assertEqual(as_json("retry", *map(str, self.ids.values()), "--yes"), {"retried": 4})
+        self.assertEqual(self.due(), {"ready", "scheduled", "retrying", "dead", "cancelled"})
+        self.assertEqual(Job.objects.get(pk=self.ids["retrying"]).attempts, 1)
+        self.assertEqual(Job.objects.get(pk=self.ids["dead"]).attempts, 0)
+
+    def test_retry_by_filter_defaults_to_retrying_jobs(self):
+        self.refused("retry", "--yes")
+        self.refused("retry", "nosuch", "--yes", code=1)
+        self.assertIn("Run 1 job now?", self.refused("retry", "-q", "default"))
+        nobroker("retry", "-q", "default", "--yes")
+        self.assertEqual(self.due(), {"ready", "retrying"})
+        nobroker("retry", "--state", "cancelled", "--yes")
+        self.assertEqual(self.due(), {"ready", "retrying", "cancelled"})
+
+    def test_dlq_shows_the_error_message(self):
+        dead(ValueError("card declined\nsecond line"), queue="pay")
+        self.assertIn("ValueError: card declined\n", nobroker("dlq"))
+        self.assertIn("card declined\n", nobroker("dlq", "--by-error"))
