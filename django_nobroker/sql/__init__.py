@@ -29,7 +29,7 @@ from .postgresql import PostgreSQL
 from .repeated import Repeated
 from .sessions import Session, call_all
 from .sqlite import SQLite
-from .tickets import Line, read_lines
+from .tickets import Line, insert_events, read_lines
 
 __all__ = [
     "OWN",
@@ -63,6 +63,7 @@ __all__ = [
     "has_pooler",
     "has_spoken",
     "in_lanes",
+    "insert_events",
     "is_crowded",
     "needed_sessions",
     "open_connection",

@@ -101,6 +101,8 @@ class Dialect:
     session = Session
     # Follows a table's name to keep a SELECT on the index {}.
     index_hint = ""
+    # Replaces the UNION of `tickets.read_lines`. It takes the table as {} and the lines as JSON.
+    ticket_lines = ""
 
     # Enqueueing
 

@@ -1,15 +1,18 @@
-"""Reads the front of many gates at once, at a cost that doesn't depend on how many jobs wait."""
+"""The two statements on tickets that the ORM cannot express, or would make too slow."""
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+import json
+from collections.abc import Iterable, Iterator, Sequence
 from typing import Any, NamedTuple
 
+from ..clock import Now
 from ..models import Ticket
 from .base import Dialect
+from .moves import compile_expression
 
 # SQLite allows 500 terms in a compound SELECT.
-LINES_PER_QUERY = 100
+LINES_PER_UNION = 100
 
 
 class Line(NamedTuple):
@@ -22,20 +25,43 @@ class Line(NamedTuple):
 
 
 def read_lines(dialect: Dialect, connection: Any, lines: Sequence[Line]) -> dict[Line, list[int]]:
-    """Return the job ids of each line that isn't empty; 0 stands for a ticket without a job."""
+    """Return the job ids of each line that isn't empty; 0 stands for a ticket without a job.
+
+    The cost doesn't depend on how many more jobs wait.
+    """
     table = connection.ops.quote_name(Ticket._meta.db_table)
-    source = table + dialect.index_hint.format("nobroker_ticket_gate")
+    table += dialect.index_hint.format("nobroker_ticket_gate")
+    queries: Iterable[tuple[str, list[str]]] = _unions(connection, table, lines)
+    if lines and dialect.ticket_lines:
+        queries = [(dialect.ticket_lines.format(table), [json.dumps(lines)])]
     found: dict[Line, list[int]] = {}
-    for start in range(0, len(lines), LINES_PER_QUERY):
-        chunk = lines[start : start + LINES_PER_QUERY]
+    for query, params in queries:
+        with connection.cursor() as cursor:
+            cursor.execute(query, params)
+            for index, job in sorted(cursor.fetchall()):
+                found.setdefault(lines[index], []).append(job)
+    return found
+
+
+def _unions(connection: Any, table: str, lines: Sequence[Line]) -> Iterator[tuple[str, list[str]]]:
+    for start in range(0, len(lines), LINES_PER_UNION):
+        chunk = lines[start : start + LINES_PER_UNION]
         query = " UNION ALL ".join(
-            f"SELECT {index}, COALESCE(job, 0) FROM (SELECT job FROM {source}"
+            f"SELECT {index}, COALESCE(job, 0) FROM (SELECT job FROM {table}"
             " WHERE gate = %s AND kind = %s AND state = %s"
             f" ORDER BY job, id {connection.ops.limit_offset_sql(0, line.length)}) line"
-            for index, line in enumerate(chunk)
+            for index, line in enumerate(chunk, start)
         )
-        with connection.cursor() as cursor:
-            cursor.execute(query, [str(value) for line in chunk for value in line[:3]])
-            for index, job in sorted(cursor.fetchall()):
-                found.setdefault(chunk[index], []).append(job)
-    return found
+        yield query, [str(value) for line in chunk for value in line[:3]]
+
+
+def insert_events(connection: Any, ids: Sequence[int], state: Ticket.State) -> None:
+    """Insert an event for each job. bulk_create() would take longer than settling the jobs."""
+    quote = connection.ops.quote_name
+    names = ("job", "kind", "state", "check_at", "gate", "mode", "slots", "period")
+    now, _ = compile_expression(connection, Now())
+    rest = f"'{Ticket.Kind.EVENT}', '{state}', {now}, '', '', 1, 0"
+    rows = ", ".join(f"({pk:d}, {rest})" for pk in ids)
+    with connection.cursor() as cursor:
+        columns = ", ".join(map(quote, names))
+        cursor.execute(f"INSERT INTO {quote(Ticket._meta.db_table)} ({columns}) VALUES {rows}", ())

@@ -52,14 +52,16 @@ def settled(alias: str, verdicts: Sequence[Verdict]) -> None:
             if (job := each.job).id in rated
         ]
         sql.dialect(connection).move(connection, RESCHEDULE, rows)
-    state = ENDINGS.get(move.name, Ticket.State.PENDING)
-    events = [
-        _event(each.job.id, state, result=each.values["result"] if each.forget else None)
+    state = Ticket.State(ENDINGS.get(move.name, Ticket.State.PENDING))
+    sql.insert_events(connection, [each.job.id for each in verdicts], state)
+    results = {
+        each.job.id: each.values["result"]
         for each in verdicts
-    ]
-    # MySQL limits the size of a statement.
-    is_large = any(len(event.result or "") > 1000 for event in events)
-    Ticket.objects.using(alias).bulk_create(events, batch_size=1 if is_large else 500)
+        if each.forget and each.values["result"] not in (None, "null")
+    }
+    # These jobs are about to be deleted, before a round can copy their results.
+    for pk in _with_tickets(alias, results, [Ticket.Kind.MEMBER]) if results else ():
+        _event(pk, state, result=results[pk]).save(using=alias)
     announce(connection, {each.job.queue for each in verdicts})
 
 
