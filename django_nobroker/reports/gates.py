@@ -29,7 +29,7 @@ LABELS = {
 }
 # The tickets that keep a gate closed, the most serious first.
 CLOSING = (Ticket.State.DEAD, Ticket.State.HOLDING, Ticket.State.PENDING)
-# A sentence names up to this many jobs, and a health check reads up to this many holders.
+# A sentence names up to this many jobs, and a query reads up to this many tickets.
 MOST_NAMED = 5
 MOST_CHECKED = 500
 
@@ -98,7 +98,7 @@ def tickets_of(job: Job) -> list[Ticket]:
     if not job.gated:
         return []
     tickets = Ticket.objects.using(job._state.db).filter(job=job.pk).exclude(kind=Kind.EVENT)
-    return sorted(tickets.defer("result"), key=lambda ticket: ticket.id)
+    return list(tickets.defer("result").order_by("pk")[:MOST_CHECKED])
 
 
 def rule(ticket: Ticket) -> str:

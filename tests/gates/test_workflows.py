@@ -31,6 +31,17 @@ class AfterTests(GatesMixin, TestCase):
         self.queue.compact()
         self.finish("c")
 
+    @mock.patch("django_nobroker.transitions.gates.changes.MAX_MEMBERS", 3)
+    def test_more_dependants_than_fit_in_a_round(self):
+        for forget in (False, True):
+            parent = self.queue.enqueue("a")
+            for number in range(15):
+                self.queue.enqueue(number, after=parent)
+            settle.apply("default", [settle.acked(*self.lease("a"), "7", forget=forget)])
+            admit()
+            for job in self.lease(*range(15)):
+                self.assertEqual([each.result for each in job.dependencies()], [7])
+
     def test_no_parents(self):
         self.assertFalse(self.queue.enqueue("a", after=[]).gated)
 

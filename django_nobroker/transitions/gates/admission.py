@@ -78,7 +78,7 @@ class Round:
     def _open(self, rule: Callable[[list[Ticket], int], None], *kinds: str) -> None:
         """Apply a rule to the touched gates of some kinds, which share the size of the round."""
         touched = self.changes.touched
-        gates = [ticket for ticket in touched.values() if ticket.kind in kinds][:ROUND_SIZE]
+        gates = [ticket for ticket in touched.values() if ticket.kind in kinds]
         for ticket in gates:
             del touched[ticket.gate]
         if gates:

@@ -9,11 +9,11 @@ from datetime import datetime
 from typing import Any
 
 from django.db import connections
-from django.db.models import OuterRef, Subquery
+from django.db.models import OuterRef, Q, Subquery
 
 from ... import sql
 from ...failures import Failure
-from ...models import PARKED, PARKED_OFFSET, Job, State, Ticket
+from ...models import PARKED, PARKED_OFFSET, UNFINISHED, Job, State, Ticket
 from .. import endings
 from ..moves import DROP, RESCHEDULE
 from ..notices import announce
@@ -23,6 +23,8 @@ COLUMNS = (
     *("id", "queue", "state", "fence", "gated", "merged_into", "available_at"),
     *("created_at", "expires_at", "started_at", "leased_at", "finished_at"),
 )
+# A round reads about this many member tickets at most.
+MAX_MEMBERS = 1000
 # The result of a ticket's job, copied without passing through Python.
 JOB_RESULT = Subquery(Job.objects.filter(pk=OuterRef("job")).values("result"))
 
@@ -59,6 +61,13 @@ class Entry:
         """When the job is due, gates aside."""
         return self.available_at - PARKED_OFFSET if self.is_parked else self.available_at
 
+    @property
+    def member_state(self) -> str | None:
+        """The state that its member tickets should have; None if it was deleted or merged."""
+        if self.state == State.CANCELLED and self.merged_into:
+            return None
+        return Ticket.State.PENDING if self.state in UNFINISHED else self.state
+
     def of_kind(self, *kinds: str) -> list[Ticket]:
         """Return its tickets of these kinds."""
         return [ticket for ticket in self.tickets if ticket.kind in kinds]
@@ -81,6 +90,8 @@ class Changes:
         self.tickets = Ticket.objects.using(alias).all()
         # The gates that may now let a job through, each with any one of its tickets.
         self.touched: dict[str, Ticket] = {}
+        # Whether some member tickets were left for the next round.
+        self.is_partial = False
         self._reset()
 
     def _reset(self) -> None:
@@ -101,10 +112,25 @@ class Changes:
         for row in self.dialect.with_ids(self.jobs, list(ids)).values_list(*COLUMNS):
             entry = entries[row[0]] = Entry(*row)
             entry.is_busy = has_locks and entry.id not in locked
-        tickets = self.tickets.filter(job__in=ids).defer("result")
-        for ticket in sorted(tickets, key=lambda ticket: ticket.id):
+        for ticket in sorted(self._read_tickets(entries), key=lambda ticket: ticket.id):
             entries[ticket.job].tickets.append(ticket)
         return entries
+
+    def _read_tickets(self, entries: dict[int, Entry]) -> list[Ticket]:
+        tickets = self.tickets.filter(job__in=entries).defer("result")
+        usual = MAX_MEMBERS + len(Ticket.Kind) * len(entries)
+        if len(found := list(tickets[:usual])) < usual:
+            return found
+        # A parent has a ticket for each dependant. Take some of those that need a change.
+        by_state = defaultdict(list)
+        for entry in entries.values():
+            by_state[entry.member_state].append(entry.id)
+        stale = Q(check_at__lte=self.now)
+        for state, ids in by_state.items():
+            stale |= Q(~Q(state=state) if state else Q(check_at=None), job__in=ids)
+        members = list(tickets.filter(stale, kind=Ticket.Kind.MEMBER)[:MAX_MEMBERS])
+        self.is_partial |= len(members) == MAX_MEMBERS
+        return [*tickets.exclude(kind=Ticket.Kind.MEMBER), *members]
 
     def read_lines(self, lines: Sequence[sql.Line]) -> dict[sql.Line, list[int]]:
         """Return the job ids in these lines, with all changes so far applied."""

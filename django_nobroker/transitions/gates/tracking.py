@@ -12,7 +12,7 @@ from datetime import datetime, timedelta
 from ... import conf
 from ...clock import Ahead
 from ...exceptions import JobExpired
-from ...models import State, Ticket
+from ...models import UNFINISHED, State, Ticket
 from .changes import JOB_RESULT, Changes, Entry
 
 Kind = Ticket.Kind
@@ -66,8 +66,10 @@ class Tracker:
 
     def _correct(self, entry: Entry) -> None:
         events = entry.of_kind(Kind.EVENT)
-        for event in events:
-            self.changes.delete(event)
+        # The events of a job that has ended bring it up again until all its members are updated.
+        if entry.state in UNFINISHED or not self.changes.is_partial:
+            for event in events:
+                self.changes.delete(event)
         for ticket in entry.of_kind(Kind.MEMBER):
             self._correct_member(entry, ticket, events)
         stages = entry.of_kind(*Ticket.STAGES)
@@ -145,18 +147,18 @@ class Tracker:
         return max(ends, default=None)
 
     def _correct_member(self, entry: Entry, ticket: Ticket, events: list[Ticket]) -> None:
-        if entry.state == State.CANCELLED and entry.merged_into:
-            self.changes.update(ticket, job=entry.merged_into, check_at=self.now)
-            return
         if entry.state is None:
             self._correct_orphan(ticket, events)
+            return
+        if entry.member_state is None:
+            self.changes.update(ticket, job=entry.merged_into, check_at=self.now)
             return
         if entry.state == State.DONE:
             self.changes.update(ticket, result=JOB_RESULT)
         elif not entry.gated and not entry.is_parked:
             self.changes.mark_gated(entry)
         self.changes.update(ticket, check_at=None)
-        self._set_state(ticket, entry.state if entry.finished_at else Ticket.State.PENDING)
+        self._set_state(ticket, entry.member_state)
 
     def _correct_orphan(self, ticket: Ticket, events: list[Ticket]) -> None:
         """Record how a member has ended whose job is deleted."""
