@@ -129,7 +129,8 @@ def problems_in(
     health = Health(alias)
     # The overview already has a note for each unserved queue.
     _report_stalls(health, stalls.Stalls(stalls.stalled(alias, heads, progress), set(), expired))
-    _check_gates(health, [queue.queue for queue in active if queue.waiting.blocked])
+    if any(queue.waiting.blocked for queue in active) and any(queue.dead for queue in queues):
+        _check_dead_blockers(health)
     if periodic:
         _check_schedules(health)
     return health.problems
@@ -166,19 +167,22 @@ def _check_queues(health: Health) -> None:
     _report_stalls(health, found)
     if blocked := {queue for queue, jobs in waiting.items() if jobs.blocked}:
         paused = QueueControl.objects.using(alias).values_list("queue", flat=True)
-        _check_gates(health, blocked.difference(paused))
+        if active := blocked.difference(paused):
+            _check_dead_blockers(health)
+            _check_admission(health, active)
 
 
-def _check_gates(health: Health, blocked: Collection[str]) -> None:
-    if not blocked:
-        return
+def _check_dead_blockers(health: Health) -> None:
     health.blocking = gates.dead_blockers(health.database)
-    health.unadmitted = sorted(blocked) if gates.is_admission_overdue(health.database) else []
     _report(
         health,
         [str(pk) for pk in health.blocking],
         _("Blocked jobs are waiting for dead jobs: %s. Retry or discard the dead jobs."),
     )
+
+
+def _check_admission(health: Health, blocked: Collection[str]) -> None:
+    health.unadmitted = sorted(blocked) if gates.is_admission_overdue(health.database) else []
     _report(
         health,
         health.unadmitted,
