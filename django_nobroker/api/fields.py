@@ -155,6 +155,7 @@ def _binary(value: Any) -> bytes:
 
 
 TEXT = Field({"type": "string"}, _valid_if(lambda value: isinstance(value, str)), "a string")
+TOKEN = TEXT._replace(schema={"type": "string", "minLength": 1})
 BOOLEAN = Field({"type": "boolean"}, _valid_if(lambda value: isinstance(value, bool)), "a boolean")
 PAYLOAD = Field({}, str, "a JSON value")
 BINARY = Field({"type": "string", "format": "byte"}, _binary, "valid base64")

@@ -50,6 +50,7 @@ def claimed_job(job: Job, token: str) -> dict[str, Any]:
 def job_list(jobs: JobQuerySet, limit: int) -> list[dict[str, Any]]:
     """Return up to `limit` jobs in any state, in the order of their ids."""
     state = Case(*(When(condition, then=Value(name)) for name, condition in STATES.items()))
+    rows: Any = jobs.annotate(shown_state=state).order_by("pk")[:limit]
     return [
         _job(
             job,
@@ -61,7 +62,7 @@ def job_list(jobs: JobQuerySet, limit: int) -> list[dict[str, Any]]:
                 job.finished_at or job.leased_at or job.started_at or job.created_at
             ),
         )
-        for job in jobs.annotate(shown_state=state).order_by("pk")[:limit]
+        for job in rows
     ]
 
 

@@ -34,7 +34,7 @@ HELD: dict[str, Any] = {
     "right": "work",
     "required": ("token",),
     "fields": {
-        "token": fields.TEXT,
+        "token": fields.TOKEN,
         "error": fields.TEXT,
         "retry_in": fields.duration(),
         "dead": fields.BOOLEAN,

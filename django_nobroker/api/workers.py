@@ -39,6 +39,8 @@ DEFAULT_LEASE = 60.0
 POLL_INTERVAL = 0.25
 PRUNE_INTERVAL = 10.0
 PRUNE_BATCH = 500
+# A client that sends nothing for this many seconds is offline, however long its lease.
+MAX_SILENCE = 86400.0
 # More outcomes than this in a second are added to the charts together.
 CHART_WRITES = 10
 
@@ -50,7 +52,7 @@ class Throttle:
         self._seconds = seconds
         self._times = times
         self._left = 0
-        self.reset()
+        self._until = -math.inf
 
     def allows(self) -> bool:
         """Return whether to do it now. Threads that race may exceed the limit slightly."""
@@ -196,7 +198,7 @@ class RemoteWorker(Leaser):
 
     def _heartbeat(self, lease: float = 0.0) -> None:
         """Show this worker as up, at least until a lease of this many seconds ends."""
-        now = monotonic()
+        now, lease = monotonic(), min(lease, MAX_SILENCE)
         if not self._heartbeats.allows() and now + lease <= self._up_until:
             return
         self._up_until = max(self._up_until, now + lease + HEARTBEAT_EVERY)

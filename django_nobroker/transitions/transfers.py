@@ -73,4 +73,4 @@ def export_jobs(jobs: JobQuerySet, write: Callable[[Iterable[Job]], None]) -> It
         return endings.delete(jobs, ids)
 
     for ids, _ in batches(jobs):
-        yield repeated(jobs.db, partial(dialect.change_locked, jobs, ids, move))
+        yield repeated(jobs.db, partial(dialect.change_locked, jobs, list(ids), move))

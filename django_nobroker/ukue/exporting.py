@@ -43,8 +43,8 @@ class Export:
             ),
         ]
         movable = waiting.exclude(CONSTRAINED)
-        found = movable.aggregate(total=Count("pk"), last=Max("pk", default=0))
-        self._jobs = movable.filter(pk__lte=found["last"])
+        found = movable.aggregate(total=Count("pk"), last=Max("pk"))
+        self._jobs = movable.filter(pk__lte=found["last"]) if found["total"] else movable.none()
         self.total: int = found["total"]
         self.running = jobs.filter(state=State.LEASED).count()
 

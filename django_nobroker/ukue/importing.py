@@ -19,7 +19,7 @@ from datetime import datetime, timedelta
 from itertools import islice
 from typing import Any
 
-from django.db import transaction
+from django.db import IntegrityError, transaction
 
 from .. import conf, transitions
 from ..arguments import EARLIEST
@@ -100,7 +100,10 @@ class Import:
 
         @transaction.atomic(using=self.alias, durable=True)
         def insert() -> int:
-            if not receipts.get_or_create(key=key)[1]:
+            try:
+                with transaction.atomic(using=self.alias):
+                    receipts.create(key=key)
+            except IntegrityError:
                 return 0
             # Read after taking the receipt: another importer may have done all four steps by now.
             rows = self.file.reserved(token)

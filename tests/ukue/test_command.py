@@ -3,6 +3,7 @@
 import io
 import json
 import os
+import signal
 import sqlite3
 import tempfile
 from contextlib import closing
@@ -270,14 +271,17 @@ for start in range(0, int(sys.argv[2]), 100):
 file.close()
 """
 
+    def follow(self, direction):
+        command = ["-m", "django", "nobroker", "ukue", direction, self.path, "-qmail", "--follow"]
+        return self.start(direction, *command)
+
     def follow_with_kills(self, direction, moved):
         """Run two commands at once, and replace one after the other as jobs are moved."""
-        command = ["-m", "django", "nobroker", "ukue", direction, self.path, "-qmail", "--follow"]
-        programs = [self.start(direction, *command) for _ in range(2)]
+        programs = [self.follow(direction) for _ in range(2)]
         for count in range(1, JOBS, min(JOBS // 3, 4000)):
             self.wait_for(lambda count=count: moved() >= count, f"{count} moved jobs")
             programs.pop(0).kill()
-            programs.append(self.start(direction, *command))
+            programs.append(self.follow(direction))
 
     def tearDown(self):
         self.assertEqual(self.sql("PRAGMA integrity_check"), [("ok",)])
@@ -290,6 +294,14 @@ file.close()
         self.wait_for(lambda: not self.in_file(), "an empty file")
         found = Job.objects.values_list("payload_text", flat=True)
         self.assertCountEqual(found, [f"[{number}]" for number in range(JOBS)])
+
+    def test_sigterm_exports_nothing_twice(self):
+        self.queue.enqueue_many(range(2000))
+        program = self.follow("export")
+        self.wait_for(self.in_file, "the first batch")
+        program.send(signal.SIGTERM)
+        self.assertIn("jobs exported", program.wait(130))
+        self.assertEqual(len(self.in_file()) + Job.objects.count(), 2000)
 
     def test_export(self):
         self.queue.enqueue_many(range(JOBS))

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import signal
 import sqlite3
 import time
 from argparse import ArgumentParser
@@ -56,6 +57,10 @@ class Command(Verb):
             raise QueueError("Specify the queue to export with -q NAME.")
         if is_export and path.resolve() == Path(connections[alias].settings_dict["NAME"]).resolve():
             raise QueueError(f"{path} is the project's own database. Export to another file.")
+        if self._is_program:
+            # Stop between batches, as for Ctrl-C, so that a deploy exports nothing twice.
+            signal.signal(signal.SIGINT, signal.default_int_handler)
+            signal.signal(signal.SIGTERM, lambda *args: signal.raise_signal(signal.SIGINT))
         self.moved = 0
         self.problems: set[str] = set()
         try:
