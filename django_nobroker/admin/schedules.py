@@ -29,8 +29,8 @@ from ..reports.access import may
 from ..reports.figures import Moment
 from ..reports.schedules import is_late, with_status
 from ..reports.states import Status
-from ..reports.texts import JobTexts
 from ..tasks.periodic import DEFAULTS, Columns, inherits, terms_of
+from ..texts import JobTexts
 from ..transitions import periodic
 from . import journal
 from .display import cells

@@ -12,7 +12,7 @@ from .. import telemetry
 from ..failures import Failure
 from ..models import Job
 from ..outcomes import is_failure
-from ..reports.texts import JobTexts
+from ..texts import JobTexts
 
 
 class OpenTelemetryMiddleware:

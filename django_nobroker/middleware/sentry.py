@@ -12,7 +12,7 @@ from ..exceptions import SerializationError
 from ..fields import seconds_between
 from ..models import Job
 from ..outcomes import is_failure
-from ..reports.texts import JobTexts
+from ..texts import JobTexts
 
 # Baggage comes from the request's headers, and must not use up the room for metadata.
 MAX_BAGGAGE = 1000

@@ -8,9 +8,9 @@ from typing import Any
 from .. import adapters
 from ..exceptions import LeaseLost, NobrokerError
 from ..models import Job
-from ..reports.texts import JobTexts
 from ..sql import Move
 from ..tasks import SUPPORTED
+from ..texts import JobTexts
 from ..transitions.settle import Verdict
 
 

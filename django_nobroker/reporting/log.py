@@ -14,8 +14,8 @@ from ..lines import in_a_line
 from ..logs import about
 from ..middleware import opentelemetry, sentry
 from ..models import Job
-from ..reports.texts import JobTexts
 from ..tasks.signals import LOG_OF_TASKS, active_handlers
+from ..texts import JobTexts
 from ..transitions import moves
 from .events import Event
 

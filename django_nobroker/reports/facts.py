@@ -16,9 +16,9 @@ from .. import conf
 from ..models import Job, State, Ticket
 from ..policies import ON_DEAD
 from ..tasks import forwarding
+from ..texts import JobTexts, pretty_json
 from ..transitions.on_dead import DEAD_JOB
 from . import gates, steps
-from .texts import JobTexts, pretty_json
 
 
 @dataclass(frozen=True, slots=True)

@@ -17,8 +17,8 @@ from django.utils.translation import gettext as _
 from .. import sql
 from ..clock import Now
 from ..fields import RawTextField
+from ..texts import JobTexts
 from .states import Status, status_of
-from .texts import JobTexts
 
 # The largest payload that is fetched, in bytes, and the most characters fetched of an error.
 MAX_FETCHED = 16 * 1024

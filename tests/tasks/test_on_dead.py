@@ -9,9 +9,9 @@ from django.utils import translation
 
 from django_nobroker import Job, LeaseLost, Queue, QueueError, policy, transitions
 from django_nobroker.reports.facts import facts
-from django_nobroker.reports.texts import JobTexts
 from django_nobroker.tasks.framework import task
 from django_nobroker.testing import JobAssertions, run_due
+from django_nobroker.texts import JobTexts
 from tests.rows import expire, insert
 
 HANDLED = {"QUEUES": {"default": {"HANDLER": f"{__name__}.handler"}}}

@@ -13,7 +13,7 @@ from django.utils.translation import gettext_lazy, ngettext_lazy
 
 from ...models import Job
 from ...reports.figures import counted, number
-from ...reports.texts import JobTexts
+from ...texts import JobTexts
 from ..pages import sees_secrets
 from .actions import answer_fields
 from .plans import plan_for

@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 
 from ...models import Attempt, Job
-from ...reports.texts import JobTexts
+from ...texts import JobTexts
 from ..changelist.searching import whole_number_in
 
 # Maximum excerpt length. Tracebacks saved by workers are shorter, so they are shown in full.

@@ -19,7 +19,7 @@ from ...reports.facts import facts
 from ...reports.figures import moment
 from ...reports.reasons import reasons
 from ...reports.states import status_of
-from ...reports.texts import JobTexts
+from ...texts import JobTexts
 from ..changelist.searching import whole_number_in
 from ..display import cells
 from ..pages import sees_secrets

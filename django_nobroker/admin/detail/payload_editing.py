@@ -19,7 +19,7 @@ from ... import masks, payloads, transitions
 from ...exceptions import SerializationError
 from ...models import Job
 from ...reports.access import may
-from ...reports.texts import JobTexts, pretty_json
+from ...texts import JobTexts, pretty_json
 from .. import journal
 from ..pages import sees_secrets
 from .base import BaseJobPage

@@ -17,7 +17,7 @@ from ...fields import RawTextField
 from ...models import Attempt, Job, State
 from ...reports.figures import Moment, duration, moment
 from ...reports.states import Status, status_of
-from ...reports.texts import JobTexts
+from ...texts import JobTexts
 from .excerpts import SHOWN, Excerpt, excerpt
 
 ATTEMPTS = 10

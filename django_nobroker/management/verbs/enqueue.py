@@ -30,9 +30,9 @@ from django_nobroker.management.files.text import copy
 from django_nobroker.models import Job
 from django_nobroker.models.keys import checked_key
 from django_nobroker.reports import stats
-from django_nobroker.reports.texts import JobTexts
 from django_nobroker.tasks import calls, typed
 from django_nobroker.tasks.signatures import check_arguments
+from django_nobroker.texts import JobTexts
 
 # Jobs that are in memory at a time.
 BATCH = 500

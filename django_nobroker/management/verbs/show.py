@@ -14,8 +14,8 @@ from django_nobroker.models import Job
 from django_nobroker.reports import events, reasons, selection, waiting
 from django_nobroker.reports.facts import Fact, facts
 from django_nobroker.reports.states import status_of
-from django_nobroker.reports.texts import JobTexts
 from django_nobroker.reports.waiting import Obstacle, Why
+from django_nobroker.texts import JobTexts
 
 # Characters of a payload, result or error that are shown; --json has all.
 SHOWN = 4000
