@@ -12,7 +12,7 @@ from typing import Any, NoReturn
 
 import celery
 from celery import Celery
-from celery.backends.redis import RedisBackend
+from celery.result import result_from_tuple
 
 from .app import is_bridged, queue_of
 
@@ -27,8 +27,8 @@ def install() -> None:
 
 def _get_extended_backend(app: Celery) -> Any:
     backend = _get_backend(app)
-    # This one counts each part once.
-    if isinstance(backend, RedisBackend) and celery.VERSION >= (5, 7):
+    # This one counts each part once. Importing its class would require redis.
+    if type(backend).__module__ == "celery.backends.redis" and celery.VERSION >= (5, 7):
         return backend
     backend.on_chord_part_return = partial(_part_returned, backend, backend.on_chord_part_return)
     if is_bridged(app):
@@ -44,7 +44,9 @@ def _key(group_id: str) -> str:
 def _start(backend: Any, header: tuple[str, Any], body: Any, **options: Any) -> None:
     backend.ensure_chords_allowed()
     group_id, results = header
-    backend.app.GroupResult(_key(group_id), list(results)).save(backend)
+    # Not a saved GroupResult, which every part would have to rebuild in full.
+    chord = {"id": celery.uuid(), "parts": [part.as_tuple() for part in results]}
+    backend.store_result(_key(group_id), chord, "CHORD")
 
 
 def _add_part(*args: Any) -> NoReturn:
@@ -55,8 +57,8 @@ def _part_returned(
     backend: Any, original: Any, request: Any, state: str, result: Any, **kwargs: Any
 ) -> None:
     app = backend.app
-    parts = backend.restore_group(_key(request.group), cache=False)
-    if parts is None:
+    chord = backend.get_result(_key(request.group))
+    if chord is None:
         # The chord was started through a broker.
         original(request, state, result, **kwargs)
         return
@@ -64,12 +66,13 @@ def _part_returned(
         # The task has ignore_result.
         backend.store_result(request.id, result, state, request=request)
     # The last part is the most likely to be unfinished.
-    if all(part.ready() for part in reversed(parts.results)):
+    if all(result_from_tuple(part, app).ready() for part in reversed(chord["parts"])):
+        succeeded = all(result_from_tuple(part, app).successful() for part in chord["parts"])
         callback = app.signature(request.chord)
         app.tasks[JOIN].apply_async(
             (request.group, callback),
-            {"result": [part.as_tuple() for part in parts.results]},
+            {"result": chord["parts"]},
             # A failed chord can still succeed if its dead parts are retried.
-            task_id=f"{parts.id}-{'done' if parts.successful() else 'failed'}",
+            task_id=f"{chord['id']}-{'done' if succeeded else 'failed'}",
             queue=queue_of(app, callback.task, callback.options),
         )

@@ -79,6 +79,8 @@ class Transport(virtual.Transport):
 
     Channel = Channel
     driver_type = driver_name = "nobroker"
+    # Without this, Kombu warns that the URL has no host.
+    default_connection_params: dict[str, Any] = {}
 
 
 def _waiting(queue: str) -> JobQuerySet:

@@ -105,6 +105,20 @@ class RunTests(BridgeMixin, TestCase):
         self.assertEqual((calls, states()), ([0, 1, 2], ["done", "done", "dead"]))
         self.assertIsInstance(result.result, KeyError)
 
+    def test_without_djangos_task_framework(self):
+        self.task("echo").delay(1)
+        with mock.patch("django_nobroker.tasks.SUPPORTED", False):
+            run_due()
+        self.assertEqual(calls, [1])
+
+    def test_moving_back_to_a_broker(self):
+        self.task("flaky").apply_async([1], queue="back")
+        self.configure(broker_url="memory://localhost")
+        run_due()
+        with self.app.connection() as connection:
+            retry = connection.default_channel.basic_get("back", no_ack=True)
+        self.assertEqual((states(), retry.headers["retries"]), (["done"], 1))
+
     def test_ignore_and_reject(self):
         for requeue in (None, True, False):
             self.task("refuse").delay(requeue)
