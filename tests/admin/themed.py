@@ -71,7 +71,7 @@ def pages(letter):
         ("queuecontrol/emails/history/",),
         ("schedule/", "sync", "Add periodic job"),
         ("schedule/add/", "Payload as JSON"),
-        ("schedule/sync/change/", "All its jobs"),
+        ("schedule/sync/change/", "View jobs"),
         ("workerprocess/", "No workers are running", "live.js"),
     ]
 

@@ -91,4 +91,6 @@ class LiveTests(BrowserTestCase):
         bar = page.locator("progress")
         self.see(bar).to_have_js_property("position", 0)
         queue.ack(queue.lease_one())
+        # The next claim records the result in the batch.
+        queue.lease_one()
         self.see(bar).to_have_js_property("position", 0.5)
