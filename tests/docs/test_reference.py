@@ -98,7 +98,9 @@ class SignatureTests(SimpleTestCase):
         )
 
     def test_testing(self):
-        functions = {name: getattr(testing, name) for name in ("run_due", "enqueued")}
+        functions = {
+            name: getattr(testing, name) for name in ("run_due", "run_interrupted", "enqueued")
+        }
         functions |= {name: getattr(JobAssertions, name) for name in public(JobAssertions)}
         self.compare("docs/reference/testing.md", functions)
         for name in testing.__all__:
@@ -109,6 +111,7 @@ PROJECT = {
     "METRICS_TOKEN",
     "API_CLIENTS",
     "API_MAX_BODY",
+    "CELERY_APP",
     "DATABASE",
     "COMMIT_DATABASE",
     "ENVIRONMENT",
@@ -138,7 +141,7 @@ class NameTests(SimpleTestCase):
     def test_job_fields(self):
         columns = {field.attname for field in Job._meta.concrete_fields} - {"payload_text"}
         extras = {"payload", "payload_text", "created", "metadata", "lease_lost", "failed_attempts"}
-        extras.add("scheduled_for")
+        extras |= {"scheduled_for", "stopping"}
         self.assertEqual(set(page("docs/reference/job.md").first_cells), columns | extras)
 
     def test_errors(self):
