@@ -11,13 +11,10 @@ from collections.abc import Callable, Iterable, Mapping
 from dataclasses import KW_ONLY, dataclass, replace
 from datetime import timedelta
 from string import Formatter
-from typing import TYPE_CHECKING, Any, Literal, TypedDict
+from typing import Any, Literal, TypedDict
 
 from .arguments import CENTURY, seconds_of, whole_number
 from .exceptions import QueueError
-
-if TYPE_CHECKING:
-    from .models import Batch
 
 MAX_COUNT = 2**31 - 1
 FOR_PAYLOADS = (
@@ -97,7 +94,7 @@ class GateOptions(TypedDict, total=False):
     ordered: str | None
     after: Any
     after_ended: Any
-    batch: Batch | None
+    batch: Any
 
 
 # The options with a key, each with its type and an example.
@@ -124,10 +121,10 @@ class Gates:
     rate: Rate | None = None
     unique: Unique | None = None
     ordered: str | None = None
-    # Jobs, task results and batches.
+    # Jobs, task results and batches, which are validated at enqueue.
     after: tuple[Any, ...] = ()
     after_ended: tuple[Any, ...] = ()
-    batch: Batch | None = None
+    batch: Any = None
 
     def __post_init__(self) -> None:
         for name, (kind, example) in POLICY_OPTIONS.items():

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Collection
 from itertools import chain
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from django.http import Http404, HttpRequest, HttpResponse
 from django.utils.translation import gettext as _
@@ -12,17 +12,15 @@ from django.utils.translation import gettext as _
 from .. import sql
 from ..models import Ticket
 from ..reports import figures, gates
+from .changelist.lists import ListPages
 from .display import cells
-
-if TYPE_CHECKING:
-    from .jobs import JobPages
 
 # Gates of each kind in the list, and jobs in each table of a gate.
 PAGE_SIZE = 50
 SHEETS = ["nobroker/pages.css", "nobroker/queues.css"]
 
 
-def list_view(pages: JobPages, request: HttpRequest) -> HttpResponse:
+def list_view(pages: ListPages, request: HttpRequest) -> HttpResponse:
     """Show the keys in use and the unfinished batches."""
     pages.check_access(request)
     alias, search = sql.database(), request.GET.get("q", "").replace("\0", "").strip()[:200]
@@ -39,7 +37,7 @@ def list_view(pages: JobPages, request: HttpRequest) -> HttpResponse:
     return pages.render(request, "gates", context)
 
 
-def detail_view(pages: JobPages, request: HttpRequest, slug: str) -> HttpResponse:
+def detail_view(pages: ListPages, request: HttpRequest, slug: str) -> HttpResponse:
     """Show the holders or members of one gate, and the jobs that wait for it."""
     pages.check_access(request)
     try:
@@ -77,7 +75,7 @@ def _waiting(gate: gates.Gate) -> str:
 
 
 def _rows(
-    pages: JobPages, request: HttpRequest, gate: gates.Gate, states: Collection[str]
+    pages: ListPages, request: HttpRequest, gate: gates.Gate, states: Collection[str]
 ) -> list[tuple[Any, ...]]:
     states = [state for state in states if gate.counts[state]]
     ids = [pk for pk, _state in gates.jobs_at(sql.database(), gate.name, states, PAGE_SIZE)]

@@ -304,7 +304,7 @@ class Dialect:
 
     def short_transaction(self, connection: Any) -> AbstractContextManager[None]:
         """Return a READ COMMITTED transaction that the server ends if this process freezes."""
-        return transaction.atomic(using=connection.alias)
+        return self.read_committed(connection)
 
     def delete_rows(self, connection: Any, model: type[Model], ids: Iterable[int]) -> None:
         """Delete rows by their ids, without waiting for the locks on any others."""

@@ -5,7 +5,7 @@ Values only: `settle` decides when, and for which rows.
 
 from __future__ import annotations
 
-from dataclasses import replace
+from dataclasses import dataclass, field, replace
 from functools import lru_cache
 from typing import Any
 
@@ -16,7 +16,7 @@ from ..clock import Ahead, Now
 from ..exceptions import JobExpired
 from ..failures import Failure
 from ..fields import UTCDateTimeField
-from ..models import COUNT_LIMIT, SNOOZE_LIMIT, State, fence_after
+from ..models import COUNT_LIMIT, SNOOZE_LIMIT, Job, State, fence_after
 from ..sql import Given, Move
 
 _LEAVE = {"fence": fence_after(), "lease_expires_at": None}
@@ -163,6 +163,25 @@ ENDINGS = {
     EXPIRE.name: State.CANCELLED,
     CANCEL.name: State.CANCELLED,
 }
+
+
+# Not frozen: that would make creating one, for each job, take three times as long.
+@dataclass(slots=True)
+class Verdict:
+    """How one leased job is to be settled."""
+
+    job: Job
+    move: Move
+    failure: Failure | None = None
+    # The values that the move needs.
+    values: dict[str, Any] = field(default_factory=dict)
+    # Whether to delete the job instead of keeping it as done.
+    forget: bool = False
+
+    @property
+    def has_attempt(self) -> bool:
+        """Whether it writes an Attempt; a job that is postponed was not tried."""
+        return self.failure is not None and self.move is not POSTPONE
 
 
 @lru_cache

@@ -8,7 +8,7 @@ from __future__ import annotations
 import logging
 from collections import defaultdict
 from collections.abc import Iterable, Sequence
-from dataclasses import dataclass, field, replace
+from dataclasses import replace
 from typing import Any
 
 from django.db import connections, transaction
@@ -37,6 +37,7 @@ from .moves import (
     SNOOZE,
     skipping,
 )
+from .moves import Verdict as Verdict
 from .repeats import repeated
 
 logger = logging.getLogger("django_nobroker")
@@ -45,25 +46,6 @@ logger = logging.getLogger("django_nobroker")
 ATTEMPTS = 50
 # The error_class of an attempt that was interrupted.
 INTERRUPTED = Failure.of(Interrupted()).error_class
-
-
-# Not frozen: that would make creating one, for each job, take three times as long.
-@dataclass(slots=True)
-class Verdict:
-    """How one leased job is to be settled."""
-
-    job: Job
-    move: Move
-    failure: Failure | None = None
-    # The values that the move needs.
-    values: dict[str, Any] = field(default_factory=dict)
-    # Whether to delete the job instead of keeping it as done.
-    forget: bool = False
-
-    @property
-    def has_attempt(self) -> bool:
-        """Whether it writes an Attempt; a job that is postponed was not tried."""
-        return self.failure is not None and self.move is not POSTPONE
 
 
 # Each of these returns a verdict; `apply` writes it.

@@ -4,16 +4,14 @@ from __future__ import annotations
 
 import logging
 import math
-from collections.abc import Sequence
-from typing import TYPE_CHECKING
+from collections.abc import Callable, Sequence
 
 from ..clock import monotonic
 from ..models import Job
 from ..transitions.gates.gatekeeper import Gatekeeper
+from .lanes import Lanes, PausedQueues
 from .runtime.link import STATEMENT_ERRORS
-
-if TYPE_CHECKING:
-    from .context import Context
+from .speedups.peers import Peers
 
 logger = logging.getLogger("django_nobroker")
 
@@ -24,28 +22,32 @@ RETRY_AFTER = 5.0
 class Admitter:
     """Runs a Gatekeeper on the claimer's thread, so that whatever wakes the worker wakes both."""
 
-    def __init__(self, context: Context) -> None:
-        self._context = context
-        self._gatekeeper = Gatekeeper(context.alias)
+    def __init__(
+        self, alias: str, paused: PausedQueues, lanes: Lanes, peers: Peers, wake: Callable[[], None]
+    ) -> None:
+        self._paused = paused
+        self._lanes = lanes
+        self._peers = peers
+        self._wake = wake
+        self._gatekeeper = Gatekeeper(alias)
         self._retry_at = 0.0
 
     @property
     def is_active(self) -> bool:
         """Whether any job has gates, and this worker may run rounds."""
-        paused = self._context.paused
+        paused = self._paused
         return paused.has_gates and paused.refusal is None and monotonic() >= self._retry_at
 
     def admit(self) -> None:
         """Run one round, if it is needed."""
-        context = self._context
         if self.is_active:
-            context.paused.renew()
+            self._paused.renew()
         if not self.is_active:
             self._gatekeeper.due_at = 0.0
             return
         try:
-            if self._gatekeeper.step(context.speedups.peers.count):
-                context.lanes.expire()
+            if self._gatekeeper.step(self._peers.count):
+                self._lanes.expire()
         except STATEMENT_ERRORS as error:
             # Jobs without gates must go on. The error's text may show a whole row.
             self._retry_at = monotonic() + RETRY_AFTER
@@ -53,11 +55,11 @@ class Admitter:
 
     def note_settled(self, jobs: Sequence[Job]) -> None:
         """Have the successors of these jobs admitted at once. Called on the settler's thread."""
-        paused = self._context.paused
+        paused = self._paused
         if paused.has_gates or any(job.gated for job in jobs):
             paused.has_gates = True
             self._gatekeeper.note_settled(jobs)
-            self._context.work_event.wake()
+            self._wake()
 
     def seconds_to_next(self) -> float:
         """Return the seconds until `admit` should be called again at the latest."""
@@ -65,7 +67,7 @@ class Admitter:
 
     def has_work(self) -> bool:
         """Return whether a round might make a job due now. Call it after reading the lanes."""
-        if not self.is_active and self._context.lanes.next_due() is not None:
+        if not self.is_active and self._lanes.next_due() is not None:
             # A new blocked job may be hidden behind a delayed one.
-            self._context.paused.renew(max_age=0.0)
+            self._paused.renew(max_age=0.0)
         return self.is_active and self._gatekeeper.has_work()

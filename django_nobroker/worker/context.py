@@ -46,7 +46,9 @@ class Context:
         reader = LaneReader(alias, options.queues, self.paused, self.speedups.watermarks)
         readings = self.speedups.readings(reader.read_all, reader.read_some)
         self.lanes = Lanes(options, readings, self.speedups.peers)
-        self.admitter = Admitter(self)
+        self.admitter = Admitter(
+            alias, self.paused, self.lanes, self.speedups.peers, self.work_event.wake
+        )
         # Whether the keeper has finished its first beat, in which it enqueues due periodic jobs.
         self.has_run_chores = False
         self.is_stopping = False

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Collection, Sequence
 from datetime import datetime, timedelta
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from django.db import connections
 
@@ -16,11 +16,8 @@ from ... import sql
 from ...arguments import CENTURY, EARLIEST
 from ...clock import Now
 from ...models import FENCE_LIMIT, PARKED_OFFSET, SETTLED, Job, State, Ticket
-from ..moves import ENDINGS, INTERRUPT, RELEASE, RESCHEDULE, RETRY, SNOOZE
+from ..moves import ENDINGS, INTERRUPT, RELEASE, RESCHEDULE, RETRY, SNOOZE, Verdict
 from ..notices import announce
-
-if TYPE_CHECKING:
-    from ..settle import Verdict
 
 # The `gated` column of some jobs, by id.
 Gated = dict[int, bool | None]
@@ -77,7 +74,7 @@ def operate(alias: str, gated: Gated, change: Callable[[list[int]], int], locked
     columns = ("queue", "state", "fence", "gated", "available_at", "lease_expires_at")
     before = list(dialect.with_ids(jobs, ids).only(*columns))
     count = change(locked)
-    after = {job.id: job for job in dialect.with_ids(jobs, ids).only(*columns).annotate(now=Now())}
+    after: Any = dialect.with_ids(jobs, ids).only(*columns).annotate(now=Now()).in_bulk()
     with_gates = _with_tickets(alias, ids, Ticket.STAGES)
     events, rows = [], []
     for old in before:

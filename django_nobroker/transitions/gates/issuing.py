@@ -93,11 +93,13 @@ class Issuer:
         """Return the id of each parent, and whether it counts as done if it disappears."""
         parents = [self._identify(item) for item in items]
         jobs = Job.objects.using(self.alias).values_list("pk", "state", "queue")
-        found = {}
+        found: dict[int, bool] = {}
         for start in range(0, len(parents), CHUNK_SIZE):
             ids = [pk for pk, _ in parents[start : start + CHUNK_SIZE]]
-            for pk, state, queue in jobs.filter(pk__in=ids):
-                found[pk] = state == State.DONE or _is_short_lived(queue)
+            found |= {
+                pk: state == State.DONE or _is_short_lived(queue)
+                for pk, state, queue in jobs.filter(pk__in=ids)
+            }
         for pk, queue in parents:
             if pk not in found and not (queue and _is_short_lived(queue)):
                 raise self._error(
