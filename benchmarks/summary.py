@@ -19,15 +19,15 @@ BEGIN = "<!-- Written by benchmarks/summary.py from here -->"
 END = "<!-- to here -->"
 
 COLUMNS = {
-    "enqueue": "enqueue, a second",
-    "enqueue_many": "enqueue_many, rows a second",
-    "drain": "drain, a second",
-    "p50": "latency, median, ms",
-    "p95": "latency, 95 %, ms",
+    "enqueue": "Enqueue (jobs/s)",
+    "enqueue_many": "Bulk enqueue (jobs/s)",
+    "drain": "Drain (jobs/s)",
+    "p50": "Median latency (ms)",
+    "p95": "p95 latency (ms)",
 }
 PANELS = {
-    "drain": "No-op jobs drained a second (longer is better)",
-    "enqueue": "Jobs enqueued a second, a commit each (longer is better)",
+    "drain": "No-op jobs drained per second (longer is better)",
+    "enqueue": "Jobs enqueued per second, one commit each (longer is better)",
     "p50": "Milliseconds from commit to handler start, idle worker, median (shorter is better)",
 }
 
@@ -110,11 +110,11 @@ def text(report, against=None):
 def markdown(report, source):
     """Return what stands between the markers of the page."""
     taken = rounds.names(report["rounds"])
-    parts = [conditions(report, source), f"![The figures of these tables as bars]({CHART.name})"]
+    parts = [conditions(report, source), f"![Bar charts of throughput and latency]({CHART.name})"]
     for kind in servers.KINDS:
         names = [name for name in taken if contestants.named(name).database == kind]
         if names:
-            parts += [f"### {heading(report, kind)}", table(report, names)]
+            parts += [f"## {heading(report, kind)}", table(report, names)]
     failed = rounds.errors(report["rounds"])
     if failed:
         parts.append("Failed in at least one round: " + ", ".join(f"`{n}`" for n in failed) + ".")
@@ -129,8 +129,8 @@ def conditions(report, source):
         f"Measured on {report['date']}: {report['machine']}, {report['system']}, Python "
         f"{report['python']}, {beside}. Rounds: {len(report['rounds'])}; up to "
         f"{sizes['jobs']:,} jobs drained, {sizes['singles']:,} enqueued one by one, "
-        f"{sizes['latencies']} timed on an idle worker. All values, with the settings of the "
-        f"servers: [{source.name}](../../{source.as_posix()})."
+        f"{sizes['latencies']} timed on an idle worker. Raw results and server "
+        f"settings are in [{source.name}](../../{source.as_posix()})."
     )
     return f"{said} {report['note']}".strip()
 
@@ -144,7 +144,7 @@ def heading(report, kind):
 def table(report, names):
     """Return the table of the contestants on one database."""
     lines = [
-        "| | " + " | ".join(COLUMNS.values()) + " | its worker: processes × threads |",
+        "| | " + " | ".join(COLUMNS.values()) + " | Processes × threads |",
         "|---|" + "---:|" * len(COLUMNS) + "---|",
     ]
     for name in names:

@@ -26,7 +26,7 @@ class Contestant(tasks.TaskContestant):
 
     @property
     def manner(self):
-        return f"{self.children} × {self.threads}, a look every 0.05 s"
+        return f"{self.children} × {self.threads}, polls every 0.05 s"
 
     def enqueue_many(self, count):
         enqueue_many(tasks.noop, [((number,), {}) for number in range(count)])

@@ -21,7 +21,7 @@ class Contestant(tasks.TaskContestant):
 
     @property
     def manner(self):
-        return f"{self.processes} × 1, a look every 0.05 s"
+        return f"{self.processes} × 1, polls every 0.05 s"
 
     def fill(self, count):
         with transaction.atomic():

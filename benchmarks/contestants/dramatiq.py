@@ -37,7 +37,7 @@ class Contestant(contract.Contestant):
 
     @property
     def manner(self):
-        return f"{self.children} × {self.threads}, a look every 0.05 s at the latest"
+        return f"{self.children} × {self.threads}, polls at least every 0.05 s"
 
     def prepare(self):
         # The longest pause between two looks, in milliseconds; read by the worker, 1000 by default.

@@ -36,7 +36,7 @@ class Contestant(contract.Contestant):
 
     @property
     def manner(self):
-        return f"1 × {self.threads} ({self.kind}), a look every 0.01 to 0.05 s, at most once"
+        return f"1 × {self.threads} ({self.kind}), polls every 0.01 to 0.05 s, at most once"
 
     def prepare(self):
         queue.storage.initialize_schema()
