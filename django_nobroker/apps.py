@@ -10,7 +10,7 @@ from django.core import checks as django_checks
 from django.db.models.signals import post_migrate
 from django.utils.translation import gettext_lazy as _
 
-from . import orm_caches
+from .integrations import orm_caches
 
 
 class NobrokerConfig(AppConfig):
@@ -52,6 +52,6 @@ class NobrokerConfig(AppConfig):
 
 def write_format(*, using: str, plan: Any = None, **kwargs: Any) -> None:
     """Store the version of the tables after migrate."""
-    from . import formats
+    from .sql import formats
 
     formats.write(using)

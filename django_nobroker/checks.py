@@ -10,7 +10,7 @@ from django.core.checks import CheckMessage, Error, Warning
 from django.db import DEFAULT_DB_ALIAS, router
 
 from . import conf
-from .paths import find_function
+from .values.paths import find_function
 
 
 def check_settings(**kwargs: Any) -> list[CheckMessage]:

@@ -13,8 +13,8 @@ from datetime import timedelta
 from string import Formatter
 from typing import Any, Literal, TypedDict
 
-from .arguments import CENTURY, seconds_of, whole_number
 from .exceptions import QueueError
+from .values.arguments import CENTURY, seconds_of, whole_number
 
 MAX_COUNT = 2**31 - 1
 FOR_PAYLOADS = (

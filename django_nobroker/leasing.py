@@ -17,16 +17,16 @@ from itertools import takewhile
 from django.db import Error, connections
 from django.db.models import Value
 
-from . import formats, sql, transitions
+from . import sql, transitions
 from .clock import monotonic
 from .conf import QueueOptions
-from .failures import clean
 from .fields import KeyField
 from .models import Job, QueueControl, Ticket
 from .reporting import report_and_count
-from .sql import Lane
+from .sql import Lane, formats
 from .transitions.gates.gatekeeper import Gatekeeper
 from .transitions.settle import Verdict
+from .values.failures import clean
 
 # How often a Leaser scans for expired leases, as a fraction of the visibility timeout.
 SCAN_EVERY = 0.25

@@ -1,43 +1,7 @@
-"""A job's metadata: a small JSON object that travels with it, separate from its payload.
+"""An alias of `values.metadata`."""
 
-Middleware owns every key but RESERVED, under which the queue keeps its own values.
-"""
+import sys
 
-from __future__ import annotations
+from .values import metadata
 
-from collections.abc import Mapping
-from typing import Any
-
-from . import payloads
-from .exceptions import SerializationError
-
-RESERVED = "nobroker"
-# Every claim loads the metadata, also for prefetched jobs.
-MAX_BYTES = 8 * 1024
-
-
-def encode(metadata: Mapping[str, Any], system: Mapping[str, Any] | None = None) -> str | None:
-    """Return the value of the column, None if there is nothing to store.
-
-    Raises SerializationError for metadata that is not JSON, is too large or uses the reserved key.
-    """
-    if RESERVED in metadata:
-        raise SerializationError(f"metadata[{RESERVED!r}] is reserved; use another key.")
-    text = payloads.encode(metadata, "metadata") if metadata else None
-    if text and len(text) > MAX_BYTES:
-        raise SerializationError(
-            f"metadata is {len(text):,} bytes of JSON, but the limit is {MAX_BYTES:,}. "
-            "Store an id instead, or put the data in the payload."
-        )
-    return payloads.encode({**metadata, RESERVED: system}, "metadata") if system else text
-
-
-def decode(text: str | None, job: object) -> tuple[dict[str, Any], dict[str, Any]]:
-    """Return the two arguments of `encode`; raise SerializationError for an invalid column."""
-    if not text:
-        return {}, {}
-    metadata = payloads.decode(text, lambda: f"metadata of {job}")
-    if not isinstance(metadata, dict):
-        raise SerializationError(f"metadata of {job} must be a JSON object; correct its row.")
-    system = metadata.pop(RESERVED, None)
-    return metadata, system if isinstance(system, dict) else {}
+sys.modules[__name__] = metadata

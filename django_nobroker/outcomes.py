@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from datetime import timedelta
 
-from .arguments import seconds_of
 from .exceptions import Interrupted
+from .values.arguments import seconds_of
 
 
 class Outcome(Exception):

@@ -11,10 +11,10 @@ from dataclasses import dataclass
 from datetime import datetime, timedelta
 from typing import TYPE_CHECKING, Any, TypeVar
 
-from .arguments import QUEUE_NAME, Expires, checked_expires, seconds_of, whole_number
 from .backoff import BackoffPolicy, checked_backoff
 from .exceptions import QueueError
 from .gates import Gates, Limit, Rate, Unique, combine
+from .values.arguments import QUEUE_NAME, Expires, checked_expires, seconds_of, whole_number
 
 if TYPE_CHECKING:
     from .tasks.framework import Task

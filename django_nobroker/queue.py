@@ -17,15 +17,12 @@ from django.core.exceptions import SynchronousOnlyOperation
 from django.db import connections, models, transaction
 
 from . import compat, conf, sql, transitions
-from .arguments import Expires, seconds_of, whole_number
 from .backoff import BackoffPolicy, checked_backoff, wait_after
 from .exceptions import JobNotFound, QueueError
-from .failures import Failure, clean
 from .gates import GateOptions, combine
 from .leasing import Leaser, process_name, shared_gatekeeper
 from .models import Job, JobQuerySet, State
 from .models.keys import checked_key
-from .payloads import encode
 from .policies import checked_attempts
 from .reporting import report_and_count
 from .reports import stats
@@ -33,6 +30,9 @@ from .reports.stats import QueueStats
 from .steps import Checkpoints
 from .transitions import CompactionResult, moves, settle
 from .transitions.enqueue import Terms, check_gates_on_commit, on_commit, terms_of
+from .values.arguments import Expires, seconds_of, whole_number
+from .values.failures import Failure, clean
+from .values.payloads import encode
 
 Seconds = float | timedelta
 

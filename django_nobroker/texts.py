@@ -14,10 +14,11 @@ from typing import Any
 
 from django.utils.translation import gettext as _
 
-from . import conf, masks, payloads
+from . import conf
 from .exceptions import SerializationError
 from .models import Job, Schedule
 from .tasks.secrets import secret_positions
+from .values import masks, payloads
 
 # Control characters except tab and newline, invisible and bidirectional characters, which could
 # mislead a reader or a terminal, and surrogates, which cannot be encoded.

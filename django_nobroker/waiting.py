@@ -12,9 +12,9 @@ from asgiref.sync import sync_to_async
 from django.db import connections
 
 from . import compat
-from .arguments import seconds_of
 from .clock import monotonic
 from .exceptions import JobNotFound, QueueError
+from .values.arguments import seconds_of
 
 if TYPE_CHECKING:
     from .models import Job

@@ -6,9 +6,10 @@ from django.db import connection, transaction
 from django.db.utils import IntegrityError
 from django.test import TestCase, TransactionTestCase, override_settings
 
-from django_nobroker import Queue, Worker, formats
+from django_nobroker import Queue, Worker
 from django_nobroker.exceptions import LeaseInTransaction
 from django_nobroker.models import FORMAT_VERSION, Format
+from django_nobroker.sql import formats
 from tests.rows import bring_forward
 from tests.work import Quiet, fresh, run, states
 

@@ -84,7 +84,7 @@ class AnswerTests(ViewCase):
     def test_without_the_database(self):
         away = OperationalError("away")
         with (
-            mock.patch("django_nobroker.formats.version", side_effect=away),
+            mock.patch("django_nobroker.sql.formats.version", side_effect=away),
             mock.patch.object(views, "text", side_effect=away),
         ):
             statuses = [self.get(page).status_code for page in PAGES]

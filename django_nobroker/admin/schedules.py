@@ -20,7 +20,7 @@ from django.utils.http import urlencode
 from django.utils.translation import gettext as _
 from django.utils.translation import gettext_lazy
 
-from .. import conf, masks, payloads, sql
+from .. import conf, sql
 from ..exceptions import QueueError, SerializationError, UnknownTask
 from ..models import KEY_LENGTH, Schedule
 from ..periodic import MOST_SECONDS, checked_cron, checked_name, checked_timezone, step_warning
@@ -32,6 +32,7 @@ from ..reports.states import Status
 from ..tasks.periodic import DEFAULTS, Columns, inherits, terms_of
 from ..texts import JobTexts
 from ..transitions import periodic
+from ..values import masks, payloads
 from . import journal
 from .display import cells
 from .pages import QueuePages, sees_secrets

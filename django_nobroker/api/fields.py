@@ -12,10 +12,11 @@ from collections.abc import Callable, Collection, Mapping
 from datetime import datetime
 from typing import Any, NamedTuple
 
-from .. import conf, payloads
+from .. import conf
 from ..exceptions import QueueError
 from ..models import PARKED
 from ..ukue import codec
+from ..values import payloads
 
 MAX_SECONDS = 10**9
 UNITS = {"ns": 1e-9, "us": 1e-6, "µs": 1e-6, "μs": 1e-6, "ms": 1e-3, "s": 1, "m": 60, "h": 3600}

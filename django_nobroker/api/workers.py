@@ -19,17 +19,18 @@ from django.db import Error
 from django.db.models.functions import Coalesce, Greatest
 from django.dispatch import receiver
 
-from .. import conf, formats, reporting, sql, transitions
+from .. import conf, reporting, sql, transitions
 from ..backoff import wait_after
 from ..clock import Ahead, Now, monotonic
 from ..conf import QueueOptions
 from ..exceptions import LeaseLost, RemoteError
-from ..failures import Failure
 from ..leasing import Leaser
 from ..models import HEARTBEAT_EVERY, Attempt, Job, State, WorkerProcess
 from ..reporting.ledger import Ledger, forget_minutes
+from ..sql import formats
 from ..transitions import settle
 from ..transitions.repeats import repeated
+from ..values.failures import Failure
 from .tokens import not_held
 
 logger = logging.getLogger("django_nobroker")

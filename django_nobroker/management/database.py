@@ -8,9 +8,9 @@ from django.core.management.base import CommandError
 from django.db import Error, connections
 from django.utils.connection import ConnectionDoesNotExist
 
-from django_nobroker import formats
 from django_nobroker.exceptions import DatabaseNotReady
 from django_nobroker.models import FORMAT_VERSION
+from django_nobroker.sql import formats
 
 BAD_USAGE = 2
 NO_DATABASE = 3

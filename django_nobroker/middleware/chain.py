@@ -14,7 +14,8 @@ from django.core.checks import CheckMessage, Error
 from django.core.exceptions import ImproperlyConfigured
 from django.utils.module_loading import import_string
 
-from .. import conf, telemetry
+from .. import conf
+from ..integrations import telemetry
 from ..models import Job
 from . import opentelemetry, sentry
 

@@ -8,11 +8,11 @@ from typing import Any
 
 from django.db import Error
 
-from .. import telemetry
-from ..failures import Failure
+from ..integrations import telemetry
 from ..models import Job
 from ..outcomes import is_failure
 from ..texts import JobTexts
+from ..values.failures import Failure
 
 
 class OpenTelemetryMiddleware:

@@ -7,12 +7,13 @@ from contextlib import contextmanager, suppress
 from functools import partial
 from typing import Any
 
-from .. import masks, telemetry
 from ..exceptions import SerializationError
 from ..fields import seconds_between
+from ..integrations import telemetry
 from ..models import Job
 from ..outcomes import is_failure
 from ..texts import JobTexts
+from ..values import masks
 
 # Baggage comes from the request's headers, and must not use up the room for metadata.
 MAX_BAGGAGE = 1000

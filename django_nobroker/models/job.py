@@ -13,8 +13,6 @@ from django.db import models
 from django.db.models import F, Q, Value
 from django.utils.translation import gettext_lazy as _
 
-from .. import metadata, payloads
-from ..arguments import EARLIEST
 from ..clock import Now
 from ..constraints import Between, ValidName, ValidTime
 from ..exceptions import SerializationError
@@ -27,8 +25,10 @@ from ..fields import (
     UTCDateTimeField,
 )
 from ..indexes import KeyConstraint, PartialIndex, WrittenOut
-from ..lines import in_a_line
 from ..periodic import slot_of
+from ..values import metadata, payloads
+from ..values.arguments import EARLIEST
+from ..values.lines import in_a_line
 from .batches import Batch
 from .resumable import ResumableMixin
 from .tickets import Dependency, Ticket

@@ -9,11 +9,11 @@ from django.db import models
 from django.db.models import OuterRef, Q, Subquery
 from django.utils.translation import gettext_lazy as _
 
-from .. import payloads
 from ..clock import Now
 from ..constraints import Between, ValidName, ValidTime
 from ..fields import KeyField, RawTextField, UncheckedTimeField, UTCDateTimeField
 from ..periodic import CRON_LENGTH, MOST_SECONDS, NAME_LENGTH, SUBJECT, ZONE_LENGTH, Times
+from ..values import payloads
 from .job import COUNT_LIMIT, KEY_LENGTH, QUEUE_LENGTH, Job
 from .records import LARGEST, readable
 

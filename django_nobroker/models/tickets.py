@@ -8,9 +8,9 @@ from typing import Any, NamedTuple
 from django.db import models
 from django.db.models import Q
 
-from .. import payloads
 from ..fields import AsciiField, KeyField, RawTextField, UTCDateTimeField
 from ..indexes import PartialIndex
+from ..values import payloads
 
 GATE_LENGTH = 190
 BATCH_PREFIX = "batch:"

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
 
-from ..telemetry import flush
+from ..integrations.telemetry import flush
 from ..transitions.settle import Verdict
 from .events import Event
 from .ledger import Ledger, count_now

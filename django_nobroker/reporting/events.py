@@ -5,8 +5,8 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 from typing import Any
 
-from .. import adapters
 from ..exceptions import LeaseLost, NobrokerError
+from ..integrations import adapters
 from ..models import Job
 from ..sql import Move
 from ..tasks import SUPPORTED

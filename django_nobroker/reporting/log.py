@@ -10,13 +10,13 @@ from typing import Any
 
 from django.conf import settings
 
-from ..lines import in_a_line
 from ..logs import about
 from ..middleware import opentelemetry, sentry
 from ..models import Job
 from ..tasks.signals import LOG_OF_TASKS, active_handlers
 from ..texts import JobTexts
 from ..transitions import moves
+from ..values.lines import in_a_line
 from .events import Event
 
 logger = logging.getLogger("django_nobroker")

@@ -13,10 +13,11 @@ from django.db import Error
 from django.utils.connection import ConnectionDoesNotExist
 from django.utils.translation import gettext as _
 
-from .. import conf, formats
+from .. import conf
 from ..clock import Now
 from ..exceptions import DatabaseNotReady
 from ..models import FORMAT_VERSION, QueueControl, WorkerProcess
+from ..sql import formats
 from ..tasks.databases import job_databases
 from . import gates, overview, schedules, stalls, stats
 

@@ -11,8 +11,9 @@ from typing import Any
 
 from django.db.models import Sum
 
-from .. import formats, sql
+from .. import sql
 from ..models import QueueControl, Schedule, State, Total, WorkerProcess
+from ..sql import formats
 from . import gates, schedules, stalls, stats
 
 CONTENT_TYPE = "text/plain; version=0.0.4; charset=utf-8"

@@ -8,8 +8,9 @@ from typing import TYPE_CHECKING, Any
 
 from django.db.models import Case, Count, Min, When
 
-from .. import adapters, tasks
+from .. import tasks
 from ..exceptions import NotATask, QueueError, SerializationError, UnknownTask
+from ..integrations import adapters
 from ..models import UNFINISHED, Job, JobQuerySet
 from ..tasks import calls, typed
 

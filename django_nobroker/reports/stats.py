@@ -14,9 +14,9 @@ from django.db.models import TextChoices
 from django.utils.translation import gettext_lazy as _
 
 from .. import sql
-from ..arguments import QUEUE_NAME
 from ..conf import current
 from ..models import Job, JobQuerySet, QueueControl, State, WorkerProcess
+from ..values.arguments import QUEUE_NAME
 
 
 class QueueStats(NamedTuple):

@@ -17,9 +17,9 @@ from typing import TYPE_CHECKING, Any
 import django
 from django.utils.version import get_version_tuple
 
-from .. import adapters
 from ..exceptions import NotATask, UnknownTask
-from ..failures import Failure
+from ..integrations import adapters
+from ..values.failures import Failure
 from .signatures import signature_of
 
 if TYPE_CHECKING:

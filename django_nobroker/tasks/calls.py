@@ -10,8 +10,8 @@ from dataclasses import dataclass, field
 from datetime import datetime
 from typing import Any
 
-from .. import payloads
 from ..exceptions import SerializationError
+from ..values import payloads
 
 RETURN_VALUE = "the return value"
 

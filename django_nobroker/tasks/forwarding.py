@@ -15,9 +15,10 @@ from typing import TYPE_CHECKING, Any
 from django.core.checks import CheckMessage, Error, Info, Warning
 from django.utils.module_loading import import_string
 
-from .. import compat, metadata, payloads
+from .. import compat
 from ..exceptions import SerializationError
 from ..policies import Policy, policy_of
+from ..values import metadata, payloads
 from .calls import Call
 
 if TYPE_CHECKING:

@@ -14,8 +14,8 @@ from asgiref.sync import sync_to_async
 from django.db import transaction
 
 from .. import conf
-from ..arguments import Expires, checked_expires
 from ..gates import GateOptions, Gates, combine
+from ..values.arguments import Expires, checked_expires
 from .framework import InvalidTask, Task, task_backends
 
 if TYPE_CHECKING:

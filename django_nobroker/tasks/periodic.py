@@ -15,11 +15,13 @@ from typing import Any
 from django.conf import settings
 from django.core.checks import CheckMessage, Error, Warning
 
-from .. import adapters, conf, payloads, sql
-from ..arguments import checked_expires, whole_number
+from .. import conf, sql
 from ..exceptions import NotATask, QueueError, SerializationError, UnknownTask
+from ..integrations import adapters
 from ..models import Schedule
 from ..periodic import checked_cron, checked_every, checked_name, checked_timezone, step_warning
+from ..values import payloads
+from ..values.arguments import checked_expires, whole_number
 from . import INSTALL_BACKPORT, SUPPORTED, calls, find, find_or_none, forwarding, typed
 from .databases import default_database, is_same_database
 from .signatures import check_arguments

@@ -15,10 +15,11 @@ from typing import Any
 from django.conf import settings
 from django.utils import timezone
 
-from .. import compat, payloads, tasks
+from .. import compat, tasks
 from ..exceptions import JobExpired, SerializationError, UnknownTask
-from ..failures import Failure
 from ..models import Attempt, Job, State
+from ..values import payloads
+from ..values.failures import Failure
 from . import calls, forwarding
 from .calls import Call
 from .framework import Task, TaskContext, TaskError, TaskResult, TaskResultStatus

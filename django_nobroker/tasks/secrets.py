@@ -11,8 +11,9 @@ from collections.abc import Callable, Container, Sequence
 from functools import lru_cache
 from typing import Any
 
-from .. import adapters, masks
 from ..exceptions import NotATask, UnknownTask
+from ..integrations import adapters
+from ..values import masks
 from . import SUPPORTED, find
 from .signatures import without_context_managers
 

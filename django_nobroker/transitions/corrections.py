@@ -13,10 +13,11 @@ from django.db import transaction
 from django.db.models import F, Value
 from django.db.models.functions import Replace
 
-from .. import conf, masks
+from .. import conf
 from ..fields import RawTextField
 from ..models import Attempt, Job
 from ..tasks.secrets import secret_positions
+from ..values import masks
 from .operate import edit, requeue
 from .repeats import repeated
 

@@ -18,11 +18,11 @@ from typing import TYPE_CHECKING, Any
 
 from django.db import DatabaseError, connections, models, transaction
 
-from .. import conf, metadata, payloads, sql, telemetry
-from ..arguments import Expires, checked_expires, checked_time, seconds_of, whole_number
+from .. import conf, sql
 from ..clock import Ahead
 from ..exceptions import QueueError, SerializationError
 from ..gates import Gates, override
+from ..integrations import telemetry
 from ..middleware import chain
 from ..models import Job, State
 from ..models.keys import checked_key, subject_of
@@ -30,6 +30,8 @@ from ..policies import ON_DEAD, checked_attempts, policy_of
 from ..signals import job_enqueued
 from ..sql.rows import instance
 from ..tasks import forwarding
+from ..values import metadata, payloads
+from ..values.arguments import Expires, checked_expires, checked_time, seconds_of, whole_number
 from .gates.issuing import Issuer
 from .notices import announce, lane_name
 from .repeats import repeated

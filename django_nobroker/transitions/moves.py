@@ -14,10 +14,10 @@ from django.db.models.functions import Coalesce, Greatest, Least
 
 from ..clock import Ahead, Now
 from ..exceptions import JobExpired
-from ..failures import Failure
 from ..fields import UTCDateTimeField
 from ..models import COUNT_LIMIT, SNOOZE_LIMIT, Job, State, fence_after
 from ..sql import Given, Move
+from ..values.failures import Failure
 
 _LEAVE = {"fence": fence_after(), "lease_expires_at": None}
 _FREE = {**_LEAVE, "leased_by": "", "leased_at": None}

@@ -14,12 +14,13 @@ from typing import Any
 
 from django.db import connections
 
-from .. import conf, metadata, payloads, sql, tasks
+from .. import conf, sql, tasks
 from ..exceptions import NobrokerError, SerializationError
 from ..logs import about
 from ..models import Job
 from ..policies import ON_DEAD, Policy, policy_of
 from ..tasks import calls
+from ..values import metadata, payloads
 from .enqueue import Terms, enqueue_text, task_terms
 
 logger = logging.getLogger("django_nobroker")

@@ -15,11 +15,12 @@ from django.db import connections
 from django.db.models import FloatField, Value
 from django.db.models.functions import Random
 
-from .. import payloads, sql
-from ..arguments import seconds_of
+from .. import sql
 from ..clock import Ahead, Now
 from ..exceptions import QueueError
 from ..models import JobQuerySet, QueueControl, State, Step
+from ..values import payloads
+from ..values.arguments import seconds_of
 from . import endings, steps
 from .enqueue import Terms
 from .gates import events

@@ -16,10 +16,10 @@ from django.db.models import Count, Exists, OuterRef
 
 from .. import compat, sql
 from ..exceptions import Interrupted, LeaseLost
-from ..failures import Failure
 from ..logs import about
 from ..models import FENCE_LIMIT, Attempt, Job, State, Step
 from ..sql import Move
+from ..values.failures import Failure
 from . import endings
 from .gates import events
 from .moves import (

@@ -19,9 +19,9 @@ from .. import sql
 from ..backoff import wait_after
 from ..clock import Ahead, Now, monotonic
 from ..conf import QueueOptions, current
-from ..failures import Failure
 from ..logs import about
 from ..models import Job, JobQuerySet, State
+from ..values.failures import Failure
 from . import settle
 from .moves import BURY
 

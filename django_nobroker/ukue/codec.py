@@ -8,7 +8,7 @@ from __future__ import annotations
 import base64
 from contextlib import suppress
 
-from .. import payloads
+from ..values import payloads
 
 # A payload that is an object with only this key stands for binary data.
 BINARY = "$base64"

@@ -12,8 +12,8 @@ from datetime import datetime, timedelta
 from django.db.models import Count, Exists, Max, OuterRef, Q
 
 from .. import transitions
-from ..arguments import EARLIEST
 from ..models import Job, QueueControl, State, Ticket
+from ..values.arguments import EARLIEST
 from . import codec
 from .file import Row, UkueFile
 

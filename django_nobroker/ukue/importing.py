@@ -22,12 +22,12 @@ from typing import Any
 from django.db import IntegrityError, transaction
 
 from .. import conf, transitions
-from ..arguments import EARLIEST
 from ..exceptions import NobrokerError, QueueError
-from ..failures import Failure
 from ..models import COUNT_LIMIT, PARKED, Format, Job, State
 from ..transitions.repeats import repeated
 from ..transitions.transfers import check_import
+from ..values.arguments import EARLIEST
+from ..values.failures import Failure
 from . import codec
 from .file import Row, UkueFile
 

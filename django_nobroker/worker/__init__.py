@@ -39,12 +39,12 @@ import django
 from django.db import connections
 
 from .. import __version__, conf, sql
-from ..failures import clean
 from ..middleware import chain
 from ..models import WorkerProcess
 from ..queue import Queue
 from ..reporting.ledger import WorkerStats
 from ..transitions import refuse_transaction
+from ..values.failures import clean
 from .context import Context
 from .crew import Crew
 from .execution.handlers import Handlers

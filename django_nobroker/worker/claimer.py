@@ -13,9 +13,10 @@ from collections.abc import Sequence
 from django.db import connections
 from django.db.models import Q
 
-from .. import sql, tasks, telemetry, transitions
+from .. import sql, tasks, transitions
 from ..clock import Now, monotonic
 from ..exceptions import UnknownTask
+from ..integrations import telemetry
 from ..leasing import lease_lanes
 from ..models import Job, JobQuerySet, State
 from ..sql import Lane

@@ -12,11 +12,12 @@ import threading
 import time
 from collections.abc import Callable
 
-from .. import formats, transitions
+from .. import transitions
 from ..clock import monotonic
 from ..logs import about
 from ..models import WorkerProcess
 from ..reports.waiting import LONG_RUN
+from ..sql import formats
 from ..transitions import settle
 from .announcer import Announcer
 from .chores import (

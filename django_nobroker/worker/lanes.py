@@ -12,11 +12,11 @@ from collections.abc import Iterable, Sequence
 
 from django.db import connections
 
-from .. import formats, sql
+from .. import sql
 from ..clock import monotonic
 from ..leasing import HAS_GATES, paused_and_owners
 from ..models import PARKED
-from ..sql import Lane
+from ..sql import Lane, formats
 from .options import WorkerOptions
 from .speedups.peers import Peers
 from .speedups.readings import Readings

@@ -10,8 +10,8 @@ from importlib.util import find_spec
 from typing import Any
 
 from .. import conf
-from ..arguments import seconds_of, whole_number
 from ..exceptions import QueueError
+from ..values.arguments import seconds_of, whole_number
 
 MOST_CONCURRENT = 100_000
 

@@ -19,11 +19,11 @@ from django.db.models import F
 from .. import sql
 from ..backoff import wait_after
 from ..clock import monotonic
-from ..failures import Failure
 from ..logs import about
 from ..models import Job
 from ..reporting import Event
 from ..transitions import moves, settle
+from ..values.failures import Failure
 from .execution.tasks import Forwarder
 from .held import Held, Lease
 from .runtime.link import Link, Unreachable

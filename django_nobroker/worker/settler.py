@@ -18,10 +18,10 @@ from django.db import connections
 from .. import compat
 from ..backoff import wait_after
 from ..clock import monotonic
-from ..failures import Failure
 from ..sql.bulk import parts
 from ..tasks import FRAMEWORK
 from ..transitions import announce, moves, settle
+from ..values.failures import Failure
 from .announcer import Announcer
 from .context import Context
 from .held import Ended, Fault, Held, Lease

@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 from ..clock import monotonic
-from ..system import resident_bytes
 from .claimer import Claimer
 from .options import WorkerOptions
+from .runtime.system import resident_bytes
 
 MEBIBYTE = 1024 * 1024
 # Seconds between two measurements of the memory.

@@ -8,12 +8,12 @@ from __future__ import annotations
 import random
 
 from .. import sql
-from ..arguments import seconds_of
 from ..backoff import wait_after
 from ..exceptions import Interrupted, StepError
-from ..failures import Failure
 from ..outcomes import Reject, Retry, Skip, Snooze, Suspend
 from ..transitions import moves, settle
+from ..values.arguments import seconds_of
+from ..values.failures import Failure
 from .held import Fault, Held, Lease
 
 # After a conflict a job is snoozed for a random CONFLICT_PAUSE seconds, which costs no attempt,

@@ -7,7 +7,7 @@ from django.db import OperationalError
 from django.test import TestCase
 from django.urls import reverse
 
-from django_nobroker import Job, Limit, Queue, formats, signals, transitions
+from django_nobroker import Job, Limit, Queue, signals, transitions
 from django_nobroker.api import workers
 from django_nobroker.clock import Ahead
 from django_nobroker.conf import QueueOptions
@@ -15,6 +15,7 @@ from django_nobroker.exceptions import LeaseLost, RemoteError
 from django_nobroker.models import Total, WorkerProcess
 from django_nobroker.policies import Policy
 from django_nobroker.reports import health, stats
+from django_nobroker.sql import formats
 from tests.rows import age, alter, bring_forward, expire, seen_expired
 
 from .base import APIMixin, all_rows

@@ -10,9 +10,10 @@ from django.db import connection
 from django.test import TestCase, TransactionTestCase, override_settings
 from django.utils import translation
 
-from django_nobroker import Queue, conf, formats, transitions
+from django_nobroker import Queue, conf, transitions
 from django_nobroker.conf import QueueOptions
 from django_nobroker.models import FORMAT_VERSION, Job
+from django_nobroker.sql import formats
 from tests.rows import HOUR, alter, bring_forward, expire, insert, snapshot
 from tests.work import Quiet, states, work
 

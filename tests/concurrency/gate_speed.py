@@ -14,7 +14,7 @@ from django.db import connection
 from django.test import TransactionTestCase
 
 from django_nobroker import Batch, Job, Limit, Queue, sql, transitions
-from django_nobroker.system import resident_bytes
+from django_nobroker.worker.runtime.system import resident_bytes
 from tests.processes import alone
 from tests.work import Background, Quiet, eventually, worker
 

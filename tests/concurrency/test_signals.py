@@ -8,8 +8,9 @@ from django.contrib.auth.models import Group
 from django.db import connection
 from django.test import tag
 
-from django_nobroker import Job, system
+from django_nobroker import Job
 from django_nobroker.models import Attempt, WorkerProcess
+from django_nobroker.worker.runtime import system
 
 from .stage import QUICK, ProcessTestCase
 

@@ -19,12 +19,12 @@ from django_nobroker import (
     backend,
     conf,
     exceptions,
-    masks,
     outcomes,
     policy,
     testing,
 )
 from django_nobroker.testing import JobAssertions
+from django_nobroker.values import masks
 
 from .pages import page, pages
 

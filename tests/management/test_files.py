@@ -16,8 +16,8 @@ from django_nobroker.management.files import Source
 from django_nobroker.management.files.sheet import NO_SEPARATOR
 from django_nobroker.management.files.text import copy
 from django_nobroker.models import Job
-from django_nobroker.payloads import MAX_BYTES
 from django_nobroker.tasks import SUPPORTED
+from django_nobroker.values.payloads import MAX_BYTES
 
 CLEAN = "id,city,price\n1,Köln,12.5\n2,Bonn,3\n"
 JOBS = [{"id": 1, "city": "Köln", "price": 12.5}, {"id": 2, "city": "Bonn", "price": 3}]

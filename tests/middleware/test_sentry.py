@@ -18,7 +18,8 @@ from django.test import TransactionTestCase
 from sentry_sdk.integrations.dedupe import DedupeIntegration
 from sentry_sdk.integrations.logging import LoggingIntegration
 
-from django_nobroker import Queue, Snooze, telemetry
+from django_nobroker import Queue, Snooze
+from django_nobroker.integrations import telemetry
 from django_nobroker.tasks import SUPPORTED
 from tests.reporting.test_deaths import SECRET, leaking_handler, leaking_task
 from tests.rows import HOUR, alter, expire

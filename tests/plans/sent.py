@@ -4,9 +4,9 @@ from django.db import connection
 
 from django_nobroker import sql, transitions
 from django_nobroker.conf import QueueOptions
-from django_nobroker.failures import Failure
 from django_nobroker.models import Job
 from django_nobroker.transitions import settle
+from django_nobroker.values.failures import Failure
 
 ALIAS = "default"
 LANE = "nobroker_job_lane"

@@ -10,9 +10,9 @@ from django.db import connection
 from django.test import TestCase
 
 from django_nobroker import BackoffPolicy, LeaseLost, Queue, conf, transitions
-from django_nobroker.failures import Failure
 from django_nobroker.models import Job
 from django_nobroker.transitions import settle
+from django_nobroker.values.failures import Failure
 
 from ..rows import age, bring_forward, expire, snapshot
 

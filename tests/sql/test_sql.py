@@ -13,11 +13,11 @@ from hypothesis import strategies as st
 from hypothesis.extra.django import TestCase as HypothesisTestCase
 
 from django_nobroker import Queue, sql
-from django_nobroker.failures import Failure
 from django_nobroker.models import Job
 from django_nobroker.sql import mysql
 from django_nobroker.sql.base import Dialect
 from django_nobroker.transitions import moves, settle
+from django_nobroker.values.failures import Failure
 
 from ..rows import alter
 

@@ -7,7 +7,7 @@ from hypothesis.extra.django import TestCase as HypothesisTestCase
 from django_nobroker import Queue, QueueError
 from django_nobroker.models import Job
 
-from ..test_payloads import JSON, TEXT, is_paired
+from ..values.test_payloads import JSON, TEXT, is_paired
 
 
 class ComesBackEqualTests(HypothesisTestCase):

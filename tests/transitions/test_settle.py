@@ -8,9 +8,9 @@ from django.test.utils import CaptureQueriesContext
 
 from django_nobroker import BackoffPolicy, LeaseLost, Queue, QueueError, transitions
 from django_nobroker.exceptions import Interrupted
-from django_nobroker.failures import Failure
 from django_nobroker.models import Attempt, Job
 from django_nobroker.transitions import settle
+from django_nobroker.values.failures import Failure
 
 from ..rows import HOUR, alter, bring_forward, expire, snapshot
 

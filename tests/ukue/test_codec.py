@@ -2,8 +2,8 @@ from django.test import SimpleTestCase
 from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
-from django_nobroker import payloads
 from django_nobroker.ukue import codec
+from django_nobroker.values import payloads
 
 
 class CodecTests(SimpleTestCase):

@@ -14,9 +14,10 @@ from unittest import mock
 from django.core.management import CommandError, call_command
 from django.test import TestCase
 
-from django_nobroker import Job, Limit, Queue, formats, transitions
+from django_nobroker import Job, Limit, Queue, transitions
 from django_nobroker.models import Format
 from django_nobroker.signals import job_enqueued
+from django_nobroker.sql import formats
 from django_nobroker.ukue.file import NEVER, UkueFile, open_file
 from django_nobroker.ukue.importing import Import
 from tests.concurrency.stage import ProcessTestCase

@@ -7,9 +7,10 @@ from unittest import mock
 from django.db import connections
 from django.test import TestCase, TransactionTestCase, override_settings
 
-from django_nobroker import Queue, formats
+from django_nobroker import Queue
 from django_nobroker.clock import Ahead
 from django_nobroker.models import Format, Job, Minute, Schedule, WorkerProcess
+from django_nobroker.sql import formats
 from tests.rows import HOUR, SELDOM, expire, seen_expired
 from tests.work import DEADLINE, Quiet, states, work
 from tests.workbench import Bench

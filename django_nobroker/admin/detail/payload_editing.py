@@ -15,11 +15,12 @@ from django.shortcuts import redirect
 from django.utils.crypto import constant_time_compare, salted_hmac
 from django.utils.translation import gettext as _
 
-from ... import masks, payloads, transitions
+from ... import transitions
 from ...exceptions import SerializationError
 from ...models import Job
 from ...reports.access import may
 from ...texts import JobTexts, pretty_json
+from ...values import masks, payloads
 from .. import journal
 from ..pages import sees_secrets
 from .base import BaseJobPage

@@ -13,13 +13,13 @@ from django.core.management.base import BaseCommand, CommandError
 from django.utils.connection import ConnectionDoesNotExist
 
 from django_nobroker import sql
-from django_nobroker.arguments import whole_number
 from django_nobroker.bench import errors, report
 from django_nobroker.bench.plan import FULL, MEASUREMENTS, QUICK, Sizes
 from django_nobroker.bench.progress import Progress
 from django_nobroker.bench.rounds import Findings, run
 from django_nobroker.exceptions import QueueError
 from django_nobroker.management.database import BAD_USAGE, NO_DATABASE
+from django_nobroker.values.arguments import whole_number
 
 # By shell convention, the exit code after a signal is 128 + its number.
 SIGNALLED = 128

@@ -20,9 +20,10 @@ from django.core.management.base import BaseCommand, CommandError
 from django.db import Error, connections
 from django.utils import autoreload
 
-from django_nobroker import compat, reporting, sql, system, telemetry
+from django_nobroker import compat, reporting, sql
 from django_nobroker.clock import monotonic
 from django_nobroker.exceptions import QueueError, Standstill
+from django_nobroker.integrations import telemetry
 from django_nobroker.management.database import (
     BAD_USAGE,
     add_database,
@@ -31,7 +32,7 @@ from django_nobroker.management.database import (
 )
 from django_nobroker.reports import stats
 from django_nobroker.worker import Worker, WorkerOptions, WorkerStats
-from django_nobroker.worker.runtime import sessions
+from django_nobroker.worker.runtime import sessions, system
 from django_nobroker.worker.runtime.process import exit_on_signals
 from django_nobroker.worker.runtime.supervisor import Parent, Supervisor
 from django_nobroker.worker.speedups.collector import spare_collector

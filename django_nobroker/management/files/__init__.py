@@ -11,8 +11,8 @@ import json
 from collections.abc import Iterator
 from typing import Any, BinaryIO
 
-from django_nobroker import payloads
 from django_nobroker.exceptions import QueueError, SerializationError
+from django_nobroker.values import payloads
 
 from .sheet import CsvOptions, Sheet
 from .text import Text

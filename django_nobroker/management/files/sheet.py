@@ -16,7 +16,7 @@ from itertools import dropwhile, islice
 from typing import Any, NamedTuple
 
 from django_nobroker.exceptions import QueueError
-from django_nobroker.payloads import MAX_BYTES
+from django_nobroker.values.payloads import MAX_BYTES
 
 from .columns import Cell, Column, choose_formats
 from .headers import Verdict, is_typed, judge

@@ -8,7 +8,7 @@ from collections.abc import Iterator
 from typing import BinaryIO
 
 from django_nobroker.exceptions import QueueError
-from django_nobroker.payloads import MAX_BYTES
+from django_nobroker.values.payloads import MAX_BYTES
 
 CHUNK = 64 * 1024
 BYTE_ORDER_MARKS = {

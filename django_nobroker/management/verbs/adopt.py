@@ -7,10 +7,11 @@ from typing import Any
 
 from django.db.models import Count
 
-from django_nobroker import conf, formats, transitions
+from django_nobroker import conf, transitions
 from django_nobroker.management.base import Verb, counted
 from django_nobroker.management.selecting import add_yes
 from django_nobroker.models import UNFINISHED, Job, Schedule
+from django_nobroker.sql import formats
 from django_nobroker.tasks.periodic import wanted
 
 

@@ -9,7 +9,6 @@ from typing import Any
 from django.core.management.base import CommandError
 
 from django_nobroker import transitions
-from django_nobroker.arguments import seconds_of
 from django_nobroker.management.base import Verb
 from django_nobroker.management.database import BAD_USAGE
 from django_nobroker.management.selecting import (
@@ -21,6 +20,7 @@ from django_nobroker.management.selecting import (
 )
 from django_nobroker.models import JobQuerySet, State
 from django_nobroker.reports import dead, selection
+from django_nobroker.values.arguments import seconds_of
 
 HEADER = ("id", "queue", "task", "attempts", "finished at", "key", "error")
 BY_ERROR = ("jobs", "queue", "task", "first", "last", "newest", "error class", "error message")

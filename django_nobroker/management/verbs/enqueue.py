@@ -18,10 +18,8 @@ from django.db import transaction
 from django.utils import timezone
 from django.utils.text import Truncator
 
-from django_nobroker import Queue, payloads, tasks
-from django_nobroker.arguments import seconds_of
+from django_nobroker import Queue, tasks
 from django_nobroker.exceptions import QueueError
-from django_nobroker.lines import in_a_line
 from django_nobroker.management.base import Verb, counted
 from django_nobroker.management.database import BAD_USAGE
 from django_nobroker.management.files import Source
@@ -33,6 +31,9 @@ from django_nobroker.reports import stats
 from django_nobroker.tasks import calls, typed
 from django_nobroker.tasks.signatures import check_arguments
 from django_nobroker.texts import JobTexts
+from django_nobroker.values import payloads
+from django_nobroker.values.arguments import seconds_of
+from django_nobroker.values.lines import in_a_line
 
 # Jobs that are in memory at a time.
 BATCH = 500

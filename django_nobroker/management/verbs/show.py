@@ -8,7 +8,6 @@ from collections.abc import Iterator
 from typing import Any
 
 from django_nobroker.clock import Now
-from django_nobroker.lines import in_a_line
 from django_nobroker.management.base import Verb, cell, plain
 from django_nobroker.models import Job
 from django_nobroker.reports import events, reasons, selection, waiting
@@ -16,6 +15,7 @@ from django_nobroker.reports.facts import Fact, facts
 from django_nobroker.reports.states import status_of
 from django_nobroker.reports.waiting import Obstacle, Why
 from django_nobroker.texts import JobTexts
+from django_nobroker.values.lines import in_a_line
 
 # Characters of a payload, result or error that are shown; --json has all.
 SHOWN = 4000

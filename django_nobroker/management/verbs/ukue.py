@@ -12,14 +12,15 @@ from typing import Any
 from django.core.management.base import CommandError
 from django.db import connections, reset_queries
 
-from django_nobroker import conf, formats
+from django_nobroker import conf
 from django_nobroker.exceptions import QueueError
-from django_nobroker.lines import in_a_line
 from django_nobroker.management.base import NOT_DONE, Verb, counted
 from django_nobroker.management.progress import interruptions_late
+from django_nobroker.sql import formats
 from django_nobroker.ukue.exporting import Export
 from django_nobroker.ukue.file import UkueFile, open_file
 from django_nobroker.ukue.importing import Import
+from django_nobroker.values.lines import in_a_line
 
 # Seconds between two passes with --follow.
 POLL_INTERVAL = 0.5

@@ -12,8 +12,8 @@ from django.db import connections
 from django.db.models import OuterRef, Q, Subquery
 
 from ... import sql
-from ...failures import Failure
 from ...models import PARKED, PARKED_OFFSET, UNFINISHED, Job, State, Ticket
+from ...values.failures import Failure
 from .. import endings
 from ..moves import DROP, RESCHEDULE
 from ..notices import announce

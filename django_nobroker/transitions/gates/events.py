@@ -13,9 +13,9 @@ from typing import Any
 from django.db import connections
 
 from ... import sql
-from ...arguments import CENTURY, EARLIEST
 from ...clock import Now
 from ...models import FENCE_LIMIT, PARKED_OFFSET, SETTLED, Job, State, Ticket
+from ...values.arguments import CENTURY, EARLIEST
 from ..moves import ENDINGS, INTERRUPT, RELEASE, RESCHEDULE, RETRY, SNOOZE, Verdict
 from ..notices import announce
 

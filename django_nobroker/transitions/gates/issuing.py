@@ -8,11 +8,11 @@ from itertools import islice
 from typing import Any
 
 from ... import conf, sql
-from ...arguments import seconds_of
 from ...clock import Ahead, Now
 from ...exceptions import QueueError
 from ...gates import Gates
 from ...models import Batch, Job, State, Ticket
+from ...values.arguments import seconds_of
 from .events import parked_delay, parked_time
 from .keys import Keys
 

@@ -10,10 +10,11 @@ from functools import cached_property
 from string import Formatter
 from typing import Any
 
-from ... import conf, masks, payloads, tasks
+from ... import conf, tasks
 from ...exceptions import QueueError
 from ...models.tickets import GATE_LENGTH
 from ...tasks.signatures import signature_of
+from ...values import masks, payloads
 
 
 class Keys(Formatter):

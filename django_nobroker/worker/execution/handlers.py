@@ -16,8 +16,8 @@ from ... import conf
 from ...clock import monotonic
 from ...exceptions import HandlerNotFound, QueueError, SerializationError
 from ...gates import FOR_PAYLOADS
-from ...paths import find_function
 from ...policies import Policy, policy_of
+from ...values.paths import find_function
 from ..held import Fault, Held
 
 logger = logging.getLogger("django_nobroker")

@@ -16,10 +16,11 @@ from typing import Any
 
 from asgiref.sync import async_to_sync
 
-from ... import compat, system
+from ... import compat
 from ...exceptions import QueueError
 from ...outcomes import Snooze
 from ..held import Fault, Held, Phase
+from ..runtime import system
 from ..runtime.scope import track_loop
 from ..runtime.threads import WorkerThread
 

@@ -16,9 +16,10 @@ from typing import TYPE_CHECKING, Any, NoReturn
 
 from django.db import Error, connections
 
-from ... import adapters, sql, tasks
+from ... import sql, tasks
 from ...clock import monotonic
 from ...exceptions import NotATask, SerializationError, UnknownTask
+from ...integrations import adapters
 from ...models import Job
 from ...policies import policy_of
 from ...tasks import calls, typed

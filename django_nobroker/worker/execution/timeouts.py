@@ -20,12 +20,13 @@ from typing import Any
 
 from django.db import connections
 
-from ... import sql, system
+from ... import sql
 from ...clock import monotonic
 from ...exceptions import JobTimeout
 from ...logs import about
 from ..context import Context
 from ..held import Held, Phase
+from ..runtime import system
 from ..runtime.link import release_write_lock
 from ..runtime.scope import Scope
 from .pipeline import run_attempt

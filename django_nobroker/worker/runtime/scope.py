@@ -12,7 +12,8 @@ from contextvars import ContextVar
 from functools import partial
 from typing import Any
 
-from ... import sql, system
+from ... import sql
+from . import system
 from .sessions import Sessions
 
 _current: ContextVar[Scope | None] = ContextVar("nobroker_scope", default=None)

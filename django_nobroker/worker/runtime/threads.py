@@ -6,7 +6,7 @@ from collections.abc import Callable
 
 from django.db import connections
 
-from ... import telemetry
+from ...integrations import telemetry
 from .link import take_own
 from .standstill import WatchedThread, own_steps
 

@@ -9,7 +9,7 @@ from pathlib import Path
 from django.test import TestCase, TransactionTestCase
 
 from django_nobroker import Queue, Retry, Snooze
-from django_nobroker.failures import MAX_MESSAGE, MAX_TRACEBACK
+from django_nobroker.values.failures import MAX_MESSAGE, MAX_TRACEBACK
 from tests.work import Quiet, fresh, states, work
 
 

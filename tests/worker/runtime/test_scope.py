@@ -13,9 +13,10 @@ from django.contrib.auth.models import Group
 from django.db import Error, connection, transaction
 from django.test import TransactionTestCase, override_settings, tag
 
-from django_nobroker import Queue, policy, system
+from django_nobroker import Queue, policy
 from django_nobroker.exceptions import JobTimeout
 from django_nobroker.worker.execution import timeouts
+from django_nobroker.worker.runtime import system
 from tests.work import DEADLINE, Background, Quiet, eventually, fresh, run, states, worker
 from tests.worker.execution.test_timeouts import IS_PLAIN, WHY, wait_for_the_database
 

@@ -6,7 +6,7 @@ from django.test import SimpleTestCase
 from hypothesis import given
 from hypothesis import strategies as st
 
-from django_nobroker.failures import MAX_CLASS, MAX_MESSAGE, MAX_TRACEBACK, Failure, clean
+from django_nobroker.values.failures import MAX_CLASS, MAX_MESSAGE, MAX_TRACEBACK, Failure, clean
 
 
 class Mute(Exception):

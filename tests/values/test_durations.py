@@ -6,7 +6,7 @@ from datetime import UTC, datetime, timedelta
 from django.test import SimpleTestCase
 
 from django_nobroker import QueueError
-from django_nobroker.arguments import LATEST, seconds_of
+from django_nobroker.values.arguments import LATEST, seconds_of
 
 
 class SecondsOfTests(SimpleTestCase):

@@ -10,7 +10,7 @@ from django_nobroker.exceptions import SerializationError
 from django_nobroker.middleware import LocaleMiddleware, chain
 from django_nobroker.transitions.enqueue import Terms
 
-from .rows import insert
+from ..rows import insert
 
 
 class Adding:

@@ -18,7 +18,8 @@ from django.utils.translation import gettext_lazy
 from hypothesis import given
 from hypothesis import strategies as st
 
-from django_nobroker import SerializationError, payloads
+from django_nobroker import SerializationError
+from django_nobroker.values import payloads
 
 
 def nested(depth):

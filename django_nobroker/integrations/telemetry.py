@@ -13,7 +13,7 @@ from contextlib import ExitStack, contextmanager, nullcontext, suppress
 from typing import TYPE_CHECKING, Any
 
 if TYPE_CHECKING:
-    from .models import Job
+    from ..models import Job
 
 # Seconds for which an exit waits until events and spans are sent.
 FLUSH_WITHIN = 2.0

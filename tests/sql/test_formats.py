@@ -7,9 +7,9 @@ from django.core.management.sql import emit_post_migrate_signal
 from django.db import connection
 from django.test import TestCase, TransactionTestCase
 
-from django_nobroker import formats
 from django_nobroker.exceptions import DatabaseNotReady
 from django_nobroker.models import FORMAT_VERSION, Format, Job, WorkerProcess
+from django_nobroker.sql import formats
 from django_nobroker.tasks import SUPPORTED
 
 

@@ -16,9 +16,9 @@ from django.db.models.lookups import Exact
 from django.db.utils import Error
 from django.utils.translation import gettext as _
 
-from .conf import current
-from .exceptions import DatabaseNotReady
-from .models import FORMAT_VERSION, Format
+from ..conf import current
+from ..exceptions import DatabaseNotReady
+from ..models import FORMAT_VERSION, Format
 
 KEY = "format"
 # The key of a row that names an environment begins with this. No queue has such a name.

@@ -5,7 +5,7 @@ from __future__ import annotations
 import importlib
 from typing import Any
 
-from .exceptions import HandlerNotFound
+from ..exceptions import HandlerNotFound
 
 
 def find_function(path: str) -> Any:

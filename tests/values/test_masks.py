@@ -5,8 +5,8 @@ import json
 from django.test import SimpleTestCase
 
 from django_nobroker import SerializationError
-from django_nobroker.failures import clean
-from django_nobroker.masks import (
+from django_nobroker.values.failures import clean
+from django_nobroker.values.masks import (
     MASK,
     SECRET_KEYS,
     compared,

@@ -7,7 +7,7 @@ from unittest import mock
 
 from django.test import SimpleTestCase, tag
 
-from django_nobroker import system
+from django_nobroker.worker.runtime import system
 
 
 @tag("any-database")

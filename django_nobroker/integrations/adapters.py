@@ -1,0 +1,71 @@
+"""Lets workers run the tasks of another framework. This is not a public API.
+
+Such a job has the task's name in `task`, and the adapter's key in `backend`. Jobs of schedules have
+no backend, and belong to the adapter that knows their task.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Container, Mapping, Sequence
+from typing import TYPE_CHECKING, Any, Protocol
+
+from ..exceptions import UnknownTask
+
+if TYPE_CHECKING:
+    from ..models import Job
+    from ..policies import Policy
+
+# An adapter's key begins with this, to tell it from an alias in TASKS.
+PREFIX = "@"
+
+
+class Adapter(Protocol):
+    """The tasks of another framework."""
+
+    @property
+    def serial(self) -> bool:
+        """Whether a process runs only one of these tasks at a time."""
+
+    def require(self, name: str) -> None:
+        """Raise UnknownTask unless a task has this name."""
+
+    def queue(self, name: str) -> str:
+        """Return the default queue of a task."""
+
+    def secret_positions(self, name: str, keys: Sequence[str]) -> Container[int]:
+        """Return the indexes of the positional arguments of a task that must be masked."""
+
+    def handler(self, job: Job) -> tuple[Callable[[Job], None], Policy]:
+        """Return the function that runs a job, and its policy."""
+
+    def periodic(self) -> Mapping[str, Any]:
+        """Return entries to add to NOBROKER["PERIODIC"]."""
+
+
+registry: dict[str, Adapter] = {}
+
+
+def is_adapted(job: Job) -> bool:
+    """Return whether a job's task belongs to another framework."""
+    return job.backend.startswith(PREFIX) or find(job.task, job.backend) is not None
+
+
+def find(name: str, backend: str = "") -> Adapter | None:
+    """Return the adapter that runs a task, or None for a Django task.
+
+    Raises UnknownTask if `backend` names an adapter that is missing or does not know the task.
+    """
+    if backend.startswith(PREFIX):
+        if backend not in registry:
+            raise UnknownTask(
+                f"The task {name:.200} needs {backend[1:]}, which is not set up in NOBROKER here."
+            )
+        registry[backend].require(name)
+        return registry[backend]
+    for adapter in () if backend else registry.values():
+        try:
+            adapter.require(name)
+        except UnknownTask:
+            continue
+        return adapter
+    return None

@@ -1,0 +1,82 @@
+"""Checks of arguments: durations, times, queue names and whole numbers."""
+
+from __future__ import annotations
+
+import math
+import re
+from datetime import UTC, datetime, timedelta
+from typing import Any
+
+from django.conf import settings
+from django.utils import timezone
+
+from ..exceptions import QueueError
+
+Expires = float | timedelta | datetime
+QUEUE_NAME = re.compile(r"[A-Za-z0-9_.-]{1,128}\Z")
+EARLIEST = datetime(1970, 1, 1, tzinfo=UTC)
+LATEST = datetime(9999, 12, 31, tzinfo=UTC)
+# Shorter durations need no check against LATEST. Each job has some, so that saves time.
+CENTURY = 100 * 365 * 86400.0
+
+
+def seconds_of(value: float | timedelta, name: str, *, at_least: float | None = None) -> float:
+    """Return a duration in seconds, which may be negative.
+
+    Raises QueueError for anything else, NaN and infinity included, for less than `at_least`, and
+    for a duration that ends past the year 9999.
+    """
+    if isinstance(value, timedelta):
+        value = value.total_seconds()
+    if isinstance(value, bool) or not isinstance(value, int | float):
+        raise QueueError(f"{name} must be seconds or a timedelta, not {type(value).__name__}.")
+    try:
+        seconds = float(value)
+    except OverflowError:
+        seconds = math.inf
+    if not math.isfinite(seconds):
+        raise QueueError(f"{name} must be a finite number of seconds, not {seconds}.")
+    if at_least is not None and seconds < at_least:
+        raise QueueError(f"{name} must be at least {at_least:g} seconds, not {seconds:g}.")
+    if seconds > CENTURY and seconds > (LATEST - datetime.now(UTC)).total_seconds():
+        raise QueueError(f"{name} of {seconds:g} seconds ends past the year 9999.")
+    return seconds
+
+
+def checked_time(value: Any, name: str) -> datetime | None:
+    """Return an aware datetime that a column can hold, or None; raise QueueError otherwise."""
+    if value is None:
+        return None
+    if not isinstance(value, datetime):
+        raise QueueError(f"{name} must be a datetime, not {type(value).__name__}.")
+    if timezone.is_naive(value):
+        if settings.USE_TZ:
+            raise QueueError(f"{name} must be an aware datetime: try django.utils.timezone.now().")
+        value = timezone.make_aware(value, timezone.get_default_timezone())
+    if value >= LATEST:
+        raise QueueError(f"{name} lies past the year 9999: {value}.")
+    # Any time in the past means now, and columns start at 1970.
+    instant: datetime = max(value, EARLIEST)
+    return instant
+
+
+def checked_expires(value: Any, name: str = "expires") -> float | datetime | None:
+    """Return seconds, an aware datetime or None; raise QueueError for anything else."""
+    if value is None or isinstance(value, datetime):
+        return checked_time(value, name)
+    if not isinstance(value, int | float | timedelta):
+        kind = type(value).__name__
+        raise QueueError(f"{name} must be seconds, a timedelta or a datetime, not {kind}.")
+    return seconds_of(value, name, at_least=0)
+
+
+def whole_number(value: Any, name: str, *, least: int, most: int | None = None) -> int:
+    """Return `value`; raise QueueError unless it is an integer from `least` to `most`.
+
+    Booleans are refused.
+    """
+    is_number = isinstance(value, int) and not isinstance(value, bool)
+    if not is_number or value < least or (most is not None and value > most):
+        bounds = f"from {least}" if most is None else f"from {least} to {most}"
+        raise QueueError(f"{name} must be a whole number {bounds}, not {value!r:.80}.")
+    return int(value)

@@ -1,0 +1,184 @@
+"""Payloads as JSON text. A value that JSON would change is refused before it is written."""
+
+from __future__ import annotations
+
+import json
+import re
+from collections.abc import Callable, Mapping
+from dataclasses import is_dataclass
+from datetime import date, time, timedelta
+from decimal import Decimal
+from enum import Enum
+from pathlib import PurePath
+from types import CoroutineType
+from typing import Any, Never
+from uuid import UUID
+
+from django.core.files import File
+from django.db.models import Model, QuerySet
+from django.utils.datastructures import MultiValueDict
+from django.utils.functional import Promise
+
+from ..exceptions import SerializationError
+
+MAX_BYTES = 8 * 1024 * 1024
+MAX_DEPTH = 500
+
+_STRING = re.compile(r'"(?:[^"\\]|\\.)*"')
+
+
+def encode(value: Any, where: str = "payload") -> str:
+    """Return `value` as ASCII JSON, which every database stores byte for byte.
+
+    Raises SerializationError, naming the place inside the value, for anything that would not be
+    equal after decoding (a tuple becomes a list), for nesting over 500 levels and for text over
+    8 MiB.
+    """
+    return encode_and_read(value, where)[0]
+
+
+def encode_and_read(value: Any, where: str = "payload") -> tuple[str, Any]:
+    """Return what `encode` returns, and the value that comes back from it: an equal copy."""
+    try:
+        text = _ENCODER.encode(value)
+        if len(text) <= MAX_BYTES and _depth(text) <= MAX_DEPTH:
+            back = _SCAN(text, 0)[0]
+            if back == value:
+                return text, back
+    except RecursionError:
+        raise SerializationError(f"{where} is nested too deeply, or holds itself.") from None
+    except (TypeError, ValueError, UnicodeError) as error:
+        raise SerializationError(_complaint(value, where) or f"{where}: {error}.") from None
+    if len(text) > MAX_BYTES:
+        raise SerializationError(
+            f"{where} is {len(text):,} bytes of JSON; at most {MAX_BYTES:,} are stored. "
+            "Keep large data in a file or a model and enqueue its key."
+        )
+    if _depth(text) > MAX_DEPTH:
+        raise SerializationError(f"{where} is nested over {MAX_DEPTH} levels deep; flatten it.")
+    raise SerializationError(
+        _complaint(value, where) or f"{where} does not come back from JSON as it went in."
+    )
+
+
+def decode(text: str, where: Callable[[], str] = lambda: "payload") -> Any:
+    """Return the value that `text` holds; `where` names it in errors.
+
+    Raises SerializationError for text that is not JSON; NaN and Infinity are not JSON.
+    """
+    try:
+        value, end = _SCAN(text, 0)
+        if end == len(text):
+            return value
+    except (StopIteration, ValueError, TypeError, RecursionError):
+        # Either blanks around the value, or an error: the slower decoder says where.
+        pass
+    try:
+        return _DECODER.decode(text)
+    except (ValueError, TypeError, RecursionError) as error:
+        raise SerializationError(f"{where()} is not JSON: {error}.") from None
+
+
+def is_too_deep(text: str) -> bool:
+    """Return whether a JSON text is nested over 500 levels."""
+    return _depth(text) > MAX_DEPTH
+
+
+def instead_of(value: Any) -> str:
+    """Return what to use instead of a value that JSON cannot hold, by what it is."""
+    for types, advice in _INSTEAD:
+        if isinstance(value, types):
+            return advice
+    if is_dataclass(value) and not isinstance(value, type):
+        return "use dataclasses.asdict() of it"
+    return "use strings, numbers, booleans, None, lists and dictionaries"
+
+
+def _refuse_constant(name: str) -> Never:
+    raise ValueError(f"{name} is not a JSON value")
+
+
+# Created once: json.dumps() and json.loads() would create one for each payload.
+_ENCODER = json.JSONEncoder(allow_nan=False, separators=(",", ":"))
+_DECODER = json.JSONDecoder(parse_constant=_refuse_constant)
+# decode() without its search for blanks, which takes longer than reading a small payload.
+_SCAN: Callable[[str, int], tuple[Any, int]] = _DECODER.scan_once  # type: ignore[attr-defined]
+
+
+_INSTEAD: tuple[tuple[Any, str], ...] = (
+    ((tuple, set, frozenset), "make it a list"),
+    (Model, "use its pk, and read the object where the job runs"),
+    (QuerySet, 'use a list of keys, list(queryset.values_list("pk", flat=True))'),
+    (File, "store the file, and use its name"),
+    ((date, time), "use its isoformat()"),
+    (timedelta, "use its total_seconds()"),
+    (Enum, "use its value"),
+    ((Decimal, UUID, PurePath, Promise), "use str() of it"),
+    ((bytes, bytearray, memoryview), "use its text, or base64 if it is none"),
+    (Mapping, "make it a dictionary whose keys are strings"),
+    (CoroutineType, "await it, in a function that is async def"),
+)
+
+
+def _depth(text: str) -> int:
+    """Return how deep the arrays and objects of this JSON text are nested."""
+    if len(text) <= MAX_DEPTH or text.count("[") + text.count("{") <= MAX_DEPTH:
+        return 0
+    deepest = level = 0
+    for character in _STRING.sub("", text):
+        if character in "[{":
+            level += 1
+            deepest = max(deepest, level)
+        elif character in "]}":
+            level -= 1
+    return deepest
+
+
+def _complaint(value: Any, where: str) -> str | None:
+    """Return the error for the first place in `value` that JSON cannot hold, or None."""
+    try:
+        return _first_complaint(value, where)
+    except RecursionError:
+        return f"{where} is nested too deeply, or holds itself."
+
+
+def _first_complaint(value: Any, where: str) -> str | None:
+    if value is None or isinstance(value, bool | str):
+        return None
+    if isinstance(value, int):
+        if _is_printable(value):
+            return None
+        return f"{where} is an integer too long for JSON; use hex() of it."
+    if isinstance(value, float):
+        if value - value == 0:
+            return None
+        return f"{where} is {value}, which JSON cannot hold; use None or a string."
+    if isinstance(value, MultiValueDict):
+        return (
+            f"{where} is a {type(value).__name__:.100}, which may have several values for a key; "
+            "use its dict() for the last of each, or dict(value.lists()) for all."
+        )
+    if isinstance(value, dict):
+        return _mapping_complaint(value, where)
+    if isinstance(value, list):
+        found = (_first_complaint(item, f"{where}[{index}]") for index, item in enumerate(value))
+        return next((complaint for complaint in found if complaint), None)
+    kind = type(value).__name__
+    return f"{where} is a {kind:.100}, which JSON cannot give back; {instead_of(value)}."
+
+
+def _mapping_complaint(value: Mapping[Any, Any], where: str) -> str | None:
+    for key, item in value.items():
+        if not isinstance(key, str):
+            return f"{where} has the key {key!r:.80}: keys in JSON are strings; use str() of it."
+        complaint = _first_complaint(item, f"{where}[{key!r:.80}]")
+        if complaint:
+            return complaint
+    return None
+
+
+def _is_printable(number: int) -> bool:
+    try:
+        return bool(int.__repr__(number))
+    except ValueError:  # sys.set_int_max_str_digits()
+        return False
