@@ -223,7 +223,7 @@ class SameAsTheRealOneTests(Quiet, TestCase):
         self.assertEqual(Job.objects.count(), len(calls))
 
 
-@mock.patch("django_nobroker.testing._RecursionGuard.UNTRACKED", 2)
+@mock.patch("django_nobroker.testing.running._RecursionGuard.UNTRACKED", 2)
 class RecursionTests(Quiet, TestCase):
     def test_cycle_that_grows(self):
         def handler(job):

@@ -1,0 +1,207 @@
+"""A task backend that runs each task when it is enqueued."""
+
+from __future__ import annotations
+
+import itertools
+from collections import defaultdict
+from collections.abc import Sequence
+from contextvars import ContextVar
+from dataclasses import replace
+from datetime import UTC, datetime
+from functools import partial
+from traceback import format_exception
+from typing import TYPE_CHECKING, Any
+
+from django.utils import timezone
+
+from .. import compat, metadata
+from ..arguments import checked_expires
+from ..backend import NobrokerBackend
+from ..exceptions import QueueError
+from ..gates import Gates
+from ..middleware import chain
+from ..models import Batch, Job, State, Step
+from ..models.tickets import Dependency
+from ..policies import policy_of
+from ..queue import Queue
+from ..steps import Checkpoints
+from ..tasks import calls, typed
+from ..transitions.enqueue import Terms
+from ..transitions.gates.issuing import keyed_tickets
+from ..transitions.moves import EXPIRED
+from ..transitions.on_dead import DEAD_JOB
+
+if TYPE_CHECKING:
+    from ..tasks.framework import Task
+
+
+# Whether an ImmediateBackend is running a task, which called us.
+_in_task = ContextVar("nobroker_in_task", default=False)
+# Columns of a job that a task with its context can read.
+CONTEXT_COLUMNS = ("queue", "priority", "max_attempts", "job_id", "subject")
+
+
+class _ImmediateCheckpoints(Checkpoints):
+    """For a job without a row: runs every step, stores none, and skips sleeps."""
+
+    def __init__(self, job: Job) -> None:
+        super().__init__(job, 0.0)
+        self.stored = {}
+
+    def in_transaction(self) -> bool:
+        # A worker would not share the transaction of the code that enqueues.
+        return False
+
+    def save(self, step: Step) -> None:
+        pass
+
+    def suspend(self, seconds: float) -> None:
+        pass
+
+
+class ImmediateBackend(NobrokerBackend):
+    """Runs each task where it is enqueued, once, and writes no job for it.
+
+    Arguments and results go through the same JSON as the real backend's, and the same are
+    refused. `run_after` is not waited for, and what fails is not tried again. What a running task
+    enqueues for later stays READY: a task that enqueues its own next run would never end. Limits,
+    rates, order and uniqueness are validated but not applied.
+    """
+
+    def __init__(self, alias: str, params: Any) -> None:
+        super().__init__(alias, params)
+        self._results: dict[str, Any] = {}
+        self._jobs: dict[str, Job] = {}
+        self._ids = itertools.count(1)
+        self._members: dict[Batch, list[int]] = defaultdict(list)
+
+    def _write(self, task: Task[..., Any], made: Sequence[calls.Call], terms: Terms) -> list[Job]:
+        texts = [call.text for call in made]
+        new = replace(terms, max_attempts=1).new
+        if terms.gates is not None:
+            keyed_tickets(terms.gates, new, texts)
+        values = chain.collect_metadata() if terms.metadata is None else terms.metadata
+        now = datetime.now(UTC)
+        jobs = [
+            Job(
+                id=next(self._ids),
+                payload_text=text,
+                metadata_text=metadata.encode(values, terms.system_metadata),
+                task=task.module_path,
+                backend=self.alias,
+                available_at=task.run_after or now,
+                created_at=now,
+                state=State.READY.value,
+                attempts=0,
+                leased_by="",
+                **{name: new.columns[name] for name in CONTEXT_COLUMNS},
+            )
+            for text in texts
+        ]
+        self._jobs.update((str(job.id), job) for job in jobs)
+        return jobs
+
+    def _enqueue(self, task: Task[..., Any], made: list[calls.Call], terms: Terms) -> list[Any]:
+        """Run the task once for each call; return the results, finished."""
+        gates = terms.gates or Gates()
+        required, optional = self._parents(gates.after), self._parents(gates.after_ended)
+        is_blocked = any(parent.state != State.DONE for parent in required)
+        found = super()._enqueue(task, made, terms)
+        is_later = task.run_after is not None and task.run_after > timezone.now()
+        for result in found:
+            self._results[result.id] = result
+            job: Any = self._jobs[result.id]
+            job.batch, job.dependencies = gates.batch, partial(iter, required + optional)
+            if gates.batch is not None:
+                self._members[gates.batch].append(job.id)
+            if is_blocked or (is_later and _in_task.get()):
+                continue
+            before = _in_task.set(True)
+            try:
+                self._run_unless_expired(result, terms)
+            finally:
+                _in_task.reset(before)
+        return found
+
+    def _parents(self, items: Sequence[Any]) -> list[Dependency]:
+        """Return the outcomes of these results, and of the members of these batches so far."""
+        found = []
+        for item in items:
+            for pk in (
+                self._members[item] if isinstance(item, Batch) else [getattr(item, "id", item)]
+            ):
+                if (result := self._results.get(str(pk))) is None:
+                    raise QueueError(f"after names {pk!r:.80}, which this backend has not run.")
+                state = "dead" if result.errors else "done" if result.is_finished else "pending"
+                value = result.return_value if state == "done" else None
+                found.append(Dependency(int(pk), state, value))
+        return found
+
+    def get_result(self, result_id: str) -> Any:
+        """Return the result with this id, of this thread."""
+        from ..tasks.framework import TaskResultDoesNotExist
+
+        if str(result_id) not in self._results:
+            raise TaskResultDoesNotExist(result_id)
+        return self._results[str(result_id)]
+
+    def _run_unless_expired(self, result: Any, terms: Terms) -> None:
+        from ..tasks.framework import TaskError, TaskResultStatus
+
+        expires = checked_expires(terms.expires)
+        if expires == 0 or (isinstance(expires, datetime) and expires <= datetime.now(UTC)):
+            path, text = str(EXPIRED["error_class"]), f"{EXPIRED['last_error']}\n"
+            result.errors.append(TaskError(exception_class_path=path, traceback=text))
+            compat.update_result(result, status=TaskResultStatus.FAILED, finished_at=timezone.now())
+            return
+        self._run(result)
+        if result.errors and DEAD_JOB not in (terms.system_metadata or {}):
+            self._on_dead(policy_of(result.task.func).on_dead, int(result.id))
+
+    def _on_dead(self, hook: Task[..., Any] | str | None, dead_id: int) -> None:
+        if isinstance(hook, str):
+            Queue(hook, using=self.database).enqueue({"id": dead_id})
+        elif hook is not None:
+            hook = hook.using(backend=self.alias)
+            made, terms = self._prepare(hook, [([dead_id], {})])
+            self._enqueue(hook, made, replace(terms, system_metadata={DEAD_JOB: dead_id}))
+
+    def _run(self, result: Any) -> None:
+        from ..tasks.framework import TaskError, TaskResultStatus, task_finished, task_started
+
+        put = partial(compat.update_result, result)
+        now = timezone.now()
+        put(status=TaskResultStatus.RUNNING, started_at=now, last_attempted_at=now)
+        result.worker_ids.append("immediate")
+        task_started.send(type(self), task_result=result)
+        try:
+            failure = chain.run(self._jobs[result.id], partial(self._attempt, result))
+            if failure is not None:
+                raise failure
+        except KeyboardInterrupt:
+            raise
+        except BaseException as error:
+            kind = type(error)
+            path = f"{kind.__module__}.{kind.__qualname__}"
+            trace = "".join(format_exception(error))
+            result.errors.append(TaskError(exception_class_path=path, traceback=trace))
+            put(status=TaskResultStatus.FAILED, finished_at=timezone.now())
+            task_finished.send(type(self), task_result=result)
+        else:
+            put(status=TaskResultStatus.SUCCESSFUL, finished_at=timezone.now())
+            task_finished.send(type(self), task_result=result)
+
+    def _attempt(self, result: Any) -> BaseException | None:
+        from ..tasks.results import JobContext
+
+        try:
+            args, kwargs = typed.load(result.task, result.args, result.kwargs)
+            if result.task.takes_context:
+                job = self._jobs[result.id]
+                job.checkpoints = _ImmediateCheckpoints(job)
+                args.insert(0, JobContext(task_result=result, job=job))
+            text = calls.stored_result(result.task.call(*args, **kwargs))
+        except BaseException as error:
+            return error
+        compat.update_result(result, return_value=calls.read_result(text))
+        return None

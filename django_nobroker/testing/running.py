@@ -1,0 +1,123 @@
+"""Runs due jobs on the thread and the connection of a test."""
+
+from __future__ import annotations
+
+from collections import Counter
+from contextlib import ExitStack
+from typing import Any
+from unittest import mock
+
+from .. import sql
+from ..backend import NobrokerBackend
+from ..exceptions import QueueError
+from ..models import Job
+from ..outcomes import Suspend
+from ..queue import Queue
+from ..signals import job_done, job_failed
+from ..steps import Checkpoints
+from ..tasks import SUPPORTED
+from ..transitions import steps
+from ..worker import Worker, WorkerOptions, WorkerStats
+from ..worker.execution.checkpoints import HeldCheckpoints
+
+
+def run_due(
+    queue: Queue | str | None = None,
+    handler: Any = None,
+    *,
+    using: str | None = None,
+    max_recursion: int = 1000,
+) -> WorkerStats:
+    """Run all due jobs, of one queue or of all, on this thread; return the counts.
+
+    Retries run as well once they are due. Raises LeaseInTransaction inside an `atomic()` of the
+    test's own, and QueueError once jobs have re-enqueued themselves `max_recursion` times.
+    """
+    if isinstance(queue, Queue):
+        using = using or queue.alias
+        queue = queue.name
+    elif queue is None and using is None:
+        # In every database that jobs are written to.
+        done = [
+            run_due(None, handler, using=alias, max_recursion=max_recursion)
+            for alias in sorted(_databases())
+        ]
+        return WorkerStats(*map(sum, zip(*done, strict=True)))
+    options = WorkerOptions.checked(
+        queues=None if queue is None else [queue], burst=True, handle_signals=False
+    )
+    return _RecursionGuard(Worker.serving(options, handler, using=using), max_recursion).run()
+
+
+class _RecursionGuard:
+    """Stops a worker whose jobs keep enqueueing themselves, directly or through other jobs.
+
+    It counts only jobs that descend from the same task or handler and enqueue more, so a large
+    backlog or fan-out is no error.
+    """
+
+    # Tracking costs a query per attempt. Short runs skip it, so that assertNumQueries() is stable.
+    UNTRACKED = 100
+
+    def __init__(self, worker: Worker, limit: int) -> None:
+        self._worker, self._limit = worker, limit
+        self._attempts = self._last_id = 0
+        self._ancestors: dict[int, set[str]] = {}
+        self._recursions: Counter[str] = Counter()
+
+    def run(self) -> WorkerStats:
+        with ExitStack() as stack:
+            for signal in (job_done, job_failed):
+                signal.connect(self._track)
+                stack.callback(signal.disconnect, self._track)
+            stats = self._worker.run(inline=True)
+        if self._recursions.total() > self._limit:
+            raise QueueError(
+                f"run_due() stopped because {' and '.join(sorted(self._recursions))} kept being "
+                "re-enqueued. Add a delay or a stop condition, or pass a max_recursion above "
+                f"{self._limit} if it does end."
+            )
+        return stats
+
+    def _track(self, job: Job, **kwargs: Any) -> None:
+        self._attempts += 1
+        if self._attempts < self.UNTRACKED:
+            return
+        jobs = Job.objects.using(self._worker.alias).filter(pk__gt=self._last_id)
+        new = list(jobs.values_list("pk", flat=True))
+        ancestors = self._ancestors.get(job.pk, set())
+        # The first query finds all existing jobs, whose origin is unknown.
+        if new and self._last_id:
+            name = job.task or f"jobs in queue {job.queue}"
+            self._ancestors.update(dict.fromkeys(new, ancestors | {name}))
+            self._recursions.update(ancestors & {name})
+        self._last_id = max(new, default=self._last_id)
+        if self._recursions.total() > self._limit:
+            self._worker.stop()
+
+
+def run_interrupted(
+    queue: Queue | str | None = None, handler: Any = None, *, using: str | None = None
+) -> WorkerStats:
+    """Run jobs like `run_due`, but interrupt and resume them at every checkpoint.
+
+    Sleeps interrupt a job too, but are not waited for.
+    """
+
+    def interrupt(checkpoints: Checkpoints, *args: Any, **kwargs: Any) -> None:
+        steps.wake(Job.objects.using(checkpoints.alias).filter(pk=checkpoints.job.pk))
+        raise Suspend
+
+    with mock.patch.multiple(HeldCheckpoints, committed=interrupt, suspend=interrupt):
+        return run_due(queue, handler, using=using)
+
+
+def _databases() -> set[str]:
+    """Return the aliases of all databases that jobs or tasks are written to."""
+    found = {sql.database()}
+    if SUPPORTED:
+        from ..tasks.framework import task_backends
+
+        backends = [task_backends[alias] for alias in task_backends]
+        found |= {each.database for each in backends if isinstance(each, NobrokerBackend)}
+    return found
