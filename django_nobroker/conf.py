@@ -6,9 +6,10 @@ It is parsed at the first use and again after `setting_changed`, never at import
 from __future__ import annotations
 
 import re
-from collections.abc import Mapping
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import contextmanager
 from dataclasses import dataclass, field, replace
-from functools import cache
+from functools import cache, partial
 from typing import Any
 
 from django.conf import settings
@@ -27,7 +28,6 @@ TOKEN = re.compile(r"[!-~]+\Z")
 CLIENT_NAME = re.compile(r"[A-Za-z0-9_.-]{1,50}\Z")
 ENVIRONMENT_NAME = re.compile(r"[A-Za-z0-9_.-]{1,36}\Z")
 API_RIGHTS = ("enqueue", "work", "manage")
-API_MAX_BODY = 2**20
 
 
 @dataclass(frozen=True, slots=True)
@@ -76,7 +76,7 @@ class Settings:
     database: str | None = None
     # The alias whose transaction enqueue_on_commit() follows.
     commit_database: str = "default"
-    # Where this process runs, such as production; see `formats`.
+    # Where this process runs, such as production; see `sql.formats`.
     environment: str | None = None
     notify: bool = True
     middleware: tuple[str, ...] = ()
@@ -87,7 +87,7 @@ class Settings:
     metrics_token: str | None = field(default=None, repr=False)
     # Only those that have a token.
     api_clients: tuple[APIClient, ...] = ()
-    api_max_body: int = API_MAX_BODY
+    api_max_body: int = 2**20
     defaults: QueueOptions = field(default_factory=QueueOptions)
     queues: Mapping[str, QueueOptions] = field(default_factory=dict)
     # As they are in the settings: `tasks.periodic` reads them.
@@ -123,7 +123,8 @@ def checked_queue_name(name: Any) -> str:
     """Return the name; raise QueueError if it is not valid for a queue."""
     if not isinstance(name, str) or not QUEUE_NAME.match(name):
         raise QueueError(
-            f"{name!r:.150} is not a queue name: 1 to 128 of A-Z a-z 0-9 _ . and -, no other."
+            f"{name!r:.150} is not a queue name. Use 1 to 128 ASCII letters, digits, underscores, "
+            "dots or hyphens."
         )
     return str(name)
 
@@ -136,20 +137,24 @@ class Problem:
     message: str
 
 
-def _timeout(value: Any, name: str) -> float:
-    return seconds_of(value, name, at_least=0.1)
+# Each parser takes a value and its name for messages. It returns the value or raises QueueError.
+Parser = Callable[[Any, str], Any]
 
 
-def _period(value: Any, name: str) -> float:
-    return seconds_of(value, name, at_least=0.0)
+def _dictionary(value: Any, name: str) -> Mapping[Any, Any]:
+    if isinstance(value, Mapping):
+        return value
+    raise QueueError(f"{name} must be a dictionary.")
 
 
-def _period_or_none(value: Any, name: str) -> float | None:
-    return None if value is None else _period(value, name)
+def _boolean(value: Any, name: str) -> bool:
+    if isinstance(value, bool):
+        return value
+    raise QueueError(f"{name} must be a boolean, not {value!r}.")
 
 
-def _attempts(value: Any, name: str) -> int:
-    return whole_number(value, name, least=1, most=MOST_ATTEMPTS)
+def _retention(value: Any, name: str) -> float | None:
+    return None if value is None else seconds_of(value, name, at_least=0.0)
 
 
 def _handler(value: Any, name: str) -> str | None:
@@ -169,17 +174,69 @@ def _gates(value: Any, name: str) -> Gates | None:
         raise QueueError(f"{name}: {error}") from None
 
 
-_OPTIONS = {
-    "VISIBILITY_TIMEOUT": ("visibility_timeout", _timeout),
-    "MAX_ATTEMPTS": ("max_attempts", _attempts),
-    "TIMEOUT": ("timeout", checked_limit),
-    "UNKNOWN_GRACE": ("unknown_grace", _period),
-    "MAX_WAIT": ("max_wait", checked_limit),
-    "BACKOFF": ("backoff", checked_backoff),
-    "KEEP_DONE": ("keep_done", _period_or_none),
-    "KEEP_DEAD": ("keep_dead", _period_or_none),
-    "HANDLER": ("handler", _handler),
-    "GATES": ("gates", _gates),
+def _database(value: Any, name: str, default: str | None = None) -> str | None:
+    if value is None or (isinstance(value, str) and value in settings.DATABASES):
+        return value or default
+    raise QueueError(f"{name} is {value!r}, which is not in DATABASES.")
+
+
+def _environment(value: Any, name: str) -> str | None:
+    if value is None or (isinstance(value, str) and ENVIRONMENT_NAME.match(value)):
+        return value
+    raise QueueError(
+        f"{name} is {value!r:.80}. Use None, or 1 to 36 letters, digits, underscores, dots or "
+        "hyphens, such as 'production'."
+    )
+
+
+def _dotted_paths(value: Any, name: str) -> tuple[str, ...]:
+    if isinstance(value, list | tuple) and all(isinstance(path, str) for path in value):
+        return tuple(value)
+    raise QueueError(f"{name} must be a list of dotted paths.")
+
+
+def _secret_keys(value: Any, name: str) -> tuple[str, ...]:
+    if isinstance(value, list | tuple) and all(isinstance(w, str) and plain_key(w) for w in value):
+        return tuple(map(plain_key, value))
+    raise QueueError(f"{name} must be a list of words with letters or digits, not {value!r:.80}.")
+
+
+def _token(value: Any, name: str) -> str | None:
+    # An unset environment variable is often read as an empty string.
+    if value is None or value == "":
+        return None
+    if isinstance(value, str) and TOKEN.match(value):
+        return value
+    # The message omits the value, which is a secret.
+    raise QueueError(f"{name} must be a string of visible ASCII characters, without whitespace.")
+
+
+# Key -> its parser, and the id of the check that reports it. The field is the key in lowercase.
+QUEUE_KEYS: dict[str, tuple[Parser, str]] = {
+    "VISIBILITY_TIMEOUT": (partial(seconds_of, at_least=0.1), "nobroker.E003"),
+    "MAX_ATTEMPTS": (partial(whole_number, least=1, most=MOST_ATTEMPTS), "nobroker.E003"),
+    "TIMEOUT": (checked_limit, "nobroker.E003"),
+    "UNKNOWN_GRACE": (partial(seconds_of, at_least=0.0), "nobroker.E003"),
+    "MAX_WAIT": (checked_limit, "nobroker.E003"),
+    "BACKOFF": (checked_backoff, "nobroker.E003"),
+    "KEEP_DONE": (_retention, "nobroker.E003"),
+    "KEEP_DEAD": (_retention, "nobroker.E003"),
+    "HANDLER": (_handler, "nobroker.E003"),
+    "GATES": (_gates, "nobroker.E003"),
+}
+PROJECT_KEYS: dict[str, tuple[Parser, str]] = {
+    "DATABASE": (_database, "nobroker.E006"),
+    "COMMIT_DATABASE": (partial(_database, default="default"), "nobroker.E006"),
+    "ENVIRONMENT": (_environment, "nobroker.E011"),
+    "NOTIFY": (_boolean, "nobroker.E007"),
+    "MIDDLEWARE": (_dotted_paths, "nobroker.E012"),
+    "CELERY_APP": (lambda value, name: value, ""),  # The Celery bridge checks it.
+    "SECRET_KEYS": (_secret_keys, "nobroker.E008"),
+    "METRICS_TOKEN": (_token, "nobroker.E009"),
+    "API_CLIENTS": (_dictionary, "nobroker.E060"),
+    "API_MAX_BODY": (partial(whole_number, least=1), "nobroker.E061"),
+    "QUEUES": (_dictionary, "nobroker.E004"),
+    "PERIODIC": (_dictionary, "nobroker.E030"),
 }
 
 
@@ -189,174 +246,58 @@ def _parsed() -> tuple[Settings, list[Problem]]:
     if not isinstance(raw, Mapping):
         return Settings(), [Problem("nobroker.E001", "NOBROKER must be a dictionary.")]
     found: list[Problem] = []
-    project = {key: value for key, value in raw.items() if key in _OPTIONS}
-    defaults = _options(project, QueueOptions(), "NOBROKER", found)
-    known = [
-        *_OPTIONS,
-        "DATABASE",
-        "COMMIT_DATABASE",
-        "ENVIRONMENT",
-        "NOTIFY",
-        "MIDDLEWARE",
-        "CELERY_APP",
-        "SECRET_KEYS",
-        "METRICS_TOKEN",
-        "API_CLIENTS",
-        "API_MAX_BODY",
-        "QUEUES",
-        "PERIODIC",
-    ]
-    found.extend(_unknown("NOBROKER", key, known) for key in raw if key not in known)
-    return (
-        Settings(
-            database=_database(raw, "DATABASE", found),
-            commit_database=_database(raw, "COMMIT_DATABASE", found) or "default",
-            environment=_environment(raw.get("ENVIRONMENT"), found),
-            notify=_notify(raw.get("NOTIFY", True), found),
-            celery_app=raw.get("CELERY_APP"),
-            middleware=_middleware(raw.get("MIDDLEWARE", ()), found),
-            secret_keys=_secret_keys(raw.get("SECRET_KEYS", SECRET_KEYS), found),
-            metrics_token=_metrics_token(raw.get("METRICS_TOKEN"), found),
-            api_clients=_api_clients(raw.get("API_CLIENTS", {}), found),
-            api_max_body=_api_max_body(raw.get("API_MAX_BODY", API_MAX_BODY), found),
-            defaults=defaults,
-            queues=_queues(raw.get("QUEUES", {}), defaults, found),
-            periodic=_periodic(raw.get("PERIODIC", {}), found),
-        ),
-        found,
-    )
+    values = _parse_keys(raw, QUEUE_KEYS | PROJECT_KEYS, "NOBROKER", found)
+    options = {name: values.pop(name) for name in map(str.lower, QUEUE_KEYS) if name in values}
+    values["defaults"] = QueueOptions(**options)
+    values["api_clients"] = _api_clients(values.get("api_clients", {}), found)
+    values["queues"] = _queues(values.get("queues", {}), values["defaults"], found)
+    return Settings(**values), found
 
 
-def _queues(raw: Any, defaults: QueueOptions, found: list[Problem]) -> dict[str, QueueOptions]:
-    if not isinstance(raw, Mapping):
-        found.append(Problem("nobroker.E004", "NOBROKER['QUEUES'] must be a dictionary."))
-        return {}
+def _parse_keys(
+    raw: Any, keys: Mapping[str, tuple[Parser, str]], where: str, found: list[Problem]
+) -> dict[str, Any]:
+    """Return the valid values by field name, and add a problem for each of the others."""
+    values = {}
+    for key, value in _dictionary(raw, where).items():
+        if key in keys:
+            parse, check_id = keys[key]
+            with _collect(found, check_id):
+                values[key.lower()] = parse(value, f"{where}[{key!r}]")
+        else:
+            message = f"{where} has no key {key!r}. Valid keys are {', '.join(keys)}."
+            found.append(Problem("nobroker.E002", message))
+    return values
+
+
+@contextmanager
+def _collect(found: list[Problem], check_id: str, prefix: str = "") -> Iterator[None]:
+    """Turn a QueueError into a problem, so that all mistakes are reported together."""
+    try:
+        yield
+    except QueueError as error:
+        found.append(Problem(check_id, f"{prefix}{error}"))
+
+
+def _queues(
+    raw: Mapping[Any, Any], defaults: QueueOptions, found: list[Problem]
+) -> dict[str, QueueOptions]:
     queues = {}
     for name, options in raw.items():
-        where = f"NOBROKER['QUEUES'][{name!r}]"
-        try:
-            checked_queue_name(name)
-        except QueueError as error:
-            found.append(Problem("nobroker.E005", f"NOBROKER['QUEUES']: {error}"))
-            continue
-        if not isinstance(options, Mapping):
-            found.append(Problem("nobroker.E004", f"{where} must be a dictionary."))
-            continue
-        queues[name] = _options(options, defaults, where, found)
+        with _collect(found, "nobroker.E005", "NOBROKER['QUEUES']: "):
+            where = f"NOBROKER['QUEUES'][{checked_queue_name(name)!r}]"
+            with _collect(found, "nobroker.E004"):
+                queues[name] = replace(defaults, **_parse_keys(options, QUEUE_KEYS, where, found))
     return queues
 
 
-def _periodic(raw: Any, found: list[Problem]) -> Mapping[Any, Any]:
-    if isinstance(raw, Mapping):
-        return raw
-    found.append(Problem("nobroker.E030", "NOBROKER['PERIODIC'] must be a dictionary."))
-    return {}
-
-
-def _options(
-    raw: Mapping[str, Any], base: QueueOptions, where: str, found: list[Problem]
-) -> QueueOptions:
-    values: dict[str, Any] = {}
-    for key, value in raw.items():
-        if key not in _OPTIONS:
-            found.append(_unknown(where, key, list(_OPTIONS)))
-            continue
-        name, parse = _OPTIONS[key]
-        try:
-            parsed = parse(value, f"{where}[{key!r}]")
-        except QueueError as error:
-            found.append(Problem("nobroker.E003", str(error)))
-        else:
-            if name:
-                values[name] = parsed
-    return replace(base, **values)
-
-
-def _unknown(where: str, key: object, known: list[str]) -> Problem:
-    return Problem("nobroker.E002", f"{where} has no key {key!r}; it takes {', '.join(known)}.")
-
-
-def _database(raw: Mapping[str, Any], key: str, found: list[Problem]) -> str | None:
-    value = raw.get(key)
-    if value is None or (isinstance(value, str) and value in settings.DATABASES):
-        return value
-    found.append(
-        Problem("nobroker.E006", f"NOBROKER[{key!r}] is {value!r}, which is not in DATABASES.")
-    )
-    return None
-
-
-def _environment(value: Any, found: list[Problem]) -> str | None:
-    if value is None or (isinstance(value, str) and ENVIRONMENT_NAME.match(value)):
-        return value
-    found.append(
-        Problem(
-            "nobroker.E011",
-            f"NOBROKER['ENVIRONMENT'] is {value!r:.80}: take None, or 1 to 36 of A-Z a-z 0-9 _ . "
-            "and -, such as 'production'.",
-        )
-    )
-    return None
-
-
-def _notify(value: Any, found: list[Problem]) -> bool:
-    if isinstance(value, bool):
-        return value
-    found.append(Problem("nobroker.E007", f"NOBROKER['NOTIFY'] must be a boolean, not {value!r}."))
-    return True
-
-
-def _middleware(value: Any, found: list[Problem]) -> tuple[str, ...]:
-    if isinstance(value, list | tuple) and all(isinstance(path, str) for path in value):
-        return tuple(value)
-    found.append(Problem("nobroker.E012", "NOBROKER['MIDDLEWARE'] must be a list of dotted paths."))
-    return ()
-
-
-def _secret_keys(value: Any, found: list[Problem]) -> tuple[str, ...]:
-    words = value if isinstance(value, list | tuple) else [None]
-    plain = [plain_key(word) if isinstance(word, str) else "" for word in words]
-    if all(plain):
-        return tuple(plain)
-    found.append(
-        Problem(
-            "nobroker.E008",
-            "NOBROKER['SECRET_KEYS'] must be a list of words with letters or digits, "
-            f"not {value!r:.80}.",
-        )
-    )
-    return SECRET_KEYS
-
-
-def _metrics_token(value: Any, found: list[Problem]) -> str | None:
-    # Empty is what os.environ.get("...", "") gives where there is none.
-    if value is None or value == "":
-        return None
-    if isinstance(value, str) and TOKEN.match(value):
-        return value
-    # Without the value, which is a secret.
-    found.append(
-        Problem(
-            "nobroker.E009",
-            "NOBROKER['METRICS_TOKEN'] must be a string of visible ASCII characters, without "
-            "spaces or a line end: a header cannot carry any other.",
-        )
-    )
-    return None
-
-
-def _api_clients(raw: Any, found: list[Problem]) -> tuple[APIClient, ...]:
-    if not isinstance(raw, Mapping):
-        found.append(Problem("nobroker.E060", "NOBROKER['API_CLIENTS'] must be a dictionary."))
-        return ()
+def _api_clients(raw: Mapping[Any, Any], found: list[Problem]) -> tuple[APIClient, ...]:
     by_token: dict[str, APIClient] = {}
     for name, options in raw.items():
-        try:
+        with _collect(found, "nobroker.E060", f"NOBROKER['API_CLIENTS'][{name!r}]: "):
             client = _api_client(name, options)
             if client.token and by_token.setdefault(client.token, client) is not client:
                 raise QueueError(f"TOKEN must differ from that of {by_token[client.token].name}.")
-        except QueueError as error:
-            found.append(Problem("nobroker.E060", f"NOBROKER['API_CLIENTS'][{name!r}]: {error}"))
     return tuple(by_token.values())
 
 
@@ -365,22 +306,13 @@ def _api_client(name: Any, raw: Any) -> APIClient:
         raise QueueError("A name must be 1 to 50 letters, digits, underscores, dots or hyphens.")
     if not isinstance(raw, Mapping) or set(raw) != {"TOKEN", "QUEUES", "ALLOW"}:
         raise QueueError("A client must be a dictionary with the keys TOKEN, QUEUES and ALLOW.")
-    token, queues, allow = raw["TOKEN"] or "", raw["QUEUES"], raw["ALLOW"]
-    if token and not (isinstance(token, str) and TOKEN.match(token)):
-        raise QueueError("TOKEN must be a string of visible ASCII characters, without spaces.")
+    token = _token(raw["TOKEN"] or None, "TOKEN") or ""
+    queues, allow = raw["QUEUES"], raw["ALLOW"]
     if not isinstance(queues, list | tuple):
         raise QueueError("QUEUES must be a list of queue names.")
     if not isinstance(allow, list | tuple) or any(right not in API_RIGHTS for right in allow):
         raise QueueError(f"ALLOW must be a list with any of: {', '.join(API_RIGHTS)}.")
     return APIClient(name, token, tuple(map(checked_queue_name, queues)), tuple(allow))
-
-
-def _api_max_body(value: Any, found: list[Problem]) -> int:
-    try:
-        return whole_number(value, "NOBROKER['API_MAX_BODY']", least=1)
-    except QueueError as error:
-        found.append(Problem("nobroker.E061", str(error)))
-        return API_MAX_BODY
 
 
 def _reset(*, setting: str, **kwargs: Any) -> None:

@@ -107,20 +107,6 @@ class SignatureTests(SimpleTestCase):
             self.assertIn(f"`{name}", page("docs/reference/testing.md").text)
 
 
-PROJECT = {
-    "METRICS_TOKEN",
-    "API_CLIENTS",
-    "API_MAX_BODY",
-    "CELERY_APP",
-    "DATABASE",
-    "COMMIT_DATABASE",
-    "ENVIRONMENT",
-    "NOTIFY",
-    "MIDDLEWARE",
-    "SECRET_KEYS",
-    "PERIODIC",
-    "QUEUES",
-}
 PROPERTIES = {name for name in public(Queue) if isinstance(getattr(Queue, name), property)}
 
 
@@ -150,7 +136,7 @@ class NameTests(SimpleTestCase):
 
     def test_settings(self):
         cells = set(page("docs/reference/settings.md").first_cells)
-        self.assertEqual(cells, {*conf._OPTIONS, *PROJECT})
+        self.assertEqual(cells, {*conf.QUEUE_KEYS, *conf.PROJECT_KEYS})
 
     def test_checks(self):
         source = "".join(path.read_text() for path in PACKAGE.rglob("*.py"))
@@ -169,7 +155,8 @@ class SettingsTests(SimpleTestCase):
     def test_every_default_is_right(self):
         text = page("docs/reference/settings.md").prose
         defaults = conf.QueueOptions()
-        for key, (name, _) in conf._OPTIONS.items():
+        for key in conf.QUEUE_KEYS:
+            name = key.lower()
             [row] = [line for line in text.split("\n") if line.startswith(f"| `{key}`")]
             default = getattr(defaults, name) if name else None
             if name != "backoff":
