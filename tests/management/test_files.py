@@ -170,6 +170,14 @@ class AmbiguityTests(SimpleTestCase):
             ["ann,vip", "bob,vip"],
             ["Ann,n/a", "Bob,x5"],
             ["user1", "user2"],
+            ["alice", "bob99", "cy7"],
+            ["ann_lee", "bob"],
+            ["apple,red", "pear,green"],
+            ["Ann,Manager", "Bob,Engineer"],
+            ["Ann,Kansas City", "Bob,Bonn"],
+            ["IBM", "Apple"],
+            ["cus_NffrFeUf", "cus_9s6XKz", "cus_4QFJ"],
+            ["cat.jpg", "img1.png", "img2.png"],
             ["cat.jpg", "dog.png"],
             ["https://a.example/", "https://b.example/"],
             ["Ann,2026-01-05", "Bob,2026-02-07"],
@@ -182,6 +190,12 @@ class AmbiguityTests(SimpleTestCase):
     def test_headers_that_are_recognized(self):
         for header, row in {
             "Name,City": "Ann,Bonn",
+            "Kunde,Stadt": "Ann,Bonn",
+            "Имя,Город": "Анна,Москва",
+            "Restaurant,City": "Roma,Bonn",
+            "species,habitat": "Fox,forest",
+            "order_no": "order_1",
+            "#,Species": "1,Fox",
             "Kunde,Betrag": "Ann,5",
             "fruit,colour": "apple,red",
             "OBST,FARBE": "Apfel,Rot",
@@ -192,6 +206,29 @@ class AmbiguityTests(SimpleTestCase):
             with self.subTest(header):
                 [job] = read(f"{header}\n{row}\n")
                 self.assertEqual(",".join(job), header)
+
+    def test_header_above_repeated_categories(self):
+        self.assertEqual(len(read("Species,Habitat\n" + "Fox,Forest\nCod,Sea\n" * 3)), 6)
+
+    def test_title_that_could_be_a_column_name(self):
+        self.assertEqual(read("Customers\n" + CLEAN), JOBS)
+
+    def test_comma_in_a_name_and_in_its_values(self):
+        self.assertEqual(read("id;name;price, EUR\n1;Ann;1,5\n")[0]["price, EUR"], 1.5)
+
+    def test_quantities_are_numbers(self):
+        for name, value, other, number in (
+            ("price", "12,50", "7", 12.5),
+            ("Gesamtpreis", "12,50", "7", 12.5),
+            ("unitPrice", "3.10", "3.9", 3.1),
+            ("population", "101,102", "7", 101102),
+            ("conversion", "1.10", "2.25", 1.1),
+        ):
+            with self.subTest(name):
+                self.assertEqual(read(f'id,{name}\n1,"{value}"\n2,{other}\n')[0][name], number)
+
+    def test_list_in_a_file_with_semicolons(self):
+        self.assert_refused("name;orders\nAnn;12,15\n", 2, "--text-column")
 
     def test_header_is_one_column_short(self):
         for header in ("name,city", "name", "name,,"):
@@ -222,6 +259,11 @@ class AmbiguityTests(SimpleTestCase):
         for name, value, other, decimal, number in (
             ("orders", "12,15", "7", ",", 12.15),
             ("orders", "101,102", "7", ".", 101102),
+            ("orders", "15,3", "7", ",", 15.3),
+            ("price_ids", "7,101", "7", ".", 7101),
+            ("related", "13,14", "7", ",", 13.14),
+            ("firmware", "1.100", "2.11", ".", 1.1),
+            ("ruby", "2.10", "2.9", ".", 2.1),
             ("python", "3.10", "3.9", ".", 3.1),
             ("version", "1.10", "2.11", ".", 1.1),
             ("host", "192.168.100.200", "", ",", 192168100200),
@@ -337,6 +379,13 @@ class CommandTests(TestCase):
         args = ("-", "--dry-run", "--task", "tests.task_samples.add")
         with self.assertRaisesMessage(CommandError, "Line 9"):
             self.enqueue(*args, stdin="[1]\n" * 8 + "[]\n")
+
+    @skipUnless(SUPPORTED, "needs the tasks framework")
+    def test_parameters_of_the_task_identify_the_header(self):
+        self.enqueue(
+            "-", "--task", "tests.secret_samples.charge", stdin="outcome,password\nok,password\n"
+        )
+        self.assertEqual(Job.objects.get().payload["kwargs"]["outcome"], "ok")
 
     @override_settings(NOBROKER={"QUEUES": {"email": {}}})
     def test_mistyped_queue_warns_every_time(self):

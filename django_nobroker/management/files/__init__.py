@@ -2,7 +2,7 @@
 
 An ambiguous file is refused with the line, the cause and the option that decides. `text` decodes
 the file, `sheet` splits it into rows, `headers` recognizes column names, and `columns` parses
-numbers.
+numbers. Both consult `vocabulary` where the values do not decide.
 """
 
 from __future__ import annotations

@@ -15,6 +15,8 @@ from typing import Any, NamedTuple
 
 from django_nobroker.exceptions import QueueError
 
+from . import vocabulary
+
 # Longer values are identifiers, such as account or tracking numbers, and stay strings.
 MAX_LENGTH = 17
 # So do integers with a leading zero.
@@ -30,7 +32,6 @@ NUMBERS = {
 LIST = re.compile(r"[1-9]\d*(,[1-9]\d*)+")
 DOTTED = re.compile(r"\d+(\.\d+){2,}")
 VERSION = re.compile(r"(\d{1,4})\.(\d|[1-9]\d?0)")
-VERSION_NAME = re.compile(r"version|release|(\b|_)ver\b", re.IGNORECASE)
 
 
 class Cell(NamedTuple):
@@ -109,6 +110,13 @@ class Column:
         """Raise QueueError if the values have a second plausible reading."""
         if len(self.decimals) > 1 and self.non_integer:
             raise self._ambiguous(self.non_integer, "may have a thousands or a decimal separator")
+        if vocabulary.is_quantity(self.name):
+            return
+        if vocabulary.is_identifier(self.name):
+            for decimal in self.decimals & self.respelled.keys():
+                cell = self.respelled[decimal]
+                if decimal in cell.text or vocabulary.is_list(self.name):
+                    raise self._ambiguous(cell, "may be a number, a list or a version")
         # Spreadsheets separate cells with semicolons where the comma is the decimal separator.
         is_local = separator == ";" and self.decimals == {","}
         if not self.has_numeric_comma:
@@ -117,7 +125,7 @@ class Column:
             if self.dotted and (not is_local or self.dotted.text.count(".") == 3):
                 raise self._ambiguous(self.dotted, "may be a number, a version or an address")
         for major, cell in self.padded.items():
-            if major in self.unpadded or VERSION_NAME.search(self.name):
+            if major in self.unpadded:
                 raise self._ambiguous(cell, "may be a number or a version")
 
     def _ambiguous(self, cell: Cell, reason: str) -> QueueError:

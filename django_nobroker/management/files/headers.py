@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Sequence
+from collections import Counter
+from collections.abc import Container, Sequence
 from enum import Enum, auto
 
 from .columns import NUMBERS
+from .vocabulary import is_common, is_rarely_a_value
 
 # Kinds of values that are rarely the name of a column.
 KINDS = {
@@ -14,39 +16,47 @@ KINDS = {
     "URL or path": re.compile(r"(\w+:)?[/\\].+"),
     "date, time, amount or phone number": re.compile(r"\W*\d[\d\WTZ]*"),
     "UUID or hash": re.compile(r"(?=.*\d)[\da-f-]{7,}", re.IGNORECASE),
+    "file or host name": re.compile(r"\S+\.[a-z][a-z\d]{1,3}", re.IGNORECASE),
     "boolean": re.compile(r"true|false", re.IGNORECASE),
 }
-MISSING = re.compile(r"\W*|n/?a|nan|none|null|unknown", re.IGNORECASE)
-# In a table that has only words, nothing else distinguishes "Name,City" from "Ann,Bonn".
-COMMON_NAME = re.compile(
-    r".*name|(.*[ _])?(id|code|key|type)|address|category|city|comments?|company|country|customer"
-    r"|description|e-?mail|label|language|message|notes?|product|role|status|subject|text|title"
-    r"|value",
-    re.IGNORECASE,
-)
+MISSING = re.compile(r"[^\w#%]*|n/?a|nan|none|null|unknown", re.IGNORECASE)
+# As in cus_4QFJ or INV-7.
+PREFIX = re.compile(r"[a-z]+[_:-]", re.IGNORECASE)
+PLACEHOLDER = re.compile(r"[a-z]|(col|column|field)[ _]?\d+", re.IGNORECASE)
+# Fewer values than this may share a pattern by chance.
+MIN_VALUES = 3
 
 
 class Verdict(Enum):
     """What a row appears to be."""
 
+    # It has only known column names, or has words above numbers, dates or the like.
     HEADER = auto()
-    # Written like column names, although data could look the same.
+    # It differs from the rows below in a way that data rarely does.
     PLAUSIBLE = auto()
+    # Nothing distinguishes it from data.
     DATA = auto()
 
 
-def judge(row: Sequence[str], below: Sequence[Sequence[str]]) -> Verdict:
+def judge(
+    row: Sequence[str], below: Sequence[Sequence[str]], expected: Container[str] = ()
+) -> Verdict:
     """Return whether a row is the header of the rows below, which have the same width."""
     columns = [
         (name, [value for value in values if not MISSING.fullmatch(value)])
         for name, *values in zip(row, *below, strict=True)
         if name
     ]
-    if any(_is_data(name, values) for name, values in columns):
+    unknown = [
+        (name, values) for name, values in columns if not (name in expected or is_common(name))
+    ]
+    if any(_is_data(name, values) for name, values in unknown):
         return Verdict.DATA
-    if any(_stands_out(name, values) for name, values in columns):
+    if not unknown or any(_has_another_kind(name, values) for name, values in columns):
         return Verdict.HEADER
-    if all(_is_written_like_a_name(name, values) for name, values in columns):
+    if any(_stands_out(name, values) for name, values in columns):
+        return Verdict.PLAUSIBLE
+    if _is_spelled_differently(columns):
         return Verdict.PLAUSIBLE
     return Verdict.DATA
 
@@ -59,6 +69,9 @@ def is_typed(text: str) -> bool:
 def _is_data(name: str, values: Sequence[str]) -> bool:
     if any(number.match(name) for number in NUMBERS.values()):
         return True
+    prefix = PREFIX.match(name)
+    if prefix and values and all(value.startswith(prefix[0]) for value in values):
+        return True
     if not is_typed(name):
         return False
     # Months as column names have plain numbers below them.
@@ -68,29 +81,39 @@ def _is_data(name: str, values: Sequence[str]) -> bool:
     return _without_digits(name) in map(_without_digits, values)
 
 
+def _has_another_kind(name: str, values: Sequence[str]) -> bool:
+    if name in values or MISSING.fullmatch(name):
+        return False
+    return sum(_kind(value) not in (None, _kind(name)) for value in values) > len(values) / 2
+
+
 def _stands_out(name: str, values: Sequence[str]) -> bool:
     if name in values or MISSING.fullmatch(name):
         return False
-    if COMMON_NAME.fullmatch(name):
+    if is_rarely_a_value(name):
+        return sum(map(is_common, values)) <= len(values) / 2
+    counts = Counter(values).values()
+    # In a column of categories, only the name occurs once.
+    if len(counts) > 1 and min(counts) >= MIN_VALUES:
         return True
-    if is_typed(name):
-        return _kind(name) is None and bool(values) and all(map(_kind, values))
-    return sum(map(is_typed, values)) > len(values) / 2
+    return name.isalpha() and len(values) >= MIN_VALUES and not any(map(str.isalpha, values))
 
 
-def _is_written_like_a_name(name: str, values: Sequence[str]) -> bool:
-    if name in values:
-        return False
-    if name.isidentifier() and (name[0].islower() or "_" in name or len(name) == 1):
+def _is_spelled_differently(columns: Sequence[tuple[str, Sequence[str]]]) -> bool:
+    names = [name for name, _ in columns]
+    if all(map(PLACEHOLDER.fullmatch, names)):
         return True
-    return bool(values) and _case(name) not in map(_case, values)
+    differs = [bool(values) and _case(name) not in map(_case, values) for name, values in columns]
+    if all(name.isidentifier() and name[0].islower() for name in names):
+        return any(differs)
+    return all(differs) and (len(names) > 1 or names[0].istitle())
 
 
 def _kind(text: str) -> str | None:
     return next((kind for kind, pattern in KINDS.items() if pattern.fullmatch(text)), None)
 
 
-def _case(text: str) -> tuple[bool, bool]:
+def _case(text: str) -> tuple[bool, ...]:
     return text.islower(), text.isupper()
 
 

@@ -21,6 +21,7 @@ from django_nobroker.values.payloads import MAX_BYTES
 from .columns import Cell, Column, choose_formats
 from .headers import Verdict, is_typed, judge
 from .text import Text, too_long
+from .vocabulary import is_common, is_rarely_a_value
 
 SEPARATORS = ",;\t|"
 # For a file with one column: a lone surrogate never occurs in decoded text.
@@ -45,6 +46,8 @@ class CsvOptions:
     # Parse no numbers at all, or none in these columns.
     is_text: bool = False
     text_columns: Sequence[str] = ()
+    # Names that the header is likely to have, such as the parameters of a task.
+    expected: Sequence[str] = ()
 
     @property
     def has_layout(self) -> bool:
@@ -99,6 +102,9 @@ class Sheet:
         shares = {separator: _usual_width(rows)[1] for separator, rows in samples.items()}
         best, second, *_ = sorted(SEPARATORS, key=lambda separator: -shares[separator])
         if shares[best] == shares[second] > 0:
+            # Commas are common inside values, so they yield to a separator with more columns.
+            if best == "," and _usual_width(samples[second]) > _usual_width(samples[best]):
+                return second
             raise QueueError(
                 f"Line {samples[best][0].line}: the columns may be separated by {best!r} or by "
                 f"{second!r}. Choose with --separator, or pass --separator none for one column."
@@ -138,7 +144,7 @@ class Sheet:
         header = next((row for row in full if len(row.filled) > 1), full[0])
         above = [row for row in rows if row.line < header.line]
         below = [row for row in full if row.line > header.line and row.cells != header.cells]
-        verdict = judge(header.cells, [row.cells for row in below])
+        verdict = judge(header.cells, [row.cells for row in below], self._options.expected)
         if above and not _is_title(above, header, below, verdict):
             raise QueueError(
                 f"Line {above[0].line} ({above[0]}) has fewer values than line {header.line} "
@@ -197,11 +203,16 @@ class Sheet:
 
 def _is_title(above: Sequence[Row], header: Row, below: Sequence[Row], verdict: Verdict) -> bool:
     """Return whether the rows above a presumed header are clearly not part of the table."""
-    if not below or judge(above[0].filled, []) is not Verdict.DATA:
+    if not below:
         return False
     is_set_apart = header.line - above[-1].line > below[0].line - header.line
+    if all(len(row.filled) == 1 for row in above):
+        # A single word may instead name the only column, which has commas in its values.
+        title = above[0].filled[0]
+        is_clear = verdict is Verdict.HEADER and not (title.isidentifier() or is_common(title))
+        return is_set_apart or is_clear or is_rarely_a_value(header.filled[0])
     if verdict is not Verdict.HEADER:
-        return is_set_apart and all(len(row.filled) == 1 for row in above)
+        return False
     # Several plain words may be a header that lacks a column.
     return is_set_apart or all(
         len(row.filled) == 1 or any(map(is_typed, row.cells)) for row in above

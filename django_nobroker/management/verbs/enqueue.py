@@ -29,7 +29,7 @@ from django_nobroker.models import Job
 from django_nobroker.models.keys import checked_key
 from django_nobroker.reports import stats
 from django_nobroker.tasks import calls, typed
-from django_nobroker.tasks.signatures import check_arguments
+from django_nobroker.tasks.signatures import check_arguments, signature_of
 from django_nobroker.texts import JobTexts
 from django_nobroker.values import payloads
 from django_nobroker.values.arguments import seconds_of
@@ -231,6 +231,7 @@ class Command(Verb):
     # Files
 
     def _enqueue_file(self, alias: str, options: dict[str, Any], write: Write) -> None:
+        parameters = signature_of(tasks.find(options["task"])).parameters if options["task"] else ()
         with tempfile.TemporaryFile() as kept:
             source = Source(
                 self._opened(options["file"], kept),
@@ -242,6 +243,7 @@ class Command(Verb):
                 separator=options["separator"],
                 header=options["header"],
                 columns=options["columns"],
+                expected=[*parameters],
             )
             for note in source.notes:
                 self.warn(in_a_line(note))
