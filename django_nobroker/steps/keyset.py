@@ -6,10 +6,12 @@ A row's key never changes, so no row is seen twice or skipped, whatever is writt
 from __future__ import annotations
 
 import json
+from itertools import groupby, product
+from operator import attrgetter
 from types import SimpleNamespace
 from typing import Any
 
-from django.db.models import Manager, Q, QuerySet
+from django.db.models import F, Manager, Model, Q, QuerySet
 
 from ..exceptions import QueueError
 
@@ -29,29 +31,32 @@ class Keyset:
         queryset = queryset.all()
         _check(queryset, alias)
         self.label: str = queryset.model._meta.label
-        self._fields = queryset.model._meta.pk_fields
-        self._names = [field.attname for field in self._fields]
-        sign = self._sign(queryset)
+        self._fields = [_targets(field)[-1] for field in queryset.model._meta.pk_fields]
+        self._names = [field.attname for field in queryset.model._meta.pk_fields]
+        sign = _sign(queryset)
         self._queryset = queryset.using(alias).order_by(*(sign + name for name in self._names))
         # reverse() outlives order_by().
         is_descending = bool(sign) == queryset.query.standard_ordering
         self._after, self._before = ("lt", "gt") if is_descending else ("gt", "lt")
 
-    def count(self, cursor: str | None) -> int:
-        """Return the number of rows after a cursor."""
-        return self._remaining(cursor).count()
+    def count(self) -> int:
+        """Return the number of rows."""
+        return self._queryset.count()
 
     def page(self, cursor: str | None, size: int) -> tuple[list[Any], str | None]:
         """Return the next rows and the cursor after them, which is None after the last page."""
         rows = self._remaining(cursor)
         # A query of its own, because the rows of values() need not include their keys.
-        keys = list(rows.prefetch_related(None).values_list(*self._names)[size - 1 : size])
-        if not keys:
-            return list(rows), None
-        row = SimpleNamespace(**dict(zip(self._names, keys[0], strict=True)))
-        texts = [field.value_to_string(row) for field in self._fields]
-        page = rows.filter(self._compare(keys[0], self._before, or_equal=True))
-        return list(page), json.dumps([self.label, self._after, texts])
+        keys = rows.prefetch_related(None).values_list(*self._names)
+        keys.query.select_for_update = False
+        if (last := next(iter(keys[size - 1 : size]), None)) is None:
+            return _unique(rows), None
+        texts = [
+            field.value_to_string(SimpleNamespace(**{field.attname: value}))
+            for field, value in zip(self._fields, last, strict=True)
+        ]
+        page = rows.filter(self._compare(last, self._before, or_equal=True))
+        return _unique(page), json.dumps([self.label, self._after, texts])
 
     def _remaining(self, cursor: str | None) -> QuerySet[Any]:
         if cursor is None:
@@ -74,24 +79,59 @@ class Keyset:
             condition = Q((f"{name}__{lookup}e", value)) & (beyond | condition)
         return condition
 
-    def _sign(self, queryset: QuerySet[Any]) -> str:
-        """Return "-" if order_by() asks for descending keys. Meta.ordering is ignored."""
-        ordering = [*queryset.query.extra_order_by, *queryset.query.order_by]
-        for sign in ("", "-"):
-            for names in ([], ["pk"], self._names, [field.name for field in self._fields]):
-                if ordering == [sign + name for name in names]:
-                    return sign
-        raise QueueError(
-            f"each() cannot resume the ordering {ordering}, because rows could move past its "
-            "cursor. Remove order_by(), or order by 'pk' or '-pk'."
-        )
+
+def _unique(page: QuerySet[Any]) -> list[Any]:
+    """Return the rows of a page without the instances that a join has repeated."""
+    rows = list(page)
+    if not rows or not isinstance(rows[0], Model):
+        return rows
+    identity = attrgetter("pk", *page.query.annotation_select, *page.query.extra_select)
+    return [next(copies) for _, copies in groupby(rows, identity)]
+
+
+def _targets(field: Any) -> list[Any]:
+    """Return a field and, if it is a relation, the fields whose value it holds."""
+    return [field, *_targets(field.target_field)] if field.is_relation else [field]
+
+
+def _key_spellings(model: type[Model]) -> list[list[str]]:
+    """Return the lists of field names that stand for a model's primary key."""
+    owners = (model, *model._meta.get_parent_list())
+    names = [
+        {name for one in _targets(field) if one.model in owners for name in (one.name, one.attname)}
+        for field in model._meta.pk_fields
+    ]
+    return [["pk"], *map(list, product(*names))]
+
+
+def _sign(queryset: QuerySet[Any]) -> str:
+    """Return "-" if order_by() asks for descending keys. A model's default ordering is ignored."""
+    ordering = [*queryset.query.extra_order_by, *queryset.query.order_by]
+    for names in _key_spellings(queryset.model):
+        if ordering in (names, [*map(F, names)], [F(name).asc() for name in names]):
+            return ""
+        if ordering in ([f"-{name}" for name in names], [F(name).desc() for name in names]):
+            return "-"
+    if ordering in ([], [*queryset.model._default_manager.all().query.order_by]):
+        return ""
+    raise QueueError(
+        f"each() cannot resume the ordering {ordering}, because rows could move past its "
+        "cursor. Use order_by('pk') or order_by('-pk')."
+    )
 
 
 def _check(queryset: QuerySet[Any], alias: str) -> None:
     query = queryset.query
     if query.is_sliced:
         raise QueueError("each() cannot resume a sliced queryset. Limit it with filter().")
-    is_grouped = query.values_select and (query.distinct or isinstance(query.group_by, tuple))
+    if query.select_for_update_skip_locked:
+        raise QueueError("each() would never return to the rows that skip_locked skips. Remove it.")
+    # values() may select only annotations, so values_select can be empty.
+    is_grouped = (
+        query.selected is not None
+        and (query.distinct or isinstance(query.group_by, tuple))
+        and not any({*names} <= {*query.values_select} for names in _key_spellings(queryset.model))
+    )
     has_window = any(each.contains_over_clause for each in query.annotations.values())
     if query.combinator or query.distinct_fields or is_grouped or has_window:
         raise QueueError(

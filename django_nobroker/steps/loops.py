@@ -6,9 +6,9 @@ A chunk commits when the handler asks for the row after it, or leaves the block 
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Iterator
+from collections.abc import AsyncIterator, Iterator
 from contextlib import ExitStack
-from typing import TYPE_CHECKING, Any, Generic, NoReturn, Self, TypeVar
+from typing import Any, Generic, NoReturn, Self, TypeVar
 
 from asgiref.sync import sync_to_async
 from django.db import connections
@@ -16,10 +16,8 @@ from django.db import connections
 from .. import compat
 from ..clock import Now, monotonic
 from ..models import Step
+from .base import BaseCheckpoints
 from .keyset import Keyset
-
-if TYPE_CHECKING:
-    from .checkpoints import Checkpoints
 
 Row = TypeVar("Row")
 
@@ -30,7 +28,7 @@ class Loop(Generic[Row]):
     It must be entered with `with`, because an iterator cannot tell `break` from an exception.
     """
 
-    def __init__(self, checkpoints: Checkpoints, keyset: Keyset, size: int, name: str) -> None:
+    def __init__(self, checkpoints: BaseCheckpoints, keyset: Keyset, size: int, name: str) -> None:
         self._checkpoints = checkpoints
         self._keyset = keyset
         self._size = size
@@ -41,13 +39,16 @@ class Loop(Generic[Row]):
         self._is_entered = False
         self._is_last_chunk = False
         self._error: BaseException | None = None
-        self._in_chunk = False
+
+    @property
+    def _in_chunk(self) -> bool:
+        return self._checkpoints.chunk is self._transaction
 
     def __enter__(self) -> Self:
         self._step = step = self._checkpoints.begin(self._name, Step.Kind.EACH)
-        if step.finished_at is None:
-            with self._checkpoints.validating():
-                step.rows_total = step.rows_done + self._keyset.count(step.value)
+        # Only once: counting a large table would delay every resumption.
+        if step.pk is None:
+            step.rows_total = self._keyset.count()
         self._is_entered = True
         self._expected_depth = self._depth()
         return self
@@ -86,6 +87,12 @@ class Loop(Generic[Row]):
         while self._rows or self._advance():
             chunk, self._rows = self._rows, deque()
             yield list(chunk)
+
+    async def achunks(self) -> AsyncIterator[list[Row]]:
+        """Like chunks(), for an async handler."""
+        chunks = self.chunks()
+        while chunk := await sync_to_async(lambda: next(chunks, None))():
+            yield chunk
 
     async def __aenter__(self) -> Self:
         return await sync_to_async(self.__enter__)()
@@ -127,8 +134,11 @@ class Loop(Generic[Row]):
         step = self._step
         self._began = monotonic()
         self._transaction.enter_context(self._checkpoints.transaction(step))
-        self._in_chunk, self._expected_depth = True, self._depth()
-        rows, step.value = self._keyset.page(step.value, self._size)
+        self._checkpoints.chunk = self._transaction
+        self._transaction.callback(setattr, self._checkpoints, "chunk", None)
+        self._expected_depth = self._depth()
+        with self._checkpoints.validating():
+            rows, step.value = self._keyset.page(step.value, self._size)
         self._is_last_chunk = step.value is None
         step.rows_done += len(rows)
         self._rows.extend(rows)
@@ -137,7 +147,7 @@ class Loop(Generic[Row]):
         if self._depth() != self._expected_depth:
             raise self._checkpoints.error(
                 "each() cannot commit a chunk while an atomic() block is open. Move the block "
-                "into the body of the loop."
+                "into the body of the loop, and run only one loop at a time."
             )
 
     def _commit(self, *, is_finished: bool) -> None:
@@ -147,7 +157,7 @@ class Loop(Generic[Row]):
         step.rows_total = step.rows_done if is_finished else max(step.rows_total, step.rows_done)
         step.finished_at = Now() if is_finished else None
         self._transaction.close()
-        self._in_chunk, self._expected_depth = False, self._depth()
+        self._expected_depth = self._depth()
 
     def _depth(self) -> int:
         return compat.atomic_depth(connections[self._checkpoints.alias])

@@ -11,10 +11,8 @@ from .. import sql
 from ..backend import NobrokerBackend
 from ..exceptions import QueueError
 from ..models import Job
-from ..outcomes import Suspend
 from ..queue import Queue
 from ..signals import job_done, job_failed
-from ..steps import Checkpoints
 from ..tasks import SUPPORTED
 from ..transitions import steps
 from ..worker import Worker, WorkerOptions, WorkerStats
@@ -97,19 +95,35 @@ class _RecursionGuard:
 
 
 def run_interrupted(
-    queue: Queue | str | None = None, handler: Any = None, *, using: str | None = None
+    queue: Queue | str | None = None,
+    handler: Any = None,
+    *,
+    using: str | None = None,
+    max_steps: int = 1000,
 ) -> WorkerStats:
     """Run jobs like `run_due`, but interrupt and resume them at every checkpoint.
 
-    Sleeps interrupt a job too, but are not waited for.
+    Sleeps interrupt a job too, but are not waited for. Raises QueueError if a job has more than
+    `max_steps` steps, loops and sleeps.
     """
+    suspend = HeldCheckpoints.suspend
+    endless: list[Job] = []
 
-    def interrupt(checkpoints: Checkpoints, *args: Any, **kwargs: Any) -> None:
+    def interrupt(checkpoints: HeldCheckpoints, *args: Any, **kwargs: Any) -> None:
+        if len(checkpoints.stored) > max_steps:
+            endless.append(checkpoints.job)
+            suspend(checkpoints, seconds=86400)
         steps.wake(Job.objects.using(checkpoints.alias).filter(pk=checkpoints.job.pk))
-        raise Suspend
+        suspend(checkpoints, seconds=0)
 
     with mock.patch.multiple(HeldCheckpoints, committed=interrupt, suspend=interrupt):
-        return run_due(queue, handler, using=using)
+        stats = run_due(queue, handler, using=using)
+    if endless:
+        raise QueueError(
+            f"run_interrupted() stopped {endless[0]} after more than {max_steps} steps. Give its "
+            "steps the same names on every run, or pass a higher max_steps if it does end."
+        )
+    return stats
 
 
 def _databases() -> set[str]:

@@ -89,7 +89,7 @@ def requeue(
     return requeued
 
 
-def restart(jobs: JobQuerySet) -> int:
+def restart(jobs: JobQuerySet, *, tell: Tell | None = None) -> int:
     """Requeue jobs without their checkpoints, so that they start over; return how many."""
     jobs = jobs.filter(state__in=[State.DEAD, State.CANCELLED])
 
@@ -98,7 +98,7 @@ def restart(jobs: JobQuerySet) -> int:
         Step.objects.using(jobs.db).filter(job__in=batch).delete()
         return requeue(batch)
 
-    return _by_ids(jobs, change, None)
+    return _by_ids(jobs, change, tell)
 
 
 def edit(

@@ -5,13 +5,16 @@ import uuid
 from django.apps.registry import Apps
 from django.db import connection, models
 
+# Reverse relations need an installed app.
+registry = Apps(["tests.steps"])
+
 
 class Counted(models.Model):
     count = models.IntegerField(default=0)
 
     class Meta:
         abstract = True
-        apps = Apps()
+        apps = registry
         app_label = "steps"
         ordering = ["count"]
 
@@ -30,13 +33,33 @@ class CompositeRow(Counted):
     at = models.DateTimeField()
 
 
+class ChildRow(Row):
+    class Meta(Counted.Meta):
+        pass
+
+
+class OrderedManager(models.Manager):
+    def get_queryset(self):
+        return super().get_queryset().order_by("-count")
+
+
+class Detail(Counted):
+    row = models.OneToOneField(UUIDRow, models.DO_NOTHING, primary_key=True)
+    owner = models.ForeignKey(Row, models.DO_NOTHING, related_name="details")
+
+    objects = OrderedManager()
+
+
+MODELS = (Row, UUIDRow, CompositeRow, ChildRow, Detail)
+
+
 class Tables:
     """Mixin: creates the tables for a test class, and ten rows for each test."""
 
     @classmethod
     def setUpClass(cls):
-        _each_table("create_model")
-        cls.addClassCleanup(_each_table, "delete_model")
+        _each_table("create_model", MODELS)
+        cls.addClassCleanup(_each_table, "delete_model", MODELS[::-1])
         super().setUpClass()
 
     def setUp(self):
@@ -45,9 +68,9 @@ class Tables:
         Row.objects.bulk_create(Row(id=number) for number in range(1, 11))
 
 
-def _each_table(operation):
+def _each_table(operation, tables):
     with connection.schema_editor() as editor:
-        for model in (Row, UUIDRow, CompositeRow):
+        for model in tables:
             getattr(editor, operation)(model)
 
 

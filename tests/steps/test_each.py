@@ -4,8 +4,8 @@ from contextlib import suppress
 from datetime import timedelta
 
 from django.db import IntegrityError, transaction
-from django.db.models import Count
-from django.test import TestCase
+from django.db.models import Count, F
+from django.test import TestCase, override_settings, skipUnlessDBFeature
 from django.utils import timezone
 
 from django_nobroker import Queue, Retry, policy
@@ -14,7 +14,7 @@ from django_nobroker.models import Step
 from django_nobroker.testing import run_due, run_interrupted
 from tests.work import Quiet, fresh
 
-from .tables import CompositeRow, Row, Tables, UUIDRow, counts, increment
+from .tables import ChildRow, CompositeRow, Detail, Row, Tables, UUIDRow, counts, increment
 
 
 def looping(queryset, body=increment, size=3):
@@ -71,6 +71,61 @@ class KeyTests(EachTestCase):
     def test_no_rows(self):
         self.run_job(looping(Row.objects.none()))
         self.assertIsNotNone(Step.objects.get().finished_at)
+
+
+class ReplicaRouter:
+    def db_for_read(self, model, **hints):
+        return "other" if model is Row else None
+
+
+class RelationTests(EachTestCase):
+    def setUp(self):
+        super().setUp()
+        for owner in (1, 1, 2, 2, 2, 2, 3):
+            Detail.objects.create(row=UUIDRow.objects.create(), owner_id=owner)
+
+    def seen(self, queryset):
+        rows = []
+        self.run_job(looping(queryset, rows.append))
+        return rows
+
+    def test_inherited_key(self):
+        rows = [ChildRow.objects.create(id=number, count=-number) for number in range(11, 18)]
+        self.assertEqual(self.seen(ChildRow.objects.all()), rows)
+        for ordering in ("-pk", "-id", "-row_ptr", F("pk").desc()):
+            with self.subTest(ordering):
+                self.assertEqual(self.seen(ChildRow.objects.order_by(ordering)), rows[::-1])
+
+    def test_foreign_key_as_key_and_manager_with_an_ordering(self):
+        self.run_job(looping(Detail.objects))
+        self.assertEqual(counts(Detail), [1] * 7)
+
+    def test_join_does_not_repeat_rows(self):
+        self.run_job(looping(Row.objects.filter(details__count=0)))
+        self.assertEqual(counts(), [1] * 3 + [0] * 7)
+
+    def test_rows_that_differ_in_an_annotation_are_kept(self):
+        self.assertEqual(len(self.seen(Row.objects.filter(pk=2).annotate(to=F("details")))), 4)
+
+    def test_values_grouped_by_the_key(self):
+        keys = Row.objects.filter(details__count=0).values_list("pk")
+        self.assertEqual(self.seen(keys.distinct()), [(1,), (2,), (3,)])
+        self.assertEqual(self.seen(keys.annotate(Count("details"))), [(1, 2), (2, 4), (3, 1)])
+
+    def test_prefetch_and_aggregate(self):
+        rows = self.seen(Row.objects.annotate(n=Count("details")).prefetch_related("details"))
+        with self.assertNumQueries(0):
+            sizes = [(row.n, len(row.details.all())) for row in rows]
+        self.assertEqual(sizes, [(2, 2), (4, 4), (1, 1)] + [(0, 0)] * 7)
+
+    @skipUnlessDBFeature("has_select_for_update_of")
+    def test_locking_a_related_row(self):
+        details = Detail.objects.select_related("owner").select_for_update(of=["owner"])
+        self.assertEqual(len(self.seen(details.order_by())), 7)
+
+    @override_settings(DATABASE_ROUTERS=[ReplicaRouter()])
+    def test_rows_are_not_read_from_a_replica(self):
+        self.assertEqual(len(self.seen(Row.objects.all())), 10)
 
 
 class ChangingRowsTests(EachTestCase):
@@ -190,6 +245,8 @@ class MisuseTests(EachTestCase):
             (rows.union(rows), "combines"),
             (rows.values("count").distinct(), "groups"),
             (rows.values("count").annotate(Count("pk")), "groups"),
+            (rows.values(half=F("id") / 2).distinct(), "groups"),
+            (rows.select_for_update(skip_locked=True), "skip_locked"),
             ([1], "not list"),
         ]:
             with self.subTest(message):

@@ -11,11 +11,12 @@ from django.test import TestCase, TransactionTestCase, override_settings
 from django.urls import reverse
 from django.utils import timezone
 
-from django_nobroker import Job, Queue, Reject, transitions
-from django_nobroker.clock import Now
+from django_nobroker import Job, Limit, Queue, Reject, transitions
+from django_nobroker.clock import Ahead, Now
 from django_nobroker.exceptions import Interrupted, QueueError
 from django_nobroker.models import Step
-from django_nobroker.tasks.framework import task
+from django_nobroker.models.job import KEY_LENGTH
+from django_nobroker.tasks.framework import task, task_finished
 from django_nobroker.testing import run_due, run_interrupted
 from tests.work import Quiet, fresh, run, work, worker
 
@@ -60,6 +61,35 @@ class StepTests(Quiet, Tables, TestCase):
             run_interrupted(handler=lambda job: [job.step(name, int) for name in job.payload])
             self.assertEqual(fresh(job).state, "dead")
             self.assertIn(message, fresh(job).last_error)
+
+    def test_longest_name(self):
+        Queue().enqueue(None)
+        self.assertEqual(run_due(handler=lambda job: job.step("x" * KEY_LENGTH, int)).succeeded, 1)
+
+    def test_failed_step_can_be_called_again(self):
+        def handler(job):
+            with suppress(ValueError):
+                job.step("parse", int, "one")
+            job.step("parse", int, "1")
+
+        Queue().enqueue(None)
+        self.assertEqual((run_due(handler=handler).succeeded, Step.objects.get().value), (1, "1"))
+
+    def test_suspended_task_is_not_finished(self):
+        task_finished.connect(receiver := lambda task_result, **kwargs: seen.append(task_result))
+        self.addCleanup(task_finished.disconnect, receiver)
+        result, seen = everything.enqueue(), []
+        run_due()
+        result.refresh()
+        self.assertEqual((result.status, result.errors, seen), ("READY", [], []))
+        nobroker("retry", result.id, "--yes")
+        run_due()
+        self.assertEqual([(one.status, one.attempts) for one in seen], [("SUCCESSFUL", 1)])
+
+    def test_run_interrupted_stops_a_job_that_never_ends(self):
+        Queue().enqueue(None)
+        with self.assertRaisesMessage(QueueError, "more than 5 steps"):
+            run_interrupted(handler=lambda job: job.sleep(str(job.fence), 60), max_steps=5)
 
     def test_job_that_is_not_running(self):
         with self.assertRaisesMessage(QueueError, "is not running here"):
@@ -110,6 +140,25 @@ class SleepTests(Quiet, TestCase):
         self.assertSleeps()
         self.assertEqual(Step.objects.get().wake_at, deadline)
 
+    def test_crash_before_the_suspension_does_not_leave_the_job_retrying(self):
+        Job.objects.update(available_at=Now(), attempts=1, max_attempts=3)
+        run_due(handler=self.handler)
+        self.assertSleeps()
+
+    def test_sleeping_job_frees_its_limit_and_keeps_its_place_in_order(self):
+        limited = Queue().enqueue_many([1, 2], limit=Limit(1))
+        ordered = Queue().enqueue_many([1, 2], ordered="key")
+        run_due(handler=self.handler)
+        self.assertEqual([job.steps.count() for job in limited + ordered], [1, 1, 1, 0])
+        self.assertIn("Scheduled", nobroker("show", limited[0].pk))
+        nobroker("retry", limited[0].pk, ordered[0].pk, "--yes")
+        self.assertEqual(run_due(handler=self.handler).succeeded, 2)
+
+    def test_sleeping_job_does_not_expire(self):
+        Job.objects.update(started_at=Ahead(-20), expires_at=Ahead(-10))
+        transitions.edit(Job.objects.all(), run_now=True)
+        self.assertEqual(run_due(handler=self.handler).succeeded, 1)
+
     def test_run_now_ends_the_sleep(self):
         transitions.edit(Job.objects.delayed(), run_now=True)
         self.assertEqual(run_due(handler=self.handler).succeeded, 1)
@@ -144,6 +193,11 @@ class RepairTests(Quiet, Tables, TestCase):
     def test_restart(self):
         self.act("restart")
         self.assertEqual((self.calls, counts()), ([1, 2, 1, 2], [2] * 4 + [1] * 6))
+
+    def test_restart_from_the_terminal(self):
+        self.assertIn("restarted", nobroker("retry", "-q", "default", "--restart", "--yes"))
+        run_due(handler=self.handler)
+        self.assertEqual(self.calls, [1, 2, 1, 2])
 
     def test_restart_leaves_unfinished_jobs_alone(self):
         Queue().requeue_dead()

@@ -34,6 +34,12 @@ class Command(Verb):
             choices=[state.value for state in STATES],
             help="Only jobs in this state. Defaults to retrying unless IDs are given.",
         )
+        parser.add_argument(
+            "--restart",
+            action="store_true",
+            help="Requeue dead or cancelled jobs without their checkpoints, so that they start "
+            "from the beginning. Changes the default state to dead.",
+        )
         add_filters(parser)
         add_yes(parser)
 
@@ -42,11 +48,17 @@ class Command(Verb):
         if not names and all(options[name] is None for name in ("state", "queue", "task", "error")):
             raise CommandError("Specify job IDs, keys or filters.", returncode=BAD_USAGE)
         warn_of_unknown(self, alias, options["queue"])
-        jobs = select(
-            alias, options, state=options["state"] or (None if names else Status.RETRYING)
-        )
+        default = Status.DEAD if options["restart"] else Status.RETRYING
+        jobs = select(alias, options, state=options["state"] or (None if names else default))
         if names:
             jobs = jobs.filter(pk__in=selection.named(alias, names, options["queue"]))
+        if options["restart"]:
+            ended = jobs.filter(state__in=[State.DEAD, State.CANCELLED])
+            question = "Restart {} from the beginning, repeating all finished steps?"
+            self.change_all(
+                ended, transitions.restart, question, "restarted", "dead or cancelled job"
+            )
+            return
         eligible = jobs.exclude(state__in=[State.LEASED, State.DONE]).exclude(
             ~NOT_DUE, state=State.READY
         )

@@ -6,7 +6,7 @@ import time
 from collections.abc import Iterator
 from contextlib import contextmanager
 
-from django.db import connections, transaction
+from django.db import Error, connections, transaction
 
 from ... import sql
 from ...clock import monotonic
@@ -14,7 +14,7 @@ from ...exceptions import LeaseLost
 from ...models import Step
 from ...outcomes import Suspend
 from ...steps import Checkpoints
-from ..held import Held
+from ..held import Fault, Held, Lease, Phase
 from .atomic import lock_if_needed, write_turn
 
 # Seconds for the worker's other threads to take SQLite's write lock, which is not fair.
@@ -24,26 +24,51 @@ HANDOVER = 0.001
 class HeldCheckpoints(Checkpoints):
     """Stops the handler when the worker stops, the lease is lost or the time limit is exceeded."""
 
+    # Kept in case the handler swallows it, as gather(return_exceptions=True) does.
+    _suspension: Suspend | None = None
+    # The deadlock or serialization failure that last rolled back a checkpoint.
+    _conflict: Error | None = None
+
     def __init__(self, held: Held) -> None:
         super().__init__(held.job, held.options.visibility_timeout)
         self._held = held
+
+    def finish(self, error: BaseException | None) -> BaseException | None:
+        """Return the attempt's error, given what the handler raised (None if it returned)."""
+        if self.chunk is not None:
+            unfinished = self.error(
+                "the handler ended while an each() block was still open. Finish or cancel the "
+                "task or generator that runs it first."
+            )
+            self.chunk.__exit__(type(unfinished), unfinished, None)
+            error = unfinished if error is None else error
+        if self._suspension is not None and (error is None or _only_suspends(error)):
+            return self._suspension
+        # A step may have outside effects, which max_attempts=1 forbids repeating.
+        if error is not None and error is self._conflict and self.job.max_attempts > 1:
+            self._held.fault = Fault.CONFLICT
+        return error
 
     @contextmanager
     def atomic(self) -> Iterator[None]:
         held, connection = self._held, connections[self.alias]
         try:
             with write_turn(self.alias), transaction.atomic(using=self.alias):
+                self._suspend_if_over()
                 with self._suspend_if_lost():
                     lock_if_needed(connection, held)
                 yield
+        except Error as error:
+            if sql.dialect(connection).is_rollback(error):
+                self._conflict = error
+            raise
         finally:
             held.mark_locked(False)
         if sql.dialect(connection).has_single_writer:
             time.sleep(HANDOVER)
 
     def save(self, step: Step) -> None:
-        if self._held.aborted_by is not None:
-            raise Suspend
+        self._suspend_if_over()
         requested_at = monotonic()
         with self._suspend_if_lost():
             super().save(step)
@@ -52,10 +77,18 @@ class HeldCheckpoints(Checkpoints):
     def committed(self, *, is_early_exit: bool = False) -> None:
         # After an early exit the handler may be returning a value that only this attempt knows.
         if self.job.stopping and not is_early_exit:
-            raise Suspend
+            self.suspend(0)
 
     def suspend(self, seconds: float) -> None:
-        raise Suspend(seconds)
+        self._suspension = Suspend(seconds)
+        raise self._suspension
+
+    def _suspend_if_over(self) -> None:
+        held = self._held
+        if self._suspension is not None:
+            raise self._suspension
+        if held.aborted_by or held.lease is Lease.LOST or held.phase is not Phase.RUNNING:
+            self.suspend(0)
 
     @contextmanager
     def _suspend_if_lost(self) -> Iterator[None]:
@@ -64,4 +97,9 @@ class HeldCheckpoints(Checkpoints):
             yield
         except LeaseLost:
             self._held.lose()
-            raise Suspend from None
+            self.suspend(0)
+
+
+def _only_suspends(error: BaseException) -> bool:
+    """Return whether an error is a TaskGroup's wrapper around nothing but suspensions."""
+    return isinstance(error, BaseExceptionGroup) and error.split(Suspend)[1] is None

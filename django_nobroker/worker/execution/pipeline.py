@@ -66,8 +66,8 @@ def _attempt(held: Held, loop: EventLoop | None) -> BaseException | None:
         else:
             held.result = handler.stored(held, call())
     except BaseException as error:
-        return held.final_error(error)
-    return held.final_error(None)
+        return held.final_error(held.job.checkpoints.finish(error))
+    return held.final_error(held.job.checkpoints.finish(None))
 
 
 def _read_payload(job: Job) -> None:

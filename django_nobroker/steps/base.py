@@ -1,0 +1,107 @@
+"""The checkpoints of one attempt.
+
+The handler's writes, the step and a fenced update of the job commit together or not at all.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import AbstractContextManager, ExitStack, contextmanager
+from functools import cached_property
+
+from django.db import connections, transaction
+
+from .. import compat, sql
+from ..exceptions import QueueError, SerializationError, StepError
+from ..models import Job, Step
+from ..models.keys import checked_key
+from ..transitions import steps
+
+
+class BaseCheckpoints:
+    """Looks up the steps of a leased job, and saves them."""
+
+    # The transaction of the chunk that a loop has open.
+    chunk: ExitStack | None = None
+
+    def __init__(self, job: Job, lease_seconds: float) -> None:
+        self.job = job
+        self.lease_seconds = lease_seconds
+        self._names: set[str] = set()
+
+    @property
+    def alias(self) -> str:
+        """The job's database."""
+        return sql.database(self.job._state.db)
+
+    def begin(self, name: str, kind: Step.Kind) -> Step:
+        """Return the stored step with this name, or an unsaved one."""
+        if not isinstance(name, str):
+            raise self.error(f"the name of a step must be a string, not {type(name).__name__}.")
+        with self.validating():
+            checked_key(name, "the name of a step")
+        if self.in_transaction():
+            raise self.error(
+                f"step {name!r} needs a transaction of its own. Remove atomic=True from the "
+                "policy, and do not call it inside atomic(), step() or each()."
+            )
+        step = self.stored.get(name) or Step(job_id=self.job.id, name=name, kind=kind)
+        if name in self._names or step.kind != kind:
+            raise self.error(f"the step name {name!r} is used twice. Give each a different name.")
+        self._names.add(name)
+        return step
+
+    @contextmanager
+    def transaction(self, step: Step) -> Iterator[None]:
+        """Commit the block's writes together with the step."""
+        with self.atomic():
+            # Before the handler's own hooks, which may raise.
+            transaction.on_commit(self._reset_counts, using=self.alias)
+            connection = connections[self.alias]
+            with sql.dialect(connection).same_transaction(connection):
+                yield
+                connection.validate_no_broken_transaction()
+            self.save(step)
+        # A TestCase runs no hooks.
+        self._reset_counts()
+
+    def _reset_counts(self) -> None:
+        self.job.attempts, self.job.snoozes = 1, 0
+
+    def error(self, message: str) -> StepError:
+        """Return the error for a mistake in the handler."""
+        return StepError(f"{self.job}: {message}")
+
+    @contextmanager
+    def validating(self) -> Iterator[None]:
+        """Turn validation errors into StepError, which names the job and is not retried."""
+        try:
+            yield
+        except (QueueError, SerializationError) as error:
+            raise self.error(str(error)) from None
+
+    # Hooks for subclasses
+
+    @cached_property
+    def stored(self) -> dict[str, Step]:
+        """The steps of earlier attempts, by name."""
+        return {step.name: step for step in Step.objects.using(self.alias).filter(job=self.job.id)}
+
+    def in_transaction(self) -> bool:
+        """Return whether a checkpoint would not commit by itself."""
+        return compat.in_atomic_block(connections[self.alias])
+
+    def atomic(self) -> AbstractContextManager[None]:
+        """Return the transaction of one checkpoint."""
+        return transaction.atomic(using=self.alias)
+
+    def save(self, step: Step) -> None:
+        """Write a step; raise LeaseLost if the job is no longer held."""
+        steps.save(self.alias, self.job, step, self.lease_seconds)
+
+    def committed(self, *, is_early_exit: bool = False) -> None:
+        """Called after each step and chunk. `is_early_exit`: by `break` or `return`."""
+
+    def suspend(self, seconds: float) -> None:
+        """Leave the handler, to run it again in this many seconds."""
+        raise self.error("sleep() needs a worker. Call Queue.nack() with a delay instead.")
