@@ -7,6 +7,7 @@ usable.
 from __future__ import annotations
 
 import logging
+import time
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import nullcontext
 from copy import deepcopy
@@ -85,9 +86,22 @@ class Terms:
             "job_id": checked_key(self.job_id, "job_id"),
             "subject": subject_of(self.subject),
         }
+        run_after = checked_time(self.run_after, "run_after")
         if (expires := checked_expires(self.expires)) is not None:
             columns["expires_at"] = expires if isinstance(expires, datetime) else Ahead(expires)
-        return sql.NewJobs(columns, delay, checked_time(self.run_after, "run_after"))
+            if (run_after or delay > 0) and _is_before(expires, run_after or delay):
+                # It can never run. Make it due when it expires, so that a claim cancels it then.
+                delay, run_after = (
+                    (0, expires) if isinstance(expires, datetime) else (expires, None)
+                )
+        return sql.NewJobs(columns, delay, run_after)
+
+
+def _is_before(first: float | datetime, second: float | datetime) -> bool:
+    """Compare two times, each a datetime or seconds from now."""
+    now = time.time()
+    a, b = (at.timestamp() if isinstance(at, datetime) else now + at for at in (first, second))
+    return a < b
 
 
 _cached_terms = lru_cache(typed=True)(Terms)

@@ -1,7 +1,7 @@
 """ready -> cancelled, for a job that has not started by its `expires`.
 
 `lease` checks every job that it takes, so no expired job is handed out. `sweep` is for those that
-nobody is leasing: in a paused queue, not yet due, or waiting for a busy worker.
+nobody is leasing: in a paused queue, or waiting for a busy worker.
 """
 
 from __future__ import annotations
@@ -9,6 +9,7 @@ from __future__ import annotations
 import logging
 import math
 from collections.abc import Sequence
+from dataclasses import replace
 from datetime import datetime, timedelta
 from functools import partial
 
@@ -30,6 +31,8 @@ logger = logging.getLogger("django_nobroker")
 
 # No index has expires_at, so a sweep reads only this many jobs from the head of a lane.
 BATCH = 500
+# Seconds that are enough to lease a job and start it.
+MARGIN = 0.25
 # The error_class of a job whose function was never called.
 UNTRIED = ("", Failure.of(UnknownTask()).error_class)
 
@@ -62,11 +65,19 @@ def cancel_leased(alias: str, expired: Sequence[Job]) -> None:
     _log(len(expired), expired[0].queue)
 
 
-def sweep(
-    alias: str, lane: sql.Lane, default: float | datetime | None = None, within: float = 0.0
-) -> int:
-    """Cancel the jobs at the head of a lane that expire `within` some seconds; return how many."""
-    expired = _expired(default, within)
+def skip_expiring(alias: str, claim: sql.Claim) -> sql.Claim:
+    """Return the claim, starting at the first job that has MARGIN seconds left if there is one.
+
+    In an overloaded lane the first job is always about to expire, so none would ever start.
+    """
+    due = sql.dialect(connections[alias]).due(connections[alias], claim)
+    timely = due.exclude(_expired(claim.policy.expires, MARGIN)).only("available_at").first()
+    return replace(claim, since=sql.Mark(timely.available_at, timely.id - 1)) if timely else claim
+
+
+def sweep(alias: str, lane: sql.Lane, default: float | datetime | None = None) -> int:
+    """Cancel the expired jobs at the head of a lane; return how many."""
+    expired = _expired(default, 0.0)
     rows = _lane(alias, lane).annotate(is_expired=expired)
     found = rows.values_list("pk", "gated", "is_expired")[:BATCH]
     gated = {pk: is_gated for pk, is_gated, is_expired in found if is_expired}

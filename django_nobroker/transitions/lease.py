@@ -19,9 +19,6 @@ from . import expiry, on_dead, settle
 
 # Seconds that one claim may spend on a backlog of expired jobs.
 EXPIRY_BUDGET = 10.0
-# In an overloaded queue the first job may expire again between a sweep and the next claim, and no
-# job would ever start. The following sweep then also cancels jobs with this many seconds left.
-EXPIRY_MARGIN = 0.25
 LEASE = sql.Move(
     "lease",
     lambda given: {
@@ -63,7 +60,7 @@ def lease(alias: str, claim: sql.Claim) -> list[Job]:
 
 def _unexpired(alias: str, claim: sql.Claim) -> Iterator[list[Job]]:
     """Yield batches of leased jobs, claiming again to replace those that had expired."""
-    default, margin = claim.policy.expires, 0.0
+    default, was_swept = claim.policy.expires, False
     while True:
         leased = _lease(alias, claim)
         expired = [job for job in leased if expiry.seconds_left(job, default) <= 0]
@@ -75,8 +72,10 @@ def _unexpired(alias: str, claim: sql.Claim) -> Iterator[list[Job]]:
         yield timely
         free = claim.free and max(claim.free - len(timely), 0)
         claim = replace(claim, count=claim.count - len(timely), free=free)
-        if expiry.sweep(alias, claim.lane, default, margin) < expiry.BATCH:
-            margin = EXPIRY_MARGIN
+        if expiry.sweep(alias, claim.lane, default) < expiry.BATCH:
+            if was_swept:
+                claim = expiry.skip_expiring(alias, claim)
+            was_swept = True
 
 
 def _lease(alias: str, claim: sql.Claim) -> list[Job]:

@@ -191,7 +191,7 @@ class Prune(Chore):
 
 
 class CancelExpired(Chore):
-    """Cancels expired jobs that no claim reaches, such as those of a paused queue."""
+    """Cancels expired jobs that no claim reaches, because their queue is paused or behind."""
 
     every = 10.0
 
@@ -211,7 +211,9 @@ class CancelExpired(Chore):
 
     def _read_lanes(self) -> list[sql.Lane]:
         connection = connections[self.context.alias]
-        return sql.dialect(connection).lanes(connection, self.context.options.queues)
+        lanes = sql.dialect(connection).lanes(connection, self.context.options.queues)
+        paused = self.context.paused
+        return [lane for lane in lanes if lane.queue in paused or lane.due_in < -self.every]
 
 
 class Heartbeat(Chore):

@@ -2,7 +2,6 @@
 
 import math
 from datetime import UTC, datetime, timedelta
-from importlib import import_module
 from unittest import mock
 
 from django.test import TestCase, override_settings
@@ -14,6 +13,7 @@ from django_nobroker.models import Schedule
 from django_nobroker.tasks.framework import task
 from django_nobroker.testing import run_due
 from django_nobroker.transitions import expiry, periodic, settle
+from django_nobroker.worker.chores import CancelExpired
 from django_nobroker.worker.execution.handlers import Handler
 from django_nobroker.worker.held import Held
 from tests.rows import HOUR, SELDOM, alter, bring_forward, expire
@@ -78,11 +78,31 @@ class ExpiryTests(TestCase):
             return count
 
         with (
-            mock.patch.object(import_module(transitions.lease.__module__), "EXPIRY_MARGIN", 600),
+            mock.patch.object(expiry, "MARGIN", 600),
             mock.patch.object(expiry, "sweep", side_effect=sweep_then_expire_one) as sweeps,
         ):
             self.assertEqual(queue.lease(), [timely])
         self.assertEqual(sweeps.call_count, 2)
+        self.assertFalse(Job.objects.filter(state="cancelled", expires_at__gt=Ahead(0)).exists())
+
+    def test_only_lanes_that_are_behind_are_swept(self):
+        queue.enqueue(0)
+        queue.enqueue(0, delay=HOUR, priority=1)
+        late = Queue("unserved").enqueue(0, expires=0)
+        alter(late, available_at=Ahead(-2 * HOUR))
+        with (
+            mock.patch.object(CancelExpired, "every", HOUR),
+            mock.patch.object(expiry, "sweep", wraps=expiry.sweep) as sweep,
+        ):
+            run_due()
+        self.assertEqual({call.args[1].queue for call in sweep.mock_calls}, {"unserved"})
+        self.assert_expired(late)
+
+    def test_job_scheduled_after_its_expiry_is_due_when_it_expires(self):
+        for expires in (HOUR, datetime.now(UTC) + timedelta(hours=1)):
+            for when in ({"delay": 2 * HOUR}, {"run_after": FUTURE}):
+                job = fresh(queue.enqueue(0, expires=expires, **when))
+                self.assertEqual((job.available_at, lifetime(job)), (job.expires_at, HOUR))
 
     def test_using_overrides_the_policy(self):
         timely, late = remind.enqueue(), remind.using(expires=0).using(priority=1).enqueue()
@@ -148,7 +168,7 @@ class ExpiryTests(TestCase):
         transitions.pause("default", "paused")
         late = queue.enqueue(0, delay=HOUR, expires=0), Queue("paused").enqueue(0, expires=0)
         kept = queue.enqueue(0, delay=HOUR, expires=HOUR), Queue("paused").enqueue(0)
-        run_due()
+        run_due(handler=print)
         self.assert_expired(*late)
         self.assertEqual(states(*kept), ["ready", "ready"])
 
