@@ -164,9 +164,10 @@ class Forwarder(Handler):
         task = results.as_enqueued(self.task, held.job, call)
         return partial(self.function, self.alias, task, call)
 
-    def stored(self, held: Held, value: str) -> None:
-        """Record where the task went. The job itself has no result."""
+    def stored(self, held: Held, value: str) -> str:
+        """Record where the task went."""
         held.metadata_text = forwarding.metadata_with_place(held.job, self.alias, value)
+        return forwarding.legacy_result(self.alias, value)
 
 
 class NoHandler(Handler):

@@ -156,16 +156,17 @@ class ForwardingTests(Quiet, TestCase):
         self.assertEqual(result.return_value, value)
 
     @to(SHELF)
-    def test_destination_is_in_the_metadata_or_in_the_result_of_an_old_row(self):
+    def test_destination_is_compatible_with_the_previous_release(self):
         self.assertEqual(self.taken(), [])
         result = samples.add.enqueue(1)
         Job.objects.update(metadata_text='{"tenant": "a"}')
         run_due()
         job, [theirs] = Job.objects.get(), self.taken()
-        self.assertEqual((job.result, job.metadata), (None, {"tenant": "a"}))
+        self.assertEqual(job.metadata, {"tenant": "a"})
         self.assertEqual(forwarding.place_of(job), ("broker", theirs.id))
         old = f' {{"nobroker.forwarded_to":"broker","id":"{theirs.id}"}}'
-        Job.objects.update(metadata_text=None, result=old)
+        self.assertEqual(job.result, old)
+        Job.objects.update(metadata_text=None)
         finish(theirs, 3)
         result.refresh()
         self.assertEqual(result.return_value, 3)
