@@ -2,7 +2,7 @@
 
 import functools
 
-from django_nobroker import policy
+from django_nobroker import Unique, policy
 from django_nobroker.tasks.framework import task
 
 
@@ -14,6 +14,8 @@ def respond(outcome, *values):
 
 
 def handler(job):
+    token = job.payload["auth"]["token"]
+    job.step(f"refresh {token}", str, token)
     return respond(job.payload["outcome"], job.payload["auth"]["token"], job.metadata["cookie"])
 
 
@@ -24,7 +26,7 @@ def charge(context, outcome, password, *, api_key=None):
 
 
 @task
-@policy(max_attempts=1)
+@policy(max_attempts=1, unique=Unique("{outcome} {password}"))
 async def charge_async(outcome, password, *, api_key=None):
     return respond(outcome, password, api_key)
 

@@ -53,7 +53,7 @@ def facts(job: Job, texts: JobTexts) -> list[Fact]:
         *_failure_hook(job),
         *_gates(job),
         *_execution(job),
-        _steps(job),
+        _steps(job, texts),
         *_times(job),
     ]
 
@@ -116,8 +116,10 @@ def _execution(job: Job) -> Iterator[Fact]:
     yield Fact("fence", _("Fencing token"), job.fence)
 
 
-def _steps(job: Job) -> Fact:
+def _steps(job: Job, texts: JobTexts) -> Fact:
     found = steps.latest(job)
+    for step in found:
+        step.name = texts.hide(step.name)
     text = "\n".join(map(steps.describe, found))
     return Fact("steps", _("Steps"), list(map(steps.as_dict, found)), text)
 
