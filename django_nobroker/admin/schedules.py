@@ -24,7 +24,7 @@ from .. import conf, sql
 from ..exceptions import QueueError, SerializationError, UnknownTask
 from ..models import KEY_LENGTH, Schedule
 from ..periodic import MOST_SECONDS, checked_cron, checked_name, checked_timezone, step_warning
-from ..reports import figures
+from ..reports import figures, health
 from ..reports.access import may
 from ..reports.figures import Moment
 from ..reports.schedules import is_late, with_status
@@ -253,10 +253,13 @@ class SchedulePages(QueuePages):
     def changelist_view(
         self, request: HttpRequest, extra_context: dict[str, Any] | None = None
     ) -> HttpResponse:
-        """Show the list with a custom title."""
-        return super().changelist_view(
-            request, {"title": _("Periodic jobs"), **(extra_context or {})}
-        )
+        """Show the list, and what keeps periodic jobs from running."""
+        context = {"title": _("Periodic jobs"), **(extra_context or {})}
+        response = super().changelist_view(request, context)
+        if request.method == "GET" and response.status_code == 200:
+            for problem in health.periodic_problems(sql.database()):
+                self.message_user(request, problem, messages.WARNING)
+        return response
 
     def has_add_permission(self, request: HttpRequest) -> bool:
         return may(request, "add_schedule")

@@ -32,6 +32,8 @@ class Step(models.Model):
     # Time spent on the rows that are done, over all attempts.
     seconds = models.FloatField(default=0.0)
     wake_at = UncheckedTimeField(null=True, blank=True)
+    # The health check counts a checkpoint as progress.
+    saved_at = UncheckedTimeField(null=True, blank=True)
     finished_at = UncheckedTimeField(null=True, blank=True)
 
     class Meta:

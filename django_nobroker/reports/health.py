@@ -9,14 +9,14 @@ from collections.abc import Collection, Sequence
 from dataclasses import asdict, dataclass, field
 from typing import Any
 
-from django.db import Error
+from django.db import Error, connections
 from django.utils.connection import ConnectionDoesNotExist
 from django.utils.translation import gettext as _
 
 from .. import conf
 from ..clock import Now
 from ..exceptions import DatabaseNotReady
-from ..models import FORMAT_VERSION, QueueControl, WorkerProcess
+from ..models import FORMAT_VERSION, QueueControl, Schedule, WorkerProcess
 from ..sql import formats
 from ..tasks.databases import job_databases
 from . import gates, overview, schedules, stalls, stats
@@ -96,6 +96,7 @@ def check(alias: str) -> Health:
     try:
         health.format = formats.version(alias)
         if health.can_enqueue:
+            _check_cache(health)
             _check_workers(health)
             _check_queues(health)
             _check_schedules(health)
@@ -135,6 +136,36 @@ def problems_in(
     if periodic:
         _check_schedules(health)
     return health.problems
+
+
+def periodic_problems(alias: str) -> list[str]:
+    """Return the problems of periodic jobs, for the admin."""
+    health = Health(alias)
+    _check_workers(health)
+    _check_schedules(health)
+    _check_periodic_setting(health)
+    return health.problems
+
+
+def _check_cache(health: Health) -> None:
+    """Detect any ORM cache, by whether a repeated query reaches the database."""
+    executed = []
+
+    def record(execute: Any, sql: str, *args: Any) -> Any:
+        executed.append(sql)
+        return execute(sql, *args)
+
+    with connections[health.database].execute_wrapper(record):
+        for _attempt in range(2):
+            list(Schedule.objects.using(health.database).filter(name=""))
+    # The cache may itself be in this database.
+    if sum(Schedule._meta.db_table in sql for sql in executed) < 2:
+        health.problems.append(
+            _(
+                "An ORM cache answers queries of the job tables, so periodic jobs may not run and "
+                "results may be stale. Exclude the app 'nobroker' from that cache."
+            )
+        )
 
 
 def _check_workers(health: Health) -> None:
@@ -223,7 +254,7 @@ def _report_stalls(health: Health, found: stalls.Stalls) -> None:
 
 def _check_schedules(health: Health) -> None:
     alias = health.database
-    health.late, health.skipping = schedules.late(alias), schedules.skipping(alias)
+    health.late, health.skipping = schedules.late_and_skipping(alias)
     _report(
         health,
         health.late,
@@ -237,6 +268,13 @@ def _check_schedules(health: Health) -> None:
             "that job, or cancel it."
         ),
     )
+    if schedules.has_conflict(alias):
+        health.problems.append(
+            _(
+                "Workers have different PERIODIC settings, and only the newest applies. Give all "
+                "workers of this database the same PERIODIC."
+            )
+        )
 
 
 def _check_periodic_setting(health: Health) -> None:
@@ -249,13 +287,6 @@ def _check_periodic_setting(health: Health) -> None:
             health,
             [one.name for one in schedules.pending(alias)],
             _("Periodic jobs are not scheduled yet: %s. Start a worker for this database."),
-        )
-    if schedules.has_conflict(alias):
-        health.problems.append(
-            _(
-                "Workers have different PERIODIC settings, and only the newest applies. Give all "
-                "workers of this database the same PERIODIC."
-            )
         )
 
 

@@ -107,11 +107,12 @@ def _queue_gauges(
 
 
 def _project_gauges(alias: str, *, has_blocked: bool) -> Iterable[str]:
+    late, skipping = schedules.late_and_skipping(alias)
     gauges = {
-        "nobroker_periodic_late": ("Periodic jobs that are overdue.", len(schedules.late(alias))),
+        "nobroker_periodic_late": ("Periodic jobs that are overdue.", len(late)),
         "nobroker_periodic_skipping": (
             "Periodic jobs that keep being skipped because their last job is unfinished.",
-            len(schedules.skipping(alias)),
+            len(skipping),
         ),
         "nobroker_periodic_conflict": (
             "1 if workers have different PERIODIC settings.",

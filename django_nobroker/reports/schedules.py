@@ -6,7 +6,7 @@ from dataclasses import dataclass
 from datetime import datetime
 from typing import Any
 
-from django.db.models import Case, F, OuterRef, Subquery, Value, When
+from django.db.models import Case, F, OuterRef, Q, Subquery, Value, When
 
 from ..clock import Ahead, Now
 from ..conf import current
@@ -80,27 +80,30 @@ def _report(schedule: Schedule) -> ScheduleReport:
     return ScheduleReport(**values | {"is_late": is_late(schedule)})
 
 
-def late(alias: str) -> list[str]:
-    """Return the names of the periodic jobs that are overdue."""
-    overdue = Schedule.objects.using(alias).filter(next_at__lt=Ahead(-LATE_AFTER))
-    return list(overdue.order_by("name").values_list("name", flat=True))
-
-
-def skipping(alias: str) -> list[str]:
-    """Return the names of the periodic jobs that keep being skipped.
-
-    Their last job has been unfinished for MAX_WAIT, and for at least two slots.
-    """
-    blocked = (
+def late_and_skipping(alias: str) -> tuple[list[str], list[str]]:
+    """Return the names of the periodic jobs that are overdue, and that keep being skipped."""
+    is_blocked = Q(
+        ~Q(queue__in=QueueControl.objects.values("queue")),
+        skipped_for=F("last_job"),
+        last_state__in=UNFINISHED,
+        paused_at__isnull=True,
+    )
+    found = (
         Schedule.objects.using(alias)
         .with_last()
-        .filter(skipped_for=F("last_job"), last_state__in=UNFINISHED, paused_at__isnull=True)
-        .exclude(queue__in=QueueControl.objects.values("queue"))
+        .defer("payload_text")
+        .annotate(is_blocked=is_blocked)
+        .filter(is_blocked | Q(next_at__lt=Ahead(-LATE_AFTER)))
+        .order_by("name")
     )
-    return [one.name for one in blocked.order_by("name") if _keeps_skipping(one)]
+    return (
+        [one.name for one in found if is_late(one)],
+        [one.name for one in found if one.is_blocked and _keeps_skipping(one)],
+    )
 
 
 def _keeps_skipping(schedule: Any) -> bool:
+    """Return whether the last job has been unfinished for MAX_WAIT, and for two slots or more."""
     max_wait = current().options(schedule.queue).max_wait
     if max_wait is None or schedule.last_at is None:
         return False

@@ -17,6 +17,7 @@ from ..clock import Now
 from ..conf import current
 from ..indexes import WrittenOut
 from ..models import GONE_AFTER, Attempt, Job, Minute, QueueControl, State
+from ..transitions.moves import EXPIRED
 from .stats import Waiting, served_now, serves
 
 # Finished jobs and failed attempts have no index by queue, so only the latest N are searched.
@@ -42,6 +43,7 @@ class Head(NamedTuple):
     id: int
     since: datetime
     now: datetime
+    can_expire: bool
 
 
 def find(alias: str, waiting: Mapping[str, Waiting], served: Sequence[Sequence[str]]) -> Stalls:
@@ -64,27 +66,42 @@ def stalled(alias: str, heads: Mapping[str, Head], known: Progress = ()) -> dict
     """Return `Stalls.stalled`. `known` is progress that the caller has already read."""
     overdue = {}
     for queue, head in heads.items():
-        max_wait = current().options(queue).max_wait
-        if max_wait is not None and (head.now - head.since).total_seconds() >= max_wait:
-            overdue[queue] = head.now - timedelta(seconds=max_wait)
+        if (seconds := current().options(queue).max_wait) is not None:
+            max_wait = timedelta(seconds=seconds)
+            cutoff = head.now - max_wait
+            # Jobs that expire never get old enough, so their predecessors count as well.
+            if head.since <= cutoff or (
+                head.can_expire and _has_expired_jobs(alias, queue, cutoff - max_wait, cutoff)
+            ):
+                overdue[queue] = cutoff
     return {queue: heads[queue].id for queue in _idle(alias, overdue, known)}
+
+
+def _has_expired_jobs(alias: str, queue: str, since: datetime, due_by: datetime) -> bool:
+    """Return whether a job that was due by `due_by` has expired unstarted since `since`."""
+    cancelled = Job.objects.using(alias).settled(State.CANCELLED).filter(finished_at__gt=since)
+    return cancelled.filter(
+        queue=queue, error_class=EXPIRED["error_class"], available_at__lte=due_by
+    ).exists()
 
 
 def heads_of(alias: str, waiting: Iterable[Waiting]) -> dict[str, Head]:
     """Return the longest-waiting due job of each queue."""
     ids = [pk for queue in waiting for pk in queue.heads]
-    jobs: Any = Job.objects.using(alias).only("queue", "available_at", "unknown_since")
+    jobs: Any = Job.objects.using(alias).only(
+        "queue", "available_at", "unknown_since", "expires_at"
+    )
     heads: dict[str, Head] = {}
     for job in jobs.annotate(now=Now()).in_bulk(ids).values():
         # A job that workers keep postponing has been due since the first time.
         since = job.unknown_since or job.available_at
         if since <= (heads[job.queue].since if job.queue in heads else job.now):
-            heads[job.queue] = Head(job.pk, since, job.now)
+            heads[job.queue] = Head(job.pk, since, job.now, job.expires_at is not None)
     return heads
 
 
 def _idle(alias: str, cutoffs: Mapping[str, datetime], known: Progress = ()) -> set[str]:
-    """Return the queues in which no attempt has started or ended since their cutoff."""
+    """Return the queues where no attempt has started, saved a step or ended since the cutoff."""
     idle = set(cutoffs)
     if idle:
         for queue, time in chain(known, _progress(alias, min(cutoffs.values()))):
@@ -99,7 +116,9 @@ def _progress(alias: str, since: datetime) -> Iterator[tuple[str, datetime]]:
     """Yield queues with a time at which they made progress, from the cheapest query first."""
     jobs: Any = Job.objects.using(alias).order_by()
     running = jobs.filter(WrittenOut("state", (State.LEASED,)), unknown_since__isnull=True)
-    yield from running.filter(leased_at__gt=since).values_list("queue").annotate(Max("leased_at"))
+    times = running.values_list("queue").annotate(Max("leased_at"), Max("steps__saved_at"))
+    for queue, leased_at, saved_at in times:
+        yield queue, max(leased_at or since, saved_at or since)
     # The per-minute counters cover jobs that KEEP_DONE has already deleted.
     minutes = Minute.objects.using(alias).filter(minute__gt=since)
     yield from minutes.values_list("queue").annotate(Max("minute"))

@@ -40,7 +40,7 @@ def save(alias: str, job: Job, step: Step, lease: float) -> None:
     row = (job.id, job.lease_fence, lease, progress, step.name)
     if not sql.dialect(connection).move(connection, CHECKPOINT, [row]):
         raise settle.lease_lost(alias, job)
-    step.fence = job.lease_fence
+    step.fence, step.saved_at = job.lease_fence, Now()
     step.save(using=alias)
 
 

@@ -1,16 +1,19 @@
 """The health check fails when jobs do not run, whatever the cause, and only then."""
 
 from datetime import timedelta
-from unittest import skipUnless
+from unittest import mock, skipUnless
 
+from django.db.models.sql.compiler import SQLCompiler
 from django.test import TestCase, override_settings
+from django.urls import reverse
 
 from django_nobroker import Queue, transitions
 from django_nobroker.clock import Ahead, Now
-from django_nobroker.models import Job, Minute, PeriodicSetting, Schedule, WorkerProcess
+from django_nobroker.models import Job, Minute, PeriodicSetting, Schedule, Step, WorkerProcess
 from django_nobroker.reports import health
 from django_nobroker.tasks import SUPPORTED
 from django_nobroker.transitions import periodic
+from tests.admin.test_pages import staff
 from tests.reports.test_metrics import scrape
 from tests.rows import HOUR, alter, expire, insert
 from tests.work import Quiet, work
@@ -87,6 +90,30 @@ class StalledTests(HealthCase):
         transitions.cancel(Job.objects.filter(pk=jobs[0].pk))
         self.assert_stalled(jobs[1])
 
+    def test_every_job_expires_before_max_wait(self):
+        first = Queue("mail").enqueue(1, expires=60)
+        alter(first, available_at=Ahead(-1000), expires_at=Ahead(-940))
+        self.assertIsNone(Queue("mail").lease_one())
+        self.assert_healthy()
+        jobs = [Queue("mail").enqueue(number, expires=600) for number in range(2)]
+        self.assert_stalled(jobs[0])
+        Queue("mail").lease_one()
+        self.assert_healthy()
+
+    def test_unknown_orm_cache(self):
+        execute, cache = SQLCompiler.execute_sql, {}
+
+        def cached(compiler, *args, **kwargs):
+            if compiler.query.model is not Schedule:
+                return execute(compiler, *args, **kwargs)
+            if (key := compiler.as_sql()) not in cache:
+                cache[key] = list(execute(compiler, *args, **kwargs))
+            return cache[key]
+
+        with mock.patch.object(SQLCompiler, "execute_sql", cached):
+            [problem] = health.check("default").problems
+        self.assertIn("ORM cache", problem)
+
     def test_max_wait_per_project_and_queue(self):
         for name in ("off", "slow", "usual"):
             self.backlog(name)
@@ -107,6 +134,15 @@ class HealthyTests(HealthCase):
         alter(Queue().enqueue(1, delay=HOUR), created_at=Ahead(-HOUR))
         self.worker.delete()
         self.assert_healthy()
+
+    def test_long_job_that_saves_steps(self):
+        jobs = self.backlog()
+        job = Queue("mail").lease_one()
+        Job.objects.filter(pk=job.pk).update(leased_at=Ahead(-HOUR))
+        job.step("first", int)
+        self.assert_healthy()
+        Step.objects.update(saved_at=Ahead(-HOUR))
+        self.assert_stalled(jobs[1])
 
     def test_first_job_after_a_quiet_period(self):
         Queue().enqueue(1)
@@ -181,6 +217,10 @@ class PeriodicTests(HealthCase):
         PeriodicSetting.objects.update(conflict_since=Ahead(-HOUR))
         self.bench("billing").keeper.beat()
         self.assert_problem("different PERIODIC", "nobroker_periodic_conflict{}")
+        self.client.force_login(staff("view_job", "view_schedule"))
+        for model in ("queuecontrol", "schedule"):
+            response = self.client.get(reverse(f"admin:nobroker_{model}_changelist"))
+            self.assertContains(response, "different PERIODIC", count=1)
         # The old workers stop. A later overlap starts a new grace period.
         PeriodicSetting.objects.update(conflict_until=Now())
         self.assert_healthy()

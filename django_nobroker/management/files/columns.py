@@ -110,8 +110,10 @@ class Column:
         """Raise QueueError if the values have a second plausible reading."""
         if len(self.decimals) > 1 and self.non_integer:
             raise self._ambiguous(self.non_integer, "may have a thousands or a decimal separator")
-        if vocabulary.is_quantity(self.name):
-            return
+        if not vocabulary.is_quantity(self.name):
+            self._refuse_lists_and_versions(separator)
+
+    def _refuse_lists_and_versions(self, separator: str) -> None:
         if vocabulary.is_identifier(self.name):
             for decimal in self.decimals & self.respelled.keys():
                 cell = self.respelled[decimal]
