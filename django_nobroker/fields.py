@@ -159,13 +159,15 @@ class UncheckedTimeField(UTCDateTimeField):
 def seconds_between(instance: models.Model, first: str, second: str) -> float:
     """Return the seconds between two times of an instance, 0 if either is missing.
 
-    The driver's values are subtracted as they are if neither was read or set: converting them would
+    The driver's values are subtracted directly if neither was read or set: making them aware would
     take longer than everything else that a worker reads of a job.
     """
     values = instance.__dict__
     places, row = values.get(LATE, ({}, ()))
     if first in places and second in places and not (first in values or second in values):
         began, ended = row[places[first]], row[places[second]]
+        if isinstance(began, str) and isinstance(ended, str):
+            began, ended = datetime.fromisoformat(began), datetime.fromisoformat(ended)
         if isinstance(began, datetime) and isinstance(ended, datetime):
             return (ended - began).total_seconds()
     began, ended = getattr(instance, first), getattr(instance, second)

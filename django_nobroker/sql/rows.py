@@ -33,6 +33,7 @@ AT_ONCE = (
     "snoozes",
     "metadata_text",
     "gated",
+    "expires_at",
 )
 LATER = (
     "backend",
@@ -47,7 +48,6 @@ LATER = (
     "subject",
     "error_class",
     "created_at",
-    "expires_at",
 )
 LEASED = AT_ONCE + LATER
 

@@ -40,6 +40,8 @@ class SQLite(BatchDialect):
     has_data_version = True
     index_keeps_leased = False
     reports_transactions = True
+    # As text, or the driver would parse every time of a row, whether it is read or not.
+    time = "CAST({} AS TEXT)"
     # The column is read as a BLOB, whose length is in bytes; older versions have no OCTET_LENGTH.
     small_payload = "CASE WHEN LENGTH({0}) <= 32768 THEN {0} END"
     now = "STRFTIME('%%Y-%%m-%%d %%H:%%M:%%f', 'NOW')"

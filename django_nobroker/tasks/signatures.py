@@ -34,26 +34,32 @@ def signature_of(task: Task[..., Any]) -> inspect.Signature:
 
 def check_arguments(task: Task[..., Any], args: Sequence[Any], kwargs: Mapping[str, Any]) -> None:
     """Raise TypeError for arguments that the task's function cannot be called with."""
-    signature = plain_signature(without_context_managers(task.func))
-    context = [None] if task.takes_context else []
-    try:
-        signature.bind(*context, *args, **kwargs)
-    except TypeError as missing:
-        error = missing
-        try:
-            # Report a misspelt name rather than the missing one that it stands for.
-            signature.bind_partial(*context, *args, **kwargs)
-        except TypeError as unexpected:
-            error = unexpected
+    if error := mismatch(task, args, kwargs):
         takes = signature_of(task)
         hints = [
             f" For the {name} of the job: {task.name}.using({name}=...).enqueue(...)."
             for name in TERMS
             if name in kwargs and name not in takes.parameters
         ]
-        raise TypeError(
-            f"{task.module_path}: {error}. It takes {takes!s:.500}.{''.join(hints)}"
-        ) from None
+        raise TypeError(f"{task.module_path}: {error}. It takes {takes!s:.500}.{''.join(hints)}")
+
+
+def mismatch(task: Task[..., Any], args: Sequence[Any], kwargs: Mapping[str, Any]) -> str | None:
+    """Return why a task cannot be called with these arguments, or None if it can."""
+    return _mismatch(task.func, len(args) + bool(task.takes_context), *kwargs)
+
+
+@lru_cache(maxsize=512, typed=True)
+def _mismatch(function: Callable[..., Any], positional: int, /, *keywords: str) -> str | None:
+    signature = plain_signature(without_context_managers(function))
+    args, kwargs = [None] * positional, dict.fromkeys(keywords)
+    try:
+        # Report a misspelt name rather than the missing one that it stands for.
+        signature.bind_partial(*args, **kwargs)
+        signature.bind(*args, **kwargs)
+    except TypeError as error:
+        return str(error)
+    return None
 
 
 def without_context_managers(function: Callable[..., Any]) -> Callable[..., Any]:

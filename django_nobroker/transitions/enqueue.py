@@ -19,7 +19,7 @@ from typing import TYPE_CHECKING, Any
 
 from django.db import DatabaseError, connections, models, transaction
 
-from .. import conf, sql
+from .. import compat, conf, sql
 from ..clock import Ahead
 from ..exceptions import QueueError, SerializationError
 from ..gates import Gates, override
@@ -120,8 +120,9 @@ def task_terms(task: Task[..., Any], /, **overrides: Any) -> Terms:
     """Return the terms of a task's jobs, from the task, its policy and its queue."""
     policy = policy_of(task.func)
     queue = overrides.get("queue", task.queue_name)
-    target = forwarding.target(task, task.backend, getattr(task.get_backend(), "forward_to", None))
-    attempts = forwarding.attempts(task, target) or conf.current().options(queue).max_attempts
+    if attempts := policy.max_attempts:
+        option = getattr(task.get_backend(), "forward_to", None)
+        attempts = forwarding.attempts(task, forwarding.target(task, task.backend, option))
     # A Task that was made for another backend lacks the fields of JobTask.
     expires = getattr(task, "expires", None)
     given = {
@@ -130,7 +131,7 @@ def task_terms(task: Task[..., Any], /, **overrides: Any) -> Terms:
         "backend": task.backend,
         "priority": task.priority,
         "run_after": task.run_after,
-        "max_attempts": attempts,
+        "max_attempts": attempts or conf.current().options(queue).max_attempts,
         "expires": policy.expires if expires is None else expires,
         "job_id": getattr(task, "job_id", None),
         "subject": getattr(task, "subject", None),
@@ -290,7 +291,7 @@ def _write_keyed(connection: Any, terms: Terms, new: sql.NewJobs, texts: list[st
 
 def signal_enqueued(alias: str, jobs: Sequence[Job]) -> None:
     """Send `job_enqueued` for new jobs once they are committed, if anybody receives it."""
-    if not job_enqueued.receivers or not jobs:
+    if not jobs or not compat.receiver_ids(job_enqueued):
         return
     connection = connections[alias]
     # With autocommit switched off by hand, nobody learns of the commit.

@@ -130,9 +130,8 @@ class Announcer:
         try:
             while (batch := self._inbox.get()) is not None:
                 for job, pending in batch:
-                    sessions.before_job()
-                    copy_context().run(self._announce, job, pending)
-                    sessions.after_job()
+                    with sessions:
+                        copy_context().run(self._announce, job, pending)
         finally:
             sessions.close()
 

@@ -11,7 +11,7 @@ import logging
 from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import replace
-from functools import cached_property, partial
+from functools import partial
 from typing import TYPE_CHECKING, Any, NoReturn
 
 from django.db import Error, connections
@@ -24,6 +24,7 @@ from ...models import Job
 from ...policies import policy_of
 from ...tasks import calls, typed
 from ...tasks.signals import is_received, log_state, send_signal
+from ...tasks.signatures import mismatch
 from ..held import Fault, Held
 from .handlers import Handler
 
@@ -38,8 +39,6 @@ logger = logging.getLogger("django_nobroker")
 
 # Seconds until a path that could not be imported is tried again: a deploy may be under way.
 TRY_AGAIN = 2.0
-# For each task at most this many ways to call it are remembered: with **kwargs there is no limit.
-MOST_SHAPES = 100
 # A result of up to this many characters fits into a statement, whatever the server's settings.
 ALWAYS_FITS = 500
 # At most this many unknown paths are remembered: rows can name any number.
@@ -59,8 +58,6 @@ class TaskHandler(Handler):
         self._is_misfit_logged = False
         # The deadline of the last claim whose starts nobody logs. Asking for each job is slow.
         self._unlogged = 0.0
-        # Calls that are known to fit: the number of positional arguments, and the keywords.
-        self._fitting: set[tuple[object, ...]] = set()
 
     def bind(self, held: Held) -> Callable[[], Any]:
         """Return the function with its arguments, and send `task_started`.
@@ -108,25 +105,14 @@ class TaskHandler(Handler):
                 value.close()
             raise
 
-    @cached_property
-    def _signature(self) -> inspect.Signature:
-        return tasks.signature_of(self.task)
-
     def _check_signature(self, held: Held, call: calls.Call) -> None:
-        shape = (len(call.args), *call.kwargs)
-        if shape in self._fitting:
-            return
-        try:
-            self._signature.bind(*call.args, **call.kwargs)
-            if len(self._fitting) < MOST_SHAPES:
-                self._fitting.add(shape)
-        except TypeError as error:
+        if error := mismatch(self.task, call.args, call.kwargs):
             held.fault = Fault.UNKNOWN_TASK
             misfit = UnknownTask(f"The arguments of {held.job} do not fit {self.name}: {error}.")
             if not self._is_misfit_logged:
                 self._is_misfit_logged = True
                 log_unknown(misfit, self.name)
-            raise misfit from None
+            raise misfit
 
 
 class Forwarder(Handler):
