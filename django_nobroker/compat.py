@@ -55,6 +55,14 @@ def _is_from_test_case(block: Any) -> bool:
     return getattr(block, "_from_testcase", False)
 
 
+def is_pending_on_commit(connection: BaseDatabaseWrapper, callback: object) -> bool:
+    """Return whether a callback passed to on_commit() will still run; False if that is unknown."""
+    try:
+        return any(entry[1] is callback for entry in connection.run_on_commit)
+    except (AttributeError, LookupError, TypeError):
+        return False
+
+
 def raw_delete(rows: QuerySet[Any]) -> int:
     """Delete rows with one statement, without loading them; return how many."""
     if delete := getattr(rows, "_raw_delete", None):
@@ -126,6 +134,11 @@ def async_to_sync_on(loop: asyncio.AbstractEventLoop) -> Iterator[None]:
 def is_from_command_line(command: object) -> bool:
     """Return whether a management command was started from a shell, not by call_command()."""
     return getattr(command, "_called_from_command_line", False)
+
+
+def inherit_command_line(command: Any, parent: object) -> None:
+    """Make a subcommand count as started from a shell if its parent was."""
+    command._called_from_command_line = is_from_command_line(parent)
 
 
 def driver_socket(driver: Any) -> Any:

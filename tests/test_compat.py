@@ -3,7 +3,7 @@
 import asyncio
 import logging
 from types import SimpleNamespace
-from unittest import mock
+from unittest import mock, skipUnless
 
 from asgiref.sync import async_to_sync
 from django.core.management import BaseCommand
@@ -29,6 +29,48 @@ class AtomicBlockTests(TestCase):
             plain = SimpleNamespace(in_atomic_block=is_open)
             self.assertIs(compat.in_atomic_block(plain), is_open)
             self.assertFalse(compat.in_test_case(plain))
+
+
+class OnCommitTests(TestCase):
+    def test_rollback_discards_a_callback(self):
+        with transaction.atomic():
+            transaction.on_commit(self.fail)
+            self.assertFalse(compat.is_pending_on_commit(connection, print))
+            transaction.on_commit(print)
+            self.assertTrue(compat.is_pending_on_commit(connection, print))
+            transaction.set_rollback(True)
+        self.assertFalse(compat.is_pending_on_commit(connection, print))
+
+    def test_fallback(self):
+        self.assertFalse(compat.is_pending_on_commit(object(), print))
+
+
+class DriverTests(SimpleTestCase):
+    @skipUnless(connection.vendor == "postgresql", "Only PostgreSQL has pools.")
+    def test_detach_pools(self):
+        with mock.patch.dict(connection._connection_pools, {"other": "pool"}, clear=True):
+            self.assertEqual(compat.detach_pools(), ["pool"])
+            self.assertEqual(connection._connection_pools, {})
+
+    def test_detach_pools_fallback(self):
+        with mock.patch.dict("sys.modules", {"django.db.backends.postgresql.base": object()}):
+            self.assertEqual(compat.detach_pools(), [])
+
+    def test_driver_socket(self):
+        driver = object()
+        self.assertIs(compat.driver_socket(driver), driver)
+        self.assertIs(compat.driver_socket(SimpleNamespace(_sock=driver)), driver)
+
+
+class RunningLoopTests(SimpleTestCase):
+    def test_forget_running_loop(self):
+        asyncio._set_running_loop(loop := object())
+        self.addCleanup(asyncio._set_running_loop, None)
+        with mock.patch.object(asyncio, "_set_running_loop", None):
+            compat.forget_running_loop()
+        self.assertIs(asyncio.get_running_loop(), loop)
+        compat.forget_running_loop()
+        self.assertRaises(RuntimeError, asyncio.get_running_loop)
 
 
 class RawDeleteTests(TestCase):
@@ -97,6 +139,8 @@ class CommandLineTests(SimpleTestCase):
         with mock.patch.object(command, "execute"), mock.patch("django.db.connections.close_all"):
             command.run_from_argv(["manage.py", "name"])
         self.assertTrue(compat.is_from_command_line(command))
+        compat.inherit_command_line(verb := BaseCommand(), command)
+        self.assertTrue(verb.create_parser("manage.py", "verb").called_from_command_line)
 
     def test_fallback(self):
         self.assertFalse(compat.is_from_command_line(object()))

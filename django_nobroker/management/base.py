@@ -20,7 +20,7 @@ from django.core.management.base import BaseCommand, CommandError
 from django.db import InterfaceError, OperationalError
 from django.utils import timezone
 
-from django_nobroker import sql
+from django_nobroker import compat, sql
 from django_nobroker.exceptions import JobNotFound, NobrokerError
 from django_nobroker.models import JobQuerySet
 from django_nobroker.values.lines import in_a_line
@@ -90,7 +90,7 @@ class Verb(BaseCommand):
 
     @property
     def _is_program(self) -> bool:
-        return getattr(self, "_called_from_command_line", False)
+        return compat.is_from_command_line(self)
 
     def _end_quietly(self) -> None:
         """Exit quietly on a broken pipe (`| head`), but report any changes on stderr."""

@@ -7,7 +7,7 @@ from dataclasses import dataclass, field
 from datetime import datetime
 from typing import Any, NamedTuple
 
-from ..models import Job
+from ..models import Job, JobQuerySet, State
 from ..policies import Policy
 from .rows import LEASED
 
@@ -30,6 +30,13 @@ class Lane:
     def solo(self) -> bool:
         """Whether its jobs are leased one at a time, since each has cost a worker its lease."""
         return self.lease_losses > 0
+
+    def jobs(self, alias: str) -> JobQuerySet:
+        """Return its jobs, due or not, in the order of the index."""
+        ready = Job.objects.using(alias).filter(state=State.READY).order_by("available_at", "id")
+        return ready.filter(
+            queue=self.queue, priority=self.priority, lease_losses=self.lease_losses
+        )
 
 
 class Mark(NamedTuple):

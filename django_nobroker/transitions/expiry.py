@@ -21,7 +21,7 @@ from .. import sql
 from ..clock import Ahead
 from ..exceptions import UnknownTask
 from ..failures import Failure
-from ..models import Job, JobQuerySet, State
+from ..models import Job, State
 from . import endings, settle
 from .gates import events
 from .moves import EXPIRE, EXPIRED
@@ -78,7 +78,7 @@ def skip_expiring(alias: str, claim: sql.Claim) -> sql.Claim:
 def sweep(alias: str, lane: sql.Lane, default: float | datetime | None = None) -> int:
     """Cancel the expired jobs at the head of a lane; return how many."""
     expired = _expired(default, 0.0)
-    rows = _lane(alias, lane).annotate(is_expired=expired)
+    rows = lane.jobs(alias).annotate(is_expired=expired)
     found = rows.values_list("pk", "gated", "is_expired")[:BATCH]
     gated = {pk: is_gated for pk, is_gated, is_expired in found if is_expired}
     if not (ids := list(gated)):
@@ -90,13 +90,6 @@ def sweep(alias: str, lane: sql.Lane, default: float | datetime | None = None) -
     if count:
         _log(count, lane.queue)
     return count
-
-
-def _lane(alias: str, lane: sql.Lane) -> JobQuerySet:
-    jobs = Job.objects.using(alias).order_by("available_at", "id")
-    return jobs.filter(
-        state=State.READY, queue=lane.queue, priority=lane.priority, lease_losses=lane.lease_losses
-    )
 
 
 def _expired(default: float | datetime | None, within: float) -> Q:

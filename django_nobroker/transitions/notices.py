@@ -86,7 +86,7 @@ def announce(connection: Any, queues: Iterable[str]) -> None:
         return
     notice = connection.__dict__.get(ATTRIBUTE)
     # A savepoint that is rolled back discards the hooks set inside it, perhaps ours.
-    if notice is None or not any(hook is notice for _, hook, _ in connection.run_on_commit):
+    if notice is None or not compat.is_pending_on_commit(connection, notice):
         notice = connection.__dict__[ATTRIBUTE] = _Unsent(connection.alias)
         transaction.on_commit(notice, using=connection.alias, robust=True)
     notice.queues.update(queues)

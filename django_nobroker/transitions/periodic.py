@@ -89,11 +89,6 @@ def take_slots(schedules: Sequence[Any]) -> list[Job]:
     return jobs
 
 
-def take_slot(schedule: Any) -> Job | None:
-    """Take the slot of one schedule as `take_slots` does; return its job, or None."""
-    return next(iter(take_slots([schedule])), None)
-
-
 def _cancel_obsolete(alias: str, schedules: Sequence[Any]) -> None:
     """Cancel waiting jobs that were enqueued before their schedule was corrected.
 

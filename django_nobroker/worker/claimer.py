@@ -18,7 +18,7 @@ from ..clock import Now, monotonic
 from ..exceptions import UnknownTask
 from ..integrations import telemetry
 from ..leasing import lease_lanes
-from ..models import Job, JobQuerySet, State
+from ..models import Job, State
 from ..sql import Lane
 from .announcer import Announcer
 from .context import Context
@@ -83,7 +83,8 @@ class Claimer:
         self._return_strays()
         self._context.admitter.admit()
         room = self.room()
-        if self._lease_from(self._due_lanes() if room else [], room):
+        lanes = self._context.paused.leave_out(self.lanes.due()) if room else []
+        if self._lease_from(lanes, room):
             self._holdings.wake_when_settled = self._holdings.has_solo
         return self._holdings.take_new()
 
@@ -158,9 +159,6 @@ class Claimer:
         if tasks.can_run():
             ours |= Q(queue__in=queues) & ~Q(task="")
         return bool(leased.filter(ours).order_by("lease_expires_at").values_list("pk")[:1])
-
-    def _due_lanes(self) -> list[Lane]:
-        return self._context.paused.leave_out(self.lanes.due())
 
     def _lease_from(self, lanes: Sequence[Lane], room: int) -> bool:
         """Lease up to `room` jobs; return False if the next one has to wait for a free slot.
@@ -258,29 +256,18 @@ class Claimer:
     def _log_missing_handler(self, lane: Lane) -> None:
         """Log once that the payload jobs of a queue wait for a handler; tasks need none."""
         if self._handlers.is_missing(lane.queue):
-            first = self._ready(lane).filter(available_at__lte=Now())
+            first = lane.jobs(self.alias).filter(available_at__lte=Now())
             if first.values_list("task", flat=True).first() == "":
                 self._handlers.log_missing(lane.queue)
 
     def _has_retry(self, lane: Lane) -> bool:
         """Return whether a job that this worker could run waits for a retry, of the next 1,000."""
-        delayed = self._ready(lane).filter(available_at__gt=Now()).values_list("attempts", "task")
+        delayed = (
+            lane.jobs(self.alias).filter(available_at__gt=Now()).values_list("attempts", "task")
+        )
         return any(
             attempts > 0 and (tasks.can_run() if task else self._handlers.is_served(lane.queue))
             for attempts, task in delayed[:RETRIES_AMONG]
-        )
-
-    def _ready(self, lane: Lane) -> JobQuerySet:
-        """Return the jobs of a lane, in the order of its index."""
-        return (
-            Job.objects.using(self.alias)
-            .filter(
-                state=State.READY,
-                queue=lane.queue,
-                priority=lane.priority,
-                lease_losses=lane.lease_losses,
-            )
-            .order_by("available_at", "id")
         )
 
     def _jobs_left(self) -> int:

@@ -16,7 +16,7 @@ from .execution.tasks import Tasks
 from .held import Held
 from .runtime.link import STATEMENT_ERRORS, Link, Unreachable
 from .runtime.standstill import waiting
-from .speedups.listener import Listener, NoListener, Watcher
+from .speedups.listener import BaseListener
 from .stop_conditions import StopConditions
 
 logger = logging.getLogger("django_nobroker")
@@ -42,7 +42,7 @@ class Feeder:
         context: Context,
         claimer: Claimer,
         runner: Runner,
-        listener: Listener | Watcher | NoListener,
+        listener: BaseListener,
     ) -> None:
         self._context = context
         self._claimer = claimer

@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 from collections.abc import Sequence
 from dataclasses import dataclass
-from datetime import timedelta
+from functools import partial
 from importlib.util import find_spec
 from typing import Any
 
@@ -45,46 +45,33 @@ class WorkerOptions:
     def checked(
         cls, *, queues: Sequence[str] | None = None, exclude: Sequence[str] = (), **given: Any
     ) -> WorkerOptions:
-        """Return the options; raises QueueError for what cannot be."""
+        """Return the options; raise QueueError for invalid values."""
         names = None if queues is None else tuple(map(conf.checked_queue_name, queues))
         if names == ():
             raise QueueError("A worker needs at least one queue to serve, or '*' for all.")
-        return cls(
-            queues=names,
-            exclude=tuple(map(conf.checked_queue_name, exclude)),
-            concurrency=whole_number(
-                given.pop("concurrency", 1), "concurrency", least=1, most=MOST_CONCURRENT
-            ),
-            poll_interval=_seconds_or_none(
-                given.pop("poll_interval", None), "poll_interval", at_least=0.001
-            ),
-            max_jobs=_count_or_none(given.pop("max_jobs", None), "max_jobs"),
-            max_time=_seconds_or_none(given.pop("max_time", None), "max_time"),
-            max_memory=_mebibytes_or_none(given.pop("max_memory", None)),
-            idle_timeout=_seconds_or_none(given.pop("idle_timeout", None), "idle_timeout"),
-            shutdown_timeout=_seconds_or_none(
-                given.pop("shutdown_timeout", None), "shutdown_timeout"
-            ),
-            **given,
+        given["concurrency"] = whole_number(
+            given.get("concurrency", 1), "concurrency", least=1, most=MOST_CONCURRENT
         )
+        for name, check in _OPTIONAL.items():
+            if given.get(name) is not None:
+                given[name] = check(given[name], name)
+        return cls(queues=names, exclude=tuple(map(conf.checked_queue_name, exclude)), **given)
 
 
-def _count_or_none(value: Any, name: str) -> int | None:
-    return None if value is None else whole_number(value, name, least=1)
-
-
-def _mebibytes_or_none(value: Any) -> float | None:
-    if value is None:
-        return None
+def _mebibytes(value: Any, name: str) -> float:
     is_number = isinstance(value, int | float) and not isinstance(value, bool)
     if not is_number or not 0 <= value < math.inf:
-        raise QueueError(f"max_memory must be a number of MiB, not {value!r:.80}.")
+        raise QueueError(f"{name} must be a number of MiB, not {value!r:.80}.")
     if find_spec("resource") is None:
-        raise QueueError("max_memory needs Unix: this system does not tell how much is in use.")
+        raise QueueError(f"{name} needs Unix: memory use cannot be measured on this system.")
     return float(value)
 
 
-def _seconds_or_none(
-    value: float | timedelta | None, name: str, at_least: float = 0.0
-) -> float | None:
-    return None if value is None else seconds_of(value, name, at_least=at_least)
+_OPTIONAL: dict[str, conf.Parser] = {
+    "poll_interval": partial(seconds_of, at_least=0.001),
+    "max_jobs": partial(whole_number, least=1),
+    "max_time": partial(seconds_of, at_least=0.0),
+    "max_memory": _mebibytes,
+    "idle_timeout": partial(seconds_of, at_least=0.0),
+    "shutdown_timeout": partial(seconds_of, at_least=0.0),
+}

@@ -57,7 +57,7 @@ class ListTests(TestCase):
         Schedule.objects.update(next_at=Ahead(-3600))
         self.assertContains(self.client.get(LIST), "Overdue")
         [due] = periodic.due_schedules(ALIAS)
-        job = periodic.take_slot(due)
+        [job] = periodic.take_slots([due])
         shown = self.client.get(LIST)
         self.assertContains(shown, reverse("admin:nobroker_job_change", args=[job.pk]))
         self.assertContains(shown, "no worker was running")
@@ -65,7 +65,7 @@ class ListTests(TestCase):
         self.assertNotContains(shown, "<b>late</b>")
         Schedule.objects.update(next_at=Ahead(-1))
         [due] = periodic.due_schedules(ALIAS)
-        self.assertIsNone(periodic.take_slot(due))
+        self.assertEqual(periodic.take_slots([due]), [])
         self.assertContains(self.client.get(LIST), f"job {job.pk} was unfinished")
 
     def test_pause_resume_and_run_now_also_those_of_the_settings(self):

@@ -49,7 +49,7 @@ class PeriodicCase(Quiet, TestCase):
         return periodic.due_schedules(ALIAS)
 
     def take_all(self):
-        return [periodic.take_slot(schedule) for schedule in self.due()]
+        return [next(iter(periodic.take_slots([schedule])), None) for schedule in self.due()]
 
 
 class LockedTests(Quiet, TransactionTestCase):
@@ -97,8 +97,8 @@ class SlotTests(PeriodicCase):
         self.add()
         self.alter(next_at=Ahead(-1))
         [first], [second] = self.due(), self.due()
-        self.assertIsNotNone(periodic.take_slot(first))
-        self.assertIsNone(periodic.take_slot(second))
+        self.assertEqual(len(periodic.take_slots([first])), 1)
+        self.assertEqual(periodic.take_slots([second]), [])
         self.assertEqual(Job.objects.count(), 1)
 
     def test_after_an_outage_the_latest_slot_runs_and_no_older_one(self):
@@ -166,7 +166,7 @@ class SteeringTests(PeriodicCase):
         self.assertTrue(periodic.pause_schedule(ALIAS, "sync", by="ann"))
         self.assertFalse(periodic.pause_schedule(ALIAS, "sync", by="bob"))
         self.assertEqual(self.read().paused_by, "ann")
-        self.assertIsNone(periodic.take_slot(read))
+        self.assertEqual(periodic.take_slots([read]), [])
         self.assertEqual(self.due(), [])
         self.assertTrue(periodic.resume_schedule(ALIAS, "sync"))
         self.assertFalse(periodic.resume_schedule(ALIAS, "sync"))

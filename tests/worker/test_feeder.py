@@ -12,7 +12,7 @@ from django_nobroker.models import Job
 from django_nobroker.worker import crew, feeder
 from django_nobroker.worker.claimer import Claimer
 from django_nobroker.worker.runtime.link import Unreachable
-from django_nobroker.worker.speedups.listener import NoListener
+from django_nobroker.worker.speedups.listener import BaseListener
 from django_nobroker.worker.speedups.peers import Peers
 from tests.rows import insert
 from tests.work import (
@@ -158,7 +158,7 @@ class OutageTests(Quiet, TransactionTestCase):
             with self.subTest(max_time=max_time):
                 bench = Bench(burst=True, max_time=max_time)
                 parts = (bench.context, bench.claimer, None)
-                feeder.Feeder(*parts, NoListener()).stop_if_due(busy=False)
+                feeder.Feeder(*parts, BaseListener()).stop_if_due(busy=False)
                 self.assertEqual(bench.context.is_stopping, is_over)
 
 
@@ -168,7 +168,7 @@ class PauseTests(TestCase):
     def pause(self, *, is_notified=False, workers=1, **options):
         bench = Bench(**options)
         bench.context.speedups.peers = Peers(workers)
-        listener = NoListener()
+        listener = BaseListener()
         listener.is_listening = is_notified
         parts = (bench.context, bench.claimer, None)
         lazy = feeder.Feeder(*parts, listener)

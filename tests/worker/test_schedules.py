@@ -198,7 +198,7 @@ class TaskTests(Quiet, TestCase):
             Bench().keeper.beat()
         Schedule.objects.update(next_at=Ahead(-1))
         [schedule] = periodic.due_schedules("default")
-        return periodic.take_slot(schedule)
+        return next(iter(periodic.take_slots([schedule])), None)
 
     def test_a_task_decides_its_own_terms(self):
         job = self.run_slot(task="tests.task_samples.fail_twice")

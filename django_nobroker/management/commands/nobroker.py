@@ -14,7 +14,7 @@ from django.core.management.base import BaseCommand, DjangoHelpFormatter
 from django.db import DatabaseError
 from django.utils.connection import ConnectionDoesNotExist
 
-from django_nobroker import sql
+from django_nobroker import compat, sql
 from django_nobroker.management import commands, verbs
 from django_nobroker.management.database import require_database
 
@@ -63,7 +63,7 @@ class Command(BaseCommand):
         command = self.verbs[options.pop("verb")]
         # Only commands with system checks define this option.
         options.setdefault("skip_checks", False)
-        command._called_from_command_line = getattr(self, "_called_from_command_line", False)
+        compat.inherit_command_line(command, self)
         try:
             command.execute(*args, **options)
         except (DatabaseError, ConnectionDoesNotExist):

@@ -40,8 +40,24 @@ CHECK_EVERY = 0.003
 CHECK_SELDOM = 0.05, 0.2
 
 
-class Listener:
-    """Hears notices of PostgreSQL's NOTIFY."""
+class BaseListener:
+    """Never wakes the worker, which then only polls. Subclasses wake it sooner."""
+
+    def __init__(self) -> None:
+        self._stopped = threading.Event()
+        # Whether it would notice a new job now.
+        self.is_listening = False
+
+    def run(self) -> None:
+        """Listen until stopped."""
+
+    def stop(self) -> None:
+        """End within half a second."""
+        self._stopped.set()
+
+
+class Listener(BaseListener):
+    """Receives PostgreSQL notifications."""
 
     def __init__(
         self,
@@ -49,19 +65,13 @@ class Listener:
         pending: PendingNotices,
         woken: Callable[[Sequence[sql.Lane]], None],
     ) -> None:
+        super().__init__()
         self._alias = alias
         self._pending = pending
         self._woken = woken
-        self._stopped = threading.Event()
         self._answer_timeout = AnswerTimeout()
         self._pause = 0.0
         self._is_lost = False
-        # Whether notices arrive now.
-        self.is_listening = False
-
-    def stop(self) -> None:
-        """End within half a second."""
-        self._stopped.set()
 
     def run(self) -> None:
         """The loop: listen until the session breaks; replace it, later after each failure."""
@@ -143,7 +153,7 @@ class Listener:
         self._woken([])
 
 
-class Watcher:
+class Watcher(BaseListener):
     """Sees that another connection has committed to a database file."""
 
     def __init__(
@@ -153,17 +163,11 @@ class Watcher:
         is_recently_active: Callable[[], bool],
         woken: Callable[[], None],
     ) -> None:
+        super().__init__()
         self._alias = alias
         self._peers = peers
         self._is_lively = is_recently_active
         self._woken = woken
-        self._stopped = threading.Event()
-        # Whether it sees commits now.
-        self.is_listening = False
-
-    def stop(self) -> None:
-        """End at the next check."""
-        self._stopped.set()
 
     def run(self) -> None:
         """The loop. A look that fails is repeated on a new connection, after a while."""
@@ -188,24 +192,12 @@ class Watcher:
         return CHECK_EVERY if self._is_lively() else CHECK_SELDOM[self._peers.are_there]
 
 
-class NoListener:
-    """Disabled: nothing wakes the worker before its poll interval is over."""
-
-    is_listening = False
-
-    def run(self) -> None:
-        """Listen to nothing."""
-
-    def stop(self) -> None:
-        """Do nothing."""
-
-
-def choose_listener(context: Context) -> Listener | Watcher | NoListener:
+def choose_listener(context: Context) -> BaseListener:
     """Return what wakes the feeder before its poll interval is over, if the database can."""
     connection = connections[context.alias]
     dialect = sql.dialect(connection)
     if not context.speedups.may_listen:
-        return NoListener()
+        return BaseListener()
     if dialect.can_listen(connection) and conf.current().notify:
         pending = PendingNotices(context.options.serves, context.speedups.peers)
         return Listener(context.alias, pending, context.poll_now)
@@ -214,4 +206,4 @@ def choose_listener(context: Context) -> Listener | Watcher | NoListener:
         return Watcher(
             context.alias, peers, lambda: holdings.is_recently_active, context.work_event.wake
         )
-    return NoListener()
+    return BaseListener()
