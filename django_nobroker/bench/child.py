@@ -24,8 +24,8 @@ def main() -> None:
     # Keep the project's log handlers out of the measurement.
     logging.disable()
     from ..worker.speedups.collector import spare_collector
+    from .measurements import WORK
     from .scene import Scene
-    from .work import WORK
 
     # As `nobroker_work` does.
     spare_collector()

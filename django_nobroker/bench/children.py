@@ -16,12 +16,12 @@ from collections.abc import Callable, Mapping
 from contextlib import suppress
 from typing import Any
 
-from .errors import Broken
+from .errors import MeasurementFailed
 
 # Seconds between checks for an interrupt.
 POLL_INTERVAL = 0.1
 # Report the last N characters of a failed child's output.
-TOLD = 3000
+MAX_OUTPUT = 3000
 
 
 def environment() -> dict[str, str]:
@@ -40,7 +40,7 @@ class Child:
     def __init__(self, task: Mapping[str, Any], *, leads: bool = False) -> None:
         self._leads = leads
         self._answer, given = os.pipe()
-        self._said = tempfile.TemporaryFile()  # noqa: SIM115 - closed by kill()
+        self._output = tempfile.TemporaryFile()  # noqa: SIM115 - closed by kill()
         command = [
             sys.executable,
             "-m",
@@ -53,8 +53,8 @@ class Child:
                 command,
                 # Never written to: the child sees EOF when this process exits.
                 stdin=subprocess.PIPE,
-                stdout=self._said,
-                stderr=self._said,
+                stdout=self._output,
+                stderr=self._output,
                 env=environment(),
                 pass_fds=[given],
                 start_new_session=leads,
@@ -65,13 +65,13 @@ class Child:
     def answer(self, check: Callable[[], None] = lambda: None) -> Any:
         """Wait for the answer, and return it.
 
-        `check` is called ten times a second, and may raise. Raises Broken, with the child's output,
-        if it exits without a result.
+        `check` is called ten times a second, and may raise. Raises MeasurementFailed, with the
+        child's output, if it exits without a result.
         """
         try:
-            if said := self._read(check):
-                return json.loads(said)
-            raise Broken(f"A measurement failed.\n{self._last_words()}")
+            if data := self._read(check):
+                return json.loads(data)
+            raise MeasurementFailed(f"A measurement failed.\n{self._output_tail()}")
         finally:
             self.kill()
 
@@ -89,7 +89,7 @@ class Child:
         self._process.wait()
         pipe.close()
         os.close(self._answer)
-        self._said.close()
+        self._output.close()
 
     def is_running(self) -> bool:
         """Return whether the process has not ended."""
@@ -105,6 +105,6 @@ class Child:
                     return b"".join(parts)
                 parts.append(part)
 
-    def _last_words(self) -> str:
-        self._said.seek(0)
-        return self._said.read().decode(errors="replace").strip()[-TOLD:]
+    def _output_tail(self) -> str:
+        self._output.seek(0)
+        return self._output.read().decode(errors="replace").strip()[-MAX_OUTPUT:]

@@ -19,7 +19,7 @@ class Unreachable(BenchError):
     """The database server does not answer."""
 
 
-class Broken(BenchError):
+class MeasurementFailed(BenchError):
     """A measurement failed, or its database could not be dropped."""
 
 

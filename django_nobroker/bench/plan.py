@@ -75,7 +75,7 @@ QUICK = Sizes(
 
 @dataclass(frozen=True, slots=True)
 class Step:
-    """The work of one process: a name in `work.WORK`, and its arguments."""
+    """The work of one process: a name in `measurements.WORK`, and its arguments."""
 
     label: str
     work: str

@@ -4,21 +4,105 @@ from __future__ import annotations
 
 import os
 import platform
-from collections.abc import Sequence
-from dataclasses import asdict
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import asdict, dataclass
 from datetime import UTC, datetime
+from statistics import median
 from typing import Any
 
 from ..tasks import SUPPORTED
-from .figures import Comparison, Line, Spread, slowest
 from .plan import BATCH, Sizes
-from .rounds import Findings
+from .rounds import Results
+
+Round = Mapping[str, Mapping[str, float]]
 
 # The version of the JSON document.
 FORMAT = 1
 BARE_DRAIN = "bare SQL, 100 at a time"
 EMPTY = "empty table"
 HEADER = ("", "ours", "other", "unit", "ratio", "min to max", "the other is")
+
+WIDTH = 24
+CLEAR = "\r\x1b[K"
+
+
+@dataclass(frozen=True, slots=True)
+class Spread:
+    """The median, minimum and maximum of some values."""
+
+    median: float
+    least: float
+    most: float
+
+    @classmethod
+    def of(cls, values: Sequence[float]) -> Spread:
+        """Return the spread of at least one value."""
+        return cls(median(values), min(values), max(values))
+
+
+@dataclass(frozen=True, slots=True)
+class Comparison:
+    """Two figures over all rounds, and their ratio.
+
+    Ratios are taken within a round, never between medians, so that load affects both sides.
+    """
+
+    what: str
+    other: str
+    unit: str
+    ours: Spread
+    beside: Spread
+    # None if there was nothing to divide by.
+    ratio: Spread | None
+    rounds: int
+
+
+@dataclass(frozen=True, slots=True)
+class Line:
+    """A report line: its labels, and the two figures to compare, as `part.figure`."""
+
+    measurement: str
+    what: str
+    other: str
+    unit: str
+    ours: str
+    beside: str
+
+    def compared(self, rounds: Sequence[Round]) -> Comparison | None:
+        """Return the comparison, or None if a figure was not measured."""
+        pairs = [
+            (ours, beside)
+            for found in rounds
+            if (ours := figure(found, self.ours)) is not None
+            and (beside := figure(found, self.beside)) is not None
+        ]
+        return compared(self, pairs) if pairs else None
+
+
+def figure(found: Round, path: str) -> float | None:
+    """Return the figure of a round at `part.figure`, or None."""
+    part, _, name = path.partition(".")
+    return found.get(part, {}).get(name)
+
+
+def compared(line: Line, pairs: Sequence[tuple[float, float]]) -> Comparison:
+    """Return the comparison of pairs of figures, one from each round."""
+    ratios = [ours / beside for ours, beside in pairs if beside > 0]
+    return Comparison(
+        what=line.what,
+        other=line.other,
+        unit=line.unit,
+        ours=Spread.of([ours for ours, _ in pairs]),
+        beside=Spread.of([beside for _, beside in pairs]),
+        ratio=Spread.of(ratios) if ratios else None,
+        rounds=len(pairs),
+    )
+
+
+def slowest(line: Line, rounds: Sequence[Round]) -> Comparison | None:
+    """Compare the slowest round with the median; None with fewer than two rounds."""
+    rates = [rate for found in rounds if (rate := figure(found, line.ours)) is not None]
+    return compared(line, [(min(rates), median(rates))]) if len(rates) > 1 else None
 
 
 def lines(sizes: Sizes) -> list[Line]:
@@ -60,23 +144,23 @@ def lines(sizes: Sizes) -> list[Line]:
 FRESH = Line("drain", "drain, slowest round", "median round", "jobs/s", "plain.rate", "plain.rate")
 
 
-def comparisons(findings: Findings, sizes: Sizes) -> list[Comparison]:
+def comparisons(results: Results, sizes: Sizes) -> list[Comparison]:
     """Return the comparisons for which both figures were measured."""
-    found = [line.compared(findings.rounds.get(line.measurement, [])) for line in lines(sizes)]
-    found.append(slowest(FRESH, findings.rounds.get("drain", [])))
+    found = [line.compared(results.rounds.get(line.measurement, [])) for line in lines(sizes)]
+    found.append(slowest(FRESH, results.rounds.get("drain", [])))
     return [comparison for comparison in found if comparison is not None]
 
 
-def table(findings: Findings, sizes: Sizes) -> str:
+def table(results: Results, sizes: Sizes) -> str:
     """Return the report as text."""
-    versions = findings.about["versions"]
+    versions = results.about["versions"]
     head = (
         f"django-nobroker {versions['django_nobroker']} on {versions['server']}, "
         f"Django {versions['django']}, {versions['driver']}, Python {versions['python']}, "
         f"{os.cpu_count()} cores"
     )
-    found = aligned([HEADER, *map(cells, comparisons(findings, sizes))])
-    return "\n".join([head, "", *found, "", *notes(findings)]).rstrip()
+    found = aligned([HEADER, *map(cells, comparisons(results, sizes))])
+    return "\n".join([head, "", *found, "", *notes(results)]).rstrip()
 
 
 def aligned(rows: Sequence[Sequence[str]]) -> list[str]:
@@ -113,40 +197,62 @@ def number(value: float) -> str:
     return f"{value:,.0f}" if value >= 100 else f"{value:.1f}" if value >= 10 else f"{value:.2f}"
 
 
-def notes(findings: Findings) -> list[str]:
+def notes(results: Results) -> list[str]:
     """Return the notes below the table."""
-    told = [
+    output = [
         "kill -9, {jobs:,} jobs, {kills} workers killed: {done:,} done, {lost:,} lost, "
         "{twice:,} run more than once".format(**found["kill"])
-        for found in findings.rounds.get("kill", [])
+        for found in results.rounds.get("kill", [])
     ]
-    if findings.rounds.keys() & {"enqueue", "drain"} and not SUPPORTED:
-        told.append("Left out: @task, which on Django 5.2 needs django-nobroker[backport].")
-    return told + [f"Note: {warning}" for warning in findings.about["warnings"]]
+    if results.rounds.keys() & {"enqueue", "drain"} and not SUPPORTED:
+        output.append("Left out: @task, which on Django 5.2 needs django-nobroker[backport].")
+    return output + [f"Note: {warning}" for warning in results.about["warnings"]]
 
 
-def document(findings: Findings, sizes: Sizes, options: dict[str, Any]) -> dict[str, Any]:
+def document(results: Results, sizes: Sizes, options: dict[str, Any]) -> dict[str, Any]:
     """Return the report for JSON output."""
     return {
         "format": FORMAT,
         "date": datetime.now(UTC).isoformat(timespec="seconds"),
         "machine": {"system": platform.platform(), "cores": os.cpu_count()},
-        **findings.about,
+        **results.about,
         "options": {**options, "sizes": asdict(sizes)},
-        "rounds": findings.rounds,
-        "summary": [summary(found) for found in comparisons(findings, sizes)],
+        "rounds": results.rounds,
+        "summary": [summary(found) for found in comparisons(results, sizes)],
     }
 
 
 def summary(found: Comparison) -> dict[str, Any]:
     """Return a comparison for JSON."""
-    told = asdict(found)
+    output = asdict(found)
     for name in ("ours", "beside", "ratio"):
         spread: Spread | None = getattr(found, name)
         if spread is not None:
-            told[name] = {
+            output[name] = {
                 "median": round(spread.median, 3),
                 "min": round(spread.least, 3),
                 "max": round(spread.most, 3),
             }
-    return told
+    return output
+
+
+class Progress:
+    """Writes to standard error, so that standard output has only the results."""
+
+    def __init__(self, write: Callable[[str], object], *, is_terminal: bool) -> None:
+        self._write = write
+        self._is_terminal = is_terminal
+
+    def tell(self, position: int, total: int, what: str) -> None:
+        """Report the start of a step, counted from 1."""
+        if not self._is_terminal:
+            self._write(f"{position}/{total} {what}\n")
+            return
+        done = WIDTH * (position - 1) // total
+        bar = "#" * done + "." * (WIDTH - done)
+        self._write(f"{CLEAR}[{bar}] {position}/{total} {what}")
+
+    def end(self) -> None:
+        """Clear the bar."""
+        if self._is_terminal:
+            self._write(CLEAR)

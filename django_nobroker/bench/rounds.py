@@ -3,22 +3,28 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Callable, Sequence
+import signal
+import threading
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
 from dataclasses import dataclass, field
 from typing import Any
 
 from .children import Child
-from .errors import Refused
-from .place import Place
+from .databases import ScratchDatabase
+from .errors import Interrupted, Refused
 from .plan import Sizes, Step, schedule
-from .signals import deferred_signals
 
 # Progress callback, called before each step with (position, total, label).
 OnStep = Callable[[int, int, str], None]
 
+ENDING = tuple(
+    getattr(signal, name) for name in ("SIGINT", "SIGTERM", "SIGHUP") if hasattr(signal, name)
+)
+
 
 @dataclass(slots=True)
-class Findings:
+class Results:
     """The results of all rounds, with the versions and warnings in `about`."""
 
     # Indexed as rounds[measurement][round][part][figure].
@@ -34,26 +40,28 @@ class Findings:
         self.about = answer["about"]
 
 
-def run(alias: str, sizes: Sizes, names: Sequence[str], on_step: OnStep) -> Findings:
+def run(alias: str, sizes: Sizes, names: Sequence[str], on_step: OnStep) -> Results:
     """Run the named measurements on the server of a database alias; return the results.
 
-    Raises Refused or Unreachable if it cannot start, Broken if a measurement fails, and Interrupted
-    after a signal. It drops its scratch databases in every case.
+    Raises Refused or Unreachable if it cannot start, MeasurementFailed if a measurement fails, and
+    Interrupted after a signal. It drops its scratch databases in every case.
     """
     require_settings_module()
-    place, findings = Place(alias), Findings()
+    database, results = ScratchDatabase(alias), Results()
     steps = list(schedule(sizes, names))
     with deferred_signals() as check:
         for position, (number, name, step) in enumerate(steps, start=1):
             on_step(position, len(steps), f"round {number}: {step.label}")
-            findings.add(number, name, measured(alias, place, step, check))
-    return findings
+            results.add(number, name, measured(alias, database, step, check))
+    return results
 
 
-def measured(alias: str, place: Place, step: Step, check: Callable[[], None]) -> dict[str, Any]:
+def measured(
+    alias: str, database: ScratchDatabase, step: Step, check: Callable[[], None]
+) -> dict[str, Any]:
     """Run a step in a child process and a scratch database; return its result."""
     check()
-    with place.made() as name:
+    with database.created() as name:
         task = {
             "alias": alias,
             "name": name,
@@ -73,3 +81,31 @@ def require_settings_module() -> None:
             "Each measurement runs in a process of its own, which finds the settings by the "
             "variable DJANGO_SETTINGS_MODULE. It is not set: call this from manage.py, or set it."
         )
+
+
+@contextmanager
+def deferred_signals() -> Iterator[Callable[[], None]]:
+    """Yield a function that raises Interrupted after a signal; a second signal is not deferred.
+
+    Installs no handlers outside the main thread, or for ignored signals such as SIGHUP under nohup.
+    """
+    received: list[int] = []
+    before: dict[int, Any] = {}
+
+    def receive(number: int, frame: object) -> None:
+        received.append(number)
+        for other, handler in before.items():
+            signal.signal(other, handler)
+
+    def check() -> None:
+        if received:
+            raise Interrupted(received[0])
+
+    if threading.current_thread() is threading.main_thread():
+        wanted = [number for number in ENDING if signal.getsignal(number) != signal.SIG_IGN]
+        before = {number: signal.signal(number, receive) for number in wanted}
+    try:
+        yield check
+    finally:
+        for number, handler in before.items():
+            signal.signal(number, handler)

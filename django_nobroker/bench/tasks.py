@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from ..tasks.framework import task
-from .chores import QUEUE
+from .workload import QUEUE
 
 
 @task(queue_name=QUEUE)

@@ -9,7 +9,7 @@ from django.db import connection
 from django.test import SimpleTestCase, TransactionTestCase
 
 from django_nobroker.bench.children import Child, environment
-from django_nobroker.bench.errors import Broken, Interrupted
+from django_nobroker.bench.errors import Interrupted, MeasurementFailed
 from django_nobroker.models import Job
 from tests.processes import environment as of_the_tests
 from tests.processes import spawn
@@ -49,7 +49,7 @@ class ChildTests(TransactionTestCase):
         self.enterContext(mock.patch.dict(os.environ, of_the_tests()))
 
     def test_what_went_wrong_is_told(self):
-        with self.assertRaises(Broken) as caught:
+        with self.assertRaises(MeasurementFailed) as caught:
             Child(task("no_such_work")).answer()
         self.assertIn("KeyError: 'no_such_work'", str(caught.exception))
 

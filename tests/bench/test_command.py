@@ -80,7 +80,7 @@ class WholeTests(TransactionTestCase):
         self.assertIn(connection.display_name, told["versions"]["server"])
 
     def test_a_table_with_its_progress_beside_it(self):
-        # On every database those that need a second process; `test_work` has the others.
+        # On every database those that need a second process; the others are tested in-process.
         process = start("--only", "latency", "kill", *TINY)
         said = finish(process, timeout=300)
         self.assertIn("1/2 round 1: latency\n", said)

@@ -8,10 +8,9 @@ from unittest import mock
 from django.test import SimpleTestCase
 
 from django_nobroker.bench import plan
-from django_nobroker.bench.chores import KINDS
-from django_nobroker.bench.drains import HANDLERS
+from django_nobroker.bench.measurements import HANDLERS, WORK
 from django_nobroker.bench.plan import FULL, MEASUREMENTS, QUICK, schedule
-from django_nobroker.bench.work import WORK
+from django_nobroker.bench.workload import KINDS
 from django_nobroker.tasks import SUPPORTED
 
 

@@ -7,8 +7,8 @@ from django.test import SimpleTestCase
 
 from django_nobroker.bench import report
 from django_nobroker.bench.plan import QUICK
-from django_nobroker.bench.progress import Progress
-from django_nobroker.bench.rounds import Findings
+from django_nobroker.bench.report import Progress
+from django_nobroker.bench.rounds import Results
 
 ABOUT = {
     "versions": {
@@ -23,9 +23,9 @@ ABOUT = {
 KILLED = {"jobs": 600, "kills": 3, "done": 600, "lost": 0, "twice": 12, "runs": 615, "seconds": 4.5}
 
 
-def findings():
+def results():
     """Return two rounds of drains, one of two other measurements."""
-    return Findings(
+    return Results(
         rounds={
             "drain": [
                 {"bare": {"rate": 61_234.5}, "plain": {"rate": 30_000.4}},
@@ -40,7 +40,7 @@ def findings():
 
 class TableTests(SimpleTestCase):
     def lines(self):
-        return report.table(findings(), QUICK).split("\n")
+        return report.table(results(), QUICK).split("\n")
 
     def line(self, start):
         [found] = [line for line in self.lines() if line.startswith(start)]
@@ -92,7 +92,7 @@ class TableTests(SimpleTestCase):
             self.line("Left out: @task")
 
     def test_tasks_left_out_of_enqueue_are_said_too(self):
-        found = Findings(rounds={"enqueue": [{}]}, about=ABOUT)
+        found = Results(rounds={"enqueue": [{}]}, about=ABOUT)
         with mock.patch.object(report, "SUPPORTED", False):
             self.assertIn(
                 "Left out: @task, which on Django 5.2 needs django-nobroker[backport].",
@@ -114,9 +114,9 @@ class NumberTests(SimpleTestCase):
 
 class DocumentTests(SimpleTestCase):
     def test_holds_every_round_and_what_was_made_of_them(self):
-        told = json.loads(json.dumps(report.document(findings(), QUICK, {"quick": True})))
+        told = json.loads(json.dumps(report.document(results(), QUICK, {"quick": True})))
         self.assertEqual(told["format"], 1)
-        self.assertEqual(told["rounds"], findings().rounds)
+        self.assertEqual(told["rounds"], results().rounds)
         self.assertEqual(told["versions"], ABOUT["versions"])
         self.assertEqual(told["options"]["sizes"]["jobs"], QUICK.jobs)
         self.assertGreater(told["machine"]["cores"], 0)

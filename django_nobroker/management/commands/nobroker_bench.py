@@ -15,8 +15,8 @@ from django.utils.connection import ConnectionDoesNotExist
 from django_nobroker import sql
 from django_nobroker.bench import errors, report
 from django_nobroker.bench.plan import FULL, MEASUREMENTS, QUICK, Sizes
-from django_nobroker.bench.progress import Progress
-from django_nobroker.bench.rounds import Findings, run
+from django_nobroker.bench.report import Progress
+from django_nobroker.bench.rounds import Results, run
 from django_nobroker.exceptions import QueueError
 from django_nobroker.management.database import BAD_USAGE, NO_DATABASE
 from django_nobroker.values.arguments import whole_number
@@ -79,18 +79,18 @@ class Command(BaseCommand):
         names = [name for name in MEASUREMENTS if name in (options["only"] or MEASUREMENTS)]
         progress = Progress(self._write_stderr, is_terminal=self.stderr.isatty())
         try:
-            findings = self._found(options["database"], sizes, names, progress)
+            results = self._found(options["database"], sizes, names, progress)
         finally:
             progress.end()
         if options["json"]:
             given = {"quick": options["quick"], "only": names}
-            self.stdout.write(json.dumps(report.document(findings, sizes, given), indent=2))
+            self.stdout.write(json.dumps(report.document(results, sizes, given), indent=2))
         else:
-            self.stdout.write(report.table(findings, sizes))
+            self.stdout.write(report.table(results, sizes))
 
     def _found(
         self, using: str | None, sizes: Sizes, names: list[str], progress: Progress
-    ) -> Findings:
+    ) -> Results:
         try:
             return run(sql.database(using), sizes, names, progress.tell)
         except (errors.Refused, ConnectionDoesNotExist, ImproperlyConfigured) as error:

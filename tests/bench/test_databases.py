@@ -9,8 +9,8 @@ from django.db import OperationalError, connection, connections
 from django.test import SimpleTestCase, TransactionTestCase
 
 from django_nobroker.bench import databases, rounds
-from django_nobroker.bench.errors import Broken, Refused, Unreachable
-from django_nobroker.bench.place import Place
+from django_nobroker.bench.databases import ScratchDatabase
+from django_nobroker.bench.errors import MeasurementFailed, Refused, Unreachable
 
 IN_FILES = connection.vendor == "sqlite"
 
@@ -35,25 +35,25 @@ def exists(name):
 
 class PlaceTests(TransactionTestCase):
     def test_is_made_beside_the_projects_and_dropped(self):
-        place = Place("default")
-        with place.made() as name:
+        place = ScratchDatabase("default")
+        with place.created() as name:
             self.assertIn(suffix(), name)
             self.assertTrue(exists(name))
         self.assertFalse(exists(name))
         # And once more: each step has its own.
-        with place.made() as again:
+        with place.created() as again:
             self.assertEqual(again, name)
         self.assertFalse(exists(name))
 
     def test_is_dropped_after_an_error(self):
-        place = Place("default")
-        with self.assertRaises(ZeroDivisionError), place.made():
+        place = ScratchDatabase("default")
+        with self.assertRaises(ZeroDivisionError), place.created():
             raise ZeroDivisionError
         self.assertFalse(exists(place.name))
 
     def test_is_dropped_with_others_in_it(self):
-        place = Place("default")
-        with place.made() as name:
+        place = ScratchDatabase("default")
+        with place.created() as name:
             other = connection.copy()
             other.settings_dict["NAME"] = name
             self.addCleanup(other.close)
@@ -62,14 +62,14 @@ class PlaceTests(TransactionTestCase):
         self.assertFalse(exists(name))
 
     def test_one_that_is_there_is_not_taken(self):
-        with Place("default").made() as name:
-            with self.assertRaises(Refused), Place("default").made():
+        with ScratchDatabase("default").created() as name:
+            with self.assertRaises(Refused), ScratchDatabase("default").created():
                 self.fail("It was made over another one.")
             self.assertTrue(exists(name))
 
     @skipUnless(IN_FILES, "only SQLite keeps a database in files of its own")
     def test_nothing_of_a_file_is_left(self):
-        with Place("default").made() as name:
+        with ScratchDatabase("default").created() as name:
             for part in ("-wal", "-shm"):
                 Path(name + part).touch()
         self.assertEqual([], list(Path(name).parent.glob(f"*{suffix()}*")))
@@ -80,12 +80,12 @@ class RefusalTests(SimpleTestCase):
 
     def test_who_may_not_make_one_is_told_what_would_help(self):
         denied = mock.Mock(side_effect=OperationalError("permission denied"))
-        place = Place("default")
+        place = ScratchDatabase("default")
         with (
             mock.patch.object(place._databases, "create", denied),
             mock.patch.object(place._databases, "drop") as drop,
             self.assertRaises(Refused) as caught,
-            place.made(),
+            place.created(),
         ):
             self.fail("It was made.")
         drop.assert_not_called()
@@ -96,23 +96,23 @@ class RefusalTests(SimpleTestCase):
         self.assertIn(user, said)
 
     def test_what_could_not_be_dropped_is_named(self):
-        place = Place("default")
+        place = ScratchDatabase("default")
         with (
             mock.patch.object(place._databases, "create"),
             mock.patch.object(place._databases, "drop", side_effect=OperationalError("in use")),
-            self.assertRaisesMessage(Broken, f"{place.name} could not be dropped"),
-            place.made(),
+            self.assertRaisesMessage(MeasurementFailed, f"{place.name} could not be dropped"),
+            place.created(),
         ):
             pass
 
     @skipUnless(not IN_FILES, "a file needs no server")
     def test_a_server_out_of_reach(self):
-        place = Place("default")
+        place = ScratchDatabase("default")
         gone = OperationalError("connection refused")
         with (
             mock.patch.object(place._connection, "ensure_connection", side_effect=gone),
             self.assertRaisesMessage(Unreachable, "connection refused"),
-            place.made(),
+            place.created(),
         ):
             self.fail("It was made.")
 
@@ -121,7 +121,7 @@ class RefusalTests(SimpleTestCase):
             mock.patch.dict(databases._DATABASES, clear=True),
             self.assertRaisesMessage(Refused, "PostgreSQL, MySQL, MariaDB and SQLite can"),
         ):
-            Place("default")
+            ScratchDatabase("default")
 
     def test_settings_that_no_other_process_could_find(self):
         with (

@@ -6,9 +6,9 @@ from django.db import connection
 from django.test import SimpleTestCase, TestCase, TransactionTestCase
 from django.utils import timezone
 
-from django_nobroker.bench import chores, drains, effects, enqueueing, filling, latency
+from django_nobroker.bench import measurements, workload
 from django_nobroker.bench.bare import bare
-from django_nobroker.bench.errors import Broken
+from django_nobroker.bench.errors import MeasurementFailed
 from django_nobroker.models import Job, State
 from django_nobroker.tasks import SUPPORTED
 
@@ -25,17 +25,17 @@ class FillingTests(TestCase):
         for count in (1, 999, 1000, 2001):
             with self.subTest(count=count):
                 Job.objects.all().delete()
-                chores.add(connection, "plain", count)
+                workload.add(connection, "plain", count)
                 self.assertEqual(Job.objects.count(), count)
 
     def test_more_than_go_into_a_statement(self):
-        with mock.patch.object(filling, "AT_ONCE", 1000), self.assertNumQueries(3):
-            chores.add(connection, "plain", 2500)
+        with mock.patch.object(workload, "AT_ONCE", 1000), self.assertNumQueries(3):
+            workload.add(connection, "plain", 2500)
         self.assertEqual(Job.objects.count(), 2500)
 
     def test_each_kind_is_what_it_is_called(self):
-        for kind in chores.KINDS:
-            chores.add(connection, kind, 2)
+        for kind in workload.KINDS:
+            workload.add(connection, kind, 2)
         now = timezone.now()
         count = Job.objects.filter
         self.assertEqual(count(state="done").count(), 2)
@@ -48,7 +48,7 @@ class FillingTests(TestCase):
 
 class BareTests(TransactionTestCase):
     def setUp(self):
-        self.limit = bare(connection, chores.QUEUE)
+        self.limit = bare(connection, workload.QUEUE)
 
     def test_the_whole_way_of_a_job(self):
         self.assertIsNone(self.limit.look())
@@ -67,13 +67,13 @@ class BareTests(TransactionTestCase):
 
     def test_takes_only_what_is_measured(self):
         for kind in ("future", "done", "dead", "beneath"):
-            chores.add(connection, kind, 3)
+            workload.add(connection, kind, 3)
         self.assertEqual(self.limit.claim(10), [])
 
     def test_a_snapshot_does_not_see_what_comes_later(self):
         other = connection.copy()
         self.addCleanup(other.close)
-        held = bare(other, chores.QUEUE)
+        held = bare(other, workload.QUEUE)
         held.hold_snapshot()
         self.limit.insert("1")
         self.assertIsNone(held.look())
@@ -87,14 +87,14 @@ def drop(table):
 
 class EffectsTests(TransactionTestCase):
     def setUp(self):
-        self.addCleanup(drop, effects.TABLE)
+        self.addCleanup(drop, workload.TABLE)
 
     def test_runs_jobs_and_repeats(self):
-        effects.make(connection)
-        self.assertEqual(effects.counts(connection), (0, 0, 0))
+        workload.create_run_table(connection)
+        self.assertEqual(workload.count_runs(connection), (0, 0, 0))
         for job in (1, 2, 2, 3, 3, 3):
-            effects.add(connection, job)
-        self.assertEqual(effects.counts(connection), (6, 3, 2))
+            workload.record_run(connection, job)
+        self.assertEqual(workload.count_runs(connection), (6, 3, 2))
 
 
 class DrainTests(TransactionTestCase):
@@ -104,38 +104,38 @@ class DrainTests(TransactionTestCase):
         for handler in ("plain", "atomic"):
             with self.subTest(handler=handler):
                 Job.objects.all().delete()
-                found = drains.drain(Here(), part="mine", jobs=5, handler=handler)["mine"]
+                found = measurements.drain(Here(), part="mine", jobs=5, handler=handler)["mine"]
                 self.assertEqual(found["jobs"], 5)
                 self.assertAlmostEqual(found["rate"], 5 / found["seconds"], delta=found["rate"] / 5)
 
     def test_beside_other_jobs(self):
-        drains.drain(Here(), part="mine", jobs=5, beside="beneath", rows=7, snapshot=True)
+        measurements.drain(Here(), part="mine", jobs=5, beside="beneath", rows=7, snapshot=True)
         self.assertEqual(Job.objects.filter(state=State.DONE).count(), 5)
         self.assertEqual(Job.objects.filter(state=State.READY).count(), 7)
 
     def test_the_bare_way(self):
-        self.assertEqual(drains.drain_bare(Here(), jobs=205)["bare"]["jobs"], 205)
+        self.assertEqual(measurements.drain_bare(Here(), jobs=205)["bare"]["jobs"], 205)
         self.assertEqual(Job.objects.filter(state=State.DONE).count(), 205)
 
     def test_memory_is_weighed_twice(self):
-        found = drains.memory(Here(), jobs=20)
+        found = measurements.memory(Here(), jobs=20)
         self.assertEqual((found["tenth"]["jobs"], found["end"]["jobs"]), (2, 20))
         self.assertGreater(found["tenth"]["mib"], 1)
         self.assertGreater(found["end"]["mib"], 1)
 
     def test_jobs_that_were_not_done_are_no_figure(self):
-        chores.add(connection, "plain", 2)
-        drains.work(2, chores.nothing)
-        with self.assertRaisesMessage(Broken, "Only 2 of 3 jobs finished."):
-            drains.timed(Here(), 3)
+        workload.add(connection, "plain", 2)
+        measurements.work(2, workload.nothing)
+        with self.assertRaisesMessage(MeasurementFailed, "Only 2 of 3 jobs finished."):
+            measurements.timed(Here(), 3)
 
 
 class EnqueueTests(TransactionTestCase):
     def test_each_way_writes_the_same_number_of_jobs(self):
         tasks = {"task"} if SUPPORTED else set()
         for measure, given, each, ways in (
-            (enqueueing.enqueue, {"jobs": 20}, 20 + 1, {"ours", "bare"} | tasks),
-            (enqueueing.enqueue_many, {"jobs": 40, "batch": 2}, 40 + 2, {"ours", "bare"}),
+            (measurements.enqueue, {"jobs": 20}, 20 + 1, {"ours", "bare"} | tasks),
+            (measurements.enqueue_many, {"jobs": 40, "batch": 2}, 40 + 2, {"ours", "bare"}),
         ):
             Job.objects.all().delete()
             found = measure(Here(), **given)
@@ -147,6 +147,6 @@ class EnqueueTests(TransactionTestCase):
 class PercentileTests(SimpleTestCase):
     def test_the_least_value_that_so_many_do_not_exceed(self):
         values = [float(value) for value in range(20, 0, -1)]
-        self.assertEqual(latency.percentile(values, 0.50), 10)
-        self.assertEqual(latency.percentile(values, 0.95), 19)
-        self.assertEqual(latency.percentile([3.0], 0.95), 3)
+        self.assertEqual(measurements.percentile(values, 0.50), 10)
+        self.assertEqual(measurements.percentile(values, 0.95), 19)
+        self.assertEqual(measurements.percentile([3.0], 0.95), 3)
