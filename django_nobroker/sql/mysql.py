@@ -192,6 +192,10 @@ FROM {table} WHERE state IN ('ready', ''){named} GROUP BY state, queue, priority
     ) -> set[int]:
         rows = sorted(rows, key=itemgetter(0))
         if not move.skip_locked:
+            if len(rows) == 1 and not connection.in_atomic_block and is_read_committed(connection):
+                # One row needs no transaction, which would add three round trips.
+                is_moved = self._update_batch(connection, move, rows, sets, params)
+                return {rows[0][0]} if is_moved else set()
             with suppress(_SomeLost), self.read_committed(connection):
                 if self._update_batch(connection, move, rows, sets, params) < len(rows):
                     # The count does not say which: undo it, and do it again for those still held.
