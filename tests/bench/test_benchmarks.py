@@ -93,7 +93,7 @@ class SummaryTests(SimpleTestCase):
 
     def test_what_is_not_durable_and_what_failed_is_said(self):
         said = summary.markdown(REPORT, Path("some.json"))
-        self.assertIn("### Redis 7.0, not durable", said)
+        self.assertIn("## Redis 7.0, not durable", said)
         self.assertIn("(../../some.json). A note.\n", said)
         self.assertIn(f"Failed in at least one round: `{OTHER}`", said)
         self.assertTrue(summary.text(REPORT).endswith(f"{OTHER} failed:\nNo\nRedis"))
