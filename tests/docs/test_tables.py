@@ -57,7 +57,7 @@ class TableTests(SimpleTestCase):
             default = getattr(field.db_default, "value", field.db_default)
             with self.subTest(column=field.column):
                 if field.primary_key or field.column == "payload":
-                    self.assertIn(shown, ("counted", "none"))
+                    self.assertIn(shown, ("generated", "none"))
                 elif field.null:
                     self.assertEqual(shown, "null")
                 elif isinstance(default, str | int):
