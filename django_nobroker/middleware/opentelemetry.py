@@ -25,16 +25,19 @@ class OpenTelemetryMiddleware:
             try:
                 yield
             except BaseException as error:
+                if is_failure(error):
+                    job.traces["otel_span_failed"] = True
                 _end(span, error if is_failure(error) else None, JobTexts(job))
                 raise
             _end(span, None, JobTexts(job))
 
 
-def end_attempt(job: Job, error: BaseException, texts: JobTexts) -> None:
-    """Record a failure that the middleware did not see: the handler hangs, or ran elsewhere."""
-    if span := job.traces.get("opentelemetry"):
+def end_attempt(job: Job, error: BaseException, texts: JobTexts, *, is_dead: bool) -> None:
+    """Record a failure that the middleware did not: the job hangs, or was ended from outside."""
+    span = job.traces.get("opentelemetry")
+    if span and span.is_recording():
         _end(span, error, texts)
-    elif telemetry.is_on():
+    elif telemetry.is_on() and (is_dead or not span) and "otel_span_failed" not in job.traces:
         with _fresh_context(), _start_span(job) as span:
             _end(span, error, texts)
 

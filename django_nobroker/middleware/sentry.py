@@ -7,7 +7,7 @@ from contextlib import contextmanager, suppress
 from functools import partial
 from typing import Any
 
-from ..exceptions import SerializationError
+from ..exceptions import NobrokerError, SerializationError
 from ..fields import seconds_between
 from ..integrations import telemetry
 from ..models import Job
@@ -39,6 +39,7 @@ class SentryMiddleware:
                     yield
                 except BaseException as error:
                     if is_failure(error):
+                        job.traces["sentry_span_failed"] = True
                         raise
                     outcome = error
         # Outside the span, which would record it as an error.
@@ -53,17 +54,28 @@ def capture(job: Job, error: BaseException, texts: JobTexts) -> Iterator[None]:
         yield
         return
     # With the tags and breadcrumbs of the last attempt, if it ran in this process.
-    scope, trace = job.traces.get("sentry") or (None, _stored_trace(job))
+    scope, trace = job.traces.get("sentry") or (None, None)
     if scope is None:
         scope = sdk.get_isolation_scope().fork()
         _describe(scope, job, texts)
     with sdk.scope.use_isolation_scope(scope), sdk.scope.use_scope(sdk.Scope()) as current:
         # The error may raise when it is inspected. The death must still be logged.
         with suppress(BaseException):
+            if not job.traces.get("sentry_span_failed"):
+                trace = _record_failed_span(sdk, job)
             current.generate_propagation_context(trace)
             sdk.capture_exception(error)
         current.add_event_processor(lambda event, hint: None)
         yield
+
+
+def _record_failed_span(sdk: Any, job: Job) -> dict[str, str]:
+    """Record an attempt that hangs, was interrupted or ran elsewhere; return its trace."""
+    with suppress(NobrokerError), _start_span(sdk, job):
+        trace = _current_trace(sdk)
+        # The one way to fail a span that all versions of the SDK share.
+        raise NobrokerError
+    return trace
 
 
 def _current_trace(sdk: Any) -> dict[str, str]:

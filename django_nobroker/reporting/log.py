@@ -63,14 +63,19 @@ def _record_failure(event: Event, error: BaseException) -> None:
     job = event.job
     message = "%s: attempt %s of %s by %s ended with %.200s."
     cause = "LeaseLost (lease expired)" if event.is_expiry else type(error).__qualname__
-    args = (job.attempts, job.max_attempts, _runner(job), cause)
+    args = [job.attempts, job.max_attempts, _runner(job), cause]
     if event.move is moves.BURY:
+        message += " The job is dead."
+        if event.is_task:
+            # This record replaces Django's, whose text alerts may look for.
+            message += " Task id=%s path=%s state=FAILED"
+            args += [job.id, in_a_line(job.task)]
         with sentry.capture(job, error, event.texts):
-            _log(logging.ERROR, event, f"{message} The job is dead.", *args)
+            _log(logging.ERROR, event, message, *args)
     else:
         delay = event.verdict.values.get("delay", 0.0)
         _log(logging.WARNING, event, f"{message} Retrying in %.1f s.", *args, delay)
-    opentelemetry.end_attempt(job, error, event.texts)
+    opentelemetry.end_attempt(job, error, event.texts, is_dead=event.move is moves.BURY)
 
 
 def _log(level: int, event: Event, message: str, *args: object) -> None:

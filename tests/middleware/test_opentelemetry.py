@@ -17,7 +17,7 @@ from django_nobroker import Queue, Retry, Snooze, policy, reporting
 from django_nobroker.worker.claimer import Claimer
 from tests.reporting.test_deaths import SECRET, leaking_handler
 from tests.rows import HOUR, expire, insert
-from tests.work import fresh, work
+from tests.work import fresh, run, work, worker
 
 
 def handle(job):
@@ -109,6 +109,16 @@ class TracingTests(TransactionTestCase):
         work(hang, ["mail"])
         [span] = self.spans("process mail")
         self.assertEqual(span.attributes["error.type"], "django_nobroker.exceptions.JobTimeout")
+
+    def test_a_death_by_interruption_is_a_failed_span(self):
+        async def handler(job):
+            working.stop(at_once=True)
+            await asyncio.Event().wait()
+
+        Queue("mail", max_attempts=1).enqueue(1)
+        run(working := worker(handler, ["mail"]))
+        [span] = [span for span in self.spans("process mail") if not span.status.is_ok]
+        self.assertEqual(span.attributes["error.type"], "django_nobroker.exceptions.Interrupted")
 
     def test_a_crash_is_a_failed_span(self):
         Queue("mail", max_attempts=1).enqueue(1)

@@ -138,7 +138,9 @@ class SentryTests(TransactionTestCase):
         [event] = events(items)
         self.assertEqual(event["tags"]["job.id"], str(crashed.id))
         self.assertEqual(event["contexts"]["trace"]["trace_id"], "a" * 32)
-        self.assertEqual([one[0] for one in attempts(items)], ["a" * 32])
+        self.assertEqual([one[0] for one in attempts(items)], ["a" * 32] * 2)
+        failed = [data["messaging.message.id"] for *_, error, data in attempts(items) if error]
+        self.assertEqual(failed, [str(crashed.id)])
 
     def test_invalid_trace_is_ignored(self):
         for text in ("{", '{"sentry": 1}', '{"sentry": {"sentry-trace": "x", "baggage": 2}}'):

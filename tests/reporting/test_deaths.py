@@ -107,6 +107,13 @@ class DeathTests(TestCase):
         work()
         self.assert_reported_once("bad ●")
 
+    def test_task_is_logged_with_the_text_of_djangos_record(self):
+        result = leaking_task.enqueue("ann", SECRET)
+        work()
+        self.assertEqual(self.output.getvalue().count("ERROR "), 1)
+        text = f"Task id={result.id} path={leaking_task.module_path} state=FAILED"
+        self.assertIn(text, self.output.getvalue())
+
     def test_task_if_only_our_logger_has_handlers(self):
         leaking_task.enqueue("ann", SECRET)
         handlers = [logging.root.handlers.pop(), AdminEmailHandler()]

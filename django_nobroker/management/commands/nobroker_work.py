@@ -355,16 +355,22 @@ def leave_soon() -> None:
     threading.Thread(target=wait, daemon=True).start()
 
 
-def leave(code: int, spare: set[int]) -> NoReturn:
-    """Exit without waiting for running handlers, and stop their statements and subprocesses."""
+def flush_output() -> None:
+    """Write what is buffered for stdout and stderr."""
     for stream in (sys.stdout, sys.stderr):
         # A handler may have closed or replaced it.
         with contextlib.suppress(OSError, ValueError, AttributeError):
             stream.flush()
-    reporting.flush()
-    logging.shutdown()
-    # Last, so that no handler gets to start others.
-    sql.call_all(session.cancel for session in sessions.all_open().values())
+
+
+def leave(code: int, spare: set[int]) -> NoReturn:
+    """Exit without waiting for running handlers, and stop their statements and subprocesses."""
+    # The process may have run out of threads.
+    with contextlib.suppress(RuntimeError):
+        # With a time limit: a job that hangs in a log handler or in print() holds its lock.
+        sql.call_all([flush_output, logging.shutdown, reporting.flush], telemetry.FLUSH_WITHIN)
+        # Last, so that no handler gets to start others.
+        sql.call_all(session.cancel for session in sessions.all_open().values())
     for pid in system.children() - spare:
         with contextlib.suppress(OSError):
             # Daemons have their own session.

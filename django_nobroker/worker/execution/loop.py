@@ -11,9 +11,12 @@ import logging
 import sys
 import threading
 from collections.abc import Awaitable, Callable
-from concurrent.futures import ThreadPoolExecutor
+from concurrent.futures import Executor, ThreadPoolExecutor
+from contextlib import suppress
+from functools import partial
 from typing import Any
 
+from asgiref.current_thread_executor import CurrentThreadExecutor
 from asgiref.sync import async_to_sync
 
 from ... import compat
@@ -22,6 +25,7 @@ from ...outcomes import Snooze
 from ..held import Fault, Held, Phase
 from ..runtime import system
 from ..runtime.scope import track_loop
+from ..runtime.sessions import Sessions
 from ..runtime.threads import WorkerThread
 
 logger = logging.getLogger("django_nobroker")
@@ -34,7 +38,7 @@ def has_gevent() -> bool:
 
 
 def run_function(call: Callable[[], Any]) -> Any:
-    """Call a sync handler. It may leave a loop running on this thread, as Playwright does."""
+    """Call a job's sync code. It may leave a loop running on this thread, as Playwright does."""
     try:
         return call()
     finally:
@@ -49,7 +53,7 @@ def run_coroutine(held: Held, call: Callable[[], Awaitable[Any]]) -> Any:
             f"{held.job} is async, but gevent has patched this worker. Serve its queue with a "
             "worker that doesn't call gevent.monkey.patch_all()."
         )
-    value, error = async_to_sync(_await)(held, call)
+    value, error = run_function(partial(async_to_sync(_await), held, call))
     if error is not None:
         raise error
     return value
@@ -59,8 +63,6 @@ async def _await(
     held: Held, call: Callable[[], Awaitable[Any]]
 ) -> tuple[Any, BaseException | None]:
     runner = held.thread
-    if held.scope is not None and not held.on_loop:
-        track_loop(asyncio.get_running_loop())
     held.task, held.thread = (
         asyncio.current_task(),
         threading.get_ident() if held.on_loop else runner,
@@ -77,15 +79,23 @@ async def _await(
         held.task, held.thread = None, runner
 
 
+def _run_on_shared_thread(call: Callable[[], Any]) -> Any:
+    with Sessions.of_this_thread():
+        return call()
+
+
 class EventLoop:
     """The loop that a worker's async handlers share, so that they can share clients and pools."""
 
     def __init__(self, crash: Callable[[BaseException], None], concurrency: int) -> None:
-        self._loop = asyncio.new_event_loop()
+        self._loop: Any = asyncio.new_event_loop()
         track_loop(self._loop)
         # More threads than asyncio's default, so that jobs that hang in one don't starve the rest.
         threads = min(32, system.cpu_count() + 4) + min(32, concurrency)
         self._loop.set_default_executor(ThreadPoolExecutor(threads, "asyncio"))
+        # Runs the sync_to_async() calls of tasks that have outlived their job, and so its thread.
+        self._background = ThreadPoolExecutor(1, "nobroker-background")
+        self._loop.run_in_executor = partial(self._run_in_executor, self._loop.run_in_executor)
         self._is_stopping = False
         self._thread = WorkerThread("nobroker-loop", self._run, crash)
         running = threading.Event()
@@ -104,6 +114,18 @@ class EventLoop:
         """Stop the loop, and wait up to `timeout` seconds for its thread."""
         self._loop.call_soon_threadsafe(self._stop)
         self._thread.join(timeout)
+        self._background.shutdown(wait=False)
+
+    def _run_in_executor(
+        self, run: Callable[..., Any], executor: Executor | None, func: Any, *args: Any
+    ) -> Any:
+        if isinstance(executor, CurrentThreadExecutor):
+            with suppress(RuntimeError):  # The job has ended.
+                return run(executor, func, *args)
+            executor = self._background
+        elif executor is not None:
+            return run(executor, func, *args)
+        return run(executor, _run_on_shared_thread, partial(func, *args))
 
     def _stop(self) -> None:
         self._is_stopping = True
@@ -111,10 +133,14 @@ class EventLoop:
 
     def _run(self) -> None:
         asyncio.set_event_loop(self._loop)
-        self._loop.run_forever()
         while not self._is_stopping:
-            logger.error("A handler stopped the worker's event loop. Remove its loop.stop() call.")
-            self._loop.run_forever()
+            # asyncio raises these here as well as in the job that awaits the failed task.
+            with suppress(SystemExit, KeyboardInterrupt):
+                self._loop.run_forever()
+                if not self._is_stopping:
+                    logger.error(
+                        "A handler stopped the worker's event loop. Remove its loop.stop() call."
+                    )
         self._loop.run_until_complete(self._loop.shutdown_asyncgens())
         if not asyncio.all_tasks(self._loop):
             self._loop.close()

@@ -11,11 +11,12 @@ from __future__ import annotations
 import os
 import sys
 import threading
+from collections.abc import Callable
 from contextvars import copy_context
 from functools import partial
-from typing import NoReturn
+from typing import Any, NoReturn
 
-from django.db import Error, connections
+from django.db import DEFAULT_DB_ALIAS, Error, connections
 
 from ...middleware import chain
 from ...models import Job
@@ -55,12 +56,12 @@ def _attempt(held: Held, loop: EventLoop | None) -> BaseException | None:
     """Call the handler; return the error that middleware gets to see, if any."""
     handler = held.handler
     try:
-        _read_payload(held.job)
-        call = handler.bind(held)
-        if handler.is_async:
-            call = partial(loop.run if loop and held.on_loop else run_coroutine, held, call)
+        if not handler.is_async:
+            call = partial(run_function, _bind(held))
+        elif loop and held.on_loop:
+            call = partial(loop.run, held, _bind_and_disconnect(held))
         else:
-            call = partial(run_function, call)
+            call = partial(run_coroutine, held, _bind(held))
         if handler.policy.atomic:
             run_atomic(held, call)
         else:
@@ -68,6 +69,21 @@ def _attempt(held: Held, loop: EventLoop | None) -> BaseException | None:
     except BaseException as error:
         return held.final_error(held.job.checkpoints.finish(error))
     return held.final_error(held.job.checkpoints.finish(None))
+
+
+def _bind(held: Held) -> Callable[[], Any]:
+    _read_payload(held.job)
+    return held.handler.bind(held)
+
+
+def _bind_and_disconnect(held: Held) -> Callable[[], Any]:
+    """Close a connection that only `_bind` needed: thousands of async jobs may wait at once."""
+    connection = connections[held.job._state.db or DEFAULT_DB_ALIAS]
+    is_used_by_middleware = connection.connection is not None
+    call = _bind(held)
+    if not is_used_by_middleware and connection.connection is not None:
+        connection.close()
+    return call
 
 
 def _read_payload(job: Job) -> None:

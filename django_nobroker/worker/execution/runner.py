@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import queue
+import threading
 import time
 from collections.abc import Callable
 from contextlib import suppress
@@ -23,6 +24,8 @@ logger = logging.getLogger("django_nobroker")
 
 # Seconds that async handlers get to end after the shutdown has cancelled them.
 STOP_GRACE = 1.0
+# The idle threads that may keep a connection open, in a worker that also runs async jobs.
+SPARE_THREADS = 4
 
 
 class _Pool:
@@ -31,9 +34,17 @@ class _Pool:
     def __init__(self, size: int) -> None:
         self.size = size
         self.inbox: queue.SimpleQueue[Held | None] = queue.SimpleQueue()
-        self.threads: list[WorkerThread] = []
+        self.threads: list[threading.Thread] = []
         # Those in the inbox or on a thread.
         self.jobs: set[Held] = set()
+        self.lock = threading.Lock()
+
+    def leave_if_surplus(self) -> bool:
+        """Remove the calling thread if enough others are idle; return whether it was removed."""
+        with self.lock:
+            if is_surplus := len(self.threads) > len(self.jobs) + SPARE_THREADS:
+                self.threads.remove(threading.current_thread())
+            return is_surplus
 
 
 class Runner:
@@ -55,7 +66,9 @@ class Runner:
         pool = self._serial if held.handler.serial else self._pool
         pool.jobs.add(held)
         pool.inbox.put(held)
-        if len(pool.threads) < min(pool.size, len(pool.jobs)):
+        with pool.lock:
+            if len(pool.threads) >= min(pool.size, len(pool.jobs)):
+                return
             name = f"nobroker-runner-{len(pool.threads)}"
             thread = WorkerThread(name, lambda: self._run(pool), self._context.crash)
             try:
@@ -72,9 +85,10 @@ class Runner:
         """Wait up to `timeout` seconds for the handlers, then cancel the async ones."""
         until = monotonic() + timeout
         for pool in {self._pool, self._serial}:
-            for _ in pool.threads:
+            threads = pool.threads.copy()
+            for _ in threads:
                 pool.inbox.put(None)
-            for thread in pool.threads:
+            for thread in threads:
                 thread.join(max(0.0, until - monotonic()))
         cancelled = [held for held in self._holdings.all() if held.abort(Interrupted())]
         until = monotonic() + STOP_GRACE
@@ -94,18 +108,24 @@ class Runner:
                     # It has expired. Release it at once, so that it takes up no slot.
                     self._holdings.finish(Ended(held), self._settle, Phase.WAITING)
                 pool.jobs.remove(held)
+                # Sync jobs would take turns on all the threads of a burst of async jobs, and leave
+                # a connection open on each.
+                if self._loop and not held.on_loop and pool.leave_if_surplus():
+                    return
         finally:
             sessions.close()
 
     def _run_one(self, held: Held, sessions: Sessions) -> None:
+        if on_loop := held.on_loop:
+            # Async handlers may have far more slots than the server allows connections.
+            sessions.close()
         with sessions:
             if held.time_limit is None:
                 ended = run_attempt(held, self._loop)
             else:
                 with self.timeouts.scope_for(held).thread():
                     ended = run_attempt(held, self._loop)
-        if held.on_loop:
-            # Async handlers may have far more slots than the server allows connections.
+        if on_loop:
             sessions.close()
         with suppress(RuntimeError):
             if asyncio.get_event_loop().is_closed():

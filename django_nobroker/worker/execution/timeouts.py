@@ -14,6 +14,7 @@ import math
 import sys
 from collections.abc import Iterable
 from contextlib import suppress
+from functools import partial
 from threading import Event
 from types import FrameType, TracebackType
 from typing import Any
@@ -108,13 +109,16 @@ class Timeouts:
         self._context.stop()
         if self._context.options.shutdown_timeout is None:
             self._drain_ends = min(self._drain_ends, monotonic() + DRAIN)
-        logger.error(
+        log = partial(
+            logger.error,
             "%s: its handler %s ignores its time limit. The attempt fails, and the worker exits "
             "to stop it.",
             held.job,
             held.handler.name,
             extra=about(held.job),
         )
+        # On another thread: the job may hang in a log handler, and hold its lock.
+        sql.call_all([log], RESPONSE_TIMEOUT)
         if (task := held.task) is not None and held.on_loop:
             self._is_loop_blocked = self._is_loop_blocked or _is_blocked(task.get_loop())
         error.__traceback__ = error.__traceback__ or (

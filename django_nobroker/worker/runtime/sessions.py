@@ -17,7 +17,7 @@ from django.core.exceptions import ImproperlyConfigured
 from django.db import Error, connections
 from django.db.backends.signals import connection_created
 
-from ... import sql
+from ... import compat, sql
 from ...clock import monotonic
 from ...exceptions import JobTimeout
 from ...sql.statements import LOCAL, SET_SEARCH_PATH, changes_session
@@ -59,6 +59,8 @@ class Watch:
         self.session = _sessions.get(connection) if connection.connection else None
         # What a new session has, if the database has a search path.
         self.search_path = search_path
+        # django-tenants keeps the current tenant here, and tells the server at the next query.
+        self.schema_name = getattr(connection, "schema_name", None)
         self.is_dirty = self.has_other_path = self._is_ended = False
         self._timeout = timeout
         self._connect, connection.connect = connection.connect, self.connect
@@ -175,9 +177,15 @@ class Sessions:
 
     def after_job(self) -> None:
         """Undo what a job has left behind."""
-        if not _thread.has_connected:
-            # Looking at each connection costs as much as a job that does nothing.
-            return
+        compat.forget_running_loop()
+        # Looking at each connection costs as much as a job that does nothing.
+        if _thread.has_connected:
+            self._clean_connections()
+        for alias, watch in self._watches.items():
+            if watch.schema_name and watch.schema_name != watch.connection.schema_name:
+                self._replace(alias)
+
+    def _clean_connections(self) -> None:
         _thread.has_connected = False
         for connection in connections.all(initialized_only=True):
             if connection.connection is None and not connection.in_atomic_block:

@@ -172,7 +172,7 @@ class ThreadedTests(AtomicMixin, TransactionTestCase):
             stats = work(handler)
         self.assertEqual((stats.succeeded, stats.lost_leases), (1, 0))
         self.assertEqual((seen, states(job)), ([["done"]], ["done"]))
-        self.assertIn("is done; what it had left to do after the commit", log.output[0])
+        self.assertIn("is done, but code that ran after its commit", log.output[0])
 
     def test_a_block_that_is_never_left(self):
         @policy(atomic=True)

@@ -4,15 +4,18 @@ import asyncio
 import gc
 import multiprocessing
 import sys
+import threading
 import warnings
 from unittest import mock, skipIf, skipUnless
 
+from asgiref.sync import sync_to_async
 from django.contrib.auth.models import Group
-from django.db import connection
+from django.db import connection, connections
 from django.db.backends.signals import connection_created
 from django.test import TransactionTestCase, tag
 
 from django_nobroker import Queue, policy
+from django_nobroker.worker.execution.runner import SPARE_THREADS
 from django_nobroker.worker.runtime.scope import Scope
 from tests.cases.test_tenants import execute
 from tests.sql import test_poolers
@@ -25,6 +28,11 @@ postgresql = skipIf(connection.vendor != "postgresql" or PLAIN, "needs PostgreSQ
 
 def session_id():
     return ask(SESSION_ID[connection.vendor])
+
+
+def query_and_close():
+    Group.objects.count()
+    connection.close()
 
 
 class NextJobCase(Quiet, TransactionTestCase):
@@ -46,6 +54,77 @@ class EventLoopTests(NextJobCase):
             self.in_turn(
                 lambda: asyncio._set_running_loop(loop), Group.objects.count, atomic=atomic
             )
+
+    def test_loop_left_running_by_the_sync_code_of_an_async_job(self):
+        loop = asyncio.new_event_loop()
+        self.addCleanup(loop.close)
+
+        async def handler(job):
+            for call in (lambda function: sync_to_async(function)(), asyncio.to_thread):
+                await call(query_and_close)
+                await call(lambda: asyncio._set_running_loop(loop))
+
+        Queue(max_attempts=1).enqueue_many([1, 2])
+        self.assertEqual(work(handler).succeeded, 2)
+
+    def test_task_that_outlives_its_job_can_query(self):
+        tasks, next_job = [], asyncio.Event()
+
+        async def count():
+            await next_job.wait()
+            await sync_to_async(query_and_close)()
+
+        async def handler(job):
+            if tasks:
+                next_job.set()
+                await tasks[0]
+            else:
+                tasks.append(asyncio.create_task(count()))
+
+        Queue(max_attempts=1).enqueue_many([1, 2])
+        self.assertEqual(work(handler).succeeded, 2)
+
+    def test_reading_a_large_payload_leaves_no_connection_open(self):
+        async def handler(job):
+            self.assertIsNone(await sync_to_async(lambda: connection.connection)())
+
+        Queue(max_attempts=1).enqueue("x" * 100_000)
+        self.assertEqual(work(handler).succeeded, 1)
+
+    def test_system_exit_in_a_task_fails_only_its_job(self):
+        async def leave():
+            sys.exit(3)
+
+        async def handler(job):
+            if job.payload:
+                await asyncio.create_task(leave())
+
+        job, _ = Queue(max_attempts=1).enqueue_many([True, False])
+        self.assertEqual(work(handler).succeeded, 1)
+        self.assertEqual(fresh(job).last_error, "SystemExit: 3")
+
+    def test_sync_jobs_do_not_keep_the_threads_of_async_jobs(self):
+        count = 3 * SPARE_THREADS
+        barrier, threads = asyncio.Barrier(count), []
+
+        async def burst(job):
+            if await barrier.wait() == 0:
+                await Queue("chain").aenqueue(2 * count)
+
+        def chain(job):
+            threads.append(threading.current_thread())
+            if job.payload:
+                Queue("chain").enqueue(job.payload - 1)
+            else:
+                self.assertLess(sum(one.is_alive() for one in set(threads)), 2 * SPARE_THREADS)
+
+        queues = {name: {"HANDLER": f"{__name__}.{name}"} for name in ("burst", "chain")}
+        with (
+            mock.patch.dict(globals(), burst=burst, chain=chain),
+            self.settings(NOBROKER={"QUEUES": queues}),
+        ):
+            Queue("burst").enqueue_many(range(count))
+            self.assertEqual(work(None, None, concurrency=count).succeeded, 3 * count + 1)
 
     def test_loop_left_closed(self):
         loop = asyncio.new_event_loop()
@@ -71,6 +150,16 @@ class EventLoopTests(NextJobCase):
         self.addCleanup(sys.modules.pop, "gevent.monkey")
         self.assertEqual(work(handler).dead, 1)
         self.assertIn("gevent has patched", fresh(job).last_error)
+
+
+@tag("any-database")
+class TenantTests(NextJobCase):
+    def test_tenant_that_was_set_without_a_query(self):
+        with mock.patch.object(type(connections["default"]), "schema_name", "public", create=True):
+            _, schema = self.in_turn(
+                lambda: setattr(connection, "schema_name", "acme"), lambda: connection.schema_name
+            )
+        self.assertEqual(schema, "public")
 
 
 @skipUnless(connection.vendor in SESSION_ID, "needs a server")

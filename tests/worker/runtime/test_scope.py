@@ -60,6 +60,22 @@ class StatementTests(ScopeCase):
         self.assert_times_out(policy(timeout=2)(handler), abandoned=False)
         self.assertEqual(len(ended), 3)
 
+    def test_statements_on_the_handlers_own_threads_are_cancelled(self):
+        executor, ended = self.enterContext(ThreadPoolExecutor(1)), []
+
+        def query():
+            with suppress(Error):
+                wait_for_the_database(None)
+            ended.append(True)
+
+        def handler(job):
+            threading.Thread(target=query).start()
+            executor.submit(query)
+            query()
+
+        self.assert_times_out(policy(timeout=2)(handler), abandoned=False)
+        self.assertEqual(len(ended), 3)
+
     @short_grace
     def test_abandoned_handler_loses_its_locks_and_cannot_reconnect(self):
         free, errors = self.event(), []
@@ -101,6 +117,29 @@ class LeftoverTests(ScopeCase):
             await asyncio.to_thread(free.wait, DEADLINE)
 
         self.assert_times_out(handler, abandoned=True)
+
+    @short_grace
+    def test_hanging_thread_stops_the_worker(self):
+        free = self.event()
+
+        async def handler(job):
+            threading.Thread(target=free.wait).start()
+            await asyncio.sleep(DEADLINE)
+
+        self.assert_times_out(handler, abandoned=True)
+
+    def test_shared_executor_drops_only_the_calls_of_the_attempt(self):
+        executor, free, calls = self.enterContext(ThreadPoolExecutor(1)), self.event(), []
+        executor.submit(free.wait)
+
+        async def handler(job):
+            executor.submit(calls.append, "late")
+            await asyncio.sleep(DEADLINE)
+
+        self.assert_times_out(handler, abandoned=False)
+        free.set()
+        executor.submit(calls.append, "other").result(DEADLINE)
+        self.assertEqual(calls, ["other"])
 
     @skipUnless(glob("/proc/self/task/*/children"), "needs Linux")
     @short_grace
