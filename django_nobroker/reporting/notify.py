@@ -35,6 +35,7 @@ SIGNALS: dict[Move | None, tuple[str, ...]] = {
 
 def with_listeners(events: list[Event]) -> list[Event]:
     """Return the events that may have notifications. Most successes have none."""
+    events = [one for one in events if one.move in SIGNALS]
     if signals.job_done.has_listeners(Job):
         return events
     tasks_too = SUPPORTED and (is_received(task_finished) or is_written(logging.INFO))
