@@ -186,7 +186,7 @@ class NobrokerBackend(BaseTaskBackend):
         found = [
             Error(
                 f"{where}['OPTIONS'] has no key {key!r}; it takes {', '.join(OPTIONS)}.",
-                hint="Retries and the like are in NOBROKER and in @policy.",
+                hint="Configure retries and other job options in NOBROKER or with @policy.",
                 id="nobroker.E020",
             )
             for key in self.options

@@ -66,7 +66,7 @@ def wait_after(policy: BackoffPolicy, attempt: int) -> float:
     try:
         seconds = float(policy.delay(attempt))
     except Exception:
-        logger.exception("The backoff %r fails at attempt %s.", type(policy), attempt)
+        logger.exception("The backoff %r failed at attempt %s.", type(policy), attempt)
         seconds = math.inf
     if math.isfinite(seconds):
         return min(max(seconds, 0.0), MAX_DELAY)

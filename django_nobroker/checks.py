@@ -39,8 +39,8 @@ def check_router(**kwargs: Any) -> list[CheckMessage]:
         return []
     return [
         Warning(
-            f"A router puts {what}: a rollback on {other!r} does not take back what was enqueued "
-            "meanwhile.",
+            f"A router puts {what}: a rollback on {other!r} does not roll back jobs enqueued in "
+            "that transaction.",
             hint=f"Enqueue in on_commit(), and set NOBROKER['DATABASE'] to {alias!r}.",
             id="nobroker.W008",
         )

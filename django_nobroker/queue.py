@@ -204,17 +204,17 @@ class Queue:
             wanted = f"key {job_id!r:.200}" if id is None else f"id {id!r:.80}"
             raise JobNotFound(
                 f"No job with {wanted} in queue {self.name}: it was never enqueued here, or it "
-                "was finished longer ago than KEEP_DONE."
+                "finished and was deleted after KEEP_DONE."
             )
         return job
 
     def _selected(self, job_id: str | None, id: int | None) -> JobQuerySet:
         if (job_id is None) == (id is None):
-            raise QueueError("Name the job by job_id or by id, one of the two.")
+            raise QueueError("Pass exactly one of job_id and id.")
         if id is None:
             return self.jobs.filter(job_id=checked_key(job_id, "job_id"))
         if isinstance(id, bool) or not isinstance(id, int):
-            raise QueueError(f"id must be a whole number, not {id!r:.80}.")
+            raise QueueError(f"id must be an integer, not {id!r:.80}.")
         return self.jobs.filter(pk=id) if abs(id) < 2**63 else self.jobs.none()
 
     def stats(self) -> QueueStats:
@@ -224,7 +224,9 @@ class Queue:
     def list_jobs(self, state: str | None = None, *, limit: int | None = None) -> list[Job]:
         """Return up to `limit` jobs in the order of their ids, in one state or in any."""
         if state is not None and state not in State.values:
-            raise QueueError(f"{state!r:.80} is not a state; there are {', '.join(State.values)}.")
+            raise QueueError(
+                f"{state!r:.80} is not a state. Valid states are {', '.join(State.values)}."
+            )
         jobs = self.jobs if state is None else self.jobs.filter(state=state)
         return list(jobs.order_by("pk")[: _checked_limit(limit)])
 
@@ -370,4 +372,4 @@ def would_block(name: str) -> SynchronousOnlyOperation:
 def _checked_limit(limit: Any) -> int | None:
     if limit is None or (isinstance(limit, int) and not isinstance(limit, bool) and limit >= 0):
         return limit
-    raise QueueError(f"limit must be a whole number from 0, or None, not {limit!r:.80}.")
+    raise QueueError(f"limit must be a non-negative integer or None, not {limit!r:.80}.")

@@ -1,4 +1,4 @@
-"""Signals for what becomes of jobs. Each is sent after the commit, and costs nothing unreceived.
+"""Signals for the outcomes of jobs. Each is sent after the commit.
 
 The sender is the class `Job`. All carry `job`: in a worker as it was leased, so that
 `refresh_from_db()` shows its end. What a receiver raises is logged, and changes nothing.

@@ -1,4 +1,4 @@
-"""Addresses for monitoring: `path("nobroker/", include("django_nobroker.urls"))`."""
+"""URLs for monitoring: `path("nobroker/", include("django_nobroker.urls"))`."""
 
 from __future__ import annotations
 

@@ -169,7 +169,7 @@ class EnqueueManyTests(TestCase):
             ("key", samples.add, [{1: 2}], {}),
             ("bytes", samples.add, [b"\xff"], {}),
             ("deep", samples.add, [deep], {}),
-            ("holds itself", samples.add, [holds_itself], {}),
+            ("contains itself", samples.add, [holds_itself], {}),
             ("misfit", samples.add, [1], {"c": 2}),
             ("not found", samples.send_later, [1], {}),
             ("no task", samples.send, [1], {}),

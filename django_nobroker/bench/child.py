@@ -23,12 +23,12 @@ def main() -> None:
     setup()
     # Keep the project's log handlers out of the measurement.
     logging.disable()
-    from ..worker.speedups.collector import spare_collector
+    from ..worker.speedups.collector import raise_gc_threshold
     from .measurements import WORK
     from .scene import Scene
 
     # As `nobroker_work` does.
-    spare_collector()
+    raise_gc_threshold()
     scene = Scene(task)
     found = WORK[task["work"]](scene, **task["given"])
     with open(answer, "w") as stream:

@@ -52,7 +52,7 @@ class Databases:
 class PostgreSQLDatabases(Databases):
     """Databases of a PostgreSQL server."""
 
-    advice = "ALTER ROLE {user} CREATEDB gives that right."
+    advice = "ALTER ROLE {user} CREATEDB grants that permission."
 
     def create(self, connection: Any, name: str) -> None:
         # template1 may contain user tables, and cannot be copied while it is in use.
@@ -67,7 +67,7 @@ class PostgreSQLDatabases(Databases):
 class MySQLDatabases(Databases):
     """Databases of a MySQL or MariaDB server."""
 
-    advice = "GRANT ALL ON `{names}`.* TO {user} gives that right."
+    advice = "GRANT ALL ON `{names}`.* TO {user} grants that permission."
 
     def create(self, connection: Any, name: str) -> None:
         quoted = connection.ops.quote_name(name)
@@ -121,9 +121,9 @@ class ScratchDatabase:
         found = databases(self._connection)
         if found is None:
             raise Refused(
-                f"The database {alias!r} is of a kind that cannot be measured: "
-                f"{self._connection.display_name}. PostgreSQL, MySQL, MariaDB and SQLite can; "
-                "--database takes another alias of DATABASES."
+                f"The database {alias!r} cannot be measured, because its backend is not supported: "
+                f"{self._connection.display_name}. Use --database to choose a PostgreSQL, MySQL, "
+                "MariaDB or SQLite alias."
             )
         self._databases: Databases = found
         self._alias = alias
@@ -162,7 +162,7 @@ class ScratchDatabase:
             self._databases.drop(self._connection, self.name)
         except (Error, OSError) as error:
             raise MeasurementFailed(
-                f"The database {self.name} could not be dropped; do it by hand: {error}".rstrip()
+                f"The database {self.name} could not be dropped; drop it manually: {error}".rstrip()
             ) from error
         finally:
             self._connection.close()
@@ -172,7 +172,7 @@ class ScratchDatabase:
         names = f"{self.name.rpartition('_')[0]}_%"
         advice = self._databases.advice.format(user=user, names=names)
         return (
-            f"{user} may not make the database {self.name}, which is to be measured instead of "
-            f"{self._alias!r}: {str(error).strip()}. {advice} Or give another alias of DATABASES "
-            "with --database."
+            f"{user} may not create the database {self.name}, which the benchmark uses instead of "
+            f"{self._alias!r}: {str(error).strip()}. {advice} Or choose another alias with "
+            "--database."
         )

@@ -78,8 +78,8 @@ def require_settings_module() -> None:
     """Raise Refused if a child process could not find the project's settings."""
     if not os.environ.get("DJANGO_SETTINGS_MODULE"):
         raise Refused(
-            "Each measurement runs in a process of its own, which finds the settings by the "
-            "variable DJANGO_SETTINGS_MODULE. It is not set: call this from manage.py, or set it."
+            "DJANGO_SETTINGS_MODULE is not set, but the benchmark's subprocesses need it. Set it, "
+            "or run the command through manage.py."
         )
 
 

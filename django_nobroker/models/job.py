@@ -295,7 +295,7 @@ class Job(ResumableMixin, models.Model):
         """Return whether a column is loaded, so that reading it costs no query."""
         return name in self.__dict__ or name in self._late[0]
 
-    def let_go_of_payload(self) -> None:
+    def unload_payload(self) -> None:
         """Free the memory of the payload, which is loaded again when it is read."""
         if self.holds("payload_text"):
             self._payload_hash = hash(self.payload_text)

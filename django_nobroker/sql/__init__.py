@@ -23,7 +23,7 @@ from .counting import (
 )
 from .moves import Given, Move, Row
 from .mysql import MySQL
-from .own_sessions import adopt, cut, descriptor, has_spoken, open_connection, own_connection
+from .own_sessions import adopt, cut, descriptor, has_pending_input, open_connection, own_connection
 from .poolers import OWN, has_pooler, is_crowded, needed_sessions, pool_size
 from .postgresql import PostgreSQL
 from .repeated import Repeated
@@ -60,8 +60,8 @@ __all__ = [
     "dialect",
     "driver",
     "force_base",
+    "has_pending_input",
     "has_pooler",
-    "has_spoken",
     "in_lanes",
     "insert_events",
     "is_crowded",

@@ -90,7 +90,7 @@ class Dialect:
     # Whether a scan of a lane passes all jobs leased from it while any snapshot is open.
     index_keeps_leased = True
     # Seconds between the polls of a worker that had work lately, where nothing notifies it.
-    lively_interval: float | None = None
+    active_interval: float | None = None
     # Whether SKIP LOCKED makes a batch no slower.
     skips_locked_freely = False
     # Whether SET LOCAL and SET TRANSACTION end with the transaction.

@@ -42,7 +42,8 @@ def _version(connection: Any) -> list[CheckMessage]:
         return [
             Warning(
                 f"The queue is not tested on {connection.display_name}.",
-                hint="It takes the plain ORM path. Tested: PostgreSQL, MySQL, MariaDB, SQLite.",
+                hint="It falls back to the ORM. Tested databases: PostgreSQL, MySQL, MariaDB, "
+                "SQLite.",
                 id="nobroker.W006",
             )
         ]
@@ -84,7 +85,7 @@ def _sessions(connection: Any) -> list[CheckMessage]:
                 "The database is behind a pooler, such as PgBouncer. A worker process uses up to 2 "
                 f"connections for each --concurrency and {OWN + 1} more: {OWN + with_four} with "
                 "--concurrency 4.",
-                hint="In session mode, let the pooler have as many for each process.",
+                hint="In session mode, allow that many pooler connections per process.",
                 id="nobroker.I002",
             )
         )

@@ -163,7 +163,7 @@ def _compiled(jobs: Any) -> tuple[str, Sequence[Any]]:
 # Ahead of one job
 
 # Only the first 30 lanes are counted: a queue has more only if somebody made it so.
-MOST_LANES = 30
+MAX_LANES = 30
 
 
 def count_ahead(job: Job, lanes: Sequence[Lane], most: int) -> int:
@@ -176,7 +176,7 @@ def count_ahead(job: Job, lanes: Sequence[Lane], most: int) -> int:
     due.sort(key=lambda lane: -lane.priority)
     counts = {
         f"lane_{number}": BoundedCount(_before(job, alias, lane), most)
-        for number, lane in enumerate(due[:MOST_LANES])
+        for number, lane in enumerate(due[:MAX_LANES])
     }
     if not counts:
         return 0

@@ -1,4 +1,4 @@
-"""What the tables say of themselves: their version, and the environment that they belong to.
+"""Reads and writes the version of the tables, and the environment that they belong to.
 
 `migrate` writes the version, and each worker checks it when it starts. The first worker with an
 ENVIRONMENT writes that. A copy of the database still has it, so workers of another one run nothing

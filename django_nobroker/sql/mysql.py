@@ -50,7 +50,7 @@ class MySQL(BatchDialect):
 
     name = "MySQL"
     session = MySQLSession
-    lively_interval = 0.02
+    active_interval = 0.02
     now = "UTC_TIMESTAMP(6)"
     # As text: the driver takes longer to convert a datetime than for the rest of the row.
     time = "CAST({} AS CHAR)"
@@ -134,7 +134,7 @@ class MySQL(BatchDialect):
                 raise SerializationError(
                     f"{what} of {size:,} bytes does not fit into this session, which began before "
                     f"{PACKET} was raised from {limit:,} bytes: try again in a new transaction. "
-                    "Outside of requests and jobs, call django.db.close_old_connections() before."
+                    "Outside of requests and jobs, call django.db.close_old_connections() first."
                 )
             connection.close()
 
@@ -402,7 +402,7 @@ def isolation_problem(connection: Any, level: str) -> Problem:
     return Problem(
         "nobroker.W005",
         f"Transactions are {level.replace('-', ' ')} instead of READ COMMITTED: handlers that "
-        "settle jobs in their own transactions may meet deadlocks.",
+        "settle jobs in their own transactions may hit deadlocks.",
         hint,
     )
 
@@ -463,7 +463,7 @@ def refuse(text: str, what: str, limit: int) -> None:
     if (size := escaped_size(text)) > limit:
         raise SerializationError(
             f"{what} of {size:,} bytes does not fit into the server's {PACKET} of {limit:,} bytes: "
-            "raise it, or keep large data elsewhere and its key here."
+            "raise it, or store large data elsewhere and enqueue its key."
         )
 
 

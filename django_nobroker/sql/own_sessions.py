@@ -95,7 +95,7 @@ def descriptor(session: Any) -> int | None:
         return None
 
 
-def has_spoken(session: Any) -> bool:
+def has_pending_input(session: Any) -> bool:
     """Return whether the server has sent anything unasked: most likely that the session ended."""
     if (number := descriptor(session)) is None:
         return False

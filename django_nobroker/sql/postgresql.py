@@ -394,7 +394,7 @@ def isolation_problem(connection: Any, level: str) -> Problem:
     return Problem(
         "nobroker.W005",
         f"Transactions are {level.upper()} instead of READ COMMITTED: handlers that settle jobs in "
-        "their own transactions may meet serialization failures.",
+        "their own transactions may hit serialization failures.",
         hint,
     )
 

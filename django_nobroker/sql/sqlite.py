@@ -183,7 +183,7 @@ DEFERRED = Problem(
 )
 IMPATIENT = Problem(
     "nobroker.W003",
-    "SQLite gives up a write after less than a second of waiting.",
+    "SQLite waits less than a second for the write lock.",
     'Add "timeout": 30 to OPTIONS.',
 )
 NOT_SYNCHRONOUS = Problem(

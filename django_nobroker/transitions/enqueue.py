@@ -284,8 +284,7 @@ def _write_keyed(connection: Any, terms: Terms, new: sql.NewJobs, texts: list[st
     if connection.in_atomic_block:
         return [_unseen(alias, terms)]
     raise QueueError(
-        f"The key {terms.job_id!r} in queue {terms.queue} is taken and freed faster than it "
-        "can be read; enqueue again."
+        f"The key {terms.job_id!r} in queue {terms.queue} is being reused concurrently. Try again."
     )
 
 

@@ -24,9 +24,9 @@ logger = logging.getLogger("django_nobroker")
 
 # Each process notifies of a queue or lane at most once in this many seconds. The worker that takes
 # the first job polls again after that time; others find later jobs by their next poll.
-MOST_OFTEN = 0.01
+MIN_INTERVAL = 0.01
 # Up to this many names are remembered for that; then all are dropped.
-MOST_NAMES = 10_000
+MAX_NAMES = 10_000
 # Stands for every queue; it is not a valid queue name.
 EVERY_QUEUE = "*"
 ATTRIBUTE = "_nobroker_notice"
@@ -93,7 +93,7 @@ def announce(connection: Any, queues: Iterable[str]) -> None:
 
 
 def send(alias: str, queues: Iterable[str]) -> None:
-    """Notify workers now, at most once per MOST_OFTEN for each name."""
+    """Notify workers now, at most once per MIN_INTERVAL for each name."""
     # The rate limit first: in a burst, most calls end here.
     news = [name for name in queues if _may_send(alias, name)]
     if news and _has_notices(connections[alias]):
@@ -113,15 +113,15 @@ def call(alias: str, names: Iterable[str]) -> None:
         sql.dialect(connection).notify(connection, [str(Notice(name, number)) for name in names])
     except Exception as error:
         # Whatever it is: the jobs are committed, and polling will find them.
-        logger.debug("No worker could be told of new jobs: %s", type(error).__name__)
+        logger.debug("Could not notify workers of new jobs: %s", type(error).__name__)
 
 
 def _may_send(alias: str, name: str) -> bool:
     """Apply the rate limit to a name; if it may be sent, record it as sent."""
     now = monotonic()
-    if now - _sent_at.get((alias, name), -math.inf) < MOST_OFTEN:
+    if now - _sent_at.get((alias, name), -math.inf) < MIN_INTERVAL:
         return False
-    if len(_sent_at) >= MOST_NAMES:
+    if len(_sent_at) >= MAX_NAMES:
         _sent_at.clear()
     _sent_at[alias, name] = now
     return True

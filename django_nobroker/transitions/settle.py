@@ -252,7 +252,7 @@ def ack_late(alias: str, verdict: Verdict, *, skip_locked: bool = False) -> bool
         done.update(leased_by=job.leased_by, leased_at=job.leased_at)
     logger.warning(
         "%s is done, though its lease had expired: it was the first to finish. Raise "
-        "VISIBILITY_TIMEOUT if handlers keep their worker from renewing leases for so long.",
+        "VISIBILITY_TIMEOUT if handlers can block lease renewal for this long.",
         job,
         extra=about(job),
     )

@@ -193,7 +193,7 @@ def _end_alone(
     except DatabaseError as error:
         # Without the text of the error, which may show the whole row.
         logger.error(
-            "%s cannot be reaped: %s; the others go on. Look at its row.",
+            "%s cannot be reaped: %s. Check its row. Other jobs are not affected.",
             job,
             type(error).__name__,
             extra=about(job),

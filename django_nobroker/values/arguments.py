@@ -54,7 +54,7 @@ def checked_time(value: Any, name: str) -> datetime | None:
             raise QueueError(f"{name} must be an aware datetime: try django.utils.timezone.now().")
         value = timezone.make_aware(value, timezone.get_default_timezone())
     if value >= LATEST:
-        raise QueueError(f"{name} lies past the year 9999: {value}.")
+        raise QueueError(f"{name} is past the year 9999: {value}.")
     # Any time in the past means now, and columns start at 1970.
     instant: datetime = max(value, EARLIEST)
     return instant
@@ -77,6 +77,6 @@ def whole_number(value: Any, name: str, *, least: int, most: int | None = None) 
     """
     is_number = isinstance(value, int) and not isinstance(value, bool)
     if not is_number or value < least or (most is not None and value > most):
-        bounds = f"from {least}" if most is None else f"from {least} to {most}"
-        raise QueueError(f"{name} must be a whole number {bounds}, not {value!r:.80}.")
+        bounds = f"of at least {least}" if most is None else f"from {least} to {most}"
+        raise QueueError(f"{name} must be an integer {bounds}, not {value!r:.80}.")
     return int(value)

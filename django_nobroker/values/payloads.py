@@ -46,7 +46,7 @@ def encode_and_read(value: Any, where: str = "payload") -> tuple[str, Any]:
             if back == value:
                 return text, back
     except RecursionError:
-        raise SerializationError(f"{where} is nested too deeply, or holds itself.") from None
+        raise SerializationError(f"{where} is nested too deeply, or contains itself.") from None
     except (TypeError, ValueError, UnicodeError) as error:
         raise SerializationError(_complaint(value, where) or f"{where}: {error}.") from None
     if len(text) > MAX_BYTES:
@@ -57,7 +57,7 @@ def encode_and_read(value: Any, where: str = "payload") -> tuple[str, Any]:
     if _depth(text) > MAX_DEPTH:
         raise SerializationError(f"{where} is nested over {MAX_DEPTH} levels deep; flatten it.")
     raise SerializationError(
-        _complaint(value, where) or f"{where} does not come back from JSON as it went in."
+        _complaint(value, where) or f"{where} would be changed by a round trip through JSON."
     )
 
 
@@ -90,7 +90,7 @@ def instead_of(value: Any) -> str:
         if isinstance(value, types):
             return advice
     if is_dataclass(value) and not isinstance(value, type):
-        return "use dataclasses.asdict() of it"
+        return "convert it with dataclasses.asdict()"
     return "use strings, numbers, booleans, None, lists and dictionaries"
 
 
@@ -113,10 +113,10 @@ _INSTEAD: tuple[tuple[Any, str], ...] = (
     ((date, time), "use its isoformat()"),
     (timedelta, "use its total_seconds()"),
     (Enum, "use its value"),
-    ((Decimal, UUID, PurePath, Promise), "use str() of it"),
-    ((bytes, bytearray, memoryview), "use its text, or base64 if it is none"),
+    ((Decimal, UUID, PurePath, Promise), "convert it with str()"),
+    ((bytes, bytearray, memoryview), "decode it, or use base64 for binary data"),
     (Mapping, "make it a dictionary whose keys are strings"),
-    (CoroutineType, "await it, in a function that is async def"),
+    (CoroutineType, "await it in an async function"),
 )
 
 
@@ -139,7 +139,7 @@ def _complaint(value: Any, where: str) -> str | None:
     try:
         return _first_complaint(value, where)
     except RecursionError:
-        return f"{where} is nested too deeply, or holds itself."
+        return f"{where} is nested too deeply, or contains itself."
 
 
 def _first_complaint(value: Any, where: str) -> str | None:
@@ -148,11 +148,11 @@ def _first_complaint(value: Any, where: str) -> str | None:
     if isinstance(value, int):
         if _is_printable(value):
             return None
-        return f"{where} is an integer too long for JSON; use hex() of it."
+        return f"{where} is an integer too long for JSON; convert it with hex()."
     if isinstance(value, float):
         if value - value == 0:
             return None
-        return f"{where} is {value}, which JSON cannot hold; use None or a string."
+        return f"{where} is {value}, which JSON cannot represent; use None or a string."
     if isinstance(value, MultiValueDict):
         return (
             f"{where} is a {type(value).__name__:.100}, which may have several values for a key; "
@@ -164,13 +164,15 @@ def _first_complaint(value: Any, where: str) -> str | None:
         found = (_first_complaint(item, f"{where}[{index}]") for index, item in enumerate(value))
         return next((complaint for complaint in found if complaint), None)
     kind = type(value).__name__
-    return f"{where} is a {kind:.100}, which JSON cannot give back; {instead_of(value)}."
+    return f"{where} is a {kind:.100}, which JSON cannot represent; {instead_of(value)}."
 
 
 def _mapping_complaint(value: Mapping[Any, Any], where: str) -> str | None:
     for key, item in value.items():
         if not isinstance(key, str):
-            return f"{where} has the key {key!r:.80}: keys in JSON are strings; use str() of it."
+            return (
+                f"{where} has the key {key!r:.80}: keys in JSON are strings; convert it with str()."
+            )
         complaint = _first_complaint(item, f"{where}[{key!r:.80}]")
         if complaint:
             return complaint

@@ -50,7 +50,7 @@ from .crew import Crew
 from .execution.handlers import Handlers
 from .options import WorkerOptions
 from .runtime import process
-from .runtime.sessions import report_needs
+from .runtime.sessions import log_connection_needs
 
 __all__ = ["Worker", "WorkerOptions", "WorkerStats"]
 
@@ -116,7 +116,7 @@ class Worker:
         self.on_start: Callable[[], None] | None = None
         # Called several times a second; see `Parent.heartbeat`.
         self.on_beat: Callable[[float, bool], None] = lambda patience, retiring: None
-        # Called when a part of it stands still, before that is logged and ends the run.
+        # Called when one of its threads hangs, before that is logged and ends the run.
         self.on_standstill: Callable[[], None] = lambda: None
         self._handlers = Handlers(handler)
         self._queue = queue
@@ -153,7 +153,7 @@ class Worker:
                 dialect = sql.dialect(connection)
                 if inline or connection.in_atomic_block or dialect.is_private(connection):
                     return crew.work_inline()
-                report_needs(connection, self.options.concurrency)
+                log_connection_needs(connection, self.options.concurrency)
                 # This thread only watches the others, and needs no connection.
                 connection.close()
                 return crew.work()

@@ -115,13 +115,13 @@ class Announcer:
             logger.warning("The outcomes of %s job(s) were not announced by signal or mail.", left)
 
     @property
-    def has_news(self) -> bool:
+    def has_pending(self) -> bool:
         """Whether there is anything for `drain` to do."""
         return not self._inbox.empty()
 
     def drain(self) -> None:
         """Send everything on this thread."""
-        while self.has_news:
+        while self.has_pending:
             for job, pending in self._inbox.get() or ():
                 self._announce(job, pending)
 

@@ -1,4 +1,4 @@
-"""What the keeper does again and again, beside renewing leases.
+"""The keeper's recurring maintenance, apart from renewing leases.
 
 A chore uses `self.link.run` for its queries, and keeps each of them short.
 """
@@ -37,7 +37,7 @@ class Chore:
 
     every: float
     # Whether it also runs if the database belongs to another ENVIRONMENT: see `formats`.
-    is_harmless = False
+    any_environment = False
 
     def __init__(self, context: Context, link: Link) -> None:
         self.context = context
@@ -53,7 +53,7 @@ class Chore:
         """Run, unless the last run is too recent."""
         if monotonic() >= self.due_at:
             self.due_at = monotonic() + self.interval
-            if self.is_harmless or self.context.paused.refusal is None:
+            if self.any_environment or self.context.paused.refusal is None:
                 self.run()
 
     def run(self) -> None:
@@ -220,7 +220,7 @@ class Heartbeat(Chore):
     """Writes this worker's row, for people and for other workers, and counts the others."""
 
     every = HEARTBEAT_EVERY
-    is_harmless = True
+    any_environment = True
 
     def __init__(self, context: Context, link: Link) -> None:
         super().__init__(context, link)
@@ -264,7 +264,7 @@ class ForgetWorkers(Chore):
     """Removes the rows of workers that have been gone for long."""
 
     every = 60.0
-    is_harmless = True
+    any_environment = True
 
     def run(self) -> None:
         workers = WorkerProcess.objects.using(self.context.alias)

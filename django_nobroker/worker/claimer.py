@@ -31,7 +31,7 @@ logger = logging.getLogger("django_nobroker")
 # With --burst a worker does not stop if a job becomes due within this many seconds.
 MOMENT = 0.01
 # Scan at most this many delayed jobs per lane for a pending retry.
-RETRIES_AMONG = 1000
+RETRY_SCAN_LIMIT = 1000
 # Strays are jobs that are leased in this worker's name without its knowledge: the lease was
 # committed, but the connection broke before the answer came. After a break, check for them
 # 60 times, at least a second apart: a claim that waits for a table lock may commit much later.
@@ -169,7 +169,7 @@ class Claimer:
         def lease(lane: Lane, wanted: int) -> list[Job]:
             jobs = self._lease(lane, wanted)
             # A queue without a handler is scanned for tasks, which may take several polls.
-            if not jobs and self._speedups.scans.goes_on(lane):
+            if not jobs and self._speedups.scans.is_unfinished(lane):
                 self.has_more_to_scan = True
             elif not jobs:
                 self.lanes.mark_empty(lane)
@@ -267,7 +267,7 @@ class Claimer:
         )
         return any(
             attempts > 0 and (tasks.can_run() if task else self._handlers.is_served(lane.queue))
-            for attempts, task in delayed[:RETRIES_AMONG]
+            for attempts, task in delayed[:RETRY_SCAN_LIMIT]
         )
 
     def _jobs_left(self) -> int:

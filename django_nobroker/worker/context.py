@@ -77,4 +77,4 @@ class Context:
             self.crashed_by = error
         self.stop(at_once=True)
         # Last, as the log may be what failed.
-        logger.critical("A part of the worker died: %s: %s", type(error).__name__, error)
+        logger.critical("A worker thread crashed: %s: %s", type(error).__name__, error)

@@ -28,13 +28,13 @@ from .speedups.listener import choose_listener
 logger = logging.getLogger("django_nobroker")
 
 # Seconds in which all threads have to end: usually, and when the worker is to leave at once.
-PART_GRACE = 5.0
+THREAD_GRACE = 5.0
 HARD_GRACE = 1.0
 # Seconds that the keeper always gets, to flush the chart counts and remove the worker's row.
 SIGN_OFF_GRACE = 1.0
 # Seconds between two checks of the main thread: usually, and of a worker that holds no job.
-NAP = 0.1
-IDLE_NAP = 0.3
+CHECK_INTERVAL = 0.1
+IDLE_CHECK_INTERVAL = 0.3
 # When a leased job has waited this many seconds for its start, all unstarted jobs are released to
 # other workers. The first limit is for when all slots are busy. The second is for when some are
 # free: then a handler blocks the event loop, or an import takes long.
@@ -82,7 +82,7 @@ class Crew:
             for thread in self._parts:
                 thread.start()
             while not self.context.is_stopping:
-                self._watch(NAP if len(self.holdings) else IDLE_NAP)
+                self._watch(CHECK_INTERVAL if len(self.holdings) else IDLE_CHECK_INTERVAL)
             self._drain()
         finally:
             self._end()
@@ -105,7 +105,7 @@ class Crew:
         self._keeper.sign_off()
         return self.ledger.stats
 
-    def _watch(self, seconds: float = NAP) -> None:
+    def _watch(self, seconds: float = CHECK_INTERVAL) -> None:
         """Wait a moment, and do what other threads cannot do while they are blocked."""
         self.context.stop_event.wait(seconds)
         standstill = self._standstill_watch.check(cut_overdue())
@@ -118,7 +118,7 @@ class Crew:
         self._runner.timeouts.check(max(visibility_timeouts(self.context)))
         for held in self.holdings.mark_lapsed():
             logger.warning(
-                "%s: lease lost: it ran out before it could be renewed. Another worker may have "
+                "%s: lease lost: it expired before it could be renewed. Another worker may have "
                 "taken the job.",
                 held.job,
                 extra=about(held.job),
@@ -168,7 +168,9 @@ class Crew:
         self.gave_up = self.limit_was_ignored or not all_finished
         is_late = self._shutdown_deadline is not None and monotonic() > self._shutdown_deadline
         # If only settling is left when --shutdown-timeout is over, it gets no more than a moment.
-        grace = HARD_GRACE if self.context.is_aborting or (is_late and all_finished) else PART_GRACE
+        grace = (
+            HARD_GRACE if self.context.is_aborting or (is_late and all_finished) else THREAD_GRACE
+        )
         until = monotonic() + grace
 
         def left() -> float:
@@ -211,7 +213,7 @@ class Crew:
         """Settle jobs as interrupted whose handlers still run. Those on threads cannot be ended."""
         running = [held for held in self.holdings.all() if held.phase is not Phase.ENDED]
         if running:
-            logger.warning("Worker interrupts %s running job(s): %s", len(running), named(running))
+            logger.warning("Interrupting %s running job(s): %s", len(running), named(running))
         for held in running:
             ended = Ended(held, held.aborted_by or Interrupted("the worker ended"), held.elapsed)
             self.holdings.finish(ended, self._settler.put)
@@ -221,8 +223,8 @@ class Crew:
         left = self.holdings.all()
         if left:
             logger.error(
-                "Worker ends before the outcome of %s job(s) could be written. When their leases "
-                "run out they are tried again, or are dead if this was the last attempt: %s",
+                "Worker stopped before the outcome of %s job(s) could be written. When their "
+                "leases expire they are retried, or become dead if this was the last attempt: %s",
                 len(left),
                 named(left),
             )

@@ -34,7 +34,7 @@ REFUSED_PAUSE = 1.0
 class Feeder:
     """Polls for work on a thread of its own.
 
-    Not on the main thread: a driver that waits for a dead network hears no signal.
+    Not on the main thread: a driver that blocks on the network would delay signal handlers.
     """
 
     def __init__(
@@ -67,7 +67,7 @@ class Feeder:
             busy = True
         reason = self._stop_conditions.reached(busy=busy, leased=self._context.ledger.taken)
         if reason is not None and not self._context.is_stopping:
-            logger.info("Worker stops: %s.", reason)
+            logger.info("Worker stopping: %s.", reason)
             self._context.stop()
 
     def seconds_to_next_poll(self) -> float:
@@ -95,7 +95,7 @@ class Feeder:
             self._context.work_event.wait(link.retry_delay)
             return
         except STATEMENT_ERRORS as error:
-            logger.error("The claimer's poll failed: %s; it tries again.", type(error).__name__)
+            logger.error("Polling for jobs failed: %s. Retrying.", type(error).__name__)
             self._hand_out(self._context.holdings.take_new())
             self.stop_if_due(busy=True)
             time.sleep(REFUSED_PAUSE)
@@ -118,18 +118,18 @@ class Feeder:
             self._tasks.assign(held)
             self._runner.submit(held)
         if claimed:
-            # Let a runner have the interpreter at once, not when this thread waits next.
+            # Release the GIL, so that a runner starts immediately.
             time.sleep(0)
 
     def _longest_interval(self) -> float:
         dialect = sql.dialect(connections[self._context.alias])
-        if dialect.lively_interval is None or not self._context.holdings.is_recently_active:
+        if dialect.active_interval is None or not self._context.holdings.is_recently_active:
             return self._poll_interval
-        return min(dialect.lively_interval, self._poll_interval)
+        return min(dialect.active_interval, self._poll_interval)
 
     @property
     def _poll_interval(self) -> float:
         if self._context.options.poll_interval is not None:
             return self._context.options.poll_interval
         intervals = NOTIFIED_INTERVALS if self._listener.is_listening else POLL_INTERVALS
-        return intervals[self._context.speedups.peers.are_there]
+        return intervals[self._context.speedups.peers.has_others]

@@ -14,7 +14,7 @@ from .held import Ended, Held, Lease, Phase
 
 # With more finished jobs than this still to be settled, no more are leased. It is twice what one
 # commit settles. All of them run again if the worker is killed.
-MOST_UNSETTLED = 2000
+MAX_UNSETTLED = 2000
 # Seconds for which a worker polls more often after it had work.
 RECENTLY_ACTIVE_FOR = 10.0
 
@@ -173,7 +173,7 @@ class Holdings:
     @property
     def is_behind(self) -> bool:
         """Whether too many jobs have finished and are not settled yet."""
-        return len(self._held) - self._unfinished > MOST_UNSETTLED
+        return len(self._held) - self._unfinished > MAX_UNSETTLED
 
     @property
     def running(self) -> int:

@@ -85,7 +85,7 @@ class Keeper:
         until = monotonic() + SIGN_OFF_FOR
         while not self._try_to_sign_off():
             if monotonic() > until:
-                logger.warning("Worker %s could not sign off.", self._context.process.identity)
+                logger.warning("Worker %s could not deregister.", self._context.process.identity)
                 break
             time.sleep(SIGN_OFF_PAUSE)
         self.link.close()
@@ -128,7 +128,7 @@ class Keeper:
         try:
             work()
         except STATEMENT_ERRORS as error:
-            logger.error("The keeper's sweep failed: %s; it tries again.", type(error).__name__)
+            logger.error("Queue maintenance failed: %s. Retrying.", type(error).__name__)
 
     def _check_environment(self) -> None:
         """Check that the database belongs to this ENVIRONMENT; log when that changes."""
@@ -192,8 +192,8 @@ class Keeper:
                 continue
             held.lose()
             logger.warning(
-                "%s: lease lost; its deadline passed, or it was cancelled. What its handler "
-                "returns counts only if nothing but leases has happened to the job since.",
+                "%s: lease lost; its deadline passed, or it was cancelled. A late success counts "
+                "only if the job has not been settled, cancelled or requeued since.",
                 held.job,
                 extra=about(held.job),
             )

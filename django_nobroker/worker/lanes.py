@@ -25,8 +25,8 @@ from .speedups.watermarks import Watermarks
 # The names of the paused queues are never used for longer than this many seconds.
 PAUSED_MAX_AGE = 0.5
 # A due lane that gave no job is skipped for this many seconds, doubled each time up to a limit.
-SKIPPED_FOR = 0.01
-SKIPPED_AT_MOST = 1.0
+FIRST_SKIP = 0.01
+MAX_SKIP = 1.0
 # If the lanes were read less than this many seconds ago and nothing was due, a lane that a notice
 # names is leased from without reading them again. Longer than the poll interval of an idle worker
 # that hears notices.
@@ -201,7 +201,7 @@ class Lanes:
         # A job that this worker has leased itself may soon be the first there again, for a retry.
         first = None if lane in self._served else lane.head
         is_again = head == first and seconds
-        seconds = min(2 * seconds, SKIPPED_AT_MOST) if is_again else SKIPPED_FOR
+        seconds = min(2 * seconds, MAX_SKIP) if is_again else FIRST_SKIP
         self._empty[lane] = (first, self._clock() + seconds, seconds)
 
     def was_empty(self, lane: Lane) -> bool:

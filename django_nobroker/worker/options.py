@@ -13,7 +13,7 @@ from .. import conf
 from ..exceptions import QueueError
 from ..values.arguments import seconds_of, whole_number
 
-MOST_CONCURRENT = 100_000
+MAX_CONCURRENCY = 100_000
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -50,7 +50,7 @@ class WorkerOptions:
         if names == ():
             raise QueueError("A worker needs at least one queue to serve, or '*' for all.")
         given["concurrency"] = whole_number(
-            given.get("concurrency", 1), "concurrency", least=1, most=MOST_CONCURRENT
+            given.get("concurrency", 1), "concurrency", least=1, most=MAX_CONCURRENCY
         )
         for name, check in _OPTIONAL.items():
             if given.get(name) is not None:

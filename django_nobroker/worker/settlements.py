@@ -1,4 +1,4 @@
-"""Writes into the rows of jobs how they ended, many in one transaction.
+"""Writes the outcomes of jobs in batches.
 
 An outcome is written once, however often the connection breaks. After a commit without an answer
 the rows show whether it was done.
@@ -83,7 +83,7 @@ class Settlement:
 
 
 class SettlementWriter:
-    """Writes settlements, however long the database is away, until it is abandoned."""
+    """Writes settlements, retrying through outages until it is abandoned."""
 
     def __init__(self, alias: str, abandoned: threading.Event) -> None:
         self._alias = alias
@@ -104,13 +104,18 @@ class SettlementWriter:
         [one] = group
         # Not the text of the error, in which some databases show the whole row.
         name, job = type(error).__name__, one.held.job
-        logger.error("%s cannot be settled as it ended: %s", job, name, extra=about(job))
+        logger.error(
+            "%s cannot be settled, because the database rejected its outcome: %s",
+            job,
+            name,
+            extra=about(job),
+        )
         one.verdict = _refused(one, Failure.of(f"its outcome could not be stored: {name}"))
         error = self._write_or_refuse(group, link)
         if error is not None:
             one.status = Status.REFUSED
             name = type(error).__name__
-            logger.error("%s is left to its lease: %s", job, name, extra=about(job))
+            logger.error("%s stays leased until its lease expires: %s", job, name, extra=about(job))
 
     def _write_or_refuse(self, group: Sequence[Settlement], link: Link) -> BaseException | None:
         """Try until the group is written; return the error if the database refuses it."""
@@ -123,8 +128,8 @@ class SettlementWriter:
                 for one in group:
                     one.in_doubt = True
                 # An outage is not the fault of an outcome, however long it lasts.
-                is_excused = self._is_full(error) or not self._is_writable(link)
-                refusals = 0 if is_excused else refusals + 1
+                is_outage = self._is_full(error) or not self._is_writable(link)
+                refusals = 0 if is_outage else refusals + 1
                 if refusals == REFUSALS:
                     return error.__cause__ or error
                 self._abandoned.wait(link.retry_delay)

@@ -209,8 +209,8 @@ class Settler:
         if stuck:
             logger.warning(
                 "%s finished job(s) cannot be settled: another transaction has locked their rows "
-                "for %g s. Find the session that is idle in a transaction, and end it. A worker "
-                "that ends before runs them again when their leases run out: %s",
+                "for %g s. Find the session that is idle in a transaction, and end it. If the "
+                "worker stops first, they run again when their leases expire: %s",
                 len(stuck),
                 STUCK_AFTER,
                 named(stuck),

@@ -20,7 +20,7 @@ class StopConditions:
         self._claimer = claimer
         self._began = monotonic()
         self._busy_at = self._began
-        self._weighed_at = 0.0
+        self._measured_at = 0.0
 
     def reached(self, *, busy: bool, leased: int) -> str | None:
         """Return which limit has been reached, or None. `busy`: a job was leased, waits or runs."""
@@ -29,8 +29,8 @@ class StopConditions:
         if busy:
             self._busy_at = now
         if options.max_time is not None and now - self._began >= options.max_time:
-            return f"{options.max_time:g} s are over"
-        if self._is_heavy(now):
+            return f"{options.max_time:g} s elapsed"
+        if self._exceeds_memory(now):
             return f"over {options.max_memory:g} MiB of memory in use"
         if busy:
             return None
@@ -51,8 +51,8 @@ class StopConditions:
             return None
         return f"idle for {timeout:g} s"
 
-    def _is_heavy(self, now: float) -> bool:
-        if self._options.max_memory is None or now - self._weighed_at < MEMORY_EVERY:
+    def _exceeds_memory(self, now: float) -> bool:
+        if self._options.max_memory is None or now - self._measured_at < MEMORY_EVERY:
             return False
-        self._weighed_at = now
+        self._measured_at = now
         return resident_bytes() > self._options.max_memory * MEBIBYTE

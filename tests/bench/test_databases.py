@@ -119,7 +119,7 @@ class RefusalTests(SimpleTestCase):
     def test_another_kind_of_database(self):
         with (
             mock.patch.dict(databases._DATABASES, clear=True),
-            self.assertRaisesMessage(Refused, "PostgreSQL, MySQL, MariaDB and SQLite can"),
+            self.assertRaisesMessage(Refused, "PostgreSQL, MySQL, MariaDB or SQLite"),
         ):
             ScratchDatabase("default")
 

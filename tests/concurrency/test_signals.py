@@ -53,7 +53,7 @@ class SignalTests(ProcessTestCase):
                 worker.wait()
                 job = Job.objects.get()
                 self.assertEqual((job.state, job.attempts), ("ready", 0))
-                self.assertIn("interrupts 1 running job", worker.said)
+                self.assertIn("Interrupting 1 running job", worker.said)
                 self.assertNotIn("Traceback", worker.said)
             self.queue.purge()
             (self.scene / "started").unlink()

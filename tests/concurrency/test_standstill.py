@@ -18,7 +18,7 @@ class StandstillTests(ProcessTestCase):
 
     def test_it_ends_with_an_exit_code_of_its_own_and_says_where_it_stood(self):
         said = self.sabotaged("stand_still", "do_nothing").wait(7)
-        self.assertIn("nobroker-claimer has stood still", said)
+        self.assertIn("nobroker-claimer has made no progress", said)
         self.assertIn("time.sleep(600)", said)
         self.assertNotIn("Traceback", said)
 

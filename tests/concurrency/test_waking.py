@@ -21,7 +21,7 @@ class ListenerTests(ProcessTestCase):
             return [value for (value,) in cursor.fetchall()]
 
     def is_back(self, worker, times):
-        return worker.said.count("The listener is back") == times
+        return worker.said.count("The listener reconnected") == times
 
     def test_a_listener_that_is_cut_off_misses_no_job(self):
         worker = self.worker("note", "--poll-interval", 3600)

@@ -83,9 +83,9 @@ class SocketTests(SimpleTestCase):
         session = SimpleNamespace(_sock=client)
         with client, server:
             self.assertEqual(sql.descriptor(session), client.fileno())
-            self.assertFalse(sql.has_spoken(session))
+            self.assertFalse(sql.has_pending_input(session))
             server.close()
-            self.assertTrue(sql.has_spoken(session))
+            self.assertTrue(sql.has_pending_input(session))
 
     def test_a_session_of_pymysql_that_is_closed(self):
         self.assertIsNone(sql.descriptor(SimpleNamespace(_sock=None)))

@@ -35,7 +35,7 @@ class PeriodicSettingTests(SimpleTestCase):
 
     def test_what_is_wrong_is_named_with_what_to_write(self):
         for change, said in (
-            ({"every": 0}, "['x']['every'] must be a whole number from 1 to"),
+            ({"every": 0}, "['x']['every'] must be an integer from 1 to"),
             ({"cron": "0 7 * * *"}, "needs 'every' or 'cron', but not both"),
             ({"timezone": "UTC"}, "'every' counts seconds"),
             ({"every": ..., "cron": "0 0 31 2 *"}, "Bad day-of-month"),

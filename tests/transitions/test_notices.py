@@ -97,7 +97,7 @@ class TellTests(NoticeCase):
         self.assertEqual(self.enqueue_at(1.0, queue="b"), [1.0])
 
     def test_not_every_name_is_remembered_for_ever(self):
-        with mock.patch.object(notices, "MOST_NAMES", 3):
+        with mock.patch.object(notices, "MAX_NAMES", 3):
             for number in range(10):
                 Queue(f"tenant{number}").enqueue(1)
                 self.assertLessEqual(len(notices._sent_at), 3)

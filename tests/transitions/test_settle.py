@@ -161,7 +161,7 @@ class LateTests(Settled):
         for edit in ({}, {"payload_text": '"edited"'}):
             with self.subTest(**edit):
                 held = self.expired()
-                held.let_go_of_payload()
+                held.unload_payload()
                 Job.objects.filter(pk=held.pk).update(priority=1, **edit)
                 self.assertEqual(self.ack_late(held), not edit)
 

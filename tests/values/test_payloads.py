@@ -173,7 +173,7 @@ class RefusalTests(SimpleTestCase):
     def test_keys_that_are_not_strings(self):
         for key in (1, 1.5, None, True, (1,), b"x"):
             with self.subTest(key=key):
-                self.assertRefused({"a": {key: 1}}, "payload['a']", repr(key), "use str()")
+                self.assertRefused({"a": {key: 1}}, "payload['a']", repr(key), "with str()")
 
     def test_two_keys_that_would_become_one(self):
         self.assertRefused({1: "a", "1": "b"}, "key 1")

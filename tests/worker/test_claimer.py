@@ -42,7 +42,7 @@ class RoomTests(Quiet, TestCase):
         claimed = bench.claimer.claim()
         for one in claimed:
             end_attempt(bench.holdings, one)
-        with mock.patch.object(holdings, "MOST_UNSETTLED", 2):
+        with mock.patch.object(holdings, "MAX_UNSETTLED", 2):
             self.assertEqual(bench.claimer.claim(), [])
             bench.wakes = 0
             bench.settler.settle_group([(one, None, 0.1) for one in claimed], bench.link)

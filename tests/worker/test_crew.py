@@ -264,7 +264,7 @@ class EndTests(CrewCase):
             with (
                 self.subTest(burst=is_burst),
                 mock.patch.object(settler, "STUCK_AFTER", 0.0),
-                mock.patch.object(crew, "PART_GRACE", 1.0),
+                mock.patch.object(crew, "THREAD_GRACE", 1.0),
                 self.assertLogs("django_nobroker", "WARNING") as log,
                 Background(worker(handler, burst=is_burst)) as up,
             ):
@@ -315,7 +315,7 @@ class EndTests(CrewCase):
 
         Queue().enqueue(1)
         with (
-            mock.patch.object(crew, "PART_GRACE", 0.0),
+            mock.patch.object(crew, "THREAD_GRACE", 0.0),
             mock.patch.object(Keeper, "sign_off", sign_off_slowly),
         ):
             work(lambda job: eventually(WorkerProcess.objects.exists))

@@ -250,9 +250,9 @@ class LateAnswerTests(Quiet, TransactionTestCase):
         self.assertEqual((fresh(job).state, fresh(job).attempts), ("ready", 0))
 
     def test_without_a_limit(self):
-        with mock.patch.multiple(crew, PART_GRACE=0.0):
+        with mock.patch.multiple(crew, THREAD_GRACE=0.0):
             self.end()
 
     def test_after_the_shutdown_timeout(self):
-        with mock.patch.multiple(crew, PART_GRACE=DEADLINE, HARD_GRACE=DEADLINE):
+        with mock.patch.multiple(crew, THREAD_GRACE=DEADLINE, HARD_GRACE=DEADLINE):
             self.end(shutdown_timeout=0)

@@ -82,7 +82,7 @@ class ListenerTests(Quiet, TransactionTestCase):
             # It wakes the worker as soon as it is back: it may have missed something.
             eventually(lambda: ears.wakes == 2)
         self.assertIn("lost the database", log.output[0])
-        self.assertIn("is back", log.output[1])
+        self.assertIn("reconnected", log.output[1])
         Queue("a").enqueue(1)
         eventually(lambda: ears.wakes == 3)
 
@@ -109,12 +109,12 @@ class ListenerTests(Quiet, TransactionTestCase):
         with (
             mock.patch.object(postgresql, "ListeningSession", Session),
             mock.patch.object(type(DIALECT), "notify"),
-            mock.patch.object(listener, "PROOF_FOR", 0.05),
+            mock.patch.object(listener, "PROBE_TIMEOUT", 0.05),
             self.assertLogs("django_nobroker", "WARNING") as log,
         ):
             ears = Ears(make_listener, self)
             eventually(lambda: log.output)
-        self.assertIn("do not come through", log.output[0])
+        self.assertIn("are not arriving", log.output[0])
         self.assertEqual(ears.wakes, 0)
         [session] = sessions
         # A pooler would keep the server's session.

@@ -37,7 +37,7 @@ class LimitsTests(Quiet, TestCase):
     def test_time_busy_or_not(self):
         self.assertIsNone(self.reached(max_time=2 * HOUR))
         for busy in (False, True):
-            self.assertIn("over", self.reached(max_time=60, busy=busy))
+            self.assertIn("elapsed", self.reached(max_time=60, busy=busy))
 
     def test_memory_busy_or_not(self):
         self.assertIsNone(self.reached(max_memory=10_000_000))

@@ -59,7 +59,7 @@ class MarksTests(SimpleTestCase):
 
     def test_only_so_many_are_remembered(self):
         marks = Watermarks()
-        for number in range(watermarks.MOST_LANES + 1):
+        for number in range(watermarks.MAX_LANES + 1):
             marks.taken(lane("first"), job(NOON))
             marks.taken(lane(f"queue{number}"), job(NOON))
         self.assertIsNotNone(marks[lane("first")])

@@ -35,7 +35,7 @@ from django_nobroker.worker import Worker, WorkerOptions, WorkerStats
 from django_nobroker.worker.runtime import sessions, system
 from django_nobroker.worker.runtime.process import exit_on_signals
 from django_nobroker.worker.runtime.supervisor import Parent, Supervisor
-from django_nobroker.worker.speedups.collector import spare_collector
+from django_nobroker.worker.speedups.collector import raise_gc_threshold
 
 logger = logging.getLogger("django_nobroker")
 
@@ -216,7 +216,7 @@ class Command(BaseCommand):
         # Children that no job started, such as those of an entrypoint script.
         self._inherited = system.children()
         if self._is_program:
-            spare_collector()
+            raise_gc_threshold()
             keep_open(sys.stdout, sys.stderr)
             worker.on_standstill = leave_soon
         try:

@@ -117,8 +117,8 @@ def _call(alias: str, held: Held, call: Callable[[], Any]) -> None:
         if connections[alias].needs_rollback:
             # Django would roll back without an error.
             raise transaction.TransactionManagementError(
-                f"{held.handler.name} caught an error of the database, or marked its transaction "
-                "for rollback: put what may fail into an atomic() block of its own, inside the try."
+                f"{held.handler.name} caught a database error, or marked its transaction for "
+                "rollback. Wrap the code that may fail in its own atomic() block, inside the try."
             )
 
 
@@ -143,7 +143,7 @@ def _ack(alias: str, held: Held) -> None:
         job.verdict_by_hand = None
         raise QueueError(
             f"{job}: an atomic handler must not settle its own job, which is settled with the "
-            "handler's transaction. Raise Reject, Retry or Snooze to choose otherwise."
+            "handler's transaction. Raise Reject, Retry or Snooze instead."
         )
     verdict = settle.acked(job, held.result, forget=held.options.keep_done == 0)
     if not (settle.apply(alias, [verdict]) or settle.ack_late(alias, verdict)):

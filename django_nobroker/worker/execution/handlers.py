@@ -98,7 +98,7 @@ class Handlers:
         return self._found.get(queue)
 
     def is_served(self, queue: str) -> bool:
-        """Return whether there is a handler for a queue, be it one that is still to be imported."""
+        """Return whether there is a handler for a queue, even if it is not imported yet."""
         return self._own is not None or conf.current().options(queue).handler is not None
 
     def is_missing(self, queue: str) -> bool:
@@ -154,8 +154,8 @@ def refuse_unstarted(name: str, result: Any) -> None:
             if hasattr(result, "close"):
                 result.close()
             raise TypeError(
-                f"The handler {name} returned a {kind} that has not run. Make it `async def`, "
-                "a decorator around it too, and use no `yield` in it."
+                f"The handler {name} returned a {kind} that has not run. Define it and any wrapper "
+                "with `async def`, and do not use `yield`."
             )
 
 

@@ -81,7 +81,7 @@ class Inline:
         self._announce()
 
     def _announce(self) -> None:
-        if self._announcer.has_news:
+        if self._announcer.has_pending:
             with protect_transaction(self._link.alias):
                 self._announcer.drain()
 

@@ -48,7 +48,7 @@ def run_attempt(held: Held, loop: EventLoop | None = None) -> Ended:
     held.stop()
     job.checkpoints = None
     if is_large:
-        job.let_go_of_payload()
+        job.unload_payload()
     return Ended(held, held.final_error(error), held.elapsed)
 
 

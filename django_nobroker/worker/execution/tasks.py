@@ -42,7 +42,7 @@ TRY_AGAIN = 2.0
 # A result of up to this many characters fits into a statement, whatever the server's settings.
 ALWAYS_FITS = 500
 # At most this many unknown paths are remembered: rows can name any number.
-MOST_UNKNOWN = 1000
+MAX_UNKNOWN = 1000
 
 
 class TaskHandler(Handler):
@@ -208,7 +208,7 @@ class Tasks:
     def _note_unknown(self, path: str, error: UnknownTask, until: float) -> None:
         if path not in self._unknown:
             log_unknown(error, path)
-        if len(self._unknown) >= MOST_UNKNOWN:
+        if len(self._unknown) >= MAX_UNKNOWN:
             self._unknown.clear()
         self._unknown[path] = (str(error), until)
 

@@ -149,7 +149,7 @@ class Link:
         if self._down_since is None:
             self._down_since = monotonic()
             logger.warning(
-                "The %s cannot use the database %r: %s. It tries again until it can.",
+                "The %s cannot use the database %r: %s. Retrying.",
                 self.name,
                 self.alias,
                 one_line(error),
@@ -166,7 +166,7 @@ class Link:
     def _up(self) -> None:
         if self._down_since is not None:
             logger.warning(
-                "The %s uses the database %r again, after %.1f s.",
+                "The %s reconnected to the database %r after %.1f s.",
                 self.name,
                 self.alias,
                 monotonic() - self._down_since,

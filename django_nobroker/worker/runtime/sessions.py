@@ -171,7 +171,7 @@ class Sessions:
             if (driver := watch.connection.connection) is None:
                 continue
             # After a failover, a ping would be slow to time out.
-            is_dead = link.last_break() >= before or sql.has_spoken(driver)
+            is_dead = link.last_break() >= before or sql.has_pending_input(driver)
             if is_dead or (self._checked_at - before > IDLE and not watch.ping()):
                 self._replace(alias)
 
@@ -225,7 +225,7 @@ class Sessions:
         self._watches[alias] = Watch(connections[alias], self._timeout, search_path)
 
 
-def report_needs(connection: Any, concurrency: int) -> None:
+def log_connection_needs(connection: Any, concurrency: int) -> None:
     """Log how many sessions a worker needs, where there may be too few."""
     needed, size = sql.needed_sessions(concurrency), sql.pool_size(connection)
     if size is not None and size < needed:

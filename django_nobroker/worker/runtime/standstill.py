@@ -84,8 +84,8 @@ class StandstillWatch:
                 self._seen[thread] = steps.count, now
             elif now - since > LIMIT:
                 return Standstill(
-                    f"{thread.name} has stood still for {LIMIT:g} s. Start the worker again. It "
-                    f"stands here:\n{stack_of(thread)}"
+                    f"{thread.name} has made no progress for {LIMIT:g} s. Restart the worker. Its "
+                    f"stack:\n{stack_of(thread)}"
                 )
         return None
 

@@ -124,7 +124,7 @@ class Supervisor:
         self._stop = self._sent = b""
         self._code = 0
         # Until one child has started up there is only one, so that a bad option is reported once.
-        self._is_proven = False
+        self._probe = False
 
     def run(self) -> int:
         """Supervise until all children have exited for good; return the exit code."""
@@ -159,7 +159,7 @@ class Supervisor:
                 child.stop(self._sent)
         if self._stop:
             return bool(self._children)
-        slots = self._slots if self._is_proven else self._slots[:1]
+        slots = self._slots if self._probe else self._slots[:1]
         for slot in slots:
             # Retiring children must not pile up.
             if slot.starts_at <= monotonic() and len(self._children) < 2 * len(self._slots):
@@ -170,7 +170,7 @@ class Supervisor:
         # In this order, so that the last messages of a child that has exited are read.
         code = child.process.poll()
         child.receive()
-        self._is_proven |= child.is_ready
+        self._probe |= child.is_ready
         if code is not None:
             self._children.remove(child)
             child.socket.close()
@@ -179,7 +179,7 @@ class Supervisor:
             if not child.is_replaced:
                 self._on_exit(child, code)
         elif child.time_left < 0:
-            logger.error("Worker process %s does not respond and is killed.", child.slot.index + 1)
+            logger.error("Worker process %s is not responding; killing it.", child.slot.index + 1)
             child.slot.slow_starts += not child.is_ready
             child.time_left = math.inf
             child.kill()
@@ -254,7 +254,7 @@ class Parent:
             with suppress(OSError):
                 while message := self._socket.recv(1):
                     stop(at_once=message == STOP_AT_ONCE)
-            logger.warning("The parent of this worker is gone: the worker stops.")
+            logger.warning("The parent process has exited. Stopping the worker.")
             stop()
             time.sleep(ORPHANED_FOR)
             stop(at_once=True)

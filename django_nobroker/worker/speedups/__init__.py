@@ -16,7 +16,7 @@ _disabled = False
 
 
 def disable() -> None:
-    """Have all workers that are made from here on run without speed-ups. For tests."""
+    """Disable speed-ups for workers created after this call. For tests."""
     global _disabled
     _disabled = True
 

@@ -1,4 +1,4 @@
-"""Spares Python's garbage collector work, in a process that is only a worker."""
+"""Tunes the garbage collector of a dedicated worker process."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ import gc
 YOUNG_OBJECTS = 20_000
 
 
-def spare_collector() -> None:
+def raise_gc_threshold() -> None:
     """Collect garbage less often.
 
     The jobs of one claim are thousands of objects that are freed together: a collection before

@@ -28,16 +28,16 @@ from .peers import Peers, PendingNotices
 logger = logging.getLogger("django_nobroker")
 
 # Seconds of one wait, and so until a stop is noticed.
-NAP = 0.5
+CHECK_INTERVAL = 0.5
 FIRST_PAUSE = 0.1
 LONGEST_PAUSE = 5.0
 # Seconds that a test notice is given to arrive, and until the next test.
-PROOF_FOR = 2.0
-PROVE_AGAIN = 60.0
+PROBE_TIMEOUT = 2.0
+PROBE_INTERVAL = 60.0
 # Seconds between two checks of whether the database file has changed: while there has been work in
 # the last 10 seconds, and after that, alone and beside other workers.
 CHECK_EVERY = 0.003
-CHECK_SELDOM = 0.05, 0.2
+CHECK_EVERY_IDLE = 0.05, 0.2
 
 
 class BaseListener:
@@ -87,9 +87,9 @@ class Listener(BaseListener):
         with self._answer_timeout.on(connection):
             session = sql.dialect(connection).listen(connection)
         try:
-            is_proven = not session.is_shared and self._is_proven(session)
-            if is_proven:
-                self._hear(session)
+            is_working = not session.is_shared and self._probe(session)
+            if is_working:
+                self._receive(session)
         finally:
             self.is_listening = False
             # Behind a pooler the server's session outlives this connection, and would still listen.
@@ -97,26 +97,26 @@ class Listener(BaseListener):
                 session.unlisten()
             session.close()
             discard(self._alias)
-        if not is_proven:
+        if not is_working:
             logger.warning(
-                "Notices of the database %r do not come through: the worker looks for jobs by "
-                "itself. PgBouncer in transaction mode does that; see NOTIFY.",
+                "Notifications from the database %r are not arriving, so the worker polls "
+                "instead. PgBouncer in transaction mode causes this; see the NOTIFY setting.",
                 self._alias,
             )
-            self._stopped.wait(PROVE_AGAIN)
+            self._stopped.wait(PROBE_INTERVAL)
 
-    def _hear(self, session: Any) -> None:
+    def _receive(self, session: Any) -> None:
         """Wake the worker for each notice, until stopped."""
         self.is_listening = True
         self._found()
         while not self._stopped.is_set():
             with self._answer_timeout.on(session):
-                heard = session.wait(self._pending.seconds_to_next(NAP))
+                heard = session.wait(self._pending.seconds_to_next(CHECK_INTERVAL))
             self._pending.add(heard)
             if names := self._pending.pop_due():
                 self._woken([lane for lane in map(lane_of, names) if lane is not None])
 
-    def _is_proven(self, session: Any) -> bool:
+    def _probe(self, session: Any) -> bool:
         """Return whether a test notice arrives, sent on a connection like any other."""
         # No queue has such a name.
         token = f"?{secrets.token_hex(8)}"
@@ -126,9 +126,9 @@ class Listener(BaseListener):
                 sql.dialect(connection).notify(connection, [token])
         finally:
             discard(self._alias)
-        until = monotonic() + PROOF_FOR
+        until = monotonic() + PROBE_TIMEOUT
         while monotonic() < until and not self._stopped.is_set():
-            if token in session.wait(PROOF_FOR / 10):
+            if token in session.wait(PROBE_TIMEOUT / 10):
                 return True
         return self._stopped.is_set()
 
@@ -138,8 +138,7 @@ class Listener(BaseListener):
         if not self._is_lost:
             self._is_lost = True
             logger.warning(
-                "The listener lost the database %r: %s. Until it is back, the worker looks for "
-                "jobs by itself.",
+                "The listener lost the database %r: %s. The worker polls until it reconnects.",
                 self._alias,
                 one_line(error),
             )
@@ -148,7 +147,7 @@ class Listener(BaseListener):
         self._pause = 0.0
         if self._is_lost:
             self._is_lost = False
-            logger.warning("The listener is back at the database %r.", self._alias)
+            logger.warning("The listener reconnected to the database %r.", self._alias)
         # Notices sent meanwhile were not heard.
         self._woken([])
 
@@ -166,11 +165,11 @@ class Watcher(BaseListener):
         super().__init__()
         self._alias = alias
         self._peers = peers
-        self._is_lively = is_recently_active
+        self._is_recently_active = is_recently_active
         self._woken = woken
 
     def run(self) -> None:
-        """The loop. A look that fails is repeated on a new connection, after a while."""
+        """Watch until stopped. After an error, wait and reconnect."""
         seen = None
         while not self._stopped.wait(self._pause()):
             note_step()
@@ -183,13 +182,15 @@ class Watcher(BaseListener):
                 self._stopped.wait(LONGEST_PAUSE)
                 continue
             if version != seen:
-                # Also at the first look: what was committed before it was not seen.
+                # Also on the first check, because earlier commits were missed.
                 self._woken()
                 seen, self.is_listening = version, True
         discard(self._alias)
 
     def _pause(self) -> float:
-        return CHECK_EVERY if self._is_lively() else CHECK_SELDOM[self._peers.are_there]
+        return (
+            CHECK_EVERY if self._is_recently_active() else CHECK_EVERY_IDLE[self._peers.has_others]
+        )
 
 
 def choose_listener(context: Context) -> BaseListener:

@@ -13,9 +13,9 @@ from ...clock import monotonic
 
 # Seconds between two groups: a little more than the first worker needs to lease a job.
 # It needs longer the more workers there are, since they share the processors.
-GROUP_EVERY = 0.002
-MORE_FOR_EACH = 0.0002
-GROUP_EVERY_AT_MOST = 0.012
+GROUP_DELAY = 0.002
+DELAY_PER_WORKER = 0.0002
+MAX_GROUP_DELAY = 0.012
 
 
 class Peers:
@@ -36,8 +36,8 @@ class Peers:
         return self._place[0]
 
     @property
-    def are_there(self) -> bool:
-        """Whether there is any beside this one."""
+    def has_others(self) -> bool:
+        """Whether there are other workers."""
         return self._place[0] > 1
 
     def delay(self, number: int) -> float:
@@ -45,13 +45,13 @@ class Peers:
         count, rank = self._place
         # The groups are of one, one, two, four, eight…
         group = ((rank - number) % count).bit_length()
-        return group * min(GROUP_EVERY + MORE_FOR_EACH * count, GROUP_EVERY_AT_MOST)
+        return group * min(GROUP_DELAY + DELAY_PER_WORKER * count, MAX_GROUP_DELAY)
 
 
 class NoPeers(Peers):
     """Disabled: every worker polls at once."""
 
-    are_there = False
+    has_others = False
 
     def delay(self, number: int) -> float:
         return 0.0

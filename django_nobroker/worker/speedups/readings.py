@@ -1,4 +1,4 @@
-"""Which lanes to read anew, and when the last reading is good enough.
+"""Caches the list of lanes, and decides when to refresh it.
 
 A reading of all lanes is cheap where there are few. Where it is slow, it is done less often, and in
 between only the lanes seen last are read.
@@ -17,12 +17,12 @@ from ...sql import Lane
 CHEAP = 0.01
 # A reading is good enough for this many times the seconds that it took, up to a limit.
 FRESH = 20.0
-FRESH_AT_MOST = 1.0
+MAX_FRESH = 1.0
 # If the last 3 full readings were slow, the next one comes after 50 times the seconds that they
 # took. In between only the lanes seen last are read, unless these are more than 20.
 READINGS = 3
-SPARING = 50.0
-SPARED_AT_MOST = 2.0
+SLOW_SCAN_FACTOR = 50.0
+MAX_SCAN_PAUSE = 2.0
 KNOWN = 20
 
 
@@ -41,7 +41,7 @@ class Readings:
         self._took = 0.0
         self._costs: deque[float] = deque(maxlen=READINGS)
         # Until when all lanes are not read again: that is slow.
-        self._spared_until = 0.0
+        self._next_full_scan = 0.0
         self._known: dict[Lane, None] = {}
         # How often the reading was declared out of date, also while one was under way.
         self._expired = 0
@@ -54,10 +54,10 @@ class Readings:
         if now < self._fresh_until:
             self.again_at = self.again_at or self._fresh_until
             return None
-        if now >= self._spared_until:
+        if now >= self._next_full_scan:
             return self.renew_all()
-        self.again_at = self._spared_until
-        self._fresh_until = min(self._spared_until, now + FRESH_AT_MOST)
+        self.again_at = self._next_full_scan
+        self._fresh_until = min(self._next_full_scan, now + MAX_FRESH)
         found = self._read_some(list(self._known))
         self._remember(found)
         return found
@@ -74,9 +74,11 @@ class Readings:
         self._costs.append(self._took)
         cost = min(self._costs) if len(self._costs) == READINGS else 0.0
         is_slow = cost >= CHEAP and self._known and len(found) <= KNOWN
-        self._spared_until = now + min(SPARING * cost, SPARED_AT_MOST) if is_slow else 0.0
+        self._next_full_scan = (
+            now + min(SLOW_SCAN_FACTOR * cost, MAX_SCAN_PAUSE) if is_slow else 0.0
+        )
         if expired == self._expired:
-            self._fresh_until = now + min(FRESH * self._took, FRESH_AT_MOST)
+            self._fresh_until = now + min(FRESH * self._took, MAX_FRESH)
         return found
 
     def expire(self) -> None:
@@ -86,7 +88,7 @@ class Readings:
 
     def expire_if_cheap(self) -> None:
         """Read again at the next call of `renew`, unless that is slow."""
-        if self._took < CHEAP or self._clock() < self._spared_until:
+        if self._took < CHEAP or self._clock() < self._next_full_scan:
             self.expire()
 
     def _remember(self, found: list[Lane]) -> None:

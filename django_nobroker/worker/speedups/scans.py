@@ -67,7 +67,7 @@ class TaskScans:
             pause = AGAIN_AFTER * (now - scan.began)
             scan.again_at = now + min(max(SOONEST, pause), LATEST)
 
-    def goes_on(self, lane: sql.Lane) -> bool:
+    def is_unfinished(self, lane: sql.Lane) -> bool:
         """Return whether a lane has not been scanned to its end."""
         scan = self._scans.get(lane)
         return scan is not None and scan.again_at is None

@@ -15,7 +15,7 @@ from ... import sql
 from ...models import Job
 
 # How many lanes are remembered.
-MOST_LANES = 1000
+MAX_LANES = 1000
 
 
 class Watermarks:
@@ -48,7 +48,7 @@ class Watermarks:
     def _set(self, lane: sql.Lane, mark: sql.Mark) -> None:
         self._marks.pop(lane, None)
         self._marks[lane] = mark
-        if len(self._marks) > MOST_LANES:
+        if len(self._marks) > MAX_LANES:
             # The least recently used.
             del self._marks[next(iter(self._marks))]
 

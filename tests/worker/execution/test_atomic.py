@@ -73,7 +73,7 @@ class AtomicMixin(Quiet):
         job = Queue().enqueue(["a", "swallow"])
         work(make, max_jobs=1)
         self.assertEqual((states(job), groups()), (["ready"], set()))
-        self.assertIn("atomic() block of its own", fresh(job).last_error)
+        self.assertIn("its own atomic() block", fresh(job).last_error)
 
     def test_a_transaction_that_is_no_longer_the_one_begun(self):
         """Ended by the handler, or by the database while the handler took no notice."""

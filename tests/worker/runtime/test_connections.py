@@ -91,7 +91,7 @@ class KilledTests(Quiet, TransactionTestCase):
             Group.objects.create(name=job.pk)
             if job.payload == "busy":
                 sql.dialect(connection).session("default", connection.connection).end()
-                eventually(lambda: sql.has_spoken(connection.connection))
+                eventually(lambda: sql.has_pending_input(connection.connection))
 
         jobs = Queue(max_attempts=1).enqueue_many(["busy", "next"])
         work(handler)

@@ -108,7 +108,7 @@ class LinkTests(Quiet, TransactionTestCase):
             self.link.run(Group.objects.count)
         self.assertEqual(len(log.output), 2)
         self.assertIn("gone away", log.output[0])
-        self.assertIn("again", log.output[1])
+        self.assertIn("reconnected", log.output[1])
 
     def test_each_failure_lengthens_the_pause_up_to_a_limit(self):
         pauses = []
