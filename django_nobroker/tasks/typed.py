@@ -140,7 +140,8 @@ def _parameter_codec(function: Any, parameter: inspect.Parameter) -> Codec | Non
     name = parameter.name
     try:
         alone = SimpleNamespace(__annotations__={name: _annotations(function).get(name, Any)})
-        codec = _codec(get_type_hints(alone, function.__globals__)[name])
+        generics = {one.__name__: one for one in getattr(function, "__type_params__", ())}
+        codec = _codec(get_type_hints(alone, function.__globals__, generics)[name])
     except Exception as error:
         raise QueueError(
             f"{function.__module__}.{function.__qualname__} has typed=True, but the annotation of "

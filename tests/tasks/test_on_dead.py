@@ -7,7 +7,8 @@ from django.db import transaction
 from django.test import TestCase, override_settings
 from django.utils import translation
 
-from django_nobroker import Job, LeaseLost, Queue, QueueError, policy, transitions
+from django_nobroker import Job, LeaseLost, Queue, QueueError, Reject, Retry, policy, transitions
+from django_nobroker.exceptions import Interrupted, StepError
 from django_nobroker.reports.facts import facts
 from django_nobroker.tasks.framework import task
 from django_nobroker.testing import JobAssertions, run_due
@@ -76,6 +77,27 @@ class OnDeadTests(JobAssertions, TestCase):
         job = Queue().enqueue({}, max_attempts=1)
         run_due("default", handler)
         self.assertEnqueued("failures", {"id": job.id}, count=1)
+
+    def test_any_error_of_a_handler_that_is_given_to_the_worker(self):
+        for error in (Reject, Retry, StepError, Interrupted, SystemExit):
+            with self.subTest(error):
+
+                @policy(on_dead="failures")
+                def fail(job, error=error):
+                    raise error
+
+                job = Queue().enqueue(None, max_attempts=1)
+                run_due("default", fail)
+                self.assertEnqueued("failures", {"id": job.id}, count=1)
+
+    @override_settings(NOBROKER={"UNKNOWN_GRACE": 0})
+    def test_task_that_cannot_be_called(self):
+        for change in ({"task": "gone.task"}, {"task": "os.getcwd"}, {"payload_text": "1"}):
+            with self.subTest(change):
+                pk = int(charge.enqueue().id)
+                Job.objects.filter(pk=pk).update(**change)
+                run_due("default")
+                self.assertEnqueued(clean_up, args=[pk], count=1)
 
     def test_dead_hooks_start_no_loop(self):
         Queue("failures").enqueue({})

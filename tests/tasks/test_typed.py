@@ -7,7 +7,7 @@ import functools
 from collections.abc import Sequence
 from datetime import UTC, date, datetime, time, timedelta, timezone
 from decimal import Decimal
-from typing import TYPE_CHECKING, Annotated, NewType, Optional
+from typing import TYPE_CHECKING, Annotated, NewType, Optional, TypeVar
 from uuid import UUID
 from zoneinfo import ZoneInfo
 
@@ -19,6 +19,7 @@ from hypothesis import strategies as st
 from django_nobroker import Job, policy
 from django_nobroker.reports.readiness import unrunnable
 from django_nobroker.tasks.framework import task
+from django_nobroker.tasks.typed import parameters
 from django_nobroker.testing import JobAssertions, run_due
 from tests.rows import insert
 
@@ -156,6 +157,13 @@ class TypedTests(JobAssertions, TestCase):
     def test_immediate_backend(self):
         with_context.enqueue(KEY)
         self.assertEqual(received, [([str(KEY)], KEY)])
+
+    def test_postponed_annotation_names_a_type_parameter(self):
+        def function(item): ...
+
+        # As `def function[T](item: T)` sets them from Python 3.12 on.
+        function.__annotations__, function.__type_params__ = {"item": "T"}, (TypeVar("T"),)
+        self.assertEqual(parameters(function, False)["item"], ("item", None))
 
     def test_annotations_are_ignored_without_typed(self):
         self.assertRaises(TypeError, untyped.enqueue, KEY)
