@@ -50,6 +50,12 @@ def get_task(name: str) -> Task:
     return task
 
 
+@cache
+def setting(app: Celery, name: str) -> Any:
+    """Return a setting that every job reads. Celery's own lookup is slow."""
+    return app.conf[name]
+
+
 def is_bridged(app: Celery) -> bool:
     """Return whether an application publishes to the database, rather than to a broker."""
     return str(app.conf.broker_write_url).startswith("nobroker://")

@@ -12,6 +12,7 @@ from celery import Celery, Task, signals
 from celery.app.defaults import DEFAULTS
 from celery.backends.rpc import RPCBackend
 from django.apps import apps
+from django.conf import settings
 from django.core.checks import CheckMessage, Error, Warning
 
 from .. import conf
@@ -95,6 +96,9 @@ def _check_broker(app: Celery) -> Iterator[CheckMessage]:
 
 
 def _check_settings(app: Celery) -> Iterator[CheckMessage]:
+    # False is also the default, so only Django's settings show that somebody chose it.
+    if getattr(settings, "CELERY_TASK_ACKS_LATE", None) is False:
+        yield Warning("The Celery setting task_acks_late has no effect.", ACKS, id="nobroker.W081")
     for name, default in DEFAULTS.items():
         hint = next((hint for pattern, hint in SETTINGS.items() if fnmatch(name, pattern)), None)
         honored = (default, "threads", "solo") if name == "worker_pool" else (default,)

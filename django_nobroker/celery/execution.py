@@ -23,7 +23,7 @@ from ..outcomes import Retry, Skip
 from ..policies import Policy
 from ..tasks import secrets
 from . import beat, chords, control, messages
-from .app import get_app, get_task, queue_of
+from .app import get_app, get_task, queue_of, setting
 
 # Seconds that a task without a hard time limit may run beyond its soft one.
 CLEANUP_TIME = 5.0
@@ -42,7 +42,7 @@ class CeleryAdapter:
     @property
     def serial(self) -> bool:
         # Tasks written for the prefork pool keep state on `self`.
-        return bool(get_app().conf.worker_pool != "threads")
+        return bool(setting(get_app(), "worker_pool") != "threads")
 
     def require(self, name: str) -> None:
         get_task(name)
@@ -123,8 +123,8 @@ def _time_limits(job: Job) -> tuple[float | None, float | None]:
     """Return the hard and the soft time limit of a job, in seconds."""
     task = get_task(job.task)
     hard, soft = job.system_metadata.get("time_limits", (None, None))
-    hard = float(hard or task.time_limit or get_app().conf.task_time_limit or 0)
-    soft = float(soft or task.soft_time_limit or get_app().conf.task_soft_time_limit or 0)
+    hard = float(hard or task.time_limit or setting(get_app(), "task_time_limit") or 0)
+    soft = float(soft or task.soft_time_limit or setting(get_app(), "task_soft_time_limit") or 0)
     return hard or (soft + CLEANUP_TIME if soft else None), soft or None
 
 

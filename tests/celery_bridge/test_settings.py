@@ -44,6 +44,10 @@ class CheckTests(BridgeMixin, SimpleTestCase):
                 self.configure(**config)
                 self.assertReported(code, text)
 
+    def test_early_acknowledgement(self):
+        with self.settings(CELERY_TASK_ACKS_LATE=False):
+            self.assertReported("W081", "task_acks_late")
+
     def test_invalid_app(self):
         for path in (None, 5, "os.path", "missing.app"):
             with self.subTest(path), self.settings(NOBROKER={"CELERY_APP": path}):

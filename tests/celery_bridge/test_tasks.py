@@ -146,6 +146,12 @@ class RunTests(BridgeMixin, TestCase):
         self.assertEqual(calls, ["errback"])
         self.assertIn("JobTimeout", Job.objects.dead().get().error_class)
 
+    def test_time_limit_setting(self):
+        self.configure(task_time_limit=0.2)
+        self.task("loop").apply_async(soft_time_limit=60)
+        run_due()
+        self.assertIn("JobTimeout", Job.objects.dead().get().error_class)
+
     def test_waiting_for_a_subtask_raises(self):
         self.task("wait").delay()
         run_due()
