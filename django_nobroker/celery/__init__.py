@@ -10,7 +10,7 @@ from typing import Any
 
 from django.core.checks import CheckMessage, Error, register
 
-from .. import adapters
+from ..integrations import adapters
 from ..signals import job_dead
 
 

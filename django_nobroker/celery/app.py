@@ -13,7 +13,7 @@ from django.utils.module_loading import import_string
 
 from .. import conf
 from ..exceptions import UnknownTask
-from ..failures import Failure
+from ..values.failures import Failure
 
 
 def get_app() -> Celery:

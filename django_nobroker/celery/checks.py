@@ -16,7 +16,7 @@ from django.conf import settings
 from django.core.checks import CheckMessage, Error, Warning
 
 from .. import conf
-from ..failures import Failure
+from ..values.failures import Failure
 from . import beat
 from .app import get_app, is_bridged
 

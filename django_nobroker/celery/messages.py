@@ -17,10 +17,11 @@ from kombu.exceptions import ContentDisallowed
 from kombu.serialization import prepare_accept_content
 from kombu.utils import json
 
-from .. import adapters, payloads
 from ..exceptions import SerializationError
-from ..masks import OPAQUE
+from ..integrations import adapters
 from ..models import Job
+from ..values import payloads
+from ..values.masks import OPAQUE
 from .app import get_app, get_task
 
 BACKEND = f"{adapters.PREFIX}celery"

@@ -9,10 +9,10 @@ from typing import Any
 from asgiref.sync import async_to_sync, iscoroutinefunction
 from django.db.models import QuerySet
 
-from .. import payloads
-from ..arguments import seconds_of, whole_number
 from ..clock import Ahead, Now
 from ..models import Step
+from ..values import payloads
+from ..values.arguments import seconds_of, whole_number
 from .base import BaseCheckpoints
 from .keyset import Keyset
 from .loops import Loop

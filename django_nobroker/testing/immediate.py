@@ -14,8 +14,7 @@ from typing import TYPE_CHECKING, Any
 
 from django.utils import timezone
 
-from .. import compat, metadata
-from ..arguments import checked_expires
+from .. import compat
 from ..backend import NobrokerBackend
 from ..exceptions import QueueError
 from ..gates import Gates
@@ -30,6 +29,8 @@ from ..transitions.enqueue import Terms
 from ..transitions.gates.issuing import keyed_tickets
 from ..transitions.moves import EXPIRED
 from ..transitions.on_dead import DEAD_JOB
+from ..values import metadata
+from ..values.arguments import checked_expires
 
 if TYPE_CHECKING:
     from ..tasks.framework import Task

@@ -20,8 +20,8 @@ from django.db.models.lookups import GreaterThanOrEqual
 from .. import sql
 from ..clock import Ahead
 from ..exceptions import UnknownTask
-from ..failures import Failure
 from ..models import Job, State
+from ..values.failures import Failure
 from . import endings, settle
 from .gates import events
 from .moves import EXPIRE, EXPIRED

@@ -4,8 +4,8 @@ from celery import _state
 from django.core.checks.registry import registry
 from django.test import override_settings
 
-from django_nobroker import adapters
 from django_nobroker.celery import app, checks, execution, install
+from django_nobroker.integrations import adapters
 from django_nobroker.signals import job_dead
 
 from . import project

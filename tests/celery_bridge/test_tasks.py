@@ -15,7 +15,8 @@ from kombu import Exchange
 from kombu import Queue as CeleryQueue
 from kombu.common import Broadcast
 
-from django_nobroker import Job, Queue, QueueError, adapters
+from django_nobroker import Job, Queue, QueueError
+from django_nobroker.integrations import adapters
 from django_nobroker.reports.readiness import unrunnable
 from django_nobroker.testing import JobAssertions, run_due
 from tests.admin.test_job_page import page
