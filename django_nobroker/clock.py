@@ -11,6 +11,7 @@ from datetime import timedelta
 from functools import partial
 from typing import Any
 
+from django.db.backends.base.base import BaseDatabaseWrapper
 from django.db.models import DurationField, Expression, FloatField, Func, Value
 from django.db.models.functions import Now as DjangoNow
 
@@ -33,13 +34,15 @@ class Now(Func):
     def __init__(self, **extra: Any) -> None:
         super().__init__(output_field=UTCDateTimeField(), **extra)
 
-    def as_postgresql(self, compiler: Any, connection: Any, **context: Any) -> Compiled:
+    def as_postgresql(
+        self, compiler: Any, connection: BaseDatabaseWrapper, **context: Any
+    ) -> Compiled:
         return self.as_sql(compiler, connection, template="STATEMENT_TIMESTAMP()", **context)
 
-    def as_mysql(self, compiler: Any, connection: Any, **context: Any) -> Compiled:
+    def as_mysql(self, compiler: Any, connection: BaseDatabaseWrapper, **context: Any) -> Compiled:
         return self.as_sql(compiler, connection, template="UTC_TIMESTAMP(6)", **context)
 
-    def as_sqlite(self, compiler: Any, connection: Any, **context: Any) -> Compiled:
+    def as_sqlite(self, compiler: Any, connection: BaseDatabaseWrapper, **context: Any) -> Compiled:
         # As Django's own Now, but in the parentheses that SQLite requires around a default.
         return self.as_sql(
             compiler,
@@ -48,7 +51,7 @@ class Now(Func):
             **context,
         )
 
-    def as_oracle(self, compiler: Any, connection: Any, **context: Any) -> Compiled:
+    def as_oracle(self, compiler: Any, connection: BaseDatabaseWrapper, **context: Any) -> Compiled:
         return self.as_sql(
             compiler, connection, template="SYS_EXTRACT_UTC(SYSTIMESTAMP)", **context
         )
@@ -64,7 +67,7 @@ class Ahead(Func):
             seconds = Value(float(seconds), output_field=FloatField())
         super().__init__(seconds, output_field=UTCDateTimeField(), **extra)
 
-    def as_sql(self, compiler: Any, connection: Any, **context: Any) -> Compiled:  # type: ignore[override]
+    def as_sql(self, compiler: Any, connection: BaseDatabaseWrapper, **context: Any) -> Compiled:  # type: ignore[override]
         """Compile for other databases, by Django's interval arithmetic."""
         if not context.get("template"):
             seconds = self.get_source_expressions()[0]
@@ -77,15 +80,17 @@ class Ahead(Func):
             return sql, params
         return super().as_sql(compiler, connection, **context)
 
-    def as_postgresql(self, compiler: Any, connection: Any, **context: Any) -> Compiled:
+    def as_postgresql(
+        self, compiler: Any, connection: BaseDatabaseWrapper, **context: Any
+    ) -> Compiled:
         template = "STATEMENT_TIMESTAMP() + (%(expressions)s) * INTERVAL '1 second'"
         return self.as_sql(compiler, connection, template=f"({template})", **context)
 
-    def as_mysql(self, compiler: Any, connection: Any, **context: Any) -> Compiled:
+    def as_mysql(self, compiler: Any, connection: BaseDatabaseWrapper, **context: Any) -> Compiled:
         template = "(UTC_TIMESTAMP(6) + INTERVAL ROUND((%(expressions)s) * 1000000) MICROSECOND)"
         return self.as_sql(compiler, connection, template=template, **context)
 
-    def as_sqlite(self, compiler: Any, connection: Any, **context: Any) -> Compiled:
+    def as_sqlite(self, compiler: Any, connection: BaseDatabaseWrapper, **context: Any) -> Compiled:
         # PRINTF, since a small number becomes the text 1e-05, which SQLite does not accept.
         template = (
             "STRFTIME('%%%%Y-%%%%m-%%%%d %%%%H:%%%%M:%%%%f', 'NOW',"

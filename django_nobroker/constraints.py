@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from typing import Any
 
+from django.db.backends.base.base import BaseDatabaseWrapper
 from django.db.models import BooleanField, F, Func
 from django.db.models.expressions import Combinable
 
@@ -34,17 +35,17 @@ class ValidTime(Func):
     def __init__(self, field: str | Combinable, **extra: Any) -> None:
         super().__init__(field, output_field=BooleanField(), **extra)
 
-    def as_sql(self, compiler: Any, connection: Any, **context: Any) -> Any:  # type: ignore[override]
+    def as_sql(self, compiler: Any, connection: BaseDatabaseWrapper, **context: Any) -> Any:  # type: ignore[override]
         zone = "+00" if connection.features.supports_timezones else ""
         return super().as_sql(compiler, connection, **{"zone": zone, "form": "", **context})
 
-    def as_mysql(self, compiler: Any, connection: Any, **context: Any) -> Any:
+    def as_mysql(self, compiler: Any, connection: BaseDatabaseWrapper, **context: Any) -> Any:
         # Without strict mode a day or month of 0 is stored, and read as NULL.
         column, _ = compiler.compile(self.get_source_expressions()[0])
         form = f" AND MONTH({column}) > 0 AND DAYOFMONTH({column}) > 0"
         return self.as_sql(compiler, connection, form=form)
 
-    def as_sqlite(self, compiler: Any, connection: Any, **context: Any) -> Any:
+    def as_sqlite(self, compiler: Any, connection: BaseDatabaseWrapper, **context: Any) -> Any:
         column, _ = compiler.compile(self.get_source_expressions()[0])
         return self.as_sql(compiler, connection, form=self.sqlite_form % {"column": column})
 
@@ -60,14 +61,14 @@ class ValidName(Func):
     def __init__(self, field: str | F, **extra: Any) -> None:
         super().__init__(field, output_field=BooleanField(), **extra)
 
-    def as_mysql(self, compiler: Any, connection: Any, **context: Any) -> Any:
+    def as_mysql(self, compiler: Any, connection: BaseDatabaseWrapper, **context: Any) -> Any:
         template = (
             "(CHAR_LENGTH(%(expressions)s) BETWEEN 1 AND 128"
             " AND %(expressions)s NOT REGEXP '[^A-Za-z0-9_.-]')"
         )
         return self.as_sql(compiler, connection, template=template, **context)
 
-    def as_sqlite(self, compiler: Any, connection: Any, **context: Any) -> Any:
+    def as_sqlite(self, compiler: Any, connection: BaseDatabaseWrapper, **context: Any) -> Any:
         # Not REGEXP: other programs' connections have no such function.
         template = (
             "(typeof(%(expressions)s) = 'text'"
@@ -77,7 +78,7 @@ class ValidName(Func):
         )
         return self.as_sql(compiler, connection, template=template, **context)
 
-    def as_oracle(self, compiler: Any, connection: Any, **context: Any) -> Any:
+    def as_oracle(self, compiler: Any, connection: BaseDatabaseWrapper, **context: Any) -> Any:
         template = "REGEXP_LIKE(%(expressions)s, '^[A-Za-z0-9_.-]{1,128}$')"
         return self.as_sql(compiler, connection, template=template, **context)
 
@@ -93,7 +94,7 @@ class Between(Func):
             field, output_field=BooleanField(), least=int(least), most=int(most), **extra
         )
 
-    def as_sqlite(self, compiler: Any, connection: Any, **context: Any) -> Any:
+    def as_sqlite(self, compiler: Any, connection: BaseDatabaseWrapper, **context: Any) -> Any:
         # SQLite stores any type in any column.
         template = f"(typeof(%(expressions)s) = 'integer' AND {self.template})"
         return self.as_sql(compiler, connection, template=template, **context)

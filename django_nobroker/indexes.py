@@ -9,6 +9,7 @@ from __future__ import annotations
 from typing import Any
 
 from django.db import models
+from django.db.backends.base.base import BaseDatabaseWrapper
 from django.db.models.constraints import UniqueConstraint
 
 
@@ -25,7 +26,7 @@ class WrittenOut(models.Lookup):
     def __init__(self, field: str, words: tuple[str, ...]) -> None:
         super().__init__(models.F(field), words)
 
-    def as_sql(self, compiler: Any, connection: Any) -> Any:
+    def as_sql(self, compiler: Any, connection: BaseDatabaseWrapper) -> Any:
         sql, params = self.process_lhs(compiler, connection)
         words = [f"'{word}'" for word in self.rhs]
         condition = f"= {words[0]}" if len(words) == 1 else f"IN ({', '.join(words)})"

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from typing import Any
 
+from django.db.backends.base.base import BaseDatabaseWrapper
 from django.db.models import lookups
 
 
@@ -16,7 +17,7 @@ class _Bound:
 
     sorts_after: bool
 
-    def as_sqlite(self, compiler: Any, connection: Any) -> Any:
+    def as_sqlite(self, compiler: Any, connection: BaseDatabaseWrapper) -> Any:
         """Give the parameter that form, unless the column is compared with an expression."""
         lookup: Any = self
         sql, params = lookup.as_sql(compiler, connection)

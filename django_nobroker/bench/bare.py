@@ -10,6 +10,7 @@ from collections.abc import Sequence
 from typing import Any
 
 from django.db import transaction
+from django.db.backends.base.base import BaseDatabaseWrapper
 
 from ..clock import Ahead, Now
 from ..models import Job
@@ -34,7 +35,7 @@ class Bare:
     # Statements that open a snapshot transaction.
     snapshot: tuple[str, ...] = ("BEGIN",)
 
-    def __init__(self, connection: Any, queue: str) -> None:
+    def __init__(self, connection: BaseDatabaseWrapper, queue: str) -> None:
         self._connection = connection
         self._queue = queue
         self._words = {
@@ -116,6 +117,6 @@ class MySQLBare(Bare):
 _BARE: dict[str, type[Bare]] = {"postgresql": PostgreSQLBare, "mysql": MySQLBare, "sqlite": Bare}
 
 
-def bare(connection: Any, queue: str) -> Bare:
+def bare(connection: BaseDatabaseWrapper, queue: str) -> Bare:
     """Return the bare statements for this connection's database."""
     return _BARE[connection.vendor](connection, queue)

@@ -13,6 +13,7 @@ from pathlib import Path
 from typing import Any
 
 from django.db import Error, connections
+from django.db.backends.base.base import BaseDatabaseWrapper
 
 from .errors import MeasurementFailed, Refused, Unreachable
 
@@ -30,21 +31,21 @@ class Databases:
     # Hint for a user who may not create databases. Formatted with {user} and the pattern {names}.
     advice = ""
 
-    def name_beside(self, connection: Any, suffix: str) -> str:
+    def name_beside(self, connection: BaseDatabaseWrapper, suffix: str) -> str:
         """Return a scratch database name derived from this connection's NAME."""
         own = str(connection.settings_dict["NAME"] or "default")
         room = self.longest_name - len(suffix)
         return own.encode()[:room].decode(errors="ignore") + suffix
 
-    def create(self, connection: Any, name: str) -> None:
+    def create(self, connection: BaseDatabaseWrapper, name: str) -> None:
         """Make an empty database; raises a database error or OSError if that is not allowed."""
         self._execute(connection, f"CREATE DATABASE {connection.ops.quote_name(name)}")
 
-    def drop(self, connection: Any, name: str) -> None:
+    def drop(self, connection: BaseDatabaseWrapper, name: str) -> None:
         """Drop a database if it exists, even with open connections."""
         self._execute(connection, f"DROP DATABASE IF EXISTS {connection.ops.quote_name(name)}")
 
-    def _execute(self, connection: Any, statement: str) -> None:
+    def _execute(self, connection: BaseDatabaseWrapper, statement: str) -> None:
         with connection.cursor() as cursor:
             cursor.execute(statement)
 
@@ -54,12 +55,12 @@ class PostgreSQLDatabases(Databases):
 
     advice = "ALTER ROLE {user} CREATEDB grants that permission."
 
-    def create(self, connection: Any, name: str) -> None:
+    def create(self, connection: BaseDatabaseWrapper, name: str) -> None:
         # template1 may contain user tables, and cannot be copied while it is in use.
         quoted = connection.ops.quote_name(name)
         self._execute(connection, f"CREATE DATABASE {quoted} TEMPLATE template0")
 
-    def drop(self, connection: Any, name: str) -> None:
+    def drop(self, connection: BaseDatabaseWrapper, name: str) -> None:
         quoted = connection.ops.quote_name(name)
         self._execute(connection, f"DROP DATABASE IF EXISTS {quoted} WITH (FORCE)")
 
@@ -69,7 +70,7 @@ class MySQLDatabases(Databases):
 
     advice = "GRANT ALL ON `{names}`.* TO {user} grants that permission."
 
-    def create(self, connection: Any, name: str) -> None:
+    def create(self, connection: BaseDatabaseWrapper, name: str) -> None:
         quoted = connection.ops.quote_name(name)
         self._execute(connection, f"CREATE DATABASE {quoted} CHARACTER SET utf8mb4")
 
@@ -88,11 +89,11 @@ class SQLiteDatabases(Databases):
         own = Path(name).absolute()
         return str(own.with_name(f"{own.stem}{suffix}.sqlite3"))
 
-    def create(self, connection: Any, name: str) -> None:
+    def create(self, connection: BaseDatabaseWrapper, name: str) -> None:
         # Fail if the file exists: it is not ours.
         os.close(os.open(name, os.O_CREAT | os.O_EXCL | os.O_RDWR, 0o600))
 
-    def drop(self, connection: Any, name: str) -> None:
+    def drop(self, connection: BaseDatabaseWrapper, name: str) -> None:
         for part in ("", *COMPANIONS):
             Path(f"{name}{part}").unlink(missing_ok=True)
 
@@ -104,7 +105,7 @@ _DATABASES: dict[str, Databases] = {
 }
 
 
-def databases(connection: Any) -> Databases | None:
+def databases(connection: BaseDatabaseWrapper) -> Databases | None:
     """Return the implementation for this connection's vendor, or None if unsupported."""
     return _DATABASES.get(connection.vendor)
 

@@ -8,13 +8,15 @@ from collections.abc import Mapping
 from typing import Any
 
 from django.db import connections
+from django.db.backends.base.base import BaseDatabaseWrapper
 
 from ..clock import Ahead, Now
 from ..models import Job
 from ..policies import policy
 from ..sql.moves import compile_expression
 from ..tasks import calls
-from ..worker.stop_conditions import MEBIBYTE, resident_bytes
+from ..worker.runtime.system import resident_bytes
+from ..worker.stop_conditions import MEBIBYTE
 
 QUEUE = "bench"
 YEAR = 365 * 86400.0
@@ -63,7 +65,7 @@ COUNTS = f"""SELECT COALESCE(SUM(times), 0), COUNT(*),
 FROM (SELECT COUNT(*) AS times FROM {TABLE} GROUP BY job) AS runs"""
 
 
-def add(connection: Any, kind: str, count: int) -> None:
+def add(connection: BaseDatabaseWrapper, kind: str, count: int) -> None:
     """Insert `count` jobs of a kind."""
     fill(connection, KINDS[kind], count)
 
@@ -107,7 +109,7 @@ class Clock:
         self.began[job.payload] = now
 
 
-def fill(connection: Any, columns: Mapping[str, Any], count: int) -> None:
+def fill(connection: BaseDatabaseWrapper, columns: Mapping[str, Any], count: int) -> None:
     """Insert `count` jobs with these columns: values, or expressions of Django's."""
     names, parts, params = [], [], []
     for name, value in columns.items():
@@ -134,19 +136,19 @@ def fill(connection: Any, columns: Mapping[str, Any], count: int) -> None:
         count -= now
 
 
-def create_run_table(connection: Any) -> None:
+def create_run_table(connection: BaseDatabaseWrapper) -> None:
     """Create a table with one row per handler run, to detect lost and repeated jobs."""
     with connection.cursor() as cursor:
         cursor.execute(f"CREATE TABLE {TABLE} (job BIGINT NOT NULL)")
 
 
-def record_run(connection: Any, job: int) -> None:
+def record_run(connection: BaseDatabaseWrapper, job: int) -> None:
     """Note that a job has run, in the caller's transaction if there is one."""
     with connection.cursor() as cursor:
         cursor.execute(f"INSERT INTO {TABLE} (job) VALUES (%s)", [job])
 
 
-def count_runs(connection: Any) -> tuple[int, int, int]:
+def count_runs(connection: BaseDatabaseWrapper) -> tuple[int, int, int]:
     """Return the numbers of runs, of distinct jobs, and of jobs that ran more than once."""
     with connection.cursor() as cursor:
         cursor.execute(COUNTS)

@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import Any
 
 from django.db import connections, router
+from django.db.backends.base.base import BaseDatabaseWrapper
 
 from .. import conf
 from ..models import Job
@@ -83,12 +84,12 @@ def database(using: str | None = None) -> str:
     return using or conf.current().database or str(router.db_for_write(Job))
 
 
-def dialect(connection: Any) -> Dialect:
+def dialect(connection: BaseDatabaseWrapper) -> Dialect:
     """Return the dialect for this connection's database."""
     return _PLAIN if _forced else _DIALECTS.get(connection.vendor, _PLAIN)
 
 
-def is_tested(connection: Any) -> bool:
+def is_tested(connection: BaseDatabaseWrapper) -> bool:
     """Return whether the queue is tested on this kind of database."""
     return connection.vendor in _DIALECTS
 

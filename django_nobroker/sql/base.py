@@ -14,6 +14,7 @@ from operator import itemgetter
 from typing import Any, NamedTuple
 
 from django.db import Error, IntegrityError, connections, transaction
+from django.db.backends.base.base import BaseDatabaseWrapper
 from django.db.models import Expression, Min, Model, Q, Value
 from django.db.models.functions import Greatest
 
@@ -106,12 +107,14 @@ class Dialect:
 
     # Enqueueing
 
-    def insert(self, connection: Any, new: NewJobs, texts: Sequence[str]) -> list[Job]:
+    def insert(
+        self, connection: BaseDatabaseWrapper, new: NewJobs, texts: Sequence[str]
+    ) -> list[Job]:
         """Insert a job for each payload, all or none; return them in the same order."""
         with transaction.atomic(using=connection.alias, savepoint=False):
             return [self.insert_one(connection, new, text) for text in texts]
 
-    def insert_one(self, connection: Any, new: NewJobs, text: str) -> Job:
+    def insert_one(self, connection: BaseDatabaseWrapper, new: NewJobs, text: str) -> Job:
         """Insert one job. If it has a key, that must be free."""
         job = Job(payload_text=text, **new.columns)
         if new.available_at is not None:
@@ -123,7 +126,7 @@ class Dialect:
                 del job.__dict__[name]
         return job
 
-    def insert_keyed(self, connection: Any, new: NewJobs, text: str) -> Job | None:
+    def insert_keyed(self, connection: BaseDatabaseWrapper, new: NewJobs, text: str) -> Job | None:
         """Insert one job with a key; return None if the key is taken in its queue."""
         try:
             with transaction.atomic(using=connection.alias):
@@ -133,17 +136,19 @@ class Dialect:
                 raise
             return None
 
-    def is_taken(self, connection: Any, new: NewJobs) -> bool:
+    def is_taken(self, connection: BaseDatabaseWrapper, new: NewJobs) -> bool:
         """Return whether this session sees a job with the key of a new one."""
         jobs = Job.objects.using(connection.alias)
         return jobs.with_key(new.columns["queue"], new.columns["job_id"]).exists()
 
-    def refuse_large(self, connection: Any, text: str, what: str) -> None:
+    def refuse_large(self, connection: BaseDatabaseWrapper, text: str, what: str) -> None:
         """Raise SerializationError for a text that is too large for any statement."""
 
     # Finding and leasing due jobs
 
-    def lanes(self, connection: Any, queues: Sequence[str] | None = None) -> list[Lane]:
+    def lanes(
+        self, connection: BaseDatabaseWrapper, queues: Sequence[str] | None = None
+    ) -> list[Lane]:
         """Return the lanes that have ready jobs, of these queues or of all."""
         ready = Job.objects.using(connection.alias).filter(state=State.READY)
         if queues is not None:
@@ -156,11 +161,11 @@ class Dialect:
             for queue, priority, losses, first, now in found.order_by()
         ]
 
-    def heads(self, connection: Any, starts: Sequence[Start]) -> list[Lane]:
+    def heads(self, connection: BaseDatabaseWrapper, starts: Sequence[Start]) -> list[Lane]:
         """Return those of these lanes that have ready jobs from their marks on."""
         return self.lanes(connection, sorted({lane.queue for lane, _ in starts}))
 
-    def lease(self, connection: Any, claim: Claim, move: Move) -> list[Job]:
+    def lease(self, connection: BaseDatabaseWrapper, claim: Claim, move: Move) -> list[Job]:
         """Apply `move` to due jobs of one lane, in its order; return them."""
         sets = move.with_values(claim.given)
         due = self.due(connection, claim).values_list("pk", "fence", "attempts", "max_attempts")
@@ -175,11 +180,11 @@ class Dialect:
         # `claim.large` is ignored: the ORM has no length in bytes.
         return self.in_order(jobs.filter(pk__in=taken).only(*claim.columns)) if taken else []
 
-    def get_as_leased(self, connection: Any, pk: int) -> Job | None:
+    def get_as_leased(self, connection: BaseDatabaseWrapper, pk: int) -> Job | None:
         """Return a job with the columns that a lease loads, or None."""
         return Job.objects.using(connection.alias).only(*LEASED).filter(pk=pk).first()
 
-    def due(self, connection: Any, claim: Claim) -> JobQuerySet:
+    def due(self, connection: BaseDatabaseWrapper, claim: Claim) -> JobQuerySet:
         """Return the jobs that a claim may lease, in the order of their lane."""
         lane = claim.lane
         due = (
@@ -205,7 +210,7 @@ class Dialect:
         return sorted(jobs, key=lambda job: (job.available_at, job.id))
 
     def mark_ahead(
-        self, connection: Any, lane: Lane, since: Mark | None, count: int
+        self, connection: BaseDatabaseWrapper, lane: Lane, since: Mark | None, count: int
     ) -> Mark | None:
         """Return the position of the `count`th due job from `since` on; None if there are fewer."""
         due = self.due(connection, Claim(lane, count, worker="", seconds=0.0))
@@ -219,14 +224,14 @@ class Dialect:
         later = Q(available_at__gt=mark.instant)
         return due.filter(later | Q(available_at__gte=mark.instant, id__gt=mark.id))
 
-    def is_last_attempt(self, connection: Any, claim: Claim) -> bool:
+    def is_last_attempt(self, connection: BaseDatabaseWrapper, claim: Claim) -> bool:
         """Return whether the first job of a claim would be on its last attempt."""
         attempts = self.due(connection, claim).values_list("attempts", "max_attempts")[:1]
         return any(made + 1 >= most for made, most in attempts)
 
     # Changing jobs that are held
 
-    def move(self, connection: Any, move: Move, rows: Sequence[Row]) -> set[int]:
+    def move(self, connection: BaseDatabaseWrapper, move: Move, rows: Sequence[Row]) -> set[int]:
         """Change the jobs that still have the fence given; return the ids of those changed."""
         jobs = Job.objects.using(connection.alias)
         return {
@@ -246,7 +251,7 @@ class Dialect:
         """Return those of the jobs with these ids."""
         return jobs.filter(pk__in=ids)
 
-    def read_committed(self, connection: Any) -> Any:
+    def read_committed(self, connection: BaseDatabaseWrapper) -> Any:
         """Return a transaction in which jobs can be leased."""
         return transaction.atomic(using=connection.alias)
 
@@ -278,7 +283,7 @@ class Dialect:
         return list(jobs.select_for_update(skip_locked=skip)[:most])
 
     def lock_jobs(
-        self, connection: Any, ids: Iterable[int], *, skip_locked: bool = False
+        self, connection: BaseDatabaseWrapper, ids: Iterable[int], *, skip_locked: bool = False
     ) -> dict[int, int]:
         """Lock jobs in the order of their ids; return the fence of each.
 
@@ -302,11 +307,13 @@ class Dialect:
 
     # Gates
 
-    def short_transaction(self, connection: Any) -> AbstractContextManager[None]:
+    def short_transaction(self, connection: BaseDatabaseWrapper) -> AbstractContextManager[None]:
         """Return a READ COMMITTED transaction that the server ends if this process freezes."""
         return self.read_committed(connection)
 
-    def delete_rows(self, connection: Any, model: type[Model], ids: Iterable[int]) -> None:
+    def delete_rows(
+        self, connection: BaseDatabaseWrapper, model: type[Model], ids: Iterable[int]
+    ) -> None:
         """Delete rows by their ids, without waiting for the locks on any others."""
         compat.raw_delete(model._default_manager.using(connection.alias).filter(pk__in=ids))
 
@@ -328,55 +335,55 @@ class Dialect:
         """Return whether there was no room on the disk, which is no fault of the statement."""
         return False
 
-    def has_one_snapshot(self, connection: Any) -> bool:
+    def has_one_snapshot(self, connection: BaseDatabaseWrapper) -> bool:
         """Return whether a transaction of this session sees only what its first statement saw."""
         return False
 
-    def session_is_idle(self, connection: Any) -> bool:
+    def session_is_idle(self, connection: BaseDatabaseWrapper) -> bool:
         """Return whether the session is outside any transaction, as far as the driver knows."""
         return True
 
-    def session_is_sound(self, connection: Any) -> bool:
+    def session_is_sound(self, connection: BaseDatabaseWrapper) -> bool:
         """Return whether the session accepts statements, as far as the driver knows."""
         return True
 
-    def search_path(self, connection: Any) -> str | None:
+    def search_path(self, connection: BaseDatabaseWrapper) -> str | None:
         """Return the schemas that the session searches, if the database has such a setting."""
         return None
 
-    def set_search_path(self, connection: Any, path: str) -> None:
+    def set_search_path(self, connection: BaseDatabaseWrapper, path: str) -> None:
         """Restore what `search_path` returned."""
 
-    def same_transaction(self, connection: Any) -> AbstractContextManager[None]:
+    def same_transaction(self, connection: BaseDatabaseWrapper) -> AbstractContextManager[None]:
         """Return a context manager that fails if the current transaction ends within it."""
         # A savepoint cannot be released once its transaction is over.
         savepoint: AbstractContextManager[None] = transaction.atomic(using=connection.alias)
         return savepoint
 
-    def limit_lock_wait(self, connection: Any) -> None:
+    def limit_lock_wait(self, connection: BaseDatabaseWrapper) -> None:
         """Wait for any lock in this transaction for at most about a second, then fail.
 
         That is a conflict. Sessions of a worker that have such a limit anyway need no other.
         """
 
-    def is_private(self, connection: Any) -> bool:
+    def is_private(self, connection: BaseDatabaseWrapper) -> bool:
         """Return whether the database is in memory, so that other threads cannot work on it."""
         return False
 
     # Wake-ups
 
-    def notify(self, connection: Any, notices: Sequence[str]) -> None:
+    def notify(self, connection: BaseDatabaseWrapper, notices: Sequence[str]) -> None:
         """Send these notices at once to all sessions that listen."""
 
-    def can_listen(self, connection: Any) -> bool:
+    def can_listen(self, connection: BaseDatabaseWrapper) -> bool:
         """Return whether the driver lets a session listen."""
         return False
 
-    def listen(self, connection: Any) -> Any:
+    def listen(self, connection: BaseDatabaseWrapper) -> Any:
         """Open a session that listens; its `wait(seconds)` returns the notices received."""
         raise NotImplementedError
 
-    def data_version(self, connection: Any) -> int:
+    def data_version(self, connection: BaseDatabaseWrapper) -> int:
         """Return a number that changes when another connection has committed."""
         raise NotImplementedError
 
@@ -388,13 +395,13 @@ class Dialect:
     def allow_wide_rows(self, schema_editor: Any) -> None:
         """Make room for more text columns in the job table, if its row format limits them."""
 
-    def table_bytes(self, connection: Any) -> int | None:
+    def table_bytes(self, connection: BaseDatabaseWrapper) -> int | None:
         """Return the size of the job table with its indexes, if the database knows it."""
         return None
 
-    def reclaim(self, connection: Any) -> None:
+    def reclaim(self, connection: BaseDatabaseWrapper) -> None:
         """Return the space of deleted rows, as far as that needs no long lock."""
 
-    def server_problems(self, connection: Any) -> list[Problem]:
+    def server_problems(self, connection: BaseDatabaseWrapper) -> list[Problem]:
         """Return what is wrong with the settings of the server and of this connection."""
         return []

@@ -11,6 +11,7 @@ from functools import lru_cache
 from operator import itemgetter
 from typing import Any, TypeVar
 
+from django.db.backends.base.base import BaseDatabaseWrapper
 from django.db.models import Expression
 
 from ..fields import LATE, UTCDateTimeField
@@ -153,7 +154,9 @@ class BatchDialect(Dialect):
 
     # Enqueueing
 
-    def insert(self, connection: Any, new: NewJobs, texts: Sequence[str]) -> list[Job]:
+    def insert(
+        self, connection: BaseDatabaseWrapper, new: NewJobs, texts: Sequence[str]
+    ) -> list[Job]:
         if len(texts) == 1:
             return [self.insert_one(connection, new, texts[0])]
         ids = self.insert_many(connection, new, texts)
@@ -163,19 +166,21 @@ class BatchDialect(Dialect):
             for pk, text in zip(sorted(ids), texts, strict=True)
         ]
 
-    def insert_one(self, connection: Any, new: NewJobs, text: str) -> Job:
+    def insert_one(self, connection: BaseDatabaseWrapper, new: NewJobs, text: str) -> Job:
         insert = new.inserts.get(connection.alias)
         if insert is None:
             insert = new.inserts[connection.alias] = self._compile_insert(connection, new)
         job: Job = self._run_insert(connection, insert, text)
         return job
 
-    def insert_keyed(self, connection: Any, new: NewJobs, text: str) -> Job | None:
+    def insert_keyed(self, connection: BaseDatabaseWrapper, new: NewJobs, text: str) -> Job | None:
         insert = self._compile_insert(connection, new, UNLESS_TAKEN)
         job: Job | None = self._run_insert(connection, insert, text)
         return job
 
-    def _compile_insert(self, connection: Any, new: NewJobs, clause: str = "") -> RowInsert:
+    def _compile_insert(
+        self, connection: BaseDatabaseWrapper, new: NewJobs, clause: str = ""
+    ) -> RowInsert:
         names, parts, params = self.column_values(connection, new)
         sql = (
             f"INSERT INTO {self.table(connection)} ({self.row_columns}, {', '.join(names)})"
@@ -189,7 +194,7 @@ class BatchDialect(Dialect):
             sql += f" RETURNING {layout(connection.alias, columns, self.time).select}"
         return RowInsert(sql, params, known_columns(new), returned)
 
-    def _run_insert(self, connection: Any, insert: RowInsert, text: str) -> Any:
+    def _run_insert(self, connection: BaseDatabaseWrapper, insert: RowInsert, text: str) -> Any:
         """Return the new Job, or None if an ON CONFLICT clause left it out."""
         with connection.cursor() as cursor:
             cursor.execute(insert.sql, self.row_params(text) + insert.params)
@@ -204,12 +209,14 @@ class BatchDialect(Dialect):
         """Return the parameters of `row_values` for a payload."""
         return [text]
 
-    def insert_many(self, connection: Any, new: NewJobs, texts: Sequence[str]) -> list[int]:
+    def insert_many(
+        self, connection: BaseDatabaseWrapper, new: NewJobs, texts: Sequence[str]
+    ) -> list[int]:
         """Insert one row for each payload; return their ids, in any order."""
         raise NotImplementedError
 
     def column_values(
-        self, connection: Any, new: NewJobs
+        self, connection: BaseDatabaseWrapper, new: NewJobs
     ) -> tuple[list[str], list[str], list[Any]]:
         """Return names, SQL and parameters of the columns that the new jobs share."""
         names, parts, params = map(list, shared_columns(*SHARED_VALUES(new.columns)))
@@ -233,7 +240,9 @@ class BatchDialect(Dialect):
 
     # Finding due jobs
 
-    def lanes(self, connection: Any, queues: Sequence[str] | None = None) -> list[Lane]:
+    def lanes(
+        self, connection: BaseDatabaseWrapper, queues: Sequence[str] | None = None
+    ) -> list[Lane]:
         if queues is not None and not queues:
             return []
         named = list(queues or ())
@@ -247,7 +256,7 @@ class BatchDialect(Dialect):
         """
         raise NotImplementedError
 
-    def heads(self, connection: Any, starts: Sequence[Start]) -> list[Lane]:
+    def heads(self, connection: BaseDatabaseWrapper, starts: Sequence[Start]) -> list[Lane]:
         parts, params = [], []
         for number, (lane, since) in enumerate(starts):
             more, given = ("", []) if since is None else self.behind(connection, since)
@@ -261,7 +270,9 @@ class BatchDialect(Dialect):
             params += [lane.queue, lane.priority, lane.lease_losses, *given]
         return self.read_lanes(connection, " UNION ALL ".join(parts), params) if parts else []
 
-    def read_lanes(self, connection: Any, sql: str, params: list[Any]) -> list[Lane]:
+    def read_lanes(
+        self, connection: BaseDatabaseWrapper, sql: str, params: list[Any]
+    ) -> list[Lane]:
         """Run a query for (queue, priority, lost leases, seconds until due, due at, head)."""
         with connection.cursor() as cursor:
             cursor.execute(sql, params)
@@ -279,7 +290,7 @@ class BatchDialect(Dialect):
 
     # Leasing
 
-    def lease(self, connection: Any, claim: Claim, move: Move) -> list[Job]:
+    def lease(self, connection: BaseDatabaseWrapper, claim: Claim, move: Move) -> list[Job]:
         sets, set_params = assignments(connection.alias, move, GivenParameter)
         columns = layout(connection.alias, claim.columns, self.time, self.payload(claim))
         candidates, where = self.candidates(connection, claim)
@@ -292,7 +303,7 @@ class BatchDialect(Dialect):
             rows = sorted(cursor.fetchall(), key=IN_LANE)
         return read(connection.alias, columns, rows)
 
-    def get_as_leased(self, connection: Any, pk: int) -> Job | None:
+    def get_as_leased(self, connection: BaseDatabaseWrapper, pk: int) -> Job | None:
         columns = layout(connection.alias, LEASED, self.time)
         sql = f"SELECT {columns.select} FROM {self.table(connection)} WHERE id = %s"
         with connection.cursor() as cursor:
@@ -303,7 +314,7 @@ class BatchDialect(Dialect):
         """Return how a claim selects payloads, with {0} for the column."""
         return "{0}" if claim.large else self.small_payload
 
-    def candidates(self, connection: Any, claim: Claim) -> tuple[str, list[Any]]:
+    def candidates(self, connection: BaseDatabaseWrapper, claim: Claim) -> tuple[str, list[Any]]:
         """Return the query for the ids of the jobs to lease, and its parameters."""
         condition = self.wanted(connection, claim)
         if claim.free is None or claim.free >= claim.count:
@@ -314,7 +325,7 @@ class BatchDialect(Dialect):
         return self.startable.format(due + self.lock), [claim.free, *params, claim.count]
 
     def due_in_lane(
-        self, connection: Any, lane: Lane, columns: str, condition: Condition
+        self, connection: BaseDatabaseWrapper, lane: Lane, columns: str, condition: Condition
     ) -> tuple[str, list[Any]]:
         """Return a query for the due jobs of a lane in its order.
 
@@ -326,7 +337,7 @@ class BatchDialect(Dialect):
   AND available_at <= {self.now}{more} ORDER BY available_at, id LIMIT {self.limit}"""
         return sql, [lane.queue, lane.priority, lane.lease_losses, *given]
 
-    def wanted(self, connection: Any, claim: Claim) -> Condition:
+    def wanted(self, connection: BaseDatabaseWrapper, claim: Claim) -> Condition:
         """Return the condition for the jobs of a lane that a claim may lease."""
         more = ""
         params: list[Any] = []
@@ -343,20 +354,20 @@ class BatchDialect(Dialect):
             more += f" AND {self.kind.format('=')}"
         return more, params
 
-    def behind(self, connection: Any, mark: Mark) -> Condition:
+    def behind(self, connection: BaseDatabaseWrapper, mark: Mark) -> Condition:
         """Return the condition for the jobs behind a mark, in a form that uses the lane index."""
         raise NotImplementedError
 
-    def up_to(self, connection: Any, mark: Mark) -> Condition:
+    def up_to(self, connection: BaseDatabaseWrapper, mark: Mark) -> Condition:
         """Return the condition for the jobs up to and including a mark."""
         raise NotImplementedError
 
-    def past(self, connection: Any, mark: Mark) -> Condition:
+    def past(self, connection: BaseDatabaseWrapper, mark: Mark) -> Condition:
         """Return the condition for exactly the jobs that `up_to` leaves out."""
         return self.behind(connection, mark)
 
     def mark_ahead(
-        self, connection: Any, lane: Lane, since: Mark | None, count: int
+        self, connection: BaseDatabaseWrapper, lane: Lane, since: Mark | None, count: int
     ) -> Mark | None:
         condition: Condition = ("", []) if since is None else self.past(connection, since)
         columns = f"{self.time.format('available_at')}, id"
@@ -369,7 +380,7 @@ class BatchDialect(Dialect):
         instant: Any = UTCDateTimeField.from_raw(found[0])
         return Mark(instant, found[1])
 
-    def is_last_attempt(self, connection: Any, claim: Claim) -> bool:
+    def is_last_attempt(self, connection: BaseDatabaseWrapper, claim: Claim) -> bool:
         columns = "attempts + 1 >= max_attempts"
         condition = self.wanted(connection, claim)
         due, params = self.due_in_lane(connection, claim.lane, columns, condition)
@@ -380,18 +391,23 @@ class BatchDialect(Dialect):
 
     # Changing jobs that are held
 
-    def move(self, connection: Any, move: Move, rows: Sequence[Any]) -> set[int]:
+    def move(self, connection: BaseDatabaseWrapper, move: Move, rows: Sequence[Any]) -> set[int]:
         if not rows:
             return set()
         sets, params = assignments(connection.alias, move, GivenColumn)
         return self.move_batch(connection, move, rows, sets, params)
 
     def move_batch(
-        self, connection: Any, move: Move, rows: Sequence[Any], sets: str, params: Sequence[Any]
+        self,
+        connection: BaseDatabaseWrapper,
+        move: Move,
+        rows: Sequence[Any],
+        sets: str,
+        params: Sequence[Any],
     ) -> set[int]:
         """Apply compiled assignments to the rows; return the ids of those changed."""
         raise NotImplementedError
 
-    def table(self, connection: Any) -> str:
+    def table(self, connection: BaseDatabaseWrapper) -> str:
         """Return the quoted name of the job table."""
         return str(connection.ops.quote_name(Job._meta.db_table))

@@ -7,6 +7,7 @@ from typing import Any
 
 from django.core.checks import CheckMessage, Error, Info, Warning
 from django.db import connections
+from django.db.backends.base.base import BaseDatabaseWrapper
 from django.db.utils import Error as DatabaseError
 
 from .. import conf
@@ -37,7 +38,7 @@ def check_databases(databases: Sequence[str] | None = None, **kwargs: Any) -> li
         return []
 
 
-def _version(connection: Any) -> list[CheckMessage]:
+def _version(connection: BaseDatabaseWrapper) -> list[CheckMessage]:
     if not is_tested(connection):
         return [
             Warning(
@@ -61,12 +62,12 @@ def _version(connection: Any) -> list[CheckMessage]:
     ]
 
 
-def _server(connection: Any) -> list[CheckMessage]:
+def _server(connection: BaseDatabaseWrapper) -> list[CheckMessage]:
     problems = dialect(connection).server_problems(connection)
     return [Warning(problem.message, hint=problem.hint, id=problem.id) for problem in problems]
 
 
-def _sessions(connection: Any) -> list[CheckMessage]:
+def _sessions(connection: BaseDatabaseWrapper) -> list[CheckMessage]:
     """Return how many sessions a worker needs, where there may be too few."""
     found: list[CheckMessage] = []
     with_four = needed_sessions(4)

@@ -7,6 +7,8 @@ from dataclasses import dataclass, field
 from datetime import datetime
 from typing import Any, NamedTuple
 
+from django.db.backends.base.base import BaseDatabaseWrapper
+
 from ..models import Job, JobQuerySet, State
 from ..policies import Policy
 from .rows import LEASED
@@ -50,7 +52,7 @@ class Mark(NamedTuple):
 Start = tuple[Lane, Mark | None]
 
 
-def time_parameter(connection: Any, instant: datetime) -> Any:
+def time_parameter(connection: BaseDatabaseWrapper, instant: datetime) -> Any:
     """Return an instant as a parameter that is compared with available_at."""
     return Job._meta.get_field("available_at").get_db_prep_value(instant, connection)
 

@@ -7,6 +7,7 @@ from datetime import datetime
 from typing import Any, NamedTuple
 
 from django.db import connections
+from django.db.backends.base.base import BaseDatabaseWrapper
 from django.db.models import (
     CharField,
     Count,
@@ -247,21 +248,21 @@ class Slot(Func):
         super().__init__(F(instant), Value(since, output_field=UTCDateTimeField()))
         self._seconds = int(seconds)
 
-    def as_sql(self, compiler: Any, connection: Any, **context: Any) -> Any:  # type: ignore[override]
+    def as_sql(self, compiler: Any, connection: BaseDatabaseWrapper, **context: Any) -> Any:  # type: ignore[override]
         if not context.get("template"):
             return "0", ()
         return super().as_sql(compiler, connection, seconds=self._seconds, **context)
 
-    def as_postgresql(self, compiler: Any, connection: Any, **context: Any) -> Any:
+    def as_postgresql(self, compiler: Any, connection: BaseDatabaseWrapper, **context: Any) -> Any:
         template = "FLOOR(EXTRACT(EPOCH FROM %(expressions)s) / %(seconds)s)::integer"
         return self.as_sql(compiler, connection, template=template, arg_joiner=" - ", **context)
 
-    def as_mysql(self, compiler: Any, connection: Any, **context: Any) -> Any:
+    def as_mysql(self, compiler: Any, connection: BaseDatabaseWrapper, **context: Any) -> Any:
         # TIMESTAMPDIFF subtracts its first argument, which here is the later one: hence the minus.
         template = "(-TIMESTAMPDIFF(SECOND, %(expressions)s) DIV %(seconds)s)"
         return self.as_sql(compiler, connection, template=template, **context)
 
-    def as_sqlite(self, compiler: Any, connection: Any, **context: Any) -> Any:
+    def as_sqlite(self, compiler: Any, connection: BaseDatabaseWrapper, **context: Any) -> Any:
         template = "CAST((%(expressions)s) * 86400 / %(seconds)s AS INTEGER)"
         [instant, since] = self.get_source_expressions()
         days = [Func(each, function="julianday") for each in (instant, since)]
@@ -280,15 +281,15 @@ class Bytes(Func):
     arity = 1
     output_field = IntegerField()
 
-    def as_postgresql(self, compiler: Any, connection: Any, **context: Any) -> Any:
+    def as_postgresql(self, compiler: Any, connection: BaseDatabaseWrapper, **context: Any) -> Any:
         return self.as_sql(compiler, connection, function="OCTET_LENGTH", **context)
 
-    def as_sqlite(self, compiler: Any, connection: Any, **context: Any) -> Any:
+    def as_sqlite(self, compiler: Any, connection: BaseDatabaseWrapper, **context: Any) -> Any:
         template = "LENGTH(CAST(%(expressions)s AS BLOB))"
         return self.as_sql(compiler, connection, template=template, **context)
 
 
-def with_key_anywhere(connection: Any, key: str) -> JobQuerySet:
+def with_key_anywhere(connection: BaseDatabaseWrapper, key: str) -> JobQuerySet:
     """Return the jobs that have this key, in any queue."""
     is_partial = connection.features.supports_partial_indexes
     statement = QUEUES if is_partial else DISTINCT

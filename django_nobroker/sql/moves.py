@@ -13,6 +13,7 @@ from functools import lru_cache
 from typing import Any
 
 from django.db import connections
+from django.db.backends.base.base import BaseDatabaseWrapper
 from django.db.models import Expression, Field, FloatField, IntegerField, TextField, Value
 from django.db.models.sql.subqueries import UpdateQuery
 
@@ -55,14 +56,14 @@ class GivenColumn(Expression):
         super().__init__(output_field=output_field)
         self.name = name
 
-    def as_sql(self, compiler: Any, connection: Any) -> tuple[str, tuple[Any, ...]]:
+    def as_sql(self, compiler: Any, connection: BaseDatabaseWrapper) -> tuple[str, tuple[Any, ...]]:
         return f"given.given_{self.name}", ()
 
 
 class GivenParameter(GivenColumn):
     """A parameter of the statement, filled in when the statement is run."""
 
-    def as_sql(self, compiler: Any, connection: Any) -> tuple[str, tuple[Any, ...]]:
+    def as_sql(self, compiler: Any, connection: BaseDatabaseWrapper) -> tuple[str, tuple[Any, ...]]:
         return "%s", (Slot(self.name),)
 
 
@@ -84,7 +85,9 @@ def assignments(alias: str, move: Move, given: type[GivenColumn]) -> tuple[str, 
     return compile_assignments(connections[alias], move.in_terms_of(given))
 
 
-def compile_assignments(connection: Any, values: dict[str, Any]) -> tuple[str, tuple[Any, ...]]:
+def compile_assignments(
+    connection: BaseDatabaseWrapper, values: dict[str, Any]
+) -> tuple[str, tuple[Any, ...]]:
     """Compile the SET clause of an UPDATE of the job table to these values."""
     query: Any = Job._base_manager.using(connection.alias).all().query.chain(UpdateQuery)
     query.add_update_values(values)
@@ -93,12 +96,12 @@ def compile_assignments(connection: Any, values: dict[str, Any]) -> tuple[str, t
     return sql.removeprefix(head), tuple(params)
 
 
-def job_compiler(connection: Any) -> Any:
+def job_compiler(connection: BaseDatabaseWrapper) -> Any:
     """Return the compiler for queries of the job table on this database."""
     return Job._base_manager.using(connection.alias).all().query.get_compiler(connection=connection)
 
 
-def compile_expression(connection: Any, expression: Any) -> tuple[str, list[Any]]:
+def compile_expression(connection: BaseDatabaseWrapper, expression: Any) -> tuple[str, list[Any]]:
     """Compile an expression that uses only columns of the job table."""
     compiler = job_compiler(connection)
     sql, params = compiler.compile(expression.resolve_expression(compiler.query))

@@ -14,6 +14,7 @@ from operator import itemgetter
 from typing import Any
 
 from django.db import Error, IntegrityError, connections, transaction
+from django.db.backends.base.base import BaseDatabaseWrapper
 from django.db.models import Model
 
 from ..exceptions import SerializationError
@@ -62,11 +63,11 @@ class MySQL(BatchDialect):
 
     # Enqueueing
 
-    def insert_one(self, connection: Any, new: NewJobs, text: str) -> Job:
+    def insert_one(self, connection: BaseDatabaseWrapper, new: NewJobs, text: str) -> Job:
         self._make_room(connection, new, text)
         return super().insert_one(connection, new, text)
 
-    def insert_keyed(self, connection: Any, new: NewJobs, text: str) -> Job | None:
+    def insert_keyed(self, connection: BaseDatabaseWrapper, new: NewJobs, text: str) -> Job | None:
         # Check first: an INSERT that fails keeps a lock on the gap before the key, and two
         # transactions that hold such a lock may deadlock.
         if self.is_taken(connection, new):
@@ -80,7 +81,9 @@ class MySQL(BatchDialect):
                 raise
             return None
 
-    def insert_many(self, connection: Any, new: NewJobs, texts: Sequence[str]) -> list[int]:
+    def insert_many(
+        self, connection: BaseDatabaseWrapper, new: NewJobs, texts: Sequence[str]
+    ) -> list[int]:
         self._make_room(connection, new, max(texts, key=escaped_size))
         names, values, params = self.column_values(connection, new)
         head = f"INSERT INTO {self.table(connection)} ({', '.join(['payload', *names])}) VALUES "
@@ -94,7 +97,7 @@ class MySQL(BatchDialect):
         return ids
 
     def _insert_ids(
-        self, connection: Any, cursor: Any, sql: str, params: list[Any], count: int
+        self, connection: BaseDatabaseWrapper, cursor: Any, sql: str, params: list[Any], count: int
     ) -> list[int]:
         """Insert, and return the ids: from RETURNING, or counted from the first.
 
@@ -110,13 +113,13 @@ class MySQL(BatchDialect):
         [step] = cursor.fetchone()
         return [first + index * step for index in range(count)]
 
-    def refuse_large(self, connection: Any, text: str, what: str) -> None:
+    def refuse_large(self, connection: BaseDatabaseWrapper, text: str, what: str) -> None:
         # It is sent as part of a JSON array, by another session: a new one has the global limit.
         text = json.dumps(text)
         if escaped_size(text) > SMALL:
             refuse(text, what, asked(connection, f"SELECT @@GLOBAL.{PACKET}"))
 
-    def _make_room(self, connection: Any, new: NewJobs, text: str) -> None:
+    def _make_room(self, connection: BaseDatabaseWrapper, new: NewJobs, text: str) -> None:
         """Raise SerializationError if a payload does not fit into a statement.
 
         A session keeps the limit with which it began. So if the server's has been raised, the
@@ -149,7 +152,7 @@ class MySQL(BatchDialect):
   CAST(MIN(available_at) AS CHAR), MIN(available_at)
 FROM {table} WHERE state IN ('ready', ''){named} GROUP BY state, queue, priority, lease_losses"""
 
-    def lease(self, connection: Any, claim: Claim, move: Move) -> list[Job]:
+    def lease(self, connection: BaseDatabaseWrapper, claim: Claim, move: Move) -> list[Job]:
         alias = connection.alias
         payload = self.payload(claim)
         columns, column_params = future_columns(alias, claim.columns, self.time, payload, move)
@@ -167,20 +170,20 @@ FROM {table} WHERE state IN ('ready', ''){named} GROUP BY state, queue, priority
                 cursor.execute(update, filled(set_params, claim.given))
             return jobs
 
-    def behind(self, connection: Any, mark: Mark) -> Condition:
+    def behind(self, connection: BaseDatabaseWrapper, mark: Mark) -> Condition:
         # Two ranges of the index: for a comparison of pairs the planner would read all of it.
         instant = time_parameter(connection, mark.instant)
         behind = " AND (available_at = %s AND id > %s OR available_at > %s)"
         return behind, [instant, mark.id, instant]
 
-    def up_to(self, connection: Any, mark: Mark) -> Condition:
+    def up_to(self, connection: BaseDatabaseWrapper, mark: Mark) -> Condition:
         instant = time_parameter(connection, mark.instant)
         up_to = " AND (available_at = %s AND id <= %s OR available_at < %s)"
         return up_to, [instant, mark.id, instant]
 
     # Changing jobs that are held
 
-    def move(self, connection: Any, move: Move, rows: Sequence[Any]) -> set[int]:
+    def move(self, connection: BaseDatabaseWrapper, move: Move, rows: Sequence[Any]) -> set[int]:
         # Results and errors may be of any size, and a statement may not.
         moved: set[int] = set()
         for part in parts(rows, [row_size(row) for row in rows], SMALL):
@@ -188,7 +191,12 @@ FROM {table} WHERE state IN ('ready', ''){named} GROUP BY state, queue, priority
         return moved
 
     def move_batch(
-        self, connection: Any, move: Move, rows: Sequence[Any], sets: str, params: Sequence[Any]
+        self,
+        connection: BaseDatabaseWrapper,
+        move: Move,
+        rows: Sequence[Any],
+        sets: str,
+        params: Sequence[Any],
     ) -> set[int]:
         rows = sorted(rows, key=itemgetter(0))
         if not move.skip_locked:
@@ -209,7 +217,12 @@ FROM {table} WHERE state IN ('ready', ''){named} GROUP BY state, queue, priority
         return {pk for pk, *_ in rows}
 
     def _update_batch(
-        self, connection: Any, move: Move, rows: Sequence[Any], sets: str, params: Sequence[Any]
+        self,
+        connection: BaseDatabaseWrapper,
+        move: Move,
+        rows: Sequence[Any],
+        sets: str,
+        params: Sequence[Any],
     ) -> int:
         if not rows:
             return 0
@@ -259,7 +272,7 @@ SET {sets}"""
         return list(locked)
 
     def lock_jobs(
-        self, connection: Any, ids: Iterable[int], *, skip_locked: bool = False
+        self, connection: BaseDatabaseWrapper, ids: Iterable[int], *, skip_locked: bool = False
     ) -> dict[int, int]:
         if not (among := listed(ids)):
             return {}
@@ -289,7 +302,7 @@ SET {sets}"""
         self._delete(connection, attempts_table, attempts.values_list("pk", flat=True))
         return self._delete(connection, self.table(connection), ids)
 
-    def _delete(self, connection: Any, table: str, ids: Iterable[int]) -> int:
+    def _delete(self, connection: BaseDatabaseWrapper, table: str, ids: Iterable[int]) -> int:
         if not (among := listed(ids)):
             return 0
         # Joined: a DELETE with the ids in a list scans a small table, FORCE INDEX or not.
@@ -301,7 +314,7 @@ SET {sets}"""
             )
             return int(cursor.rowcount)
 
-    def read_committed(self, connection: Any) -> Any:
+    def read_committed(self, connection: BaseDatabaseWrapper) -> Any:
         """Return a transaction that locks only the rows it takes.
 
         Under REPEATABLE READ a claim locks the gaps between its rows as well, and blocks every
@@ -315,7 +328,7 @@ SET {sets}"""
     # Gates
 
     @contextmanager
-    def short_transaction(self, connection: Any) -> Iterator[None]:
+    def short_transaction(self, connection: BaseDatabaseWrapper) -> Iterator[None]:
         # MySQL has no timeout for idle transactions, only for idle sessions.
         usual = session_value(connection, "SELECT @@wait_timeout")
         with connection.cursor() as cursor:
@@ -327,7 +340,9 @@ SET {sets}"""
             with suppress(Error), connection.cursor() as cursor:
                 cursor.execute("SET wait_timeout = %s", [usual])
 
-    def delete_rows(self, connection: Any, model: type[Model], ids: Iterable[int]) -> None:
+    def delete_rows(
+        self, connection: BaseDatabaseWrapper, model: type[Model], ids: Iterable[int]
+    ) -> None:
         self._delete(connection, connection.ops.quote_name(model._meta.db_table), ids)
 
     # Errors and sessions
@@ -341,10 +356,10 @@ SET {sets}"""
     def is_full(self, error: Error) -> bool:
         return bool(error.args) and error.args[0] in DISK_FULL
 
-    def has_one_snapshot(self, connection: Any) -> bool:
+    def has_one_snapshot(self, connection: BaseDatabaseWrapper) -> bool:
         return not is_read_committed(connection)
 
-    def session_is_idle(self, connection: Any) -> bool:
+    def session_is_idle(self, connection: BaseDatabaseWrapper) -> bool:
         # The driver knows whether the session is closed, but not whether a transaction is open.
         return bool(connection.connection.open)
 
@@ -361,7 +376,7 @@ SET {sets}"""
         if row_format in {"COMPACT", "REDUNDANT"}:
             schema_editor.execute(f"ALTER TABLE {self.table(connection)} ROW_FORMAT=DYNAMIC")
 
-    def table_bytes(self, connection: Any) -> int | None:
+    def table_bytes(self, connection: BaseDatabaseWrapper) -> int | None:
         with connection.cursor() as cursor:
             cursor.execute(
                 "SELECT data_length + index_length FROM information_schema.tables"
@@ -370,12 +385,12 @@ SET {sets}"""
             )
             return int(cursor.fetchone()[0])
 
-    def reclaim(self, connection: Any) -> None:
+    def reclaim(self, connection: BaseDatabaseWrapper) -> None:
         with connection.cursor() as cursor:
             cursor.execute(f"OPTIMIZE TABLE {self.table(connection)}")
             cursor.fetchall()
 
-    def server_problems(self, connection: Any) -> list[Problem]:
+    def server_problems(self, connection: BaseDatabaseWrapper) -> list[Problem]:
         flush = asked(connection, "SELECT @@innodb_flush_log_at_trx_commit")
         found = [LAZY_FLUSH] if flush != 1 else []
         level = asked(connection, ISOLATION)
@@ -389,7 +404,7 @@ LAZY_FLUSH = Problem(
 )
 
 
-def isolation_problem(connection: Any, level: str) -> Problem:
+def isolation_problem(connection: BaseDatabaseWrapper, level: str) -> Problem:
     """Return what to do about an isolation level, by the place where it was set."""
     if "isolation_level" in connection.settings_dict["OPTIONS"]:
         hint = 'Remove "isolation_level" from OPTIONS, or set it to "read committed".'
@@ -411,7 +426,7 @@ class _SomeLost(Exception):
     """Not all rows of a batch were still held."""
 
 
-def is_read_committed(connection: Any) -> bool:
+def is_read_committed(connection: BaseDatabaseWrapper) -> bool:
     """Return whether the transactions of a session are READ COMMITTED, Django's default."""
     return bool(session_value(connection, ISOLATION) == READ_COMMITTED)
 
@@ -426,7 +441,7 @@ KEY_LOCK_TIMEOUT = 10
 
 
 @contextmanager
-def key_lock(connection: Any, new: NewJobs) -> Iterator[None]:
+def key_lock(connection: BaseDatabaseWrapper, new: NewJobs) -> Iterator[None]:
     """Let only one connection at a time insert a key.
 
     Two that insert one key just when it is deleted each get a lock on the gap, and then wait for

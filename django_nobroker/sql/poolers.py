@@ -2,9 +2,8 @@
 
 from __future__ import annotations
 
-from typing import Any
-
 from django.db import Error
+from django.db.backends.base.base import BaseDatabaseWrapper
 
 from .session_values import asked
 
@@ -33,7 +32,7 @@ def needed_sessions(concurrency: int) -> int:
     return 2 * concurrency + 1
 
 
-def pool_size(connection: Any) -> int | None:
+def pool_size(connection: BaseDatabaseWrapper) -> int | None:
     """Return how many connections Django's pool has at most; None if there is none."""
     pool = connection.settings_dict["OPTIONS"].get("pool")
     if not pool:
@@ -42,7 +41,7 @@ def pool_size(connection: Any) -> int | None:
     return int(options.get("max_size") or options.get("min_size", POOL_SIZE))
 
 
-def has_pooler(connection: Any) -> bool:
+def has_pooler(connection: BaseDatabaseWrapper) -> bool:
     """Return whether a pooler such as PgBouncer answers in the place of PostgreSQL."""
     if connection.vendor != "postgresql":
         return False

@@ -11,6 +11,7 @@ from contextlib import contextmanager
 from typing import Any
 
 from django.db import Error, connections, transaction
+from django.db.backends.base.base import BaseDatabaseWrapper
 from django.db.models import BooleanField, F, Func
 
 from .. import compat
@@ -75,7 +76,7 @@ FROM jsonb_array_elements(%s::jsonb) WITH ORDINALITY AS lines(line, position), L
 
     # Enqueueing
 
-    def insert_keyed(self, connection: Any, new: NewJobs, text: str) -> Job | None:
+    def insert_keyed(self, connection: BaseDatabaseWrapper, new: NewJobs, text: str) -> Job | None:
         if not connection.in_atomic_block:
             return super().insert_keyed(connection, new, text)
         # Above READ COMMITTED, a key written by a newer transaction is an error, which would abort
@@ -83,7 +84,9 @@ FROM jsonb_array_elements(%s::jsonb) WITH ORDINALITY AS lines(line, position), L
         with transaction.atomic(using=connection.alias):
             return super().insert_keyed(connection, new, text)
 
-    def insert_many(self, connection: Any, new: NewJobs, texts: Sequence[str]) -> list[int]:
+    def insert_many(
+        self, connection: BaseDatabaseWrapper, new: NewJobs, texts: Sequence[str]
+    ) -> list[int]:
         names, parts, params = self.column_values(connection, new)
         # A VALUES list would infer the types of parameters; a SELECT needs them.
         types = {
@@ -135,17 +138,17 @@ WITH RECURSIVE job AS (
 SELECT job.queue, job.priority, job.lease_losses, {self.due_in}, {self.begins_at}, job.id FROM job
 """
 
-    def behind(self, connection: Any, mark: Mark) -> Condition:
+    def behind(self, connection: BaseDatabaseWrapper, mark: Mark) -> Condition:
         instant = time_parameter(connection, mark.instant)
         return " AND (available_at, id) > (%s, %s)", [instant, mark.id]
 
-    def up_to(self, connection: Any, mark: Mark) -> Condition:
+    def up_to(self, connection: BaseDatabaseWrapper, mark: Mark) -> Condition:
         instant = time_parameter(connection, mark.instant)
         return " AND (available_at, id) <= (%s, %s)", [instant, mark.id]
 
     # Changing jobs that are held
 
-    def move(self, connection: Any, move: Move, rows: Sequence[Any]) -> set[int]:
+    def move(self, connection: BaseDatabaseWrapper, move: Move, rows: Sequence[Any]) -> set[int]:
         if len({tuple(row[1:]) for row in rows}) != 1:
             return super().move(connection, move, rows)
         # Mostly the rows differ in their ids alone, and the server needs two thirds of the time.
@@ -171,7 +174,12 @@ SELECT job.queue, job.priority, job.lease_losses, {self.due_in}, {self.begins_at
             return {pk for (pk,) in cursor.fetchall()}
 
     def move_batch(
-        self, connection: Any, move: Move, rows: Sequence[Any], sets: str, params: Sequence[Any]
+        self,
+        connection: BaseDatabaseWrapper,
+        move: Move,
+        rows: Sequence[Any],
+        sets: str,
+        params: Sequence[Any],
     ) -> set[int]:
         table = self.table(connection)
         kinds = ["integer", "integer", *move.columns.values()]
@@ -236,7 +244,7 @@ SELECT job.queue, job.priority, job.lease_losses, {self.due_in}, {self.begins_at
     # Gates
 
     @contextmanager
-    def short_transaction(self, connection: Any) -> Iterator[None]:
+    def short_transaction(self, connection: BaseDatabaseWrapper) -> Iterator[None]:
         # Inside a test's transaction, the settings would outlast this block.
         is_outermost = not connection.in_atomic_block
         with transaction.atomic(using=connection.alias), connection.cursor() as cursor:
@@ -247,7 +255,7 @@ SELECT job.queue, job.priority, job.lease_losses, {self.due_in}, {self.begins_at
 
     # Errors and sessions
 
-    def limit_lock_wait(self, connection: Any) -> None:
+    def limit_lock_wait(self, connection: BaseDatabaseWrapper) -> None:
         # Not for the session: behind PgBouncer it may be another program's next.
         with connection.cursor() as cursor:
             cursor.execute("SET LOCAL lock_timeout = 1000")
@@ -265,27 +273,27 @@ SELECT job.queue, job.priority, job.lease_losses, {self.due_in}, {self.begins_at
     def is_full(self, error: Error) -> bool:
         return sqlstate(error) == DISK_FULL
 
-    def has_one_snapshot(self, connection: Any) -> bool:
+    def has_one_snapshot(self, connection: BaseDatabaseWrapper) -> bool:
         # Asked in a transaction, since that is what psycopg 3 gives the level of OPTIONS to.
         with transaction.atomic(using=connection.alias, savepoint=False):
             return bool(session_value(connection, ISOLATION) != READ_COMMITTED)
 
-    def session_is_idle(self, connection: Any) -> bool:
+    def session_is_idle(self, connection: BaseDatabaseWrapper) -> bool:
         # 0 is IDLE in libpq, for psycopg 3 and 2 alike.
         return bool(connection.connection.info.transaction_status == 0)
 
-    def session_is_sound(self, connection: Any) -> bool:
+    def session_is_sound(self, connection: BaseDatabaseWrapper) -> bool:
         # 3 is INERROR: a statement failed, and all others will until a rollback.
         return bool(connection.connection.info.transaction_status != 3)
 
-    def search_path(self, connection: Any) -> str:
+    def search_path(self, connection: BaseDatabaseWrapper) -> str:
         return str(asked(connection, "SHOW search_path"))
 
-    def set_search_path(self, connection: Any, path: str) -> None:
+    def set_search_path(self, connection: BaseDatabaseWrapper, path: str) -> None:
         asked(connection, "SELECT pg_catalog.set_config('search_path', %s, false)", [path])
 
     @contextmanager
-    def same_transaction(self, connection: Any) -> Iterator[None]:
+    def same_transaction(self, connection: BaseDatabaseWrapper) -> Iterator[None]:
         # The driver knows the transaction's status, which saves the round trips of a savepoint.
         driver, has_begun, has_ended = connection.connection, False, False
 
@@ -316,7 +324,7 @@ SELECT job.queue, job.priority, job.lease_losses, {self.due_in}, {self.begins_at
 
     # Wake-ups
 
-    def notify(self, connection: Any, notices: Sequence[str]) -> None:
+    def notify(self, connection: BaseDatabaseWrapper, notices: Sequence[str]) -> None:
         # NOTIFY takes two thirds of the time of SELECT pg_notify(), but no parameters.
         sql = [f"NOTIFY {CHANNEL}, {literal(notice)}" for notice in notices]
         connection.ensure_connection()
@@ -329,7 +337,7 @@ SELECT job.queue, job.priority, job.lease_losses, {self.due_in}, {self.begins_at
         # Only psycopg 3: psycopg 2 has another interface for notices.
         return hasattr(connection.Database, "pq")
 
-    def listen(self, connection: Any) -> ListeningSession:
+    def listen(self, connection: BaseDatabaseWrapper) -> ListeningSession:
         return ListeningSession(connection)
 
     # Storage and settings
@@ -344,17 +352,17 @@ SELECT job.queue, job.priority, job.lease_losses, {self.due_in}, {self.begins_at
             " autovacuum_analyze_scale_factor = 0.05, autovacuum_vacuum_cost_delay = 0)"
         )
 
-    def table_bytes(self, connection: Any) -> int | None:
+    def table_bytes(self, connection: BaseDatabaseWrapper) -> int | None:
         with connection.cursor() as cursor:
             cursor.execute("SELECT pg_total_relation_size(%s)", [self.table(connection)])
             return int(cursor.fetchone()[0])
 
-    def reclaim(self, connection: Any) -> None:
+    def reclaim(self, connection: BaseDatabaseWrapper) -> None:
         # Not FULL, which locks the table until it is done.
         with connection.cursor() as cursor:
             cursor.execute(f"VACUUM (ANALYZE) {self.table(connection)}")
 
-    def server_problems(self, connection: Any) -> list[Problem]:
+    def server_problems(self, connection: BaseDatabaseWrapper) -> list[Problem]:
         found = []
         if asked(connection, "SHOW synchronous_commit") == "off":
             found.append(ASYNCHRONOUS)
@@ -380,7 +388,7 @@ DEFAULTS = {
 }
 
 
-def isolation_problem(connection: Any, level: str) -> Problem:
+def isolation_problem(connection: BaseDatabaseWrapper, level: str) -> Problem:
     """Return what to do about an isolation level, by the place where it was set."""
     if "isolation_level" in connection.settings_dict["OPTIONS"]:
         hint = 'Remove "isolation_level" from OPTIONS.'
@@ -408,7 +416,7 @@ class AmongIds(Func):
         super().__init__(F(column), output_field=BooleanField())
         self._ids = tuple(ids)
 
-    def as_sql(self, compiler: Any, connection: Any, **context: Any) -> Any:  # type: ignore[override]
+    def as_sql(self, compiler: Any, connection: BaseDatabaseWrapper, **context: Any) -> Any:  # type: ignore[override]
         sql, params = super().as_sql(compiler, connection, **context)
         return sql, (*params, array("integer", self._ids))
 

@@ -4,10 +4,12 @@ from __future__ import annotations
 
 from typing import Any
 
+from django.db.backends.base.base import BaseDatabaseWrapper
+
 ATTRIBUTE = "_nobroker_session_values"
 
 
-def session_value(connection: Any, query: str) -> Any:
+def session_value(connection: BaseDatabaseWrapper, query: str) -> Any:
     """Return the last column of the row that a query gives; ask only once for each session."""
     connection.ensure_connection()
     values: dict[str, Any]
@@ -20,7 +22,7 @@ def session_value(connection: Any, query: str) -> Any:
     return values[query]
 
 
-def asked(connection: Any, query: str, params: Any = None) -> Any:
+def asked(connection: BaseDatabaseWrapper, query: str, params: Any = None) -> Any:
     """Return the last column of the row that a query gives, by the driver's own cursor.
 
     Django's would refuse it in a transaction that a deadlock has broken, and a worker would take

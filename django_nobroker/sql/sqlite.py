@@ -9,6 +9,7 @@ from datetime import timedelta
 from typing import Any
 
 from django.db import Error
+from django.db.backends.base.base import BaseDatabaseWrapper
 
 from ..models import Job
 from .base import NewJobs, Problem
@@ -53,7 +54,9 @@ class SQLite(BatchDialect):
     def row_params(self, text: str) -> list[Any]:
         return [microseconds(), text]
 
-    def insert_many(self, connection: Any, new: NewJobs, texts: Sequence[str]) -> list[int]:
+    def insert_many(
+        self, connection: BaseDatabaseWrapper, new: NewJobs, texts: Sequence[str]
+    ) -> list[int]:
         names, parts, params = self.column_values(connection, new)
         sql = (
             f"INSERT INTO {self.table(connection)} ({', '.join(['id', 'payload', *names])})"
@@ -98,18 +101,23 @@ SELECT job.queue, job.priority, job.lease_losses, {self.due_in}, {self.begins_at
 FROM head JOIN {table} AS job ON job.id = head.id
 """
 
-    def behind(self, connection: Any, mark: Mark) -> Condition:
+    def behind(self, connection: BaseDatabaseWrapper, mark: Mark) -> Condition:
         # By the time alone: leased jobs leave nothing in the index.
         return " AND available_at >= %s", [time_parameter(connection, mark.instant - MARGIN)]
 
-    def up_to(self, connection: Any, mark: Mark) -> Condition:
+    def up_to(self, connection: BaseDatabaseWrapper, mark: Mark) -> Condition:
         return " AND available_at <= %s", [time_parameter(connection, mark.instant + MARGIN)]
 
-    def past(self, connection: Any, mark: Mark) -> Condition:
+    def past(self, connection: BaseDatabaseWrapper, mark: Mark) -> Condition:
         return " AND available_at > %s", [time_parameter(connection, mark.instant + MARGIN)]
 
     def move_batch(
-        self, connection: Any, move: Move, rows: Sequence[Any], sets: str, params: Sequence[Any]
+        self,
+        connection: BaseDatabaseWrapper,
+        move: Move,
+        rows: Sequence[Any],
+        sets: str,
+        params: Sequence[Any],
     ) -> set[int]:
         table = self.table(connection)
         columns = ", ".join(
@@ -131,24 +139,24 @@ RETURNING {table}.id"""
         # SQLite reports a quota, or a limit on the size of files, as an I/O error.
         return "disk is full" in str(error) or "disk I/O error" in str(error)
 
-    def session_is_idle(self, connection: Any) -> bool:
+    def session_is_idle(self, connection: BaseDatabaseWrapper) -> bool:
         return not connection.connection.in_transaction
 
     def is_private(self, connection: Any) -> bool:
         return bool(connection.is_in_memory_db())
 
-    def data_version(self, connection: Any) -> int:
+    def data_version(self, connection: BaseDatabaseWrapper) -> int:
         connection.ensure_connection()
         # Django's cursor would take longer than the PRAGMA.
         with connection.wrap_database_errors:
             return int(connection.connection.execute("PRAGMA data_version").fetchone()[0])
 
-    def table_bytes(self, connection: Any) -> int | None:
+    def table_bytes(self, connection: BaseDatabaseWrapper) -> int | None:
         with connection.cursor() as cursor:
             pages = cursor.execute("PRAGMA page_count").fetchone()[0]
             return int(pages * cursor.execute("PRAGMA page_size").fetchone()[0])
 
-    def reclaim(self, connection: Any) -> None:
+    def reclaim(self, connection: BaseDatabaseWrapper) -> None:
         with connection.cursor() as cursor:
             cursor.execute("VACUUM")
 

@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import json
 from collections.abc import Iterable, Iterator, Sequence
-from typing import Any, NamedTuple
+from typing import NamedTuple
+
+from django.db.backends.base.base import BaseDatabaseWrapper
 
 from ..clock import Now
 from ..models import Ticket
@@ -24,7 +26,9 @@ class Line(NamedTuple):
     length: int = 1
 
 
-def read_lines(dialect: Dialect, connection: Any, lines: Sequence[Line]) -> dict[Line, list[int]]:
+def read_lines(
+    dialect: Dialect, connection: BaseDatabaseWrapper, lines: Sequence[Line]
+) -> dict[Line, list[int]]:
     """Return the job ids of each line that isn't empty; 0 stands for a ticket without a job.
 
     The cost doesn't depend on how many more jobs wait.
@@ -43,7 +47,9 @@ def read_lines(dialect: Dialect, connection: Any, lines: Sequence[Line]) -> dict
     return found
 
 
-def _unions(connection: Any, table: str, lines: Sequence[Line]) -> Iterator[tuple[str, list[str]]]:
+def _unions(
+    connection: BaseDatabaseWrapper, table: str, lines: Sequence[Line]
+) -> Iterator[tuple[str, list[str]]]:
     for start in range(0, len(lines), LINES_PER_UNION):
         chunk = lines[start : start + LINES_PER_UNION]
         query = " UNION ALL ".join(
@@ -55,7 +61,7 @@ def _unions(connection: Any, table: str, lines: Sequence[Line]) -> Iterator[tupl
         yield query, [str(value) for line in chunk for value in line[:3]]
 
 
-def insert_events(connection: Any, ids: Sequence[int], state: Ticket.State) -> None:
+def insert_events(connection: BaseDatabaseWrapper, ids: Sequence[int], state: Ticket.State) -> None:
     """Insert an event for each job. bulk_create() would take longer than settling the jobs."""
     quote = connection.ops.quote_name
     names = ("job", "kind", "state", "check_at", "gate", "mode", "slots", "period")

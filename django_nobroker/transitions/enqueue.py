@@ -18,6 +18,7 @@ from types import NoneType
 from typing import TYPE_CHECKING, Any
 
 from django.db import DatabaseError, connections, models, transaction
+from django.db.backends.base.base import BaseDatabaseWrapper
 
 from .. import compat, conf, sql
 from ..clock import Ahead
@@ -203,7 +204,9 @@ def enqueue_with_times(alias: str, texts: list[str], terms: Terms) -> list[Job]:
     return jobs
 
 
-def _traced(write: Write, connection: Any, terms: Terms, texts: list[str]) -> list[Job]:
+def _traced(
+    write: Write, connection: BaseDatabaseWrapper, terms: Terms, texts: list[str]
+) -> list[Job]:
     """Check the terms and call `write`, in a span if the project records spans."""
     new = terms.new
     if not texts:
@@ -232,7 +235,9 @@ def _with_metadata(new: sql.NewJobs, terms: Terms) -> sql.NewJobs:
     return new if text is None else new.with_columns(metadata_text=text)
 
 
-def _write(connection: Any, terms: Terms, new: sql.NewJobs, texts: list[str]) -> list[Job]:
+def _write(
+    connection: BaseDatabaseWrapper, terms: Terms, new: sql.NewJobs, texts: list[str]
+) -> list[Job]:
     jobs = sql.dialect(connection).insert(connection, new, texts)
     announce(connection, [terms.notice])
     return jobs
@@ -256,7 +261,12 @@ def check_gates_on_commit(alias: str, terms: Terms, texts: Sequence[str]) -> Non
 
 
 def _write_gated(
-    write: Write, gates: Gates, connection: Any, terms: Terms, new: sql.NewJobs, texts: list[str]
+    write: Write,
+    gates: Gates,
+    connection: BaseDatabaseWrapper,
+    terms: Terms,
+    new: sql.NewJobs,
+    texts: list[str],
 ) -> list[Job]:
     alias = connection.alias
     issuer = Issuer(alias, gates, new, texts)
@@ -271,7 +281,9 @@ def _write_gated(
     return repeated(alias, write_both)
 
 
-def _write_keyed(connection: Any, terms: Terms, new: sql.NewJobs, texts: list[str]) -> list[Job]:
+def _write_keyed(
+    connection: BaseDatabaseWrapper, terms: Terms, new: sql.NewJobs, texts: list[str]
+) -> list[Job]:
     alias = connection.alias
     for _ in range(MAX_TRIES):
         if created := _insert_keyed(connection, new, texts[0]):
@@ -315,7 +327,7 @@ def load_times(alias: str, jobs: Sequence[Job]) -> None:
             job.created_at, job.available_at = times[job.id]
 
 
-def _insert_keyed(connection: Any, new: sql.NewJobs, text: str) -> Job | None:
+def _insert_keyed(connection: BaseDatabaseWrapper, new: sql.NewJobs, text: str) -> Job | None:
     """Insert; return None if the key is taken, even by a job that our snapshot does not show."""
     dialect = sql.dialect(connection)
     try:

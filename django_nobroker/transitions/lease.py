@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator
 from dataclasses import replace
-from typing import Any
 
 from django.db import Error, connections
+from django.db.backends.base.base import BaseDatabaseWrapper
 from django.db.models import F
 from django.db.models.functions import Coalesce, Least
 
@@ -92,7 +92,7 @@ def _lease(alias: str, claim: sql.Claim) -> list[Job]:
     return jobs
 
 
-def refuse_transaction(connection: Any) -> None:
+def refuse_transaction(connection: BaseDatabaseWrapper) -> None:
     """Raise LeaseInTransaction where `atomic(durable=True)` refuses, and without autocommit."""
     if compat.in_transaction(connection):
         raise LeaseInTransaction(

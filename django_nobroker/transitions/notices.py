@@ -13,9 +13,10 @@ import logging
 import math
 import random
 from collections.abc import Iterable
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 from django.db import connections, transaction
+from django.db.backends.base.base import BaseDatabaseWrapper
 
 from .. import compat, conf, sql
 from ..clock import monotonic
@@ -75,7 +76,7 @@ def lane_of(name: str) -> sql.Lane | None:
         return None
 
 
-def announce(connection: Any, queues: Iterable[str]) -> None:
+def announce(connection: BaseDatabaseWrapper, queues: Iterable[str]) -> None:
     """Notify workers of queues or lanes with new jobs, once these are committed."""
     if not connection.in_atomic_block:
         if connection.autocommit:
@@ -100,7 +101,7 @@ def send(alias: str, queues: Iterable[str]) -> None:
         call(alias, news)
 
 
-def _has_notices(connection: Any) -> bool:
+def _has_notices(connection: BaseDatabaseWrapper) -> bool:
     """Return whether workers are notified: the database can do it, and NOTIFY is on."""
     return sql.dialect(connection).has_notices and conf.current().notify
 

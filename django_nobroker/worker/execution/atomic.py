@@ -11,6 +11,7 @@ from contextlib import contextmanager, nullcontext
 from typing import Any
 
 from django.db import Error, connections, transaction
+from django.db.backends.base.base import BaseDatabaseWrapper
 
 from ... import compat, sql
 from ...clock import monotonic
@@ -94,7 +95,7 @@ def run_atomic(held: Held, call: Callable[[], Any]) -> None:
         held.mark_locked(False)
 
 
-def _open(connection: Any, held: Held) -> None:
+def _open(connection: BaseDatabaseWrapper, held: Held) -> None:
     """Open the connection; if that fails, the handler was not called."""
     try:
         connection.ensure_connection()
@@ -122,7 +123,7 @@ def _call(alias: str, held: Held, call: Callable[[], Any]) -> None:
             )
 
 
-def lock_if_needed(connection: Any, held: Held) -> None:
+def lock_if_needed(connection: BaseDatabaseWrapper, held: Held) -> None:
     """Lock the job's row first, where a renewal of its lease would make the final write fail.
 
     The keeper renews leases in transactions of its own. A transaction that sees one snapshot from

@@ -14,6 +14,7 @@ from contextlib import contextmanager, nullcontext
 from typing import Any
 
 from django.db import InterfaceError, OperationalError
+from django.db.backends.base.base import BaseDatabaseWrapper
 
 from ... import sql
 from ...clock import monotonic
@@ -37,7 +38,7 @@ class AnswerTimeout:
         self._cut_at = -math.inf
 
     @contextmanager
-    def on(self, connection: Any) -> Iterator[None]:
+    def on(self, connection: BaseDatabaseWrapper) -> Iterator[None]:
         """Bound each wait on a connection within the block, and open it if need be.
 
         It is a Django connection or the session of the listener. Raises OperationalError for an
@@ -76,7 +77,9 @@ class AnswerTimeout:
 class _Wait:
     """A call that waits for an answer on one connection."""
 
-    def __init__(self, connection: Any, timeout: AnswerTimeout, seconds: float) -> None:
+    def __init__(
+        self, connection: BaseDatabaseWrapper, timeout: AnswerTimeout, seconds: float
+    ) -> None:
         self.connection = connection
         self.timeout = timeout
         self.seconds = seconds

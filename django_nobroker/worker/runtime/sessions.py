@@ -15,6 +15,7 @@ from weakref import WeakKeyDictionary
 
 from django.core.exceptions import ImproperlyConfigured
 from django.db import Error, connections
+from django.db.backends.base.base import BaseDatabaseWrapper
 from django.db.backends.signals import connection_created
 
 from ... import compat, sql
@@ -39,7 +40,7 @@ def track_connections() -> None:
     connection_created.connect(_track)
 
 
-def _track(connection: Any, **kwargs: Any) -> None:
+def _track(connection: BaseDatabaseWrapper, **kwargs: Any) -> None:
     _sessions[connection] = sql.dialect(connection).session(connection.alias, connection.connection)
     _thread.has_connected = True
 
@@ -225,7 +226,7 @@ class Sessions:
         self._watches[alias] = Watch(connections[alias], self._timeout, search_path)
 
 
-def log_connection_needs(connection: Any, concurrency: int) -> None:
+def log_connection_needs(connection: BaseDatabaseWrapper, concurrency: int) -> None:
     """Log how many sessions a worker needs, where there may be too few."""
     needed, size = sql.needed_sessions(concurrency), sql.pool_size(connection)
     if size is not None and size < needed:
