@@ -8,6 +8,8 @@ copyright = "django-nobroker contributors"
 extensions = ["myst_parser"]
 root_doc = "README"
 html_theme = "furo"
+html_static_path = ["_static"]
+html_css_files = ["custom.css"]
 myst_heading_anchors = 4
 # Smart quotes would turn the -- of command-line options into a dash.
 smartquotes = False
