@@ -130,7 +130,7 @@ class WorkerProcess(models.Model):
     @property
     def is_http(self) -> bool:
         """Whether this is a client of the HTTP API, whose host and concurrency are unknown."""
-        return self.identity.startswith(self.HTTP)
+        return str(self.identity).startswith(self.HTTP)
 
 
 class Minute(models.Model):

@@ -251,7 +251,7 @@ class Dialect:
         """Return those of the jobs with these ids."""
         return jobs.filter(pk__in=ids)
 
-    def read_committed(self, connection: BaseDatabaseWrapper) -> Any:
+    def read_committed(self, connection: BaseDatabaseWrapper) -> AbstractContextManager[None]:
         """Return a transaction in which jobs can be leased."""
         return transaction.atomic(using=connection.alias)
 

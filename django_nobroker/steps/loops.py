@@ -47,7 +47,7 @@ class Loop(Generic[Row]):
     def __enter__(self) -> Self:
         self._step = step = self._checkpoints.begin(self._name, Step.Kind.EACH)
         # Only once: counting a large table would delay every resumption.
-        if step.pk is None:
+        if step._state.adding:
             step.rows_total = self._keyset.count()
         self._is_entered = True
         self._expected_depth = self._depth()

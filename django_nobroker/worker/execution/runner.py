@@ -8,7 +8,6 @@ import queue
 import threading
 import time
 from collections.abc import Callable
-from contextlib import suppress
 
 from ...clock import monotonic
 from ...exceptions import Interrupted
@@ -127,7 +126,9 @@ class Runner:
                     ended = run_attempt(held, self._loop)
         if on_loop:
             sessions.close()
-        with suppress(RuntimeError):
+        try:
             if asyncio.get_event_loop().is_closed():
                 asyncio.set_event_loop(None)
+        except RuntimeError:
+            pass  # The handler has not given this thread a loop.
         self._holdings.finish(ended, self._settle, Phase.CLEANUP)
