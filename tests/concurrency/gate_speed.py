@@ -69,10 +69,12 @@ class Speed(Quiet, TransactionTestCase):
                 burst=False,
                 poll_interval=None,
             )
+            cpu = time.process_time()
             with Background(running):
                 eventually(lambda times=times: len(times) == 100)
             gaps = sorted(1000 * (b - a) for a, b in pairwise(times))
             report(f"successor with {option}: median {gaps[49]:.0f} ms, p95 {gaps[94]:.0f} ms")
+            report(f"{(time.process_time() - cpu) * 10:.0f} ms of CPU each")
 
     def test_batch(self):
         def handle(job):
