@@ -2,8 +2,8 @@
 
     python3 runtests.py --database postgresql tests.api.speed
 
-It calls the WSGI application directly, on an open connection whose commits do not wait for the
-disk. A web server and a disk add the same time to all three, and so raise the shares.
+It calls the WSGI application directly, on an open database connection. A web server adds the same
+time to all three, and so raises the shares.
 """
 
 import json
