@@ -22,7 +22,7 @@ from ..models import Job
 from ..outcomes import Retry, Skip
 from ..policies import Policy
 from ..tasks import secrets
-from . import beat, chords, control, messages
+from . import beat, chords, control, logs, messages
 from .app import get_app, get_task, queue_of, setting
 
 # Seconds that a task without a hard time limit may run beyond its soft one.
@@ -107,6 +107,7 @@ def _trace(job: Job, request: Request) -> None:
     hard, soft = _time_limits(job)
     call = (request.id, request.args, request.kwargs, request.request_dict)
     with (
+        logs.masking(job),
         # A serial task that waits for another would wait forever.
         denied_join_result() if CeleryAdapter().serial else nullcontext(),
         _raise_after(hard, HardTimeLimit),

@@ -19,6 +19,9 @@ from ..values import masks
 MAX_BAGGAGE = 1000
 # The parts of an event that may quote a job's arguments.
 MASKED = ("exception", "threads", "message", "logentry", "extra", "breadcrumbs", "contexts")
+MASKED_IN_SPANS = ("description", "data", "tags")
+# Their frames hold the arguments without the names that mark them as secret.
+CALLERS = ("django_nobroker.", "asgiref.", "celery.")
 OPERATION, ORIGIN = "queue.process", "auto.queue.nobroker"
 
 
@@ -103,6 +106,10 @@ def _describe(scope: Any, job: Job, texts: JobTexts) -> None:
 def _process(name: str, texts: JobTexts, event: dict[str, Any], hint: Any) -> Any:
     try:
         masked = {part: _mask(event[part], texts) for part in MASKED if part in event}
+        if texts.has_secrets:
+            # For example, the span of an HTTP request has its URL.
+            for span in (event, *event.get("spans", ())):
+                span |= {part: _mask(span[part], texts) for part in MASKED_IN_SPANS if part in span}
     except Exception:
         # The payload cannot be read. sentry-sdk 2 would send the event unmasked.
         return None
@@ -118,8 +125,7 @@ def _mask(value: Any, texts: JobTexts) -> Any:
         return value if masked == text else masked
     if "trace_id" in value and "span_id" in value:
         return value
-    if "vars" in value and str(value.get("module")).startswith(("django_nobroker.", "asgiref.")):
-        # These frames hold the arguments without the names that mark them as secret.
+    if "vars" in value and str(value.get("module")).startswith(CALLERS):
         value = {**value, "vars": {}}
     return {
         key: masks.MASK if masks.is_secret(str(key), texts.keys) else _mask(item, texts)

@@ -90,11 +90,14 @@ def _runner(job: Job) -> str:
 
 
 def exc_info(event: Event) -> Any:
+    """Return the event's error for a log record, or None."""
+    return None if event.error is None else masked_exc_info(event.error, event.texts)
+
+
+def masked_exc_info(error: BaseException, texts: JobTexts) -> Any:
     """Return the error for a log record: itself, or a copy if any of its text must be masked."""
-    if (error := event.error) is None:
-        return None
     try:
-        texts, text = event.texts, "".join(format_exception(error))
+        text = "".join(format_exception(error))
         if texts.has_secrets and _mails_local_variables():
             # Variables cannot be masked, so pass the traceback as text instead of as frames.
             error = _masked(error, texts, 0).with_traceback(None)

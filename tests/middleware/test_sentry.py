@@ -167,6 +167,22 @@ class SentryTests(TransactionTestCase):
         self.assertEqual(len(events(items)), 2)
         self.assertNotIn(SECRET, str(items))
 
+    def test_secrets_are_masked_in_spans_and_tags(self):
+        def handler(job):
+            url = f"/bot{job.payload['token']}/send"
+            sentry_sdk.set_tag("request", f"GET {url}")
+            sentry_sdk.capture_message("Sent.")
+            # Streamed spans bypass event processors.
+            if not telemetry.streams_spans(sentry_sdk):
+                with sentry_sdk.start_span(op="http.client", name=f"GET {url}") as span:
+                    span.set_data("url", url)
+
+        with server() as items:
+            Queue().enqueue({"token": SECRET})
+            work(handler)
+        self.assertIn("GET /bot", str(items))
+        self.assertNotIn(SECRET, str(items))
+
     def test_silenced_code_sends_no_spans(self):
         with server() as items, telemetry.silence(), sentry_sdk.start_span(name="poll"):
             pass
