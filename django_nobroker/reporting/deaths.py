@@ -7,7 +7,9 @@ from __future__ import annotations
 
 import logging
 import threading
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from contextvars import ContextVar
 
 from django.conf import settings
 from django.utils.log import AdminEmailHandler
@@ -17,6 +19,37 @@ from ..tasks import FRAMEWORK
 from ..tasks.signals import LOG_OF_TASKS, active_handlers
 from .events import Event
 from .log import exc_info, logger
+
+_unmailed: ContextVar[set[logging.LogRecord] | None] = ContextVar("unmailed", default=None)
+
+
+@contextmanager
+def defer_mail() -> Iterator[set[logging.LogRecord]]:
+    """Keep the block's log records from mail handlers, and collect them for `mail_record`."""
+    for handler in _mailers(logger):
+        if _defer not in handler.filters:
+            # First, so that a filter that limits the rate sees each record once.
+            handler.filters.insert(0, _defer)
+    records: set[logging.LogRecord] = set()
+    token = _unmailed.set(records)
+    try:
+        yield records
+    finally:
+        _unmailed.reset(token)
+
+
+def _defer(record: logging.LogRecord) -> bool:
+    if (records := _unmailed.get()) is None or record.name != logger.name:
+        return True
+    records.add(record)
+    return False
+
+
+def mail_record(record: logging.LogRecord) -> None:
+    """Pass a deferred record to the mail handlers."""
+    for handler in _mailers(logger):
+        if record.levelno >= handler.level:
+            handler.handle(record)
 
 
 def mail_admins(event: Event) -> None:

@@ -9,7 +9,7 @@ import logging
 import queue
 import threading
 import time
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
 from contextvars import copy_context
 from functools import partial
@@ -19,6 +19,7 @@ from ..clock import monotonic
 from ..logs import about
 from ..models import Job
 from ..reporting import Event
+from ..reporting.deaths import defer_mail, mail_record
 from ..reporting.log import contained, record
 from ..reporting.notify import Notification, notifications, read_result, with_listeners
 from ..signals import job_enqueued
@@ -60,7 +61,10 @@ class Announcer:
     def put(self, events: list[Event]) -> None:
         """Report committed outcomes."""
         self._ledger.count(events)
-        record(events)
+        record([event for event in events if event.error is None])
+        for event in events:
+            if event.error is not None:
+                self._log(event.job, partial(record, [event]))
         self._queue([(one.job, notifications(one, self._result)) for one in with_listeners(events)])
 
     def put_enqueued(self, jobs: Sequence[Job]) -> None:
@@ -69,6 +73,12 @@ class Announcer:
             if job.created and job_enqueued.has_listeners(Job):
                 send = partial(job_enqueued.send_robust, Job, job=job)
                 self._queue([(job, [("job_enqueued", send)])])
+
+    def _log(self, job: Job, log: Callable[[], None]) -> None:
+        """Log at once, except by mail: commits and lease renewals must not wait for SMTP."""
+        with defer_mail() as records:
+            log()
+        self._queue([(job, [("the mail to ADMINS", partial(mail_record, one))]) for one in records])
 
     def _queue(self, batch: Batch) -> None:
         with self._lock:
@@ -101,7 +111,7 @@ class Announcer:
         if (sending := self._sending) and monotonic() - sending[2] > STUCK_AFTER:
             (name, job, _), self._sending = sending, None
             message = "A receiver of %s hangs on %s. Signals are dropped once %s jobs wait for it."
-            logger.error(message, name, job, BEHIND, extra=about(job))
+            self._log(job, partial(logger.error, message, name, job, BEHIND, extra=about(job)))
 
     def stop(self) -> None:
         """End the thread once it has sent what is left."""

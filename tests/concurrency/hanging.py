@@ -1,6 +1,7 @@
 """Handlers that never end by themselves, each with a time limit."""
 
 import asyncio
+import logging
 import socket
 import threading
 import time
@@ -60,6 +61,14 @@ def hang_first(job):
     if job.attempts == 1 and job.payload in KINDS:
         KINDS[job.payload]()
     scene.mark("done", job.payload)
+
+
+@policy(timeout=LIMIT)
+def hang_in_log(job):
+    """Hang while holding the lock of a log handler."""
+    handler = logging.Handler()
+    handler.emit = lambda record: sleep()
+    handler.handle(logging.makeLogRecord({}))
 
 
 @policy(timeout=LIMIT)

@@ -95,6 +95,12 @@ class HangingTests(SupervisorCase):
         parent.stop()
 
     @tag("any-database")
+    def test_a_log_handler_that_hangs_does_not_prevent_the_exit(self):
+        self.queue.enqueue(1)
+        path = "tests.concurrency.hanging:hang_in_log"
+        self.start("worker", "-m", "django", "nobroker_work", path).wait(code=6)
+
+    @tag("any-database")
     def test_on_the_event_loop(self):
         names = ["swallow", *map(str, range(20))]
         self.queue.enqueue_many(names)

@@ -88,3 +88,9 @@ class AdminMailTests(TransactionTestCase):
             eventually(lambda: fresh(second).state == "dead")
             free.set()
         self.assertEqual(emit.call_count, 2)
+
+    def test_a_mail_handler_on_the_root_logger_delays_no_job(self):
+        handler = AdminEmailHandler()
+        handler.setLevel(logging.ERROR)
+        with mock.patch.object(logging.root, "handlers", [handler]):
+            self.test_a_mail_server_that_hangs_delays_no_job()

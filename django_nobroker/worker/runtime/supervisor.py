@@ -122,6 +122,7 @@ class Supervisor:
         self._waker = Waker()
         # The message that all children are to get, and the last one sent.
         self._stop = self._sent = b""
+        self._was_signalled = False
         self._code = 0
         # Until one child has started up there is only one, so that a bad option is reported once.
         self._probe = False
@@ -145,7 +146,8 @@ class Supervisor:
         if number == signal.SIGHUP:
             self._stop = self._stop or STOP
         elif number != signal.SIGCHLD:
-            self._stop = STOP_AT_ONCE if self._stop else STOP
+            self._stop = STOP_AT_ONCE if self._was_signalled else STOP
+            self._was_signalled = True
         self._waker.wake()
 
     def tick(self, elapsed: float = 0.0) -> bool:

@@ -137,8 +137,8 @@ class SupervisorTests(Quiet, SimpleTestCase):
 
     def test_sighup_never_interrupts_jobs(self):
         child = self.start()
-        for _ in range(2):
-            self.supervisor._on_signal(signal.SIGHUP, None)
+        for number in (signal.SIGHUP, signal.SIGHUP, signal.SIGTERM, signal.SIGHUP):
+            self.supervisor._on_signal(number, None)
             self.tick()
         self.assertEqual(child.link._socket.recv(9), supervisor.STOP)
 
