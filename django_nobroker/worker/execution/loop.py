@@ -88,14 +88,15 @@ class EventLoop:
     """The loop that a worker's async handlers share, so that they can share clients and pools."""
 
     def __init__(self, crash: Callable[[BaseException], None], concurrency: int) -> None:
-        self._loop: Any = asyncio.new_event_loop()
+        self._loop = asyncio.new_event_loop()
         track_loop(self._loop)
         # More threads than asyncio's default, so that jobs that hang in one don't starve the rest.
         threads = min(32, system.cpu_count() + 4) + min(32, concurrency)
         self._loop.set_default_executor(ThreadPoolExecutor(threads, "asyncio"))
         # Runs the sync_to_async() calls of tasks that have outlived their job, and so its thread.
         self._background = ThreadPoolExecutor(1, "nobroker-background")
-        self._loop.run_in_executor = partial(self._run_in_executor, self._loop.run_in_executor)
+        loop: Any = self._loop
+        loop.run_in_executor = partial(self._run_in_executor, loop.run_in_executor)
         self._is_stopping = False
         self._thread = WorkerThread("nobroker-loop", self._run, crash)
         running = threading.Event()
