@@ -297,7 +297,7 @@ def check_django(**kwargs: Any) -> list[CheckMessage]:
         return []
     return [
         Error(
-            f"TASKS[{alias!r}] needs Django's tasks framework, which is not installed.",
+            f"TASKS[{alias!r}] needs Django's tasks framework, which is missing or too old.",
             hint=INSTALL_BACKPORT,
             id="nobroker.E023",
         )

@@ -6,7 +6,8 @@ A checkpoint is fenced like an ack: it commits only while its job is still held.
 from __future__ import annotations
 
 from django.db import connections
-from django.db.models import Exists, OuterRef
+from django.db.models import Exists, FloatField, OuterRef, TextField
+from django.db.models.functions import Coalesce
 
 from .. import sql
 from ..clock import Ahead, Now
@@ -23,8 +24,8 @@ CHECKPOINT = sql.Move(
         "snoozes": 0,
         # The worker cannot renew the lease while consecutive chunks keep the row locked.
         "lease_expires_at": Ahead(given("seconds")),
-        "progress": given("progress"),
-        "progress_note": given("note"),
+        "progress": Coalesce(given("progress"), "progress", output_field=FloatField()),
+        "progress_note": Coalesce(given("note"), "progress_note", output_field=TextField()),
     },
     {"seconds": "float", "progress": "float", "note": "text"},
 )
@@ -35,9 +36,10 @@ def save(alias: str, job: Job, step: Step, lease: float) -> None:
 
     Raises LeaseLost, and marks the transaction for rollback, if the job is no longer held.
     """
-    progress = step.rows_done / step.rows_total if step.rows_total else None
+    # Only a loop replaces the progress that the handler has reported.
+    progress = (step.rows_done / step.rows_total, step.name) if step.rows_total else (None, None)
     connection = connections[alias]
-    row = (job.id, job.lease_fence, lease, progress, step.name)
+    row = (job.id, job.lease_fence, lease, *progress)
     if not sql.dialect(connection).move(connection, CHECKPOINT, [row]):
         raise settle.lease_lost(alias, job)
     step.fence, step.saved_at = job.lease_fence, Now()

@@ -15,7 +15,6 @@ from django_nobroker import Job, Limit, Queue, Reject, transitions
 from django_nobroker.clock import Ahead, Now
 from django_nobroker.exceptions import Interrupted, QueueError
 from django_nobroker.models import Step
-from django_nobroker.models.job import KEY_LENGTH
 from django_nobroker.tasks.framework import task, task_finished
 from django_nobroker.testing import run_due, run_interrupted
 from tests.work import Quiet, fresh, run, work, worker
@@ -62,9 +61,10 @@ class StepTests(Quiet, Tables, TestCase):
             self.assertEqual(fresh(job).state, "dead")
             self.assertIn(message, fresh(job).last_error)
 
-    def test_longest_name(self):
-        Queue().enqueue(None)
-        self.assertEqual(run_due(handler=lambda job: job.step("x" * KEY_LENGTH, int)).succeeded, 1)
+    def test_step_keeps_the_reported_progress(self):
+        job = Queue().enqueue(None)
+        run_due(handler=lambda job: job.step("a", Queue().progress, job, 0.5, "half"))
+        self.assertEqual((fresh(job).progress, fresh(job).progress_note), (0.5, "half"))
 
     def test_failed_step_can_be_called_again(self):
         def handler(job):
