@@ -5,7 +5,6 @@ This module only validates them. `transitions.gates` enforces them.
 
 from __future__ import annotations
 
-import inspect
 import re
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import KW_ONLY, dataclass, replace
@@ -15,6 +14,7 @@ from typing import Any, Literal, TypedDict
 
 from .exceptions import QueueError
 from .values.arguments import CENTURY, seconds_of, whole_number
+from .values.signatures import plain_signature
 
 MAX_COUNT = 2**31 - 1
 FOR_PAYLOADS = (
@@ -138,7 +138,7 @@ class Gates:
 
     def check_keys(self, function: Callable[..., Any]) -> None:
         """Raise QueueError if a key names an argument that the function doesn't take."""
-        parameters = inspect.signature(function, follow_wrapped=False).parameters
+        parameters = plain_signature(function).parameters
         if any(each.kind is each.VAR_KEYWORD for each in parameters.values()):
             return
         keys = [option.key for option in (self.limit, self.rate, self.unique) if option]

@@ -53,8 +53,8 @@ def facts(job: Job, texts: JobTexts) -> list[Fact]:
         *_failure_hook(job),
         *_gates(job),
         *_execution(job),
-        _steps(job, texts),
         *_times(job),
+        _steps(job, texts),
     ]
 
 

@@ -199,6 +199,8 @@ class Dialect:
             due = due.filter(
                 Q(available_at__lt=instant) | Q(available_at__lte=instant, id__lte=last)
             )
+        if claim.min_id is not None:
+            due = due.filter(id__gte=claim.min_id)
         if not claim.payloads:
             due = due.exclude(task="")
         if not claim.tasks:

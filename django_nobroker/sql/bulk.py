@@ -348,6 +348,8 @@ class BatchDialect(Dialect):
         if claim.until is not None:
             end, given = self.up_to(connection, claim.until)
             more, params = more + end, [*params, *given]
+        if claim.min_id is not None:
+            more, params = f"{more} AND id >= %s", [*params, claim.min_id]
         if not claim.payloads:
             more += f" AND {self.kind.format('<>')}"
         if not claim.tasks:

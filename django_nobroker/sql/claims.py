@@ -72,6 +72,8 @@ class Claim:
     since: Mark | None = None
     # Leaves out the jobs behind it.
     until: Mark | None = None
+    # Leaves out the jobs with a lower id. Unlike a mark, this is exact on SQLite too.
+    min_id: int | None = None
     # How many of them can start at once; None: all. The rest waits for a slot, and is leased only
     # up to the first job on its last attempt: a crash would make that dead, never started.
     free: int | None = None

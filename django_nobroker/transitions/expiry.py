@@ -72,7 +72,9 @@ def skip_expiring(alias: str, claim: sql.Claim) -> sql.Claim:
     """
     due = sql.dialect(connections[alias]).due(connections[alias], claim)
     timely = due.exclude(_expired(claim.policy.expires, MARGIN)).only("available_at").first()
-    return replace(claim, since=sql.Mark(timely.available_at, timely.id - 1)) if timely else claim
+    if timely is None:
+        return claim
+    return replace(claim, since=sql.Mark(timely.available_at), min_id=timely.id)
 
 
 def sweep(alias: str, lane: sql.Lane, default: float | datetime | None = None) -> int:

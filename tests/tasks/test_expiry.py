@@ -70,6 +70,7 @@ class ExpiryTests(TestCase):
         queue.enqueue(0, expires=0)
         queue.enqueue_many(range(20), expires=300)
         timely, sweep = queue.enqueue(0, expires=HOUR), expiry.sweep
+        Job.objects.update(available_at=PAST)
 
         def sweep_then_expire_one(*args):
             count = sweep(*args)

@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 from argparse import ArgumentParser
 from collections.abc import Iterator
+from itertools import zip_longest
 from typing import Any
 
 from django_nobroker.clock import Now
@@ -95,7 +96,10 @@ def lines(known: dict[str, Any], details: list[Fact]) -> Iterator[str]:
     yield ""
     for fact in details:
         if value := fact.display:
-            yield from block(fact.label, value if isinstance(value, str) else cell(value))
+            text = value if isinstance(value, str) else cell(value)
+            # Align further lines under the first, so that they do not split the list.
+            for label, line in zip_longest([fact.label], text.split("\n"), fillvalue=""):
+                yield from block(label, line)
     percent = "" if known["progress"] is None else f"{known['progress']:.0%}"
     if progress := f"{percent} {known['progress_note']}".strip():
         yield from block("Progress", progress)

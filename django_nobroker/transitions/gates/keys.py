@@ -15,6 +15,7 @@ from ...exceptions import QueueError
 from ...models.tickets import GATE_LENGTH
 from ...tasks.signatures import signature_of
 from ...values import masks, payloads
+from ...values.signatures import plain_signature
 
 
 class Keys(Formatter):
@@ -81,7 +82,7 @@ class Keys(Formatter):
         kinds = {parameter.kind for parameter in signature.parameters.values()}
         if kinds == {inspect.Parameter.VAR_POSITIONAL, inspect.Parameter.VAR_KEYWORD}:
             # A decorator that passes its arguments on: the function inside has their names.
-            inner = [*inspect.signature(task.func).parameters.values()]
+            inner = [*plain_signature(inspect.unwrap(task.func)).parameters.values()]
             return inspect.Signature(inner[task.takes_context :])
         return signature
 
