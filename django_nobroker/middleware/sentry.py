@@ -107,6 +107,9 @@ def _process(name: str, texts: JobTexts, event: dict[str, Any], hint: Any) -> An
     try:
         masked = {part: _mask(event[part], texts) for part in MASKED if part in event}
         if texts.has_secrets:
+            if "type" not in event and "exception" not in event:
+                # Otherwise attach_stacktrace adds unmasked variables after this processor.
+                event.setdefault("threads", {"values": []})
             # For example, the span of an HTTP request has its URL.
             for span in (event, *event.get("spans", ())):
                 span |= {part: _mask(span[part], texts) for part in MASKED_IN_SPANS if part in span}
