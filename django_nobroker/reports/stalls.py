@@ -127,7 +127,7 @@ def _progress(alias: str, since: datetime) -> Iterator[tuple[str, datetime]]:
         finished = jobs.settled(state).filter(finished_at__gt=since).order_by("-finished_at")
         yield from finished.values_list("queue", "finished_at")[:RECENT_ROWS]
     attempts = Attempt.objects.using(alias)
-    latest = attempts.aggregate(pk=Max("pk", default=0))["pk"]
+    latest = attempts.aggregate(pk=Max("pk"))["pk"] or 0
     failed = attempts.filter(pk__gt=latest - RECENT_ROWS, ended_at__gt=since)
     yield from failed.values_list("job__queue", "ended_at")
 
