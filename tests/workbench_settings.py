@@ -11,7 +11,7 @@ DATABASES = {
 }
 DATABASE_ROUTERS = ["tests.workbench_settings.Nowhere"]
 NOBROKER = {"DATABASE": "jobs", "QUEUES": {"bench": {"HANDLER": "tests.workbench_settings.nosuch"}}}
-TASKS = {"default": {"BACKEND": f"{FRAMEWORK}.backends.dummy.DummyBackend"}}
+TASKS = {"default": {"BACKEND": f"{FRAMEWORK}.backends.dummy.DummyBackend", "QUEUES": []}}
 LOGGING = {
     "version": 1,
     "disable_existing_loggers": False,
