@@ -3,10 +3,10 @@
     python3 -m benchmarks.admin
     python3 -m benchmarks.admin --database mysql --times 5
 
-Fills a database of its own with 1,000,000 done, 100,000 dead and 100,000 ready jobs, follows the
-links of the admin to every page, filter and question, and prints how long each takes and how many
-queries it makes. Ends with exit code 1 if one takes longer, or makes more, than is allowed; but
-pages that look through all jobs, by a link that says so, may take their time.
+Fills a database of its own with 1,000,000 done, 100,000 dead, 100,000 ready and 100,000 gated jobs,
+follows the links of the admin to every page, filter and question, and prints how long each takes
+and how many queries it makes. Ends with exit code 1 if one takes longer, or makes more, than is
+allowed; but pages that look through all jobs, by a link that says so, may take their time.
 """
 
 import os

@@ -8,6 +8,7 @@ import json
 import random
 from datetime import timedelta
 
+from django.core.management.color import no_style
 from django.db import connection
 from django.utils import timezone
 
@@ -68,6 +69,7 @@ def write():
         copy(Attempt, part)
     write_minutes()
     write_workers()
+    write_gates()
 
 
 def job(number, state, created, chance):
@@ -198,3 +200,20 @@ def write_workers():
         lease_expires_at=timezone.now() + timedelta(days=1),
         progress=0.5,
     )
+
+
+def write_gates():
+    """Add 100,000 jobs with gates: a batch behind one limit, and 10,000 ordering keys."""
+    from django_nobroker import Batch, Job, Limit, Queue
+    from django_nobroker.transitions.gates.gatekeeper import Gatekeeper
+
+    with connection.cursor() as cursor:
+        for statement in connection.ops.sequence_reset_sql(no_style(), [Job]):
+            cursor.execute(statement)
+    queue = Queue("exports")
+    queue.enqueue_many([*range(100 * PARTS)] * 2, ordered="account:{payload}")
+    with Batch() as batch:
+        queue.enqueue_many(range(800 * PARTS), limit=Limit(5), batch=batch)
+        queue.enqueue("report", after=batch)
+    queue.enqueue("receipt", after=Job.objects.filter(state="dead").earliest("pk"))
+    Gatekeeper("default").catch_up(seconds=600)

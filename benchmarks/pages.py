@@ -18,6 +18,8 @@ from django.urls import reverse
 SEARCHES = ("600000", "key-part-7-3", "shop.order:-part-7-1", "refused", "nothing-like-it")
 # By which a page knows the list that it was opened from.
 WAY_BACK = re.compile(r"_changelist_filters=[^&]*")
+# An id, or the hexadecimal name of a gate.
+NUMBER = re.compile(r"\d[\da-f]*")
 # How many are followed of each kind, by the number of filters that they set.
 FOLLOWED = {0: 3, 1: 12, 2: 2}
 
@@ -87,7 +89,7 @@ class Walk:
             return
         parts = urlsplit(address)
         filters = tuple(sorted(name for name, _ in parse_qsl(parts.query, keep_blank_values=True)))
-        kind = re.sub(r"\d+", "#", parts.path), filters
+        kind = NUMBER.sub("#", parts.path), filters
         self._kinds[kind] = self._kinds.get(kind, 0) + 1
         if self._kinds[kind] <= FOLLOWED.get(len(filters), 0):
             self._found.add(found)

@@ -10,6 +10,7 @@ from django.core.checks import CheckMessage, Error, Warning
 from django.db import DEFAULT_DB_ALIAS, router
 
 from . import conf
+from .policies import policy_of
 from .values.paths import find_function
 
 
@@ -85,4 +86,6 @@ def _fault(path: str) -> str | None:
     except (Exception, SystemExit) as error:
         # Whatever the module does while it is imported.
         return f"cannot be imported: {type(error).__name__}: {error!s:.300}".rstrip(".")
+    if policy_of(found).gates is not None:
+        return "has gates in its @policy instead of in the queue's GATES setting"
     return None if callable(found) else f"is a {type(found).__name__}, not a function"

@@ -15,13 +15,12 @@ from functools import lru_cache
 from itertools import takewhile
 
 from django.db import Error, connections
-from django.db.models import Value
 
 from . import sql, transitions
 from .clock import monotonic
 from .conf import QueueOptions
-from .fields import KeyField
 from .models import Job, QueueControl, Ticket
+from .models.tickets import HAS_GATES
 from .reporting import report_and_count
 from .sql import Lane, formats
 from .transitions.gates.gatekeeper import Gatekeeper
@@ -32,8 +31,6 @@ from .values.failures import clean
 SCAN_EVERY = 0.25
 # Seconds that a Leaser may spend on admitting blocked jobs before it leases.
 GATES_BUDGET = 1.0
-# In the result of `paused_and_owners` if any job has gates. It is not a valid queue name.
-HAS_GATES = "?gates"
 shared_gatekeeper = lru_cache(Gatekeeper)
 
 
@@ -60,9 +57,7 @@ def paused_and_owners(alias: str) -> sql.Repeated:
     """
     paused = QueueControl.objects.using(alias).values_list("queue", flat=True)
     owners = formats.owner_rows(alias).values_list("key", flat=True)
-    tickets = Ticket.objects.using(alias)
-    newest = tickets.filter(pk=tickets.order_by("-pk").values("pk")[:1])
-    gates = newest.values_list(Value(HAS_GATES, output_field=KeyField()), flat=True)
+    gates = Ticket.objects.using(alias).marker()
     return sql.Repeated.of(paused.union(owners, gates, all=True))
 
 

@@ -329,7 +329,7 @@ class Job(ResumableMixin, models.Model):
         if not self.gated:
             return None
         tickets = Ticket.objects.using(self._state.db).filter(job=self.pk, kind=Ticket.Kind.MEMBER)
-        keys = (ticket.key for ticket in tickets.only("gate") if ticket.is_for_batch)
+        keys = (ticket.key for ticket in tickets.only("gate").order_by("pk") if ticket.is_for_batch)
         return next((Batch(key, using=self._state.db) for key in keys), None)
 
     async def abatch(self) -> Batch | None:

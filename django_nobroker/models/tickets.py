@@ -6,7 +6,7 @@ from collections.abc import Iterator
 from typing import Any, NamedTuple
 
 from django.db import models
-from django.db.models import Q
+from django.db.models import Q, Value
 
 from ..fields import AsciiField, KeyField, RawTextField, UTCDateTimeField
 from ..indexes import PartialIndex
@@ -14,6 +14,8 @@ from ..values import payloads
 
 GATE_LENGTH = 190
 BATCH_PREFIX = "batch:"
+# Among queue names, it signals that some job has gates. It is not a valid queue name.
+HAS_GATES = "?gates"
 
 
 class Dependency(NamedTuple):
@@ -28,6 +30,11 @@ class Dependency(NamedTuple):
 
 class TicketQuerySet(models.QuerySet["Ticket"]):
     """Tickets, for reading."""
+
+    def marker(self) -> models.QuerySet[Any, Any]:
+        """Select HAS_GATES if a ticket exists. As part of a UNION, this costs no round trip."""
+        newest = self.filter(pk=self.order_by("-pk").values("pk")[:1])
+        return newest.values_list(Value(HAS_GATES, output_field=KeyField()), flat=True)
 
     def dependencies(self, job: int) -> Iterator[Dependency]:
         """Yield the parents of a job and the members of the batches that it waits for."""

@@ -274,8 +274,7 @@ def _write_gated(
     def write_both() -> list[Job]:
         with nullcontext() if connection.in_atomic_block else transaction.atomic(using=alias):
             jobs = write(connection, terms, issuer.rows(), texts)
-            if jobs[0].created:
-                issuer.issue(jobs)
+            issuer.issue(jobs)
             return jobs
 
     return repeated(alias, write_both)

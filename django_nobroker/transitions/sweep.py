@@ -20,7 +20,7 @@ from ..backoff import wait_after
 from ..clock import Ahead, Now, monotonic
 from ..conf import QueueOptions, current
 from ..logs import about
-from ..models import Job, JobQuerySet, State
+from ..models import Job, JobQuerySet, State, Ticket
 from ..values.failures import Failure
 from . import settle
 from .moves import BURY
@@ -121,17 +121,25 @@ def recover(
         reaped.clear()
 
 
-def queues_with_expired(alias: str, queues: Sequence[str] | None) -> list[str]:
-    """Return the queues, of these or of all, that have expired leases."""
-    return _with_expired(alias, None if queues is None else tuple(queues)).texts()
+def queues_with_expired(
+    alias: str, queues: Sequence[str] | None, *, detect_gates: bool = False
+) -> list[str]:
+    """Return the queues, of these or of all, that have expired leases.
+
+    With `detect_gates`, the list also contains HAS_GATES if any job has gates.
+    """
+    return _with_expired(alias, None if queues is None else tuple(queues), detect_gates).texts()
 
 
 @lru_cache
-def _with_expired(alias: str, queues: tuple[str, ...] | None) -> sql.Repeated:
+def _with_expired(alias: str, queues: tuple[str, ...] | None, detect_gates: bool) -> sql.Repeated:
     expired = Job.objects.using(alias).expired()
     if queues is not None:
         expired = expired.filter(queue__in=queues)
-    return sql.Repeated.of(expired.order_by().values_list("queue", flat=True).distinct())
+    names = expired.order_by().values_list("queue", flat=True).distinct()
+    if detect_gates:
+        names = names.union(Ticket.objects.using(alias).marker(), all=True)
+    return sql.Repeated.of(names)
 
 
 def _reap(

@@ -15,6 +15,7 @@ from django.db import connections
 from .. import conf, sql, transitions
 from ..clock import Ahead, Now, monotonic
 from ..models import GONE_AFTER, HEARTBEAT_EVERY, Schedule, WorkerProcess
+from ..models.tickets import HAS_GATES
 from ..reporting import Event
 from ..reporting.ledger import forget_minutes
 from ..tasks.databases import is_same_database, job_databases
@@ -89,7 +90,13 @@ class Reap(Chore):
     def run(self) -> None:
         alias = self.context.alias
         queues = self.context.options.queues
-        expired = self.link.run(lambda: transitions.queues_with_expired(alias, queues))
+        expired = self.link.run(
+            lambda: transitions.queues_with_expired(alias, queues, detect_gates=True)
+        )
+        if HAS_GATES in expired:
+            # The claimer doesn't find out while its slots are busy or its queues are empty.
+            expired.remove(HAS_GATES)
+            self.context.paused.has_gates = True
         now = monotonic()
         if self.first_answer_at is None:
             self.first_answer_at = now

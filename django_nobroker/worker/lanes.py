@@ -14,8 +14,9 @@ from django.db import connections
 
 from .. import sql
 from ..clock import monotonic
-from ..leasing import HAS_GATES, paused_and_owners
+from ..leasing import paused_and_owners
 from ..models import PARKED
+from ..models.tickets import HAS_GATES
 from ..sql import Lane, formats
 from .options import WorkerOptions
 from .speedups.peers import Peers

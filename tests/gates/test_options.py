@@ -5,13 +5,23 @@ from contextlib import suppress
 from django.db import transaction
 from django.test import SimpleTestCase, TestCase
 
-from django_nobroker import Batch, Job, Limit, QueueError, Rate, Unique, conf, policy
+from django_nobroker import Batch, Job, Limit, QueueError, Rate, Unique, checks, conf, policy
 from django_nobroker.models import Ticket
 
 from .base import GatesMixin
 
 
+@policy(limit=Limit(1))
+def limited_handler(job):
+    pass
+
+
 class DefinitionTests(SimpleTestCase):
+    def test_the_system_check_reports_gates_on_a_handler(self):
+        with self.settings(NOBROKER={"HANDLER": f"{__name__}.limited_handler"}):
+            [warning] = checks.check_handlers()
+        self.assertIn("GATES setting", warning.msg)
+
     def test_invalid_options(self):
         for message, create in (
             ("count of a Limit", lambda: Limit(0)),

@@ -7,8 +7,8 @@ from django.test import TestCase, TransactionTestCase
 from django.test.utils import CaptureQueriesContext
 
 from django_nobroker import Batch, Limit, Queue, Rate, Unique, sql, transitions
-from django_nobroker.leasing import HAS_GATES
 from django_nobroker.models import GateLock, Ticket
+from django_nobroker.models.tickets import HAS_GATES
 from django_nobroker.testing import run_due
 from django_nobroker.transitions.gates.admission import run_round
 from tests.work import elsewhere
@@ -66,6 +66,19 @@ class LockTests(GatesMixin, TransactionTestCase):
         elapse(1)
         self.finish("a")
 
+    def test_a_requeued_workflow_survives_while_its_parent_is_being_claimed(self):
+        parent = self.queue.enqueue("parent")
+        child = self.queue.enqueue("child", after=parent)
+        transitions.cancel(rows(parent))
+        self.assert_states([child], "cancelled")
+        transitions.requeue(rows(parent, child))
+        with transaction.atomic():
+            rows(parent).select_for_update().get()
+            with elsewhere():
+                run_round("default")
+        self.finish("parent")
+        self.finish("child")
+
     def test_the_server_ends_a_frozen_round(self):
         frozen = connections["default"]
         if type(dialect := sql.dialect(frozen)) is sql.Dialect:
@@ -102,10 +115,12 @@ class StatementTests(GatesMixin, TestCase):
             self.assertEqual(run_due(self.queue, lambda job: None).succeeded, 1)
             self.queue.purge()
         about_gates = {one for one in sent if "nobroker_ticket" in one or "gate_lock" in one}
-        # The query for paused queues also tells whether there are any tickets.
-        [statement] = about_gates
-        self.assertIn("nobroker_queue", statement)
-        self.assertIn(HAS_GATES, statement)
+        # The queries for expired leases and paused queues also tell whether there are any tickets.
+        expired, paused = sorted(about_gates, key=lambda statement: "nobroker_queue" in statement)
+        self.assertIn("lease_expires_at", expired)
+        self.assertIn("nobroker_queue", paused)
+        for statement in about_gates:
+            self.assertIn(HAS_GATES, statement)
 
     def test_plain_jobs_are_settled_as_before_beside_gated_ones(self):
         self.queue.enqueue_many("ab")

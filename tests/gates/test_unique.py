@@ -92,6 +92,11 @@ class DebounceTests(GatesMixin, TestCase):
         self.edit_every_40_minutes(Unique("key", debounce=HOUR, at_most=1.9 * HOUR))
         self.finish(2)
 
+    def test_duplicates_point_directly_to_the_newest_job(self):
+        *older, newest = self.queue.enqueue_many("abcd", unique=Unique("key", debounce=HOUR))
+        admit()
+        self.assertEqual({job.merged_into for job in rows(*older)}, {newest.id})
+
     def test_run_now(self):
         job = self.queue.enqueue("a", unique=Unique(debounce=HOUR))
         self.lease()

@@ -5,9 +5,9 @@ from unittest import skipUnless
 
 from django.test import TestCase, TransactionTestCase, override_settings
 
-from django_nobroker import Batch, Job, Limit, QueueError, Rate, Snooze, Worker, policy
+from django_nobroker import Batch, Job, Limit, Queue, QueueError, Rate, Snooze, Worker, policy
 from django_nobroker.clock import Ahead
-from django_nobroker.models import Schedule, Ticket
+from django_nobroker.models import Schedule, Ticket, WorkerProcess
 from django_nobroker.tasks import SUPPORTED
 from django_nobroker.testing import run_due
 from tests.rows import SELDOM
@@ -126,3 +126,19 @@ class ThreadTests(GatesMixin, TransactionTestCase):
         barrier = threading.Barrier(3, timeout=DEADLINE)
         self.queue.enqueue_many(range(6), limit=Limit(3))
         self.assertEqual(work(lambda job: barrier.wait(), concurrency=5).succeeded, 6)
+
+    def test_a_busy_worker_admits_the_first_gated_job_of_another_queue(self):
+        started, finish = threading.Event(), threading.Event()
+
+        def handle(job):
+            started.set()
+            finish.wait(2 * DEADLINE)
+
+        self.queue.enqueue("long")
+        with Background(worker(handle, burst=False, concurrency=1)):
+            try:
+                eventually(lambda: started.is_set() and WorkerProcess.objects.exists())
+                Queue("other").enqueue(0, limit=Limit(1))
+                eventually(Queue("other").jobs.due().exists)
+            finally:
+                finish.set()

@@ -4,9 +4,10 @@ from unittest import mock
 
 from django.test import TestCase, override_settings
 
-from django_nobroker import Batch, Job, transitions
+from django_nobroker import Batch, Job, QueueError, transitions
 from django_nobroker.models import BatchProgress, Ticket
 from django_nobroker.transitions import settle
+from django_nobroker.transitions.gates.gatekeeper import Gatekeeper
 
 from .base import HOUR, GatesMixin, admit, elapse, rows
 
@@ -159,3 +160,32 @@ class BatchTests(GatesMixin, TestCase):
         await self.queue.aenqueue_many("ab", batch=batch)
         await self.queue.aenqueue("last", after=batch)
         self.assertEqual(await batch.aprogress(), BatchProgress(total=2, pending=2))
+
+
+class MembershipTests(GatesMixin, TestCase):
+    def test_a_requeued_member_can_add_members_before_the_next_round(self):
+        with Batch() as batch:
+            job = self.queue.enqueue("a", batch=batch, max_attempts=1)
+        self.fail_once("a")
+        admit()
+        transitions.requeue(rows(job))
+        with mock.patch.object(Gatekeeper, "catch_up"):
+            [running] = self.lease("a")
+        self.queue.enqueue("b", batch=running.batch)
+        self.assertEqual(batch.progress().total, 2)
+
+    def test_a_job_found_by_its_job_id_joins_the_batch_once(self):
+        self.queue.enqueue("old", job_id="key")
+        with Batch() as batch:
+            for _ in range(2):
+                self.queue.enqueue("new", job_id="key", batch=batch)
+            self.queue.enqueue("report", after=batch)
+        self.finish("old")
+        self.finish("report")
+        self.assertEqual(batch.progress(), (1, 0, 1, 0, 0))
+
+    def test_a_job_found_by_its_job_id_cannot_join_the_batch_that_it_waits_for(self):
+        with Batch() as batch:
+            self.queue.enqueue("report", job_id="key", after=batch)
+            with self.assertRaisesMessage(QueueError, "its own batch"):
+                self.queue.enqueue("member", job_id="key", batch=batch)

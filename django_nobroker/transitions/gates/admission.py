@@ -196,16 +196,20 @@ class Round:
         # A requeued job may resume where it stopped, so it replaces no other job.
         fresh = [waiter for waiter in waiters if waiter[0].started_at is None]
         survivor: Waiter | None = None
+        duplicates = []
         for entry, ticket in fresh:
             if cover := self._cover(entry, ticket, holder):
                 self._merge_into(entry, cover)
             elif survivor is None:
                 survivor = entry, ticket
             elif ticket.mode == Ticket.Mode.DEBOUNCE:
-                self._merge_into(survivor[0], entry)
+                duplicates.append(survivor[0])
                 self._inherit_deadline(entry, ticket, survivor[1].deadline)
                 survivor = entry, ticket
             else:
+                duplicates.append(entry)
+        if survivor is not None:
+            for entry in duplicates:
                 self._merge_into(entry, survivor[0])
         return [waiter for waiter in waiters if waiter[0].state == State.READY]
 

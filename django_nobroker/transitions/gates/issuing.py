@@ -46,7 +46,8 @@ class Issuer:
         }
         if gates.batch is not None:
             self._check_open(self._checked_batch(gates.batch))
-            self._check_cycle(gates.batch)
+            parents = {pk for found in self.parents.values() for pk, _ in found}
+            self._check_cycle(gates.batch, parents)
 
     def rows(self) -> sql.NewJobs:
         """Return the jobs to insert: parked, unless they are only members of a batch."""
@@ -60,7 +61,7 @@ class Issuer:
 
     def issue(self, jobs: Sequence[Job]) -> None:
         """Insert the tickets, in the transaction that has inserted the jobs."""
-        tickets = self._tickets(jobs)
+        tickets = self._tickets(jobs) if jobs[0].created else self._tickets_for_existing(jobs[0])
         while chunk := list(islice(tickets, CHUNK_SIZE)):
             self.tickets.bulk_create(chunk)
         for _, batch in self.batches:
@@ -88,6 +89,20 @@ class Issuer:
                     ticket.check_at = Now() if needs_timer or ticket.gate not in checked else None
                     checked.add(ticket.gate)
                 yield ticket
+
+    def _tickets_for_existing(self, job: Job) -> Iterator[Ticket]:
+        """A job found by its job_id keeps its gates, but the batch has to wait for it."""
+        if (batch := self.gates.batch) is None:
+            return
+        if job.pk is None:
+            raise self._error(
+                f"another transaction has just used the job_id {job.job_id!r}, and that job isn't "
+                "visible here, so it cannot join the batch. Retry the transaction"
+            )
+        if not batch.tickets.filter(state__in=Ticket.MEMBER_STATES, job=job.pk).exists():
+            self._check_cycle(batch, {job.pk})
+            [(_, assume_done)] = self._find_parents([job])
+            yield _member(job.pk, batch.gate, assume_done, check_at=Now())
 
     def _find_parents(self, items: Sequence[Any]) -> list[tuple[int, bool]]:
         """Return the id of each parent, and whether it counts as done if it disappears."""
@@ -138,16 +153,16 @@ class Issuer:
         if batch.is_open:
             return
         running = Job.objects.using(self.alias).filter(state=State.LEASED).values("pk")
-        if not batch.tickets.filter(state=Ticket.State.PENDING, job__in=running).exists():
+        # In any state: a requeued member can start before a round has updated its ticket.
+        if not batch.tickets.filter(state__in=Ticket.MEMBER_STATES, job__in=running).exists():
             raise self._error(
                 f"batch {batch.id} is closed. Add members inside its `with` block, or from a "
                 "running member with batch=job.batch"
             )
 
-    def _check_cycle(self, batch: Batch) -> None:
+    def _check_cycle(self, batch: Batch, parents: set[int]) -> None:
         """Refuse a member that waits for its own batch, directly or through other jobs."""
         awaited = {other.gate for _, other in self.batches}
-        parents = {pk for found in self.parents.values() for pk, _ in found}
         gates, seen = {batch.gate}, set()
         while gates and (awaited or parents):
             seen |= gates

@@ -49,6 +49,9 @@ class Tracker:
                 continue
             for ticket in entry.tickets:
                 self.changes.update(ticket, check_at=self.now + RETRY_AFTER)
+                if ticket.kind == Kind.MEMBER and entry.state in UNFINISHED:
+                    # It may have been requeued: its dependants must not act on the old outcome.
+                    self._set_state(ticket, Ticket.State.PENDING)
 
     def let_pass(self, entry: Entry, ticket: Ticket) -> None:
         """Move a job through a gate, to its next gate or into its lane."""
