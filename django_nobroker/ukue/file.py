@@ -6,12 +6,14 @@ Other programs use the file at the same time, so each write is one short transac
 from __future__ import annotations
 
 import sqlite3
+import time
 from collections.abc import Iterable, Iterator
 from contextlib import closing, contextmanager
 from pathlib import Path
 from typing import Any, NamedTuple
 
 from .. import __version__
+from ..clock import monotonic
 from ..exceptions import QueueError
 
 FORMAT_VERSION = 1
@@ -78,7 +80,9 @@ def open_file(path: Path, *, create: bool = False) -> Iterator[UkueFile]:
     if path.exists() and path.stat().st_size == 1:
         # SQLite would take it for an empty database, and overwrite it.
         raise QueueError(f"{path} is not a ukue file. It was not changed.")
-    with closing(sqlite3.connect(path, timeout=BUSY_TIMEOUT, isolation_level=None)) as connection:
+    # Absolute, because SQLite gives a special meaning to names such as ":memory:".
+    connection = sqlite3.connect(path.absolute(), timeout=BUSY_TIMEOUT, isolation_level=None)
+    with closing(connection):
         # By default, one row with invalid UTF-8 fails the whole query.
         connection.text_factory = lambda data: data.decode(errors="surrogateescape")
         connection.execute("PRAGMA synchronous = FULL")
@@ -87,6 +91,11 @@ def open_file(path: Path, *, create: bool = False) -> Iterator[UkueFile]:
             file.create_tables()
         file.check_format()
         yield file
+
+
+def is_busy(error: sqlite3.Error) -> bool:
+    """Return whether an error means that another program has locked the file."""
+    return error.sqlite_errorname.startswith("SQLITE_BUSY")
 
 
 class UkueFile:
@@ -103,8 +112,23 @@ class UkueFile:
     def transaction(self) -> Iterator[None]:
         """Hold the write lock, and commit unless the block raises."""
         with self._connection:
-            self._connection.execute("BEGIN IMMEDIATE")
+            self._begin()
             yield
+
+    def _begin(self) -> None:
+        # SQLite backs off to ten tries per second, which can miss every gap of a busy writer.
+        deadline = monotonic() + BUSY_TIMEOUT
+        self._column("PRAGMA busy_timeout = 0")
+        try:
+            while not self._connection.in_transaction:
+                try:
+                    self._connection.execute("BEGIN IMMEDIATE")
+                except sqlite3.OperationalError as error:
+                    if not is_busy(error) or monotonic() > deadline:
+                        raise
+                    time.sleep(0.001)
+        finally:
+            self._column(f"PRAGMA busy_timeout = {BUSY_TIMEOUT * 1000:.0f}")
 
     def is_blank(self) -> bool:
         """Return whether the database has no tables, and no application has marked it."""

@@ -65,7 +65,8 @@ class Import:
                 yield from self._move_queue(queue)
 
     def _move_queue(self, queue: str) -> Iterator[int]:
-        self.file.end_expired_leases(queue)
+        with self.file.transaction():
+            self.file.end_expired_leases(queue)
         tokens = self.file.tokens(queue)
         unfinished = [token for token in tokens if TOKEN.fullmatch(str(token))]
         self.running += len(tokens) - len(unfinished)
@@ -112,7 +113,8 @@ class Import:
             return len(jobs)
 
         count = repeated(self.alias, insert)
-        self.file.delete_reserved(token)
+        with self.file.transaction():
+            self.file.delete_reserved(token)
         repeated(self.alias, receipts.filter(key=key).delete)
         return count
 

@@ -6,7 +6,7 @@ import os
 import signal
 import sqlite3
 import tempfile
-from contextlib import closing
+from contextlib import chdir, closing
 from datetime import UTC, datetime
 from pathlib import Path
 from unittest import mock
@@ -87,6 +87,15 @@ class ImportTests(FileMixin, TestCase):
         self.assertEqual(answer, {"imported": 2, "running": 1, "problems": []})
         self.assertEqual(self.in_file("token"), [None, "theirs"])
         self.assertEqual([job.state for job in self.queue.list_jobs()], ["dead", "ready"])
+
+    def test_locked_file(self):
+        self.add()
+        writer = self.enterContext(closing(sqlite3.connect(self.path)))
+        writer.execute("BEGIN IMMEDIATE")
+        with mock.patch("django_nobroker.ukue.file.BUSY_TIMEOUT", 0):
+            self.assertIn("locked", self.ukue("import", code=2))
+        with mock.patch("django_nobroker.ukue.file.time", sleep=lambda seconds: writer.commit()):
+            self.assertEqual(self.ukue("import"), "1 job imported.\n")
 
     def test_selected_queue(self):
         self.add()
@@ -214,6 +223,33 @@ class ExportTests(FileMixin, TestCase):
         self.sql("CREATE UNIQUE INDEX one_job ON ukue_jobs (queue)")
         self.ukue("export", "-q", "mail", code=2)
         self.assertEqual((Job.objects.count(), self.in_file()), (2, []))
+
+    def test_name_is_never_special_to_sqlite(self):
+        folder = self.path.parent
+        for name in (":memory:", "file:jobs?mode=memory"):
+            with self.subTest(name), chdir(folder):
+                self.queue.enqueue(1)
+                self.path = name
+                self.ukue("export", "-q", "mail")
+                self.path = folder / name
+                self.assertEqual(self.in_file("payload"), [b"1"])
+
+    def test_follow_after_file_is_moved(self):
+        shipped = self.path.with_name("shipped.ukue")
+
+        def sleep(seconds):
+            if shipped.exists():
+                raise Killed
+            self.path.rename(shipped)
+            self.queue.enqueue(2)
+
+        self.queue.enqueue(1)
+        between_passes = mock.patch("django_nobroker.management.verbs.ukue.time", sleep=sleep)
+        with between_passes, self.assertRaises(Killed):
+            self.ukue("export", "-q", "mail", "--follow")
+        self.assertEqual(self.in_file("payload"), [b"2"])
+        self.path = shipped
+        self.assertEqual(self.in_file("payload"), [b"1"])
 
     def test_requires_queue(self):
         self.assertIn("-q NAME", self.ukue("export", code=2))

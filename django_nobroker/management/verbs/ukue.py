@@ -18,7 +18,7 @@ from django_nobroker.management.base import NOT_DONE, Verb, counted
 from django_nobroker.management.progress import interruptions_late
 from django_nobroker.sql import formats
 from django_nobroker.ukue.exporting import Export
-from django_nobroker.ukue.file import UkueFile, open_file
+from django_nobroker.ukue.file import is_busy, open_file
 from django_nobroker.ukue.importing import Import
 from django_nobroker.values.lines import in_a_line
 
@@ -28,7 +28,7 @@ TRANSFERS: dict[str, type[Import | Export]] = {"import": Import, "export": Expor
 
 
 class Command(Verb):
-    """Move jobs in one pass, or in one after the other until interrupted."""
+    """Move jobs in one pass, or repeatedly until interrupted."""
 
     help = (
         "Moves jobs from a ukue file into the project, or from the project into a ukue file. "
@@ -65,10 +65,9 @@ class Command(Verb):
         self.moved = 0
         self.problems: set[str] = set()
         try:
-            with open_file(path, create=is_export) as file:
-                while options["follow"]:
-                    self._follow(file, alias)
-                running = self._move(file, alias)
+            while options["follow"]:
+                self._follow(path, alias)
+            running = self._run_pass(path, alias)
         except (sqlite3.Error, OSError) as error:
             raise QueueError(f"Cannot use {path} as a ukue file: {error}. {self.done}") from error
         left = f" {counted(running, 'running job')} left in place." if running else ""
@@ -81,20 +80,27 @@ class Command(Verb):
     def summary(self) -> str:
         return f"{counted(self.moved)} {self.options['direction']}ed."
 
-    def _follow(self, file: UkueFile, alias: str) -> None:
+    def _follow(self, path: Path, alias: str) -> None:
         try:
-            self._move(file, alias)
+            self._run_pass(path, alias)
         except sqlite3.OperationalError as error:
-            if not error.sqlite_errorname.startswith("SQLITE_BUSY"):
+            if not is_busy(error):
                 raise
-            self.warn(f"{file.path} is locked by another program. Retrying.")
+            self.warn(f"{path} is locked by another program. Retrying.")
         time.sleep(POLL_INTERVAL)
 
-    def _move(self, file: UkueFile, alias: str) -> int:
+    def _run_pass(self, path: Path, alias: str) -> int:
         """Run one pass; return the number of jobs that stay because they are running."""
         if refusal := formats.guard(alias):
             raise QueueError(refusal)
-        transfer = TRANSFERS[self.options["direction"]](file, alias, self.options["queue"])
+        direction = self.options["direction"]
+        # Reopened for each pass: jobs written to a file that was moved or deleted would be lost.
+        with open_file(path, create=direction == "export") as file:
+            transfer = TRANSFERS[direction](file, alias, self.options["queue"])
+            self._move(transfer)
+        return transfer.running
+
+    def _move(self, transfer: Import | Export) -> None:
         with self.progress(self.moved + transfer.total) as show, interruptions_late() as stopped:
             for count in transfer.run():
                 self.moved += count
@@ -110,4 +116,3 @@ class Command(Verb):
                 self.warn(in_a_line(problem))
         if stopped():
             raise KeyboardInterrupt
-        return transfer.running
