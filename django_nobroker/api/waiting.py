@@ -12,15 +12,15 @@ import select
 import socket
 import threading
 import time
-from collections.abc import Awaitable, Callable, Iterator
+from collections.abc import Awaitable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
-from typing import TypeVar
 
 from asgiref.sync import sync_to_async
 from django.db import Error, connections
 from django.http import HttpRequest, HttpResponse, JsonResponse
 
+from .. import sql
 from ..clock import monotonic
 from ..conf import APIClient
 from ..exceptions import LeaseLost
@@ -29,8 +29,6 @@ from . import serializers
 from .endpoints import NO_STORE
 from .tokens import make_token
 from .workers import DEFAULT_LEASE, RemoteWorker, remote_worker
-
-Result = TypeVar("Result")
 
 MAX_WAIT = 30.0
 # A waiting claim checks whether it is its turn after at most this many seconds.
@@ -82,9 +80,12 @@ class Claim:
 
     def wait(self, request: HttpRequest) -> HttpResponse:
         """Wait for a job on this thread."""
-        if response := self._try():
+        # The client may have given up while its request was queued in the server.
+        if not has_disconnected(request) and (response := self._try()):
             return response
         for seconds in self._pauses():
+            # Otherwise a few waiting claims would exhaust the pool of the whole site.
+            _close_connections(only_pooled=True)
             time.sleep(seconds)
             if has_disconnected(request):
                 break
@@ -94,7 +95,7 @@ class Claim:
 
     async def async_wait(self) -> HttpResponse:
         """Wait for a job without a database connection."""
-        if response := await _deliver(sync_to_async(_with_brief_connection)(self._try)):
+        if response := await _deliver(sync_to_async(self._first_try)()):
             return response
         poll = sync_to_async(self._poll, thread_sensitive=False, executor=_poller)
         _waiting.add(self)
@@ -118,6 +119,13 @@ class Claim:
         job = self.worker.claim(self.lease)
         return None if job is None else JobResponse(self.worker, job)
 
+    def _first_try(self) -> JobResponse | None:
+        with _first_tries:
+            try:
+                return self._try()
+            finally:
+                _close_connections()
+
     def _poll(self) -> JobResponse | None:
         try:
             return self._try()
@@ -138,15 +146,11 @@ async def _deliver(claiming: Awaitable[JobResponse | None]) -> JobResponse | Non
         raise
 
 
-def _with_brief_connection(work: Callable[[], Result]) -> Result:
-    """Return `work()`, and close this thread's connections unless a test's transaction is open."""
-    with _first_tries:
-        try:
-            return work()
-        finally:
-            for connection in connections.all(initialized_only=True):
-                if not connection.in_atomic_block:
-                    connection.close()
+def _close_connections(*, only_pooled: bool = False) -> None:
+    """Close this thread's connections, except those in a transaction, such as a test's."""
+    for connection in connections.all(initialized_only=True):
+        if not connection.in_atomic_block and (not only_pooled or sql.pool_size(connection)):
+            connection.close()
 
 
 def has_disconnected(request: HttpRequest) -> bool:

@@ -28,7 +28,7 @@ from ..leasing import Leaser
 from ..models import HEARTBEAT_EVERY, Attempt, Job, State, WorkerProcess
 from ..reporting.ledger import Ledger, forget_minutes
 from ..sql import formats
-from ..transitions import settle
+from ..transitions import expiry, settle
 from ..transitions.repeats import repeated
 from ..values.failures import Failure
 from .tokens import not_held
@@ -186,7 +186,14 @@ class RemoteWorker(Leaser):
                 )
         super().maintain(alias, options)
         if self._prunes.allows():
+            self._cancel_expired()
             self._prune()
+
+    def _cancel_expired(self) -> None:
+        """Cancel expired jobs that no claim reaches, because their queue is paused or behind."""
+        with self._best_effort("cancel expired jobs"):
+            for lane in self._due_lanes(self.alias):
+                expiry.sweep(self.alias, lane, self.options.handler_policy().expires)
 
     def _prune(self) -> None:
         settings = conf.current()

@@ -159,9 +159,12 @@ def dead_blockers(alias: str, most: int = 100) -> list[int]:
 def is_admission_overdue(alias: str) -> bool:
     """Return whether gates have changed and nobody runs the rounds that would act on it."""
     tickets, jobs = Ticket.objects.using(alias), Job.objects.using(alias)
-    is_working = (
-        WorkerProcess.objects.using(alias).up().exists() or jobs.filter(state=State.LEASED).exists()
-    )
+    running = jobs.filter(state=State.LEASED)
+    over_http = running.filter(leased_by__startswith=WorkerProcess.HTTP)
+    if over_http.filter(lease_expires_at__gt=Now()).exists():
+        # An HTTP worker runs rounds only when it claims, which it does again after this job.
+        return False
+    is_working = WorkerProcess.objects.using(alias).up().exists() or running.exists()
     grace = 2 * GONE_AFTER if is_working else 0
     if tickets.filter(check_at__lte=Ahead(-grace)).exists():
         return True

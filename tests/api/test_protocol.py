@@ -7,7 +7,7 @@ from unittest import mock
 from django.db import OperationalError
 from django.test import TestCase, override_settings
 
-from django_nobroker import Job, transitions
+from django_nobroker import Job, Limit, transitions
 from tests.rows import expire
 
 from .base import APIMixin, all_rows
@@ -225,6 +225,11 @@ class BadInputTests(APIMixin, TestCase):
                 with self.subTest(name=name, value=ascii(value)):
                     answer = self.post("jobs", {"queue": "images", name: value}, status=400)
                     self.assertIn(name, answer["error"])
+
+    def test_payload_does_not_fit_gate(self):
+        self.configure(QUEUES={"images": {"GATES": {"limit": Limit(1, key="{size:.0f}")}}})
+        for payload in ("text", {}, {"size": "large"}, {"size": 10**400}):
+            self.enqueue(400, payload=payload)
 
     def test_conflicting_fields(self):
         self.enqueue(400, payload="", payload_base64="")

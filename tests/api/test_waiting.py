@@ -21,13 +21,8 @@ DEADLINE = 60
 
 
 class WSGITests(APIMixin, TestCase):
-    def enqueue_while_waiting(self):
-        return mock.patch.object(
-            waiting, "time", sleep=lambda seconds: self.queue.enqueue("new", job_id="once")
-        )
-
     def test_job_arrives(self):
-        with self.enqueue_while_waiting():
+        with mock.patch.object(waiting, "time", sleep=lambda seconds: self.queue.enqueue("new")):
             self.assertEqual(self.claim(wait="20s")["payload"], "new")
 
     def test_wait_is_limited(self):
@@ -36,11 +31,34 @@ class WSGITests(APIMixin, TestCase):
 
     def test_disconnect_under_gunicorn(self):
         server, client = socket.socketpair()
-        client.close()
-        with server, self.enqueue_while_waiting():
+
+        def sleep(seconds):
+            client.close()
+            self.queue.enqueue("new")
+
+        with server, mock.patch.object(waiting, "time", sleep=sleep):
             body = {"queue": "images", "wait": 20}
             self.post("claim", body, status=204, **{"gunicorn.socket": server})
         self.assertEqual(self.claim()["attempt"], 1)
+
+    def test_disconnect_while_queued_in_gunicorn(self):
+        self.enqueue(max_attempts=1)
+        server, client = socket.socketpair()
+        client.close()
+        with server:
+            self.post("claim", {"queue": "images"}, status=204, **{"gunicorn.socket": server})
+        self.assertEqual(self.claim()["attempt"], 1)
+
+
+class PoolTests(APIMixin, TransactionTestCase):
+    def test_waiting_claim_returns_its_connection(self):
+        def sleep(seconds):
+            self.assertIsNone(connection.connection)
+            self.queue.enqueue("new")
+
+        self.enterContext(mock.patch.object(waiting.sql, "pool_size", return_value=4))
+        with mock.patch.object(waiting, "time", sleep=sleep):
+            self.assertEqual(self.claim(wait=30)["payload"], "new")
 
 
 @modify_settings(MIDDLEWARE={"append": "django.contrib.auth.middleware.LoginRequiredMiddleware"})

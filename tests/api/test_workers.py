@@ -7,18 +7,28 @@ from django.db import OperationalError
 from django.test import TestCase
 from django.urls import reverse
 
-from django_nobroker import Job, Limit, Queue, signals, transitions
+from django_nobroker import Job, Limit, policy, signals, transitions
 from django_nobroker.api import workers
 from django_nobroker.clock import Ahead
-from django_nobroker.conf import QueueOptions
 from django_nobroker.exceptions import LeaseLost, RemoteError
-from django_nobroker.models import Total, WorkerProcess
-from django_nobroker.policies import Policy
+from django_nobroker.models import Ticket, Total, WorkerProcess
 from django_nobroker.reports import health, stats
 from django_nobroker.sql import formats
+from django_nobroker.tasks.framework import task
+from django_nobroker.testing import JobAssertions
 from tests.rows import age, alter, bring_forward, expire, seen_expired
 
 from .base import APIMixin, all_rows
+
+
+@task
+def clean_up(job_id):
+    pass
+
+
+@policy(on_dead=clean_up)
+def resize(job):
+    raise AssertionError("HTTP workers run these jobs.")
 
 
 class WorkerTestCase(APIMixin, TestCase):
@@ -28,7 +38,7 @@ class WorkerTestCase(APIMixin, TestCase):
         return self.claim(*args, **fields)
 
 
-class HousekeepingTests(WorkerTestCase):
+class HousekeepingTests(JobAssertions, WorkerTestCase):
     def test_pause(self):
         self.claim(204)
         self.enqueue()
@@ -94,11 +104,24 @@ class HousekeepingTests(WorkerTestCase):
         self.claim(204)
         self.assertEqual(Job.objects.get().state, "cancelled")
 
+    def test_expiry_in_paused_queue(self):
+        alter(self.queue.enqueue({}), expires_at=Ahead(-60))
+        transitions.pause("default", "images")
+        self.claim(204)
+        self.assertEqual(Job.objects.get().state, "cancelled")
+
     def test_on_dead(self):
-        policy = Policy(on_dead="cleanup")
-        with mock.patch.object(QueueOptions, "handler_policy", return_value=policy):
-            pk = self.dead_letter()
-        self.assertEqual(Queue("cleanup").jobs.get().payload, {"id": pk})
+        self.configure(QUEUES={"images": {"HANDLER": f"{__name__}.resize"}})
+        pk = self.dead_letter()
+        self.assertEnqueued(clean_up, args=[pk], count=1)
+
+    def test_on_dead_after_lost_lease(self):
+        self.configure(QUEUES={"images": {"HANDLER": f"{__name__}.resize"}})
+        job = self.queue.enqueue({}, max_attempts=1)
+        self.claim()
+        expire(job)
+        self.claim_elsewhere(204)
+        self.assertEnqueued(clean_up, args=[job.id], count=1)
 
 
 class ReportingTests(WorkerTestCase):
@@ -171,6 +194,16 @@ class HealthTests(WorkerTestCase):
         WorkerProcess.objects.update(heartbeat_at=Ahead(-60), quiet_until=Ahead(-50))
         [problem] = health.check("default").problems
         self.assertIn("No HTTP worker", problem)
+
+    def test_blocked_jobs_during_long_lease(self):
+        self.configure(QUEUES={"images": {"GATES": {"limit": Limit(1, key="gpu")}}})
+        first = self.queue.enqueue(1)
+        self.claim(lease="1h")
+        self.enqueue()
+        Ticket.objects.exclude(check_at=None).update(check_at=Ahead(-120))
+        self.assertEqual(health.check("default").problems, [])
+        expire(first)
+        self.assertEqual(health.check("default").unadmitted, ["images"])
 
     def test_up_during_long_lease(self):
         self.claim(204)

@@ -54,7 +54,7 @@ class Keys(Formatter):
     def _fill(self, key: str, arguments: Mapping[str, Any]) -> str:
         try:
             return self.vformat(key, (), arguments)
-        except (LookupError, TypeError, ValueError) as error:
+        except (LookupError, OverflowError, TypeError, ValueError) as error:
             problem = f"{error} is missing" if isinstance(error, KeyError) else error
             raise QueueError(
                 f"The key {key!r} doesn't fit this job of {self.default}: {problem}. "
