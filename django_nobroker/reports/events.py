@@ -82,7 +82,13 @@ def latest(alias: str, count: int, queue: str | None = None) -> list[Event]:
         "ended_at", "job", "job__queue", "job__task", "worker", "error_class"
     )
     found |= {Event(at, "failed", *about) for at, *about in failed[:count]}
-    return sorted(found)[-count:]
+    # The last attempt may be written just after the job's end, so sort it before that end.
+    ends = {event.id: event.at for event in found if event.event in SETTLED}
+
+    def order(event: Event) -> tuple[datetime, bool, Event]:
+        return min(event.at, ends.get(event.id, event.at)), event.event in SETTLED, event
+
+    return sorted(found, key=order)[-count:]
 
 
 def _in_row(row: Sequence[Any]) -> Iterator[Event]:

@@ -397,7 +397,10 @@ class WatchTests(VerbCase):
         other = Queue("mail").enqueue(1)
         lines = [json.loads(line) for line in nobroker("inspect", "--json").splitlines()]
         self.assertEqual((lines[0]["event"], lines[0]["id"]), ("enqueued", job.id))
-        self.assertEqual({line["event"] for line in lines}, {"enqueued", "failed", "dead"})
+        self.assertEqual(
+            [line["event"] for line in lines if line["id"] == job.id],
+            ["enqueued", "failed", "dead"],
+        )
         self.assertIn(str(other.id), nobroker("inspect", "-q", "mail", "--limit", "1"))
 
     def test_inspect_follows_what_comes(self):
