@@ -9,11 +9,11 @@ from django.test import SimpleTestCase, TestCase, TransactionTestCase, override_
 from django.utils import timezone
 from django.utils.translation import get_language, override
 
-from django_nobroker import Queue, SerializationError
+from django_nobroker import Queue, Rate, SerializationError
 from django_nobroker.exceptions import LeaseInTransaction, QueueError
 from django_nobroker.models import Job
 from django_nobroker.tasks import SUPPORTED
-from django_nobroker.testing import JobAssertions, enqueued, run_due
+from django_nobroker.testing import JobAssertions, enqueued, run_due, run_interrupted
 from tests.work import Quiet
 
 if SUPPORTED:
@@ -245,3 +245,25 @@ class RecursionTests(Quiet, TestCase):
             handler=lambda job: Queue().enqueue_many([0] * job.payload), max_recursion=0
         )
         self.assertEqual(stats.succeeded, 30)
+
+
+class RateLimitTests(Quiet, JobAssertions, TestCase):
+    def setUp(self):
+        super().setUp()
+        self.jobs = Queue().enqueue_many(range(7), rate=Rate(2, per=3600))
+
+    def test_ignore_rates_runs_a_whole_workflow(self):
+        Queue().enqueue("report", after=self.jobs)
+        seen = []
+        run_interrupted(handler=lambda job: seen.append(job.payload), ignore_rates=True)
+        self.assertEqual(seen, [*range(7), "report"])
+
+    def test_ignore_rates_frees_slots_from_an_earlier_run(self):
+        self.assertEqual(run_due("default", str).succeeded, 2)
+        self.assertEqual(run_due("default", str, ignore_rates=True).succeeded, 5)
+
+    def test_assertions_say_why_jobs_are_waiting(self):
+        Queue().nack(Queue().lease_one(), error=ValueError("no"), delay=3600)
+        for text in ("(blocked): payload 6", "Last error: ValueError: no"):
+            with self.assertRaisesMessage(AssertionError, text):
+                self.assertNothingEnqueued()

@@ -43,9 +43,9 @@ class JobAssertions:
         count: int | None = None,
         using: str | None = None,
     ) -> list[Job]:
-        """Fail unless `count` such jobs are ready, or any number; return them.
+        """Assert that `count` matching jobs are waiting (by default, at least one); return them.
 
-        `payload` is that of a queue's jobs; `args` and `kwargs` are those of a task's.
+        `payload` matches payload jobs; `args` and `kwargs` match tasks.
         """
         found = enqueued(task_or_queue, using=using)
         if hasattr(task_or_queue, "module_path"):
@@ -53,21 +53,32 @@ class JobAssertions:
             args, kwargs = args and stored[0], kwargs and stored[1]
         wanted = [job for job in found if _fits(job, payload, args, kwargs)]
         if len(wanted) != count if count is not None else not wanted:
-            shown = "\n".join(f"  {job}: {job.payload_text:.200}" for job in found) or "  none"
             raise AssertionError(
-                f"{len(wanted)} such jobs wait, not {'any' if count is None else count}. "
-                f"Of {_name(task_or_queue)} there are:\n{shown}"
+                f"Expected {'at least 1' if count is None else count} matching job(s), "
+                f"found {len(wanted)}. Waiting jobs for {_name(task_or_queue)}:\n{_describe(found)}"
             )
         return wanted
 
     def assertNothingEnqueued(  # noqa: N802
         self, task_or_queue: Any = None, *, using: str | None = None
     ) -> None:
-        """Fail if a job is ready: of a task, of a queue, or any."""
+        """Assert that no jobs are waiting, optionally for one task or queue."""
         found = enqueued(task_or_queue, using=using)
         if found:
-            shown = "\n".join(f"  {job}: {job.task} {job.payload_text:.200}" for job in found)
-            raise AssertionError(f"{len(found)} jobs wait:\n{shown}")
+            raise AssertionError(
+                f"Expected no waiting jobs, found {len(found)}:\n{_describe(found)}"
+            )
+
+
+def _describe(jobs: list[Job]) -> str:
+    """List jobs, with a hint about why `run_due` may have left them waiting."""
+    lines = []
+    for job in jobs:
+        blocked = " (blocked)" if job.is_blocked else ""
+        lines.append(f"  {job}{blocked}: {job.task or 'payload'} {job.payload_text:.200}")
+        if job.last_error:
+            lines.append(f"    Last error: {job.last_error:.200}")
+    return "\n".join(lines) or "  none"
 
 
 def _fits(

@@ -3,18 +3,21 @@
 from __future__ import annotations
 
 from collections import Counter
-from contextlib import ExitStack
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager, nullcontext
 from typing import Any
 from unittest import mock
 
 from .. import sql
 from ..backend import NobrokerBackend
+from ..clock import Now
 from ..exceptions import QueueError
-from ..models import Job
+from ..models import Job, Ticket
 from ..queue import Queue
 from ..signals import job_done, job_failed
 from ..tasks import SUPPORTED
 from ..transitions import steps
+from ..transitions.gates.changes import Changes
 from ..worker import Worker, WorkerOptions, WorkerStats
 from ..worker.execution.checkpoints import HeldCheckpoints
 
@@ -25,6 +28,7 @@ def run_due(
     *,
     using: str | None = None,
     max_recursion: int = 1000,
+    ignore_rates: bool = False,
 ) -> WorkerStats:
     """Run all due jobs, of one queue or of all, on this thread; return the counts.
 
@@ -37,14 +41,34 @@ def run_due(
     elif queue is None and using is None:
         # In every database that jobs are written to.
         done = [
-            run_due(None, handler, using=alias, max_recursion=max_recursion)
+            run_due(
+                None, handler, using=alias, max_recursion=max_recursion, ignore_rates=ignore_rates
+            )
             for alias in sorted(_databases())
         ]
         return WorkerStats(*map(sum, zip(*done, strict=True)))
     options = WorkerOptions.checked(
         queues=None if queue is None else [queue], burst=True, handle_signals=False
     )
-    return _RecursionGuard(Worker.serving(options, handler, using=using), max_recursion).run()
+    worker = Worker.serving(options, handler, using=using)
+    with _without_rates(worker.alias) if ignore_rates else nullcontext():
+        return _RecursionGuard(worker, max_recursion).run()
+
+
+@contextmanager
+def _without_rates(alias: str) -> Iterator[None]:
+    """Free the slots that rate limits have reserved, and reserve no new ones."""
+    Ticket.objects.using(alias).filter(kind=Ticket.Kind.RATE, job=None).update(check_at=Now())
+    touch_at = Changes.touch_at
+
+    def skip_rates(changes: Changes, ticket: Ticket, *args: Any, **kwargs: Any) -> None:
+        if ticket.kind == Ticket.Kind.RATE:
+            touch_at(changes, ticket, Now())
+        else:
+            touch_at(changes, ticket, *args, **kwargs)
+
+    with mock.patch.object(Changes, "touch_at", skip_rates):
+        yield
 
 
 class _RecursionGuard:
@@ -100,6 +124,7 @@ def run_interrupted(
     *,
     using: str | None = None,
     max_steps: int = 1000,
+    ignore_rates: bool = False,
 ) -> WorkerStats:
     """Run jobs like `run_due`, but interrupt and resume them at every checkpoint.
 
@@ -117,7 +142,7 @@ def run_interrupted(
         suspend(checkpoints, seconds=0)
 
     with mock.patch.multiple(HeldCheckpoints, committed=interrupt, suspend=interrupt):
-        stats = run_due(queue, handler, using=using)
+        stats = run_due(queue, handler, using=using, ignore_rates=ignore_rates)
     if endless:
         raise QueueError(
             f"run_interrupted() stopped {endless[0]} after more than {max_steps} steps. Give its "
