@@ -53,6 +53,7 @@ def detail_view(pages: ListPages, request: HttpRequest, slug: str) -> HttpRespon
         "gate": gate,
         "status": _status(gate),
         "waiting": _waiting(gate),
+        "is_stuck": gate.counts["dead"] and gates.dead_blockers(sql.database(), 1, gate=name),
         "tables": [
             (_("Jobs") if gate.has_members else _("Held by"), _rows(pages, request, gate, holding)),
             (_("Waiting"), _rows(pages, request, gate, [Ticket.State.WAITING])),

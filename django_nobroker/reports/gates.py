@@ -148,11 +148,13 @@ def _behind(ticket: Ticket, holders: dict[int, str]) -> str:
     return _("Waiting for %(key)s, held by %(jobs)s.") % {"key": rule(ticket), "jobs": jobs}
 
 
-def dead_blockers(alias: str, most: int = 100) -> list[int]:
-    """Return the ids of up to `most` dead jobs that other jobs wait for."""
+def dead_blockers(alias: str, most: int = 100, *, gate: str = "") -> list[int]:
+    """Return the ids of up to `most` dead jobs that other jobs wait for, at any or one gate."""
     tickets = Ticket.objects.using(alias)
     waiters = tickets.filter(gate=OuterRef("gate"), state=Ticket.State.WAITING)
     dead = tickets.filter(Exists(waiters.exclude(kind=Kind.AFTER_ENDED)), state=Ticket.State.DEAD)
+    if gate:
+        dead = dead.filter(gate=gate)
     return sorted(set(dead.values_list("job", flat=True)[:most]))
 
 

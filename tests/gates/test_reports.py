@@ -88,6 +88,17 @@ class PageTests(GatesMixin, TestCase):
         self.assertContains(self.get("job_gate", Gate(batch.gate).slug), "50%")
         self.assertContains(self.get("queuecontrol_changelist"), f"dead jobs: {second.id}")
 
+    def test_retrying_is_suggested_only_if_a_job_waits_for_the_dead_one(self):
+        with Batch() as batch:
+            self.queue.enqueue_many("ab", batch=batch, max_attempts=1)
+            self.queue.enqueue("cleanup", after_ended=batch)
+        self.queue.nack(self.lease("a", "b")[0])
+        admit()
+        slug = Gate(batch.gate).slug
+        self.assertNotContains(self.get("job_gate", slug), "Retry the dead jobs")
+        self.queue.enqueue("report", after=batch)
+        self.assertContains(self.get("job_gate", slug), "Retry the dead jobs")
+
     def test_bad_addresses_and_permissions(self):
         for slug in ("xyz", "ff", Gate("limit:\0").slug):
             self.assertEqual(self.get("job_gate", slug).status_code, 404)

@@ -191,6 +191,10 @@ class HotStatements(Quiet):
                     transitions.queues_with_expired(ALIAS, queues)
                 self.assert_by(plans, *looks)
                 with explained() as plans:
+                    transitions.queues_with_expired(ALIAS, queues, detect_gates=True)
+                [access] = [one for one in plans[0].accesses if one.table == Job._meta.db_table]
+                self.assertIn(access.index, looks, plans)
+                with explained() as plans:
                     self.assertTrue(transitions.note_expired(ALIAS, ["sync"]) or queues is None)
                     self.assertFalse(reap(["sync"], in_touch=0))
                     self.assertTrue(reap(queues or ["mail", "sync", "reports"]) or queues is None)
