@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
-import os
 from collections.abc import Mapping
 from functools import cache
+from itertools import takewhile
 from typing import Any
 
 from celery import Celery, Task
+from celery.app.annotations import resolve_all
+from celery.fixups.django import DjangoWorkerFixup
 from django.core.exceptions import ImproperlyConfigured
 from django.utils.module_loading import import_string
 
@@ -29,8 +31,9 @@ def _load(path: str | None) -> Celery:
             "NOBROKER['CELERY_APP'] must be the dotted path of a Celery instance, such as "
             f"'mysite.celery.app', not {path!r}."
         )
-    # Celery would run the system checks, one of which calls this function.
-    os.environ["CELERY_SKIP_CHECKS"] = "1"
+    # Celery would run the system checks, one of which calls this function, and django.setup(),
+    # which resets logging and the script prefix of the current request.
+    DjangoWorkerFixup.validate_models = lambda self: None
     app.loader.import_default_modules()
     app.finalize()
     return app
@@ -61,9 +64,21 @@ def is_bridged(app: Celery) -> bool:
     return str(app.conf.broker_write_url).startswith("nobroker://")
 
 
-def queue_of(app: Celery, name: str, options: Mapping[str, Any]) -> str:
-    """Return the queue that Celery routes a task to, given the options of `apply_async()`."""
-    task = app.tasks.get(name)
-    queue = options.get("queue") or getattr(task, "queue", None)
-    route = app.amqp.router.route({"queue": queue} if queue else {}, name, task_type=task)
+def queue_of(app: Celery, call: Mapping[str, Any]) -> str:
+    """Return the queue that Celery routes a signature or an entry of `beat_schedule` to."""
+    task = app.tasks.get(call["task"])
+    queue = (call.get("options") or {}).get("queue") or getattr(task, "queue", None)
+    options = {"queue": queue} if queue else {}
+    args, kwargs = call.get("args", ()), call.get("kwargs")
+    route = app.amqp.router.route(options, call["task"], args, kwargs, task)
     return str(route.get("queue", app.amqp.default_queue).name)
+
+
+@cache
+def acks_early(task: Task) -> bool:
+    """Return whether a task sets `acks_late=False` itself, rather than by Celery's default."""
+    classes = [cls for cls in type(task).__mro__ if cls is not Task]
+    # Task.bind() adds `__bound__` to a class, followed by the defaults.
+    declared = [takewhile(lambda name: name != "__bound__", vars(cls)) for cls in classes]
+    declared += resolve_all(task.app.annotations, task)
+    return task.acks_late is False and any("acks_late" in names for names in declared)

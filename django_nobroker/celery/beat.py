@@ -37,7 +37,7 @@ def periodic() -> tuple[dict[str, Any], dict[str, Exception]]:
             entries[name] = {
                 "task": get_task(entry["task"]).name,
                 "kwargs": {ENTRY: name},
-                "queue": queue_of(app, entry["task"], entry.get("options") or {}),
+                "queue": queue_of(app, entry),
                 # Otherwise the task would wait behind a backlog twice.
                 "priority": 100,
                 **_times(maybe_schedule(entry["schedule"], app=app)),

@@ -28,7 +28,8 @@ PRIORITY = "Higher priorities run first, as on RabbitMQ. If you come from Redis,
 # The first pattern that matches a setting says what to do instead; None if the setting works.
 # Settings that match none are read by code of Celery that the bridge runs.
 SETTINGS = {
-    "broker_*url": None,
+    "broker_url": None,
+    "broker_write_url": None,
     "broker_pool_*": None,
     "beat_schedule": None,
     "worker_disable_rate_limits": None,
@@ -43,6 +44,8 @@ SETTINGS = {
     "broker_*": "There is no broker to configure.",
     "control_*": "There is no remote control.",
     "task_*queue_type": "There is no broker to configure.",
+    "task_publish_retry*": "A database error is raised in the caller, without a retry.",
+    "task_default_delivery_mode": "Jobs are always persistent.",
     "task_queue_max_priority": "Priorities range from -100 to 100.",
 }
 # The options of a task, the values that are honored, and advice for other values.
@@ -98,7 +101,8 @@ def _check_broker(app: Celery) -> Iterator[CheckMessage]:
 def _check_settings(app: Celery) -> Iterator[CheckMessage]:
     # False is also the default, so only Django's settings show that somebody chose it.
     if getattr(settings, "CELERY_TASK_ACKS_LATE", None) is False:
-        yield Warning("The Celery setting task_acks_late has no effect.", ACKS, id="nobroker.W081")
+        hint = "Set acks_late=False on each task that must not run again if its worker is lost."
+        yield Warning("The Celery setting task_acks_late has no effect.", hint, id="nobroker.W081")
     for name, default in DEFAULTS.items():
         hint = next((hint for pattern, hint in SETTINGS.items() if fnmatch(name, pattern)), None)
         honored = (default, "threads", "solo") if name == "worker_pool" else (default,)

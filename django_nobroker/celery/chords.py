@@ -74,5 +74,5 @@ def _part_returned(
             {"result": chord["parts"]},
             # A failed chord can still succeed if its dead parts are retried.
             task_id=f"{chord['id']}-{'done' if succeeded else 'failed'}",
-            queue=queue_of(app, callback.task, callback.options),
+            queue=queue_of(app, callback),
         )

@@ -2,38 +2,32 @@
 
 from __future__ import annotations
 
-import ctypes
 import threading
-from collections.abc import Callable, Container, Iterator, Mapping, Sequence
-from contextlib import contextmanager, nullcontext, suppress
+from collections.abc import Callable, Container, Mapping, Sequence
+from contextlib import nullcontext
 from datetime import UTC, datetime
-from functools import cache
+from functools import cache, partial
 from typing import Any
 
 from billiard.einfo import ExceptionInfo
 from celery import Celery, exceptions, signals, states
 from celery.app import trace
+from celery.app.task import Context
 from celery.result import denied_join_result
 from celery.worker.request import Request
 from django import db
 
-from ..exceptions import JobTimeout, SerializationError, UnknownTask
-from ..models import Job
+from ..exceptions import Interrupted, JobTimeout, LeaseLost, SerializationError, UnknownTask
+from ..models import Job, JobQuerySet
 from ..outcomes import Retry, Skip
 from ..policies import Policy
 from ..tasks import secrets
-from . import beat, chords, control, logs, messages
+from . import beat, chords, control, limits, logs, messages
 from .app import get_app, get_task, queue_of, setting
 
-# Seconds that a task without a hard time limit may run beyond its soft one.
-CLEANUP_TIME = 5.0
 # Set on a job whose outcome the tracer has handled.
 REPORTED = "_reported_to_celery"
 _start_lock = threading.Lock()
-
-
-class HardTimeLimit(BaseException):
-    """Ends a task. Not an Exception, so that neither the task nor the tracer handles it."""
 
 
 class CeleryAdapter:
@@ -48,7 +42,7 @@ class CeleryAdapter:
         get_task(name)
 
     def queue(self, name: str) -> str:
-        return queue_of(get_app(), name, {})
+        return queue_of(get_app(), {"task": name})
 
     def secret_positions(self, name: str, keys: Sequence[str]) -> Container[int]:
         if name.startswith("celery."):
@@ -63,8 +57,11 @@ class CeleryAdapter:
         # Jobs that only publish another task are atomic, so that they publish it once.
         if not job.backend:
             return beat.publish, Policy(atomic=True, retry_on=db.Error)
-        hard, _ = _time_limits(job)
+        hard, _ = limits.of(job)
         return run, Policy(atomic=job.task == chords.JOIN, retry_on=(), timeout=hard)
+
+    def cancelled(self, jobs: JobQuerySet) -> None:
+        control.report_cancelled(jobs)
 
     def periodic(self) -> Mapping[str, Any]:
         try:
@@ -81,12 +78,12 @@ def run(job: Job) -> None:
     request = messages.to_request(job)
     expired = bool(request.expires and request.expires < datetime.now(UTC))
     if expired or control.is_revoked(request):
-        control.report_revoked(request, expired=expired)
+        control.report_revoked(Context(request.request_dict), expired=expired)
         raise Skip(expired=expired)
     signals.task_received.send(sender=None, request=request)
     try:
         _trace(job, request)
-    except HardTimeLimit as error:
+    except limits.HardTimeLimit as error:
         raise JobTimeout(f"{job} exceeded its time limit.") from error
     except exceptions.Reject as error:
         # retry() rejects a task whose next message cannot be written.
@@ -104,50 +101,16 @@ def _start_process(app: Celery) -> None:
 
 
 def _trace(job: Job, request: Request) -> None:
-    hard, soft = _time_limits(job)
-    call = (request.id, request.args, request.kwargs, request.request_dict)
-    with (
-        logs.masking(job),
-        # A serial task that waits for another would wait forever.
-        denied_join_result() if CeleryAdapter().serial else nullcontext(),
-        _raise_after(hard, HardTimeLimit),
-        _raise_after(soft, exceptions.SoftTimeLimitExceeded),
-    ):
-        _, outcome, *_ = trace.trace_task(request.task, *call, app=request.app)
+    call = (request.task, request.id, request.args, request.kwargs, request.request_dict)
+    traced = partial(trace.trace_task, *call, app=request.app)
+    # A serial task that waits for another would wait forever.
+    with logs.masking(job), denied_join_result() if CeleryAdapter().serial else nullcontext():
+        _, outcome, runtime, _ = limits.call(traced, *limits.of(job))
     state = outcome.state if outcome else states.SUCCESS
-    setattr(job, REPORTED, state != states.REJECTED)
+    # A failure with a runtime of zero is the tracer's own: it could not store the outcome.
+    setattr(job, REPORTED, state != states.REJECTED and (state, runtime) != (states.FAILURE, 0))
     if state in (states.FAILURE, states.REJECTED):
         raise outcome.retval
-
-
-def _time_limits(job: Job) -> tuple[float | None, float | None]:
-    """Return the hard and the soft time limit of a job, in seconds."""
-    task = get_task(job.task)
-    hard, soft = job.system_metadata.get("time_limits", (None, None))
-    hard = float(hard or task.time_limit or setting(get_app(), "task_time_limit") or 0)
-    soft = float(soft or task.soft_time_limit or setting(get_app(), "task_soft_time_limit") or 0)
-    return hard or (soft + CLEANUP_TIME if soft else None), soft or None
-
-
-@contextmanager
-def _raise_after(seconds: float | None, error: type[BaseException]) -> Iterator[None]:
-    """Raise an exception in this thread once the time is up and it runs Python code."""
-    if seconds is None:
-        yield
-        return
-    # Celery uses a signal, which only the main thread can receive.
-    raise_in = ctypes.pythonapi.PyThreadState_SetAsyncExc
-    thread = ctypes.c_ulong(threading.get_ident())
-    timer = threading.Timer(seconds, raise_in, (thread, ctypes.py_object(error)))
-    timer.daemon = True
-    timer.start()
-    try:
-        yield
-    finally:
-        # If the timer fires just now, the exception arrives here and not in the next job.
-        with suppress(error):
-            timer.cancel()
-            timer.join()
 
 
 def report_death(job: Job, error: BaseException, **kwargs: Any) -> None:
@@ -157,13 +120,19 @@ def report_death(job: Job, error: BaseException, **kwargs: Any) -> None:
     try:
         request = messages.to_request(job)
     except (SerializationError, UnknownTask):
-        if job.subject:
-            get_app().backend.mark_as_failure(job.subject.partition(":")[2], error)
+        context = messages.to_context(job)
+        get_app().backend.mark_as_failure(context.id, error, request=context)
         return
     if isinstance(error, JobTimeout):
-        request.on_timeout(soft=False, timeout=_time_limits(job)[0])
+        request.on_timeout(soft=False, timeout=limits.of(job)[0])
         return
+    is_lost = isinstance(error, LeaseLost | Interrupted) or not isinstance(error, Exception)
+    # Not Request.on_failure(), which may store nothing and expect a broker to deliver it again.
+    task, context = request.task, Context(request.request_dict)
     try:
-        raise error if isinstance(error, exceptions.Reject) else exceptions.WorkerLostError(error)
-    except Exception:
-        request.on_failure(ExceptionInfo())
+        raise exceptions.WorkerLostError(str(error)) if is_lost else error
+    except Exception as failure:
+        info = ExceptionInfo()
+        task.backend.mark_as_failure(request.id, failure, None, context, request.store_errors)
+        call = {"task_id": request.id, "args": request.args, "kwargs": request.kwargs}
+        signals.task_failure.send(task, exception=failure, traceback=info.tb, einfo=info, **call)

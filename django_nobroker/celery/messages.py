@@ -10,6 +10,7 @@ from base64 import b64decode, b64encode
 from contextlib import suppress
 from typing import Any
 
+from celery.app.task import Context
 from celery.worker.request import Request
 from django.utils.encoding import force_bytes
 from kombu import Message
@@ -70,6 +71,24 @@ def to_request(job: Job) -> Request:
             "Correct the payload or discard the job."
         ) from error
     return request
+
+
+def to_context(job: Job) -> Context:
+    """Return what is known of a request without its task, and without unpickling anything."""
+    context = Context(id=(job.subject or "").partition(":")[2], task=job.task, delivery_info={})
+    with suppress(Exception):  # The payload may be broken.
+        context.update(job.payload["celery"]["headers"])
+        if is_json(job):
+            context.args, context.kwargs, canvas = _to_message(job, job.payload).payload
+            context.update(canvas)
+    return context
+
+
+def is_json(job: Job) -> bool:
+    """Return whether a job holds a message that is serialized as JSON."""
+    with suppress(SerializationError, LookupError, TypeError):
+        return bool(job.payload["celery"]["content-type"] == "application/json")
+    return False
 
 
 def _to_message(job: Job, payload: Any) -> Message:

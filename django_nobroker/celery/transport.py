@@ -21,7 +21,7 @@ from ..gates import Gates, Rate
 from ..models import Job, JobQuerySet, State
 from ..transitions.enqueue import Terms
 from . import chords, control, messages
-from .app import get_app
+from .app import acks_early, get_app
 
 
 class Channel(virtual.Channel):
@@ -40,8 +40,9 @@ class Channel(virtual.Channel):
             for queue in self._queues(exchange, routing_key):
                 _call(transitions.enqueue, sql.database(None), payload, _terms(queue, message))
         elif exchange.endswith(".pidbox"):
+            # This process has just serialized the command, so even pickle is safe.
             content = (message[key] for key in ("body", "content-type", "content-encoding"))
-            _call(control.execute, serialization.loads(*content))
+            _call(control.execute, serialization.loads(*content, accept=[message["content-type"]]))
         elif exchange != get_app().conf.event_exchange:  # A system check warns about events.
             raise NotImplementedError("nobroker:// only carries Celery tasks of task_protocol 2.")
 
@@ -101,6 +102,7 @@ def _terms(queue: str, message: dict[str, Any]) -> Terms:
     name, eta = headers["task"], headers.get("eta")
     limits = [float(limit or 0) for limit in headers.get("timelimit") or ()]
     is_join = name == chords.JOIN and not headers.get("retries")
+    task, attempts = get_app().tasks.get(name), conf.current().options(queue).max_attempts
     return Terms(
         queue=conf.checked_queue_name(queue),
         task=name,
@@ -109,7 +111,7 @@ def _terms(queue: str, message: dict[str, Any]) -> Terms:
         job_id=headers["id"] if is_join else None,
         priority=message["properties"].get("priority") or 0,
         run_after=maybe_make_aware(maybe_iso8601(eta), get_app().timezone) if eta else None,
-        max_attempts=conf.current().options(queue).max_attempts,
+        max_attempts=1 if task and acks_early(task) else attempts,
         gates=_gates(name),
         # A worker needs them before it loads the payload.
         system_metadata={"time_limits": limits} if any(limits) else None,

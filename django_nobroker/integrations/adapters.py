@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any, Protocol
 from ..exceptions import UnknownTask
 
 if TYPE_CHECKING:
-    from ..models import Job
+    from ..models import Job, JobQuerySet
     from ..policies import Policy
 
 # An adapter's key begins with this, to tell it from an alias in TASKS.
@@ -37,6 +37,9 @@ class Adapter(Protocol):
 
     def handler(self, job: Job) -> tuple[Callable[[Job], None], Policy]:
         """Return the function that runs a job, and its policy."""
+
+    def cancelled(self, jobs: JobQuerySet) -> None:
+        """Tell the framework that these jobs were cancelled. Called after the commit."""
 
     def periodic(self) -> Mapping[str, Any]:
         """Return entries to add to NOBROKER["PERIODIC"]."""

@@ -8,9 +8,10 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Any
 
-from django.db import connections
+from django.db import connections, transaction
 
 from .. import sql
+from ..integrations import adapters
 from ..models import Job, JobQuerySet, State
 from . import on_dead
 from .moves import ending
@@ -20,7 +21,15 @@ def cancel(jobs: JobQuerySet, ids: Sequence[int], **values: Any) -> int:
     """Cancel a batch that `Dialect.change_locked` has locked; return how many jobs."""
     count = sql.dialect(connections[jobs.db]).update(jobs, ids, ending(State.CANCELLED) | values)
     ended(jobs.db, State.CANCELLED, ids)
+    if count and adapters.registry:
+        transaction.on_commit(lambda: _tell_adapters(jobs.db, ids), using=jobs.db, robust=True)
     return count
+
+
+def _tell_adapters(alias: str, ids: Sequence[int]) -> None:
+    jobs = sql.dialect(connections[alias]).with_ids(Job.objects.using(alias), ids)
+    for backend, adapter in adapters.registry.items():
+        adapter.cancelled(jobs.filter(backend=backend, state=State.CANCELLED))
 
 
 def delete(jobs: JobQuerySet, ids: Sequence[int]) -> int:

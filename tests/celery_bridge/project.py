@@ -92,7 +92,7 @@ def hang():
     threading.Event().wait()
 
 
-@app.task(name="crash", bind=True)
+@app.task(name="crash", bind=True, acks_late=True, reject_on_worker_lost=True)
 def crash(self, value):
     if not Path(SCENE, self.request.id).exists():
         Path(SCENE, self.request.id).touch()

@@ -3,14 +3,17 @@
 import asyncio
 import json
 import math
+import sys
 from datetime import UTC, datetime, timedelta
 from decimal import Decimal
 from unittest import mock
 from uuid import uuid4
 
-from celery import chord, group
+from celery import Task, chord, group, signals
+from celery.fixups.django import DjangoFixup
 from django.db import transaction
 from django.test import TestCase, TransactionTestCase
+from django.urls import clear_script_prefix, get_script_prefix, set_script_prefix
 from kombu import Exchange
 from kombu import Queue as CeleryQueue
 from kombu.common import Broadcast
@@ -18,6 +21,7 @@ from kombu.common import Broadcast
 from django_nobroker import Job, Queue, QueueError
 from django_nobroker.integrations import adapters
 from django_nobroker.reports.readiness import unrunnable
+from django_nobroker.sql import formats
 from django_nobroker.testing import JobAssertions, run_due
 from tests.admin.test_job_page import page
 from tests.admin.test_pages import staff
@@ -72,6 +76,31 @@ class PublishTests(BridgeMixin, JobAssertions, TestCase):
         self.configure(task_send_sent_event=True)
         self.task("echo").delay(1)
         self.assertEqual(states(), ["ready"])
+
+    def test_explicit_early_acknowledgement_allows_one_attempt(self):
+        class Early(Task):
+            acks_late = False
+
+        self.configure(task_annotations={"annotated": {"acks_late": False}})
+        for name, options, once in [
+            ("default", {}, False),
+            ("option", {"acks_late": False}, True),
+            ("inherited", {"base": Early}, True),
+            ("overridden", {"base": Early, "acks_late": True}, False),
+            ("annotated", {}, True),
+        ]:
+            with self.subTest(name):
+                self.app.task(name=name, shared=False, **options)(states).delay()
+                self.assertIs(Job.objects.get(task=name).max_attempts == 1, once)
+
+    def test_first_call_does_not_set_up_django_again(self):
+        self.enterContext(mock.patch.object(sys, "path", [*sys.path]))
+        self.enterContext(mock.patch.object(signals.import_modules, "receivers", []))
+        self.fixup = DjangoFixup(self.app).install()
+        self.addCleanup(clear_script_prefix)
+        set_script_prefix("/shop/")
+        self.task("echo").delay(1)
+        self.assertEqual(get_script_prefix(), "/shop/")
 
     def test_rate_limit(self):
         self.task("limited").delay()
@@ -146,6 +175,15 @@ class RunTests(BridgeMixin, TestCase):
         run_due()
         self.assertEqual(calls, ["errback"])
         self.assertIn("JobTimeout", Job.objects.dead().get().error_class)
+
+    def test_failure_is_stored_after_the_tracer_could_not_store_it(self):
+        result = self.task("shop.log-in").delay("a", "b")
+        backend = self.app.backend
+        effects = [OSError, OSError, mock.DEFAULT]
+        store = mock.Mock(wraps=backend.store_result, side_effect=effects)
+        with mock.patch.object(backend, "store_result", store), self.assertWarns(RuntimeWarning):
+            run_due()
+        self.assertEqual((states(), result.state), (["dead"], "FAILURE"))
 
     def test_time_limit_setting(self):
         self.configure(task_time_limit=0.2)
@@ -248,6 +286,47 @@ class ControlTests(BridgeMixin, TestCase):
             result.revoke()
         self.assertEqual((states(), result.state), (["cancelled"], "REVOKED"))
 
+    def cancel(self, queue="celery"):
+        with self.captureOnCommitCallbacks(execute=True):
+            Queue(queue).cancel(id=Job.objects.get(queue=queue).pk)
+
+    def test_cancelling_a_job_ends_its_chain_and_chord(self):
+        echo = self.task("echo")
+        parts = [echo.s(1), echo.s(2).set(queue="slow") | echo.s()]
+        result = chord(parts)(echo.s().on_error(echo.si("errback")))
+        self.cancel("slow")
+        run_due()
+        self.assertEqual((calls, result.state), ([1, "errback"], "FAILURE"))
+        Queue("slow").jobs.update(state="ready", finished_at=None)
+        run_due()
+        self.assertEqual(calls[-1], [1, 2])
+
+    def test_cancelling_does_not_unpickle(self):
+        self.configure(accept_content=["json", "pickle"], task_serializer="pickle")
+        result = self.task("echo").delay(1)
+        with mock.patch("kombu.message.loads") as loads:
+            self.cancel()
+        loads.assert_not_called()
+        self.assertEqual(result.state, "REVOKED")
+
+    def test_revoke_ends_a_pickled_chord(self):
+        self.configure(accept_content=["json", "pickle"], task_serializer="pickle")
+        echo = self.task("echo")
+        result = chord([echo.s(1), echo.s(2).set(countdown=3600)])(echo.s())
+        run_due()
+        with self.captureOnCommitCallbacks(execute=True):
+            result.parent[1].revoke()
+        run_due()
+        self.assertEqual(result.state, "FAILURE")
+
+    def test_cancelling_in_a_copy_of_the_database_stores_nothing(self):
+        result = self.task("echo").delay(1)
+        with self.settings(NOBROKER={**SETTINGS, "ENVIRONMENT": "production"}):
+            formats.adopt("default")
+        with self.settings(NOBROKER={**SETTINGS, "ENVIRONMENT": "staging"}):
+            self.cancel()
+        self.assertEqual((states(), result.state), (["cancelled"], "PENDING"))
+
     def test_revoke_later_link_of_chain(self):
         result = (self.task("echo").si(1) | self.task("echo").si(2)).delay()
         result.revoke()
@@ -291,6 +370,16 @@ class ChordTests(BridgeMixin, TestCase):
         run_due()
         self.assertEqual(calls, ["a", "a", "b", "b", ["a", "b"]])
         self.assertEqual(result.result, ["a", "b"])
+
+    def test_router_that_reads_arguments(self):
+        def route(name, args, kwargs, options, **extra):
+            return {"queue": kwargs["value"]} if name == "echo" else None
+
+        self.configure(task_routes=[route])
+        echo = self.task("echo")
+        chord([echo.s(value="a"), echo.s(value="a")])(echo.si(value="b"))
+        run_due()
+        self.assertEqual(calls, ["a", "a", "b"])
 
     def test_nested_and_ignored_results(self):
         echo = self.task("echo")
