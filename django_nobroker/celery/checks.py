@@ -101,8 +101,8 @@ def _check_broker(app: Celery) -> Iterator[CheckMessage]:
 def _check_settings(app: Celery) -> Iterator[CheckMessage]:
     # False is also the default, so only Django's settings show that somebody chose it.
     if getattr(settings, "CELERY_TASK_ACKS_LATE", None) is False:
-        hint = "Set acks_late=False on each task that must not run again if its worker is lost."
-        yield Warning("The Celery setting task_acks_late has no effect.", hint, id="nobroker.W081")
+        fix = "Set acks_late=False on each task that must not run again if its worker is lost."
+        yield Warning("The Celery setting task_acks_late has no effect.", fix, id="nobroker.W081")
     for name, default in DEFAULTS.items():
         hint = next((hint for pattern, hint in SETTINGS.items() if fnmatch(name, pattern)), None)
         honored = (default, "threads", "solo") if name == "worker_pool" else (default,)
