@@ -95,7 +95,7 @@ class NobrokerBackend(BaseTaskBackend):
         except QueueError as error:
             raise InvalidTask(str(error)) from None
         if len(task.module_path) > 255:
-            raise InvalidTask(f"{task.module_path:.80}… is too long: at most 255 characters.")
+            raise InvalidTask(f"{task.module_path:.80}… is too long. The limit is 255 characters.")
         if target := forwarding.target(task, self.alias, self.forward_to):
             forwarding.check_task(task, target)
 
@@ -185,7 +185,7 @@ class NobrokerBackend(BaseTaskBackend):
             return [Error(f"{where}['OPTIONS'] must be a dictionary.", id="nobroker.E020")]
         found = [
             Error(
-                f"{where}['OPTIONS'] has no key {key!r}; it takes {', '.join(OPTIONS)}.",
+                f"{where}['OPTIONS'] has no key {key!r}. Valid options are {', '.join(OPTIONS)}.",
                 hint="Configure retries and other job options in NOBROKER or with @policy.",
                 id="nobroker.E020",
             )
@@ -200,7 +200,9 @@ class NobrokerBackend(BaseTaskBackend):
             except QueueError as error:
                 found.append(Error(f"{where}['QUEUES']: {error}", id="nobroker.E021"))
         if len(self.alias) > 64:
-            found.append(Error(f"{where}: the alias is over 64 characters.", id="nobroker.E024"))
+            found.append(
+                Error(f"{where}: the alias must be at most 64 characters.", id="nobroker.E024")
+            )
         if not apps.is_installed("django_nobroker"):
             found.append(
                 Error(f"{where} needs django_nobroker in INSTALLED_APPS.", id="nobroker.E025")
@@ -220,12 +222,14 @@ class NobrokerBackend(BaseTaskBackend):
 
     def _refuse_foreign(self, task: Any) -> None:
         if not isinstance(task, Task):
-            raise InvalidTask(f"{task!r:.200} is not a task: put Django's @task on the function.")
+            raise InvalidTask(
+                f"{task!r:.200} is not a task. Decorate the function with Django's @task."
+            )
         if task.backend != self.alias:
             raise InvalidTask(
-                f"{task.module_path} is a task of the backend {task.backend!r}, not of "
-                f"{self.alias!r}: call task.get_backend().enqueue_many(task, ...), or choose this "
-                f"backend with task.using(backend={self.alias!r})."
+                f"{task.module_path} uses the backend {task.backend!r}, not {self.alias!r}. Call "
+                "task.get_backend().enqueue_many(task, ...), or choose this backend with "
+                f"task.using(backend={self.alias!r})."
             )
 
     def _write(self, task: Task[..., Any], made: Sequence[calls.Call], terms: Terms) -> list[Job]:
@@ -234,7 +238,7 @@ class NobrokerBackend(BaseTaskBackend):
         if terms.job_id is not None:
             if len(made) > 1:
                 raise QueueError(
-                    "A job_id is the key of one job: enqueue these tasks one by one, or without it."
+                    "A job_id identifies a single job. Omit it, or enqueue these tasks one by one."
                 )
             return [self._write_keyed(task, call, terms) for call in made]
         return enqueue_with_times(self.database, [call.text for call in made], terms)
@@ -257,8 +261,9 @@ class NobrokerBackend(BaseTaskBackend):
             self.alias,
         ):
             raise QueueError(
-                f"The key {terms.job_id!r} in queue {terms.queue} is that of job {job.id}, which "
-                f"runs {job.task or 'a payload'}: choose a job_id that begins with the task's name."
+                f"The key {terms.job_id!r} in queue {terms.queue} is already used by job "
+                f"{job.id}, which runs {job.task or 'a payload'}: choose a job_id that begins "
+                "with the task's name."
             )
         return job
 

@@ -83,7 +83,7 @@ def checked_backoff(value: Any, name: str) -> BackoffPolicy:
     unknown = sorted(map(str, value.keys() - known))
     if unknown:
         raise QueueError(
-            f"{name} has no key {unknown[0]!r:.80}; it takes {', '.join(sorted(known))}."
+            f"{name} has no key {unknown[0]!r:.80}. Valid options are {', '.join(sorted(known))}."
         )
     try:
         return BackoffPolicy(**value)

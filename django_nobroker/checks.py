@@ -19,7 +19,7 @@ def check_settings(**kwargs: Any) -> list[CheckMessage]:
     return [
         Error(
             problem.message,
-            hint='See "Settings" in the reference of django-nobroker.',
+            hint='See "Settings" in the django-nobroker documentation.',
             id=problem.id,
         )
         for problem in conf.problems()
@@ -70,8 +70,8 @@ def check_handlers(**kwargs: Any) -> list[CheckMessage]:
             places.setdefault(options.handler, where)
     return [
         Warning(
-            f"{where}['HANDLER'] is {path!r:.200}, which {fault}. Its jobs would wait.",
-            hint="Correct the path or write the function. If only workers have it, silence this.",
+            f"{where}['HANDLER'] is {path!r:.200}, which {fault}. Jobs in this queue will not run.",
+            hint="Correct the path. If only workers can import the handler, silence this check.",
             id="nobroker.W007",
         )
         for path, where in places.items()

@@ -167,7 +167,9 @@ def _gates(value: Any, name: str) -> Gates | None:
     if value is None:
         return None
     if not isinstance(value, Mapping) or value.keys() - POLICY_OPTIONS.keys():
-        raise QueueError(f"{name} must be a dictionary with any of {', '.join(POLICY_OPTIONS)}.")
+        raise QueueError(
+            f"{name} must be a dictionary with any of the keys {', '.join(POLICY_OPTIONS)}."
+        )
     try:
         return combine(None, value)
     except QueueError as error:
@@ -311,7 +313,7 @@ def _api_client(name: Any, raw: Any) -> APIClient:
     if not isinstance(queues, list | tuple):
         raise QueueError("QUEUES must be a list of queue names.")
     if not isinstance(allow, list | tuple) or any(right not in API_RIGHTS for right in allow):
-        raise QueueError(f"ALLOW must be a list with any of: {', '.join(API_RIGHTS)}.")
+        raise QueueError(f"ALLOW must be a list containing any of: {', '.join(API_RIGHTS)}.")
     return APIClient(name, token, tuple(map(checked_queue_name, queues)), tuple(allow))
 
 

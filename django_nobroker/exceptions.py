@@ -24,7 +24,7 @@ class LeaseLost(NobrokerError):
 class Interrupted(NobrokerError):
     """The worker ended before the handler did. The first nine times use up no attempt."""
 
-    def __init__(self, reason: object = "its worker ended before the handler did") -> None:
+    def __init__(self, reason: object = "the worker exited before the handler finished") -> None:
         super().__init__(reason)
 
 

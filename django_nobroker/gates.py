@@ -74,7 +74,7 @@ class Unique:
             raise QueueError(f'until must be "started" or "finished", not {self.until!r:.80}.')
         if self.debounce is None:
             if self.at_most is not None:
-                raise QueueError("at_most limits a debounce: set debounce as well.")
+                raise QueueError("at_most requires debounce.")
             return
         debounce = _period(self.debounce, "debounce")
         if self.at_most is not None and _period(self.at_most, "at_most") < debounce:

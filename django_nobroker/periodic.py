@@ -148,7 +148,9 @@ def checked_name(value: Any) -> str:
     if isinstance(value, str) and value.isprintable() and value.strip() == value != "":
         if len(value) <= NAME_LENGTH:
             return str(value)
-        raise QueueError(f"{value:.40}… is too long for a name: up to {NAME_LENGTH} characters.")
+        raise QueueError(
+            f"{value:.40}… is too long. Names are limited to {NAME_LENGTH} characters."
+        )
     raise QueueError(f"{value!r:.150} is not a valid schedule name. Use one line of text.")
 
 
@@ -180,7 +182,7 @@ def checked_cron(value: Any, name: str) -> str:
             return expression
     except ImportError:
         raise QueueError(
-            f"{name} needs cronsim: pip install 'django-nobroker[cron]', or write 'every' with a "
+            f"{name} needs cronsim: pip install 'django-nobroker[cron]', or use 'every' with a "
             "number of seconds."
         ) from None
     except Exception as error:

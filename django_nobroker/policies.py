@@ -177,7 +177,7 @@ def _checked_hook(value: Any) -> Any:
 def _checked_alias(value: Any) -> str | None:
     if value is None or (isinstance(value, str) and value):
         return value
-    raise QueueError(f"forward_to must be an alias of TASKS, not {value!r:.80}.")
+    raise QueueError(f"forward_to must be an alias in TASKS, not {value!r:.80}.")
 
 
 def _checked_exceptions(value: Any, name: str) -> Any:

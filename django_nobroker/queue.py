@@ -272,7 +272,7 @@ class Queue:
             raise QueueError(f"{job} does not belong to queue {self.name}.")
         if job._state.db != self.alias:
             raise QueueError(
-                f"{job} is in the database {job._state.db!r}, this queue in {self.alias!r}."
+                f"{job} is in the database {job._state.db!r}, but this queue is in {self.alias!r}."
             )
         if job.held_fence is None or job.held_fence != job.fence:
             raise settle.lease_lost(self.alias, job)

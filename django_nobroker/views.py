@@ -32,7 +32,7 @@ def for_monitors(view: View) -> View:
         if has_token(request) or may_see_jobs(request):
             return view(request)
         return HttpResponse(
-            "Send METRICS_TOKEN of the NOBROKER setting as a bearer token, or log in as a user who "
+            "Send NOBROKER['METRICS_TOKEN'] as a bearer token, or log in as a user who "
             "may view jobs.\n",
             status=HTTPStatus.UNAUTHORIZED,
             headers={"WWW-Authenticate": "Bearer"},

@@ -226,12 +226,12 @@ class EnqueueManyTests(TestCase):
         self.enterContext(mock.patch.dict(sys.modules))
         del sys.modules["django_nobroker.worker"]
         for task, advice in (
-            (program["report"], "move it to a module"),
-            (shell["report"], "move it to a module"),
-            (run["report"], "move it to a module"),
+            (program["report"], "Move it to a module"),
+            (shell["report"], "Move it to a module"),
+            (run["report"], "Move it to a module"),
             (copy["report"], "Define the task in a file"),
             (samples.send_later, r"send = task\(send\)"),
-            (samples.Mail.send, "at the top of its module"),
+            (samples.Mail.send, "at module level"),
         ):
             with self.subTest(task.module_path), self.assertRaisesRegex(InvalidTask, advice):
                 task.enqueue(1)
@@ -336,7 +336,7 @@ class KeyTests(Quiet, TestCase):
     def test_what_belongs_into_the_policy(self):
         with self.assertRaisesRegex(TypeError, r"max_attempts: put @policy\(max_attempts=...\)"):
             samples.task(max_attempts=3)(samples.send)
-        with self.assertRaisesRegex(TypeError, "does not take colour; it takes"):
+        with self.assertRaisesRegex(TypeError, "does not take colour. Valid options are"):
             samples.task(colour="red")(samples.send)
 
     def test_what_other_queues_let_choose(self):
@@ -344,7 +344,7 @@ class KeyTests(Quiet, TestCase):
             ("timeout", "@policy(timeout=...)"),
             ("queue", "write queue_name=..."),
             ("countdown", "write run_after=..."),
-            ("colour", "it takes priority"),
+            ("colour", "Valid options are priority"),
         ):
             with self.subTest(name), self.assertRaisesRegex(TypeError, re.escape(advice)):
                 samples.add.using(**{name: 5})

@@ -45,7 +45,7 @@ class HandlerTests(SimpleTestCase):
             ("tests.work.nosuch", "nosuch"),
             ("tests.work:nosuch", "nosuch"),
             ("nosuch.module.function", "There is no module nosuch.module"),
-            ("tests.shop.models.Order.save", "module:Class.function"),
+            ("tests.shop.models.Order.save", "module:Class.method"),
             ("tests.broken.function", "cannot be imported"),
             ("tests.settings.SECRET_KEY", "is a str"),
         ):

@@ -107,7 +107,7 @@ def authenticate(request: HttpRequest) -> APIClient:
                 return client
     raise Refused(
         401,
-        'Missing or wrong token. Send "Authorization: Bearer <TOKEN>" of a client in API_CLIENTS.',
+        'Missing or invalid token. Send one from API_CLIENTS as "Authorization: Bearer <TOKEN>".',
         {"WWW-Authenticate": "Bearer"},
     )
 

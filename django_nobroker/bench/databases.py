@@ -173,7 +173,7 @@ class ScratchDatabase:
         names = f"{self.name.rpartition('_')[0]}_%"
         advice = self._databases.advice.format(user=user, names=names)
         return (
-            f"{user} may not create the database {self.name}, which the benchmark uses instead of "
-            f"{self._alias!r}: {str(error).strip()}. {advice} Or choose another alias with "
-            "--database."
+            f"{user} is not allowed to create the database {self.name}, which the benchmark uses "
+            f"instead of {self._alias!r}: {str(error).strip()}. {advice} Or choose another alias "
+            "with --database."
         )

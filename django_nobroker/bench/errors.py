@@ -28,6 +28,6 @@ class Interrupted(BenchError):
 
     def __init__(self, number: int) -> None:
         super().__init__(
-            f"Ended by {signal.Signals(number).name}; the temporary database was dropped."
+            f"Interrupted by {signal.Signals(number).name}; the temporary database was dropped."
         )
         self.number = number

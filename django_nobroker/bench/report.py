@@ -109,7 +109,7 @@ def lines(sizes: Sizes) -> list[Line]:
     """Return the lines of the table, in their order."""
     rate, rows = "jobs/s", f"{sizes.rows:,}"
     return [
-        Line("enqueue", "enqueue, a commit each", "bare INSERT", rate, "ours.rate", "bare.rate"),
+        Line("enqueue", "enqueue, one per commit", "bare INSERT", rate, "ours.rate", "bare.rate"),
         Line("enqueue", "enqueue, @task", "bare INSERT", rate, "task.rate", "bare.rate"),
         Line(
             "enqueue_many",
@@ -123,10 +123,10 @@ def lines(sizes: Sizes) -> list[Line]:
         Line("drain", "drain, @task", BARE_DRAIN, rate, "task.rate", "bare.rate"),
         Line("drain", "drain, atomic handler", BARE_DRAIN, rate, "atomic.rate", "bare.rate"),
         Line(
-            "latency", "commit to start, p50", "bare look, no pause", "ms", "ours.p50", "bare.p50"
+            "latency", "commit to start, p50", "bare SQL, busy poll", "ms", "ours.p50", "bare.p50"
         ),
         Line(
-            "latency", "commit to start, p95", "bare look, no pause", "ms", "ours.p95", "bare.p95"
+            "latency", "commit to start, p95", "bare SQL, busy poll", "ms", "ours.p95", "bare.p95"
         ),
         Line(
             "growth", f"drain, {rows} future jobs first", EMPTY, rate, "future.rate", "empty.rate"
@@ -205,7 +205,7 @@ def notes(results: Results) -> list[str]:
         for found in results.rounds.get("kill", [])
     ]
     if results.rounds.keys() & {"enqueue", "drain"} and not SUPPORTED:
-        output.append("Left out: @task, which on Django 5.2 needs django-nobroker[backport].")
+        output.append("Skipped @task, which requires django-nobroker[backport] on Django 5.2.")
     return output + [f"Note: {warning}" for warning in results.about["warnings"]]
 
 

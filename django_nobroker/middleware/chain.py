@@ -87,7 +87,9 @@ def _load(path: str) -> Any:
 def check_middleware(**kwargs: Any) -> list[CheckMessage]:
     """Return an error for each middleware that cannot be used."""
     errors: list[CheckMessage] = []
-    hint = "Name a class that takes no arguments and defines enqueue(metadata), run(job) or both."
+    hint = (
+        "Specify a class that takes no arguments and defines enqueue(metadata), run(job) or both."
+    )
     for path in () if conf.problems() else conf.current().middleware:
         try:
             _load(path)

@@ -40,7 +40,7 @@ class Batch:
 
     def __init__(self, id: str | None = None, *, using: str | None = None) -> None:
         if id is not None and not (isinstance(id, str) and re.fullmatch("[0-9a-f]{32}", id)):
-            raise QueueError(f"{id!r:.80} is not the id of a batch. Batch() creates a new one.")
+            raise QueueError(f"{id!r:.80} is not a valid batch ID. Call Batch() to create a batch.")
         self.id = id or uuid.uuid4().hex
         self.alias = using or conf.current().database or str(router.db_for_write(Ticket))
         # Whether this instance created the batch, which then exists even without members.

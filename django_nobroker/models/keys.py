@@ -32,5 +32,5 @@ def checked_key(value: Any, name: str) -> str | None:
     if not 1 <= len(value) <= KEY_LENGTH:
         raise QueueError(f"{name} must have 1 to {KEY_LENGTH} characters, not {len(value)}.")
     if "\x00" in value or any("\ud800" <= character <= "\udfff" for character in value):
-        raise QueueError(f"{name} holds a NUL or half a surrogate pair, which databases refuse.")
+        raise QueueError(f"{name} must not contain NUL characters or unpaired surrogates.")
     return str(value)

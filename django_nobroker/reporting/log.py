@@ -51,7 +51,7 @@ def _record(event: Event) -> None:
         message = "%s: %s by %s came too late, after %.1f s: its lease was lost. Nothing changed."
         _log(logging.WARNING, event, message, move.name, _runner(job), event.seconds)
     elif error is not None and move is moves.ACK:
-        message = "%s is done, but code that ran after its commit ended with %.200s."
+        message = "%s is done, but code that ran after its commit raised %.200s."
         _log(logging.ERROR, event, message, type(error).__qualname__)
     elif error is not None and event.verdict.has_attempt:
         _record_failure(event, error)

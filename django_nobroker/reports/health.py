@@ -162,8 +162,8 @@ def _check_cache(health: Health) -> None:
     if sum(Schedule._meta.db_table in sql for sql in executed) < 2:
         health.problems.append(
             _(
-                "An ORM cache answers queries of the job tables, so periodic jobs may not run and "
-                "results may be stale. Exclude the app 'nobroker' from that cache."
+                "An ORM cache is caching queries on the job tables, so periodic jobs may not run "
+                "and results may be stale. Exclude the app 'nobroker' from that cache."
             )
         )
 

@@ -31,11 +31,11 @@ COUNTERS = {
     "dead": ("nobroker_jobs_dead_total", "Jobs that became dead letters."),
     "wait_seconds": (
         "nobroker_wait_seconds_total",
-        "Time from due to leased, summed over jobs done and attempts failed.",
+        "Total time that due jobs waited to start, including failed attempts.",
     ),
     "run_seconds": (
         "nobroker_run_seconds_total",
-        "Time in handlers, summed over jobs done and attempts failed.",
+        "Total time spent in handlers, including failed attempts.",
     ),
 }
 
@@ -63,7 +63,7 @@ def text(alias: str) -> str:
             _family(
                 "nobroker_jobs",
                 "gauge",
-                f"Jobs that are not done. Up to {MOST} are counted in each priority of a queue.",
+                f"Jobs that are not done. Up to {MOST} are counted per queue and priority.",
                 (
                     (f'{labels},state="{state}"', count)
                     for state, counts in states.items()
@@ -126,7 +126,7 @@ def _project_gauges(alias: str, *, has_blocked: bool) -> Iterable[str]:
             ),
         ),
         "nobroker_other_environment": (
-            "1 if the database belongs to another ENVIRONMENT: workers run nothing.",
+            "1 if the database belongs to another ENVIRONMENT, so no jobs run.",
             int(formats.guard(alias) is not None),
         ),
     }

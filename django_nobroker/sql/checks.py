@@ -74,9 +74,9 @@ def _sessions(connection: BaseDatabaseWrapper) -> list[CheckMessage]:
     if (size := pool_size(connection)) is not None:
         found.append(
             Info(
-                f'The "pool" in OPTIONS has up to {size} connections. The handlers of a worker use '
-                f"up to 2 for each --concurrency and 1 more: {with_four} with --concurrency 4.",
-                hint='Set "max_size" to that. With fewer, jobs wait for each other.',
+                f'The "pool" in OPTIONS has up to {size} connections. Handlers in a worker use '
+                f"up to 2 per concurrent job, plus 1: {with_four} with --concurrency 4.",
+                hint='Set "max_size" to at least that number, or jobs will wait for connections.',
                 id="nobroker.I001",
             )
         )
@@ -84,7 +84,7 @@ def _sessions(connection: BaseDatabaseWrapper) -> list[CheckMessage]:
         found.append(
             Info(
                 "The database is behind a pooler, such as PgBouncer. A worker process uses up to 2 "
-                f"connections for each --concurrency and {OWN + 1} more: {OWN + with_four} with "
+                f"connections per concurrent job, plus {OWN + 1}: {OWN + with_four} with "
                 "--concurrency 4.",
                 hint="In session mode, allow that many pooler connections per process.",
                 id="nobroker.I002",

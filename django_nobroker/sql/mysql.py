@@ -135,9 +135,10 @@ class MySQL(BatchDialect):
                 # Django closes it at the end of the request, and a worker at that of the job.
                 connection.close_at, connection.errors_occurred = 0.0, True
                 raise SerializationError(
-                    f"{what} of {size:,} bytes does not fit into this session, which began before "
-                    f"{PACKET} was raised from {limit:,} bytes: try again in a new transaction. "
-                    "Outside of requests and jobs, call django.db.close_old_connections() first."
+                    f"{what} of {size:,} bytes is too large for this connection, which was opened "
+                    f"before {PACKET} was raised from {limit:,} bytes. Try again in a new "
+                    "transaction. Outside of requests and jobs, call "
+                    "django.db.close_old_connections() first."
                 )
             connection.close()
 
@@ -477,8 +478,8 @@ def refuse(text: str, what: str, limit: int) -> None:
     limit -= OVERHEAD
     if (size := escaped_size(text)) > limit:
         raise SerializationError(
-            f"{what} of {size:,} bytes does not fit into the server's {PACKET} of {limit:,} bytes: "
-            "raise it, or store large data elsewhere and enqueue its key."
+            f"{what} of {size:,} bytes exceeds the server's {PACKET} of {limit:,} bytes. Raise "
+            "the limit, or store large data elsewhere and enqueue its key."
         )
 
 

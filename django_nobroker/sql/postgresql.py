@@ -375,7 +375,7 @@ SELECT job.queue, job.priority, job.lease_losses, {self.due_in}, {self.begins_at
 
 ASYNCHRONOUS = Problem(
     "nobroker.W004",
-    "synchronous_commit is off: a crash of the server may lose jobs that were enqueued.",
+    "synchronous_commit is off: a server crash may lose jobs that were enqueued.",
     "Set it to on, for this database or in OPTIONS.",
 )
 # Where PostgreSQL says that a default was set, and what to do there.
@@ -397,7 +397,7 @@ def isolation_problem(connection: BaseDatabaseWrapper, level: str) -> Problem:
             connection,
             "SELECT source FROM pg_settings WHERE name = 'default_transaction_isolation'",
         )
-        place = DEFAULTS.get(source, "in the configuration of the server")
+        place = DEFAULTS.get(source, "in the server's configuration")
         hint = f"Set default_transaction_isolation to 'read committed' {place}."
     return Problem(
         "nobroker.W005",

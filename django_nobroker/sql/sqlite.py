@@ -185,8 +185,8 @@ NOT_WAL = Problem(
 )
 DEFERRED = Problem(
     "nobroker.W002",
-    "SQLite transactions are deferred: two that read and then write fail with "
-    "'database is locked', whatever the timeout.",
+    "SQLite transactions are deferred, so concurrent transactions that read and then write fail "
+    "with 'database is locked', regardless of the timeout.",
     'Add "transaction_mode": "IMMEDIATE" to OPTIONS.',
 )
 IMPATIENT = Problem(

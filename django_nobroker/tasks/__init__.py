@@ -89,7 +89,9 @@ def find(path: str) -> Task[..., Any]:
         said = Failure.of(error).message.rstrip(".")
         raise UnknownTask(f"The task {path:.200} cannot be imported here: {said:.500}.") from None
     if name not in found:
-        raise UnknownTask(f"The task {path:.200} cannot be imported here: its module has none.")
+        raise UnknownTask(
+            f"The task {path:.200} cannot be imported here: its module does not define it."
+        )
     task = found[name]
     if not isinstance(task, Task):
         kind = type(task).__name__
@@ -130,23 +132,23 @@ def why_unfindable(task: Task[..., Any]) -> str | None:
     module, name = task.func.__module__, task.func.__qualname__
     if module in NOT_IMPORTABLE and "django_nobroker.worker" not in sys.modules:
         return (
-            f"The task {name} is defined in the program that runs, which no worker can import: "
-            "move it to a module, such as tasks.py of an app, and import it from there."
+            f"The task {name} is defined in the main script, which workers cannot import. Move it "
+            "to a module, such as an app's tasks.py, and import it from there."
         )
     if "." in name:
-        return f"The task {task.module_path} is in a class: define it at the top of its module."
+        return f"The task {task.module_path} is defined in a class. Define it at module level."
     home = sys.modules.get(module)
     if home is None:
         return None
     there = vars(home).get(name)
     if isinstance(there, FunctionType):
         return (
-            f"{task.module_path} leads workers to a plain function, not to its task: put @task on "
-            f"the function itself, or give the task its name, {name} = task({name})."
+            f"{task.module_path} refers to a plain function, not a task. Decorate the function "
+            f"with @task, or assign the task to the same name: {name} = task({name})."
         )
     if there is None and task.func.__globals__.get("__name__") == module:
         return (
-            f"Workers cannot find {task.module_path}: its module has nothing of that name. "
+            f"Workers cannot find {task.module_path}: its module does not define that name. "
             "Define the task in a file that workers can import."
         )
     return None

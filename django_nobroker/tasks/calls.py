@@ -76,7 +76,7 @@ def read(text: str, where: Callable[[], str]) -> Call:
     args, kwargs = payload.get("args", []), payload.get("kwargs", {})
     if not (isinstance(args, list) and isinstance(kwargs, dict)):
         raise SerializationError(
-            f'{where()} is not that of a task: {{"args": [...], "kwargs": {{...}}}} is wanted.'
+            f'{where()} is not a valid task call. Expected {{"args": [...], "kwargs": {{...}}}}.'
         )
     return Call(args, kwargs, _time(payload.get("run_after")))
 
@@ -106,8 +106,8 @@ def _plain(value: Any, where: str) -> Any:
     try:
         return normalize_json(value)
     except RecursionError:
-        many = "The arguments are nested too deeply, or hold themselves."
-        one = f"{where} is nested too deeply, or holds itself."
+        many = "The arguments are nested too deeply, or contain a circular reference."
+        one = f"{where} is nested too deeply, or contains itself."
         raise SerializationError(one if where else many) from None
     except (TypeError, ValueError) as error:
         place, refused = _refused(value, where)

@@ -246,7 +246,7 @@ def _fault(alias: str) -> str | None:
         if not isinstance(wanted, str) or wanted not in entries:
             return f"is {wanted!r:.80}, which is not in TASKS."
         if wanted in way:
-            return f"forwards tasks in a circle: {', '.join([*way, wanted])}."
+            return f"forwards tasks in a loop: {', '.join([*way, wanted])}."
         way.append(wanted)
     return None
 

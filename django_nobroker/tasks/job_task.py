@@ -140,4 +140,4 @@ def _refuse_unknown(what: str, given: Iterable[str], known: Sequence[str]) -> No
         if name in OF_TASK:
             raise TypeError(f"{what} does not take {name}: write {OF_TASK[name]}=... instead.")
         if name not in known:
-            raise TypeError(f"{what} does not take {name}; it takes {', '.join(known)}.")
+            raise TypeError(f"{what} does not take {name}. Valid options are {', '.join(known)}.")

@@ -162,7 +162,9 @@ def columns_of(raw: Any, where: str) -> Columns:
         raise QueueError(f"{where} must be a dictionary.")
     for key in raw:
         if key not in KEYS:
-            raise QueueError(f"{where} has no key {key!r:.80}; it takes {', '.join(KEYS)}.")
+            raise QueueError(
+                f"{where} has no key {key!r:.80}. Valid options are {', '.join(KEYS)}."
+            )
     overlap = raw.get("overlap", False)
     if not isinstance(overlap, bool):
         raise QueueError(f"{where}['overlap'] must be True or False, not {overlap!r:.80}.")
@@ -215,7 +217,7 @@ def _times(raw: Mapping[str, Any], where: str) -> Columns:
         raise QueueError(f"{where} needs 'every' or 'cron', but not both.")
     if "every" in raw:
         if "timezone" in raw:
-            raise QueueError(f"{where}['timezone'] is for 'cron': 'every' counts seconds.")
+            raise QueueError(f"{where}['timezone'] can only be used with 'cron'.")
         every = checked_every(raw["every"], f"{where}['every']")
         return {"every": every, "cron": "", "timezone": "UTC"}
     zone = raw.get("timezone", settings.TIME_ZONE)
@@ -241,7 +243,7 @@ def _work(raw: Mapping[str, Any], where: str) -> Columns:
     try:
         if "task" not in raw:
             if args or kwargs:
-                raise QueueError(f"{where}: 'args' and 'kwargs' are for a 'task'.")
+                raise QueueError(f"{where}: 'args' and 'kwargs' can only be used with 'task'.")
             return {"task": "", "payload_text": payloads.encode(raw.get("payload", {}))}
         return {"task": path, "payload_text": _call(path, args, kwargs).text}
     except (SerializationError, TypeError, ValueError) as error:

@@ -36,7 +36,7 @@ def send_signal(signal: Any, result: Any) -> None:
     sender = import_string(task_backends.settings.get(result.backend, DEFAULT_BACKEND)["BACKEND"])
     for receiver, outcome in signal.send_robust(sender, task_result=result):
         if isinstance(outcome, Exception):
-            message = "The receiver %r of a signal about task id=%s raised %s."
+            message = "Signal receiver %r for task id=%s raised %s."
             logger.error(message, receiver, result.id, type(outcome).__name__, exc_info=outcome)
 
 

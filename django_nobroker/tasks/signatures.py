@@ -38,7 +38,7 @@ def check_arguments(task: Task[..., Any], args: Sequence[Any], kwargs: Mapping[s
     if error := mismatch(task, args, kwargs):
         takes = signature_of(task)
         hints = [
-            f" For the {name} of the job: {task.name}.using({name}=...).enqueue(...)."
+            f" To set the job's {name}, use {task.name}.using({name}=...).enqueue(...)."
             for name in TERMS
             if name in kwargs and name not in takes.parameters
         ]

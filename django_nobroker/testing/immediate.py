@@ -132,7 +132,9 @@ class ImmediateBackend(NobrokerBackend):
                 self._members[item] if isinstance(item, Batch) else [getattr(item, "id", item)]
             ):
                 if (result := self._results.get(str(pk))) is None:
-                    raise QueueError(f"after names {pk!r:.80}, which this backend has not run.")
+                    raise QueueError(
+                        f"after refers to job {pk!r:.80}, which this backend has not run."
+                    )
                 state = "dead" if result.errors else "done" if result.is_finished else "pending"
                 value = result.return_value if state == "done" else None
                 found.append(Dependency(int(pk), state, value))

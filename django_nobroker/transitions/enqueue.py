@@ -77,7 +77,7 @@ class Terms:
         """The rows to insert, without their payloads; raises QueueError for bad terms."""
         delay = seconds_of(self.delay, "delay")
         if self.run_after is not None and delay:
-            raise QueueError("Give delay or run_after, not both.")
+            raise QueueError("Pass either delay or run_after, not both.")
         columns: dict[str, Any] = {
             "queue": self.queue,
             "task": self.task,

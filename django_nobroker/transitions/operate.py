@@ -128,7 +128,7 @@ def edit(
     if run_now:
         values["available_at"] = Now()
     if not values:
-        raise QueueError("Nothing to edit: give payload_text, priority, available_at or run_now.")
+        raise QueueError("Nothing to edit. Pass payload_text, priority, available_at or run_now.")
     if run_now:
         steps.wake(jobs.filter(state=State.READY))
     edited = _in_batches(jobs.filter(state__in=EDITABLE), tell, **values)

@@ -153,7 +153,7 @@ def _reap(
         reaped = _end(expired.db, _locked(expired), options)
         waited = monotonic() - began
         if waited > timeout * PATIENCE:
-            raise HeldUp(f"It took {waited:.1f} s to end leases of {timeout:.1f} s.")
+            raise HeldUp(f"It took {waited:.1f} s to recover leases of {timeout:.1f} s.")
     return reaped
 
 
@@ -177,7 +177,7 @@ def _end(
 
 
 def _expiry(job: Job, options: Callable[[str], QueueOptions]) -> settle.Verdict:
-    message = f"LeaseLost: lease expired, held by {job.leased_by or 'nobody known'}"
+    message = f"LeaseLost: lease expired, held by {job.leased_by or 'an unknown worker'}"
     if job.attempts >= job.max_attempts:
         # A job on its last attempt is leased only when it can start at once.
         message += "; its handler may have begun"
@@ -201,7 +201,7 @@ def _end_alone(
     except DatabaseError as error:
         # Without the text of the error, which may show the whole row.
         logger.error(
-            "%s cannot be reaped: %s. Check its row. Other jobs are not affected.",
+            "%s cannot be recovered: %s. Check its row. Other jobs are not affected.",
             job,
             type(error).__name__,
             extra=about(job),

@@ -63,7 +63,7 @@ def _text_of(value: object) -> str:
     try:
         return str(value)
     except BaseException as error:  # a handler's exception may run any code in __str__
-        return f"<{type(value).__name__} whose text cannot be had: {type(error).__name__}>"
+        return f"<{type(value).__name__} whose str() failed: {type(error).__name__}>"
 
 
 def _traceback_of(error: BaseException) -> str:

@@ -9,7 +9,7 @@ from ..exceptions import HandlerNotFound
 
 
 def find_function(path: str) -> Any:
-    """Return what is at `package.module.function` or `package.module:Class.function`.
+    """Return what is at `package.module.function` or `package.module:Class.method`.
 
     Raises HandlerNotFound if there is nothing, and whatever the module raises.
     """
@@ -23,8 +23,8 @@ def find_function(path: str) -> Any:
     except ModuleNotFoundError as error:
         if error.name and (module == error.name or module.startswith(f"{error.name}.")):
             raise HandlerNotFound(
-                f"There is no module {module} for the handler {path}. A function of a class is "
-                "written module:Class.function."
+                f"There is no module {module} for the handler {path}. For a method, use "
+                "module:Class.method."
             ) from error
         raise
     for part in name.split("."):

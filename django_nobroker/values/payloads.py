@@ -51,11 +51,13 @@ def encode_and_read(value: Any, where: str = "payload") -> tuple[str, Any]:
         raise SerializationError(_complaint(value, where) or f"{where}: {error}.") from None
     if len(text) > MAX_BYTES:
         raise SerializationError(
-            f"{where} is {len(text):,} bytes of JSON; at most {MAX_BYTES:,} are stored. "
+            f"{where} is {len(text):,} bytes of JSON, but the limit is {MAX_BYTES:,}. "
             "Keep large data in a file or a model and enqueue its key."
         )
     if _depth(text) > MAX_DEPTH:
-        raise SerializationError(f"{where} is nested over {MAX_DEPTH} levels deep; flatten it.")
+        raise SerializationError(
+            f"{where} is nested more than {MAX_DEPTH} levels deep; flatten it."
+        )
     raise SerializationError(
         _complaint(value, where) or f"{where} would be changed by a round trip through JSON."
     )
@@ -107,7 +109,7 @@ _SCAN: Callable[[str, int], tuple[Any, int]] = _DECODER.scan_once  # type: ignor
 
 _INSTEAD: tuple[tuple[Any, str], ...] = (
     ((tuple, set, frozenset), "make it a list"),
-    (Model, "use its pk, and read the object where the job runs"),
+    (Model, "use its pk, and fetch the object in the job"),
     (QuerySet, 'use a list of keys, list(queryset.values_list("pk", flat=True))'),
     (File, "store the file, and use its name"),
     ((date, time), "use its isoformat()"),

@@ -110,7 +110,10 @@ class Announcer:
         """Log once per job that a receiver hangs."""
         if (sending := self._sending) and monotonic() - sending[2] > STUCK_AFTER:
             (name, job, _), self._sending = sending, None
-            message = "A receiver of %s hangs on %s. Signals are dropped once %s jobs wait for it."
+            message = (
+                "A receiver of %s is stuck on %s. Signals will be dropped once %s jobs are "
+                "waiting for it."
+            )
             self._log(job, partial(logger.error, message, name, job, BEHIND, extra=about(job)))
 
     def stop(self) -> None:

@@ -242,7 +242,7 @@ class Claimer:
             self._speedups.pace.claimed(len(jobs))
         self._speedups.watermarks.taken(lane, jobs[-1])
         self.lanes.mark_served(lane)
-        logger.debug("Leased %s job(s) of queue %s.", len(jobs), lane.queue)
+        logger.debug("Leased %s job(s) from queue %s.", len(jobs), lane.queue)
 
     def _return_strays(self) -> None:
         """Release jobs that are leased in this worker's name but not held, after a break."""

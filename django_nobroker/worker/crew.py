@@ -147,7 +147,7 @@ class Crew:
         self._wait_while(self._feeding.is_alive, until)
         self._release_waiting()
         if running := self.holdings.running:
-            logger.info("Worker waits for %s running job(s).", running)
+            logger.info("Waiting for %s running job(s).", running)
         self._wait_while(self._runner.timeouts.is_draining, until)
         # Wait for the settler. Jobs with locked rows count only if a timeout bounds the wait.
         self._wait_while(

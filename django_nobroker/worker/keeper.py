@@ -142,7 +142,9 @@ class Keeper:
         if self._refusal is not None:
             logger.warning("%s", self._refusal)
         else:
-            logger.warning("The database %r was adopted: this worker runs its jobs.", self._alias)
+            logger.warning(
+                "The database %r was adopted. This worker will now run its jobs.", self._alias
+            )
 
     def renew(self) -> None:
         """Renew the leases of all jobs held, prefetched ones too; mark those that are lost."""

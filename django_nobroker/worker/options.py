@@ -61,7 +61,7 @@ class WorkerOptions:
 def _mebibytes(value: Any, name: str) -> float:
     is_number = isinstance(value, int | float) and not isinstance(value, bool)
     if not is_number or not 0 <= value < math.inf:
-        raise QueueError(f"{name} must be a number of MiB, not {value!r:.80}.")
+        raise QueueError(f"{name} must be a size in MiB, not {value!r:.80}.")
     if find_spec("resource") is None:
         raise QueueError(f"{name} needs Unix: memory use cannot be measured on this system.")
     return float(value)

@@ -109,7 +109,7 @@ class WholeTests(TransactionTestCase):
                     time.sleep(0.3)
                     process.send_signal(number)
                     said = finish(process, code=128 + number)
-                self.assertIn(f"CommandError: Ended by {number.name}", said)
+                self.assertIn(f"CommandError: Interrupted by {number.name}", said)
                 self.assertNotIn("Traceback", said)
                 self.assert_nothing_is_left(process)
 

@@ -64,11 +64,11 @@ class TableTests(SimpleTestCase):
 
     def test_a_single_round_has_no_spread(self):
         self.says(
-            "commit to start, p95", "commit to start, p95 12.3 0.50 ms 24.68 bare look, no pause"
+            "commit to start, p95", "commit to start, p95 12.3 0.50 ms 24.68 bare SQL, busy poll"
         )
 
     def test_no_ratio_to_nothing(self):
-        self.says("commit to start, p50", "commit to start, p50 1.23 0.00 ms bare look, no pause")
+        self.says("commit to start, p50", "commit to start, p50 1.23 0.00 ms bare SQL, busy poll")
 
     def test_the_slowest_round(self):
         self.assertIn("0.89", self.line("drain, slowest round"))
@@ -89,13 +89,13 @@ class TableTests(SimpleTestCase):
     def test_what_is_left_out_is_said(self):
         self.assertNotIn("@task", "".join(self.lines()[2:8]))
         with mock.patch.object(report, "SUPPORTED", False):
-            self.line("Left out: @task")
+            self.line("Skipped @task")
 
     def test_tasks_left_out_of_enqueue_are_said_too(self):
         found = Results(rounds={"enqueue": [{}]}, about=ABOUT)
         with mock.patch.object(report, "SUPPORTED", False):
             self.assertIn(
-                "Left out: @task, which on Django 5.2 needs django-nobroker[backport].",
+                "Skipped @task, which requires django-nobroker[backport] on Django 5.2.",
                 report.notes(found),
             )
 

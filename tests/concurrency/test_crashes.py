@@ -74,7 +74,7 @@ class KilledWhileStoppingTests(ProcessTestCase):
         worker = self.worker("hang_first")
         self.wait_for_mark("started")
         worker.send(signal.SIGTERM)
-        self.wait_until_said(worker, "waits for 1 running job")
+        self.wait_until_said(worker, "Waiting for 1 running job")
         worker.kill()
         self.worker("hang_first")
         self.wait_for_states(done=1)

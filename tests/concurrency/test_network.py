@@ -65,7 +65,7 @@ class StalledTests(NetworkCase):
         self.wait_for_mark("started")
         self.proxy.stall()
         worker.send(signal.SIGTERM)
-        self.wait_until_said(worker, "waits for 1 running job")
+        self.wait_until_said(worker, "Waiting for 1 running job")
         worker.stop()
         self.assertEqual(self.states(), {"leased": 1})
         self.worker("note")

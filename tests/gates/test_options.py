@@ -30,7 +30,7 @@ class DefinitionTests(SimpleTestCase):
             ("per must", lambda: Rate(1, per=0)),
             ("per must", lambda: Rate(1, per=1e10)),
             ("until must", lambda: Unique(until="ever")),
-            ("set debounce", lambda: Unique(at_most=5)),
+            ("requires debounce", lambda: Unique(at_most=5)),
             ("shorter than debounce", lambda: Unique(debounce=5, at_most=1)),
             ("cannot be combined", lambda: Unique(debounce=5, until="finished")),
             ("must be a string", lambda: Limit(1, key="")),
@@ -40,7 +40,7 @@ class DefinitionTests(SimpleTestCase):
             ("such as Unique()", lambda: policy(unique=True)),
             ("cannot be combined", lambda: policy(unique=Unique(), ordered="a")),
             ("names 'shop'", lambda: policy(ordered="{shop}")(lambda shop_id: None)),
-            ("not the id of a batch", lambda: Batch("imports")),
+            ("not a valid batch ID", lambda: Batch("imports")),
         ):
             with self.subTest(message), self.assertRaisesMessage(QueueError, message):
                 create()
@@ -62,7 +62,7 @@ class EnqueueTests(GatesMixin, TestCase):
     def test_invalid_options(self):
         job = self.queue.enqueue(0)
         self.assert_refused("'shop' is missing", limit=Limit(1, key="{shop}"))
-        self.assert_refused("doesn't fit", ordered="{shop[id]}")
+        self.assert_refused("cannot be formatted", ordered="{shop[id]}")
         self.assert_refused("ordered cannot", ordered="a", delay=1)
         self.assert_refused("ordered cannot", ordered="a", after=job)
         self.assert_refused("debounce cannot", unique=Unique(debounce=1), delay=1)

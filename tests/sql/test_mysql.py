@@ -40,9 +40,9 @@ class PacketTests(TransactionTestCase):
         payloads = [[LARGE], ["x" * 1_500_000, '"' * 1_100_000]]
         with answering("@@GLOBAL", 2_000_000):
             for each in payloads:
-                with self.assertRaisesMessage(SerializationError, "raise it"):
+                with self.assertRaisesMessage(SerializationError, "Raise the limit"):
                     Queue().enqueue_many(each)
-            with self.assertRaisesMessage(SerializationError, "raise it"):
+            with self.assertRaisesMessage(SerializationError, "Raise the limit"):
                 DIALECT.refuse_large(connection, LARGE, "The return value")
             self.assertTrue(Queue().enqueue("x" * 1_900_000).id)
 
@@ -54,7 +54,7 @@ class PacketTests(TransactionTestCase):
 
     def test_and_after_a_transaction_that_began_before(self):
         self.begin_small()
-        with transaction.atomic(), self.assertRaisesMessage(SerializationError, "try again"):
+        with transaction.atomic(), self.assertRaisesMessage(SerializationError, "Try again"):
             Queue().enqueue(LARGE)
         # As Django does at the end of a request.
         connection.close_if_unusable_or_obsolete()

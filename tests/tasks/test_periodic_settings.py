@@ -37,7 +37,7 @@ class PeriodicSettingTests(SimpleTestCase):
         for change, said in (
             ({"every": 0}, "['x']['every'] must be an integer from 1 to"),
             ({"cron": "0 7 * * *"}, "needs 'every' or 'cron', but not both"),
-            ({"timezone": "UTC"}, "'every' counts seconds"),
+            ({"timezone": "UTC"}, "can only be used with 'cron'"),
             ({"every": ..., "cron": "0 0 31 2 *"}, "Bad day-of-month"),
             ({"every": ..., "cron": "0 0 */40 * 5#5"}, "it matches no date"),
             ({"every": ..., "cron": "0 0 1 1 * 2026 7"}, "must have five fields"),
@@ -49,11 +49,11 @@ class PeriodicSettingTests(SimpleTestCase):
             ({"payload": ..., "queue": ...}, "needs a 'task', or a 'queue'"),
             ({"task": "a.b"}, "cannot have both"),
             ({"payload": {1, 2}}, "set"),
-            ({"args": [1]}, "are for a 'task'"),
+            ({"args": [1]}, "can only be used with 'task'"),
             ({"queue": "a b"}, "is not a queue name"),
             ({"priority": 101}, "from -100 to 100"),
             ({"overlap": "no"}, "must be True or False"),
-            ({"interval": 5}, "has no key 'interval'; it takes task,"),
+            ({"interval": 5}, "has no key 'interval'. Valid options are task,"),
         ):
             entry = {key: value for key, value in {**GOOD, **change}.items() if value is not ...}
             with self.subTest(change=change):

@@ -275,7 +275,7 @@ class OtherMovesTests(Settled):
             held = Queue().get(id=first.id)
         attempt = Attempt.objects.first()
         self.assertEqual((attempt.number, attempt.error_class), (1, settle.INTERRUPTED))
-        self.assertIn("its worker ended", attempt.message)
+        self.assertIn("the worker exited", attempt.message)
 
     def test_snooze_gives_the_attempt_back_and_counts(self):
         held = leased()

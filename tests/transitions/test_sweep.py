@@ -148,7 +148,7 @@ class ReapTests(Quiet, TestCase):
         self.assertEqual(reap(), 9)
         self.assertEqual(Queue().stats()._replace(ready=0, delayed=0)[2:], (0, 0, 1, 0, 9))
         self.assertEqual(len(Queue().list_jobs()), 9)
-        self.assertIn("nobody known", Job.objects.filter(attempts=0).first().last_error)
+        self.assertIn("an unknown worker", Job.objects.filter(attempts=0).first().last_error)
 
 
 class SeenExpiredTests(Quiet, TestCase):

@@ -74,7 +74,7 @@ class FailureTests(SimpleTestCase):
                 failure = Failure.of(raised(error))
                 self.assertFits(failure)
                 self.assertIn(type(error).__name__, failure.error_class)
-                self.assertIn("cannot be had", failure.message)
+                self.assertIn("str() failed", failure.message)
 
     def test_a_name_that_is_too_long_or_strange(self):
         for name in ("N" * 100_000, "A\x00B", "\ud800"):

@@ -78,7 +78,7 @@ class ThreadedTests(EndsCase, TransactionTestCase):
             for _ in range(30):
                 samples.add.enqueue(1)
             self.assertEqual(drain().succeeded, 30)
-        self.assertIn("A receiver of task_finished hangs", log.output[0])
+        self.assertIn("A receiver of task_finished is stuck", log.output[0])
         self.assertIn("were not announced", log.output[-1])
 
     def test_all_ends_are_told_before_the_worker_ends(self):

@@ -81,7 +81,7 @@ class ListenerTests(Quiet, TransactionTestCase):
                     cursor.execute("SELECT pg_terminate_backend(%s)", [number])
             # It wakes the worker as soon as it is back: it may have missed something.
             eventually(lambda: ears.wakes == 2)
-        self.assertIn("lost the database", log.output[0])
+        self.assertIn("lost its connection", log.output[0])
         self.assertIn("reconnected", log.output[1])
         Queue("a").enqueue(1)
         eventually(lambda: ears.wakes == 3)

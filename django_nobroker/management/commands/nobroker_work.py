@@ -53,7 +53,7 @@ class Command(BaseCommand):
 
     help = (
         "Runs background jobs until it is stopped. Ctrl-C or SIGTERM lets running jobs finish; a "
-        "second one ends the worker at once."
+        "second signal stops the worker immediately."
     )
     requires_system_checks: list[str] = []
 
@@ -69,7 +69,7 @@ class Command(BaseCommand):
             "--queue",
             default="*",
             metavar="QUEUES",
-            help="Serve these queues: a,b runs all due jobs of a before those of b. Default: all "
+            help="Comma-separated queues to serve, in order of priority. Default: all "
             "queues, in turn.",
         )
         add("--exclude", default="", metavar="QUEUES", help="Comma-separated queues to skip.")
@@ -183,7 +183,7 @@ class Command(BaseCommand):
             if isinstance(cause, ImportError) and not isinstance(cause, QueueError):
                 # The reloader watches the file in which an error was raised.
                 raise cause from None
-            self.stderr.write(f"{error}\nThe worker starts again when the code changes.")
+            self.stderr.write(f"{error}\nThe worker will restart when the code changes.")
 
     def _check_reload(self, options: dict[str, Any]) -> None:
         if options["processes"] is not None:

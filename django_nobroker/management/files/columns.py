@@ -141,11 +141,14 @@ class Column:
         """Return a warning if the column's type may be unexpected."""
         if self.non_number and self.numbers > self.others:
             line, text = self.non_number
-            return f"Column {self.name!r:.80} is read as text, because line {line} has {text!r}."
+            return (
+                f"Column {self.name!r:.80} is treated as text because line {line} contains "
+                f"{text!r}."
+            )
         for decimal in self.decimals & self.respelled.keys():
             line, text = self.respelled[decimal]
             return (
-                f"Column {self.name!r:.80} is read as numbers: {text} on line {line} becomes "
+                f"Column {self.name!r:.80} is treated as numeric: {text} on line {line} becomes "
                 f"{self.value(text)}. Pass --text-column {self.name!r:.80} to keep the text."
             )
         return None

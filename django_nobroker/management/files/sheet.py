@@ -138,7 +138,7 @@ class Sheet:
             pass
         rows = self._sample(self._separator)
         if not rows:
-            raise QueueError("The file has no header: it is empty.")
+            raise QueueError("The file is empty, so it has no header.")
         width = _usual_width(rows)[0]
         full = [row for row in rows if len(row.cells) == width]
         header = next((row for row in full if len(row.filled) > 1), full[0])

@@ -25,7 +25,9 @@ class Command(Verb):
 
     def add_options(self, parser: ArgumentParser) -> None:
         parser.add_argument(
-            "--keep", action="store_true", help="Cancel and pause nothing: run those jobs here too."
+            "--keep",
+            action="store_true",
+            help="Keep unfinished jobs and leave periodic jobs active.",
         )
         add_yes(parser)
 
@@ -34,7 +36,7 @@ class Command(Verb):
         owner = environment or "no environment"
         facts = {"environment": environment, "before": before}
         if before == formats.own():
-            text = f"The database {alias!r} belongs to {owner} already: nothing was changed."
+            text = f"The database {alias!r} already belongs to {owner}. Nothing was changed."
             self.say(text, **facts, cancelled=0)
             return
         jobs = Job.objects.using(alias).filter(state__in=UNFINISHED)

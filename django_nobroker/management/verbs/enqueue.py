@@ -78,7 +78,7 @@ class Command(Verb):
             type=separator,
             help="The CSV column separator: a character, 'tab', or 'none' for a single column.",
         )
-        add("--header", type=int, metavar="LINE", help="The line that has the CSV column names.")
+        add("--header", type=int, metavar="LINE", help="The line number of the CSV header.")
         add(
             "--columns",
             type=lambda names: names.split(","),
@@ -122,7 +122,7 @@ class Command(Verb):
             queue in names for names in [stats.configured_queues(), *stats.served_now(alias)]
         ):
             self.warn(
-                f"Queue {queue} is not in the settings, and no running worker names it. Check the "
+                f"Queue {queue} is not in the settings, and no running worker lists it. Check the "
                 "spelling."
             )
 
@@ -151,13 +151,13 @@ class Command(Verb):
         """Refuse options that do not go together."""
         has_call = options["task_args"] is not None or options["task_kwargs"] is not None
         if options["file"] is not None and options["payload"] is not None:
-            problem = "Give a payload or --file, not both."
+            problem = "Specify a payload or --file, not both."
         elif has_call and (is_many or not options["task"]):
-            problem = "--args and --kwargs are for one task: give --task PATH, and no file."
+            problem = "--args and --kwargs require --task and cannot be used with a file."
         elif options["task"] and not is_many and options["payload"] is not None:
-            problem = "A task has no payload: give its arguments with --args and --kwargs."
+            problem = "A task has no payload. Pass its arguments with --args and --kwargs."
         elif not options["task"] and not is_many and options["payload"] is None:
-            problem = "Give a payload, such as '{\"id\": 5}', or --file or --task."
+            problem = "Specify a payload, such as '{\"id\": 5}', or --file or --task."
         elif is_many and options["job_id"] is not None:
             problem = "--job-id identifies one job, so it cannot be used with a file."
         else:
@@ -205,8 +205,8 @@ class Command(Verb):
             )
         if options["database"] and backend.database != alias:
             raise QueueError(
-                f"The jobs of {task.module_path} are in the database {backend.database!r}: leave "
-                "out --database."
+                f"The jobs of {task.module_path} are in the database {backend.database!r}. Omit "
+                "--database."
             )
         chosen = {
             "queue_name": options["queue"],

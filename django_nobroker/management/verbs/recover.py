@@ -38,5 +38,5 @@ def told(ready: list[int], dead: list[int]) -> str:
         return "No lease has expired."
     text = f"{counted(len(ready))} went back to the queue."
     if dead:
-        text += f" {counted(len(dead))} died, out of attempts: {', '.join(map(str, dead))}."
+        text += f" {counted(len(dead))} ran out of attempts: {', '.join(map(str, dead))}."
     return text

@@ -33,7 +33,7 @@ class Command(Verb):
     help = (
         "Moves jobs from a ukue file into the project, or from the project into a ukue file. "
         "Waiting jobs and dead letters keep their priority, due time and attempts. Other programs "
-        "can use the file meanwhile."
+        "can keep using the file."
     )
 
     def add_options(self, parser: ArgumentParser) -> None:

@@ -57,8 +57,8 @@ class Keys(Formatter):
         except (LookupError, OverflowError, TypeError, ValueError) as error:
             problem = f"{error} is missing" if isinstance(error, KeyError) else error
             raise QueueError(
-                f"The key {key!r} doesn't fit this job of {self.default}: {problem}. "
-                f"A key can name: {', '.join(arguments) or 'nothing':.200}."
+                f"The key {key!r} cannot be formatted for {self.default}: {problem}. "
+                f"Available names: {', '.join(arguments) or 'nothing':.200}."
             ) from None
 
     def _arguments(self, text: str) -> dict[str, Any]:
@@ -70,7 +70,9 @@ class Keys(Formatter):
                 *payload.get("args", ()), **payload.get("kwargs", {})
             )
         except TypeError as error:
-            raise QueueError(f"The arguments don't fit {self.task}: {error}.") from None
+            raise QueueError(
+                f"The arguments don't match the signature of {self.task}: {error}."
+            ) from None
         bound.apply_defaults()
         # With what **kwargs has collected.
         return {**bound.kwargs, **bound.arguments}

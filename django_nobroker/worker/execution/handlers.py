@@ -110,8 +110,8 @@ class Handlers:
         self._logged.add(queue)
         if conf.current().lacks_handler(queue):
             logger.warning(
-                "Queue %s has jobs and no handler: they wait. Give the worker a handler, or "
-                "set NOBROKER['QUEUES'][%r]['HANDLER'].",
+                "Queue %s has jobs but no handler, so they cannot run. Give the worker a "
+                "handler, or set NOBROKER['QUEUES'][%r]['HANDLER'].",
                 queue,
                 queue,
                 extra={"queue": queue},
@@ -135,7 +135,8 @@ class Handlers:
             # A module may raise anything while it is imported. Only the jobs of this queue wait.
             if first:
                 logger.error(
-                    "The handler %s of queue %s cannot be imported: %s: %s. Its jobs wait.",
+                    "The handler %s of queue %s cannot be imported: %s: %s. Its jobs will remain "
+                    "queued.",
                     path,
                     queue,
                     type(error).__name__,

@@ -108,7 +108,9 @@ class TaskHandler(Handler):
     def _check_signature(self, held: Held, call: calls.Call) -> None:
         if error := mismatch(self.task, call.args, call.kwargs):
             held.fault = Fault.UNKNOWN_TASK
-            misfit = UnknownTask(f"The arguments of {held.job} do not fit {self.name}: {error}.")
+            misfit = UnknownTask(
+                f"The arguments of {held.job} do not match the signature of {self.name}: {error}."
+            )
             if not self._is_misfit_logged:
                 self._is_misfit_logged = True
                 log_unknown(misfit, self.name)
@@ -238,7 +240,7 @@ def read_call(held: Held) -> calls.Call:
 def log_unknown(error: UnknownTask, path: str) -> None:
     """Log why jobs of a task are postponed; once for each task and worker."""
     logger.warning(
-        "%s Such jobs wait until UNKNOWN_GRACE is over, for a worker whose release knows them.",
+        "%s Its jobs will wait up to UNKNOWN_GRACE for a worker that can import it.",
         error,
         extra={"task": path},
     )

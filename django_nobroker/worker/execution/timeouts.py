@@ -95,9 +95,7 @@ class Timeouts:
         self._context.on_beat(patience, bool(self.abandoned))
 
     def _cancel(self, held: Held, scope: Scope) -> None:
-        error = JobTimeout(
-            f"{held.job} still ran after {held.elapsed:.1f} s, longer than its limit."
-        )
+        error = JobTimeout(f"{held.job} exceeded its time limit after {held.elapsed:.1f} s.")
         if held.task is None:
             # That of a coroutine comes with its CancelledError.
             error.__traceback__ = stack_of(held.thread)
@@ -111,8 +109,8 @@ class Timeouts:
             self._drain_ends = min(self._drain_ends, monotonic() + DRAIN)
         log = partial(
             logger.error,
-            "%s: its handler %s ignores its time limit. The attempt fails, and the worker exits "
-            "to stop it.",
+            "%s: its handler %s did not stop at its time limit. Failing the attempt and stopping "
+            "the worker.",
             held.job,
             held.handler.name,
             extra=about(held.job),

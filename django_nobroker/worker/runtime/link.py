@@ -156,7 +156,7 @@ class Link:
             )
             if sql.is_crowded(error):
                 logger.warning(
-                    "A worker process uses up to 2 connections for each --concurrency and %s more. "
+                    "A worker process uses up to 2 connections per concurrent job, plus %s. "
                     "Allow that many in the database %r, or lower --concurrency or --processes.",
                     sql.OWN + 1,
                     self.alias,

@@ -61,7 +61,7 @@ class Scope:
         before = system.children(thread=thread)
         with self._lock:
             if self._is_closed:
-                raise JobTimeout("The attempt that scheduled this call is over.")
+                raise JobTimeout("The attempt that scheduled this call has ended.")
             self._threads[sessions] = thread, before
         token = _current.set(self)
         try:

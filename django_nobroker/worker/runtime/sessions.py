@@ -83,7 +83,9 @@ class Watch:
 
     def connect(self) -> None:
         if self._is_ended:
-            raise JobTimeout("This attempt is over its time limit and cannot use the database.")
+            raise JobTimeout(
+                "This attempt has exceeded its time limit and cannot use the database."
+            )
         self._connect()
         while sql.pool_size(self.connection) is not None and not self.ping():
             self.connection.connection.close()
@@ -231,7 +233,7 @@ def log_connection_needs(connection: BaseDatabaseWrapper, concurrency: int) -> N
     needed, size = sql.needed_sessions(concurrency), sql.pool_size(connection)
     if size is not None and size < needed:
         logger.warning(
-            "The handlers of this worker use up to %s connections, and the pool of the database %r "
+            "This worker's handlers use up to %s connections, and the pool of the database %r "
             'has %s: jobs may wait for each other. Set "max_size" in the "pool" of OPTIONS to %s.',
             needed,
             connection.alias,
@@ -243,7 +245,7 @@ def log_connection_needs(connection: BaseDatabaseWrapper, concurrency: int) -> N
         if connection.connection is not None and sql.has_pooler(connection):
             logger.info(
                 "The database %r is behind a pooler. In session mode it needs %s connections for "
-                "this worker: with fewer, jobs wait.",
+                "this worker, or jobs will be delayed.",
                 connection.alias,
                 needed + sql.OWN,
             )

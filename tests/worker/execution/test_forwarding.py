@@ -210,7 +210,7 @@ class ForwardingTests(Quiet, TestCase):
     def test_checks(self):
         for tasks, messages in (
             ({"default": "nosuch"}, ["nobroker.E026: .*'nosuch', which is not in TASKS"]),
-            ({"default": "default"}, ["nobroker.E026: .*circle: default, default"]),
+            ({"default": "default"}, ["nobroker.E026: .*loop: default, default"]),
             ({"default": "b", "b": "default"}, ["E026.*default, b, default", "E026"]),
             ({"default": "broker", "broker": None}, []),
         ):

@@ -76,7 +76,7 @@ class TimeoutTests(Quiet, TransactionTestCase):
 
         job = Queue(max_attempts=1).enqueue(1)
         work(handler)
-        self.assertIn("longer than its limit", self.last_attempt(job).message)
+        self.assertIn("exceeded its time limit", self.last_attempt(job).message)
         self.assertFalse(Group.objects.exists())
 
     def test_a_coroutine_is_cancelled(self):

@@ -89,7 +89,7 @@ class LinkTests(Quiet, TransactionTestCase):
                 with self.assertRaises(Unreachable):
                     self.link.run(Failing(error))
         [_, hint] = logs.output
-        self.assertIn("2 connections for each --concurrency and 6 more", hint)
+        self.assertIn("2 connections per concurrent job, plus 6", hint)
 
     def test_one_that_is_closed_under_it(self):
         connection.ensure_connection()
