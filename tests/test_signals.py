@@ -119,7 +119,7 @@ class ThreadedTests(WorkerMixin, TransactionTestCase):
             self.assertLogs("django_nobroker", "WARNING") as log,
         ):
             self.assertEqual(work(lambda job: None).succeeded, 30)
-        self.assertIn("A receiver of job_done hangs", log.output[0])
+        self.assertIn("A receiver of job_done is stuck", log.output[0])
 
 
 class EnqueuedTests(Quiet, TransactionTestCase):

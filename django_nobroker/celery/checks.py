@@ -39,7 +39,7 @@ SETTINGS = {
     "worker_max_memory_per_child": "Use nobroker_work --max-memory.",
     "worker_*log*": "Use Django's LOGGING setting.",
     "*event*": EVENTS,
-    "worker_*": "See nobroker_work --help for the options of workers.",
+    "worker_*": "See nobroker_work --help for worker options.",
     "beat_*": SCHEDULES,
     "broker_*": "There is no broker to configure.",
     "control_*": "There is no remote control.",

@@ -44,7 +44,9 @@ class Channel(virtual.Channel):
             content = (message[key] for key in ("body", "content-type", "content-encoding"))
             _call(control.execute, serialization.loads(*content, accept=[message["content-type"]]))
         elif exchange != get_app().conf.event_exchange:  # A system check warns about events.
-            raise NotImplementedError("nobroker:// only carries Celery tasks of task_protocol 2.")
+            raise NotImplementedError(
+                "nobroker:// only supports Celery tasks that use task_protocol 2."
+            )
 
     def _queues(self, exchange: str, routing_key: str) -> list[str]:
         if not exchange:

@@ -42,7 +42,7 @@ def contained(job: Job, kind: type[BaseException] = BaseException) -> Iterator[N
     except kind as error:
         name = type(error).__name__
         # Not an ERROR: the handler that mails errors may be what failed.
-        logger.warning("%s: reporting its outcome failed with %s.", job, name, extra=about(job))
+        logger.warning("%s: could not report its outcome: %s.", job, name, extra=about(job))
 
 
 def _record(event: Event) -> None:

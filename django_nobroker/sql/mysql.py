@@ -411,10 +411,7 @@ def isolation_problem(connection: BaseDatabaseWrapper, level: str) -> Problem:
         hint = 'Remove "isolation_level" from OPTIONS, or set it to "read committed".'
     else:
         # Django sets READ COMMITTED for each session, whatever the server's default is.
-        hint = (
-            "Find what sets it after Django has opened a session, such as a receiver of "
-            "connection_created, and remove it."
-        )
+        hint = "Remove the code that sets it, such as a connection_created receiver."
     return Problem(
         "nobroker.W005",
         f"Transactions are {level.replace('-', ' ')} instead of READ COMMITTED: handlers that "

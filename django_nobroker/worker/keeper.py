@@ -194,8 +194,9 @@ class Keeper:
                 continue
             held.lose()
             logger.warning(
-                "%s: lease lost; its deadline passed, or it was cancelled. A late success counts "
-                "only if the job has not been settled, cancelled or requeued since.",
+                "%s: lease lost because it expired or the job was cancelled. If the handler "
+                "succeeds, its result is saved unless the job has since finished or been "
+                "cancelled or requeued.",
                 held.job,
                 extra=about(held.job),
             )

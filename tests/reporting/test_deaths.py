@@ -129,7 +129,7 @@ class DeathTests(TestCase):
         with mock.patch.object(handler, "send_mail", side_effect=OSError):
             self.assertEqual(work(leaking_handler).dead, 2)
         self.assertEqual(len(self.signals), 2)
-        self.assertIn("reporting its outcome failed with OSError", self.output.getvalue())
+        self.assertIn("could not report its outcome: OSError", self.output.getvalue())
 
     @override_settings(DEBUG=True)
     def test_debug_shows_the_traceback_of_the_first_failure(self):

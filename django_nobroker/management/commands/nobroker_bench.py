@@ -52,7 +52,7 @@ class Command(BaseCommand):
         )
         for name, told in (
             ("rounds", "Measure everything N times."),
-            ("jobs", "Jobs in each drain."),
+            ("jobs", "Jobs to run in each throughput measurement."),
             ("rows", "Extra jobs of each kind for the growth measurement."),
             ("snapshot_jobs", "Jobs to run in the snapshot measurement."),
             ("memory_jobs", "Jobs to run before measuring the worker's memory."),
