@@ -28,6 +28,7 @@ class Migration(migrations.Migration):
                 ("rows_total", models.BigIntegerField(default=0)),
                 ("seconds", models.FloatField(default=0.0)),
                 ("wake_at", django_nobroker.fields.UncheckedTimeField(blank=True, null=True)),
+                ("saved_at", django_nobroker.fields.UncheckedTimeField(blank=True, null=True)),
                 ("finished_at", django_nobroker.fields.UncheckedTimeField(blank=True, null=True)),
                 (
                     "job",
