@@ -37,16 +37,18 @@ WITHOUT_BACKPORT = """
 import sys, types
 sys.modules["django_tasks"] = {}
 import django
+from django.conf import settings
+settings.INSTALLED_APPS.remove("testproject.shop")  # It defines tasks.
 django.setup()
 from django.core.checks import run_checks
 from django.test import override_settings
-from django_nobroker import Worker, testing
+from django_nobroker import Worker, backend, testing
 with override_settings(NOBROKER=dict(PERIODIC=dict(a=dict(task="a.b", every=60)))):
     print(*(f"{{one.id}} {{'[backport]' in str(one)}}" for one in run_checks()))
 with override_settings(TASKS=dict(default=dict(BACKEND="other.Backend"))):
     assert run_checks() == []
 try:
-    testing.NobrokerBackend("default", dict())
+    backend.NobrokerBackend("default", dict())
 except django.core.exceptions.ImproperlyConfigured as error:
     print("refused:", error)
 Worker("default", print, idle_timeout=0.1).run(inline=True)
