@@ -185,7 +185,8 @@ class NobrokerBackend(BaseTaskBackend):
             return [Error(f"{where}['OPTIONS'] must be a dictionary.", id="nobroker.E020")]
         found = [
             Error(
-                f"{where}['OPTIONS'] has no key {key!r}. Valid options are {', '.join(OPTIONS)}.",
+                f"{where}['OPTIONS'] has an unknown key {key!r}. Valid options are "
+                f"{', '.join(OPTIONS)}.",
                 hint="Configure retries and other job options in NOBROKER or with @policy.",
                 id="nobroker.E020",
             )
@@ -262,7 +263,7 @@ class NobrokerBackend(BaseTaskBackend):
         ):
             raise QueueError(
                 f"The key {terms.job_id!r} in queue {terms.queue} is already used by job "
-                f"{job.id}, which runs {job.task or 'a payload'}: choose a job_id that begins "
+                f"{job.id}, which runs {job.task or 'a payload'}. Choose a job_id that begins "
                 "with the task's name."
             )
         return job
@@ -302,7 +303,7 @@ def check_django(**kwargs: Any) -> list[CheckMessage]:
         return []
     return [
         Error(
-            f"TASKS[{alias!r}] needs Django's tasks framework, which is missing or too old.",
+            f"TASKS[{alias!r}] requires Django's Tasks framework, which is missing or too old.",
             hint=INSTALL_BACKPORT,
             id="nobroker.E023",
         )

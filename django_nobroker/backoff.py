@@ -66,7 +66,7 @@ def wait_after(policy: BackoffPolicy, attempt: int) -> float:
     try:
         seconds = float(policy.delay(attempt))
     except Exception:
-        logger.exception("The backoff %r failed at attempt %s.", type(policy), attempt)
+        logger.exception("The backoff policy %r failed on attempt %s.", type(policy), attempt)
         seconds = math.inf
     if math.isfinite(seconds):
         return min(max(seconds, 0.0), MAX_DELAY)
@@ -83,7 +83,8 @@ def checked_backoff(value: Any, name: str) -> BackoffPolicy:
     unknown = sorted(map(str, value.keys() - known))
     if unknown:
         raise QueueError(
-            f"{name} has no key {unknown[0]!r:.80}. Valid options are {', '.join(sorted(known))}."
+            f"{name} has an unknown key {unknown[0]!r:.80}. Valid options are "
+            f"{', '.join(sorted(known))}."
         )
     try:
         return BackoffPolicy(**value)

@@ -32,16 +32,16 @@ def check_router(**kwargs: Any) -> list[CheckMessage]:
         return []
     alias = router.db_for_write(apps.get_model("nobroker", "Job"))
     if alias != DEFAULT_DB_ALIAS:
-        what, other = f"the jobs into the database {alias!r}", DEFAULT_DB_ALIAS
+        what, other = f"jobs to the database {alias!r}", DEFAULT_DB_ALIAS
     elif routed := _routed_model():
         label, other = routed
-        what = f"{label} into the database {other!r}, and the jobs into {alias!r}"
+        what = f"{label} to the database {other!r} and jobs to {alias!r}"
     else:
         return []
     return [
         Warning(
-            f"A router puts {what}: a rollback on {other!r} does not roll back jobs enqueued in "
-            "that transaction.",
+            f"A router sends {what}, so a rollback on {other!r} does not roll back jobs enqueued "
+            "in that transaction.",
             hint=f"Enqueue in on_commit(), and set NOBROKER['DATABASE'] to {alias!r}.",
             id="nobroker.W008",
         )

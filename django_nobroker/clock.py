@@ -72,7 +72,7 @@ class Ahead(Func):
         if not context.get("template"):
             seconds = self.get_source_expressions()[0]
             if not isinstance(seconds, Value):
-                raise NotImplementedError("This database needs the number of seconds as a value.")
+                raise NotImplementedError("On this database, seconds must be a Value().")
             ahead: Expression = DjangoNow() + Value(
                 timedelta(seconds=seconds.value), output_field=DurationField()
             )

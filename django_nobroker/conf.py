@@ -123,8 +123,8 @@ def checked_queue_name(name: Any) -> str:
     """Return the name; raise QueueError if it is not valid for a queue."""
     if not isinstance(name, str) or not QUEUE_NAME.match(name):
         raise QueueError(
-            f"{name!r:.150} is not a queue name. Use 1 to 128 ASCII letters, digits, underscores, "
-            "dots or hyphens."
+            f"{name!r:.150} is not a valid queue name. Use 1 to 128 ASCII letters, digits, "
+            "underscores, dots or hyphens."
         )
     return str(name)
 
@@ -267,7 +267,7 @@ def _parse_keys(
             with _collect(found, check_id):
                 values[key.lower()] = parse(value, f"{where}[{key!r}]")
         else:
-            message = f"{where} has no key {key!r}. Valid keys are {', '.join(keys)}."
+            message = f"{where} has an unknown key {key!r}. Valid keys are {', '.join(keys)}."
             found.append(Problem("nobroker.E002", message))
     return values
 

@@ -19,7 +19,7 @@ from .values.signatures import plain_signature
 MAX_COUNT = 2**31 - 1
 FOR_PAYLOADS = (
     "For payload jobs, pass limit, rate, unique and ordered to Queue.enqueue() or set them in the "
-    "queue's GATES setting: the process that enqueues doesn't import the handler."
+    "queue's GATES setting, because the enqueuing process doesn't import the handler."
 )
 
 
@@ -145,7 +145,7 @@ class Gates:
         for key in (*keys, self.ordered):
             if missing := key_fields(key) - parameters.keys():
                 raise QueueError(
-                    f"The key {key!r} names {min(missing)!r}, which is not an argument of "
+                    f"The key {key!r} refers to {min(missing)!r}, which is not an argument of "
                     f"{getattr(function, '__name__', function)}({', '.join(parameters)}). "
                     f"{FOR_PAYLOADS}"
                 )

@@ -168,7 +168,7 @@ def checked_cron(value: Any, name: str) -> str:
     if len(fields) != len(CRON_FIELDS) or len(value) > CRON_LENGTH:
         raise QueueError(
             f"{name} must have five fields, as in '0 7 * * 1-5': minute, hour, day, month and day "
-            f"of the week. It is {value!r:.80}."
+            f"of the week. Got {value!r:.80}."
         )
     expression = " ".join(
         ",".join(map(field.unwrap, text.split(",")))
@@ -176,14 +176,14 @@ def checked_cron(value: Any, name: str) -> str:
     )
     if len(expression) > CRON_LENGTH:
         raise QueueError(f"{name} is too long: the limit is {CRON_LENGTH} characters.")
-    reason = "it matches no date"
+    reason = "it never matches a date"
     try:
         if next(Times(cron=expression)._slots(datetime.now(UTC)), None):
             return expression
     except ImportError:
         raise QueueError(
-            f"{name} needs cronsim: pip install 'django-nobroker[cron]', or use 'every' with a "
-            "number of seconds."
+            f"{name} requires cronsim. Run pip install 'django-nobroker[cron]', or use 'every' "
+            "with a number of seconds."
         ) from None
     except Exception as error:
         # cronsim raises more than its own exception class for malformed input.

@@ -131,10 +131,7 @@ def policy(
 
     def attach(function: Handler) -> Handler:
         if not callable(function) or hasattr(function, "module_path"):
-            raise _Misplaced(
-                "@policy goes below @task, on the function itself: "
-                "@task() on the first line, @policy(...) on the second."
-            )
+            raise _Misplaced("@policy must be placed below @task, directly above the function.")
         if chosen.gates is not None:
             chosen.gates.check_keys(function)
         setattr(function, ATTRIBUTE, chosen)
@@ -170,7 +167,7 @@ def _checked_hook(value: Any) -> Any:
     is_queue = isinstance(value, str) and QUEUE_NAME.match(value)
     if value is None or is_queue or hasattr(value, "module_path"):
         return value
-    advice = " Put @task on the function." if callable(value) else ""
+    advice = " Decorate the function with @task." if callable(value) else ""
     raise QueueError(f"on_dead must be a task or the name of a queue, not {value!r:.80}.{advice}")
 
 

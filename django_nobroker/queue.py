@@ -225,7 +225,7 @@ class Queue:
         """Return up to `limit` jobs in the order of their ids, in one state or in any."""
         if state is not None and state not in State.values:
             raise QueueError(
-                f"{state!r:.80} is not a state. Valid states are {', '.join(State.values)}."
+                f"{state!r:.80} is not a valid state. Valid states are {', '.join(State.values)}."
             )
         jobs = self.jobs if state is None else self.jobs.filter(state=state)
         return list(jobs.order_by("pk")[: _checked_limit(limit)])

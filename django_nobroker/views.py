@@ -32,8 +32,8 @@ def for_monitors(view: View) -> View:
         if has_token(request) or may_see_jobs(request):
             return view(request)
         return HttpResponse(
-            "Send NOBROKER['METRICS_TOKEN'] as a bearer token, or log in as a user who "
-            "may view jobs.\n",
+            "Send NOBROKER['METRICS_TOKEN'] as a bearer token, or log in as a user with "
+            "permission to view jobs.\n",
             status=HTTPStatus.UNAUTHORIZED,
             headers={"WWW-Authenticate": "Bearer"},
             content_type="text/plain; charset=utf-8",

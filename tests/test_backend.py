@@ -107,7 +107,7 @@ class EnqueueTests(TestCase):
     def test_a_refusal_says_what_to_use_instead(self):
         for value, advice in (
             (Group(pk=5), "args\\[0\\]; use its pk"),
-            (dt.date(2030, 1, 1), "args\\[0\\]; use its isoformat"),
+            (dt.date(2030, 1, 1), "args\\[0\\]; convert it with isoformat"),
             ([float("nan")], "is nan.*use None"),
         ):
             with self.subTest(advice), self.assertRaisesRegex((TypeError, ValueError), advice):
@@ -169,7 +169,7 @@ class EnqueueManyTests(TestCase):
             ("key", samples.add, [{1: 2}], {}),
             ("bytes", samples.add, [b"\xff"], {}),
             ("deep", samples.add, [deep], {}),
-            ("contains itself", samples.add, [holds_itself], {}),
+            ("contains a circular reference", samples.add, [holds_itself], {}),
             ("misfit", samples.add, [1], {"c": 2}),
             ("not found", samples.send_later, [1], {}),
             ("no task", samples.send, [1], {}),
@@ -187,7 +187,7 @@ class EnqueueManyTests(TestCase):
     def test_args_from_an_iterator(self):
         [result] = default_task_backend.enqueue_many(samples.add, [(iter([(1, 2), (3,)]), {})])
         self.assertEqual(samples.add.get_result(result.id).args, [[1, 2], [3]])
-        with self.assertRaisesMessage(TypeError, "in args[0]; make it a list"):
+        with self.assertRaisesMessage(TypeError, "in args[0]; convert it to a list"):
             default_task_backend.enqueue_many(samples.add, [(iter([{1}]), {})])
 
     def test_what_is_no_pair_of_args_and_kwargs(self):
@@ -302,7 +302,7 @@ class KeyTests(Quiet, TestCase):
         Queue().enqueue("x", job_id="payload")
         samples.echo.using(job_id="echo").enqueue()
         for key in ("payload", "echo"):
-            with self.assertRaisesRegex(QueueError, f"{key}.*choose a job_id"):
+            with self.assertRaisesRegex(QueueError, f"{key}.*Choose a job_id"):
                 samples.add.using(job_id=key).enqueue(1)
 
     def test_what_cannot_be(self):
@@ -334,16 +334,16 @@ class KeyTests(Quiet, TestCase):
 
     @skipUnless(VERSION >= (6, 1), "Django 6.0 refuses them itself")
     def test_what_belongs_into_the_policy(self):
-        with self.assertRaisesRegex(TypeError, r"max_attempts: put @policy\(max_attempts=...\)"):
+        with self.assertRaisesRegex(TypeError, r"max_attempts\. Put @policy\(max_attempts=...\)"):
             samples.task(max_attempts=3)(samples.send)
-        with self.assertRaisesRegex(TypeError, "does not take colour. Valid options are"):
+        with self.assertRaisesRegex(TypeError, "does not accept colour. Valid options are"):
             samples.task(colour="red")(samples.send)
 
     def test_what_other_queues_let_choose(self):
         for name, advice in (
             ("timeout", "@policy(timeout=...)"),
-            ("queue", "write queue_name=..."),
-            ("countdown", "write run_after=..."),
+            ("queue", "Use queue_name=..."),
+            ("countdown", "Use run_after=..."),
             ("colour", "Valid options are priority"),
         ):
             with self.subTest(name), self.assertRaisesRegex(TypeError, re.escape(advice)):

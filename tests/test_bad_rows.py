@@ -63,8 +63,8 @@ class BrokenPayloads(Quiet):
         for job in dead:
             # At once: no second attempt could read it.
             self.assertEqual(job.attempts, 1)
-            self.assertIn("is not JSON", job.last_error)
-            self.assertIn("is not JSON", job.failed_attempts.get().message)
+            self.assertIn("is not valid JSON", job.last_error)
+            self.assertIn("is not valid JSON", job.failed_attempts.get().message)
 
     def test_odd_ones_are_handed_over_as_they_are(self):
         for text in ODD.values():
@@ -213,7 +213,7 @@ class ReapTests(Quiet, TestCase):
         Job.objects.update(available_at=Now())
         stats = work(lambda job: None)
         self.assertEqual((stats.succeeded, stats.dead), (19, 1))
-        self.assertIn("is not JSON", fresh(jobs[7]).last_error)
+        self.assertIn("is not valid JSON", fresh(jobs[7]).last_error)
         self.assertEqual(fresh(jobs[7]).failed_attempts.count(), 2)
 
     def test_numbers_at_their_limits(self):

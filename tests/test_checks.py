@@ -44,7 +44,7 @@ class HandlerTests(SimpleTestCase):
         for path, problem in (
             ("tests.work.nosuch", "nosuch"),
             ("tests.work:nosuch", "nosuch"),
-            ("nosuch.module.function", "There is no module nosuch.module"),
+            ("nosuch.module.function", "Could not find the module nosuch.module"),
             ("tests.shop.models.Order.save", "module:Class.method"),
             ("tests.broken.function", "cannot be imported"),
             ("tests.settings.SECRET_KEY", "is a str"),
@@ -83,7 +83,7 @@ class RouterTests(SimpleTestCase):
     def test_a_router_that_moves_the_data(self):
         [warning] = run_checks()
         self.assertEqual(warning.id, "nobroker.W008")
-        self.assertIn("auth.User into the database 'users'", warning.msg)
+        self.assertIn("auth.User to the database 'users'", warning.msg)
 
     @override_settings(DATABASE_ROUTERS=[f"{__name__}.JobsApart"])
     def test_a_router_that_splits_jobs_from_data(self):

@@ -20,7 +20,7 @@ Round = Mapping[str, Mapping[str, float]]
 FORMAT = 1
 BARE_DRAIN = "bare SQL, 100 at a time"
 EMPTY = "empty table"
-HEADER = ("", "ours", "other", "unit", "ratio", "min to max", "the other is")
+HEADER = ("", "ours", "other", "unit", "ratio", "min to max", "compared with")
 
 WIDTH = 24
 CLEAR = "\r\x1b[K"

@@ -47,8 +47,8 @@ def get_task(name: str) -> Task:
         raise UnknownTask(f"Celery tasks cannot be loaded: {Failure.of(error).message}") from error
     if task is None:
         raise UnknownTask(
-            f"The Celery task {name:.200} is not registered here; add its module to Celery's "
-            "imports setting."
+            f"The Celery task {name:.200} is not registered in this process. Add its module to "
+            "Celery's imports setting."
         )
     return task
 

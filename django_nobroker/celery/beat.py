@@ -78,4 +78,7 @@ def publish(job: Job) -> None:
         scheduler = Scheduler(app, lazy=True)
         scheduler.apply_async(scheduler.Entry(**{**entry, "name": name}, app=app), advance=False)
     else:
-        raise Reject(f"beat_schedule has no entry {name!r} here; discard {job} if it was removed.")
+        raise Reject(
+            f"beat_schedule has no entry {name!r} in this process. Discard {job} if the entry was "
+            "removed."
+        )

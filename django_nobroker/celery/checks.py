@@ -24,7 +24,7 @@ VERSIONS = ("5.5", "5.6", "5.7")
 EVENTS = "No events are sent. Use the admin and the metrics instead of Flower."
 SCHEDULES = "Only beat_schedule is read. Move other schedules there, or keep celery beat running."
 ACKS = "A task runs again if its worker is lost, and becomes a dead letter if it fails."
-PRIORITY = "Higher priorities run first, as on RabbitMQ. If you come from Redis, reverse them."
+PRIORITY = "Higher priorities run first, as on RabbitMQ. If migrating from Redis, reverse them."
 # The first pattern that matches a setting says what to do instead; None if the setting works.
 # Settings that match none are read by code of Celery that the bridge runs.
 SETTINGS = {
@@ -42,7 +42,7 @@ SETTINGS = {
     "worker_*": "See nobroker_work --help for worker options.",
     "beat_*": SCHEDULES,
     "broker_*": "There is no broker to configure.",
-    "control_*": "There is no remote control.",
+    "control_*": "Remote control is not supported.",
     "task_*queue_type": "There is no broker to configure.",
     "task_publish_retry*": "A database error is raised in the caller, without a retry.",
     "task_default_delivery_mode": "Jobs are always persistent.",
@@ -114,7 +114,10 @@ def _check_tasks(app: Celery) -> Iterator[CheckMessage]:
     for option, (honored, hint) in TASK_OPTIONS.items():
         tasks = sorted(app.tasks.items())
         if names := [name for name, task in tasks if getattr(task, option, None) not in honored]:
-            message = f"The option {option} may not work as in Celery for: {', '.join(names)}."
+            message = (
+                f"The option {option} may behave differently than in Celery for: "
+                f"{', '.join(names)}."
+            )
             yield Warning(message, hint, id="nobroker.W082")
 
 
@@ -134,7 +137,9 @@ def _check_hooks(app: Celery) -> Iterator[CheckMessage]:
 def _check_beat(app: Celery) -> Iterator[CheckMessage]:
     entries, errors = beat.periodic()
     reasons = {name: Failure.of(error).message for name, error in errors.items()}
-    reasons |= dict.fromkeys(entries.keys() & conf.current().periodic, "PERIODIC has the same name")
+    reasons |= dict.fromkeys(
+        entries.keys() & conf.current().periodic, "PERIODIC has an entry with the same name"
+    )
     for name, reason in reasons.items():
         yield Warning(f"beat_schedule[{name!r}] will not run: {reason}", id="nobroker.W084")
     if apps.is_installed("django_celery_beat"):

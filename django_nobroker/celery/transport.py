@@ -96,7 +96,7 @@ def _length(queue: str) -> int:
         return _waiting(queue).count()
     except DatabaseError as error:
         # What callers expect of a broker that is down. They may run before `migrate`.
-        raise ConnectionError(f"The jobs of queue {queue} cannot be read: {error}") from error
+        raise ConnectionError(f"The jobs in queue {queue} cannot be read: {error}") from error
 
 
 def _terms(queue: str, message: dict[str, Any]) -> Terms:

@@ -61,7 +61,7 @@ def find(name: str, backend: str = "") -> Adapter | None:
     if backend.startswith(PREFIX):
         if backend not in registry:
             raise UnknownTask(
-                f"The task {name:.200} needs {backend[1:]}, which is not set up in NOBROKER here."
+                f"The task {name:.200} requires {backend[1:]}, which is not configured in NOBROKER."
             )
         registry[backend].require(name)
         return registry[backend]

@@ -80,7 +80,7 @@ def _load(path: str) -> Any:
     if any(iscoroutinefunction(hook) or isasyncgenfunction(unwrap(hook)) for hook in hooks):
         raise ImproperlyConfigured(f"The methods of {where} must not be async.")
     if isgeneratorfunction(getattr(middleware, "run", None)):
-        raise ImproperlyConfigured(f"The run() method of {where} needs @contextmanager.")
+        raise ImproperlyConfigured(f"The run() method of {where} must use @contextmanager.")
     return middleware
 
 

@@ -30,7 +30,7 @@ def checked_key(value: Any, name: str) -> str | None:
     if not isinstance(value, str):
         raise QueueError(f"{name} must be a string, not {type(value).__name__}.")
     if not 1 <= len(value) <= KEY_LENGTH:
-        raise QueueError(f"{name} must have 1 to {KEY_LENGTH} characters, not {len(value)}.")
+        raise QueueError(f"{name} must be 1 to {KEY_LENGTH} characters long, not {len(value)}.")
     if "\x00" in value or any("\ud800" <= character <= "\udfff" for character in value):
         raise QueueError(f"{name} must not contain NUL characters or unpaired surrogates.")
     return str(value)

@@ -44,7 +44,7 @@ class ResumableMixin:
     def _get_checkpoints(self) -> Any:
         if self.checkpoints is None:
             raise QueueError(
-                f"{self} is not running here, so it cannot save a checkpoint. Use the instance "
-                "that the handler receives; in a test, call testing.run_due()."
+                f"{self} is not running in this process, so it cannot save a checkpoint. Use the "
+                "instance that the handler receives; in a test, call testing.run_due()."
             )
         return self.checkpoints

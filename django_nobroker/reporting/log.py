@@ -48,7 +48,9 @@ def contained(job: Job, kind: type[BaseException] = BaseException) -> Iterator[N
 def _record(event: Event) -> None:
     job, move, error = event.job, event.verdict.move, event.error
     if event.is_lost:
-        message = "%s: %s by %s came too late, after %.1f s: its lease was lost. Nothing changed."
+        message = (
+            "%s: %s by %s came too late (after %.1f s) and was ignored because the lease was lost."
+        )
         _log(logging.WARNING, event, message, move.name, _runner(job), event.seconds)
     elif error is not None and move is moves.ACK:
         message = "%s is done, but code that ran after its commit raised %.200s."

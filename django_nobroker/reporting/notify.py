@@ -59,7 +59,7 @@ def notifications(
     for name in SIGNALS.get(move, ()):
         yield name, partial(getattr(signals, name).send_robust, Job, job=job, **named)
     if move is moves.BURY:
-        yield "the mail to ADMINS", partial(mail_admins, event)
+        yield "the email to ADMINS", partial(mail_admins, event)
     has_ended = move is moves.BURY or (move in (moves.ACK, None) and not event.is_forwarded)
     if event.is_task and has_ended and (send := _task_finished(event, read)):
         yield "task_finished", send if move is moves.ACK else partial(logged_once, event, send)

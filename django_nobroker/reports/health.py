@@ -246,8 +246,8 @@ def _report_stalls(health: Health, found: stalls.Stalls) -> None:
         health,
         found.expired,
         _(
-            "Jobs in %s lost their worker, and their expired leases have not been recovered. "
-            "Start a worker, or run manage.py nobroker recover."
+            "Jobs in %s have expired leases that have not been recovered. Start a worker, or run "
+            "manage.py nobroker recover."
         ),
     )
 

@@ -42,7 +42,7 @@ def _version(connection: BaseDatabaseWrapper) -> list[CheckMessage]:
     if not is_tested(connection):
         return [
             Warning(
-                f"The queue is not tested on {connection.display_name}.",
+                f"django-nobroker is not tested on {connection.display_name}.",
                 hint="It falls back to the ORM. Tested databases: PostgreSQL, MySQL, MariaDB, "
                 "SQLite.",
                 id="nobroker.W006",
@@ -55,7 +55,8 @@ def _version(connection: BaseDatabaseWrapper) -> list[CheckMessage]:
     wanted = ".".join(map(str, floor))
     return [
         Error(
-            f"{connection.display_name} {'.'.join(map(str, found))} is too old for the queue.",
+            f"{connection.display_name} {'.'.join(map(str, found))} is too old for "
+            "django-nobroker.",
             hint=f"Upgrade to {connection.display_name} {wanted} or newer.",
             id="nobroker.E010",
         )
@@ -74,7 +75,7 @@ def _sessions(connection: BaseDatabaseWrapper) -> list[CheckMessage]:
     if (size := pool_size(connection)) is not None:
         found.append(
             Info(
-                f'The "pool" in OPTIONS has up to {size} connections. Handlers in a worker use '
+                f'The "pool" in OPTIONS allows up to {size} connections. Handlers in a worker use '
                 f"up to 2 per concurrent job, plus 1: {with_four} with --concurrency 4.",
                 hint='Set "max_size" to at least that number, or jobs will wait for connections.',
                 id="nobroker.I001",

@@ -133,7 +133,7 @@ def refusal(alias: str, owners: Sequence[str]) -> str | None:
         )
     else:
         message = _(
-            "The database '%(alias)s' belongs to %(owners)s, and this is %(environment)s, so "
+            "The database '%(alias)s' belongs to %(owners)s, but this is %(environment)s, so "
             "workers will not run jobs. If it is a copy, run manage.py nobroker adopt, which "
             "cancels its jobs. Otherwise, correct ENVIRONMENT in NOBROKER or use adopt --keep."
         )

@@ -400,7 +400,7 @@ SET {sets}"""
 
 LAZY_FLUSH = Problem(
     "nobroker.W004",
-    "innodb_flush_log_at_trx_commit is not 1: a crash may lose jobs that were enqueued.",
+    "innodb_flush_log_at_trx_commit is not 1, so enqueued jobs may be lost in a crash.",
     "Set it to 1 in the server's configuration.",
 )
 
@@ -414,7 +414,7 @@ def isolation_problem(connection: BaseDatabaseWrapper, level: str) -> Problem:
         hint = "Remove the code that sets it, such as a connection_created receiver."
     return Problem(
         "nobroker.W005",
-        f"Transactions are {level.replace('-', ' ')} instead of READ COMMITTED: handlers that "
+        f"Transactions are {level.replace('-', ' ')} instead of READ COMMITTED, so handlers that "
         "settle jobs in their own transactions may hit deadlocks.",
         hint,
     )

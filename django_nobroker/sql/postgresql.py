@@ -375,8 +375,8 @@ SELECT job.queue, job.priority, job.lease_losses, {self.due_in}, {self.begins_at
 
 ASYNCHRONOUS = Problem(
     "nobroker.W004",
-    "synchronous_commit is off: a server crash may lose jobs that were enqueued.",
-    "Set it to on, for this database or in OPTIONS.",
+    "synchronous_commit is off, so enqueued jobs may be lost in a server crash.",
+    "Set it to 'on' for this database or in OPTIONS.",
 )
 # Where PostgreSQL says that a default was set, and what to do there.
 DEFAULTS = {
@@ -384,7 +384,7 @@ DEFAULTS = {
     "user": "by ALTER ROLE",
     "database user": "by ALTER ROLE ... IN DATABASE",
     "client": 'in the "options" of OPTIONS, its service file or PGOPTIONS',
-    "session": "where the project sets up its sessions, such as a receiver of connection_created",
+    "session": "in the code that configures connections, such as a connection_created receiver",
 }
 
 
@@ -401,8 +401,8 @@ def isolation_problem(connection: BaseDatabaseWrapper, level: str) -> Problem:
         hint = f"Set default_transaction_isolation to 'read committed' {place}."
     return Problem(
         "nobroker.W005",
-        f"Transactions are {level.upper()} instead of READ COMMITTED: handlers that settle jobs in "
-        "their own transactions may hit serialization failures.",
+        f"Transactions are {level.upper()} instead of READ COMMITTED, so handlers that settle "
+        "jobs in their own transactions may hit serialization failures.",
         hint,
     )
 

@@ -180,7 +180,7 @@ RETURNING {table}.id"""
 
 NOT_WAL = Problem(
     "nobroker.W001",
-    "SQLite is not in WAL mode: readers and the worker block each other.",
+    "SQLite is not in WAL mode, so readers and the worker block each other.",
     'Add "init_command": "PRAGMA journal_mode=WAL; PRAGMA synchronous=FULL;" to OPTIONS.',
 )
 DEFERRED = Problem(
@@ -196,6 +196,6 @@ IMPATIENT = Problem(
 )
 NOT_SYNCHRONOUS = Problem(
     "nobroker.W004",
-    "SQLite's synchronous is below FULL: a power cut may lose jobs that were enqueued.",
+    "SQLite's synchronous setting is below FULL, so jobs may be lost in a power failure.",
     'Add "PRAGMA synchronous=FULL;" to the init_command in OPTIONS.',
 )

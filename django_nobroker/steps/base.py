@@ -42,7 +42,7 @@ class BaseCheckpoints:
             checked_key(name, "the name of a step")
         if self.in_transaction():
             raise self.error(
-                f"step {name!r} needs a transaction of its own. Remove atomic=True from the "
+                f"step {name!r} must run in its own transaction. Remove atomic=True from the "
                 "policy, and do not call it inside atomic(), step() or each()."
             )
         step = self.stored.get(name) or Step(job_id=self.job.id, name=name, kind=kind)
@@ -104,4 +104,4 @@ class BaseCheckpoints:
 
     def suspend(self, seconds: float) -> None:
         """Leave the handler, to run it again in this many seconds."""
-        raise self.error("sleep() needs a worker. Call Queue.nack() with a delay instead.")
+        raise self.error("sleep() requires a worker. Call Queue.nack() with a delay instead.")

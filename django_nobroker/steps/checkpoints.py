@@ -37,7 +37,7 @@ class Checkpoints(BaseCheckpoints):
     ) -> Any:
         """See `Job.step`."""
         if not callable(function):
-            raise self.error(f"step {name!r} needs a function: job.step(name, function, *args).")
+            raise self.error(f"step {name!r} requires a function: job.step(name, function, *args).")
         step = self.begin(name, Step.Kind.STEP)
         if step.finished_at is None:
             call = async_to_sync(function) if iscoroutinefunction(function) else function

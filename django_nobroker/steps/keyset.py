@@ -125,7 +125,9 @@ def _check(queryset: QuerySet[Any], alias: str) -> None:
     if query.is_sliced:
         raise QueueError("each() cannot resume a sliced queryset. Limit it with filter().")
     if query.select_for_update_skip_locked:
-        raise QueueError("each() would never return to the rows that skip_locked skips. Remove it.")
+        raise QueueError(
+            "each() does not support skip_locked, because skipped rows would never be processed."
+        )
     # values() may select only annotations, so values_select can be empty.
     is_grouped = (
         query.selected is not None
@@ -135,12 +137,13 @@ def _check(queryset: QuerySet[Any], alias: str) -> None:
     has_window = any(each.contains_over_clause for each in query.annotations.values())
     if query.combinator or query.distinct_fields or is_grouped or has_window:
         raise QueueError(
-            "each() cannot page a queryset that combines, groups or ranks rows. Select the rows "
-            "with filter(pk__in=...)."
+            "each() cannot paginate a queryset that combines, groups or ranks rows. Select the "
+            "rows with filter(pk__in=...)."
         )
     # The database for writes: a router may send plain reads to a replica.
     if (database := queryset.select_for_update().db) != alias:
         raise QueueError(
             f"each() got a queryset on the database {database!r}, but the job is in {alias!r}, so "
-            "the rows could not commit with the cursor. Enqueue the job in the rows' database."
+            "the rows and the cursor cannot be committed together. Enqueue the job in the rows' "
+            "database."
         )

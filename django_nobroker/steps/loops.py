@@ -112,8 +112,8 @@ class Loop(Generic[Row]):
         """Commit the current chunk and load the next; return whether there are more rows."""
         if not self._is_entered:
             raise self._checkpoints.error(
-                "each() needs a with block. Write `with job.each(queryset) as rows:` and loop "
-                "over the rows inside it."
+                "each() must be used in a with block. Write `with job.each(queryset) as rows:` "
+                "and loop over the rows inside it."
             )
         if self._error is not None:
             raise self._error

@@ -53,7 +53,7 @@ FRAMEWORK = "django.tasks" if django.VERSION >= (6, 0) else "django_tasks"
 # Whether that package is available.
 SUPPORTED = django.VERSION >= (6, 0) or _has_backport()
 INSTALL_BACKPORT = (
-    "On Django 5.2, tasks need django-tasks 0.12 or newer: install django-nobroker[backport]."
+    "On Django 5.2, tasks require django-tasks 0.12 or later. Install django-nobroker[backport]."
 )
 # What functions name as their module that were defined in a program's own file, in a process
 # that `multiprocessing` started, by `runpy`, or in a shell.
@@ -87,15 +87,17 @@ def find(path: str) -> Task[..., Any]:
     except BaseException as error:
         # Even SystemExit: it must not end the worker.
         said = Failure.of(error).message.rstrip(".")
-        raise UnknownTask(f"The task {path:.200} cannot be imported here: {said:.500}.") from None
+        raise UnknownTask(f"The task {path:.200} cannot be imported: {said:.500}.") from None
     if name not in found:
         raise UnknownTask(
-            f"The task {path:.200} cannot be imported here: its module does not define it."
+            f"The task {path:.200} cannot be imported: its module does not define it."
         )
     task = found[name]
     if not isinstance(task, Task):
         kind = type(task).__name__
-        raise NotATask(f"{path:.200} is a {kind:.100}, not a Task: it needs Django's @task.")
+        raise NotATask(
+            f"{path:.200} is a {kind:.100}, not a Task. Decorate the function with Django's @task."
+        )
     return task
 
 

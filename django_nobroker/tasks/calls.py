@@ -107,7 +107,7 @@ def _plain(value: Any, where: str) -> Any:
         return normalize_json(value)
     except RecursionError:
         many = "The arguments are nested too deeply, or contain a circular reference."
-        one = f"{where} is nested too deeply, or contains itself."
+        one = f"{where} is nested too deeply, or contains a circular reference."
         raise SerializationError(one if where else many) from None
     except (TypeError, ValueError) as error:
         place, refused = _refused(value, where)

@@ -94,7 +94,8 @@ def _check_queue(name: str, queue: str) -> Iterator[CheckMessage]:
     settings = conf.current()
     if queue not in settings.queues and settings.lacks_handler(queue):
         yield Warning(
-            f"The on_dead of {name} is the queue {queue!r}, which is not in NOBROKER['QUEUES'].",
+            f"The on_dead option of {name} refers to the queue {queue!r}, which is not in "
+            "NOBROKER['QUEUES'].",
             hint="Add the queue. For a task, pass the task itself instead of its dotted path.",
             id="nobroker.W050",
         )

@@ -230,7 +230,8 @@ def check_guarantees(task: Task[..., Any], alias: str) -> Iterator[CheckMessage]
         code = getattr(inspect.unwrap(task.func), "__code__", None)
         if code is not None and "job" in code.co_names:
             yield Warning(
-                f"{task.module_path} uses context.job, which the backend {alias!r} lacks.",
+                f"{task.module_path} uses context.job, which the backend {alias!r} does not "
+                "provide.",
                 hint=hint,
                 id="nobroker.W042",
             )
@@ -257,7 +258,7 @@ def _check_support(backend: Any, other: Any) -> list[CheckMessage]:
     lacks = [
         text
         for is_there, text in (
-            (has_priorities, "priorities (they only order the forwarding)"),
+            (has_priorities, "priorities (they only affect the forwarding order)"),
             (other.supports_get_result, "results (they stay READY)"),
             (other.supports_async_task, "async tasks"),
         )

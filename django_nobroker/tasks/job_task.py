@@ -134,10 +134,10 @@ def _refuse_unknown(what: str, given: Iterable[str], known: Sequence[str]) -> No
     for name in given:
         if name in OF_POLICY:
             raise TypeError(
-                f"{what} does not take {name}: put @policy({OF_POLICY[name]}=...), from "
+                f"{what} does not accept {name}. Put @policy({OF_POLICY[name]}=...), from "
                 "django_nobroker, on the line below @task."
             )
         if name in OF_TASK:
-            raise TypeError(f"{what} does not take {name}: write {OF_TASK[name]}=... instead.")
+            raise TypeError(f"{what} does not accept {name}. Use {OF_TASK[name]}=... instead.")
         if name not in known:
-            raise TypeError(f"{what} does not take {name}. Valid options are {', '.join(known)}.")
+            raise TypeError(f"{what} does not accept {name}. Valid options are {', '.join(known)}.")

@@ -163,7 +163,7 @@ def columns_of(raw: Any, where: str) -> Columns:
     for key in raw:
         if key not in KEYS:
             raise QueueError(
-                f"{where} has no key {key!r:.80}. Valid options are {', '.join(KEYS)}."
+                f"{where} has an unknown key {key!r:.80}. Valid options are {', '.join(KEYS)}."
             )
     overlap = raw.get("overlap", False)
     if not isinstance(overlap, bool):
@@ -214,7 +214,7 @@ def _task_columns(task: Any) -> Columns:
 
 def _times(raw: Mapping[str, Any], where: str) -> Columns:
     if ("every" in raw) == ("cron" in raw):
-        raise QueueError(f"{where} needs 'every' or 'cron', but not both.")
+        raise QueueError(f"{where} must have either 'every' or 'cron', but not both.")
     if "every" in raw:
         if "timezone" in raw:
             raise QueueError(f"{where}['timezone'] can only be used with 'cron'.")
@@ -233,7 +233,7 @@ def _work(raw: Mapping[str, Any], where: str) -> Columns:
     if "task" in raw and "payload" in raw:
         raise QueueError(f"{where} cannot have both 'task' and 'payload'. Use 'args' or 'kwargs'.")
     if raw.keys().isdisjoint({"task", "payload", "queue"}):
-        raise QueueError(f"{where} needs a 'task', or a 'queue' with an optional 'payload'.")
+        raise QueueError(f"{where} must have a 'task', or a 'queue' with an optional 'payload'.")
     path = raw.get("task", "")
     args, kwargs = raw.get("args", ()), raw.get("kwargs", {})
     if not isinstance(path, str) or len(path) > 255:

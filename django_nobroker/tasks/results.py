@@ -118,7 +118,7 @@ def task_of(path: str) -> Task[..., Any]:
         return task
 
     def missing(*args: Any, **kwargs: Any) -> None:
-        raise UnknownTask(f"The task {path} is not in this release.")
+        raise UnknownTask(f"The task {path} does not exist in this release.")
 
     missing.__module__, _, missing.__name__ = path.rpartition(".")
     missing.__qualname__ = missing.__name__

@@ -133,7 +133,7 @@ class ImmediateBackend(NobrokerBackend):
             ):
                 if (result := self._results.get(str(pk))) is None:
                     raise QueueError(
-                        f"after refers to job {pk!r:.80}, which this backend has not run."
+                        f"'after' refers to job {pk!r:.80}, which this backend has not run."
                     )
                 state = "dead" if result.errors else "done" if result.is_finished else "pending"
                 value = result.return_value if state == "done" else None

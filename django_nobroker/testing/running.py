@@ -97,7 +97,7 @@ class _RecursionGuard:
             raise QueueError(
                 f"run_due() stopped because {' and '.join(sorted(self._recursions))} kept being "
                 "re-enqueued. Add a delay or a stop condition, or pass a max_recursion above "
-                f"{self._limit} if it does end."
+                f"{self._limit} if this is intended."
             )
         return stats
 
@@ -146,7 +146,7 @@ def run_interrupted(
     if endless:
         raise QueueError(
             f"run_interrupted() stopped {endless[0]} after more than {max_steps} steps. Give its "
-            "steps the same names on every run, or pass a higher max_steps if it does end."
+            "steps the same names on every run, or pass a higher max_steps if this is intended."
         )
     return stats
 

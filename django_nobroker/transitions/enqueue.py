@@ -346,8 +346,8 @@ def _existing(alias: str, terms: Terms) -> Job | None:
     found.created = False
     if found.state in {State.DEAD, State.CANCELLED}:
         logger.warning(
-            "Job %s in queue %s is %s: enqueueing its key %r again changes nothing. "
-            "Requeue or discard it.",
+            "Job %s in queue %s is %s, so enqueueing its key %r again has no effect. Requeue or "
+            "discard it.",
             found.id,
             found.queue,
             found.state,

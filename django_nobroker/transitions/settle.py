@@ -175,8 +175,8 @@ def lease_lost(alias: str, job: Job) -> LeaseLost:
     hint = "" if job.held_fence is not None else " This instance did not come from Queue.lease()."
     return LeaseLost(
         f"The lease of {job} with fence {job.lease_fence} has ended: the job was settled, "
-        "cancelled, or given to another worker after its deadline. Nothing was changed; raise "
-        f"VISIBILITY_TIMEOUT or extend the lease if handlers run longer.{hint}"
+        "cancelled, or given to another worker after its deadline. Nothing was changed. If "
+        f"handlers need more time, increase VISIBILITY_TIMEOUT or extend the lease.{hint}"
     )
 
 
@@ -251,8 +251,8 @@ def ack_late(alias: str, verdict: Verdict, *, skip_locked: bool = False) -> bool
         done = Job.objects.using(alias).filter(pk=job.id)
         done.update(leased_by=job.leased_by, leased_at=job.leased_at)
     logger.warning(
-        "%s is done, though its lease had expired: it was the first to finish. Raise "
-        "VISIBILITY_TIMEOUT if handlers can block lease renewal for this long.",
+        "%s is done, although its lease had expired, because this attempt was the first to "
+        "finish. Increase VISIBILITY_TIMEOUT if handlers can block lease renewal for this long.",
         job,
         extra=about(job),
     )

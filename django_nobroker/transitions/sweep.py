@@ -153,7 +153,9 @@ def _reap(
         reaped = _end(expired.db, _locked(expired), options)
         waited = monotonic() - began
         if waited > timeout * PATIENCE:
-            raise HeldUp(f"It took {waited:.1f} s to recover leases of {timeout:.1f} s.")
+            raise HeldUp(
+                f"It took {waited:.1f} s to recover leases with a timeout of {timeout:.1f} s."
+            )
     return reaped
 
 
@@ -180,7 +182,7 @@ def _expiry(job: Job, options: Callable[[str], QueueOptions]) -> settle.Verdict:
     message = f"LeaseLost: lease expired, held by {job.leased_by or 'an unknown worker'}"
     if job.attempts >= job.max_attempts:
         # A job on its last attempt is leased only when it can start at once.
-        message += "; its handler may have begun"
+        message += "; its handler may have started"
     failure = Failure(error_class="django_nobroker.exceptions.LeaseLost", message=message)
     delay = wait_after(options(job.queue).backoff, job.attempts)
     return settle.nacked(job, failure, delay, losses=1)

@@ -60,7 +60,9 @@ class Import:
             try:
                 conf.checked_queue_name(queue)
             except QueueError as error:
-                self.problems.append(f"{error} Its jobs stay in the file: rename the queue there.")
+                self.problems.append(
+                    f"{error} Its jobs were not imported. Rename the queue in the file."
+                )
             else:
                 yield from self._move_queue(queue)
 

@@ -29,7 +29,9 @@ def seconds_of(value: float | timedelta, name: str, *, at_least: float | None = 
     if isinstance(value, timedelta):
         value = value.total_seconds()
     if isinstance(value, bool) or not isinstance(value, int | float):
-        raise QueueError(f"{name} must be seconds or a timedelta, not {type(value).__name__}.")
+        raise QueueError(
+            f"{name} must be a number of seconds or a timedelta, not {type(value).__name__}."
+        )
     try:
         seconds = float(value)
     except OverflowError:
@@ -39,7 +41,7 @@ def seconds_of(value: float | timedelta, name: str, *, at_least: float | None = 
     if at_least is not None and seconds < at_least:
         raise QueueError(f"{name} must be at least {at_least:g} seconds, not {seconds:g}.")
     if seconds > CENTURY and seconds > (LATEST - datetime.now(UTC)).total_seconds():
-        raise QueueError(f"{name} of {seconds:g} seconds ends past the year 9999.")
+        raise QueueError(f"{name} of {seconds:g} seconds extends past the year 9999.")
     return seconds
 
 
@@ -51,7 +53,7 @@ def checked_time(value: Any, name: str) -> datetime | None:
         raise QueueError(f"{name} must be a datetime, not {type(value).__name__}.")
     if timezone.is_naive(value):
         if settings.USE_TZ:
-            raise QueueError(f"{name} must be an aware datetime: try django.utils.timezone.now().")
+            raise QueueError(f"{name} must be an aware datetime. Use django.utils.timezone.now().")
         value = timezone.make_aware(value, timezone.get_default_timezone())
     if value >= LATEST:
         raise QueueError(f"{name} is past the year 9999: {value}.")
@@ -66,7 +68,9 @@ def checked_expires(value: Any, name: str = "expires") -> float | datetime | Non
         return checked_time(value, name)
     if not isinstance(value, int | float | timedelta):
         kind = type(value).__name__
-        raise QueueError(f"{name} must be seconds, a timedelta or a datetime, not {kind}.")
+        raise QueueError(
+            f"{name} must be a number of seconds, a timedelta or a datetime, not {kind}."
+        )
     return seconds_of(value, name, at_least=0)
 
 

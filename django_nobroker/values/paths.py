@@ -23,12 +23,14 @@ def find_function(path: str) -> Any:
     except ModuleNotFoundError as error:
         if error.name and (module == error.name or module.startswith(f"{error.name}.")):
             raise HandlerNotFound(
-                f"There is no module {module} for the handler {path}. For a method, use "
+                f"Could not find the module {module} for the handler {path}. For a method, use "
                 "module:Class.method."
             ) from error
         raise
     for part in name.split("."):
         if not hasattr(found, part):
-            raise HandlerNotFound(f"The module {module} has no {name} for the handler {path}.")
+            raise HandlerNotFound(
+                f"The module {module} does not define {name} for the handler {path}."
+            )
         found = getattr(found, part)
     return found

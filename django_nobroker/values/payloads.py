@@ -46,7 +46,9 @@ def encode_and_read(value: Any, where: str = "payload") -> tuple[str, Any]:
             if back == value:
                 return text, back
     except RecursionError:
-        raise SerializationError(f"{where} is nested too deeply, or contains itself.") from None
+        raise SerializationError(
+            f"{where} is nested too deeply, or contains a circular reference."
+        ) from None
     except (TypeError, ValueError, UnicodeError) as error:
         raise SerializationError(_complaint(value, where) or f"{where}: {error}.") from None
     if len(text) > MAX_BYTES:
@@ -78,7 +80,7 @@ def decode(text: str, where: Callable[[], str] = lambda: "payload") -> Any:
     try:
         return _DECODER.decode(text)
     except (ValueError, TypeError, RecursionError) as error:
-        raise SerializationError(f"{where()} is not JSON: {error}.") from None
+        raise SerializationError(f"{where()} is not valid JSON: {error}.") from None
 
 
 def is_too_deep(text: str) -> bool:
@@ -108,16 +110,16 @@ _SCAN: Callable[[str, int], tuple[Any, int]] = _DECODER.scan_once  # type: ignor
 
 
 _INSTEAD: tuple[tuple[Any, str], ...] = (
-    ((tuple, set, frozenset), "make it a list"),
+    ((tuple, set, frozenset), "convert it to a list"),
     (Model, "use its pk, and fetch the object in the job"),
     (QuerySet, 'use a list of keys, list(queryset.values_list("pk", flat=True))'),
     (File, "store the file, and use its name"),
-    ((date, time), "use its isoformat()"),
+    ((date, time), "convert it with isoformat()"),
     (timedelta, "use its total_seconds()"),
     (Enum, "use its value"),
     ((Decimal, UUID, PurePath, Promise), "convert it with str()"),
     ((bytes, bytearray, memoryview), "decode it, or use base64 for binary data"),
-    (Mapping, "make it a dictionary whose keys are strings"),
+    (Mapping, "convert it to a dictionary with string keys"),
     (CoroutineType, "await it in an async function"),
 )
 
@@ -141,7 +143,7 @@ def _complaint(value: Any, where: str) -> str | None:
     try:
         return _first_complaint(value, where)
     except RecursionError:
-        return f"{where} is nested too deeply, or contains itself."
+        return f"{where} is nested too deeply, or contains a circular reference."
 
 
 def _first_complaint(value: Any, where: str) -> str | None:
@@ -158,7 +160,7 @@ def _first_complaint(value: Any, where: str) -> str | None:
     if isinstance(value, MultiValueDict):
         return (
             f"{where} is a {type(value).__name__:.100}, which may have several values for a key; "
-            "use its dict() for the last of each, or dict(value.lists()) for all."
+            "use value.dict() to keep the last value, or dict(value.lists()) to keep them all."
         )
     if isinstance(value, dict):
         return _mapping_complaint(value, where)
@@ -173,7 +175,8 @@ def _mapping_complaint(value: Mapping[Any, Any], where: str) -> str | None:
     for key, item in value.items():
         if not isinstance(key, str):
             return (
-                f"{where} has the key {key!r:.80}: keys in JSON are strings; convert it with str()."
+                f"{where} has the key {key!r:.80}, but JSON keys must be strings; convert it with "
+                "str()."
             )
         complaint = _first_complaint(item, f"{where}[{key!r:.80}]")
         if complaint:

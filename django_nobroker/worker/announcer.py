@@ -78,7 +78,9 @@ class Announcer:
         """Log at once, except by mail: commits and lease renewals must not wait for SMTP."""
         with defer_mail() as records:
             log()
-        self._queue([(job, [("the mail to ADMINS", partial(mail_record, one))]) for one in records])
+        self._queue(
+            [(job, [("the email to ADMINS", partial(mail_record, one))]) for one in records]
+        )
 
     def _queue(self, batch: Batch) -> None:
         with self._lock:
@@ -125,7 +127,7 @@ class Announcer:
         self._thread.join(timeout)
         self.warn_if_stuck()
         if left := self._dropped + self._queued - self._sent:
-            logger.warning("The outcomes of %s job(s) were not announced by signal or mail.", left)
+            logger.warning("Signals and emails were not sent for %s job(s).", left)
 
     @property
     def has_pending(self) -> bool:

@@ -354,7 +354,7 @@ class DeclareSchedules(Chore):
         )
         if not self.is_in_force and was_in_force is not False:
             logger.warning(
-                "This worker's PERIODIC was replaced by other settings. It applies again %d s "
+                "This worker's PERIODIC was replaced by other settings. It will apply again %d s "
                 "after the last worker with those settings has stopped.",
                 periodic.REPLACED_FOR,
             )
@@ -416,7 +416,7 @@ class RunSchedules(Chore):
     def _refuse(self, schedule: Schedule, error: Exception) -> None:
         self.refused[schedule.name] = schedule.revision
         # A driver's error text may show the whole row.
-        said = "see its row" if isinstance(error, STATEMENT_ERRORS) else error
+        said = "check its database row" if isinstance(error, STATEMENT_ERRORS) else error
         problem = f"{type(error).__name__}: {said}"
         if self._problems.get(schedule.name) == problem:
             return

@@ -118,8 +118,8 @@ class Crew:
         self._runner.timeouts.check(max(visibility_timeouts(self.context)))
         for held in self.holdings.mark_lapsed():
             logger.warning(
-                "%s: lease lost: it expired before it could be renewed. Another worker may have "
-                "taken the job.",
+                "%s: lease lost because it expired before it could be renewed. Another worker may "
+                "have taken the job.",
                 held.job,
                 extra=about(held.job),
             )
@@ -215,7 +215,7 @@ class Crew:
         if running:
             logger.warning("Interrupting %s running job(s): %s", len(running), named(running))
         for held in running:
-            ended = Ended(held, held.aborted_by or Interrupted("the worker ended"), held.elapsed)
+            ended = Ended(held, held.aborted_by or Interrupted("the worker stopped"), held.elapsed)
             self.holdings.finish(ended, self._settler.put)
 
     def _log_abandoned(self) -> None:
@@ -224,7 +224,8 @@ class Crew:
         if left:
             logger.error(
                 "Worker stopped before the outcome of %s job(s) could be written. When their "
-                "leases expire they are retried, or become dead if this was the last attempt: %s",
+                "leases expire, they will be retried, or marked dead if this was the last "
+                "attempt: %s",
                 len(left),
                 named(left),
             )

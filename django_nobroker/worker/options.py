@@ -63,7 +63,7 @@ def _mebibytes(value: Any, name: str) -> float:
     if not is_number or not 0 <= value < math.inf:
         raise QueueError(f"{name} must be a size in MiB, not {value!r:.80}.")
     if find_spec("resource") is None:
-        raise QueueError(f"{name} needs Unix: memory use cannot be measured on this system.")
+        raise QueueError(f"{name} is only supported on Unix, where memory use can be measured.")
     return float(value)
 
 

@@ -210,7 +210,7 @@ class Settler:
             logger.warning(
                 "%s finished job(s) cannot be settled: another transaction has locked their rows "
                 "for %g s. Find the session that is idle in a transaction, and end it. If the "
-                "worker stops first, they run again when their leases expire: %s",
+                "worker stops first, they will run again when their leases expire: %s",
                 len(stuck),
                 STUCK_AFTER,
                 named(stuck),

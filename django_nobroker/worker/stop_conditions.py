@@ -37,7 +37,7 @@ class StopConditions:
         if options.max_jobs is not None and leased >= options.max_jobs:
             return f"{leased} jobs done"
         if options.burst:
-            return None if self._claimer.has_due() else "nothing is due"
+            return None if self._claimer.has_due() else "no jobs are due"
         return self._idle(now)
 
     def _idle(self, now: float) -> str | None:

@@ -68,7 +68,7 @@ class ListTests(TestCase):
         expire(Queue("mail").lease_one())
         Schedule.objects.create(name="sync", every=60, payload_text="1", next_at=Ahead(-600))
         page = self.client.get(reverse(LIST))
-        self.assertContains(page, "Jobs in mail lost their worker")
+        self.assertContains(page, "Jobs in mail have expired leases")
         self.assertContains(page, "Periodic jobs are late: sync")
 
     @override_settings(NOBROKER={"ENVIRONMENT": "staging"})

@@ -131,7 +131,7 @@ class FormTests(TestCase):
             ("cron", {"every": "", "cron": "0 0 31 2 *"}, "not a valid cron expression"),
             ("cron", {"every": "", "cron": "0 7 * * * * *"}, "must have five fields"),
             ("timezone", {"timezone": "Berlin"}, "Use a name like"),
-            ("queue", {"queue": "a b"}, "is not a queue name"),
+            ("queue", {"queue": "a b"}, "is not a valid queue name"),
             ("payload_text", {"payload_text": "{"}, "JSON"),
         ):
             with self.subTest(field=field, given=given):
@@ -162,11 +162,11 @@ class FormTests(TestCase):
     def test_a_task_that_only_workers_can_import(self):
         task = {"task": "tests.broken.task", "payload_text": '{"args": [1]}', "queue": ""}
         shown = self.client.post(ADD, filled(**task), follow=True)
-        self.assertContains(shown, "The task tests.broken.task cannot be imported here")
+        self.assertContains(shown, "The task tests.broken.task cannot be imported")
         terms = {"queue": "reports", "priority": 5, "max_attempts": 3}
         Schedule.objects.update(**terms)
         shown = self.client.post(page("sync"), filled(**task, every="600"), follow=True)
-        self.assertNotContains(shown, "cannot be imported here")
+        self.assertNotContains(shown, "cannot be imported")
         self.assertEqual(Schedule.objects.filter(every=600, **terms).count(), 1)
 
     def test_those_of_the_settings_are_shown_and_not_changed(self):

@@ -75,7 +75,7 @@ class TableTests(SimpleTestCase):
 
     def test_columns_are_aligned(self):
         header, *rows = self.lines()[2:7]
-        for name in ("unit", "the other is"):
+        for name in ("unit", "compared with"):
             for row in rows:
                 with self.subTest(column=name, row=row):
                     place = header.index(name)

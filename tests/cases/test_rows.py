@@ -174,5 +174,7 @@ class AnyTests(RowsMixin, TestCase):
         good, *others = queue.list_jobs()
         self.assertEqual(good.payload, 1)
         for job in others:
-            with self.assertRaisesMessage(SerializationError, f"payload of {job} is not JSON"):
+            with self.assertRaisesMessage(
+                SerializationError, f"payload of {job} is not valid JSON"
+            ):
                 job.payload  # noqa: B018

@@ -191,4 +191,4 @@ class RemovedTests(Quiet, TestCase):
         self.assertEqual(run_due().dead, 1)
         result = default_task_backend.get_result(str(job.id))
         self.assertEqual(result.status, TaskResultStatus.FAILED)
-        self.assertIn("is not JSON", result.errors[0].traceback)
+        self.assertIn("is not valid JSON", result.errors[0].traceback)

@@ -54,7 +54,7 @@ class StalledTests(NetworkCase):
         # Leased on a new connection, as the other one is settled.
         self.queue.enqueue("next")
         self.wait_for_states(done=2)
-        self.assertIn("no answer for 8 s", worker.said)
+        self.assertIn("no response for 8 s", worker.said)
         worker.stop()
         self.assertEqual(worker.totals["lost leases"], 0)
         self.assertEqual({job.attempts for job in Job.objects.all()}, {1})
@@ -87,7 +87,7 @@ class StalledTests(NetworkCase):
         self.proxy.mend()
         self.mark("go")
         self.wait_until_said(worker, "came too late")
-        self.assertEqual(worker.said.count("lease lost: it expired"), 1)
+        self.assertEqual(worker.said.count("lease lost because it expired before"), 1)
         worker.stop()
         self.assertEqual(worker.totals["lost leases"], 1)
         self.assertEqual(Job.objects.get().attempts, 2)

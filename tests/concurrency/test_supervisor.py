@@ -61,7 +61,7 @@ class SupervisorTests(SupervisorCase):
 
     def test_what_no_new_start_mends_ends_the_parent_with_the_same_code(self):
         parent = self.supervisor("tests.nosuch:handler")
-        self.assertEqual(parent.wait(2).count("There is no module"), 1)
+        self.assertEqual(parent.wait(2).count("Could not find the module"), 1)
 
     def test_a_burst_ends_when_nothing_is_due(self):
         self.queue.enqueue_many(range(20))

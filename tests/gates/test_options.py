@@ -39,7 +39,7 @@ class DefinitionTests(SimpleTestCase):
             ("must name its arguments", lambda: Limit(1, key="{order.pk}")),
             ("such as Unique()", lambda: policy(unique=True)),
             ("cannot be combined", lambda: policy(unique=Unique(), ordered="a")),
-            ("names 'shop'", lambda: policy(ordered="{shop}")(lambda shop_id: None)),
+            ("refers to 'shop'", lambda: policy(ordered="{shop}")(lambda shop_id: None)),
             ("not a valid batch ID", lambda: Batch("imports")),
         ):
             with self.subTest(message), self.assertRaisesMessage(QueueError, message):
@@ -79,8 +79,8 @@ class EnqueueTests(GatesMixin, TestCase):
         self.assert_refused("doesn't exist", after_ended=batch)
         self.assert_refused("not a job in database", after=Job())
         self.assert_refused("not a job in database", after=2**63)
-        self.assert_refused("after takes", after="key")
-        self.assert_refused("after takes", after=[None])
+        self.assert_refused("'after' accepts", after="key")
+        self.assert_refused("'after' accepts", after=[None])
         self.assert_refused("another database", after=Batch(using="other"))
 
     def test_cycles_and_closed_batches(self):

@@ -57,8 +57,8 @@ class WorkTests(Quiet, TestCase):
             ({"queue": "a"}, "a", "serves a,"),
             ({"queue": "b, a"}, "ab", "serves b, a,"),
             ({"queue": "*"}, "abc", "serves all queues,"),
-            ({"exclude": "a,c"}, "b", "serves all queues without a, c,"),
-            ({"queue": "a,b", "exclude": "b"}, "a", "serves a, b without b,"),
+            ({"exclude": "a,c"}, "b", "serves all queues except a, c,"),
+            ({"queue": "a,b", "exclude": "b"}, "a", "serves a, b except b,"),
         ):
             with self.subTest(**options):
                 jobs = {name: Queue(name).enqueue(1) for name in "abc"}

@@ -112,7 +112,7 @@ class CsvTests(SimpleTestCase):
                 read(content, is_csv=True)
             for word in words:
                 self.assertIn(word, str(caught.exception))
-        with self.assertRaisesMessage(NobrokerError, "no encoding"):
+        with self.assertRaisesMessage(NobrokerError, "Unknown encoding"):
             read(CLEAN, encoding="klingon")
 
     def test_one_column_and_none(self):

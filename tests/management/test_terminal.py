@@ -30,7 +30,7 @@ class ProgramTests(TransactionTestCase):
 
     def test_exit_codes(self):
         self.assertIn("No job has", finish(nobroker("show", "5"), code=1))
-        self.assertIn("not JSON", finish(nobroker("enqueue", "{"), code=2))
+        self.assertIn("not valid JSON", finish(nobroker("enqueue", "{"), code=2))
 
     @skipIf(os.name == "nt", "needs the pipes of Unix")
     def test_a_reader_that_has_gone_is_no_error_and_is_told_what_was_changed(self):

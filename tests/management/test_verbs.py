@@ -117,7 +117,7 @@ class EnqueueTests(VerbCase):
     def test_bad_input(self):
         for args, *words in (
             (('{"a" 1}',), "column 6"),
-            (("hello",), "quotes"),
+            (("hello",), "must be quoted"),
             ((), "payload"),
             (("1", "--file", "x"), "not both"),
             (("--file", "/no/such"), "/no/such"),
@@ -340,7 +340,7 @@ class ChangeTests(VerbCase):
         self.assertEqual(set(QueueControl.objects.values_list("queue", flat=True)), {"b", "c"})
 
     def test_recover(self):
-        self.assertEqual(nobroker("recover"), "No lease has expired.\n")
+        self.assertEqual(nobroker("recover"), "There are no expired leases.\n")
         queue = Queue()
         queue.enqueue_many(range(2))
         queue.enqueue(3, max_attempts=1)
@@ -349,7 +349,7 @@ class ChangeTests(VerbCase):
         self.assertEqual(as_json("recover"), {"ready": [jobs[1].id], "dead": [jobs[2].id]})
         self.assertEqual(states(*jobs), ["leased", "ready", "dead"])
         expire(jobs[0])
-        self.assertEqual(nobroker("recover"), "1 job went back to the queue.\n")
+        self.assertEqual(nobroker("recover"), "1 job returned to the queue.\n")
 
     def test_compact(self):
         queue = Queue()
@@ -380,7 +380,7 @@ class WatchTests(VerbCase):
     def test_health(self):
         WorkerProcess.objects.create(identity="w", queues="default")
         self.assertTrue(as_json("health")["ok"])
-        self.assertIn("identity w, queues default", nobroker("health"))
+        self.assertIn("w is online (queues: default), 0 of 1 slots in use", nobroker("health"))
         Queue("mail").enqueue(1)
         self.assertIn("No worker serves mail", self.refused("health", code=1))
 

@@ -181,12 +181,12 @@ class ExpiredLeaseTests(HealthCase):
 
     def test_only_worker_was_killed(self):
         WorkerProcess.objects.update(heartbeat_at=Ahead(-HOUR))
-        self.assert_problem("lost their worker", self.METRIC)
+        self.assert_problem("have expired leases", self.METRIC)
 
     def test_running_workers_get_time_to_recover_it(self):
         self.assert_healthy()
         expire(self.job)
-        self.assert_problem("lost their worker", self.METRIC)
+        self.assert_problem("have expired leases", self.METRIC)
 
 
 class PeriodicTests(HealthCase):

@@ -53,7 +53,7 @@ class PoolTests(Quiet, TransactionTestCase):
         self.pool(min_size=1, max_size=2)
         with self.assertLogs("django_nobroker", "WARNING") as log:
             work(print, concurrency=3)
-        self.assertIn('"max_size" in the "pool" of OPTIONS to 7', log.output[0])
+        self.assertIn('"max_size" option to 7', log.output[0])
 
     def test_so_does_the_check(self):
         self.pool()

@@ -280,7 +280,7 @@ class MisuseTests(EachTestCase):
         def handler(job):
             looping(Row.objects.all(), lambda row: job.step("inner", increment, row))(job)
 
-        self.assertRefused(handler, "transaction of its own")
+        self.assertRefused(handler, "its own transaction")
 
     def test_changed_direction(self):
         orderings = iter(["pk", "-pk"])

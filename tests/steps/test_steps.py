@@ -92,7 +92,7 @@ class StepTests(Quiet, Tables, TestCase):
             run_interrupted(handler=lambda job: job.sleep(str(job.fence), 60), max_steps=5)
 
     def test_job_that_is_not_running(self):
-        with self.assertRaisesMessage(QueueError, "is not running here"):
+        with self.assertRaisesMessage(QueueError, "is not running in this process"):
             Queue().enqueue(None).step("a", int)
 
     def test_interruptions_before_a_checkpoint_do_not_count(self):

@@ -80,7 +80,7 @@ class PolicyCheckTests(SimpleTestCase):
 
     def test_unusable_hook(self):
         self.assertRegex(self.check("on_dead=takes_two"), "E051.*'error'")
-        self.assertRegex(self.check("on_dead=print"), "E052.*Put @task")
+        self.assertRegex(self.check("on_dead=print"), "E052.*Decorate the function with @task")
         self.assertIn("W050", self.check("on_dead='checked.tasks.takes_one'"))
 
 

@@ -36,24 +36,24 @@ class PeriodicSettingTests(SimpleTestCase):
     def test_what_is_wrong_is_named_with_what_to_write(self):
         for change, said in (
             ({"every": 0}, "['x']['every'] must be an integer from 1 to"),
-            ({"cron": "0 7 * * *"}, "needs 'every' or 'cron', but not both"),
+            ({"cron": "0 7 * * *"}, "must have either 'every' or 'cron', but not both"),
             ({"timezone": "UTC"}, "can only be used with 'cron'"),
             ({"every": ..., "cron": "0 0 31 2 *"}, "Bad day-of-month"),
-            ({"every": ..., "cron": "0 0 */40 * 5#5"}, "it matches no date"),
+            ({"every": ..., "cron": "0 0 */40 * 5#5"}, "it never matches a date"),
             ({"every": ..., "cron": "0 0 1 1 * 2026 7"}, "must have five fields"),
             (
                 {"every": ..., "cron": "0 7 * * *", "timezone": "Berlin"},
                 "Use a name like 'Europe/Berlin'",
             ),
-            ({"every": ...}, "needs 'every' or 'cron'"),
-            ({"payload": ..., "queue": ...}, "needs a 'task', or a 'queue'"),
+            ({"every": ...}, "must have either 'every' or 'cron'"),
+            ({"payload": ..., "queue": ...}, "must have a 'task', or a 'queue'"),
             ({"task": "a.b"}, "cannot have both"),
             ({"payload": {1, 2}}, "set"),
             ({"args": [1]}, "can only be used with 'task'"),
-            ({"queue": "a b"}, "is not a queue name"),
+            ({"queue": "a b"}, "is not a valid queue name"),
             ({"priority": 101}, "from -100 to 100"),
             ({"overlap": "no"}, "must be True or False"),
-            ({"interval": 5}, "has no key 'interval'. Valid options are task,"),
+            ({"interval": 5}, "has an unknown key 'interval'. Valid options are task,"),
         ):
             entry = {key: value for key, value in {**GOOD, **change}.items() if value is not ...}
             with self.subTest(change=change):
@@ -95,8 +95,8 @@ class PeriodicSettingTests(SimpleTestCase):
             ({"task": "tests.task_samples.add"}, ("E031", "missing a required argument: 'a'")),
             ({"task": "os.system", "args": ["ls"]}, ("E031", "standard library")),
             ({"task": "tests.work.work"}, ("E031", "not a Task")),
-            ({"task": "tests.task_samples.gone"}, ("W030", "cannot be imported here")),
-            ({"task": "tests.broken.task"}, ("W030", "cannot be imported here")),
+            ({"task": "tests.task_samples.gone"}, ("W030", "cannot be imported")),
+            ({"task": "tests.broken.task"}, ("W030", "cannot be imported")),
             ({"task": 5}, ("E031", "dotted path")),
         ):
             with self.subTest(entry=entry):

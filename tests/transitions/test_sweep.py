@@ -50,7 +50,9 @@ class ReapTests(Quiet, TestCase):
         self.assertEqual(reap(), 1)
         job = Queue().dlq()[0]
         self.assertEqual(job, held)
-        message = f"LeaseLost: lease expired, held by {held.leased_by}; its handler may have begun"
+        message = (
+            f"LeaseLost: lease expired, held by {held.leased_by}; its handler may have started"
+        )
         self.assertEqual(job.last_error, message)
         self.assertIsNotNone(job.finished_at)
 

@@ -265,7 +265,7 @@ class AdviceTests(SimpleTestCase):
             (gettext_lazy("yes"), "str()"),
             (b"x", "base64"),
             (Point(), "asdict()"),
-            ({1}, "make it a list"),
+            ({1}, "convert it to a list"),
             (math.nan, "use None"),
             (object(), "dictionaries"),
         ):

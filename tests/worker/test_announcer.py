@@ -79,7 +79,7 @@ class ThreadedTests(EndsCase, TransactionTestCase):
                 samples.add.enqueue(1)
             self.assertEqual(drain().succeeded, 30)
         self.assertIn("A receiver of task_finished is stuck", log.output[0])
-        self.assertIn("were not announced", log.output[-1])
+        self.assertIn("were not sent", log.output[-1])
 
     def test_all_ends_are_told_before_the_worker_ends(self):
         with mock.patch.object(announcer, "BEHIND", 1):

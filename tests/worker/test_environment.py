@@ -42,7 +42,7 @@ class CopyTests(Quiet, TestCase):
             with self.assertLogs("django_nobroker", "WARNING") as log:
                 self.assertEqual(work(nothing).leased, 0)
             [line] = log.output
-            self.assertIn("belongs to production, and this is staging", line)
+            self.assertIn("belongs to production, but this is staging", line)
         self.assertEqual(states(held, waiting), ["leased", "ready"])
         self.assertEqual(Job.objects.count(), 2)
         self.assertIn(old, Minute.objects.all())

@@ -76,7 +76,7 @@ class OptionsTests(SimpleTestCase):
     def test_no_limit_of_memory_where_it_cannot_be_measured(self):
         with mock.patch.dict(sys.modules, {"resource": None}):
             self.assertIsNone(WorkerOptions.checked().max_memory)
-            with self.assertRaisesMessage(QueueError, "max_memory needs Unix"):
+            with self.assertRaisesMessage(QueueError, "max_memory is only supported on Unix"):
                 WorkerOptions.checked(max_memory=100)
 
     def test_an_option_that_does_not_exist(self):

@@ -56,9 +56,9 @@ class LimitsTests(Quiet, TestCase):
             self.assertEqual(resident_bytes(), 0)
 
     def test_burst(self):
-        self.assertIn("nothing is due", self.reached(burst=True))
+        self.assertIn("no jobs are due", self.reached(burst=True))
         Queue().enqueue(1, delay=HOUR)
-        self.assertIn("nothing is due", self.reached(burst=True))
+        self.assertIn("no jobs are due", self.reached(burst=True))
         Queue().enqueue(1)
         self.assertIsNone(self.reached(burst=True))
 
@@ -78,7 +78,9 @@ class LimitsTests(Quiet, TestCase):
                 bench = Bench(burst=True, **options)
                 # As in every turn of the loop: it has tried to lease them.
                 self.assertEqual(bench.claimer.claim(), [])
-                self.assertIn("nothing is due", bench.stop_conditions.reached(busy=False, leased=0))
+                self.assertIn(
+                    "no jobs are due", bench.stop_conditions.reached(busy=False, leased=0)
+                )
 
 
 class LockedRowTests(Quiet, TransactionTestCase):

@@ -270,7 +270,7 @@ class Command(BaseCommand):
         if not verbosity:
             return
         served = ", ".join(worker.options.queues or ("all queues",))
-        without = f" without {', '.join(worker.options.exclude)}" if worker.options.exclude else ""
+        without = f" except {', '.join(worker.options.exclude)}" if worker.options.exclude else ""
         dialect = sql.dialect(connections[worker.alias])
         self.stdout.write(
             f"Worker {worker.identity} serves {served}{without}, {worker.options.concurrency} at "

@@ -55,7 +55,9 @@ class Source:
             count += 1
         items = value if count == 1 and isinstance(value, list) else []
         if len(items) > 1 and all(isinstance(item, dict) for item in items):
-            raise QueueError(f"The file is one list of {len(items)} objects. {ONE_PER_LINE}")
+            raise QueueError(
+                f"The file contains a single list of {len(items)} objects. {ONE_PER_LINE}"
+            )
         return count
 
     def _is_csv(self, by_extension: bool | None) -> bool:
@@ -85,5 +87,5 @@ def _decode(line: str, where: str) -> Any:
             raise
         column = reason.colno + len(line) - len(line.lstrip())
         raise SerializationError(
-            f"{where} is not JSON: {reason.msg} at column {column}. {ONE_PER_LINE}"
+            f"{where} is not valid JSON: {reason.msg} at column {column}. {ONE_PER_LINE}"
         ) from None

@@ -43,7 +43,7 @@ class Text:
         try:
             self._text = io.TextIOWrapper(file, encoding=self._encoding, newline="")
         except LookupError:
-            raise QueueError(f"Python has no encoding named {encoding!r:.80}.") from None
+            raise QueueError(f"Unknown encoding {encoding!r:.80}.") from None
 
     def __iter__(self) -> Iterator[str]:
         self._text.seek(0)

@@ -114,7 +114,11 @@ class Command(Verb):
         else:
             [(pk, queue, created)] = write([self._payload(options)])
             job = f"a job in queue {queue}" if pk is None else f"job {pk} in queue {queue}"
-            text = f"Enqueued {job}." if created else f"Nothing was enqueued: {job} has this key."
+            text = (
+                f"Enqueued {job}."
+                if created
+                else f"Nothing was enqueued: {job} already has this key."
+            )
             self.say(text, id=pk, queue=queue, created=created)
 
     def _warn_if_unknown(self, alias: str, queue: str) -> None:
@@ -167,7 +171,7 @@ class Command(Verb):
     def _payload(self, options: dict[str, Any]) -> Any:
         """Return the payload, or the arguments of the task."""
         if not options["task"]:
-            hint = "" if options["payload"][:1] in '{["' else " A string needs quotes: '\"text\"'."
+            hint = "" if options["payload"][:1] in '{["' else " Strings must be quoted: '\"text\"'."
             return decoded(options["payload"], "The payload", hint)
         args = decoded(options["task_args"] or "[]", "--args")
         kwargs = decoded(options["task_kwargs"] or "{}", "--kwargs")

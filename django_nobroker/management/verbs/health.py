@@ -9,7 +9,18 @@ from typing import Any
 from django.core.management.base import CommandError
 
 from django_nobroker.management.base import NOT_DONE, Verb, cell, plain
-from django_nobroker.reports import health
+from django_nobroker.reports import figures, health
+
+# Labels for the lists of queues, periodic jobs and job IDs in a report.
+LABELS = {
+    "unserved": "Queues without a worker",
+    "stalled": "Stalled queues",
+    "expired": "Queues with expired leases",
+    "unadmitted": "Queues with jobs awaiting admission",
+    "late": "Overdue periodic jobs",
+    "skipping": "Repeatedly skipped periodic jobs",
+    "blocking": "Dead jobs blocking other jobs",
+}
 
 
 class Command(Verb):
@@ -28,29 +39,33 @@ class Command(Verb):
             self.stdout.write(json.dumps(found.as_dict(), default=plain))
         else:
             for line in lines(found.as_dict()):
-                self.stdout.write(line)
+                self.stdout.write(cell(line))
         if not found.ok:
             raise CommandError("\n".join(map(cell, found.problems)), returncode=NOT_DONE)
 
 
 def lines(known: dict[str, Any]) -> Iterator[str]:
     """Yield the report's lines, except the problems, which go into the CommandError."""
-    for name, value in known.items():
-        if name == "problems" or value in (None, [], ""):
-            continue
-        title = name.replace("_", " ")
-        for part in value if isinstance(value, list) else [value]:
-            yield f"{title:<12} {formatted(part)}"
-            title = ""
+    yield f"Status: {'healthy' if known['ok'] else 'unhealthy'}"
+    yield f"Database: {known['database']}"
+    if known["format"] is not None:
+        yield f"Table format: {known['format']}"
+    if known["environment"]:
+        yield f"Environment: {known['environment']}"
+    yield from map(worker_line, known["workers"])
+    if oldest := known["oldest_due"]:
+        yield f"Longest wait: {figures.duration(oldest['seconds'])} in queue {oldest['queue']}"
+    for name, label in LABELS.items():
+        if known[name]:
+            yield f"{label}: {cell(known[name])}"
 
 
-def formatted(value: Any) -> str:
-    """Format a value; a dictionary becomes "name value" pairs."""
-    if isinstance(value, bool):
-        return "yes" if value else "no"
-    if isinstance(value, dict):
-        given = {name: part for name, part in value.items() if part not in (None, "")}
-        return ", ".join(
-            f"{name.replace('_', ' ')} {formatted(part)}" for name, part in given.items()
-        )
-    return cell(value)
+def worker_line(worker: dict[str, Any]) -> str:
+    """Describe a worker in one line."""
+    name = f" ({worker['name']})" if worker["name"] else ""
+    state = "online" if worker["up"] else "offline"
+    return (
+        f"Worker: {worker['identity']}{name} is {state} (queues: {worker['queues'] or 'none'}), "
+        f"{worker['running']} of {worker['concurrency']} slots in use, "
+        f"last heartbeat {figures.duration(worker['heartbeat_seconds'])} ago"
+    )

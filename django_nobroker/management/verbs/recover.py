@@ -35,8 +35,8 @@ class Command(Verb):
 def told(ready: list[int], dead: list[int]) -> str:
     """Return a summary, with the ids of dead jobs."""
     if not (ready or dead):
-        return "No lease has expired."
-    text = f"{counted(len(ready))} went back to the queue."
+        return "There are no expired leases."
+    text = f"{counted(len(ready))} returned to the queue."
     if dead:
         text += f" {counted(len(dead))} ran out of attempts: {', '.join(map(str, dead))}."
     return text

@@ -131,7 +131,7 @@ class Round:
         for line, cancelled in self._decide(found).items():
             for entry, ticket in found[line]:
                 if cancelled:
-                    reason = f"it waited for job {cancelled}, which was cancelled or deleted"
+                    reason = f"it depended on job {cancelled}, which was cancelled or deleted"
                     self.tracker.cancel(entry, DependencyCancelled(reason))
                 else:
                     self.tracker.let_pass(entry, ticket)

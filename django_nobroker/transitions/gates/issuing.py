@@ -118,7 +118,7 @@ class Issuer:
         for pk, queue in parents:
             if pk not in found and not (queue and _is_short_lived(queue)):
                 raise self._error(
-                    f"it waits for job {pk}, which doesn't exist. That job may have been rolled "
+                    f"it depends on job {pk}, which doesn't exist. That job may have been rolled "
                     "back, discarded or pruned"
                 )
         return [(pk, found.get(pk, True)) for pk, _ in parents]
@@ -134,10 +134,12 @@ class Issuer:
             pk, queue, alias = parent, None, self.alias
         else:
             raise self._error(
-                f"after takes jobs, job ids, task results and batches, not {parent!r:.80}"
+                f"'after' accepts jobs, job IDs, task results and batches, not {parent!r:.80}"
             )
         if alias != self.alias or not str(pk).isdecimal() or int(pk) >= 2**63:
-            raise self._error(f"it waits for {pk!r}, which is not a job in database {self.alias!r}")
+            raise self._error(
+                f"it depends on {pk!r}, which is not a job in database {self.alias!r}"
+            )
         return int(pk), queue
 
     def _checked_batch(self, batch: Any) -> Batch:

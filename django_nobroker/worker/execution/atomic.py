@@ -112,8 +112,8 @@ def _call(alias: str, held: Held, call: Callable[[], Any]) -> None:
         if compat.atomic_depth(connections[alias]) > depth:
             # Ours would never be committed.
             raise transaction.TransactionManagementError(
-                f"{held.handler.name} entered an atomic() block and did not leave it: write "
-                "`with transaction.atomic():`."
+                f"{held.handler.name} entered an atomic() block without exiting it. Use `with "
+                "transaction.atomic():`."
             )
         if connections[alias].needs_rollback:
             # Django would roll back without an error.

@@ -135,7 +135,7 @@ class Handlers:
             # A module may raise anything while it is imported. Only the jobs of this queue wait.
             if first:
                 logger.error(
-                    "The handler %s of queue %s cannot be imported: %s: %s. Its jobs will remain "
+                    "The handler %s for queue %s cannot be imported: %s: %s. Its jobs will remain "
                     "queued.",
                     path,
                     queue,

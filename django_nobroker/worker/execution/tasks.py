@@ -224,7 +224,7 @@ class Tasks:
             self._note_unknown(path, error, until=monotonic() + TRY_AGAIN)
             raise
         if self._unknown.pop(path, None) is not None:
-            logger.warning("The task %s can be imported now.", path, extra={"task": path})
+            logger.warning("The task %s can now be imported.", path, extra={"task": path})
         return TaskHandler(task, path)
 
 

@@ -61,7 +61,7 @@ class AnswerTimeout:
         except (OperationalError, InterfaceError) as error:
             if wait.is_cut:
                 # The driver's own text says that the server closed the connection.
-                raise OperationalError(f"no answer for {wait.seconds:g} s") from error
+                raise OperationalError(f"no response for {wait.seconds:g} s") from error
             raise
         finally:
             # Keeps the connection open, and its descriptor its own, while it is being cut.

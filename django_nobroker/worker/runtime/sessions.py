@@ -233,8 +233,8 @@ def log_connection_needs(connection: BaseDatabaseWrapper, concurrency: int) -> N
     needed, size = sql.needed_sessions(concurrency), sql.pool_size(connection)
     if size is not None and size < needed:
         logger.warning(
-            "This worker's handlers use up to %s connections, and the pool of the database %r "
-            'has %s: jobs may wait for each other. Set "max_size" in the "pool" of OPTIONS to %s.',
+            "This worker's handlers use up to %s connections, but the pool for the database %r "
+            'allows %s, so jobs may be delayed. Set the pool\'s "max_size" option to %s.',
             needed,
             connection.alias,
             size,

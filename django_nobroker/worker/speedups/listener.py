@@ -138,8 +138,8 @@ class Listener(BaseListener):
         if not self._is_lost:
             self._is_lost = True
             logger.warning(
-                "The listener lost its connection to the database %r: %s. The worker polls until "
-                "it reconnects.",
+                "The listener lost its connection to the database %r: %s. The worker will poll "
+                "until it reconnects.",
                 self._alias,
                 one_line(error),
             )

@@ -182,7 +182,7 @@ class ThreadedTests(AtomicMixin, TransactionTestCase):
         job = Queue().enqueue(1)
         work(handler, max_jobs=1)
         self.assertEqual(fresh(job).state, "ready")
-        self.assertIn("did not leave it", fresh(job).last_error)
+        self.assertIn("without exiting it", fresh(job).last_error)
 
     def test_nothing_is_seen_before_the_end(self):
         seen = []

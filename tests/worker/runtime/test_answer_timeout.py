@@ -57,7 +57,7 @@ class DeadlineTests(SimpleTestCase):
         pass_time(answer_timeout.FIRST + 1)
         thread.join(DEADLINE)
         self.assertIsInstance(self.error, OperationalError)
-        self.assertEqual(str(self.error), "no answer for 8 s")
+        self.assertEqual(str(self.error), "no response for 8 s")
         self.assertFalse(answer_timeout._watch.waits)
 
     def test_one_that_is_answered_in_time_is_left_alone(self):
@@ -161,4 +161,4 @@ class AnswerTests(Quiet, TransactionTestCase):
             eventually(lambda: answer_timeout._watch.waits)
             pass_time(answer_timeout.FIRST + 1)
             thread.join(DEADLINE)
-        self.assertEqual(errors, ["no answer for 8 s"])
+        self.assertEqual(errors, ["no response for 8 s"])
