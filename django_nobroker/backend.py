@@ -245,7 +245,7 @@ class NobrokerBackend(BaseTaskBackend):
         return enqueue_with_times(self.database, [call.text for call in made], terms)
 
     def _write_keyed(self, task: Task[..., Any], call: calls.Call, terms: Terms) -> Job:
-        """Write the job, or return the one that has its key; raise QueueError if that is another's.
+        """Insert the job or return the one with its key; raise QueueError if the tasks differ.
 
         Not in a transaction of its own, whose snapshot might be too old to see the other job.
         """

@@ -1,4 +1,4 @@
-"""System checks of the NOBROKER setting. Those of databases are in `sql/checks.py`."""
+"""System checks for the NOBROKER setting. Database checks are in `sql/checks.py`."""
 
 from __future__ import annotations
 
@@ -84,7 +84,7 @@ def _fault(path: str) -> str | None:
     try:
         found = find_function(path)
     except (Exception, SystemExit) as error:
-        # Whatever the module does while it is imported.
+        # Importing a module can raise any exception.
         return f"cannot be imported: {type(error).__name__}: {error!s:.300}".rstrip(".")
     if policy_of(found).gates is not None:
         return "has gates in its @policy instead of in the queue's GATES setting"

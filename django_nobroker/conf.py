@@ -83,14 +83,14 @@ class Settings:
     # A dotted path, which the Celery bridge imports and checks.
     celery_app: str | None = None
     secret_keys: tuple[str, ...] = SECRET_KEYS
-    # What a monitor must send to read metrics and health without a user; None: no token does.
+    # The token for reading metrics and health without logging in. None disables token access.
     metrics_token: str | None = field(default=None, repr=False)
-    # Only those that have a token.
+    # Only clients that have a token.
     api_clients: tuple[APIClient, ...] = ()
     api_max_body: int = 2**20
     defaults: QueueOptions = field(default_factory=QueueOptions)
     queues: Mapping[str, QueueOptions] = field(default_factory=dict)
-    # As they are in the settings: `tasks.periodic` reads them.
+    # Raw values from the settings, parsed by `tasks.periodic`.
     periodic: Mapping[Any, Any] = field(default_factory=dict)
 
     def options(self, queue: str) -> QueueOptions:
@@ -115,7 +115,7 @@ def current() -> Settings:
 
 
 def problems() -> list[Problem]:
-    """Return what is wrong in NOBROKER, for the system checks."""
+    """Return the errors in NOBROKER, for the system checks."""
     return _parsed()[1]
 
 

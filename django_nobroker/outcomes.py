@@ -13,7 +13,7 @@ class Outcome(Exception):
 
 
 class Reject(Outcome):
-    """Dead at once, whatever attempts are left: retrying cannot help."""
+    """Mark the job dead immediately, regardless of its remaining attempts."""
 
     def __init__(self, reason: object = "rejected by its handler") -> None:
         super().__init__(reason)

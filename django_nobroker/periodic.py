@@ -113,7 +113,7 @@ class Times:
                 yield slot
         for local in _cronsim(self.cron, instant.astimezone(ZoneInfo(self.timezone))):
             slot = local.astimezone(UTC)
-            # In the hour that comes twice, cronsim returns times of its first pass.
+            # In an hour repeated by a DST change, cronsim returns the first occurrence.
             if slot > instant:
                 yield slot
 

@@ -89,7 +89,7 @@ class Queue:
 
     @property
     def options(self) -> conf.QueueOptions:
-        """The options of this object, else those of the settings."""
+        """This queue's options, falling back to the settings."""
         options = conf.current().options(self.name)
         return replace(options, **self._own) if self._own else options
 

@@ -15,5 +15,5 @@ job_done = Signal()
 # An attempt failed, with its `error`. For the last attempt `job_dead` follows.
 job_failed = Signal()
 job_dead = Signal()
-# The handler ended after somebody else had taken or cancelled the job: its outcome changed nothing.
+# The handler finished after the job was reassigned or cancelled, so its outcome was ignored.
 lease_lost = Signal()

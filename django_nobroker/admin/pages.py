@@ -28,7 +28,7 @@ else:
 
 
 def sees_secrets(request: HttpRequest) -> bool:
-    """Return whether this user may see what is masked."""
+    """Return whether this user may see masked values."""
     return may(request, "unmask_job")
 
 
@@ -60,7 +60,7 @@ class QueuePages(_Base):
 
     @property
     def media(self) -> Media:
-        """What Django's lists need, and our styles."""
+        """Django's changelist media, plus this app's styles."""
         return super().media + self.style_sheets
 
     @property

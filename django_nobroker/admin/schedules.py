@@ -369,7 +369,7 @@ class SchedulePages(QueuePages):
 
     @admin.display(description=gettext_lazy("task or handler"))
     def work(self, schedule: Schedule) -> str:
-        """What runs its jobs, and the queue that they are in."""
+        """The schedule's task or handler, and its queue."""
         return cells.two_lines(cells.work(schedule.task, schedule.queue), schedule.queue)
 
     @admin.display(description=gettext_lazy("schedule"))

@@ -1,4 +1,4 @@
-"""What all routes share: authentication, rights, validation, and errors as JSON.
+"""Shared route behavior: authentication, permissions, validation and JSON errors.
 
 A handler is called only for a client that has its right, and may use the queue that was named.
 """
@@ -121,7 +121,7 @@ def is_cross_origin(request: HttpRequest) -> bool:
 
 
 def read_body(request: HttpRequest) -> bytes:
-    """Return the whole body. One that went missing must not pass for `{}`, or all queues."""
+    """Return the full body. A lost body must not be treated as `{}`, meaning all queues."""
     limit = conf.current().api_max_body
     length = str(request.META.get("CONTENT_LENGTH") or "")
     stream = request

@@ -28,6 +28,6 @@ app_name = "nobroker_api"
 urlpatterns = [
     ASGIPattern(RoutePattern("v1/claim", is_endpoint=True), views.async_claim),
     *(path(route, views.dispatch, {"route": route}) for route in views.router.paths),
-    # Not everything: the prefix may be shared with the project's own URLs.
+    # Not a catch-all, because the project's own URLs may share the prefix.
     re_path(r"^v[0-9]+/", views.dispatch, {"route": ""}),
 ]

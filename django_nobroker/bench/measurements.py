@@ -1,4 +1,4 @@
-"""What a child process can measure: enqueueing, draining, latency, memory and crashes."""
+"""Measurements run in a child process: enqueueing, draining, latency, memory and crashes."""
 
 from __future__ import annotations
 

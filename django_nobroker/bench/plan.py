@@ -1,4 +1,4 @@
-"""What is measured, in which steps and at which sizes.
+"""The benchmark's measurements, steps and sizes.
 
 A step is one process on one fresh database. Steps that are compared run in the same round, so that
 background load affects them equally.

@@ -80,7 +80,7 @@ def nothing_atomic(job: Job) -> None:
 
 
 def leave_effect(job: Job) -> None:
-    """Write a row that says that the job has run."""
+    """Insert a row to record that the job ran."""
     record_run(connections[str(job._state.db)], job.id)
 
 

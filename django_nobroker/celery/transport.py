@@ -95,7 +95,7 @@ def _length(queue: str) -> int:
     try:
         return _waiting(queue).count()
     except DatabaseError as error:
-        # What callers expect of a broker that is down. They may run before `migrate`.
+        # Callers expect this error when a broker is down. They may run before `migrate`.
         raise ConnectionError(f"The jobs in queue {queue} cannot be read: {error}") from error
 
 

@@ -82,7 +82,7 @@ def send(queue: str, write: Callable[[str | None], list[Job]]) -> list[Job]:
     from opentelemetry.trace.propagation.tracecontext import TraceContextTextMapPropagator
 
     with span("send", queue, kind=SpanKind.PRODUCER) as current:
-        # Not by the project's own propagators: it is read by this one.
+        # Bypass the project's propagators, because this one reads the value back.
         headers: dict[str, str] = {}
         TraceContextTextMapPropagator().inject(headers)
         jobs = write(headers.get("traceparent"))

@@ -46,7 +46,7 @@ class Verb(BaseCommand):
     """A verb of `manage.py nobroker`: it declares its options, and does one thing in `run`."""
 
     requires_system_checks: list[str] = []
-    # Whether it ends at once if the database or its tables are missing.
+    # Whether to exit immediately if the database or its tables are missing.
     needs_tables = True
     # The message to print if the verb is interrupted.
     done = "Nothing was changed."

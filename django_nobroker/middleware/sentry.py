@@ -52,7 +52,7 @@ class SentryMiddleware:
 
 @contextmanager
 def capture(job: Job, error: BaseException, texts: JobTexts) -> Iterator[None]:
-    """Send the error of a dead job. What the block logs about it becomes no second event."""
+    """Report a dead job's error. Logging it in this block creates no duplicate event."""
     if (sdk := telemetry.sentry()) is None:
         yield
         return

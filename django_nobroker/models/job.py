@@ -276,7 +276,7 @@ class Job(ResumableMixin, models.Model):
 
     @cached_property
     def traces(self) -> dict[str, Any]:
-        """What tracing middleware keeps of an attempt until its outcome is reported."""
+        """Tracing state for an attempt, kept until its outcome is reported."""
         return {}
 
     def refresh_from_db(

@@ -11,7 +11,7 @@ from .job import KEY_LENGTH
 
 
 def subject_of(subject: Any) -> str | None:
-    """Return what is stored for a subject: a text as it is, a model as `app.model:pk`."""
+    """Return a subject's stored form: a string unchanged, a model as `app.model:pk`."""
     if isinstance(subject, models.Model):
         if subject.pk is None:
             raise QueueError(f"The subject {subject!r:.80} has no primary key yet; save it first.")

@@ -1,4 +1,4 @@
-"""Proxy models, each with an entry of its own in the admin."""
+"""Proxy models, each with its own admin entry."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ class DeadLetter(Job):
 
     class Meta:
         proxy = True
-        # The permissions are those of the job.
+        # Uses the Job model's permissions.
         default_permissions = ()
         verbose_name = _("dead letter")
         verbose_name_plural = _("dead letters")

@@ -134,7 +134,7 @@ class WorkerProcess(models.Model):
 
 
 class Minute(models.Model):
-    """What all workers did in one queue in one minute."""
+    """One minute of activity in one queue, across all workers."""
 
     id = models.BigAutoField(primary_key=True)
     queue = KeyField(max_length=QUEUE_LENGTH)
@@ -167,7 +167,7 @@ class Minute(models.Model):
 
 
 class Total(models.Model):
-    """What all workers have ever done in one queue: the counters that monitoring reads.
+    """Cumulative counters for one queue, used for monitoring.
 
     Nothing deletes these rows or lowers their numbers.
     """

@@ -26,7 +26,7 @@ class Event:
     seconds: float = 0.0
     # The job was cancelled or leased again meanwhile, so the verdict was not written.
     is_lost: bool = False
-    # The task goes on at another backend, which reports its result.
+    # The task was forwarded to another backend, which reports its result.
     is_forwarded: bool = False
     # The TaskResult that was sent with task_started.
     task_result: Any = None

@@ -38,7 +38,7 @@ Counts = dict[tuple[str, datetime], dict[str, float]]
 
 
 class WorkerStats(NamedTuple):
-    """What one run of a worker did.
+    """Statistics for one worker run.
 
     `failed` counts attempts, `dead` the jobs that ended in the dead-letter queue, `lost_leases`
     the jobs whose outcome changed nothing, since the worker no longer held them.
@@ -97,7 +97,7 @@ class Ledger:
         If not, another worker is adding its own: call it again, as after an error. Counts are added
         once, also after a commit without an answer: their number is in the worker's row.
         """
-        # First what an earlier call could not write, under its own number.
+        # First retry the write that failed earlier, using its original number.
         if not self._write_batch(alias, identity):
             return False
         with self._lock:
@@ -126,7 +126,7 @@ class Ledger:
         """Add the counts that are being written, unless the worker's row has their number."""
         worker = WorkerProcess.objects.using(alias).filter(pk=identity)
         is_new = worker.exclude(charted=self._batch_number).update(charted=self._batch_number)
-        # Another worker may have removed the row of one that stood still.
+        # Another worker may have deleted the row while this one was stalled.
         if is_new or not worker.exists():
             add_all(alias, self._batch)
 

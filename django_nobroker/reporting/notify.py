@@ -53,7 +53,7 @@ def read_result(event: Event) -> Any:
 def notifications(
     event: Event, read: Callable[[Event], Any] = read_result
 ) -> Iterator[Notification]:
-    """Yield what is to be sent for an event."""
+    """Yield the notifications to send for an event."""
     job, move = event.job, event.move
     named = {"error": event.error} if move in (moves.RETRY, moves.BURY) else {}
     for name in SIGNALS.get(move, ()):

@@ -1,4 +1,4 @@
-"""What the workers did in each minute: for charts, rates and mean times.
+"""Worker activity per minute, for charts, rates and average times.
 
 Workers write every ten seconds, so the numbers lag by up to that much.
 """
@@ -36,7 +36,7 @@ DAY = Period(96, 15)
 
 @dataclass(slots=True)
 class Activity:
-    """What was done in one queue in one step. `failed` counts attempts, `dead` counts jobs."""
+    """One queue's activity in one step. `failed` counts attempts, `dead` counts jobs."""
 
     begins: datetime
     done: int = 0

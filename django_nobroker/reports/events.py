@@ -1,4 +1,4 @@
-"""What happened to jobs, as events: those of one job, or the latest of all.
+"""Job events: the history of one job, or the latest events across all jobs.
 
 A success writes no row of its own: its events are the times in the row of the job.
 """

@@ -23,7 +23,7 @@ from .stats import Hindrance, Waiting
 
 # Up to this many waiting jobs are counted in each lane.
 MOST = 100_000
-# Rates and mean times are those of the last 5 complete minutes.
+# Rates and averages cover the last 5 full minutes.
 RECENT_MINUTES = 5
 # The columns of the worker list.
 WORKER = (

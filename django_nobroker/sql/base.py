@@ -35,7 +35,7 @@ Change = Callable[[list[int]], int]
 
 @dataclass(slots=True)
 class NewJobs:
-    """What jobs to insert have in common: everything but their payloads."""
+    """Values shared by the jobs to insert: everything except their payloads."""
 
     columns: dict[str, Any]
     # At most one of the two: seconds from now, or an instant.
@@ -250,7 +250,7 @@ class Dialect:
     # table for many ids, and have statements of their own.
 
     def with_ids(self, jobs: JobQuerySet, ids: Sequence[int]) -> JobQuerySet:
-        """Return those of the jobs with these ids."""
+        """Filter the jobs by these IDs."""
         return jobs.filter(pk__in=ids)
 
     def read_committed(self, connection: BaseDatabaseWrapper) -> AbstractContextManager[None]:
@@ -298,11 +298,11 @@ class Dialect:
         return dict(rows.select_for_update(skip_locked=skip).values_list("pk", "fence"))
 
     def update(self, jobs: JobQuerySet, ids: Sequence[int], values: dict[str, Any]) -> int:
-        """Update those of the jobs with these ids; return how many."""
+        """Update the matching jobs with these IDs and return the count."""
         return self.with_ids(jobs, ids).order_by().update(**values)
 
     def delete(self, jobs: JobQuerySet, ids: Sequence[int]) -> int:
-        """Delete those of the jobs with these ids, and their attempts; return how many jobs."""
+        """Delete the matching jobs with these IDs and their attempts; return the job count."""
         jobs = self.with_ids(jobs, ids).order_by()
         compat.raw_delete(Attempt.objects.using(jobs.db).filter(job__in=jobs))
         return compat.raw_delete(jobs)

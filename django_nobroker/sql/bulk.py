@@ -260,7 +260,7 @@ class BatchDialect(Dialect):
         parts, params = [], []
         for number, (lane, since) in enumerate(starts):
             more, given = ("", []) if since is None else self.behind(connection, since)
-            # Each in a derived table: each goes by the lane index for itself.
+            # Use separate derived tables so that each one uses the lane index.
             parts.append(f"""SELECT * FROM (
   SELECT job.queue, job.priority, job.lease_losses, {self.due_in}, {self.begins_at}, {self.head}
   FROM {self.table(connection)} AS job{self.forced}

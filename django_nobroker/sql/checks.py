@@ -23,7 +23,7 @@ FLOORS = {
 
 
 def check_databases(databases: Sequence[str] | None = None, **kwargs: Any) -> list[CheckMessage]:
-    """Return what is wrong with the database of the jobs, if it is one of those to check."""
+    """Check the job database, if it is among the databases being checked."""
     if not databases or conf.problems():
         # Bad settings have a check of their own.
         return []

@@ -1,4 +1,4 @@
-"""Lanes of ready jobs, and what a claim asks of one."""
+"""Lanes of ready jobs, and the parameters of a claim."""
 
 from __future__ import annotations
 

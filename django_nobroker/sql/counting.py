@@ -163,7 +163,7 @@ def _compiled(jobs: Any) -> tuple[str, Sequence[Any]]:
 
 # Ahead of one job
 
-# Only the first 30 lanes are counted: a queue has more only if somebody made it so.
+# Only the first 30 lanes are counted. Queues rarely have more.
 MAX_LANES = 30
 
 

@@ -117,7 +117,7 @@ def adopt(alias: str) -> None:
 def guard(alias: str) -> str | None:
     """Return why workers with these settings would run nothing in a database, or None."""
     found = owners(alias)
-    # The first worker makes a database without an owner its own.
+    # The first worker assigns an unowned database to its environment.
     return refusal(alias, found) if found else None
 
 

@@ -7,11 +7,11 @@ from django.db.backends.base.base import BaseDatabaseWrapper
 
 from .session_values import asked
 
-# Sessions of a worker beside those of its handlers: they are outside Django's pool.
+# Sessions that a worker uses in addition to its handlers'. They bypass Django's pool.
 OWN = 5
 # psycopg_pool's own default.
 POOL_SIZE = 4
-# What pools, poolers and servers say that have no session left, also to a handler.
+# Errors from pools, poolers and servers that are out of sessions. Handlers may see them too.
 CROWDED = (
     "couldn't get a connection after",
     "requests waiting",
@@ -33,7 +33,7 @@ def needed_sessions(concurrency: int) -> int:
 
 
 def pool_size(connection: BaseDatabaseWrapper) -> int | None:
-    """Return how many connections Django's pool has at most; None if there is none."""
+    """Return the maximum size of Django's pool, or None if there is no pool."""
     pool = connection.settings_dict["OPTIONS"].get("pool")
     if not pool:
         return None
@@ -45,7 +45,7 @@ def has_pooler(connection: BaseDatabaseWrapper) -> bool:
     """Return whether a pooler such as PgBouncer answers in the place of PostgreSQL."""
     if connection.vendor != "postgresql":
         return False
-    # It gives its clients process numbers of its own, by which they can cancel statements.
+    # A pooler gives its clients synthetic process IDs for cancelling statements.
     server = asked(connection, "SELECT pg_backend_pid()")
     return bool(server != connection.connection.info.backend_pid)
 

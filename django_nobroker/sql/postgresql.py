@@ -231,7 +231,7 @@ SELECT job.queue, job.priority, job.lease_losses, {self.due_in}, {self.begins_at
             return change([pk for (pk,) in cursor.fetchall()])
 
     def update(self, jobs: JobQuerySet, ids: Sequence[int], values: dict[str, Any]) -> int:
-        # By the ids alone: they are locked.
+        # The rows are locked, so filtering by ID is enough.
         return self.with_ids(Job.objects.using(jobs.db), ids).update(**values)
 
     def delete(self, jobs: JobQuerySet, ids: Sequence[int]) -> int:
@@ -256,7 +256,7 @@ SELECT job.queue, job.priority, job.lease_losses, {self.due_in}, {self.begins_at
     # Errors and sessions
 
     def limit_lock_wait(self, connection: BaseDatabaseWrapper) -> None:
-        # Not for the session: behind PgBouncer it may be another program's next.
+        # Not session-wide, because PgBouncer may hand the session to another client.
         with connection.cursor() as cursor:
             cursor.execute("SET LOCAL lock_timeout = 1000")
 
@@ -274,7 +274,7 @@ SELECT job.queue, job.priority, job.lease_losses, {self.due_in}, {self.begins_at
         return sqlstate(error) == DISK_FULL
 
     def has_one_snapshot(self, connection: BaseDatabaseWrapper) -> bool:
-        # Asked in a transaction, since that is what psycopg 3 gives the level of OPTIONS to.
+        # Query in a transaction, since psycopg 3 applies the OPTIONS level only there.
         with transaction.atomic(using=connection.alias, savepoint=False):
             return bool(session_value(connection, ISOLATION) != READ_COMMITTED)
 
@@ -366,7 +366,7 @@ SELECT job.queue, job.priority, job.lease_losses, {self.due_in}, {self.begins_at
         found = []
         if asked(connection, "SHOW synchronous_commit") == "off":
             found.append(ASYNCHRONOUS)
-        # Not from the session's values: this is to be seen as soon as it is mended.
+        # Bypass the session cache so that a corrected setting is seen immediately.
         with transaction.atomic(using=connection.alias, savepoint=False):
             if (level := asked(connection, ISOLATION)) != READ_COMMITTED:
                 found.append(isolation_problem(connection, level))
@@ -378,7 +378,7 @@ ASYNCHRONOUS = Problem(
     "synchronous_commit is off, so enqueued jobs may be lost in a server crash.",
     "Set it to 'on' for this database or in OPTIONS.",
 )
-# Where PostgreSQL says that a default was set, and what to do there.
+# Maps the source of a default, as reported by PostgreSQL, to where to change it.
 DEFAULTS = {
     "database": "by ALTER DATABASE",
     "user": "by ALTER ROLE",
@@ -422,7 +422,7 @@ class AmongIds(Func):
 
 
 def literal(text: str) -> str:
-    """Return a text as SQL, whatever standard_conforming_strings says."""
+    """Quote a string for SQL, regardless of standard_conforming_strings."""
     return "E'" + text.replace("\\", "\\\\").replace("'", "''") + "'"
 
 

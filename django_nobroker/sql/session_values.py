@@ -1,4 +1,4 @@
-"""What a session says of itself, asked once for each: its settings last as long as it does."""
+"""Session settings, queried once and cached for the lifetime of the session."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ ATTRIBUTE = "_nobroker_session_values"
 
 
 def session_value(connection: BaseDatabaseWrapper, query: str) -> Any:
-    """Return the last column of the row that a query gives; ask only once for each session."""
+    """Return the last column of the query's row, cached per session."""
     connection.ensure_connection()
     values: dict[str, Any]
     session, values = getattr(connection, ATTRIBUTE, (None, {}))
@@ -23,7 +23,7 @@ def session_value(connection: BaseDatabaseWrapper, query: str) -> Any:
 
 
 def asked(connection: BaseDatabaseWrapper, query: str, params: Any = None) -> Any:
-    """Return the last column of the row that a query gives, by the driver's own cursor.
+    """Return the last column of the query's row, using the driver's cursor.
 
     Django's would refuse it in a transaction that a deadlock has broken, and a worker would take
     the query for a change that a handler left in its session.

@@ -1,4 +1,4 @@
-"""Interrupts a database session from another thread than the one that uses it."""
+"""Interrupts a database session from another thread."""
 
 from __future__ import annotations
 

@@ -21,7 +21,7 @@ from .framework import InvalidTask, Task, task_backends
 if TYPE_CHECKING:
     from django.db.models import Model
 
-# What `@policy` takes, and what other queues call it.
+# Options of `@policy`, including their names in other task queues.
 OF_POLICY = {
     "max_attempts": "max_attempts",
     "max_retries": "max_attempts",
@@ -45,7 +45,7 @@ OF_POLICY = {
     "unique": "unique",
     "ordered": "ordered",
 }
-# What tasks take, by the names that other queues have for it.
+# Task options, keyed by their names in other task queues.
 OF_TASK = {
     "queue": "queue_name",
     "delay": "run_after",
@@ -53,7 +53,7 @@ OF_TASK = {
     "eta": "run_after",
     "unique_key": "job_id",
 }
-# What using() takes.
+# The arguments that using() accepts.
 CHOICES = ("priority", "queue_name", "run_after", "backend", "job_id", "subject", "expires")
 GATES = tuple(GateOptions.__annotations__)
 
@@ -64,7 +64,7 @@ class JobTask(Task):  # type: ignore[type-arg]
 
     # The key of the job, unique in its queue: enqueueing it again writes nothing.
     job_id: str | None = None
-    # What the job is about, as it is stored.
+    # The job's subject, in its stored form.
     subject: str | None = None
     # Overrides the `expires` of its policy.
     expires: Expires | None = None

@@ -32,7 +32,7 @@ if SUPPORTED:
 
 
 def send_signal(signal: Any, result: Any) -> None:
-    """Send a signal. An error of a receiver is logged and goes no further."""
+    """Send a signal. Errors in receivers are logged, not propagated."""
     sender = import_string(task_backends.settings.get(result.backend, DEFAULT_BACKEND)["BACKEND"])
     for receiver, outcome in signal.send_robust(sender, task_result=result):
         if isinstance(outcome, Exception):

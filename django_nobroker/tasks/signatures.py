@@ -1,4 +1,4 @@
-"""What a task takes: the parameters of the function that is called, not of one that it wraps.
+"""Task signatures: the parameters of the called function, not of any function it wraps.
 
 A decorator may add arguments or take them away, and `functools.wraps` then shows the parameters
 of the function inside.
@@ -17,13 +17,13 @@ from ..values.signatures import plain_signature
 if TYPE_CHECKING:
     from .framework import Task
 
-# What is set with using(), and often given to enqueue() instead.
+# Options of using() that are often passed to enqueue() by mistake.
 TERMS = ("job_id", "subject", "priority", "queue_name", "run_after", "backend", "expires")
 _CONTEXTLIB = vars(contextlib)
 
 
 def signature_of(task: Task[..., Any]) -> inspect.Signature:
-    """Return what a task takes from those who enqueue it: its context is not theirs to give."""
+    """Return the signature that callers of enqueue() see, which excludes the context."""
     signature = plain_signature(without_context_managers(task.func))
     context = next(iter(signature.parameters.values()), None)
     if not task.takes_context or context is None:

@@ -304,7 +304,7 @@ def signal_enqueued(alias: str, jobs: Sequence[Job]) -> None:
     if not jobs or not compat.receiver_ids(job_enqueued):
         return
     connection = connections[alias]
-    # With autocommit switched off by hand, nobody learns of the commit.
+    # With autocommit disabled manually, the commit cannot be detected.
     if connection.in_atomic_block or connection.get_autocommit():
         transaction.on_commit(partial(_send_enqueued, jobs), using=alias, robust=True)
 

@@ -1,4 +1,4 @@
-"""What each way to end or renew a lease writes into the row.
+"""The column updates for each way of ending or renewing a lease.
 
 Values only: `settle` decides when, and for which rows.
 """

@@ -113,7 +113,7 @@ def call(alias: str, names: Iterable[str]) -> None:
     try:
         sql.dialect(connection).notify(connection, [str(Notice(name, number)) for name in names])
     except Exception as error:
-        # Whatever it is: the jobs are committed, and polling will find them.
+        # No error is fatal here: the jobs are committed, and polling will find them.
         logger.debug("Could not notify workers of new jobs: %s", type(error).__name__)
 
 

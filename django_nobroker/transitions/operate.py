@@ -1,4 +1,4 @@
-"""What people do to jobs: cancel, requeue, edit, delete, pause.
+"""Operator actions: cancel, requeue, edit, delete, pause.
 
 Jobs are changed in small batches in the order of their ids, so that workers never wait long. After
 each batch `tell` is called with the number of jobs changed so far: what it raises ends the change.

@@ -62,7 +62,7 @@ def change_for(
 
 
 def change_batch(jobs: JobQuerySet, ids: Sequence[int], change: Change, witness: Witness) -> int:
-    """Change those of the jobs with these ids that still match; return how many."""
+    """Change the jobs with these IDs that still match, and return the count."""
     dialect = sql.dialect(connections[jobs.db])
 
     def work(held: list[int]) -> int:

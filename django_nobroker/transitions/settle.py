@@ -1,4 +1,4 @@
-"""What ends or renews a lease: ack, nack, reject, release, interrupt, snooze, extend, progress.
+"""Ending and renewing leases: ack, nack, reject, release, interrupt, snooze, extend, progress.
 
 Each is fenced: it changes a job only while the row has the fence of the holder's lease.
 """

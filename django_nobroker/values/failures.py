@@ -19,7 +19,7 @@ CUT = re.compile(r"(\n… [\d,]+ characters cut …\n)")
 
 @dataclass(frozen=True, slots=True)
 class Failure:
-    """What is stored of a failed attempt: dotted class, message and traceback, cut to size."""
+    """A failed attempt's exception path, message and traceback, truncated for storage."""
 
     error_class: str = ""
     message: str = ""
@@ -27,7 +27,7 @@ class Failure:
 
     @classmethod
     def of(cls, error: object) -> Failure:
-        """Return the failure for an exception, or for a text that says what went wrong."""
+        """Return the failure for an exception or an error message."""
         if error is None:
             return cls()
         if not isinstance(error, BaseException):

@@ -9,7 +9,7 @@ from ..exceptions import HandlerNotFound
 
 
 def find_function(path: str) -> Any:
-    """Return what is at `package.module.function` or `package.module:Class.method`.
+    """Import `package.module.function` or `package.module:Class.method`.
 
     Raises HandlerNotFound if there is nothing, and whatever the module raises.
     """

@@ -38,7 +38,7 @@ def encode(value: Any, where: str = "payload") -> str:
 
 
 def encode_and_read(value: Any, where: str = "payload") -> tuple[str, Any]:
-    """Return what `encode` returns, and the value that comes back from it: an equal copy."""
+    """Return the result of `encode` and an equal copy of the value, decoded from it."""
     try:
         text = _ENCODER.encode(value)
         if len(text) <= MAX_BYTES and _depth(text) <= MAX_DEPTH:

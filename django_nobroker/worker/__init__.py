@@ -164,14 +164,14 @@ class Worker:
             self._stop_asked = False
 
     def stop(self, *, at_once: bool = False) -> None:
-        """Let what runs finish, then end the run; or end it at once. From any thread."""
+        """Stop the worker, after running jobs finish or immediately. Thread-safe."""
         self._stop_asked = True
         if self._crew is not None:
             self._crew.context.stop(at_once=at_once)
 
     @property
     def is_running(self) -> bool:
-        """Whether a run has begun and not ended."""
+        """Whether the worker is running."""
         return self._crew is not None
 
     def _queue_options(self, name: str) -> conf.QueueOptions:

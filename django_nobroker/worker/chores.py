@@ -280,7 +280,7 @@ class ForgetWorkers(Chore):
 
 
 class PruneSteps(Chore):
-    """Deletes the checkpoints of jobs that no longer exist, whoever deleted those."""
+    """Deletes orphaned checkpoints, regardless of how their jobs were deleted."""
 
     every = 60.0
 

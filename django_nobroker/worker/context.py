@@ -1,4 +1,4 @@
-"""What the threads of a worker share."""
+"""State shared by a worker's threads."""
 
 from __future__ import annotations
 
@@ -52,7 +52,7 @@ class Context:
         # Whether the keeper has finished its first beat, in which it enqueues due periodic jobs.
         self.has_run_chores = False
         self.is_stopping = False
-        # Whether to leave at once, whatever runs.
+        # Whether to exit immediately, even if jobs are running.
         self.is_aborting = False
         self.on_beat: Callable[[float, bool], None] = lambda patience, retiring: None
         self.crashed_by: BaseException | None = None
@@ -64,7 +64,7 @@ class Context:
         self.work_event.wake()
 
     def stop(self, *, at_once: bool = False) -> None:
-        """Lease no more and let what runs finish, or leave at once. Safe in a signal handler."""
+        """Stop leasing and let running jobs finish, or exit now. Safe in a signal handler."""
         self.is_aborting = self.is_aborting or at_once
         self.is_stopping = True
         self.holdings.notify_stopping()

@@ -27,7 +27,7 @@ from .speedups.listener import choose_listener
 
 logger = logging.getLogger("django_nobroker")
 
-# Seconds in which all threads have to end: usually, and when the worker is to leave at once.
+# Seconds to wait for all threads to exit, on a normal and on an immediate shutdown.
 THREAD_GRACE = 5.0
 HARD_GRACE = 1.0
 # Seconds that the keeper always gets, to flush the chart counts and remove the worker's row.

@@ -1,4 +1,4 @@
-"""The loop of a worker: lease jobs, give them to the runners, wait, and again."""
+"""The worker's main loop: lease jobs, pass them to the runners, wait and repeat."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ POLL_INTERVALS = 0.1, 0.4
 NOTIFIED_INTERVALS = 0.4, 0.8
 # Seconds until the first poll after there was work; doubled with each poll that finds nothing.
 FIRST_INTERVAL = 0.005
-# After a poll that the database refused, the next one comes after this many seconds.
+# Seconds to wait after a failed poll.
 REFUSED_PAUSE = 1.0
 
 
@@ -111,7 +111,7 @@ class Feeder:
             self._context.lanes.expire_after_wait()
 
     def _hand_out(self, claimed: Sequence[Held]) -> None:
-        """Give jobs to the runners, unless the worker stops: what no runner begins is released."""
+        """Pass jobs to the runners, unless stopping. Unstarted jobs are released."""
         for held in claimed:
             if self._context.is_stopping:
                 return

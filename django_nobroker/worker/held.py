@@ -40,7 +40,7 @@ class Phase(Enum):
 
 
 class Lease(Enum):
-    """What the database last said about the lease."""
+    """The last known state of the lease."""
 
     HELD = auto()
     # The handler's transaction has locked the row: nobody can renew the lease or take the job.
@@ -77,7 +77,7 @@ class Runnable(Protocol):
 
 @dataclass(eq=False, slots=True)
 class Held:
-    """One lease of a job. Times are those of the monotonic clock."""
+    """One lease of a job. Times use the monotonic clock."""
 
     job: Job
     handler: Runnable

@@ -1,4 +1,4 @@
-"""What a worker holds: every job that it has leased and not yet settled.
+"""The jobs that a worker has leased and not yet settled.
 
 The claimer adds a job, a runner begins it, the keeper renews its lease, and the settler removes it.
 """
@@ -66,7 +66,7 @@ class Holdings:
         return new
 
     def withdraw(self, *, at_lock: bool = True) -> list[Held]:
-        """Return the jobs that have not been begun; no runner will begin them any more.
+        """Return the unstarted jobs, and prevent runners from starting them.
 
         `at_lock=False` skips jobs that wait for the write lock: releasing them frees no thread.
         """
@@ -198,6 +198,6 @@ class Holdings:
         return len(self._held)
 
     def all(self) -> list[Held]:
-        """Return all that is held now."""
+        """Return all currently held jobs."""
         with self._lock:
             return [*self._held.values(), *self._stuck.values()]

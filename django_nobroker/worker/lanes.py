@@ -71,7 +71,7 @@ class PausedQueues:
         has_blocked = any(lane.begins_at and lane.begins_at >= PARKED for lane in lanes)
         self.renew(0.0 if has_blocked and not self.has_gates else PAUSED_MAX_AGE)
         if any(lane.queue in self for lane in lanes):
-            # It may have been resumed since: no notice says so.
+            # It may have been resumed, which sends no notification.
             self._read(older_than=0.0)
         return [lane for lane in lanes if lane.queue not in self]
 

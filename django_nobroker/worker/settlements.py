@@ -165,7 +165,7 @@ class SettlementWriter:
             return settle.apply(self._alias, verdicts), False
         except Error as error:
             if dialect.is_conflict(error):
-                # The link tries again, and then leaves out what is locked.
+                # The link retries, skipping locked rows.
                 self._skip_until = monotonic() + SKIP_FOR
             raise
 
@@ -213,7 +213,7 @@ class SettlementWriter:
         return isinstance(cause, Error) and sql.dialect(connections[self._alias]).is_full(cause)
 
     def _is_writable(self, link: Link) -> bool:
-        """Return whether the database accepts writes: by one that changes nothing.
+        """Return whether the database accepts writes, by attempting a no-op write.
 
         A database that is read-only for a while, or locked, still answers queries.
         """

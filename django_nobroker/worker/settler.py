@@ -82,7 +82,7 @@ class Settler:
         self._outbox.put(None)
 
     def abandon(self) -> None:
-        """End now; what is unsettled stays in the holdings."""
+        """Stop immediately. Unsettled jobs remain in the holdings."""
         self._abandoned.set()
         self._outbox.put(None)
 

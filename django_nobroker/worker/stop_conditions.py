@@ -1,4 +1,4 @@
-"""When a worker stops by itself: after N jobs, by time or memory, or because there is no work."""
+"""Conditions that stop a worker: job count, elapsed time, memory use or lack of work."""
 
 from __future__ import annotations
 

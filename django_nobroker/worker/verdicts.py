@@ -1,4 +1,4 @@
-"""What becomes of a job, by how its handler ended.
+"""Decides a job's next state from its handler's outcome.
 
 Expired leases do not pass through here: see `transitions.reap`.
 """
@@ -80,7 +80,7 @@ def _excused(held: Held, error: BaseException) -> tuple[float, float] | None:
 
 def is_interruption(error: BaseException | None) -> bool:
     """Return whether a handler was cut off because its worker ends."""
-    # By its type: an exception of the user's own may raise when it is asked for its class.
+    # Check the type, because a custom exception may raise when __class__ is accessed.
     return issubclass(type(error), Interrupted)
 
 
@@ -106,5 +106,5 @@ def _unknown(held: Held, failure: Failure) -> settle.Verdict:
         return settle.rejected(job, failure)
     least, most = UNKNOWN_PAUSE
     pause = min(max(age * UNKNOWN_PART, least), most)
-    # Spread, so that many do not come back at once; and not long after the grace is over.
+    # Add jitter to spread the retries, but don't wait long past the grace period.
     return settle.postponed(job, failure, min(pause * random.uniform(0.5, 1.0), grace - age))

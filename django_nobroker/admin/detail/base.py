@@ -1,4 +1,4 @@
-"""What the views of a single job share: finding it, rendering, and links."""
+"""Base for single-job views: lookup, rendering and links."""
 
 from __future__ import annotations
 

@@ -33,7 +33,7 @@ class Event:
     what: str
     kind: str = ""
     worker: str = ""
-    # For how long an attempt ran.
+    # The attempt's duration.
     took: str = ""
     message: Excerpt | None = None
     traceback: Excerpt | None = None

@@ -1,4 +1,4 @@
-"""manage.py nobroker VERB: all that can be done to queues from a terminal.
+"""manage.py nobroker VERB: inspect and manage queues from a terminal.
 
 Each file in `verbs/` is a verb, and so is each of the other commands, without its `nobroker_`.
 """
@@ -28,7 +28,7 @@ class Usual(BaseCommand):
 
 
 class Command(BaseCommand):
-    """Find the verb, and run it as a command of its own."""
+    """Find the verb and run it as a separate command."""
 
     help = "Inspects and manages background jobs. Run `nobroker VERB --help` for details."
     requires_system_checks: list[str] = []
@@ -42,7 +42,7 @@ class Command(BaseCommand):
 
     def add_arguments(self, parser: ArgumentParser) -> None:
         self.verbs = found(self.named)
-        # Django's own options may stand before the verb or after it.
+        # Django's own options may come before or after the verb.
         usual = Usual().create_parser("", "", add_help=False)
         for action in usual._actions:
             action.default = SUPPRESS

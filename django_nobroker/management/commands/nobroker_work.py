@@ -356,7 +356,7 @@ def leave_soon() -> None:
 
 
 def flush_output() -> None:
-    """Write what is buffered for stdout and stderr."""
+    """Flush stdout and stderr."""
     for stream in (sys.stdout, sys.stderr):
         # A handler may have closed or replaced it.
         with contextlib.suppress(OSError, ValueError, AttributeError):

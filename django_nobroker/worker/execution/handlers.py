@@ -55,7 +55,7 @@ class Handler:
         return partial(self.function, held.job)
 
     def stored(self, held: Held, value: Any) -> str | None:
-        """Return what is kept of the value that the function returned: nothing."""
+        """Discard the function's return value."""
         if value is not None:
             refuse_unstarted(self.name, value)
         return None
@@ -149,7 +149,7 @@ class Handlers:
 
 
 def refuse_unstarted(name: str, result: Any) -> None:
-    """Raise TypeError for what a handler returns when its body has not run."""
+    """Raise TypeError if the return value shows that the handler's body has not run."""
     for is_unstarted, kind in UNSTARTED.items():
         if is_unstarted(result):
             if hasattr(result, "close"):

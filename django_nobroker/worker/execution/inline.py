@@ -50,7 +50,7 @@ class Inline:
         self._tasks = Tasks()
 
     def work_once(self) -> bool:
-        """Lease, run and settle what is due; return whether there was anything."""
+        """Lease, run and settle due jobs; return whether there were any."""
         self._keeper.beat()
         self._announce()
         claimed = self._claimer.claim()

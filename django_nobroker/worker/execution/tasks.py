@@ -180,7 +180,7 @@ class Tasks:
         self._unknown: dict[str, tuple[str, float]] = {}
 
     def assign(self, held: Held) -> None:
-        """Give a job that names a task its handler."""
+        """Assign the handler for a task's job."""
         if not (path := held.job.task):
             return
         try:

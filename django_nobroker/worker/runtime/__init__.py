@@ -1,1 +1,1 @@
-"""What a worker runs on: connections, threads, the watchdog and the supervisor."""
+"""Worker infrastructure: connections, threads, the watchdog and the supervisor."""

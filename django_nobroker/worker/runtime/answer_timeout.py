@@ -1,4 +1,4 @@
-"""Bounds how long the worker's own sessions wait for an answer, whatever OPTIONS say.
+"""Limits how long the worker's own sessions wait for a response, regardless of OPTIONS.
 
 After a failover an old connection may be neither answered nor reset, and its driver waits for many
 minutes. So the main thread watches each call. An overdue one is cancelled and its connection cut;
@@ -69,7 +69,7 @@ class AnswerTimeout:
                 _watch.waits.discard(wait)
 
     def note_cut(self) -> None:
-        """Give the next call longer."""
+        """Increase the timeout for the next call."""
         self._cut_at = _watch.now
         self._seconds = min(LONGEST, 2 * self._seconds)
 
@@ -106,11 +106,11 @@ class _Wait:
                 sql.cut(self.descriptor)
 
     def restart(self) -> None:
-        """Give the next answer the whole time."""
+        """Restart the timeout for the next response."""
         self.until = _watch.now + self.seconds
 
     def execute(self, execute: Callable[..., Any], *given: Any) -> Any:
-        """Bound each statement by itself, and the commit after it: an execute wrapper."""
+        """Execute wrapper that times each statement and the commit after it separately."""
         note_step()
         self.restart()
         result = execute(*given)

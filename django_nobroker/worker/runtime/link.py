@@ -37,7 +37,7 @@ _thread = threading.local()
 
 
 def take_own(alias: str) -> None:
-    """Give the calling thread a connection of the worker's own, from no pool."""
+    """Give the calling thread a dedicated, unpooled connection."""
     _thread.is_own = True
     connections[alias] = sql.own_connection(alias)
 
@@ -48,7 +48,7 @@ def last_break() -> float:
 
 
 def write_lock(alias: str) -> AbstractContextManager[object]:
-    """Return a lock for writing, or one that does nothing if the database lets several write."""
+    """Return a write lock, or a no-op lock if the database allows concurrent writers."""
     return _write_alone() if sql.dialect(connections[alias]).has_single_writer else nullcontext()
 
 
@@ -84,7 +84,7 @@ class Link:
 
     def __init__(self, alias: str, name: str) -> None:
         self.alias = alias
-        # What the log calls its thread.
+        # The thread's name in log messages.
         self.name = name
         self._answer_timeout = AnswerTimeout()
         self._pause = 0.0

@@ -58,7 +58,7 @@ class Watch:
         self.connection = connection
         # None while the connection is closed, or back in Django's pool.
         self.session = _sessions.get(connection) if connection.connection else None
-        # What a new session has, if the database has a search path.
+        # The search path of a new session, if the database has one.
         self.search_path = search_path
         # django-tenants keeps the current tenant here, and tells the server at the next query.
         self.schema_name = getattr(connection, "schema_name", None)
@@ -93,7 +93,7 @@ class Watch:
             self._connect()
         if self.search_path is None and self.connection.autocommit:
             self.search_path = sql.dialect(self.connection).search_path(self.connection)
-        # What Django and the project do to set up a session is not the job's doing.
+        # Session setup by Django or the project is not attributed to the job.
         self.is_dirty = self.has_other_path = False
         self.session = _sessions[self.connection]
 
@@ -179,7 +179,7 @@ class Sessions:
                 self._replace(alias)
 
     def after_job(self) -> None:
-        """Undo what a job has left behind."""
+        """Reset any state that a job left behind."""
         compat.forget_running_loop()
         # Looking at each connection costs as much as a job that does nothing.
         if _thread.has_connected:

@@ -1,4 +1,4 @@
-"""Notices a part of the worker that stands still, whatever the reason: a lock, a driver, a bug.
+"""Detects a stalled worker thread, whatever the cause: a lock, a driver or a bug.
 
 Each thread counts its steps, which are turns of its loop and statements, and says when it only
 waits. The main thread compares the counts.
@@ -40,7 +40,7 @@ def own_steps() -> Steps:
 
 
 def note_step() -> None:
-    """Note that the calling thread does not stand still."""
+    """Record that the calling thread is making progress."""
     _caller.steps.count += 1
 
 

@@ -1,4 +1,4 @@
-"""What the operating system knows about this process: its CPUs, memory and subprocesses."""
+"""Process information from the operating system: CPUs, memory and subprocesses."""
 
 from __future__ import annotations
 

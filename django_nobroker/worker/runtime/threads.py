@@ -46,5 +46,5 @@ class WorkerThread(WatchedThread):
         except BaseException as error:
             self._crashed(error)
         finally:
-            # Else the server would keep the sessions of a thread that has failed.
+            # Otherwise, the server would keep a failed thread's sessions open.
             connections.close_all()

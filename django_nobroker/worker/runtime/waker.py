@@ -6,7 +6,7 @@ import queue
 
 
 class Waker:
-    """Ends the wait of another thread early. Without that the wait ends by itself."""
+    """Wakes another thread before its wait times out."""
 
     def __init__(self) -> None:
         # Not a threading.Event: if a signal arrives while its own thread holds the lock of the

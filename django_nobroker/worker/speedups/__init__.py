@@ -1,4 +1,4 @@
-"""What only makes a worker faster. To learn what a worker promises, skip this package.
+"""Optional optimizations. The worker's guarantees do not depend on this package.
 
 Each speed-up has a form that does nothing, for workers that run without. With all speed-ups
 disabled every job still runs as promised, only later or at a lower rate.

@@ -149,7 +149,7 @@ class Listener(BaseListener):
         if self._is_lost:
             self._is_lost = False
             logger.warning("The listener reconnected to the database %r.", self._alias)
-        # Notices sent meanwhile were not heard.
+        # Notifications sent in the meantime were missed.
         self._woken([])
 
 

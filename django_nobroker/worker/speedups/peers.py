@@ -58,7 +58,7 @@ class NoPeers(Peers):
 
 
 class PendingNotices:
-    """The notices that a worker has heard, each until it is this worker's turn to follow it."""
+    """Received notifications, each held until it is this worker's turn to act on it."""
 
     def __init__(self, serves: Callable[[str], bool], peers: Peers) -> None:
         self._serves = serves
