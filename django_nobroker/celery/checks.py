@@ -94,7 +94,7 @@ def _check_broker(app: Celery) -> Iterator[CheckMessage]:
         yield Error("The rpc:// result backend requires a broker.", hint, id="nobroker.E082")
     for name, queue in app.amqp.queues.items():
         if queue.queue_arguments or queue.exchange.type == "fanout":
-            message = f"The Celery queue {queue.alias or name!r} broadcasts or has queue_arguments."
+            message = f"Celery queue {queue.alias or name!r} uses broadcasting or queue_arguments."
             yield Warning(message, "Neither is supported.", id="nobroker.W081")
 
 

@@ -18,7 +18,7 @@ def add_filters(parser: ArgumentParser) -> None:
     parser.add_argument(
         "--error",
         metavar="CLASS",
-        help="Only jobs whose last error's class name contains this text.",
+        help="Filter by the class name of the last error (substring match).",
     )
 
 

@@ -219,7 +219,7 @@ def _check_admission(health: Health, blocked: Collection[str]) -> None:
         health,
         health.unadmitted,
         _(
-            "No worker is admitting the blocked jobs in %s. Start a worker of the current release "
+            "No worker is unblocking jobs in %s. Start an up-to-date worker "
             "with manage.py nobroker_work."
         ),
     )

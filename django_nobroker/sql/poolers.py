@@ -27,7 +27,7 @@ CROWDED = (
 def needed_sessions(concurrency: int) -> int:
     """Return how many sessions handlers use at most, with the receivers of `task_finished`.
 
-    Those on threads and those on the event loop are counted apart.
+    Each slot is counted twice, to leave room for a thread that its job starts.
     """
     return 2 * concurrency + 1
 

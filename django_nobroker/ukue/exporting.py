@@ -37,8 +37,8 @@ class Export:
         self.problems = [
             *(f"Queue {queue} is paused. Resume it to export its jobs." for queue in paused),
             *(
-                f"Jobs in queue {queue} that have gates or an expiry stay in the project, because "
-                "ukue cannot enforce these. Run them here, or over HTTP."
+                f"Jobs in queue {queue} that have gates or an expiry were not exported, because "
+                "ukue cannot enforce those options. Run them with nobroker_work or over HTTP."
                 for queue in constrained
             ),
         ]

@@ -208,9 +208,9 @@ class Settler:
                 stuck.append(one.held)
         if stuck:
             logger.warning(
-                "%s finished job(s) cannot be settled: another transaction has locked their rows "
-                "for %g s. Find the session that is idle in a transaction, and end it. If the "
-                "worker stops first, they will run again when their leases expire: %s",
+                "Cannot save the outcome of %s job(s): another transaction has locked their rows "
+                "for %g s. Find and end the idle transaction. If the worker stops first, these "
+                "jobs will run again when their leases expire: %s",
                 len(stuck),
                 STUCK_AFTER,
                 named(stuck),

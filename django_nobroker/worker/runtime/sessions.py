@@ -244,8 +244,8 @@ def log_connection_needs(connection: BaseDatabaseWrapper, concurrency: int) -> N
         # Only if already connected: this hint must not delay start-up.
         if connection.connection is not None and sql.has_pooler(connection):
             logger.info(
-                "The database %r is behind a pooler. In session mode it needs %s connections for "
-                "this worker, or jobs will be delayed.",
+                "The database %r is behind a pooler. In session mode, allow %s connections for "
+                "this worker to avoid delaying jobs.",
                 connection.alias,
                 needed + sql.OWN,
             )
