@@ -6,13 +6,14 @@ import django_nobroker.constraints
 import django_nobroker.fields
 import django_nobroker.indexes
 from django_nobroker import sql
+from django_nobroker.sql.migrating import RepeatableMigration
 
 
 def tune(apps, schema_editor):
     sql.tune(schema_editor.connection.alias, schema_editor)
 
 
-class Migration(migrations.Migration):
+class Migration(RepeatableMigration):
     initial = True
 
     dependencies = []

@@ -3,9 +3,10 @@ from django.db import migrations, models
 import django_nobroker.clock
 import django_nobroker.constraints
 import django_nobroker.fields
+from django_nobroker.sql.migrating import RepeatableMigration
 
 
-class Migration(migrations.Migration):
+class Migration(RepeatableMigration):
     dependencies = [
         ("nobroker", "0003_recovery"),
     ]

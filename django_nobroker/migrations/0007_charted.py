@@ -1,7 +1,9 @@
 from django.db import migrations, models
 
+from django_nobroker.sql.migrating import RepeatableMigration
 
-class Migration(migrations.Migration):
+
+class Migration(RepeatableMigration):
     dependencies = [
         ("nobroker", "0006_traceparent"),
     ]

@@ -2,13 +2,14 @@ from django.db import migrations, models
 
 import django_nobroker.fields
 from django_nobroker import sql
+from django_nobroker.sql.migrating import RepeatableMigration
 
 
 def allow_wide_rows(apps, schema_editor):
     sql.dialect(schema_editor.connection).allow_wide_rows(schema_editor)
 
 
-class Migration(migrations.Migration):
+class Migration(RepeatableMigration):
     dependencies = [
         ("nobroker", "0007_charted"),
     ]

@@ -1,9 +1,10 @@
 from django.db import migrations
 
 import django_nobroker.fields
+from django_nobroker.sql.migrating import RepeatableMigration
 
 
-class Migration(migrations.Migration):
+class Migration(RepeatableMigration):
     dependencies = [
         ("nobroker", "0009_schedule_sources"),
     ]

@@ -2,9 +2,10 @@ from django.db import migrations, models
 
 import django_nobroker.fields
 import django_nobroker.indexes
+from django_nobroker.sql.migrating import RepeatableMigration
 
 
-class Migration(migrations.Migration):
+class Migration(RepeatableMigration):
     dependencies = [
         ("nobroker", "0010_schedule_expires"),
     ]

@@ -2,9 +2,10 @@ import django.db.models.deletion
 from django.db import migrations, models
 
 import django_nobroker.fields
+from django_nobroker.sql.migrating import RepeatableMigration
 
 
-class Migration(migrations.Migration):
+class Migration(RepeatableMigration):
     dependencies = [
         ("nobroker", "0011_gates"),
     ]

@@ -1,0 +1,108 @@
+"""Every migration of the app can be run again after an interruption at any statement."""
+
+import re
+from contextlib import contextmanager
+from itertools import count
+
+from django.core.management import call_command
+from django.db import DatabaseError, connection, migrations
+from django.db.migrations.executor import MigrationExecutor
+from django.db.migrations.loader import MigrationLoader
+from django.db.migrations.state import ProjectState
+from django.test import SimpleTestCase, TransactionTestCase
+
+from django_nobroker.sql.migrating import RepeatableMigration
+
+WRITE = re.compile(r"\s*(CREATE|ALTER|DROP|RENAME|INSERT|UPDATE|DELETE)\b", re.IGNORECASE)
+
+
+class Interrupted(BaseException):
+    """Stands for Ctrl-C or a killed process."""
+
+
+@contextmanager
+def interrupted_before(is_last):
+    """Interrupt the block before the first write for which `is_last(number, sql)` is true."""
+    numbers = count()
+
+    def wrapper(execute, sql, *args):
+        if WRITE.match(sql) and is_last(next(numbers), sql):
+            raise Interrupted
+        return execute(sql, *args)
+
+    with connection.execute_wrapper(wrapper):
+        yield
+
+
+def app_migrations():
+    loader = MigrationLoader(None)
+    [leaf] = loader.graph.leaf_nodes("nobroker")
+    return [loader.graph.nodes[key] for key in loader.graph.forwards_plan(leaf)]
+
+
+def schema():
+    """Return the columns, indexes and constraints of the app's tables."""
+    introspection = connection.introspection
+    found = {}
+    with connection.cursor() as cursor:
+        for table in introspection.table_names(cursor):
+            if not table.startswith("nobroker_"):
+                continue
+            if connection.vendor == "mysql":
+                cursor.execute(f"SHOW CREATE TABLE {table}")
+                text = re.sub(r" AUTO_INCREMENT=\d+", "", cursor.fetchone()[1])
+                found[table] = sorted(line.strip(" ,") for line in text.splitlines())
+            else:
+                columns = introspection.get_table_description(cursor, table)
+                found[table] = columns, introspection.get_constraints(cursor, table)
+    return found
+
+
+class BaseClassTests(SimpleTestCase):
+    def test_every_migration_is_a_repeatable_migration(self):
+        for migration in app_migrations():
+            with self.subTest(migration.name):
+                self.assertIsInstance(migration, RepeatableMigration)
+
+
+class InterruptionTests(TransactionTestCase):
+    maxDiff = None
+
+    def test_migration_interrupted_at_any_statement_ends_with_fresh_schema(self):
+        fresh = schema()
+        self.addCleanup(call_command, "migrate", verbosity=0)
+        call_command("migrate", "nobroker", "zero", verbosity=0)
+        executor, state = MigrationExecutor(connection), ProjectState()
+        for migration in app_migrations():
+            state.apps  # noqa: B018 - Render the models once, instead of in every clone.
+            after = executor.apply_migration(state.clone(), migration)
+            expected = schema()
+            interruptions = 0
+            for is_last in self.interruption_points(migration):
+                executor.unapply_migration(state.clone(), migration)
+                try:
+                    with interrupted_before(is_last):
+                        executor.apply_migration(state.clone(), migration)
+                except Interrupted:
+                    interruptions += 1
+                else:
+                    break
+                executor.apply_migration(state.clone(), migration)
+                self.assertEqual(schema(), expected, f"{migration}, interruption {interruptions}")
+            self.assertGreater(interruptions, 0, migration)
+            state = after
+        self.assertEqual(schema(), fresh)
+
+    def interruption_points(self, migration):
+        if migration.atomic and connection.features.can_rollback_ddl:
+            # If the last write rolls everything back, so does any earlier one.
+            yield lambda number, sql: "django_migrations" in sql
+            return
+        for point in count():
+            yield lambda number, sql, point=point: number == point
+
+    def test_other_errors_stop_the_migration(self):
+        migration = RepeatableMigration("broken", "nobroker")
+        migration.operations = [migrations.RunSQL("ALTER TABLE nobroker_none ADD COLUMN x integer")]
+        with self.assertRaises(DatabaseError), connection.schema_editor() as editor:
+            migration.apply(ProjectState(), editor)
