@@ -9,7 +9,6 @@ from importlib import import_module
 from typing import TYPE_CHECKING, Any
 
 if TYPE_CHECKING:
-    from .backoff import BackoffPolicy
     from .exceptions import (
         JobNotFound,
         LeaseLost,
@@ -20,17 +19,16 @@ if TYPE_CHECKING:
     from .gates import Limit, Rate, Unique
     from .models import Batch, Job
     from .outcomes import Reject, Retry, Snooze
-    from .policies import policy
-    from .queue import Queue
+    from .policies import BackoffPolicy, policy
+    from .queue import Queue, async_wait, wait
     from .reports.stats import QueueStats
     from .transitions import CompactionResult
-    from .waiting import async_wait, wait
     from .worker import Worker, WorkerStats
 
 __version__ = "0.1.0"
 
 _HOMES = {
-    "BackoffPolicy": "backoff",
+    "BackoffPolicy": "policies",
     "Batch": "models",
     "CompactionResult": "transitions",
     "Job": "models",
@@ -49,9 +47,9 @@ _HOMES = {
     "Unique": "gates",
     "Worker": "worker",
     "WorkerStats": "worker",
-    "async_wait": "waiting",
+    "async_wait": "queue",
     "policy": "policies",
-    "wait": "waiting",
+    "wait": "queue",
 }
 
 __all__ = [

@@ -20,8 +20,8 @@ from django.db.models import Exists, OuterRef
 from . import conf
 from .exceptions import QueueError
 from .tasks import INSTALL_BACKPORT, SUPPORTED, calls, forwarding, typed, why_unfindable
+from .tasks.calls import check_arguments
 from .tasks.signals import is_logged, is_received
-from .tasks.signatures import check_arguments
 
 if TYPE_CHECKING:
     from .models import Job

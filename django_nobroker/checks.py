@@ -11,7 +11,7 @@ from django.db import DEFAULT_DB_ALIAS, router
 
 from . import conf
 from .policies import policy_of
-from .values.paths import find_function
+from .values.arguments import find_function
 
 
 def check_settings(**kwargs: Any) -> list[CheckMessage]:

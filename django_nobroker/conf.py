@@ -16,13 +16,18 @@ from django.conf import settings
 from django.core.exceptions import ImproperlyConfigured
 from django.core.signals import setting_changed
 
-from .backoff import BackoffPolicy, checked_backoff
 from .exceptions import QueueError
 from .gates import POLICY_OPTIONS, Gates, combine
-from .policies import MOST_ATTEMPTS, Policy, checked_limit, policy_of
-from .values.arguments import QUEUE_NAME, seconds_of, whole_number
+from .policies import (
+    MOST_ATTEMPTS,
+    BackoffPolicy,
+    Policy,
+    checked_backoff,
+    checked_limit,
+    policy_of,
+)
+from .values.arguments import QUEUE_NAME, find_function, seconds_of, whole_number
 from .values.masks import SECRET_KEYS, plain_key
-from .values.paths import find_function
 
 TOKEN = re.compile(r"[!-~]+\Z")
 CLIENT_NAME = re.compile(r"[A-Za-z0-9_.-]{1,50}\Z")

@@ -1,4 +1,10 @@
-"""Fields that behave alike on every database: times in UTC, and text compared byte for byte."""
+"""Fields that behave alike on every database: times in UTC, and text compared byte for byte.
+
+The comparisons <, <=, > and >= of times, right on SQLite too, which compares them as text.
+
+The same time may be stored with no fraction, three digits of it or six. So each bound takes the
+form that sorts before all of them, or after.
+"""
 
 from __future__ import annotations
 
@@ -7,12 +13,13 @@ from typing import TYPE_CHECKING, Any
 
 from django.conf import settings
 from django.db import models
+from django.db.backends.base.base import BaseDatabaseWrapper
+from django.db.models import lookups
 from django.db.models.base import ModelState
 from django.db.models.expressions import RawSQL
 from django.db.models.query_utils import DeferredAttribute
 from django.utils import timezone
 
-from . import lookups
 from .constraints import ValidTime
 
 if TYPE_CHECKING:
@@ -38,6 +45,55 @@ BYTEWISE = {
 LATE = "_late"
 # The key for the alias of the database that the instance was read from.
 FROM = "_from"
+
+
+class _Bound:
+    """A lookup whose parameter sorts before every form of the same time, or after."""
+
+    sorts_after: bool
+
+    def as_sqlite(self, compiler: Any, connection: BaseDatabaseWrapper) -> Any:
+        """Give the parameter that form, unless the column is compared with an expression."""
+        lookup: Any = self
+        sql, params = lookup.as_sql(compiler, connection)
+        if lookup.rhs_is_direct_value():
+            *before, text = params
+            params = [*before, self._form(text)]
+        return sql, params
+
+    def _form(self, text: str) -> str:
+        second, _, fraction = text.partition(".")
+        fraction = fraction.rstrip("0")
+        if self.sorts_after:
+            return f"{second}.{fraction:0<6}"
+        return f"{second}.{fraction}" if fraction else second
+
+
+class Later(_Bound, lookups.GreaterThan):
+    """Above every form of the time."""
+
+    sorts_after = True
+
+
+class NotEarlier(_Bound, lookups.GreaterThanOrEqual):
+    """From the first form of the time on."""
+
+    sorts_after = False
+
+
+class Earlier(_Bound, lookups.LessThan):
+    """Below every form of the time."""
+
+    sorts_after = False
+
+
+class NotLater(_Bound, lookups.LessThanOrEqual):
+    """Up to the last form of the time."""
+
+    sorts_after = True
+
+
+TIMES = (Later, NotEarlier, Earlier, NotLater)
 
 
 class LateState:
@@ -131,7 +187,7 @@ class UTCDateTimeField(DateTimeField):
         return sql, params
 
 
-for _lookup in lookups.TIMES:
+for _lookup in TIMES:
     UTCDateTimeField.register_lookup(_lookup)
 
 

@@ -13,8 +13,7 @@ from string import Formatter
 from typing import Any, Literal, TypedDict
 
 from .exceptions import QueueError
-from .values.arguments import CENTURY, seconds_of, whole_number
-from .values.signatures import plain_signature
+from .values.arguments import CENTURY, plain_signature, seconds_of, whole_number
 
 MAX_COUNT = 2**31 - 1
 FOR_PAYLOADS = (

@@ -19,9 +19,9 @@ from django.db import Error, connections
 from . import sql, transitions
 from .clock import monotonic
 from .conf import QueueOptions
+from .events import report_and_count
 from .models import Job, QueueControl, Ticket
 from .models.tickets import HAS_GATES
-from .reporting import report_and_count
 from .sql import Lane, formats
 from .transitions.gates.gatekeeper import Gatekeeper
 from .transitions.settle import Verdict

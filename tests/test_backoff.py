@@ -7,7 +7,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from django_nobroker import BackoffPolicy, QueueError
-from django_nobroker.backoff import MAX_DELAY
+from django_nobroker.policies import MAX_DELAY
 
 
 class CeilingTests(SimpleTestCase):

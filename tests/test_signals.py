@@ -10,7 +10,7 @@ from django.test import TestCase, TransactionTestCase
 from django_nobroker import Queue, Reject, Snooze, signals
 from django_nobroker.exceptions import LeaseLost
 from django_nobroker.models import Job
-from django_nobroker.worker import announcer
+from django_nobroker.worker import dispatcher
 from tests.rows import HOUR, expire, seen_expired
 from tests.work import DEADLINE, Quiet, states, work
 
@@ -115,7 +115,7 @@ class ThreadedTests(WorkerMixin, TransactionTestCase):
         self.addCleanup(signals.job_done.disconnect, hang)
         Queue().enqueue_many(range(30))
         with (
-            mock.patch.multiple(announcer, BEHIND=1, STUCK_AFTER=0.2),
+            mock.patch.multiple(dispatcher, BEHIND=1, STUCK_AFTER=0.2),
             self.assertLogs("django_nobroker", "WARNING") as log,
         ):
             self.assertEqual(work(lambda job: None).succeeded, 30)

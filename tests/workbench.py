@@ -3,18 +3,17 @@
 from types import SimpleNamespace
 
 from django_nobroker import conf
+from django_nobroker.events.log import record
 from django_nobroker.models import Job, WorkerProcess
-from django_nobroker.reporting.log import record
-from django_nobroker.worker.claimer import Claimer
+from django_nobroker.worker.claimed import Ended
+from django_nobroker.worker.claimer import Claimer, StopConditions
+from django_nobroker.worker.completer import Settler
 from django_nobroker.worker.context import Context
 from django_nobroker.worker.execution.handlers import Handlers
 from django_nobroker.worker.execution.pipeline import run_attempt
-from django_nobroker.worker.held import Ended
-from django_nobroker.worker.keeper import Keeper
+from django_nobroker.worker.maintenance import Keeper
 from django_nobroker.worker.options import WorkerOptions
-from django_nobroker.worker.runtime.link import Link
-from django_nobroker.worker.settler import Settler
-from django_nobroker.worker.stop_conditions import StopConditions
+from django_nobroker.worker.runtime.connection import Link
 
 from .rows import HOUR, seen_expired
 

@@ -21,7 +21,7 @@ from django.utils.translation import gettext as _
 
 from ..models import Job, QueueControl, Schedule
 from ..reports.figures import number
-from .changelist.searching import whole_number_in
+from .changelist.filters import whole_number_in
 
 if TYPE_CHECKING:
     from .detail.job_page import JobPage

@@ -19,7 +19,7 @@ from .changelist.exporting import export
 from .changelist.filters import ByDay, ByError, ByQueue, ByTask
 from .changelist.groups import dead_view
 from .changelist.lists import ListPages
-from .detail import way_back
+from .detail import base
 from .display import cells
 from .operations import RETRY
 from .pages import sees_secrets
@@ -62,7 +62,7 @@ class DeadLetterPages(ListPages):
 
     def change_view(self, request: HttpRequest, object_id: str, *args: Any, **kwargs: Any) -> Any:
         """Redirect to the job's page."""
-        return redirect(self.address("change", object_id, model="job") + way_back.kept(request))
+        return redirect(self.address("change", object_id, model="job") + base.kept(request))
 
     def history_view(self, request: HttpRequest, object_id: str, *args: Any, **kwargs: Any) -> Any:
         """Redirect to the job's history."""

@@ -20,10 +20,9 @@ from . import gates
 from .action_log import log_view
 from .changelist import actions
 from .changelist.exporting import export
-from .changelist.filters import ByAnyQueue, ByError, ByState, ByTask, ByWorker
+from .changelist.filters import ByAnyQueue, ByError, ByState, ByTask, ByWorker, whole_number_in
 from .changelist.groups import failing_view
 from .changelist.lists import ListPages
-from .changelist.searching import whole_number_in
 from .detail.job_page import JobPage
 from .display import cells
 from .operations import RUN_NOW

@@ -17,7 +17,7 @@ from django.utils.translation import gettext as _
 from .. import conf, sql, transitions
 from ..exceptions import QueueError
 from ..models import KEY_LENGTH, QueueControl
-from ..reports import activity, figures, health, overview
+from ..reports import activity, figures, health, stats
 from ..reports.access import may
 from . import journal
 from .display.queue_rows import QueueRow, charted
@@ -58,7 +58,7 @@ class QueueControlPages(QueuePages):
         """Show all queues."""
         self.check_access(request)
         alias = sql.database()
-        queues = overview.queues(alias)
+        queues = stats.queues(alias)
         context = {
             "title": _("Queues"),
             "rows": [QueueRow(one) for one in queues],
@@ -84,8 +84,8 @@ class QueueControlPages(QueuePages):
         self.check_access(request)
         name = self._named(object_id)
         alias = sql.database()
-        found = [one for one in overview.queues(alias) if one.queue == name]
-        queue = found[0] if found else overview.QueueOverview(name)
+        found = [one for one in stats.queues(alias) if one.queue == name]
+        queue = found[0] if found else stats.QueueOverview(name)
         hour = queue.hour or activity.of_queue(alias, name, activity.HOUR)
         day = activity.of_queue(alias, name, activity.DAY)
         context = {
@@ -160,6 +160,6 @@ class QueueControlPages(QueuePages):
         given = {
             "may_pause": may(request, "pause_queue"),
             "as_of": figures.as_of_now(),
-            "recent_minutes": overview.RECENT_MINUTES,
+            "recent_minutes": stats.RECENT_MINUTES,
         }
         return self.render(request, template, {**given, **context})

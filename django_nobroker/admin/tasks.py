@@ -14,7 +14,7 @@ from ..reports import task_stats
 from ..reports.figures import duration, instant, number
 from ..reports.states import STATUS_FILTERS, Status
 from ..reports.task_stats import TaskStats
-from .changelist import windows
+from .changelist import filters
 from .display import cells
 from .display.queue_rows import Figure
 from .pages import QueuePages
@@ -25,16 +25,16 @@ def tasks_view(pages: QueuePages, request: HttpRequest, task: str | None) -> Htt
     pages.check_access(request)
     if task and "\0" in task:
         raise Http404
-    report = task_stats.report(sql.database(), windows.scan_limit(request), task)
+    report = task_stats.report(sql.database(), filters.scan_limit(request), task)
     tasks = {task: report.tasks.get(task, TaskStats())} if task else report.tasks
-    depth = {windows.DEPTH: "all"} if windows.is_full_scan(request) else {}
+    depth = {filters.DEPTH: "all"} if filters.is_full_scan(request) else {}
     context: dict[str, Any] = {
         "title": _("Task %(name)s") % {"name": task} if task else _("Tasks"),
         "sheets": [*pages.sheets, "nobroker/queues.css"],
         "rows": [_row(pages, name, tasks[name], depth) for name in sorted(tasks)],
         "since": report.since and instant(report.since),
         "is_cut": report.is_cut,
-        "limit": number(windows.LOOKED_THROUGH),
+        "limit": number(filters.LOOKED_THROUGH),
     }
     if task:
         context["tools"] = [(pages.address("tasks"), _("Tasks"))]

@@ -17,9 +17,9 @@ from django.utils.translation import gettext_lazy, ngettext_lazy
 from .. import sql
 from ..clock import Now
 from ..models import WorkerProcess
-from ..reports import figures, overview
+from ..reports import figures, stats
 from ..reports.figures import Moment, counted
-from ..reports.overview import Holding
+from ..reports.stats import Holding
 from .display import cells
 from .pages import QueuePages
 
@@ -30,7 +30,7 @@ class WorkerList(ChangeList):
     def get_results(self, request: HttpRequest) -> None:
         """Fetch the page and the lease counts."""
         super().get_results(request)
-        held = overview.held_by(sql.database())
+        held = stats.held_by(sql.database())
         for worker in self.result_list:
             worker.holding = held.get(worker.identity, Holding())
 
@@ -82,8 +82,8 @@ class WorkerPages(QueuePages):
     @admin.display(description=gettext_lazy("status"), ordering="heartbeat_at")
     def status(self, worker: Any) -> str:
         """Return the heartbeat's age and, for a dead worker, what happens to its jobs."""
-        heartbeat_age = figures.duration(round(overview.silence(worker, worker.now)))
-        if not overview.is_gone(worker, worker.now):
+        heartbeat_age = figures.duration(round(stats.silence(worker, worker.now)))
+        if not stats.is_gone(worker, worker.now):
             return _("Last heartbeat %(time)s ago") % {"time": heartbeat_age}
         return format_html(
             '<strong class="nobroker-gone">{}</strong> {} {}',
@@ -95,7 +95,7 @@ class WorkerPages(QueuePages):
     @admin.display(description=gettext_lazy("running jobs"))
     def running_now(self, worker: Any) -> str:
         """Return its running jobs, its concurrency, and any prefetched jobs."""
-        if worker.is_http or overview.is_gone(worker, worker.now):
+        if worker.is_http or stats.is_gone(worker, worker.now):
             count = worker.holding.count
             return self._jobs_link(worker, figures.number(count), state="running") if count else "–"
         running = min(worker.holding.count, worker.concurrency)

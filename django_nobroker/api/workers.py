@@ -19,14 +19,14 @@ from django.db import Error
 from django.db.models.functions import Coalesce, Greatest
 from django.dispatch import receiver
 
-from .. import conf, reporting, sql, transitions
-from ..backoff import wait_after
+from .. import conf, events, sql, transitions
 from ..clock import Ahead, Now, monotonic
 from ..conf import QueueOptions
+from ..events.counters import Ledger, forget_minutes
 from ..exceptions import LeaseLost, RemoteError
 from ..leasing import Leaser
 from ..models import HEARTBEAT_EVERY, Attempt, Job, State, WorkerProcess
-from ..reporting.ledger import Ledger, forget_minutes
+from ..policies import wait_after
 from ..sql import formats
 from ..transitions import expiry, settle
 from ..transitions.repeats import repeated
@@ -148,13 +148,13 @@ class RemoteWorker(Leaser):
         seconds = max(0.0, (now - (job.leased_at or now)).total_seconds())
         if not self._apply(verdict):
             if not self._is_repeated(job):
-                reporting.report([reporting.Event(job, verdict, error, seconds, is_lost=True)])
+                events.report([events.Event(job, verdict, error, seconds, is_lost=True)])
             raise not_held(job.id)
-        events = [reporting.Event(job, verdict, error, seconds)]
-        self._ledger.count(events)
+        reported = [events.Event(job, verdict, error, seconds)]
+        self._ledger.count(reported)
         if self._chart_writes.allows():
             self._write_charts()
-        reporting.report(events)
+        events.report(reported)
 
     def _is_repeated(self, job: Job) -> bool:
         """Return whether the client itself has ended this lease, and so has not lost it."""
@@ -182,7 +182,7 @@ class RemoteWorker(Leaser):
                     in_touch=math.inf,
                     queues=[self.queue],
                     holder_prefix=WorkerProcess.HTTP,
-                    report=reporting.report_and_count,
+                    report=events.report_and_count,
                 )
         super().maintain(alias, options)
         if self._prunes.allows():

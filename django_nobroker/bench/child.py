@@ -23,7 +23,7 @@ def main() -> None:
     setup()
     # Keep the project's log handlers out of the measurement.
     logging.disable()
-    from ..worker.speedups.collector import raise_gc_threshold
+    from ..worker.runtime.process import raise_gc_threshold
     from .measurements import WORK
     from .scene import Scene
 

@@ -15,8 +15,8 @@ from ..models import Job
 from ..policies import policy
 from ..sql.moves import compile_expression
 from ..tasks import calls
+from ..worker.claimer import MEBIBYTE
 from ..worker.runtime.system import resident_bytes
-from ..worker.stop_conditions import MEBIBYTE
 
 QUEUE = "bench"
 YEAR = 365 * 86400.0

@@ -7,8 +7,8 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from contextvars import ContextVar
 
+from ..events.log import masked_exc_info
 from ..models import Job
-from ..reporting.log import masked_exc_info
 from ..texts import JobTexts
 
 _texts: ContextVar[JobTexts] = ContextVar("texts")

@@ -23,7 +23,7 @@ from django.utils import timezone
 from django_nobroker import compat, sql
 from django_nobroker.exceptions import JobNotFound, NobrokerError
 from django_nobroker.models import JobQuerySet
-from django_nobroker.values.lines import in_a_line
+from django_nobroker.values.failures import in_a_line
 
 from .database import BAD_USAGE, NO_DATABASE, add_database, require_database
 from .progress import bar, interruptions_late

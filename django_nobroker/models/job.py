@@ -28,7 +28,7 @@ from ..indexes import KeyConstraint, PartialIndex, WrittenOut
 from ..periodic import slot_of
 from ..values import metadata, payloads
 from ..values.arguments import EARLIEST
-from ..values.lines import in_a_line
+from ..values.failures import in_a_line
 from .batches import Batch
 from .resumable import ResumableMixin
 from .tickets import Dependency, Ticket

@@ -19,7 +19,7 @@ from ..exceptions import DatabaseNotReady
 from ..models import FORMAT_VERSION, QueueControl, Schedule, WorkerProcess
 from ..sql import formats
 from ..tasks.databases import job_databases
-from . import gates, overview, schedules, stalls, stats
+from . import gates, schedules, stalls, stats
 
 # A message names at most this many queues.
 MOST_NAMED = 10
@@ -35,7 +35,7 @@ class WorkerHealth:
     running: int
     concurrency: int
     heartbeat_seconds: float
-    # Whether it counts as up; see `overview.is_gone`.
+    # Whether it counts as up; see `stats.is_gone`.
     up: bool
 
 
@@ -115,7 +115,7 @@ def check(alias: str) -> Health:
 
 
 def problems_in(
-    alias: str, queues: Sequence[overview.QueueOverview], *, periodic: bool = False
+    alias: str, queues: Sequence[stats.QueueOverview], *, periodic: bool = False
 ) -> list[str]:
     """Return the problems of these queues (and of `periodic` jobs), for the admin.
 
@@ -177,8 +177,8 @@ def _check_workers(health: Health) -> None:
             queues=worker.queues,
             running=worker.running,
             concurrency=worker.concurrency,
-            heartbeat_seconds=round(overview.silence(worker, worker.now), 1),
-            up=not overview.is_gone(worker, worker.now),
+            heartbeat_seconds=round(stats.silence(worker, worker.now), 1),
+            up=not stats.is_gone(worker, worker.now),
         )
         for worker in workers.order_by("started_at", "identity")
     ]

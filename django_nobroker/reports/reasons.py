@@ -1,17 +1,132 @@
-"""Explains why a job has not finished yet, for its admin page and for `nobroker show`."""
+"""Why a job has not finished yet: everything in its way, the most obvious first.
+
+It takes a few small queries, however many jobs there are.
+"""
 
 from __future__ import annotations
 
-from datetime import datetime
+from dataclasses import dataclass
+from datetime import datetime, timedelta
+from enum import Enum, auto
 
+from django.db import connections
 from django.utils.translation import gettext, ngettext
 from django.utils.translation import gettext_lazy as _
 
-from .. import conf
-from ..models import Job
-from . import figures
+from .. import conf, sql, tasks
+from ..models import Job, QueueControl, State
+from . import figures, gates, stats
 from .figures import Moment
-from .waiting import MOST_AHEAD, Obstacle, Why, obstacles
+
+# Up to this many jobs ahead of one are counted.
+MOST_AHEAD = 1000
+# A handler that runs for longer than 10 visibility timeouts is worth a warning.
+LONG_RUN = 10
+
+
+class Why(Enum):
+    """What keeps a job from running."""
+
+    LEASED = auto()
+    EXPIRED = auto()
+    UNKNOWN_TASK = auto()
+    DELAYED = auto()
+    BLOCKED = auto()
+    PAUSED = auto()
+    NO_WORKER = auto()
+    NO_TASKS = auto()
+    NO_HANDLER = auto()
+    BEHIND = auto()
+    NEXT = auto()
+
+
+@dataclass(frozen=True, slots=True)
+class Obstacle:
+    """One reason to wait, with its time, the person or worker, and the number of jobs ahead."""
+
+    why: Why
+    when: datetime | None = None
+    who: str = ""
+    # Capped at MOST_AHEAD + 1.
+    ahead: int = 0
+    # For BLOCKED, the whole explanation.
+    detail: str = ""
+
+
+def obstacles(job: Job, now: datetime) -> list[Obstacle]:
+    """Return what keeps a job from running or from being finished; nothing for a settled job.
+
+    `now` is the time of the job's database.
+    """
+    if job.state == State.LEASED:
+        return _lease(job, now)
+    if job.state != State.READY:
+        return []
+    found = [*_gate(job, now), *_delay(job, now), *_pause(job), *_lacking(job)]
+    # Without a HANDLER, a worker that was started with a function may still run it.
+    if all(obstacle.why == Why.NO_HANDLER for obstacle in found):
+        found.append(_turn(job))
+    return found
+
+
+def is_served(job: Job) -> bool:
+    """Return whether a worker that is up serves the queue of a job."""
+    served = stats.served_now(job._state.db or "")
+    return any(stats.serves(names, job.queue) for names in served)
+
+
+def runs_long(job: Job, now: datetime) -> bool:
+    """Return whether a job has been leased for more than LONG_RUN visibility timeouts."""
+    if job.state != State.LEASED or job.leased_at is None:
+        return False
+    limit = LONG_RUN * conf.current().options(job.queue).visibility_timeout
+    return bool(now - job.leased_at > timedelta(seconds=limit))
+
+
+def _turn(job: Job) -> Obstacle:
+    """Return how many jobs are ahead of one that could run now."""
+    connection = connections[job._state.db or ""]
+    lanes = sql.dialect(connection).lanes(connection, [job.queue])
+    ahead = sql.count_ahead(job, lanes, MOST_AHEAD + 1)
+    return Obstacle(Why.BEHIND, ahead=ahead) if ahead else Obstacle(Why.NEXT)
+
+
+def _lease(job: Job, now: datetime) -> list[Obstacle]:
+    until = job.lease_expires_at
+    why = Why.EXPIRED if until is not None and until <= now else Why.LEASED
+    found = [Obstacle(why, when=until, who=job.leased_by)]
+    if why == Why.EXPIRED and not is_served(job):
+        found.append(Obstacle(Why.NO_WORKER))
+    return found
+
+
+def _gate(job: Job, now: datetime) -> list[Obstacle]:
+    detail = gates.why_blocked(job, now) if job.is_blocked else ""
+    return [Obstacle(Why.BLOCKED, detail=detail)] if detail else []
+
+
+def _delay(job: Job, now: datetime) -> list[Obstacle]:
+    if job.unknown_since is not None:
+        return [Obstacle(Why.UNKNOWN_TASK, when=job.unknown_since)]
+    return [Obstacle(Why.DELAYED, when=job.due_at)] if job.due_at > now else []
+
+
+def _pause(job: Job) -> list[Obstacle]:
+    pauses = QueueControl.objects.using(job._state.db).filter(queue=job.queue)
+    return [Obstacle(Why.PAUSED, when=pause.paused_at, who=pause.paused_by) for pause in pauses]
+
+
+def _lacking(job: Job) -> list[Obstacle]:
+    """Return what a job lacks to run at all: a worker, Django's tasks or a handler."""
+    found = []
+    if not is_served(job):
+        found.append(Obstacle(Why.NO_WORKER))
+    if job.task and not tasks.can_run():
+        found.append(Obstacle(Why.NO_TASKS))
+    elif not job.task and conf.current().lacks_handler(job.queue):
+        found.append(Obstacle(Why.NO_HANDLER))
+    return found
+
 
 MESSAGES = {
     Why.LEASED: _("Worker %(who)s holds the lease until %(when)s."),

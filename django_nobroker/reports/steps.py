@@ -7,7 +7,7 @@ from typing import Any
 from django.utils.translation import gettext as _
 
 from ..models import Job, Step
-from ..values.lines import in_a_line
+from ..values.failures import in_a_line
 from .figures import duration, instant, number
 
 # A job may have a step for every item of a long list.

@@ -20,7 +20,7 @@ from django.utils.version import get_version_tuple
 from ..exceptions import NotATask, UnknownTask
 from ..integrations import adapters
 from ..values.failures import Failure
-from .signatures import signature_of
+from .calls import signature_of
 
 if TYPE_CHECKING:
     from .framework import Task

@@ -14,7 +14,7 @@ from django.core.checks import CheckMessage, Error, Warning
 from .. import conf, policies
 from ..exceptions import QueueError
 from . import SUPPORTED, typed, why_unfindable
-from .signatures import check_arguments
+from .calls import check_arguments
 
 if SUPPORTED:
     from .framework import Task, task_backends

@@ -23,8 +23,8 @@ from ..periodic import checked_cron, checked_every, checked_name, checked_timezo
 from ..values import payloads
 from ..values.arguments import checked_expires, whole_number
 from . import INSTALL_BACKPORT, SUPPORTED, calls, find, find_or_none, forwarding, typed
+from .calls import check_arguments
 from .databases import default_database, is_same_database
-from .signatures import check_arguments
 
 KEYS = (
     "task",

@@ -15,7 +15,7 @@ from ..exceptions import NotATask, UnknownTask
 from ..integrations import adapters
 from ..values import masks
 from . import SUPPORTED, find
-from .signatures import without_context_managers
+from .calls import without_context_managers
 
 ALL = range(sys.maxsize)
 

@@ -33,7 +33,7 @@ from django.utils.duration import duration_iso_string
 
 from ..exceptions import QueueError, SerializationError
 from ..policies import policy_of
-from ..values.signatures import plain_signature
+from ..values.arguments import plain_signature
 
 if TYPE_CHECKING:
     from .framework import Task

@@ -16,11 +16,11 @@ from django.db import DatabaseError, connections, transaction
 from django.db.models import F, Q
 
 from .. import sql
-from ..backoff import wait_after
 from ..clock import Ahead, Now, monotonic
 from ..conf import QueueOptions, current
 from ..logs import about
 from ..models import Job, JobQuerySet, State, Ticket
+from ..policies import wait_after
 from ..values.failures import Failure
 from . import settle
 from .moves import BURY

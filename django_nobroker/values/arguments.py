@@ -1,16 +1,21 @@
-"""Checks of arguments: durations, times, queue names and whole numbers."""
+"""Checks of arguments: durations, times, queue names, whole numbers, paths and signatures."""
 
 from __future__ import annotations
 
+import importlib
+import inspect
 import math
 import re
+from collections.abc import Callable
 from datetime import UTC, datetime, timedelta
+from functools import lru_cache
+from types import FunctionType
 from typing import Any
 
 from django.conf import settings
 from django.utils import timezone
 
-from ..exceptions import QueueError
+from ..exceptions import HandlerNotFound, QueueError
 
 Expires = float | timedelta | datetime
 QUEUE_NAME = re.compile(r"[A-Za-z0-9_.-]{1,128}\Z")
@@ -84,3 +89,45 @@ def whole_number(value: Any, name: str, *, least: int, most: int | None = None) 
         bounds = f"of at least {least}" if most is None else f"from {least} to {most}"
         raise QueueError(f"{name} must be an integer {bounds}, not {value!r:.80}.")
     return int(value)
+
+
+def find_function(path: str) -> Any:
+    """Import `package.module.function` or `package.module:Class.method`.
+
+    Raises HandlerNotFound if there is nothing, and whatever the module raises.
+    """
+    module, colon, name = path.partition(":")
+    if not colon:
+        module, _, name = path.rpartition(".")
+    if not module or not name:
+        raise HandlerNotFound(f"{path!r:.200} is not the dotted path of a function.")
+    try:
+        found = importlib.import_module(module)
+    except ModuleNotFoundError as error:
+        if error.name and (module == error.name or module.startswith(f"{error.name}.")):
+            raise HandlerNotFound(
+                f"Could not find the module {module} for the handler {path}. For a method, use "
+                "module:Class.method."
+            ) from error
+        raise
+    for part in name.split("."):
+        if not hasattr(found, part):
+            raise HandlerNotFound(
+                f"The module {module} does not define {name} for the handler {path}."
+            )
+        found = getattr(found, part)
+    return found
+
+
+@lru_cache(maxsize=1024, typed=True)
+def plain_signature(function: Callable[..., Any]) -> inspect.Signature:
+    """Return the parameters that a function itself has."""
+    if type(function) is not FunctionType:
+        # An object that passes for the function it wraps: only its call knows what it takes.
+        return inspect.signature(lambda *args, **kwargs: None)
+    # Without __wrapped__, __signature__ and annotations, which need not be importable.
+    bare = FunctionType(
+        function.__code__, {}, function.__name__, function.__defaults__, function.__closure__
+    )
+    bare.__kwdefaults__ = function.__kwdefaults__
+    return inspect.signature(bare)

@@ -75,3 +75,12 @@ def _traceback_of(error: BaseException) -> str:
         return "".join(found.format())
     except BaseException as problem:
         return f"<no traceback: {type(problem).__name__}>"
+
+
+def in_a_line(text: str) -> str:
+    """Return a text with escapes for line breaks, control and direction characters."""
+    if text.isprintable():
+        return text
+    return "".join(
+        char if char.isprintable() else char.encode("unicode_escape").decode() for char in text
+    )

@@ -8,7 +8,7 @@ Read it in this order:
 - Run: `execution.pipeline` is the one path of every attempt. `execution.runner` drives it on
   threads, and `execution.inline` on the caller's thread.
 - Settle: `settler` batches what has ended, `verdicts` decides what becomes of each job, and
-  `settlements` writes that. `announcer` passes the outcome to `django_nobroker.reporting`.
+  `settlements` writes that. `announcer` passes the outcome to `django_nobroker.events`.
 - Renew: `keeper` renews leases and does the `chores`, such as ending expired leases.
 
 `runtime` has what all this runs on: connections, threads, the watchdog and the supervisor.
@@ -39,10 +39,10 @@ import django
 from django.db import connections
 
 from .. import __version__, conf, sql
+from ..events.counters import WorkerStats
 from ..middleware import chain
 from ..models import WorkerProcess
 from ..queue import Queue
-from ..reporting.ledger import WorkerStats
 from ..transitions import refuse_transaction
 from ..values.failures import clean
 from .context import Context

@@ -10,8 +10,8 @@ from ..clock import monotonic
 from ..models import Job
 from ..transitions.gates.gatekeeper import Gatekeeper
 from .lanes import Lanes, PausedQueues
-from .runtime.link import STATEMENT_ERRORS
-from .speedups.peers import Peers
+from .peers import Peers
+from .runtime.connection import STATEMENT_ERRORS
 
 logger = logging.getLogger("django_nobroker")
 

@@ -6,15 +6,15 @@ import logging
 from collections.abc import Callable, Sequence
 
 from .. import conf
+from ..events.counters import Ledger
 from ..models import WorkerProcess
-from ..reporting.ledger import Ledger
 from ..sql import Lane
 from .admitter import Admitter
+from .claimed import Holdings
 from .execution.handlers import Handlers
-from .holdings import Holdings
 from .lanes import LaneReader, Lanes, PausedQueues
 from .options import WorkerOptions
-from .runtime.waker import Waker
+from .runtime.threads import Waker
 from .speedups import Speedups
 
 logger = logging.getLogger("django_nobroker")

@@ -6,24 +6,21 @@ import logging
 from collections.abc import Callable
 
 from ..clock import monotonic
+from ..events.counters import WorkerStats
 from ..exceptions import Interrupted
 from ..logs import about
-from ..reporting.ledger import WorkerStats
-from .announcer import Announcer
-from .chores import visibility_timeouts
-from .claimer import Claimer
+from .claimed import Ended, Phase
+from .claimer import Claimer, Feeder
+from .completer import Settler, named
 from .context import Context
+from .dispatcher import Announcer
 from .execution.inline import Inline
 from .execution.runner import Runner
-from .feeder import Feeder
-from .held import Ended, Phase
-from .keeper import Keeper
-from .runtime.answer_timeout import cut_overdue
-from .runtime.link import Link
-from .runtime.standstill import StandstillWatch
+from .listener import choose_listener
+from .maintenance import Keeper, visibility_timeouts
+from .runtime.connection import Link, cut_overdue
 from .runtime.threads import WorkerThread
-from .settler import Settler, named
-from .speedups.listener import choose_listener
+from .runtime.watchdog import StandstillWatch
 
 logger = logging.getLogger("django_nobroker")
 

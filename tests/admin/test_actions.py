@@ -10,7 +10,7 @@ from django.urls import reverse
 
 from django_nobroker import Queue, transitions
 from django_nobroker.admin import operations
-from django_nobroker.admin.changelist import searching
+from django_nobroker.admin.changelist import filters
 from django_nobroker.models import Job
 from django_nobroker.transitions import operate, rounds
 
@@ -148,7 +148,7 @@ class RetryTests(Asking):
         dead(4, last_error="Timeout")
         url = f"{LETTERS}?q=Timeout"
         with (
-            mock.patch.object(searching, "MOST_FOUND", 3),
+            mock.patch.object(filters, "MOST_FOUND", 3),
             mock.patch.object(operations, "STEP", 0),
             mock.patch.object(operate, "BATCH", 2),
         ):

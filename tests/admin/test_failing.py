@@ -7,7 +7,7 @@ from django.test import TestCase
 from django.urls import reverse
 
 from django_nobroker import Queue, transitions
-from django_nobroker.admin.changelist import windows
+from django_nobroker.admin.changelist import filters
 from django_nobroker.models import Job
 
 from ..rows import alter, bring_forward
@@ -70,13 +70,13 @@ class FailingTests(TestCase):
         jobs = fail(2)
         bring_forward(jobs[0])
         Queue("emails").enqueue_many(range(9))
-        with mock.patch.object(windows, "LOOKED_THROUGH", 3):
+        with mock.patch.object(filters, "LOOKED_THROUGH", 3):
             self.assertEqual(self.listed(), {job.pk for job in jobs})
             self.assertNotContains(self.client.get(FAILING), "were searched")
 
     def test_what_is_left_out_is_said(self):
         fail(5)
-        with mock.patch.object(windows, "LOOKED_THROUGH", 3):
+        with mock.patch.object(filters, "LOOKED_THROUGH", 3):
             page = self.client.get(FAILING)
             self.assertContains(page, "Only the newest 3 scheduled jobs and failed attempts")
             self.assertEqual(page.context["groups"][0].count, 3)

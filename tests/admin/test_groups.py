@@ -7,7 +7,7 @@ from django.contrib.auth.models import User
 from django.test import TestCase
 from django.urls import reverse
 
-from django_nobroker.admin.changelist import windows
+from django_nobroker.admin.changelist import filters
 
 from ..rows import alter
 from .letters import EVIL, dead
@@ -84,7 +84,7 @@ class GroupTests(TestCase):
 
     def test_the_newest_and_how_many_there_are(self):
         dead(5)
-        with mock.patch.object(windows, "LOOKED_THROUGH", 3):
+        with mock.patch.object(filters, "LOOKED_THROUGH", 3):
             self.assertContains(self.client.get(URL), "the newest 3 of 5 dead letters")
             self.assertEqual(self.groups()[0].count, 3)
             self.assertEqual(self.groups(depth="all")[0].count, 5)

@@ -9,7 +9,7 @@ from django.test.utils import CaptureQueriesContext
 from django.urls import reverse
 
 from django_nobroker import Queue
-from django_nobroker.admin.changelist import searching, windows
+from django_nobroker.admin.changelist import filters
 from django_nobroker.models import Job
 
 from .letters import EVIL, dead
@@ -128,7 +128,7 @@ class SearchTests(ListCase):
 
     def test_what_is_left_out_is_said(self):
         dead(4, last_error="Timeout")
-        with mock.patch.object(searching, "MOST_FOUND", 3):
+        with mock.patch.object(filters, "MOST_FOUND", 3):
             response = self.client.get(LETTERS, {"q": "Timeout"})
         self.assertContains(response, "Only the newest 3 matches are shown.")
         self.assertNotContains(self.client.get(LETTERS, {"q": "Timeout"}), "matches are shown")
@@ -161,7 +161,7 @@ class SecretTests(ListCase):
 class DepthTests(ListCase):
     def test_a_filter_looks_through_the_newest_and_says_so(self):
         old, *_, new = dead(5)
-        with mock.patch.object(windows, "LOOKED_THROUGH", 3):
+        with mock.patch.object(filters, "LOOKED_THROUGH", 3):
             response = self.client.get(LETTERS, {"queue": "emails"})
             self.assertContains(response, "Only the newest 3 jobs were searched.")
             self.assertEqual(response.context["cl"].result_count, 3)
@@ -179,17 +179,17 @@ class DepthTests(ListCase):
                     "UPDATE nobroker_job SET finished_at = %s WHERE id = %s",
                     [f"2030-06-01 12:30:0{second}.000", job.pk],
                 )
-        with mock.patch.object(windows, "LOOKED_THROUGH", 3):
+        with mock.patch.object(filters, "LOOKED_THROUGH", 3):
             self.assertEqual(len(self.listed(LETTERS, queue="emails")), 3)
 
     def test_nothing_is_said_where_nothing_is_left_out(self):
         dead(3)
-        with mock.patch.object(windows, "LOOKED_THROUGH", 3):
+        with mock.patch.object(filters, "LOOKED_THROUGH", 3):
             self.assertNotContains(self.client.get(LETTERS, {"queue": "emails"}), "were searched")
 
     def test_all_jobs_are_never_counted(self):
         Queue().enqueue_many(range(9))
-        with mock.patch.object(windows, "LOOKED_THROUGH", 4):
+        with mock.patch.object(filters, "LOOKED_THROUGH", 4):
             for query in ({}, {"state": "ready"}, {"queue": "default"}):
                 with self.subTest(query=query):
                     self.assertEqual(len(self.listed(JOBS, **query)), 4)

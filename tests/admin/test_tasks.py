@@ -7,7 +7,7 @@ from django.contrib.admin.utils import quote
 from django.test import TestCase, override_settings
 from django.urls import reverse
 
-from django_nobroker.admin.changelist import windows
+from django_nobroker.admin.changelist import filters
 from django_nobroker.models import Job
 from tests.reports.test_states import one_of_each
 
@@ -54,7 +54,7 @@ class TaskPageTests(TestCase):
             finished(ago=ago)
         with override_settings(NOBROKER={"KEEP_DONE": 7200}):
             self.assertIn("rate 0.0%", text(self.client.get(PAGE)))
-        with mock.patch.object(windows, "LOOKED_THROUGH", 2):
+        with mock.patch.object(filters, "LOOKED_THROUGH", 2):
             self.assertRegex(text(self.client.get(PAGE)), "newest 2 jobs.*rate 0.0%")
             self.assertIn("rate 20.0%", text(self.client.get(PAGE, {"depth": "all"})))
 

@@ -5,8 +5,8 @@ from datetime import UTC, datetime
 from django.db import DatabaseError, connection, transaction
 from django.test import TestCase
 
+from django_nobroker.events.counters import add_to_minute
 from django_nobroker.models import Attempt, Minute, QueueControl, WorkerProcess
-from django_nobroker.reporting.ledger import add_to_minute
 
 # Times that each database has and Python has not.
 NO_TIMES = {

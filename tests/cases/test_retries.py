@@ -137,7 +137,7 @@ class OutageTests(Quiet, TestCase):
 
         waiting = Queue().jobs.filter(state=State.READY)
         # The shortest waits that the jitter gives.
-        with mock.patch("django_nobroker.backoff.random.random", return_value=1.0):
+        with mock.patch("django_nobroker.policies.random.random", return_value=1.0):
             while waiting.exists():
                 work(send)
                 for job in waiting.annotate(now=Now()):

@@ -61,9 +61,9 @@ def die_claiming():
 def stand_still():
     """Never come back from the first claim; let the worker notice that soon."""
     from django_nobroker import transitions
-    from django_nobroker.worker.runtime import standstill
+    from django_nobroker.worker.runtime import watchdog
 
-    standstill.LIMIT = 1.0
+    watchdog.LIMIT = 1.0
     transitions.lease = lambda alias, claim: time.sleep(600)
 
 
@@ -72,13 +72,13 @@ def hang_in_the_log():
     import logging
 
     from django_nobroker.management.commands import nobroker_work
-    from django_nobroker.worker.runtime import standstill
+    from django_nobroker.worker.runtime import watchdog
 
     class Hanging(logging.Handler):
         def emit(self, record):
             time.sleep(600)
 
-    standstill.LIMIT = nobroker_work.LEAVE_WITHIN = 1.0
+    watchdog.LIMIT = nobroker_work.LEAVE_WITHIN = 1.0
     handler = Hanging(logging.WARNING)
     logging.getLogger("django_nobroker").addHandler(handler)
 

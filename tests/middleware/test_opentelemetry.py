@@ -13,7 +13,7 @@ from opentelemetry.sdk.trace import TracerProvider
 from opentelemetry.sdk.trace.export import BatchSpanProcessor, SimpleSpanProcessor
 from opentelemetry.sdk.trace.export.in_memory_span_exporter import InMemorySpanExporter
 
-from django_nobroker import Queue, Retry, Snooze, policy, reporting
+from django_nobroker import Queue, Retry, Snooze, events, policy
 from django_nobroker.worker.claimer import Claimer
 from tests.reporting.test_deaths import SECRET, leaking_handler
 from tests.rows import HOUR, expire, insert
@@ -142,7 +142,7 @@ class TracingTests(TransactionTestCase):
         self.provider.add_span_processor(batches)
         Queue("mail").enqueue(1)
         self.assertEqual(self.spans("send mail"), [])
-        reporting.flush()
+        events.flush()
         self.assertEqual(len(self.spans("send mail")), 1)
 
     def test_jobs_of_other_programs(self):

@@ -8,10 +8,10 @@ from django.test import TestCase, TransactionTestCase, skipUnlessDBFeature
 
 from django_nobroker import Queue, Reject, Snooze, conf, transitions
 from django_nobroker.clock import Ahead
+from django_nobroker.events import Event, counters
 from django_nobroker.models import Minute, Total, WorkerProcess
-from django_nobroker.reporting import Event, ledger
-from django_nobroker.worker.held import Fault
-from django_nobroker.worker.runtime.link import take_own
+from django_nobroker.worker.claimed import Fault
+from django_nobroker.worker.runtime.connection import take_own
 from tests.elsewhere import elsewhere
 from tests.rows import HOUR, alter, expire
 from tests.work import Quiet
@@ -88,14 +88,14 @@ class MinuteTests(Quiet, TestCase):
 
     def test_added_to_what_another_worker_wrote(self):
         for _ in range(2):
-            ledger.add_to_minute("default", "a", NOON, {"done": 2, "run_seconds": 0.5})
-        ledger.add_to_minute("default", "b", NOON, {"done": 1})
+            counters.add_to_minute("default", "a", NOON, {"done": 2, "run_seconds": 0.5})
+        counters.add_to_minute("default", "b", NOON, {"done": 1})
         row = Minute.objects.get(queue="a")
         self.assertEqual((row.done, row.failed, row.run_seconds, row.minute), (4, 0, 1.0, NOON))
 
     def test_what_could_not_be_written_is_kept(self):
         book = self.worked(None, ValueError())
-        broken = mock.patch.object(ledger, "add_to_minute", side_effect=OperationalError("away"))
+        broken = mock.patch.object(counters, "add_to_minute", side_effect=OperationalError("away"))
         with broken, self.assertRaises(OperationalError):
             book.write("default", "bench")
         self.assertFalse(Minute.objects.exists())
@@ -162,14 +162,14 @@ class MeetingTests(Quiet, TransactionTestCase):
 
     def test_a_row_that_its_snapshot_does_not_show(self):
         bench = self.finish_one()
-        with mock.patch.object(ledger, "add_all", side_effect=IntegrityError("duplicate key")):
+        with mock.patch.object(counters, "add_all", side_effect=IntegrityError("duplicate key")):
             self.assertFalse(bench.ledger.write("default", "bench"))
         self.assertTrue(bench.ledger.write("default", "bench"))
         self.assertEqual((Minute.objects.get().done, Total.objects.get().done), (1, 1))
 
     def test_what_came_after_a_write_that_failed_is_written_with_it(self):
         bench = self.finish_one()
-        with mock.patch.object(ledger, "add_all", side_effect=IntegrityError("duplicate key")):
+        with mock.patch.object(counters, "add_all", side_effect=IntegrityError("duplicate key")):
             self.assertFalse(bench.ledger.write("default", "bench"))
         Queue().enqueue(2)
         bench.finish(*bench.claimer.claim())
@@ -180,13 +180,13 @@ class MeetingTests(Quiet, TransactionTestCase):
     def test_the_first_row_of_a_minute_written_by_both(self):
         bench = self.finish_one()
         [(queue, minute)] = bench.ledger._minutes
-        add_to_minute = ledger.add_to_minute
+        add_to_minute = counters.add_to_minute
 
         def add_late(alias, *given):
             elsewhere(write_minute, queue, minute)
             add_to_minute(alias, *given)
 
-        with mock.patch.object(ledger, "add_to_minute", add_late), transaction.atomic():
+        with mock.patch.object(counters, "add_to_minute", add_late), transaction.atomic():
             with connection.cursor() as cursor:
                 cursor.execute("SET TRANSACTION ISOLATION LEVEL REPEATABLE READ")
             WorkerProcess.objects.exists()
@@ -212,7 +212,7 @@ class ReapedTests(Quiet, TestCase):
         jobs += Queue("mail").enqueue_many(range(2))
         alter(jobs[0], available_at=Ahead(-60))
         expire(*Queue("mail").lease(5))
-        book, reaped = ledger.Ledger(), []
+        book, reaped = counters.Ledger(), []
         transitions.reap("default", conf.current().options, in_touch=HOUR, report=reaped.extend)
         book.count(Event(verdict.job, verdict) for verdict in reaped)
         book.write("default", "bench")

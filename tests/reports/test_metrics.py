@@ -10,8 +10,8 @@ from django.test import TestCase, override_settings
 
 from django_nobroker import Queue, Reject, transitions
 from django_nobroker.clock import Ahead
+from django_nobroker.events import counters
 from django_nobroker.models import Job, Minute, Total, WorkerProcess
-from django_nobroker.reporting import ledger
 from django_nobroker.reports import metrics
 from tests.docs.pages import page
 from tests.rows import HOUR, age, alter
@@ -88,7 +88,7 @@ class CounterTests(Quiet, TestCase):
         run("mail", None, Reject())
         before = {key: value for key, value in scrape().items() if "_total{" in key}
         Minute.objects.update(minute=Ahead(-30 * 86400))
-        ledger.forget_minutes("default")
+        counters.forget_minutes("default")
         age(*Job.objects.all())
         Queue("mail").compact()
         Job.objects.all().delete()
@@ -99,8 +99,12 @@ class CounterTests(Quiet, TestCase):
         Queue().enqueue(1)
         bench = Bench()
         bench.finish(*bench.claimer.claim())
-        away = mock.patch.object(ledger, "add", side_effect=OperationalError("away"))
-        with mock.patch.object(ledger, "add_to_minute"), away, self.assertRaises(OperationalError):
+        away = mock.patch.object(counters, "add", side_effect=OperationalError("away"))
+        with (
+            mock.patch.object(counters, "add_to_minute"),
+            away,
+            self.assertRaises(OperationalError),
+        ):
             bench.ledger.write("default", "bench")
         for _ in range(2):
             bench.ledger.write("default", "bench")

@@ -7,7 +7,7 @@ from django.test import TestCase, override_settings
 from django_nobroker import Queue, transitions
 from django_nobroker.clock import Ahead
 from django_nobroker.models import WorkerProcess
-from django_nobroker.reports import overview
+from django_nobroker.reports import stats
 from django_nobroker.reports.stats import Hindrance
 
 from ..rows import alter
@@ -16,7 +16,7 @@ from .test_activity import minute
 
 class QueuesTests(TestCase):
     def seen(self):
-        return {one.queue: one for one in overview.queues("default")}
+        return {one.queue: one for one in stats.queues("default")}
 
     @override_settings(NOBROKER={"QUEUES": {"unused": {}}})
     def test_one_for_each_that_has_anything(self):
@@ -53,7 +53,7 @@ class QueuesTests(TestCase):
     def test_counting_ends_at_a_limit(self):
         Queue("mail").enqueue_many(range(5))
         for most, expected in ((4, (4, True)), (5, (5, False))):
-            with mock.patch.object(overview, "MOST", most):
+            with mock.patch.object(stats, "MOST", most):
                 waiting = self.seen()["mail"].waiting
             self.assertEqual((waiting.due, waiting.has_more), expected)
 
@@ -71,12 +71,12 @@ class QueuesTests(TestCase):
         for number in range(20):
             Queue(f"q{number}").enqueue(1)
         with self.assertNumQueries(7):
-            overview.queues("default")
+            stats.queues("default")
 
 
 class HindranceTests(TestCase):
     def hindrances(self):
-        [queue] = overview.queues("default")
+        [queue] = stats.queues("default")
         return list(queue.hindrances)
 
     def test_only_workers_that_give_signs_of_life_count(self):
@@ -106,6 +106,6 @@ class HoldingTests(TestCase):
         jobs = Queue().lease(3)
         alter(jobs[0], leased_by="other")
         jobs[0].refresh_from_db()
-        held = overview.held_by("default")
+        held = stats.held_by("default")
         self.assertEqual({held["other"].count, held[jobs[1].leased_by].count}, {1, 2})
         self.assertEqual(held["other"].until, jobs[0].lease_expires_at)

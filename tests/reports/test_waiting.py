@@ -5,8 +5,8 @@ from django.test import TestCase, override_settings
 from django_nobroker import Queue, tasks, transitions
 from django_nobroker.clock import Ahead, Now
 from django_nobroker.models import GONE_AFTER, Job, WorkerProcess
-from django_nobroker.reports import waiting
-from django_nobroker.reports.waiting import Obstacle, Why, obstacles
+from django_nobroker.reports import reasons
+from django_nobroker.reports.reasons import Obstacle, Why, obstacles
 
 from ..rows import alter, expire
 
@@ -55,10 +55,10 @@ class WaitingTests(TestCase):
         self.assertEqual([found(job)[0].ahead for job in (first, lost, last)], [0, 1, 2])
 
     def test_more_than_are_counted(self):
-        self.queue.enqueue_many(range(waiting.MOST_AHEAD + 20))
+        self.queue.enqueue_many(range(reasons.MOST_AHEAD + 20))
         self.queue.enqueue_many(range(20), priority=3)
         job = self.queue.enqueue({})
-        self.assertEqual(found(job), [Obstacle(Why.BEHIND, ahead=waiting.MOST_AHEAD + 1)])
+        self.assertEqual(found(job), [Obstacle(Why.BEHIND, ahead=reasons.MOST_AHEAD + 1)])
 
     def test_many_lanes_take_no_more_queries(self):
         for priority in range(-100, 101):
@@ -131,4 +131,4 @@ class WaitingTests(TestCase):
         for seconds, is_long in ((200, False), (400, True)):
             alter(job, leased_at=Ahead(-seconds))
             row = Job.objects.annotate(now=Now()).get()
-            self.assertIs(waiting.runs_long(row, row.now), is_long)
+            self.assertIs(reasons.runs_long(row, row.now), is_long)

@@ -8,8 +8,8 @@ from django.test import TransactionTestCase
 
 from django_nobroker import sql
 from django_nobroker.sql import sessions
-from django_nobroker.worker.runtime import answer_timeout
-from django_nobroker.worker.runtime.link import Link, Unreachable
+from django_nobroker.worker.runtime import connection as worker_connection
+from django_nobroker.worker.runtime.connection import Link, Unreachable
 from tests.cases.test_tenants import execute
 from tests.concurrency.proxy import Proxy
 from tests.elsewhere import Elsewhere
@@ -63,7 +63,7 @@ class InterruptTests(Quiet, TransactionTestCase):
         self.connect().cursor().execute("SELECT pg_advisory_lock(1)")
         other = Elsewhere(wait)
         eventually(lambda: execute(waiting))
-        pass_time(answer_timeout.FIRST + 1)
+        pass_time(worker_connection.FIRST_TIMEOUT + 1)
         other.answer()
         eventually(lambda: not execute(waiting))
 

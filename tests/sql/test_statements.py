@@ -10,7 +10,7 @@ from django.test import TestCase, TransactionTestCase, tag
 
 from django_nobroker import Queue, sql, tasks
 from django_nobroker.models import Job
-from django_nobroker.worker.speedups.pace import Pace
+from django_nobroker.worker.claimed import Pace
 from tests.work import Quiet, work
 
 CONTROL = (

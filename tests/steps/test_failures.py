@@ -10,7 +10,7 @@ from django.test import TransactionTestCase, skipUnlessDBFeature
 
 from django_nobroker import Queue, Retry, policy
 from django_nobroker.models import Attempt, Step
-from django_nobroker.worker.held import Held
+from django_nobroker.worker.claimed import Held
 from tests.work import DEADLINE, Quiet, elsewhere, eventually, fresh, work
 
 from .tables import Row, Tables, counts, increment

@@ -13,9 +13,9 @@ from django_nobroker.models import Schedule
 from django_nobroker.tasks.framework import task
 from django_nobroker.testing import run_due
 from django_nobroker.transitions import expiry, periodic, settle
-from django_nobroker.worker.chores import CancelExpired
+from django_nobroker.worker.claimed import Held
 from django_nobroker.worker.execution.handlers import Handler
-from django_nobroker.worker.held import Held
+from django_nobroker.worker.maintenance import CancelExpired
 from tests.rows import HOUR, SELDOM, alter, bring_forward, expire
 from tests.work import fresh, states
 

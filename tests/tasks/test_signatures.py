@@ -6,7 +6,7 @@ import itertools
 from types import SimpleNamespace
 from unittest import TestCase
 
-from django_nobroker.tasks.signatures import check_arguments
+from django_nobroker.tasks.calls import check_arguments
 
 
 def shown_as(other):

@@ -7,9 +7,9 @@ from django.test import TestCase
 
 from django_nobroker import BackoffPolicy, Queue, conf, transitions
 from django_nobroker.clock import Ahead
+from django_nobroker.events import report_and_count
 from django_nobroker.exceptions import LeaseLost
 from django_nobroker.models import Attempt, Job
-from django_nobroker.reporting import report_and_count
 from django_nobroker.transitions import sweep
 
 from ..rows import age, alter, bring_forward, expire, insert, seen_expired, snapshot

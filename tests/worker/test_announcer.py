@@ -11,9 +11,9 @@ from django_nobroker import Queue
 from django_nobroker.models import Job
 from django_nobroker.tasks import FRAMEWORK, SUPPORTED
 from django_nobroker.transitions import settle
-from django_nobroker.worker import announcer, settler
-from django_nobroker.worker.held import Held
-from django_nobroker.worker.runtime.link import Link, Unreachable
+from django_nobroker.worker import completer, dispatcher
+from django_nobroker.worker.claimed import Held
+from django_nobroker.worker.runtime.connection import Link, Unreachable
 from tests.rows import alter, expire, seen_expired
 from tests.work import DEADLINE, Quiet, fresh
 from tests.worker.execution.test_tasks import drain
@@ -72,7 +72,7 @@ class ThreadedTests(EndsCase, TransactionTestCase):
         signals.task_finished.connect(hang)
         self.addCleanup(signals.task_finished.disconnect, hang)
         with (
-            mock.patch.multiple(announcer, BEHIND=1, STUCK_AFTER=0.2),
+            mock.patch.multiple(dispatcher, BEHIND=1, STUCK_AFTER=0.2),
             self.assertLogs("django_nobroker", "WARNING") as log,
         ):
             for _ in range(30):
@@ -82,7 +82,7 @@ class ThreadedTests(EndsCase, TransactionTestCase):
         self.assertIn("were not sent", log.output[-1])
 
     def test_all_ends_are_told_before_the_worker_ends(self):
-        with mock.patch.object(announcer, "BEHIND", 1):
+        with mock.patch.object(dispatcher, "BEHIND", 1):
             for _ in range(30):
                 samples.add.enqueue(1)
             self.assertEqual(drain().succeeded, 30)
@@ -101,7 +101,7 @@ class InlineTests(EndsCase, TestCase):
                 raise ValueError("too much")
             return apply(alias, verdicts)
 
-        with mock.patch.object(settler.settle, "apply", refuse_acks):
+        with mock.patch.object(completer.settle, "apply", refuse_acks):
             stats = drain()
         self.assertEqual((stats.succeeded, stats.failed, stats.dead), (0, 1, 1))
         # Dead at once: it would return the same again.
@@ -110,7 +110,7 @@ class InlineTests(EndsCase, TestCase):
 
     def test_a_database_that_is_slow_is_no_receiver_that_hangs(self):
         seen = []
-        read = announcer.Announcer._result
+        read = dispatcher.Announcer._result
 
         def read_slowly(self, finished):
             self.warn_if_stuck()
@@ -124,15 +124,15 @@ class InlineTests(EndsCase, TestCase):
         self.addCleanup(signals.task_finished.disconnect, receive)
         samples.choose.enqueue("reject")
         with (
-            mock.patch.object(announcer, "STUCK_AFTER", -1.0),
-            mock.patch.object(announcer.Announcer, "_result", read_slowly),
+            mock.patch.object(dispatcher, "STUCK_AFTER", -1.0),
+            mock.patch.object(dispatcher.Announcer, "_result", read_slowly),
         ):
             drain()
         self.assertEqual(seen, [None, "received"])
 
     def test_nobody_waits_for_long_while_rows_cannot_be_read(self):
         seen = []
-        read = announcer.Announcer._result
+        read = dispatcher.Announcer._result
 
         def fail_once(self, finished):
             seen.append(self.is_stuck)
@@ -140,7 +140,7 @@ class InlineTests(EndsCase, TestCase):
                 raise Unreachable("away")
             return read(self, finished)
 
-        put = announcer.Announcer.put
+        put = dispatcher.Announcer.put
 
         def put_and_look(self, finished):
             put(self, finished)
@@ -150,9 +150,9 @@ class InlineTests(EndsCase, TestCase):
         for _ in range(2):
             samples.choose.enqueue("reject")
         with (
-            mock.patch.object(announcer, "STUCK_AFTER", -1.0),
-            mock.patch.object(announcer.Announcer, "_result", fail_once),
-            mock.patch.object(announcer.Announcer, "put", put_and_look),
+            mock.patch.object(dispatcher, "STUCK_AFTER", -1.0),
+            mock.patch.object(dispatcher.Announcer, "_result", fail_once),
+            mock.patch.object(dispatcher.Announcer, "put", put_and_look),
         ):
             drain()
         self.assertEqual(seen, [True, True, True, False])
@@ -166,7 +166,7 @@ class InlineTests(EndsCase, TestCase):
             # Tried again on a new connection: the fence has moved.
             return apply(alias, verdicts)
 
-        with mock.patch.object(settler.settle, "apply", apply_unheard):
+        with mock.patch.object(completer.settle, "apply", apply_unheard):
             stats = drain()
         self.assertEqual((stats.succeeded, stats.lost_leases), (1, 0))
         self.assertEqual([status for _, status, _ in self.ends], ["SUCCESSFUL"])

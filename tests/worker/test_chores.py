@@ -8,8 +8,8 @@ from django.test import TestCase, TransactionTestCase, override_settings
 from django_nobroker import Queue, sql, transitions
 from django_nobroker.clock import Ahead
 from django_nobroker.models import Job
-from django_nobroker.worker import chores
-from django_nobroker.worker.runtime.link import Unreachable
+from django_nobroker.worker import maintenance
+from django_nobroker.worker.runtime.connection import Unreachable
 from tests.rows import HOUR, age, alter, expire, seen_expired
 from tests.work import Quiet, fresh, states, work
 from tests.workbench import Bench
@@ -34,7 +34,7 @@ class ReapTests(Quiet, TestCase):
             self.assertIn("lease expired, held by", job.last_error)
         self.assertEqual(bench.returns, 1)
 
-    @mock.patch.object(chores, "BUDGET", -1.0)
+    @mock.patch.object(maintenance, "BUDGET", -1.0)
     def test_a_batch_even_when_the_time_for_it_is_over(self):
         jobs = self.expired()
         bench = Bench()

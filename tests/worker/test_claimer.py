@@ -7,8 +7,7 @@ from django.test import TestCase, TransactionTestCase, override_settings
 
 from django_nobroker import Queue, sql, tasks, transitions
 from django_nobroker.models import Job
-from django_nobroker.worker import claimer, holdings
-from django_nobroker.worker.speedups import scans
+from django_nobroker.worker import claimer, scans
 from tests.rows import alter, insert
 from tests.work import Quiet, fresh, states, with_speedups
 from tests.workbench import Bench, end_attempt
@@ -42,7 +41,7 @@ class RoomTests(Quiet, TestCase):
         claimed = bench.claimer.claim()
         for one in claimed:
             end_attempt(bench.holdings, one)
-        with mock.patch.object(holdings, "MAX_UNSETTLED", 2):
+        with mock.patch.object(claimed, "MAX_UNSETTLED", 2):
             self.assertEqual(bench.claimer.claim(), [])
             bench.wakes = 0
             bench.settler.settle_group([(one, None, 0.1) for one in claimed], bench.link)

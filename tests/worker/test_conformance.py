@@ -51,7 +51,7 @@ class ConformanceTests(TransactionTestCase):
     def test_error_with_attempts_left(self):
         with (
             self.settings(NOBROKER={**SETTINGS, "MAX_ATTEMPTS": 2}),
-            mock.patch("django_nobroker.worker.verdicts.wait_after", return_value=HOUR),
+            mock.patch("django_nobroker.worker.completer.wait_after", return_value=HOUR),
         ):
             self.check("error", [work, inline], "ready", "ValueError")
 

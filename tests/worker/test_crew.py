@@ -15,11 +15,11 @@ from django_nobroker import Queue, transitions
 from django_nobroker.clock import Ahead
 from django_nobroker.models import Job, WorkerProcess
 from django_nobroker.transitions import settle
-from django_nobroker.worker import crew, settler
+from django_nobroker.worker import completer, crew
 from django_nobroker.worker.claimer import Claimer
-from django_nobroker.worker.keeper import Keeper
+from django_nobroker.worker.completer import Settler
+from django_nobroker.worker.maintenance import Keeper
 from django_nobroker.worker.runtime.threads import WorkerThread
-from django_nobroker.worker.settler import Settler
 from tests.work import DEADLINE, Background, Quiet, eventually, fresh, states, work, worker
 
 
@@ -100,8 +100,8 @@ class DeathTests(CrewCase):
 
         error = ValueError("I/O operation on closed file")
         with (
-            mock.patch("django_nobroker.reporting.log.logger.log", side_effect=error),
-            mock.patch("django_nobroker.reporting.log.logger.warning", side_effect=error),
+            mock.patch("django_nobroker.events.log.logger.log", side_effect=error),
+            mock.patch("django_nobroker.events.log.logger.warning", side_effect=error),
             mock.patch("django_nobroker.worker.context.logger.critical", side_effect=error),
             mock.patch("threading.excepthook"),
         ):
@@ -263,7 +263,7 @@ class EndTests(CrewCase):
             job = Queue().enqueue(1)
             with (
                 self.subTest(burst=is_burst),
-                mock.patch.object(settler, "STUCK_AFTER", 0.0),
+                mock.patch.object(completer, "STUCK_AFTER", 0.0),
                 mock.patch.object(crew, "THREAD_GRACE", 1.0),
                 self.assertLogs("django_nobroker", "WARNING") as log,
                 Background(worker(handler, burst=is_burst)) as up,

@@ -9,11 +9,11 @@ from django.test import TestCase, TransactionTestCase
 
 from django_nobroker import Queue, tasks
 from django_nobroker.models import Job
-from django_nobroker.worker import crew, feeder
+from django_nobroker.worker import claimer, crew
 from django_nobroker.worker.claimer import Claimer
-from django_nobroker.worker.runtime.link import Unreachable
-from django_nobroker.worker.speedups.listener import BaseListener
-from django_nobroker.worker.speedups.peers import Peers
+from django_nobroker.worker.listener import BaseListener
+from django_nobroker.worker.peers import Peers
+from django_nobroker.worker.runtime.connection import Unreachable
 from tests.rows import insert
 from tests.work import (
     DEADLINE,
@@ -133,7 +133,7 @@ class RefusedClaimTests(Quiet, TransactionTestCase):
 
         job = Queue().enqueue(1)
         with (
-            mock.patch.object(feeder, "REFUSED_PAUSE", 0.01),
+            mock.patch.object(claimer, "REFUSED_PAUSE", 0.01),
             mock.patch.object(Claimer, "claim", claim_later),
             self.assertLogs("django_nobroker", "ERROR") as log,
         ):
@@ -158,7 +158,7 @@ class OutageTests(Quiet, TransactionTestCase):
             with self.subTest(max_time=max_time):
                 bench = Bench(burst=True, max_time=max_time)
                 parts = (bench.context, bench.claimer, None)
-                feeder.Feeder(*parts, BaseListener()).stop_if_due(busy=False)
+                claimer.Feeder(*parts, BaseListener()).stop_if_due(busy=False)
                 self.assertEqual(bench.context.is_stopping, is_over)
 
 
@@ -171,7 +171,7 @@ class PauseTests(TestCase):
         listener = BaseListener()
         listener.is_listening = is_notified
         parts = (bench.context, bench.claimer, None)
-        lazy = feeder.Feeder(*parts, listener)
+        lazy = claimer.Feeder(*parts, listener)
         bench.holdings._moved_at -= 3600
         return [lazy.seconds_to_next_poll() for _ in range(20)][-1]
 

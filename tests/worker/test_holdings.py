@@ -6,9 +6,8 @@ from django.test import SimpleTestCase
 
 from django_nobroker.conf import QueueOptions
 from django_nobroker.models import Job
+from django_nobroker.worker.claimed import Held, Holdings, Lease, Phase
 from django_nobroker.worker.execution.handlers import Handler
-from django_nobroker.worker.held import Held, Lease, Phase
-from django_nobroker.worker.holdings import Holdings
 from tests.workbench import end_attempt
 
 LONG_AGO, NEVER = 0.0, float("inf")

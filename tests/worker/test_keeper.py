@@ -10,9 +10,9 @@ from django.test import TestCase
 from django_nobroker import Queue, sql, transitions
 from django_nobroker.clock import Ahead, Now
 from django_nobroker.models import Job, Minute, WorkerProcess
-from django_nobroker.reports.overview import is_gone
-from django_nobroker.worker import keeper
-from django_nobroker.worker.runtime.link import Unreachable
+from django_nobroker.reports.stats import is_gone
+from django_nobroker.worker import maintenance
+from django_nobroker.worker.runtime.connection import Unreachable
 from tests.rows import HOUR, alter, expire, seen_expired
 from tests.work import Quiet, fresh, states
 from tests.workbench import Bench, end_attempt, fake_task
@@ -188,7 +188,7 @@ class SignOffTests(KeeperCase):
 
         bench.keeper.sign_off = sign_off_late
         bench.keeper.stop()
-        with mock.patch.object(keeper, "SIGN_OFF_PAUSE", 0.0):
+        with mock.patch.object(maintenance, "SIGN_OFF_PAUSE", 0.0):
             bench.keeper.run()
         self.assertEqual(fresh(job).state, "ready")
 

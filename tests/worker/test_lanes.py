@@ -6,10 +6,9 @@ from datetime import UTC, datetime
 from django.test import SimpleTestCase
 
 from django_nobroker.sql import Lane
-from django_nobroker.worker.lanes import Lanes
+from django_nobroker.worker.lanes import Lanes, Readings
 from django_nobroker.worker.options import WorkerOptions
-from django_nobroker.worker.speedups.peers import Peers
-from django_nobroker.worker.speedups.readings import Readings
+from django_nobroker.worker.peers import Peers
 
 
 class LanesTests(SimpleTestCase):

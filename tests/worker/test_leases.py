@@ -12,7 +12,7 @@ from django_nobroker.clock import Ahead
 from django_nobroker.models import Job
 from django_nobroker.transitions import settle, sweep
 from django_nobroker.worker import crew
-from django_nobroker.worker.held import Lease
+from django_nobroker.worker.claimed import Lease
 from django_nobroker.worker.runtime.threads import WorkerThread
 from tests.rows import alter, bring_forward, expire, snapshot
 from tests.work import DEADLINE, Background, Quiet, fresh, states, worker

@@ -12,8 +12,8 @@ from django.test import TransactionTestCase
 from django_nobroker import Queue, sql
 from django_nobroker.sql import listening, postgresql
 from django_nobroker.transitions import notices
-from django_nobroker.worker.speedups import listener
-from django_nobroker.worker.speedups.peers import Peers, PendingNotices
+from django_nobroker.worker import listener
+from django_nobroker.worker.peers import Peers, PendingNotices
 from tests.concurrency.stage import other_sessions
 from tests.work import DEADLINE, Quiet, eventually, states, with_speedups, worker
 

@@ -2,11 +2,11 @@
 
 from django.test import SimpleTestCase
 
-from django_nobroker.worker.speedups.pace import AHEAD, GROWTH, MOST, Pace
+from django_nobroker.worker.claimed import GROWTH, MAX_PREFETCH, PREFETCH_SECONDS, Pace
 
 
 class PaceTests(SimpleTestCase):
-    def pace(self, concurrency=1, claimed=MOST):
+    def pace(self, concurrency=1, claimed=MAX_PREFETCH):
         pace = Pace(concurrency)
         pace.claimed(claimed)
         return pace
@@ -17,12 +17,12 @@ class PaceTests(SimpleTestCase):
     def test_quick_handlers_are_leased_far_ahead(self):
         pace = self.pace()
         pace.ran(0.00001)
-        self.assertEqual(pace.prefetch(), MOST)
+        self.assertEqual(pace.prefetch(), MAX_PREFETCH)
 
     def test_no_more_than_a_tenth_of_a_second_of_work(self):
         pace = self.pace(concurrency=4)
         pace.ran(0.01)
-        self.assertEqual(pace.prefetch(), round(4 * AHEAD / 0.01))
+        self.assertEqual(pace.prefetch(), round(4 * PREFETCH_SECONDS / 0.01))
 
     def test_slow_handlers_have_nothing_ahead(self):
         pace = self.pace()
@@ -54,7 +54,7 @@ class PaceTests(SimpleTestCase):
 
     def test_slots_are_no_reason_to_have_slow_ones_wait(self):
         pace = self.pace(concurrency=64)
-        pace.ran(AHEAD * 1.5)
+        pace.ran(PREFETCH_SECONDS * 1.5)
         self.assertEqual(pace.prefetch(), 0)
 
     def test_from_few_again_when_some_waited_longer_than_was_thought(self):
@@ -68,4 +68,4 @@ class PaceTests(SimpleTestCase):
     def test_a_handler_that_takes_no_time_at_all(self):
         pace = self.pace()
         pace.ran(0.0)
-        self.assertEqual(pace.prefetch(), MOST)
+        self.assertEqual(pace.prefetch(), MAX_PREFETCH)

@@ -3,7 +3,7 @@
 from django.test import SimpleTestCase
 
 from django_nobroker.transitions import EVERY_QUEUE
-from django_nobroker.worker.speedups.peers import Peers, PendingNotices
+from django_nobroker.worker.peers import Peers, PendingNotices
 
 
 class Clock:

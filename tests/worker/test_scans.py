@@ -7,7 +7,7 @@ from django.test import TestCase
 
 from django_nobroker import Queue, sql
 from django_nobroker.tasks import SUPPORTED
-from django_nobroker.worker.speedups import scans
+from django_nobroker.worker import scans
 from tests.rows import insert
 from tests.work import Quiet, with_speedups
 from tests.workbench import Bench

@@ -12,9 +12,9 @@ from django_nobroker import BackoffPolicy, Queue, Reject, Snooze, Worker, sql, t
 from django_nobroker.exceptions import Interrupted, UnknownTask
 from django_nobroker.models import Attempt, Job
 from django_nobroker.transitions import settle
-from django_nobroker.worker import settlements
-from django_nobroker.worker.held import Fault
-from django_nobroker.worker.runtime import link
+from django_nobroker.worker import completer
+from django_nobroker.worker.claimed import Fault
+from django_nobroker.worker.runtime import connection as worker_connection
 from tests.rows import HOUR, expire
 from tests.work import Quiet, fresh, states, work
 from tests.workbench import Bench, end_attempt
@@ -46,7 +46,7 @@ def read_only(writes):
 
     with (
         mock.patch.object(CursorWrapper, "_execute", execute),
-        mock.patch.object(link, "LONGEST_PAUSE", 0.001),
+        mock.patch.object(worker_connection, "LONGEST_PAUSE", 0.001),
     ):
         yield left
 
@@ -66,7 +66,7 @@ class RefusedTests(Quiet, TransactionTestCase):
         jobs = Queue().enqueue_many(range(3))
         bench = Bench(concurrency=3)
         held = bench.claimer.claim()
-        with read_only(10 * settlements.REFUSALS) as left:
+        with read_only(10 * completer.REFUSALS) as left:
             bench.finish(*held)
         self.assertEqual(left, [])
         self.assertEqual(set(states(*jobs)), {"done"})
@@ -76,8 +76,11 @@ class RefusedTests(Quiet, TransactionTestCase):
         job = Queue().enqueue(1)
         bench = Bench()
         held = bench.claimer.claim()
-        refusals = [OperationalError("check violated") for _ in range(settlements.REFUSALS)]
-        with mock.patch.object(link, "LONGEST_PAUSE", 0.001), failing(*refusals) as left:
+        refusals = [OperationalError("check violated") for _ in range(completer.REFUSALS)]
+        with (
+            mock.patch.object(worker_connection, "LONGEST_PAUSE", 0.001),
+            failing(*refusals) as left,
+        ):
             bench.finish(*held)
         self.assertEqual(left, [])
         self.assertIn("could not be stored: OperationalError", fresh(job).last_error)
@@ -96,8 +99,8 @@ class RefusedTests(Quiet, TransactionTestCase):
         full.__cause__ = cause
         job = Queue().enqueue(1)
         with (
-            failing(*[full] * 3 * settlements.REFUSALS) as left,
-            mock.patch.object(link, "LONGEST_PAUSE", 0.001),
+            failing(*[full] * 3 * completer.REFUSALS) as left,
+            mock.patch.object(worker_connection, "LONGEST_PAUSE", 0.001),
         ):
             self.assertEqual(work(lambda job: None).succeeded, 1)
         self.assertEqual(left, [])

@@ -10,9 +10,9 @@ from django_nobroker import Queue, Reject, Snooze, transitions
 from django_nobroker.exceptions import Interrupted
 from django_nobroker.models import Attempt, Job
 from django_nobroker.transitions import settle
-from django_nobroker.worker import settlements, settler
-from django_nobroker.worker.held import Ended
-from django_nobroker.worker.runtime import link
+from django_nobroker.worker import completer
+from django_nobroker.worker.claimed import Ended
+from django_nobroker.worker.runtime import connection as worker_connection
 from tests.elsewhere import Elsewhere
 from tests.rows import HOUR, expire
 from tests.work import Quiet, eventually, fresh, states
@@ -124,7 +124,7 @@ class PauseTests(RunningSettler):
     """After a commit, jobs that have ended wait for others while any run."""
 
     def setUp(self):
-        self.enterContext(mock.patch.multiple(settler, PAUSE=HOUR, REST=1e9))
+        self.enterContext(mock.patch.multiple(completer, PAUSE=HOUR, REST=1e9))
         super().setUp()
         self.commits = []
         write = self.settler._writer.write
@@ -156,7 +156,7 @@ class PauseTests(RunningSettler):
 
     def test_they_are_settled_after_the_pause(self):
         first, second, *running = self.held
-        with mock.patch.object(settler, "PAUSE", 0.01):
+        with mock.patch.object(completer, "PAUSE", 0.01):
             self.end(first)
             self.settled(first)
             self.end(second)
@@ -168,7 +168,7 @@ class PauseTests(RunningSettler):
         self.end(first)
         self.settled(first)
         self.end_and_wait(second)
-        with mock.patch.object(settler, "MAX_JOBS", 2):
+        with mock.patch.object(completer, "MAX_JOBS", 2):
             self.end(third)
             self.settled(second, third)
         self.assertEqual(self.commits, [1, 2])
@@ -217,7 +217,7 @@ class LockedTests(RunningSettler):
             # It is still held: its lease is renewed, and the end of the worker waits for it.
             self.assertEqual(self.bench.holdings.all(), [locked])
             self.settler.stop()
-            self.running.wait(2 * settler.LOCKED_PAUSE)
+            self.running.wait(2 * completer.LOCKED_PAUSE)
             self.assertEqual(self.bench.holdings.all(), [locked])
         self.running.answer()
         self.assertEqual((states(locked.job), len(self.bench.holdings)), (["cancelled"], 0))
@@ -278,11 +278,11 @@ class AwayTests(RunningSettler):
 
         with (
             mock.patch.object(settle, "apply", away),
-            mock.patch.object(link.Link, "accepts_writes", lambda self, work: False),
-            mock.patch.object(link, "LONGEST_PAUSE", 0.001),
+            mock.patch.object(worker_connection.Link, "accepts_writes", lambda self, work: False),
+            mock.patch.object(worker_connection, "LONGEST_PAUSE", 0.001),
         ):
             self.end(*self.held)
-            eventually(lambda: len(tries) > 3 * settlements.REFUSALS)
+            eventually(lambda: len(tries) > 3 * completer.REFUSALS)
             self.assertEqual(len(self.bench.holdings), 4)
             self.settler.abandon()
             self.running.answer()
@@ -304,7 +304,7 @@ class LargeTests(Quiet, TestCase):
             return real(alias, verdicts, **options)
 
         with (
-            mock.patch.object(settler, "MAX_BYTES", 350),
+            mock.patch.object(completer, "MAX_BYTES", 350),
             mock.patch.object(settle, "apply", apply),
         ):
             bench.finish(*held)

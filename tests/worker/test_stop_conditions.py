@@ -11,7 +11,7 @@ from django.test import TestCase, TransactionTestCase, skipUnlessDBFeature
 from django_nobroker import Queue, tasks, transitions
 from django_nobroker.models import Job
 from django_nobroker.transitions import settle
-from django_nobroker.worker.stop_conditions import resident_bytes
+from django_nobroker.worker.claimer import resident_bytes
 from tests.rows import HOUR, alter, bring_forward, insert
 from tests.work import Background, Quiet, elsewhere, states, worker
 from tests.workbench import Bench

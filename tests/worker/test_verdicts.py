@@ -11,9 +11,9 @@ from django_nobroker.exceptions import Interrupted
 from django_nobroker.models import Job
 from django_nobroker.transitions import moves
 from django_nobroker.transitions.settle import INTERRUPTED
+from django_nobroker.worker.claimed import Held
+from django_nobroker.worker.completer import verdict
 from django_nobroker.worker.execution.handlers import Handler
-from django_nobroker.worker.held import Held
-from django_nobroker.worker.verdicts import verdict
 
 OPTIONS = QueueOptions(backoff=BackoffPolicy(base=7, factor=1, jitter=0))
 

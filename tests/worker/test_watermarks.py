@@ -10,12 +10,10 @@ from django.test import SimpleTestCase, TestCase
 from django_nobroker import Queue, sql, transitions
 from django_nobroker.models import Job
 from django_nobroker.sql import Lane, Mark
-from django_nobroker.worker.lanes import Lanes
+from django_nobroker.worker import lanes
+from django_nobroker.worker.lanes import CHEAP, KNOWN, READINGS, Lanes, Readings, Watermarks
 from django_nobroker.worker.options import WorkerOptions
-from django_nobroker.worker.speedups import watermarks
-from django_nobroker.worker.speedups.peers import Peers
-from django_nobroker.worker.speedups.readings import CHEAP, KNOWN, READINGS, Readings
-from django_nobroker.worker.speedups.watermarks import Watermarks
+from django_nobroker.worker.peers import Peers
 from tests.rows import alter
 from tests.work import Quiet, with_speedups
 from tests.workbench import Bench
@@ -59,7 +57,7 @@ class MarksTests(SimpleTestCase):
 
     def test_only_so_many_are_remembered(self):
         marks = Watermarks()
-        for number in range(watermarks.MAX_LANES + 1):
+        for number in range(lanes.MAX_LANES + 1):
             marks.taken(lane("first"), job(NOON))
             marks.taken(lane(f"queue{number}"), job(NOON))
         self.assertIsNotNone(marks[lane("first")])

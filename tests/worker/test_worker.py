@@ -10,8 +10,8 @@ from django.test import TransactionTestCase, override_settings
 from django_nobroker import Queue, Retry, Worker
 from django_nobroker.exceptions import LeaseInTransaction
 from django_nobroker.models import Job, WorkerProcess
+from django_nobroker.worker.claimed import Pace
 from django_nobroker.worker.claimer import Claimer
-from django_nobroker.worker.speedups.pace import Pace
 from tests.rows import age
 from tests.work import DEADLINE, Background, Quiet, eventually, fresh, run, states, work, worker
 

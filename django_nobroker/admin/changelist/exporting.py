@@ -15,8 +15,7 @@ from ...models import Job
 from ...reports.figures import counted, number
 from ...texts import JobTexts
 from ..pages import sees_secrets
-from .actions import answer_fields
-from .plans import plan_for
+from .actions import answer_fields, plan_for
 
 # Limits per file, which is built within one request.
 MOST_JOBS = 10_000

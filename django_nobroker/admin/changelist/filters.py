@@ -1,7 +1,15 @@
-"""Changelist filters. None of them scans the whole table to build its choices."""
+"""Changelist filters. None of them scans the whole table to build its choices.
+
+Job search: by id, key or subject in all jobs, and by text within the scan window.
+
+The scan window of a list: no page reads a million rows to find a few.
+
+Indexed lookups cover the whole table. All others scan only the newest rows, and the page says so.
+"""
 
 from __future__ import annotations
 
+import json
 from collections.abc import Iterable
 from datetime import date, datetime, timedelta
 from typing import Any
@@ -9,7 +17,7 @@ from typing import Any
 from django.contrib.admin import SimpleListFilter
 from django.contrib.admin.options import IncorrectLookupParameters
 from django.db import connections
-from django.db.models import CharField, Value
+from django.db.models import CharField, Q, Value
 from django.db.models.functions import Coalesce
 from django.http import HttpRequest
 from django.utils import timezone
@@ -18,10 +26,10 @@ from django.utils.translation import gettext as _
 from django.utils.translation import gettext_lazy
 
 from ... import conf, sql
+from ...models import Job, JobQuerySet
 from ...reports import states
-from ...reports.failing import Match
+from ...reports.states import Match
 from ..display.cells import breakable
-from . import windows
 
 # Choices come from the newest N jobs; the grouped view finds the others.
 SAMPLE_SIZE = 2000
@@ -29,6 +37,17 @@ MOST_CHOICES = 50
 DAYS = 7
 
 Sample = set[tuple[str, str, str]]
+
+# Fetching this many scattered rows takes 0.1 s on MariaDB, and a third of that on PostgreSQL.
+LOOKED_THROUGH = 10_000
+# The query parameter that lifts the limit.
+DEPTH = "depth"
+
+# Maximum matches per subject, key or text.
+MOST_FOUND = 1000
+# Longer payloads and errors are skipped: a few of them would dominate the search time.
+MOST_BYTES = 64 * 1024
+LARGEST_ID = 2**63 - 1
 
 
 class JobFilter(SimpleListFilter):
@@ -150,7 +169,7 @@ class ByState(JobFilter):
         if chosen not in states.FILTERS:
             raise IncorrectLookupParameters
         if self._match is None:
-            self._match = states.matching(queryset.db, chosen, windows.scan_limit(request))
+            self._match = states.matching(queryset.db, chosen, scan_limit(request))
             self.is_cut = self._match.is_cut
         return queryset.filter(self._match.condition)
 
@@ -197,3 +216,64 @@ def _sample(request: HttpRequest, pages: Any) -> Sample:
             jobs.values_list("queue", "task", "error_class")[:SAMPLE_SIZE]
         )
     return kept[pages.opts.model_name]
+
+
+def is_full_scan(request: HttpRequest) -> bool:
+    """Return whether the request asks for a full scan."""
+    return request.GET.get(DEPTH) == "all"
+
+
+def scan_limit(request: HttpRequest) -> int | None:
+    """Return the scan limit in rows, or None for no limit."""
+    return None if is_full_scan(request) else LOOKED_THROUGH
+
+
+def newest(jobs: JobQuerySet, most: int) -> Q | None:
+    """Return the condition for the newest `most` of ordered jobs; None if there are no more."""
+    ordering = [str(name) for name in jobs.query.order_by]
+    name = ordering[0].removeprefix("-")
+    after: list[Any] = list(jobs.values_list(name, "pk")[most : most + 1])
+    if not after:
+        return None
+    [(value, pk)] = after
+    if name != "finished_at":
+        return Q(pk__gt=pk)
+    # The range uses the index; the rest breaks ties by id.
+    return Q(finished_at__gte=value) & (Q(finished_at__gt=value) | Q(pk__gt=pk))
+
+
+def named(alias: str, word: str) -> list[int]:
+    """Return the ids of the jobs with this number, key or subject, each found by an index."""
+    jobs = Job.objects.using(alias)
+    found = list(jobs.about(word).values_list("pk", flat=True)[:MOST_FOUND])
+    keyed = sql.with_key_anywhere(connections[alias], word).order_by("-pk")
+    found += keyed.values_list("pk", flat=True)[:MOST_FOUND]
+    if (pk := whole_number_in(word)) is not None:
+        found.append(pk)
+    return found
+
+
+def with_text(jobs: JobQuerySet, word: str, *, sees_secrets: bool) -> list[int]:
+    """Return the ids of jobs whose error class, error or payload contains `word`.
+
+    Errors and payloads require `sees_secrets`: other users could guess secrets letter by letter.
+    """
+    found = Q(error_class__icontains=word)
+    if sees_secrets:
+        found |= _short("last_error") & Q(last_error__icontains=word)
+        # Also try the JSON form, in which non-ASCII characters are escaped.
+        for form in {word, json.dumps(word)[1:-1]}:
+            found |= _short("payload_text") & Q(payload_text__icontains=form)
+    sizes = {f"{name}_bytes": sql.Bytes(name) for name in ("last_error", "payload_text")}
+    return list(jobs.alias(**sizes).filter(found).values_list("pk", flat=True)[:MOST_FOUND])
+
+
+def _short(name: str) -> Q:
+    return Q(**{f"{name}_bytes__lte": MOST_BYTES})
+
+
+def whole_number_in(text: str) -> int | None:
+    """Parse an id from user input or a URL; return None if it is invalid."""
+    # int() raises ValueError for thousands of digits.
+    number = int(text) if text.isdecimal() and len(text) < 20 else LARGEST_ID + 1
+    return number if number <= LARGEST_ID else None

@@ -29,8 +29,8 @@ from ...reports.states import Status, matching
 from ..display import cells
 from ..display.charts import sparkline
 from ..operations import RETRY, RUN_NOW, Operation
-from . import windows
-from .windows import DEPTH
+from . import filters
+from .filters import DEPTH
 
 if TYPE_CHECKING:
     from .lists import ListPages
@@ -123,8 +123,8 @@ def dead_view(pages: ListPages, request: HttpRequest) -> HttpResponse:
     pages.check_access(request)
     dead: Any = pages.get_queryset(request)
     whole = dead.order_by().aggregate(count=Count("pk"))["count"]
-    most = windows.scan_limit(request)
-    condition = None if most is None else windows.newest(dead, most)
+    most = filters.scan_limit(request)
+    condition = None if most is None else filters.newest(dead, most)
     context = {
         "title": _("Dead letters by error"),
         "tools": [(pages.address("failing", model="job"), _("Retries by error"))],
@@ -140,7 +140,7 @@ def failing_view(pages: ListPages, request: HttpRequest) -> HttpResponse:
     """Show the jobs awaiting a retry, grouped by error, the largest group first."""
     pages.check_access(request)
     jobs: Any = pages.get_queryset(request)
-    found = matching(jobs.db, Status.RETRYING, windows.scan_limit(request))
+    found = matching(jobs.db, Status.RETRYING, filters.scan_limit(request))
     groups = waiting(jobs.filter(found.condition))
     whole = sum(group.count for group in groups)
     context = {
@@ -174,7 +174,7 @@ def _show(
         "kept": urlencode({name: value for name, value in kept.items() if value}),
         "groups": shown,
         "left_out": len(groups) - len(shown),
-        "looked_through": number(windows.LOOKED_THROUGH),
+        "looked_through": number(filters.LOOKED_THROUGH),
         "url_of_all": f"?{urlencode({DEPTH: 'all'})}",
         "operation": operation if may(request, operation.permission) else None,
     }

@@ -27,15 +27,13 @@ from ...reports.access import may
 from ...reports.figures import Moment, number
 from ...reports.states import Status
 from ...reports.summaries import summarized
-from ..detail import way_back
+from ..detail import base
 from ..display import cells
 from ..operations import CANCEL, DISCARD, RETRY
 from ..pages import QueuePages, sees_secrets
-from . import searching, windows
-from .filters import JobFilter
-from .plans import plan_in
-from .searching import whole_number_in
-from .windows import DEPTH
+from . import filters
+from .actions import plan_in
+from .filters import DEPTH, JobFilter, whole_number_in
 
 
 class ListPages(QueuePages):
@@ -119,7 +117,7 @@ class ListPages(QueuePages):
         """Fetch the rows of a page, without their large columns."""
         jobs = list(summarized(rows, with_secrets=sees_secrets(request)))
         for job in jobs:
-            job.way_back = way_back.from_list(request, str(self.opts.model_name))
+            job.way_back = base.from_list(request, str(self.opts.model_name))
         return jobs
 
     @admin.display(description=_("job"))
@@ -211,8 +209,8 @@ class JobList(ChangeList):
         """The result count, scan limit and search limit, formatted for display."""
         return {
             "count": number(self.result_count),
-            "looked_through": number(windows.LOOKED_THROUGH),
-            "listed": number(searching.MOST_FOUND),
+            "looked_through": number(filters.LOOKED_THROUGH),
+            "listed": number(filters.MOST_FOUND),
         }
 
     def _needs_scan(self) -> bool:
@@ -223,11 +221,11 @@ class JobList(ChangeList):
         """Search all jobs by id, key and subject, and the newest ones by text."""
         if (plan := plan_in(request)) and plan.ids:
             return found.filter(pk__in=plan.ids)
-        ids = searching.named(found.db, word)
+        ids = filters.named(found.db, word)
         if self.model_admin.searches_texts:
             near = self._in_scan_window(request, found)
-            ids += searching.with_text(near, word, sees_secrets=sees_secrets(request))
-        self.is_full = len(ids) >= searching.MOST_FOUND
+            ids += filters.with_text(near, word, sees_secrets=sees_secrets(request))
+        self.is_full = len(ids) >= filters.MOST_FOUND
         return found.filter(pk__in=ids)
 
     def _in_scan_window(self, request: HttpRequest, found: Any) -> Any:
@@ -235,12 +233,12 @@ class JobList(ChangeList):
         if plan := plan_in(request):
             # The window may have moved since the user saw the list.
             return plan.narrowed(found)
-        if windows.is_full_scan(request):
+        if filters.is_full_scan(request):
             return found
         scope: Any = self.root_queryset
         for spec in self._filters():
             scope = spec.queryset(request, scope) if spec.by_index else scope
-        condition = windows.newest(scope.order_by(*found.query.order_by), windows.LOOKED_THROUGH)
+        condition = filters.newest(scope.order_by(*found.query.order_by), filters.LOOKED_THROUGH)
         self.is_cut = condition is not None or any(spec.is_cut for spec in self._filters())
         return found.filter(condition) if condition is not None else found
 

@@ -1,9 +1,15 @@
-"""Base for single-job views: lookup, rendering and links."""
+"""Base for single-job views: lookup, rendering and links.
+
+Preserves changelist filters across a job's pages, for the link back to the list.
+
+The filters are passed in Django's own `_changelist_filters` parameter.
+"""
 
 from __future__ import annotations
 
 from collections.abc import Mapping
 from typing import Any
+from urllib.parse import parse_qsl, urlencode
 
 from django.http import HttpRequest, HttpResponse
 from django.utils.text import capfirst
@@ -11,9 +17,13 @@ from django.utils.translation import gettext as _
 
 from ...clock import Now
 from ...models import Job
-from ..changelist.searching import whole_number_in
+from ..changelist.filters import whole_number_in
 from ..pages import QueuePages
-from . import way_back
+
+FILTERS = "_changelist_filters"
+# Names the originating changelist, unless it is the list of all jobs.
+LIST = "_changelist"
+LETTERS = "deadletter"
 
 
 class BaseJobPage(QueuePages):
@@ -41,18 +51,43 @@ class BaseJobPage(QueuePages):
             "job_url": self.address_of(request, "change", job.pk),
             "payload_url": self.address_of(request, "payload", job.pk),
             "tools": [self.originating_list(request), *self.object_tools(job)[1:]],
-            "way_back": way_back.kept(request),
+            "way_back": kept(request),
         }
         return self.render(request, template, {**given, **context})
 
     def address_of(self, request: HttpRequest, page: str, *args: Any) -> str:
         """Return the URL of a job's page, preserving the changelist filters."""
-        return self.address(page, *args) + way_back.kept(request)
+        return self.address(page, *args) + kept(request)
 
     def originating_list(self, request: HttpRequest) -> tuple[str, str]:
         """Return the URL and label of the list that the job was opened from."""
-        model, filters = way_back.list_of(request)
+        model, filters = list_of(request)
         name = (
             _("Back to the filtered list") if filters else capfirst(self.opts.verbose_name_plural)
         )
         return self.address("changelist", model=model) + filters, str(name)
+
+
+def from_list(request: HttpRequest, model: str) -> str:
+    """Return the query string for links from a list to its jobs; "" if unfiltered."""
+    filters = request.GET.urlencode()
+    if not filters:
+        return ""
+    return _query({FILTERS: filters, LIST: LETTERS if model == LETTERS else ""})
+
+
+def kept(request: HttpRequest) -> str:
+    """Return the query string for links between the pages of a job."""
+    return _query({name: request.GET.get(name, "") for name in (FILTERS, LIST)})
+
+
+def list_of(request: HttpRequest) -> tuple[str, str]:
+    """Return the model of the list that a job was opened from, and the query for its filters."""
+    model = LETTERS if request.GET.get(LIST) == LETTERS else "job"
+    filters = parse_qsl(request.GET.get(FILTERS, ""), keep_blank_values=True)
+    return model, f"?{urlencode(filters)}" if filters else ""
+
+
+def _query(values: dict[str, str]) -> str:
+    given = {name: value for name, value in values.items() if value}
+    return f"?{urlencode(given)}" if given else ""

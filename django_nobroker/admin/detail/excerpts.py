@@ -6,7 +6,7 @@ from dataclasses import dataclass
 
 from ...models import Attempt, Job
 from ...texts import JobTexts
-from ..changelist.searching import whole_number_in
+from ..changelist.filters import whole_number_in
 
 # Maximum excerpt length. Tracebacks saved by workers are shorter, so they are shown in full.
 SHOWN = 40_000

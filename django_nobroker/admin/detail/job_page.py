@@ -13,14 +13,13 @@ from django.http import Http404, HttpRequest, HttpResponse
 from django.urls import NoReverseMatch, URLPattern, path
 
 from ... import transitions
-from ...reports import waiting
 from ...reports.access import may
 from ...reports.facts import facts
 from ...reports.figures import moment
-from ...reports.reasons import reasons
+from ...reports.reasons import reasons, runs_long
 from ...reports.states import status_of
 from ...texts import JobTexts
-from ..changelist.searching import whole_number_in
+from ..changelist.filters import whole_number_in
 from ..display import cells
 from ..pages import sees_secrets
 from ..subjects import subject_url
@@ -98,7 +97,7 @@ class JobPage(BaseJobPage):
             "status": status_of(job, now),
             "badge": cells.badge(status_of(job, now)),
             "reasons": reasons(job, now),
-            "runs_long": waiting.runs_long(job, now),
+            "runs_long": runs_long(job, now),
             "actions": [
                 (operation, self.address_of(request, "act", job.pk, operation.name))
                 for operation in job_actions.offered(request, job)

@@ -13,9 +13,8 @@ from django.utils.translation import gettext as _
 from ...models import QueueControl
 from ...reports import figures
 from ...reports.activity import Activity
-from ...reports.overview import QueueOverview
 from ...reports.states import DELAYED, DUE, Status
-from ...reports.stats import Hindrance
+from ...reports.stats import Hindrance, QueueOverview
 from . import charts
 from .charts import Chart, Series
 

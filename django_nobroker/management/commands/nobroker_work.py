@@ -20,7 +20,7 @@ from django.core.management.base import BaseCommand, CommandError
 from django.db import Error, connections
 from django.utils import autoreload
 
-from django_nobroker import compat, reporting, sql
+from django_nobroker import compat, events, sql
 from django_nobroker.clock import monotonic
 from django_nobroker.exceptions import QueueError, Standstill
 from django_nobroker.integrations import telemetry
@@ -33,9 +33,8 @@ from django_nobroker.management.database import (
 from django_nobroker.reports import stats
 from django_nobroker.worker import Worker, WorkerOptions, WorkerStats
 from django_nobroker.worker.runtime import sessions, system
-from django_nobroker.worker.runtime.process import exit_on_signals
+from django_nobroker.worker.runtime.process import exit_on_signals, raise_gc_threshold
 from django_nobroker.worker.runtime.supervisor import Parent, Supervisor
-from django_nobroker.worker.speedups.collector import raise_gc_threshold
 
 logger = logging.getLogger("django_nobroker")
 
@@ -348,7 +347,7 @@ def leave_soon() -> None:
         time.sleep(LEAVE_WITHIN)
         try:
             faulthandler.dump_traceback()
-            reporting.flush()
+            events.flush()
         finally:
             os._exit(STOOD_STILL)
 
@@ -368,7 +367,7 @@ def leave(code: int, spare: set[int]) -> NoReturn:
     # The process may have run out of threads.
     with contextlib.suppress(RuntimeError):
         # With a time limit: a job that hangs in a log handler or in print() holds its lock.
-        sql.call_all([flush_output, logging.shutdown, reporting.flush], telemetry.FLUSH_WITHIN)
+        sql.call_all([flush_output, logging.shutdown, events.flush], telemetry.FLUSH_WITHIN)
         # Last, so that no handler gets to start others.
         sql.call_all(session.cancel for session in sessions.all_open().values())
     for pid in system.children() - spare:

@@ -11,7 +11,7 @@ from django_nobroker.management.base import Verb, cell, plain
 from django_nobroker.management.selecting import add_limit, warn_of_unknown
 from django_nobroker.reports import events
 from django_nobroker.reports.events import Event
-from django_nobroker.values.lines import in_a_line
+from django_nobroker.values.failures import in_a_line
 
 # With --follow: seconds between polls, and events fetched per poll.
 EVERY = 1.0

@@ -7,8 +7,8 @@ from typing import Any
 from django.core.management.base import CommandError
 
 from django_nobroker import transitions
+from django_nobroker.events import report_and_count
 from django_nobroker.management.base import NOT_DONE, Verb, counted
-from django_nobroker.reporting import report_and_count
 
 
 class Command(Verb):

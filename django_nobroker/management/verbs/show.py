@@ -11,12 +11,12 @@ from typing import Any
 from django_nobroker.clock import Now
 from django_nobroker.management.base import Verb, cell, plain
 from django_nobroker.models import Job
-from django_nobroker.reports import events, reasons, selection, waiting
+from django_nobroker.reports import events, reasons, selection
 from django_nobroker.reports.facts import Fact, facts
+from django_nobroker.reports.reasons import Obstacle, Why
 from django_nobroker.reports.states import status_of
-from django_nobroker.reports.waiting import Obstacle, Why
 from django_nobroker.texts import JobTexts
-from django_nobroker.values.lines import in_a_line
+from django_nobroker.values.failures import in_a_line
 
 # Characters of a payload, result or error that are shown; --json has all.
 SHOWN = 4000
@@ -68,7 +68,7 @@ def described(job: Any, texts: JobTexts, details: list[Fact]) -> dict[str, Any]:
         "payload": texts.payload_value,
         "result": texts.value(job.result),
         "error": texts.hide(job.last_error),
-        "why": [reason(job, found) for found in waiting.obstacles(job, job.now)],
+        "why": [reason(job, found) for found in reasons.obstacles(job, job.now)],
         "events": [event._asdict() for event in events.of_job(job, attempts)],
         "failures": [
             {

@@ -20,7 +20,7 @@ from django_nobroker.sql import formats
 from django_nobroker.ukue.exporting import Export
 from django_nobroker.ukue.file import is_busy, open_file
 from django_nobroker.ukue.importing import Import
-from django_nobroker.values.lines import in_a_line
+from django_nobroker.values.failures import in_a_line
 
 # Seconds between two passes with --follow.
 POLL_INTERVAL = 0.5

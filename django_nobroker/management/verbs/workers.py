@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Any
 
 from django_nobroker.management.base import Verb
-from django_nobroker.reports import overview
+from django_nobroker.reports import stats
 
 HEADER = ("worker", "name", "state", "queues", "jobs", "concurrency", "started at", "heartbeat")
 
@@ -19,7 +19,7 @@ class Command(Verb):
     )
 
     def run(self, alias: str, options: dict[str, Any]) -> None:
-        self.print_table(HEADER, overview.workers(alias), "There are no workers.", display)
+        self.print_table(HEADER, stats.workers(alias), "There are no workers.", display)
 
 
 def display(row: dict[str, Any]) -> dict[str, Any]:

@@ -13,9 +13,9 @@ from typing import Any
 from ... import conf, tasks
 from ...exceptions import QueueError
 from ...models.tickets import GATE_LENGTH
-from ...tasks.signatures import signature_of
+from ...tasks.calls import signature_of
 from ...values import masks, payloads
-from ...values.signatures import plain_signature
+from ...values.arguments import plain_signature
 
 
 class Keys(Formatter):

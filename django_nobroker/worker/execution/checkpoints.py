@@ -14,8 +14,8 @@ from ...exceptions import LeaseLost
 from ...models import Step
 from ...outcomes import Suspend
 from ...steps import Checkpoints
-from ..held import Fault, Held, Lease, Phase
-from .atomic import lock_if_needed, write_turn
+from ..claimed import Fault, Held, Lease, Phase
+from .pipeline import lock_if_needed, write_turn
 
 # Seconds for the worker's other threads to take SQLite's write lock, which is not fair.
 HANDOVER = 0.001

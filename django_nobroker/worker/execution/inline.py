@@ -16,15 +16,15 @@ from django.db import connections
 from django.utils import timezone, translation
 
 from ... import sql
-from ..announcer import Announcer
+from ..claimed import Ended, Held
 from ..claimer import Claimer
+from ..completer import Settler
 from ..context import Context
-from ..held import Ended, Held
-from ..keeper import Keeper
-from ..runtime.link import Link
-from ..settler import Settler
+from ..dispatcher import Announcer
+from ..maintenance import Keeper
+from ..runtime.connection import Link
+from .handlers import Tasks
 from .pipeline import run_attempt
-from .tasks import Tasks
 
 
 class Inline:

@@ -22,7 +22,7 @@ from asgiref.sync import async_to_sync
 from ... import compat
 from ...exceptions import QueueError
 from ...outcomes import Snooze
-from ..held import Fault, Held, Phase
+from ..claimed import Fault, Held, Phase
 from ..runtime import system
 from ..runtime.scope import track_loop
 from ..runtime.sessions import Sessions

@@ -1,23 +1,44 @@
-"""The threads that run attempts, each with database connections of its own."""
+"""The threads that run attempts, each with database connections of its own.
+
+Enforces time limits, in two steps.
+
+At the limit, the attempt's statements and coroutine are cancelled. If anything in its scope still
+runs after a grace period, the attempt is abandoned: it loses its sessions and subprocesses, and the
+worker drains and exits, which is the only way to stop a thread. The job stays leased until then, so
+that its retry cannot run beside it.
+"""
 
 from __future__ import annotations
 
 import asyncio
 import logging
+import math
 import queue
+import sys
 import threading
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
+from contextlib import suppress
+from functools import partial
+from threading import Event
+from types import FrameType, TracebackType
+from typing import Any
 
+from django.db import connections
+
+from ... import sql
 from ...clock import monotonic
-from ...exceptions import Interrupted
+from ...exceptions import Interrupted, JobTimeout
+from ...logs import about
+from ..claimed import Ended, Held, Phase
 from ..context import Context
-from ..held import Ended, Held, Phase
+from ..runtime import system
+from ..runtime.connection import release_write_lock
+from ..runtime.scope import Scope
 from ..runtime.sessions import Sessions
 from ..runtime.threads import WorkerThread
 from .loop import EventLoop, has_gevent
 from .pipeline import run_attempt
-from .timeouts import Timeouts
 
 logger = logging.getLogger("django_nobroker")
 
@@ -25,6 +46,13 @@ logger = logging.getLogger("django_nobroker")
 STOP_GRACE = 1.0
 # The idle threads that may keep a connection open, in a worker that also runs async jobs.
 SPARE_THREADS = 4
+
+# Seconds that an attempt has to end after it was cancelled.
+GRACE = 5.0
+# Seconds that jobs without a limit get beside an abandoned one, unless --shutdown-timeout is set.
+DRAIN = 60.0
+# Seconds for a session to end, and for the event loop to show that it isn't blocked.
+RESPONSE_TIMEOUT = 2.0
 
 
 class _Pool:
@@ -132,3 +160,126 @@ class Runner:
         except RuntimeError:
             pass  # The handler has not given this thread a loop.
         self._holdings.finish(ended, self._settle, Phase.CLEANUP)
+
+
+class Timeouts:
+    """Checked by the main thread, several times a second."""
+
+    def __init__(self, context: Context) -> None:
+        self._context = context
+        self.abandoned: set[Held] = set()
+        self._grace_ends: dict[Held, float] = {}
+        self._drain_ends = math.inf
+        self._is_loop_blocked = False
+        # The silence that the supervisor was last told to tolerate.
+        self._patience = 0.0
+
+    def scope_for(self, held: Held) -> Scope:
+        """Give an attempt with a time limit its scope. Called by its runner."""
+        held.scope = Scope()
+        if held.time_limit and held.time_limit + GRACE < self._patience:
+            self._heartbeat(held.time_limit + GRACE)
+        return held.scope
+
+    def check(self, lease: float) -> None:
+        """Cancel or abandon overdue attempts. `lease` is the longest visibility timeout."""
+        running = [one for one in self._context.holdings.all() if one.phase is Phase.RUNNING]
+        now = monotonic()
+        overdue = {held: held.scope for held in running if held.scope and held.is_overdue}
+        self._grace_ends = {held: self._grace_ends.get(held, now + GRACE) for held in overdue}
+        for held, scope in overdue.items():
+            if held.aborted_by is None:
+                self._cancel(held, scope)
+            elif now >= self._grace_ends[held]:
+                if held not in self.abandoned:
+                    self._abandon(held, scope, held.aborted_by)
+                system.kill_trees(scope.subprocesses())
+        self._heartbeat(
+            min([lease, *(one.time_limit + GRACE for one in running if one.time_limit)])
+        )
+
+    def is_draining(self) -> bool:
+        """Return whether a stopping worker has jobs left that it should wait for."""
+        jobs = {held for held in self._context.holdings.all() if held.phase is not Phase.ENDED}
+        if jobs & self.abandoned:
+            jobs -= self.abandoned
+            if self._is_loop_blocked:
+                jobs = {held for held in jobs if not held.on_loop}
+            if monotonic() > self._drain_ends:
+                jobs = {held for held in jobs if held.time_limit}
+        return bool(jobs)
+
+    def _heartbeat(self, patience: float) -> None:
+        # If a handler holds the GIL, only the supervisor can enforce a limit.
+        self._patience = patience
+        self._context.on_beat(patience, bool(self.abandoned))
+
+    def _cancel(self, held: Held, scope: Scope) -> None:
+        error = JobTimeout(f"{held.job} exceeded its time limit after {held.elapsed:.1f} s.")
+        if held.task is None:
+            # That of a coroutine comes with its CancelledError.
+            error.__traceback__ = stack_of(held.thread)
+        if held.abort(error):
+            sql.call_all([session.cancel for session in scope.interrupt()], timeout=0)
+
+    def _abandon(self, held: Held, scope: Scope, error: BaseException) -> None:
+        self.abandoned.add(held)
+        self._context.stop()
+        if self._context.options.shutdown_timeout is None:
+            self._drain_ends = min(self._drain_ends, monotonic() + DRAIN)
+        log = partial(
+            logger.error,
+            "%s: its handler %s did not stop at its time limit. Failing the attempt and stopping "
+            "the worker.",
+            held.job,
+            held.handler.name,
+            extra=about(held.job),
+        )
+        # On another thread: the job may hang in a log handler, and hold its lock.
+        sql.call_all([log], RESPONSE_TIMEOUT)
+        if (task := held.task) is not None and held.on_loop:
+            self._is_loop_blocked = self._is_loop_blocked or _is_blocked(task.get_loop())
+        error.__traceback__ = error.__traceback__ or (
+            stack_of(held.thread) if task is None or self._is_loop_blocked else stack_of_task(task)
+        )
+        if sql.call_all([one.end for one in scope.interrupt(for_good=True)], RESPONSE_TIMEOUT):
+            release_write_lock(scope.runner)
+        elif sql.dialect(connections[self._context.alias]).has_single_writer:
+            # No other job can finish while this one keeps SQLite's write lock.
+            self._context.stop(at_once=True)
+
+
+def _is_blocked(loop: asyncio.AbstractEventLoop) -> bool:
+    answered = Event()
+    with suppress(RuntimeError):  # It is closed.
+        loop.call_soon_threadsafe(answered.set)
+    return not answered.wait(RESPONSE_TIMEOUT)
+
+
+def stack_of(thread: int | None) -> TracebackType | None:
+    """Return where a handler on another thread is, as the traceback of an error raised there."""
+    frame: FrameType | None = sys._current_frames().get(thread or 0)
+    frames = []
+    while frame is not None and frame.f_code is not run_attempt.__code__:
+        frames.append(frame)
+        frame = frame.f_back
+    return _traceback(frames)
+
+
+def stack_of_task(task: asyncio.Task[Any]) -> TracebackType | None:
+    """Return where a handler waits on the event loop, as the traceback of an error raised there."""
+    frames: list[FrameType] = []
+    # The first is the worker's own.
+    awaited: Any = getattr(task.get_coro(), "cr_await", None)
+    while (frame := getattr(awaited, "cr_frame", None)) is not None:
+        frames.append(frame)
+        awaited = awaited.cr_await
+    return _traceback(reversed(frames))
+
+
+def _traceback(frames: Iterable[FrameType]) -> TracebackType | None:
+    """Return a traceback of these frames, which begin with the innermost."""
+    found = None
+    for frame in frames:
+        found = TracebackType(found, frame, frame.f_lasti, frame.f_lineno or 1)
+    return found

@@ -5,6 +5,7 @@ A process that a job forks gets the original signal handlers and no open databas
 
 from __future__ import annotations
 
+import gc
 import os
 import signal
 import sys
@@ -24,6 +25,9 @@ _workers: list[Callable[..., None]] = []
 _forking = threading.local()
 # In a fork, the parent's connections. Their finalizers would end the parent's sessions.
 _inherited: list[object] = []
+
+# The threshold of the youngest generation: net allocations between two collections.
+YOUNG_OBJECTS = 20_000
 
 
 def exit_on_signals() -> None:
@@ -91,3 +95,14 @@ def _after_fork_in_child() -> None:
         if not sql.dialect(connection).is_private(connection):
             connection.connection, connection.in_atomic_block = None, False
     _after_fork()
+
+
+def raise_gc_threshold() -> None:
+    """Collect garbage less often.
+
+    The jobs of one claim are thousands of objects that are freed together: a collection before
+    then would find all of them in use.
+    """
+    often, *seldom = gc.get_threshold()
+    if often:
+        gc.set_threshold(max(often, YOUNG_OBJECTS), *seldom)

@@ -22,8 +22,7 @@ from ... import compat, sql
 from ...clock import monotonic
 from ...exceptions import JobTimeout
 from ...sql.statements import LOCAL, SET_SEARCH_PATH, changes_session
-from . import link
-from .answer_timeout import AnswerTimeout
+from .connection import AnswerTimeout, discard, last_break
 
 logger = logging.getLogger("django_nobroker")
 
@@ -174,7 +173,7 @@ class Sessions:
             if (driver := watch.connection.connection) is None:
                 continue
             # After a failover, a ping would be slow to time out.
-            is_dead = link.last_break() >= before or sql.has_pending_input(driver)
+            is_dead = last_break() >= before or sql.has_pending_input(driver)
             if is_dead or (self._checked_at - before > IDLE and not watch.ping()):
                 self._replace(alias)
 
@@ -223,7 +222,7 @@ class Sessions:
             self._replace(old.alias)
 
     def _replace(self, alias: str) -> None:
-        link.discard(alias)
+        discard(alias)
         search_path = self._watches[alias].search_path if alias in self._watches else None
         self._watches[alias] = Watch(connections[alias], self._timeout, search_path)
 

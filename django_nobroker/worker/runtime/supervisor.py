@@ -23,7 +23,7 @@ from dataclasses import dataclass
 from typing import Any
 
 from ...clock import monotonic
-from .waker import Waker
+from .threads import Waker
 
 logger = logging.getLogger("django_nobroker")
 

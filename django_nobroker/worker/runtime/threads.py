@@ -1,14 +1,15 @@
-"""The threads of a worker."""
+"""The threads of a worker, and how they wake each other."""
 
 from __future__ import annotations
 
+import queue
 from collections.abc import Callable
 
 from django.db import connections
 
 from ...integrations import telemetry
-from .link import take_own
-from .standstill import WatchedThread, own_steps
+from .connection import take_own
+from .watchdog import WatchedThread, own_steps
 
 
 class WorkerThread(WatchedThread):
@@ -48,3 +49,27 @@ class WorkerThread(WatchedThread):
         finally:
             # Otherwise, the server would keep a failed thread's sessions open.
             connections.close_all()
+
+
+class Waker:
+    """Wakes another thread before its wait times out."""
+
+    def __init__(self) -> None:
+        # Not a threading.Event: if a signal arrives while its own thread holds the lock of the
+        # event, the handler would wait for ever.
+        self._calls: queue.SimpleQueue[None] = queue.SimpleQueue()
+        self._called = False
+
+    def wait(self, seconds: float) -> None:
+        """Return after `seconds`, or sooner if called since the last wait."""
+        try:
+            self._calls.get(timeout=max(0.0, seconds))
+        except queue.Empty:
+            return
+        self._called = False
+
+    def wake(self) -> None:
+        """End the wait that is under way, or the next one. Safe in a signal handler."""
+        if not self._called:
+            self._called = True
+            self._calls.put(None)

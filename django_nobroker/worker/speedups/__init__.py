@@ -6,11 +6,10 @@ disabled every job still runs as promised, only later or at a lower rate.
 
 from __future__ import annotations
 
-from .pace import NoPrefetch, Pace
-from .peers import NoPeers, Peers
-from .readings import ReadEveryTime, Readings
-from .scans import NoWindows, TaskScans
-from .watermarks import NoWatermarks, Watermarks
+from ..claimed import NoPrefetch, Pace
+from ..lanes import NoWatermarks, ReadEveryTime, Readings, Watermarks
+from ..peers import NoPeers, Peers
+from ..scans import NoWindows, TaskScans
 
 _disabled = False
 

@@ -12,10 +12,9 @@ from django.test import SimpleTestCase
 from django_nobroker.conf import QueueOptions
 from django_nobroker.exceptions import Interrupted
 from django_nobroker.models import Job
+from django_nobroker.worker.claimed import Held, Holdings
 from django_nobroker.worker.execution.handlers import Handler
 from django_nobroker.worker.execution.runner import Runner
-from django_nobroker.worker.held import Held
-from django_nobroker.worker.holdings import Holdings
 from django_nobroker.worker.runtime.threads import WorkerThread
 from tests.work import DEADLINE, eventually
 from tests.workbench import runner_context

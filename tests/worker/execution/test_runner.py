@@ -11,11 +11,10 @@ from django_nobroker.conf import QueueOptions
 from django_nobroker.exceptions import SerializationError
 from django_nobroker.models import Job
 from django_nobroker.outcomes import Snooze
+from django_nobroker.worker.claimed import Fault, Held, Holdings
 from django_nobroker.worker.execution import pipeline
 from django_nobroker.worker.execution.handlers import Handler
 from django_nobroker.worker.execution.runner import Runner
-from django_nobroker.worker.held import Fault, Held
-from django_nobroker.worker.holdings import Holdings
 from tests.work import DEADLINE
 from tests.workbench import runner_context
 

@@ -14,10 +14,9 @@ from django_nobroker import Queue, policy, sql
 from django_nobroker.conf import QueueOptions
 from django_nobroker.exceptions import JobTimeout
 from django_nobroker.models import Attempt
-from django_nobroker.worker.execution import timeouts
+from django_nobroker.worker.claimed import Fault, Held, Holdings, Phase
+from django_nobroker.worker.execution import runner
 from django_nobroker.worker.execution.handlers import Handler
-from django_nobroker.worker.held import Fault, Held, Phase
-from django_nobroker.worker.holdings import Holdings
 from tests.work import DEADLINE, Background, Quiet, eventually, fresh, states, work, worker
 from tests.workbench import attempt
 
@@ -104,7 +103,7 @@ class TimeoutTests(Quiet, TransactionTestCase):
         work(handler)
         self.assertIn("JobTimeout", self.last_attempt(job).error_class)
 
-    @mock.patch.object(timeouts, "GRACE", 0.2)
+    @mock.patch.object(runner, "GRACE", 0.2)
     def test_a_handler_that_ignores_it_is_given_up_and_the_worker_stops(self):
         free = threading.Event()
         self.addCleanup(free.set)
@@ -123,7 +122,7 @@ class TimeoutTests(Quiet, TransactionTestCase):
         self.assertTrue(up.worker.limit_was_ignored)
         self.assertIn("in handler", self.last_attempt(hangs).traceback)
 
-    @mock.patch.object(timeouts, "GRACE", 0.2)
+    @mock.patch.object(runner, "GRACE", 0.2)
     def test_a_coroutine_that_ignores_it_leaves_the_others_alone(self):
         free = asyncio.Event()
 
@@ -190,7 +189,7 @@ class WriteLockTests(Quiet, TransactionTestCase):
         for job in set(jobs) - {hangs}:
             self.assertEqual(states(job), ["done" if job in others else "ready"])
 
-    @mock.patch.object(timeouts, "GRACE", 0.2)
+    @mock.patch.object(runner, "GRACE", 0.2)
     def test_the_limit_begins_when_they_have_it(self):
         @policy(timeout=LIMIT, atomic=True)
         def handler(job):
@@ -198,7 +197,7 @@ class WriteLockTests(Quiet, TransactionTestCase):
 
         self.assert_only_one_failed(handler)
 
-    @mock.patch.object(timeouts, "GRACE", 0.2)
+    @mock.patch.object(runner, "GRACE", 0.2)
     def test_the_same_with_async_handlers(self):
         @policy(timeout=LIMIT, atomic=True)
         async def handler(job):
@@ -206,7 +205,7 @@ class WriteLockTests(Quiet, TransactionTestCase):
 
         self.assert_only_one_failed(handler)
 
-    @mock.patch.object(timeouts, "GRACE", 0.2)
+    @mock.patch.object(runner, "GRACE", 0.2)
     def test_one_that_hangs_with_a_result_half_read(self):
         """The lock then stays until the process ends, so the worker does not wait for others."""
 

@@ -15,15 +15,20 @@ from django.db import (
 )
 from django.test import SimpleTestCase, TransactionTestCase
 
-from django_nobroker.worker.runtime import answer_timeout
-from django_nobroker.worker.runtime.answer_timeout import AnswerTimeout, cut_overdue
-from django_nobroker.worker.runtime.link import Link, Unreachable, take_own
+from django_nobroker.worker.runtime import connection as worker_connection
+from django_nobroker.worker.runtime.connection import (
+    AnswerTimeout,
+    Link,
+    Unreachable,
+    cut_overdue,
+    take_own,
+)
 from tests.concurrency.proxy import Proxy
 from tests.work import DEADLINE, Quiet, eventually
 
 
 def pass_time(seconds):
-    answer_timeout._watch.now += seconds
+    worker_connection._watch.now += seconds
     cut_overdue()
 
 
@@ -49,37 +54,37 @@ class DeadlineTests(SimpleTestCase):
         thread = threading.Thread(target=self.ask)
         thread.start()
         self.addCleanup(thread.join, DEADLINE)
-        eventually(lambda: answer_timeout._watch.waits)
+        eventually(lambda: worker_connection._watch.waits)
         return thread
 
     def test_a_call_without_an_answer_ends_with_an_error(self):
         thread = self.call()
-        pass_time(answer_timeout.FIRST + 1)
+        pass_time(worker_connection.FIRST_TIMEOUT + 1)
         thread.join(DEADLINE)
         self.assertIsInstance(self.error, OperationalError)
         self.assertEqual(str(self.error), "no response for 8 s")
-        self.assertFalse(answer_timeout._watch.waits)
+        self.assertFalse(worker_connection._watch.waits)
 
     def test_one_that_is_answered_in_time_is_left_alone(self):
         thread = self.call()
-        pass_time(answer_timeout.FIRST / 2)
+        pass_time(worker_connection.FIRST_TIMEOUT / 2)
         self.server.send(b"1")
         thread.join(DEADLINE)
-        pass_time(answer_timeout.FIRST)
+        pass_time(worker_connection.FIRST_TIMEOUT)
         self.server.send(b"2")
         self.assertEqual(self.session.recv(1), b"2")
 
     def test_a_slow_server_gets_longer_each_time_and_not_for_ever(self):
         for _ in range(5):
             self.timeout.note_cut()
-        self.assertEqual(self.timeout._seconds, answer_timeout.LONGEST)
-        pass_time(answer_timeout.FORGET_AFTER + 1)
+        self.assertEqual(self.timeout._seconds, worker_connection.LONGEST_TIMEOUT)
+        pass_time(worker_connection.FORGET_AFTER + 1)
         with self.timeout.on(self.connection):
-            self.assertEqual(self.timeout._seconds, answer_timeout.FIRST)
+            self.assertEqual(self.timeout._seconds, worker_connection.FIRST_TIMEOUT)
 
     def test_an_error_of_the_statement_keeps_its_type(self):
         with self.assertRaises(IntegrityError), self.timeout.on(self.connection):
-            pass_time(answer_timeout.FIRST + 1)
+            pass_time(worker_connection.FIRST_TIMEOUT + 1)
             raise IntegrityError("twice")
 
     def test_what_cannot_be_cut_is_not_overdue(self):
@@ -89,25 +94,25 @@ class DeadlineTests(SimpleTestCase):
             self.assertRaisesMessage(OperationalError, "database is locked"),
             self.timeout.on(self.connection),
         ):
-            pass_time(answer_timeout.FIRST + 1)
+            pass_time(worker_connection.FIRST_TIMEOUT + 1)
             raise OperationalError("database is locked")
-        self.assertEqual(self.timeout._seconds, answer_timeout.FIRST)
+        self.assertEqual(self.timeout._seconds, worker_connection.FIRST_TIMEOUT)
 
     def test_a_session_that_was_replaced_meanwhile_is_not_cut(self):
         with self.timeout.on(self.connection):
             self.connection.connection = None
-            pass_time(answer_timeout.FIRST + 1)
+            pass_time(worker_connection.FIRST_TIMEOUT + 1)
         self.server.send(b"1")
         self.assertEqual(self.session.recv(1), b"1")
 
     def test_time_in_which_the_process_stood_still_does_not_count(self):
         with self.timeout.on(self.connection):
-            later = answer_timeout._watch.looked_at + 1000
-            with mock.patch.object(answer_timeout, "monotonic", return_value=later):
+            later = worker_connection._watch.looked_at + 1000
+            with mock.patch.object(worker_connection, "monotonic", return_value=later):
                 cut_overdue()
         self.server.send(b"1")
         self.assertEqual(self.session.recv(1), b"1")
-        answer_timeout._watch.looked_at = answer_timeout.monotonic()
+        worker_connection._watch.looked_at = worker_connection.monotonic()
 
 
 class AnswerTests(Quiet, TransactionTestCase):
@@ -118,7 +123,7 @@ class AnswerTests(Quiet, TransactionTestCase):
             for number in range(3):
                 cursor.execute(f"SELECT {number}")
                 self.assertEqual(cursor.fetchone(), (number,))
-                pass_time(answer_timeout.FIRST - 1)
+                pass_time(worker_connection.FIRST_TIMEOUT - 1)
 
     def test_a_handlers_connection_is_opened_within_a_time_too(self):
         if connection.vendor == "sqlite":
@@ -158,7 +163,7 @@ class AnswerTests(Quiet, TransactionTestCase):
             thread = threading.Thread(target=ask, daemon=True)
             thread.start()
             eventually(lambda: proxy.waiting)
-            eventually(lambda: answer_timeout._watch.waits)
-            pass_time(answer_timeout.FIRST + 1)
+            eventually(lambda: worker_connection._watch.waits)
+            pass_time(worker_connection.FIRST_TIMEOUT + 1)
             thread.join(DEADLINE)
         self.assertEqual(errors, ["no response for 8 s"])

@@ -15,8 +15,8 @@ from django.db import (
 from django.test import TestCase, TransactionTestCase, override_settings
 
 from django_nobroker import sql
-from django_nobroker.worker.runtime import link
-from django_nobroker.worker.runtime.link import LONGEST_PAUSE, Link, Unreachable, discard
+from django_nobroker.worker.runtime import connection as worker_connection
+from django_nobroker.worker.runtime.connection import LONGEST_PAUSE, Link, Unreachable, discard
 from tests.work import Quiet
 
 
@@ -73,11 +73,11 @@ class LinkTests(Quiet, TransactionTestCase):
         for error in (OperationalError("gone away"), InterfaceError("closed")):
             with self.subTest(error=repr(error)):
                 before = connections["default"]
-                last_break = link.last_break()
+                last_break = worker_connection.last_break()
                 with self.assertRaises(Unreachable):
                     self.link.run(Failing(error))
                 self.assertGreater(self.link.retry_delay, 0.0)
-                self.assertGreater(link.last_break(), last_break)
+                self.assertGreater(worker_connection.last_break(), last_break)
                 self.assertIsNot(connections["default"], before)
                 self.assertEqual(self.link.run(Group.objects.count), 0)
                 self.assertEqual(self.link.retry_delay, 0.0)

@@ -15,13 +15,13 @@ from django.test import TransactionTestCase, override_settings, tag
 
 from django_nobroker import Queue, policy
 from django_nobroker.exceptions import JobTimeout
-from django_nobroker.worker.execution import timeouts
+from django_nobroker.worker.execution import runner
 from django_nobroker.worker.runtime import system
 from tests.work import DEADLINE, Background, Quiet, eventually, fresh, run, states, worker
 from tests.worker.execution.test_timeouts import IS_PLAIN, WHY, wait_for_the_database
 
 LIMIT = 0.5
-short_grace = mock.patch.object(timeouts, "GRACE", 0.2)
+short_grace = mock.patch.object(runner, "GRACE", 0.2)
 
 
 @override_settings(NOBROKER={"QUEUES": {"limited": {"TIMEOUT": LIMIT, "MAX_ATTEMPTS": 1}}})
@@ -183,7 +183,7 @@ class DrainTests(ScopeCase):
             self.free["default"].set()
         self.assertEqual((during, states(*self.jobs)), (["leased"] * 2, ["dead", "done"]))
 
-    @mock.patch.object(timeouts, "DRAIN", 0.2)
+    @mock.patch.object(runner, "DRAIN", 0.2)
     def test_drain_is_bounded(self):
         run(self.worker)
         self.assertEqual(states(*self.jobs), ["dead", "ready"])
@@ -195,6 +195,6 @@ class DrainTests(ScopeCase):
             override_settings(NOBROKER={"VISIBILITY_TIMEOUT": 600, "QUEUES": queues}),
             Background(self.worker),
         ):
-            for name, patience in (("limited", 100 + timeouts.GRACE), ("default", 600)):
+            for name, patience in (("limited", 100 + runner.GRACE), ("default", 600)):
                 eventually(lambda expected=patience: self.beats[-1:] == [(expected, False)])
                 self.free[name].set()

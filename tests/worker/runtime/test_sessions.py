@@ -13,7 +13,7 @@ from django.test import TransactionTestCase, override_settings
 
 from django_nobroker import Queue, policy, sql
 from django_nobroker.transitions import notices
-from django_nobroker.worker.runtime import link
+from django_nobroker.worker.runtime import connection as worker_connection
 from tests.work import Quiet, fresh, work
 
 # The plain ORM path asks no driver what state its session is in.
@@ -204,7 +204,7 @@ class MessTests(Quiet, TransactionTestCase):
             found.append(connections["default"])
             self.look_on(job)
             if job.payload == 1:
-                link._last_break = time.monotonic()
+                worker_connection._last_break = time.monotonic()
 
         Queue().enqueue_many([1, 2, 3])
         work(handler)

@@ -10,11 +10,11 @@ from django_nobroker import Queue, policy, sql
 from django_nobroker.exceptions import Standstill
 from django_nobroker.transitions import settle
 from django_nobroker.worker.claimer import Claimer
-from django_nobroker.worker.keeper import Keeper
-from django_nobroker.worker.runtime import standstill
-from django_nobroker.worker.runtime.standstill import LIMIT, StandstillWatch
-from django_nobroker.worker.settler import Settler
-from django_nobroker.worker.speedups.listener import Listener, Watcher
+from django_nobroker.worker.completer import Settler
+from django_nobroker.worker.listener import Listener, Watcher
+from django_nobroker.worker.maintenance import Keeper
+from django_nobroker.worker.runtime import watchdog
+from django_nobroker.worker.runtime.watchdog import LIMIT, StandstillWatch
 from tests.work import DEADLINE, Background, Quiet, eventually, states, with_speedups, worker
 
 
@@ -83,7 +83,7 @@ class StandstillTests(Quiet, TransactionTestCase):
                 self.assertIn(f"nobroker-{name} ", said)
                 self.assertIn("in hang", said, "where it stands")
 
-    @mock.patch.object(standstill, "LIMIT", 0.1)
+    @mock.patch.object(watchdog, "LIMIT", 0.1)
     def test_it_ends_the_worker(self):
         with (
             self.hang_before(Claimer, "claim"),
@@ -110,7 +110,7 @@ class StandstillTests(Quiet, TransactionTestCase):
         job = Queue().enqueue(1)
         with (
             mock.patch.object(settle, "apply", refuse),
-            mock.patch("django_nobroker.worker.runtime.link.LONGEST_PAUSE", 0.2),
+            mock.patch("django_nobroker.worker.runtime.connection.LONGEST_PAUSE", 0.2),
             Background(worker(lambda job: None, burst=False)) as up,
         ):
             self.assertTrue(self.hangs.wait(DEADLINE))

@@ -6,7 +6,7 @@ import time
 
 from django.test import SimpleTestCase
 
-from django_nobroker.worker.runtime.waker import Waker
+from django_nobroker.worker.runtime.threads import Waker
 from tests.work import DEADLINE
 
 

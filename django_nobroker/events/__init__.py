@@ -11,8 +11,8 @@ from collections.abc import Iterable, Sequence
 
 from ..integrations.telemetry import flush
 from ..transitions.settle import Verdict
-from .events import Event
-from .ledger import Ledger, count_now
+from .base import Event
+from .counters import Ledger, count_now
 from .log import contained, record
 from .notify import notifications
 

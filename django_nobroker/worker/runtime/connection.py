@@ -1,4 +1,11 @@
-"""The database connection of one worker thread: kept open, and replaced when it breaks."""
+"""The database connection of one worker thread: kept open, and replaced when it breaks.
+
+Limits how long the worker's own sessions wait for a response, regardless of OPTIONS.
+
+After a failover an old connection may be neither answered nor reset, and its driver waits for many
+minutes. So the main thread watches each call. An overdue one is cancelled and its connection cut;
+it fails, and is repeated on a new connection.
+"""
 
 from __future__ import annotations
 
@@ -10,14 +17,21 @@ from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
 from typing import Any, TypeVar
 
-from django.db import DataError, Error, IntegrityError, connections
+from django.db import (
+    DataError,
+    Error,
+    IntegrityError,
+    InterfaceError,
+    OperationalError,
+    connections,
+)
+from django.db.backends.base.base import BaseDatabaseWrapper
 from django.db.utils import NotSupportedError
 
 from ... import sql
 from ...clock import monotonic
 from ...transitions.repeats import repeated
-from .answer_timeout import AnswerTimeout
-from .standstill import waiting
+from .watchdog import note_step, waiting
 
 logger = logging.getLogger("django_nobroker")
 Result = TypeVar("Result")
@@ -34,6 +48,15 @@ _write_lock = threading.Lock()
 _writers: set[int] = set()
 _last_break = -math.inf
 _thread = threading.local()
+
+# Seconds that an answer may take. Doubled with each cut up to the longest, so that a slow server is
+# not cut for ever, and back to the first when there was no cut for a while.
+FIRST_TIMEOUT = 8.0
+LONGEST_TIMEOUT = 60.0
+FORGET_AFTER = 600.0
+# Between two checks at most this many seconds count. If the process stood still for longer, the
+# answer may have arrived meanwhile.
+LONGEST_CHECK = 0.5
 
 
 def take_own(alias: str) -> None:
@@ -195,3 +218,121 @@ def discard(alias: str) -> None:
     del connections[alias]
     if hasattr(_thread, "is_own"):
         take_own(alias)
+
+
+class AnswerTimeout:
+    """How many seconds one thread of the worker waits for an answer of the database."""
+
+    def __init__(self) -> None:
+        self._seconds = FIRST_TIMEOUT
+        self._cut_at = -math.inf
+
+    @contextmanager
+    def on(self, connection: BaseDatabaseWrapper) -> Iterator[None]:
+        """Bound each wait on a connection within the block, and open it if need be.
+
+        It is a Django connection or the session of the listener. Raises OperationalError for an
+        answer that took too long.
+        """
+        note_step()
+        if _watch.now - self._cut_at > FORGET_AFTER:
+            self._seconds = FIRST_TIMEOUT
+        wait = _Wait(connection, self, self._seconds)
+        # The session of the listener has no execute_wrapper(), and needs none: in each block it
+        # waits once.
+        wrapped = getattr(connection, "execute_wrapper", nullcontext)
+        try:
+            if connection.connection is None:
+                sql.open_connection(connection, wait.begin)
+            else:
+                wait.begin(connection.connection)
+            with wrapped(wait.execute):
+                yield
+        except (OperationalError, InterfaceError) as error:
+            if wait.is_cut:
+                # The driver's own text says that the server closed the connection.
+                raise OperationalError(f"no response for {wait.seconds:g} s") from error
+            raise
+        finally:
+            # Keeps the connection open, and its descriptor its own, while it is being cut.
+            with _watch.lock:
+                _watch.waits.discard(wait)
+
+    def note_cut(self) -> None:
+        """Increase the timeout for the next call."""
+        self._cut_at = _watch.now
+        self._seconds = min(LONGEST_TIMEOUT, 2 * self._seconds)
+
+
+class _Wait:
+    """A call that waits for an answer on one connection."""
+
+    def __init__(
+        self, connection: BaseDatabaseWrapper, timeout: AnswerTimeout, seconds: float
+    ) -> None:
+        self.connection = connection
+        self.timeout = timeout
+        self.seconds = seconds
+        self.is_cut = False
+        self._cancel: list[Callable[[], None]] = []
+
+    def begin(self, session: Any) -> None:
+        """Watch a driver's session, unless it has no network connection that could be cut."""
+        # Asked here, as some drivers give the descriptor only to the thread that uses the session.
+        descriptor = sql.descriptor(session)
+        if descriptor is not None:
+            self.session, self.descriptor = session, descriptor
+            if alias := getattr(self.connection, "alias", None):
+                self._cancel = [sql.dialect(self.connection).session(alias, session).cancel]
+            self.restart()
+            _watch.waits.add(self)
+
+    def cut(self) -> None:
+        # A server that waits for a lock doesn't notice a hang-up, and would keep the session.
+        sql.call_all(self._cancel)
+        with _watch.lock:
+            # If the session was closed meanwhile, another connection may have its descriptor.
+            if self in _watch.waits and self.connection.connection is self.session:
+                sql.cut(self.descriptor)
+
+    def restart(self) -> None:
+        """Restart the timeout for the next response."""
+        self.until = _watch.now + self.seconds
+
+    def execute(self, execute: Callable[..., Any], *given: Any) -> Any:
+        """Execute wrapper that times each statement and the commit after it separately."""
+        note_step()
+        self.restart()
+        result = execute(*given)
+        self.restart()
+        return result
+
+
+class _Watch:
+    """All calls that wait in this process, and a clock that stops while the process does."""
+
+    def __init__(self) -> None:
+        self.waits: set[_Wait] = set()
+        self.lock = threading.Lock()
+        self.now = 0.0
+        self.looked_at = monotonic()
+
+
+_watch = _Watch()
+
+
+def cut_overdue() -> float:
+    """Cut each connection whose answer is overdue. To be called several times a second.
+
+    Return the time by a clock that stands still while the process does.
+    """
+    with _watch.lock:
+        now = monotonic()
+        _watch.now += min(LONGEST_CHECK, now - _watch.looked_at)
+        _watch.looked_at = now
+        for wait in _watch.waits.copy():
+            if wait.until < _watch.now and not wait.is_cut:
+                wait.is_cut = True
+                wait.timeout.note_cut()
+                threading.Thread(target=wait.cut, daemon=True).start()
+        return _watch.now

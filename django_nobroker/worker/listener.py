@@ -16,14 +16,13 @@ from typing import Any
 
 from django.db import Error, connections
 
-from ... import conf, sql
-from ...clock import monotonic
-from ...transitions import lane_of
-from ..context import Context
-from ..runtime.answer_timeout import AnswerTimeout
-from ..runtime.link import discard, one_line
-from ..runtime.standstill import note_step
+from .. import conf, sql
+from ..clock import monotonic
+from ..transitions import lane_of
+from .context import Context
 from .peers import Peers, PendingNotices
+from .runtime.connection import AnswerTimeout, discard, one_line
+from .runtime.watchdog import note_step
 
 logger = logging.getLogger("django_nobroker")
 

@@ -10,8 +10,8 @@ from dataclasses import dataclass
 
 from django.db import connections
 
-from ... import sql
-from ...clock import monotonic
+from .. import sql
+from ..clock import monotonic
 
 # Due jobs of a lane in one window.
 WINDOW = 1000

@@ -16,15 +16,21 @@ from functools import partial
 from typing import Any
 
 from ..clock import monotonic
+from ..events import Event
+from ..events.log import contained, record
+from ..events.notify import (
+    Notification,
+    defer_mail,
+    mail_record,
+    notifications,
+    read_result,
+    with_listeners,
+)
 from ..logs import about
 from ..models import Job
-from ..reporting import Event
-from ..reporting.deaths import defer_mail, mail_record
-from ..reporting.log import contained, record
-from ..reporting.notify import Notification, notifications, read_result, with_listeners
 from ..signals import job_enqueued
 from .context import Context
-from .runtime.link import Link, Unreachable
+from .runtime.connection import Link, Unreachable
 from .runtime.sessions import Sessions
 from .runtime.threads import WorkerThread
 

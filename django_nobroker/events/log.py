@@ -16,8 +16,8 @@ from ..models import Job
 from ..tasks.signals import LOG_OF_TASKS, active_handlers
 from ..texts import JobTexts
 from ..transitions import moves
-from ..values.lines import in_a_line
-from .events import Event
+from ..values.failures import in_a_line
+from .base import Event
 
 logger = logging.getLogger("django_nobroker")
 

@@ -19,7 +19,7 @@ from ..clock import Ahead
 from ..fields import seconds_between
 from ..models import Job, Minute, Total, WorkerProcess
 from ..transitions import moves
-from .events import Event
+from .base import Event
 
 # After these moves a job was not tried: it counts neither as done nor as failed.
 UNTRIED = (moves.RELEASE, moves.POSTPONE)

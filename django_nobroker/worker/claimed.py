@@ -1,0 +1,473 @@
+"""A job that this worker has leased, as a state machine.
+
+    WAITING ──begin──> RUNNING ──stop──> CLEANUP ──end──> ENDED
+    AWAITING_LOCK <──pause──┘
+
+Several threads race for a job: its runner, the time limit, the shutdown. Each transition returns
+whether it happened, so exactly one of them ends the job and reports it.
+
+The jobs that a worker has leased and not yet settled.
+
+The claimer adds a job, a runner begins it, the keeper renews its lease, and the settler removes it.
+
+How many jobs to prefetch: many for quick handlers, none for slow ones.
+
+A job that waits behind another one in this worker could be running in another worker.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import threading
+from collections.abc import Callable, Iterable, Sequence
+from contextlib import suppress
+from dataclasses import dataclass, field
+from enum import Enum, auto
+from typing import Any, NamedTuple, Protocol
+
+from ..clock import monotonic
+from ..conf import QueueOptions
+from ..exceptions import Interrupted, JobTimeout
+from ..models import Job
+from ..policies import Policy
+from ..transitions.expiry import seconds_left
+from .runtime.scope import Scope
+
+# With more finished jobs than this still to be settled, no more are leased. It is twice what one
+# commit settles. All of them run again if the worker is killed.
+MAX_UNSETTLED = 2000
+# Seconds for which a worker polls more often after it had work.
+RECENTLY_ACTIVE_FOR = 10.0
+
+# Seconds of work, and jobs, that may be prefetched. Payloads of over 32 KB are read when their
+# handlers begin, so that 1,000 jobs take 32 MB at most.
+PREFETCH_SECONDS = 0.1
+MAX_PREFETCH = 1000
+# A claim may be up to 8 times as large as the one before: one quick job proves little.
+GROWTH = 8
+# The share of the newest run time in the mean.
+WEIGHT = 0.1
+# A run that took less may have been slow only because another thread had the interpreter.
+LONG_RUN_TIME = 0.01
+
+
+class Phase(Enum):
+    """How far the attempt is. In the first two phases the job can be released untried."""
+
+    # For a thread, or for the event loop.
+    WAITING = auto()
+    # An atomic handler has a thread, but not yet SQLite's write lock.
+    AWAITING_LOCK = auto()
+    # The time limit applies in this phase only.
+    RUNNING = auto()
+    CLEANUP = auto()
+    ENDED = auto()
+
+
+class Lease(Enum):
+    """The last known state of the lease."""
+
+    HELD = auto()
+    # The handler's transaction has locked the row: nobody can renew the lease or take the job.
+    LOCKED = auto()
+    # The handler's transaction has committed the ack.
+    SETTLED = auto()
+    LOST = auto()
+
+
+class Fault(Enum):
+    """Why an attempt failed, if the handler is not the cause."""
+
+    # No attempt can succeed: the payload cannot be read, or the result cannot be stored.
+    PERMANENT = auto()
+    # This release does not know the task. Another one may.
+    UNKNOWN_TASK = auto()
+    # Nothing was written: an atomic handler's transaction lost a conflict, or the database failed
+    # before the handler was called.
+    CONFLICT = auto()
+
+
+class Runnable(Protocol):
+    """The interface of `execution.handlers.Handler`."""
+
+    name: str
+    policy: Policy
+    is_async: bool
+    serial: bool
+
+    def prepare_thread(self) -> None: ...
+    def bind(self, held: Held) -> Callable[[], Any]: ...
+    def stored(self, held: Held, value: Any) -> str | None: ...
+
+
+@dataclass(eq=False, slots=True)
+class Held:
+    """One lease of a job. Times use the monotonic clock."""
+
+    job: Job
+    handler: Runnable
+    options: QueueOptions
+    # When the lease expires. Counted from before the claim, so never later than in the row.
+    deadline: float
+    phase: Phase = Phase.WAITING
+    # When the job began to wait or to run.
+    since: float = field(default_factory=monotonic)
+    # When the job expires unless it has started. It is then released, and a claim cancels it.
+    start_by: float = field(init=False)
+    lease: Lease = Lease.HELD
+    aborted_by: JobTimeout | Interrupted | None = None
+    # Where the handler runs, for whoever has to abort it.
+    thread: int | None = None
+    scope: Scope | None = None
+    task: asyncio.Task[Any] | None = None
+    fault: Fault | None = None
+    # A task's return value as JSON, and the TaskResult that was sent with task_started.
+    result: str | None = None
+    task_result: Any = None
+    # Replaces the job's metadata when it is acknowledged.
+    metadata_text: str | None = None
+    _lock: threading.Lock = field(default_factory=threading.Lock)
+    # Identifies the lease: a worker may hold a job again before it has settled a lost one.
+    key: tuple[int, int] = field(init=False)
+
+    def __post_init__(self) -> None:
+        self.key = self.job.id, self.job.lease_fence
+        self.start_by = self.since + seconds_left(self.job, self.handler.policy.expires)
+
+    @property
+    def lapsed(self) -> bool:
+        """Whether the lease has expired by this process's clock. It may still be renewed."""
+        return self.job.lease_lost or monotonic() > self.deadline
+
+    @property
+    def on_loop(self) -> bool:
+        """Whether the handler shares the worker's event loop. An atomic one gets its own."""
+        return self.handler.is_async and not self.handler.policy.atomic
+
+    @property
+    def time_limit(self) -> float | None:
+        """The seconds that the attempt may take."""
+        return self.handler.policy.timeout or self.options.timeout
+
+    @property
+    def is_overdue(self) -> bool:
+        """Whether the attempt has exceeded its time limit."""
+        limit = self.time_limit
+        return self.phase is Phase.RUNNING and limit is not None and self.elapsed >= limit
+
+    @property
+    def elapsed(self) -> float:
+        """The seconds for which the job has been waiting or running."""
+        return monotonic() - self.since
+
+    def begin(self) -> bool:
+        """Start the attempt and its time limit, unless the job was released or it is too late."""
+        with self._lock:
+            # No lease can be renewed behind the write lock. The ack shows whether it was lost.
+            is_late = self.lapsed or monotonic() > self.start_by
+            if self.phase is Phase.ENDED or (self.phase is Phase.WAITING and is_late):
+                return False
+            self.phase, self.since = Phase.RUNNING, monotonic()
+            return True
+
+    def pause(self, phase: Phase) -> None:
+        """Wait again before the handler is called. The next `begin` restarts the time limit."""
+        with self._lock:
+            if self.phase is Phase.RUNNING:
+                self.phase, self.since, self.aborted_by = phase, monotonic(), None
+
+    def abort(self, error: JobTimeout | Interrupted) -> bool:
+        """Make a running attempt end with this error, and cancel its handler if it is async."""
+        with self._lock:
+            applies = self.is_overdue if isinstance(error, JobTimeout) else self.task is not None
+            if not applies or self.aborted_by is not None:
+                return False
+            self.aborted_by = error
+        self._cancel()
+        return True
+
+    def stop(self) -> None:
+        """End the time limit: nothing is cancelled because of this attempt any more."""
+        with self._lock:
+            if self.phase in (Phase.RUNNING, Phase.AWAITING_LOCK):
+                self.phase = Phase.CLEANUP
+
+    def end(self, *only_from: Phase) -> bool:
+        """End the job on this worker. Called through `Holdings`, which counts the free slots."""
+        with self._lock:
+            if self.phase is Phase.ENDED or (only_from and self.phase not in only_from):
+                return False
+            self.phase = Phase.ENDED
+            return True
+
+    def final_error(self, error: BaseException | None) -> BaseException | None:
+        """Return the attempt's error, given what the handler raised (None if it returned)."""
+        reason = self.aborted_by
+        if reason is None or self.lease is Lease.SETTLED:
+            return error
+        if isinstance(reason, Interrupted) and not issubclass(type(error), asyncio.CancelledError):
+            # The handler finished by itself.
+            return error
+        if reason.__traceback__ is None and error is not None:
+            reason.__traceback__ = error.__traceback__
+        return reason
+
+    def renew(self, requested_at: float) -> None:
+        """Record that the lease was extended."""
+        self.deadline = requested_at + self.options.visibility_timeout
+        self.job.lease_lost = False
+
+    def lose(self) -> None:
+        """Record that the job is no longer ours, and cancel its handler if it is async."""
+        with self._lock:
+            if self.lease is not Lease.SETTLED:
+                self.lease, self.job.lease_lost = Lease.LOST, True
+        self._cancel()
+
+    def mark_locked(self, locked: bool) -> None:
+        """Record whether the handler's transaction has locked the row."""
+        with self._lock:
+            if self.lease in (Lease.HELD, Lease.LOCKED):
+                self.lease = Lease.LOCKED if locked else Lease.HELD
+
+    def mark_settled(self) -> None:
+        """Record that the handler's transaction has committed the ack."""
+        with self._lock:
+            self.lease = Lease.SETTLED
+
+    def _cancel(self) -> None:
+        if (task := self.task) is not None:
+            # Its loop may just have been closed.
+            with suppress(RuntimeError):
+                task.get_loop().call_soon_threadsafe(task.cancel)
+
+
+class Ended(NamedTuple):
+    """How a job ended on this worker. The settler decides what becomes of it."""
+
+    held: Held
+    error: BaseException | None = None
+    # How long the attempt took. None: the job was not started, and is released.
+    seconds: float | None = None
+
+
+class Holdings:
+    """The jobs held, counted so that the claimer knows how many more it can start soon."""
+
+    def __init__(self, wake: Callable[[], None]) -> None:
+        self._lock = threading.Lock()
+        self._held: dict[tuple[int, int], Held] = {}
+        # The newest lease of each job, by the id of the job.
+        self._latest: dict[int, Held] = {}
+        # Finished jobs whose rows another transaction has kept locked for long. Their leases are
+        # renewed, but they no longer count: the worker goes on, and may end, without them.
+        self._stuck: dict[tuple[int, int], Held] = {}
+        # The leases of jobs whose outcome the database refuses. They are left to expire.
+        self._left_to_expire: set[tuple[int, int]] = set()
+        # Jobs that no runner was given yet.
+        self._new: list[Held] = []
+        self._unfinished = 0
+        self._solo: set[Held] = set()
+        self._moved_at = monotonic()
+        self._wake = wake
+        # The feeder is woken when at most this many jobs are unfinished.
+        self.wake_at = 0
+        # Whether it is also woken whenever a job is settled.
+        self.wake_when_settled = False
+        # Whether a solo job waits for a slot. It gets one only when another job is settled, so
+        # the end of a handler does not wake the feeder meanwhile.
+        self.solo_waits = False
+
+    def add(self, held: Sequence[Held], *, solo: bool = False) -> None:
+        """Take in jobs that were just leased. An earlier lease of the same job is lost."""
+        self._moved_at = monotonic()
+        for one in held:
+            if (older := self._latest.get(one.job.id)) is not None:
+                older.lose()
+        with self._lock:
+            for one in held:
+                self._held[one.key] = self._latest[one.job.id] = one
+            self._new += held
+            self._unfinished += len(held)
+            self._solo.update(held if solo else ())
+
+    def take_new(self) -> list[Held]:
+        """Return the jobs that no runner has been given yet; each is returned once."""
+        with self._lock:
+            new, self._new = self._new, []
+        return new
+
+    def withdraw(self, *, at_lock: bool = True) -> list[Held]:
+        """Return the unstarted jobs, and prevent runners from starting them.
+
+        `at_lock=False` skips jobs that wait for the write lock: releasing them frees no thread.
+        """
+        phases = [Phase.WAITING, Phase.AWAITING_LOCK] if at_lock else [Phase.WAITING]
+        with self._lock:
+            waiting = [held for held in self._held.values() if held.end(*phases)]
+            self._unfinished -= len(waiting)
+        if waiting:
+            self._wake()
+        return waiting
+
+    def finish(self, ended: Ended, settle: Callable[[Ended], None], *only_from: Phase) -> bool:
+        """End a job and hand it to `settle`, unless another thread was first or the phase is wrong.
+
+        Both happen under the lock, so the shutdown never sees an ended job that is not handed over.
+        """
+        with self._lock:
+            if not ended.held.end(*only_from):
+                return False
+            self._unfinished -= 1
+            self._moved_at = monotonic()
+            settle(ended)
+        if self._unfinished <= self.wake_at and not self.solo_waits:
+            self._wake()
+        return True
+
+    def notify_stopping(self) -> None:
+        """Set `job.stopping` on all jobs. Takes no lock, because signal handlers call it."""
+        for held in self._held.copy().values():
+            held.job.stopping = True
+
+    def remove(self, held: Iterable[Held]) -> None:
+        """Remove jobs that are settled or lost."""
+        was_behind = self.is_behind
+        with self._lock:
+            for one in held:
+                if self._held.pop(one.key, None) is None:
+                    self._stuck.pop(one.key, None)
+                self._solo.discard(one)
+                if self._latest.get(one.job.id) is one:
+                    del self._latest[one.job.id]
+        if self.wake_when_settled or was_behind:
+            self._wake()
+
+    def set_aside(self, held: Held) -> bool:
+        """Stop waiting for a finished job whose row is locked; return whether it was waited for."""
+        with self._lock:
+            is_new = self._held.pop(held.key, None) is not None
+            if is_new:
+                self._stuck[held.key] = held
+                self._solo.discard(held)
+        self._wake()
+        return is_new
+
+    def leave_to_expire(self, held: Held) -> None:
+        """Remember the lease of a job that could not be settled."""
+        self._left_to_expire.add(held.key)
+
+    def has_lease(self, job: Job) -> bool:
+        """Return whether this worker knows of the lease that is in the row of a job.
+
+        It does not if the connection broke before the claim was answered.
+        """
+        # `fence` is that of the row, `lease_fence` that of the lease that a worker got.
+        key = (job.id, job.fence)
+        with self._lock:
+            return any(key in known for known in (self._held, self._stuck, self._left_to_expire))
+
+    def is_stalled(self, seconds: float) -> bool:
+        """Return whether jobs run, and none was leased or has finished for this many seconds."""
+        return self._unfinished > 0 and monotonic() - self._moved_at > seconds
+
+    def longest_wait(self) -> float:
+        """Return for how many seconds the oldest unstarted job has waited here."""
+        with self._lock:
+            # They start in the order in which they came.
+            for held in self._held.values():
+                if held.phase is Phase.WAITING:
+                    return held.elapsed
+        return 0.0
+
+    def mark_lapsed(self) -> list[Held]:
+        """Mark jobs whose lease has expired by this process's clock; return those newly marked."""
+        now = monotonic()
+        lapsed = [
+            held
+            for held in self.all()
+            if now > held.deadline and held.lease is Lease.HELD and not held.job.lease_lost
+        ]
+        for held in lapsed:
+            held.job.lease_lost = True
+        return lapsed
+
+    @property
+    def is_recently_active(self) -> bool:
+        """Whether a job was leased or has finished in the last 10 seconds."""
+        return monotonic() - self._moved_at < RECENTLY_ACTIVE_FOR
+
+    @property
+    def unfinished(self) -> int:
+        """How many jobs wait for a runner or run."""
+        return self._unfinished
+
+    @property
+    def is_behind(self) -> bool:
+        """Whether too many jobs have finished and are not settled yet."""
+        return len(self._held) - self._unfinished > MAX_UNSETTLED
+
+    @property
+    def running(self) -> int:
+        """How many jobs are in their handlers, or wait for the write lock."""
+        return sum(held.phase not in (Phase.WAITING, Phase.ENDED) for held in self.all())
+
+    @property
+    def has_solo(self) -> bool:
+        """Whether a job is held that has ever lost a lease: it may have crashed a worker.
+
+        Nothing is prefetched beside such a job: another crash would take those jobs down too.
+        """
+        return bool(self._solo)
+
+    @property
+    def needs_settling(self) -> bool:
+        """Whether the next job can be leased only when a finished one is settled."""
+        return self.has_solo or self.solo_waits
+
+    def __len__(self) -> int:
+        """How many jobs are held, without those set aside."""
+        return len(self._held)
+
+    def all(self) -> list[Held]:
+        """Return all currently held jobs."""
+        with self._lock:
+            return [*self._held.values(), *self._stuck.values()]
+
+
+class Pace:
+    """Learns from the run time of jobs how many to prefetch."""
+
+    def __init__(self, concurrency: int) -> None:
+        self._concurrency = concurrency
+        self._mean: float | None = None
+        self._limit = 0
+
+    def ran(self, seconds: float) -> None:
+        """Add a job's run time to the mean; a long one replaces it at once."""
+        if self._mean is None or (seconds > self._mean and seconds > LONG_RUN_TIME):
+            self._mean = seconds
+        else:
+            self._mean += WEIGHT * (seconds - self._mean)
+
+    def prefetch(self) -> int:
+        """Return how many jobs may be held unstarted."""
+        if self._mean is None or self._mean > PREFETCH_SECONDS:
+            return 0
+        by_time = int(PREFETCH_SECONDS * self._concurrency / max(self._mean, 1e-6))
+        return min(by_time, self._limit, MAX_PREFETCH)
+
+    def claimed(self, count: int) -> None:
+        """Let the next claim be up to 8 times as large as one of `count` jobs."""
+        self._limit = min(MAX_PREFETCH, max(GROWTH, count * GROWTH))
+
+    def reset(self) -> None:
+        """Prefetch nothing until the next claim: prefetched jobs waited for too long."""
+        self._limit = 0
+
+
+class NoPrefetch(Pace):
+    """Disabled: only what can be started now is leased."""
+
+    def prefetch(self) -> int:
+        return 0
