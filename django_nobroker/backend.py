@@ -33,7 +33,7 @@ if TYPE_CHECKING:
         task_enqueued,
     )
     from .tasks.job_task import JobTask
-    from .transitions.enqueue import Terms
+    from .transitions.enqueue import EnqueueOptions
 elif SUPPORTED:
     from .tasks.framework import (
         BaseTaskBackend,
@@ -129,7 +129,7 @@ class NobrokerBackend(BaseTaskBackend):
 
     def _prepare(
         self, task: Task[..., Any], arguments: Iterable[Arguments]
-    ) -> tuple[list[calls.Call], Terms]:
+    ) -> tuple[list[calls.Call], EnqueueOptions]:
         """Validate a task and serialize its calls."""
         # Absolute: Python resolves a relative import again at each call.
         from django_nobroker.transitions.enqueue import task_terms
@@ -145,7 +145,9 @@ class NobrokerBackend(BaseTaskBackend):
             made.append(call)
         return made, task_terms(task)
 
-    def _enqueue(self, task: Task[..., Any], made: list[calls.Call], terms: Terms) -> list[Result]:
+    def _enqueue(
+        self, task: Task[..., Any], made: list[calls.Call], terms: EnqueueOptions
+    ) -> list[Result]:
         from django_nobroker.tasks.results import enqueued
 
         jobs = self._write(task, made, terms)
@@ -233,7 +235,9 @@ class NobrokerBackend(BaseTaskBackend):
                 f"task.using(backend={self.alias!r})."
             )
 
-    def _write(self, task: Task[..., Any], made: Sequence[calls.Call], terms: Terms) -> list[Job]:
+    def _write(
+        self, task: Task[..., Any], made: Sequence[calls.Call], terms: EnqueueOptions
+    ) -> list[Job]:
         from django_nobroker.transitions.enqueue import enqueue_with_times
 
         if terms.job_id is not None:
@@ -244,7 +248,7 @@ class NobrokerBackend(BaseTaskBackend):
             return [self._write_keyed(task, call, terms) for call in made]
         return enqueue_with_times(self.database, [call.text for call in made], terms)
 
-    def _write_keyed(self, task: Task[..., Any], call: calls.Call, terms: Terms) -> Job:
+    def _write_keyed(self, task: Task[..., Any], call: calls.Call, terms: EnqueueOptions) -> Job:
         """Insert the job or return the one with its key; raise QueueError if the tasks differ.
 
         Not in a transaction of its own, whose snapshot might be too old to see the other job.

@@ -24,7 +24,7 @@ from .models import Job, QueueControl, Ticket
 from .models.tickets import HAS_GATES
 from .sql import Lane, formats
 from .transitions.gates.gatekeeper import Gatekeeper
-from .transitions.settle import Verdict
+from .transitions.settle import Outcome
 from .values.failures import clean
 
 # How often a Leaser scans for expired leases, as a fraction of the visibility timeout.
@@ -42,10 +42,10 @@ def lease_lanes(
     A job from a solo lane may have crashed its last worker, so nothing is leased after it.
     """
     for lane in lanes:
-        jobs = lease(lane, 1 if lane.solo else count)
+        jobs = lease(lane, 1 if lane.isolated else count)
         yield from jobs
         count -= len(jobs)
-        if count <= 0 or (jobs and lane.solo):
+        if count <= 0 or (jobs and lane.isolated):
             return
 
 
@@ -103,7 +103,7 @@ class Leaser:
             return transitions.lease(alias, claim)
 
         # The caller may run its jobs together, so one from a solo lane must come alone.
-        lanes = takewhile(lambda lane: not (lane.solo and jobs), self._due_lanes(alias))
+        lanes = takewhile(lambda lane: not (lane.isolated and jobs), self._due_lanes(alias))
         try:
             for job in lease_lanes(lanes, count, lease):
                 jobs.append(job)  # noqa: PERF402
@@ -128,7 +128,7 @@ class Leaser:
         self,
         alias: str,
         options: QueueOptions,
-        report: Callable[[Sequence[Verdict]], None] = report_and_count,
+        report: Callable[[Sequence[Outcome]], None] = report_and_count,
     ) -> None:
         """End the leases that were seen expired a visibility timeout ago, and mark new ones."""
         asked = monotonic()

@@ -8,18 +8,21 @@ from .exceptions import Interrupted
 from .values.arguments import seconds_of
 
 
-class Outcome(Exception):
-    """Base of the outcomes."""
+class HandlerOutcome(Exception):
+    """Base of the exceptions by which a handler chooses an outcome."""
 
 
-class Reject(Outcome):
+Outcome = HandlerOutcome
+
+
+class Reject(HandlerOutcome):
     """Mark the job dead immediately, regardless of its remaining attempts."""
 
     def __init__(self, reason: object = "rejected by its handler") -> None:
         super().__init__(reason)
 
 
-class Snooze(Outcome):
+class Snooze(HandlerOutcome):
     """Run again in `seconds` (at least 1), without using up an attempt.
 
     Raises QueueError for a time below one second or past the year 9999.
@@ -33,7 +36,7 @@ class Snooze(Outcome):
         super().__init__(f"snoozed for {self.seconds:g} s")
 
 
-class Retry(Outcome):
+class Retry(HandlerOutcome):
     """A failed attempt, tried again after `delay` seconds instead of the backoff's."""
 
     # For a subclass that does not call this constructor.
@@ -57,7 +60,7 @@ class Suspend(BaseException):
         super().__init__("suspended at a checkpoint")
 
 
-class Skip(Outcome):
+class Skip(HandlerOutcome):
     """Raised by an adapter to cancel a job instead of starting it."""
 
     def __init__(self, *, expired: bool) -> None:

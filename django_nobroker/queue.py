@@ -31,7 +31,7 @@ from .reports import stats
 from .reports.stats import QueueStats
 from .steps import Checkpoints
 from .transitions import CompactionResult, moves, settle
-from .transitions.enqueue import Terms, check_gates_on_commit, on_commit, terms_of
+from .transitions.enqueue import EnqueueOptions, check_gates_on_commit, on_commit, terms_of
 from .values.arguments import Expires, seconds_of, whole_number
 from .values.failures import Failure, clean
 from .values.payloads import encode
@@ -204,7 +204,7 @@ class Queue:
     aenqueue_many = sync_to_async(enqueue_many)
     aenqueue_on_commit = sync_to_async(enqueue_on_commit)
 
-    def _terms(self, *, max_attempts: int | None, **given: Any) -> Terms:
+    def _terms(self, *, max_attempts: int | None, **given: Any) -> EnqueueOptions:
         attempts = self.options.max_attempts if max_attempts is None else max_attempts
         return terms_of(queue=self.name, max_attempts=attempts, **given)
 
@@ -289,11 +289,11 @@ class Queue:
             raise settle.lease_lost(self.alias, job)
         return job
 
-    def _settle(self, verdict: settle.Verdict) -> None:
-        settle.apply_one(self.alias, verdict)
-        shared_gatekeeper(self.alias).note_settled([verdict.job])
+    def _settle(self, outcome: settle.Outcome) -> None:
+        settle.apply_one(self.alias, outcome)
+        shared_gatekeeper(self.alias).note_settled([outcome.job])
         # For the worker, if this is a handler that settles its own job.
-        verdict.job.verdict_by_hand = verdict
+        outcome.job.manual_outcome = outcome
 
     def nack(self, job: Job, *, error: object = None, delay: Seconds | None = None) -> Job:
         """Record a failed attempt; return the job, to be tried again or dead.
@@ -306,16 +306,16 @@ class Queue:
             seconds = wait_after(self.options.backoff, job.attempts)
         else:
             seconds = seconds_of(delay, "delay")
-        verdict = settle.nacked(job, Failure.of(error), seconds)
-        self._settle(verdict)
+        outcome = settle.nacked(job, Failure.of(error), seconds)
+        self._settle(outcome)
         row = self.get(id=job.id)
         # A worker reports the jobs that its handlers settle.
-        if verdict.move is moves.BURY and not job.handler_name:
+        if outcome.move is moves.BURY and not job.handler_name:
             cause = error if isinstance(error, BaseException) else None
             if compat.in_atomic_block(connections[self.alias]):
-                transaction.on_commit(lambda: report_and_count([verdict], cause), using=self.alias)
+                transaction.on_commit(lambda: report_and_count([outcome], cause), using=self.alias)
             else:
-                report_and_count([verdict], cause)
+                report_and_count([outcome], cause)
         return row
 
     def extend(self, job: Job, seconds: Seconds) -> Job:

@@ -5,15 +5,15 @@ from types import SimpleNamespace
 from django_nobroker import conf
 from django_nobroker.events.log import record
 from django_nobroker.models import Job, WorkerProcess
-from django_nobroker.worker.claimed import Ended
+from django_nobroker.worker.claimed import AttemptResult
 from django_nobroker.worker.claimer import Claimer, StopConditions
-from django_nobroker.worker.completer import Settler
+from django_nobroker.worker.completer import Completer
 from django_nobroker.worker.context import Context
 from django_nobroker.worker.execution.handlers import Handlers
 from django_nobroker.worker.execution.pipeline import run_attempt
-from django_nobroker.worker.maintenance import Keeper
+from django_nobroker.worker.maintenance import Maintenance
 from django_nobroker.worker.options import WorkerOptions
-from django_nobroker.worker.runtime.connection import Link
+from django_nobroker.worker.runtime.connection import WorkerConnection
 
 from .rows import HOUR, seen_expired
 
@@ -34,52 +34,52 @@ class Bench:
         self.context = context(handler, **options)
         self.options = self.context.options
         self.process = self.context.process
-        self.holdings = self.context.holdings
+        self.claimed_jobs = self.context.claimed_jobs
         self.lanes = self.context.lanes
-        self.ledger = self.context.ledger
+        self.counters = self.context.counters
         self.peers = self.context.speedups.peers
-        self.pace = self.context.speedups.pace
+        self.prefetch = self.context.speedups.prefetch
         # What was settled, in place of an announcer that tells Django's receivers.
         self.finished = []
-        announcer = SimpleNamespace(
+        dispatcher = SimpleNamespace(
             is_behind=False,
             put=self._note_settled,
             put_enqueued=lambda jobs: None,
         )
-        self.claimer = Claimer(self.context, announcer)
+        self.claimer = Claimer(self.context, dispatcher)
         self.stop_conditions = StopConditions(self.options, self.claimer)
-        self.settler = Settler(self.context, announcer)
-        self.keeper = Keeper(self.context, announcer)
-        self.link = Link(ALIAS, "bench")
+        self.completer = Completer(self.context, dispatcher)
+        self.maintenance = Maintenance(self.context, dispatcher)
+        self.db = WorkerConnection(ALIAS, "bench")
         # How often the feeder was to poll again, and how often it was woken.
         self.returns = self.wakes = 0
         self._count_calls()
 
-    def finish(self, *held, error=None, seconds=0.0001):
+    def finish(self, *claimed, error=None, seconds=0.0001):
         """Let handlers have ended and their jobs be settled, all in one group."""
-        for one in held:
-            end_attempt(self.holdings, one)
-        self.settler.settle_group([(one, error, seconds) for one in held], self.link)
+        for one in claimed:
+            end_attempt(self.claimed_jobs, one)
+        self.completer.settle_group([(one, error, seconds) for one in claimed], self.db)
 
     def _note_settled(self, events):
-        self.ledger.count(events)
+        self.counters.count(events)
         record(events)
         self.finished += [one for one in events if not (one.is_lost or one.is_expiry)]
 
     def make_due(self):
         """Have the keeper do all its chores at the next beat."""
-        for chore in self.keeper.chores:
-            chore.due_at = 0.0
+        for task in self.maintenance.tasks:
+            task.due_at = 0.0
 
     def be_in_touch(self, seconds=HOUR):
         """Let the keeper have been in touch with the database, and noted leases, for so long."""
-        self.keeper.beat()
-        self.keeper.reap.first_answer_at -= seconds
+        self.maintenance.tick()
+        self.maintenance.reap.first_answer_at -= seconds
         seen_expired(*Job.objects.exclude(expired_seen_at=None), seconds=seconds)
         self.make_due()
 
     def _count_calls(self):
-        poll_now, wake = self.context.poll_now, self.holdings._wake
+        poll_now, wake = self.context.poll_now, self.claimed_jobs._wake
 
         def counted_poll(lanes=()):
             self.returns += 1
@@ -89,7 +89,7 @@ class Bench:
             self.wakes += 1
             wake()
 
-        self.context.poll_now, self.holdings._wake = counted_poll, counted_wake
+        self.context.poll_now, self.claimed_jobs._wake = counted_poll, counted_wake
 
 
 def fake_task(cancel):
@@ -98,22 +98,22 @@ def fake_task(cancel):
     return SimpleNamespace(cancel=cancel, get_loop=lambda: loop)
 
 
-def attempt(held):
+def attempt(claimed):
     """Run an attempt on this thread; return its error."""
-    assert held.begin()
-    return run_attempt(held).error
+    assert claimed.begin()
+    return run_attempt(claimed).error
 
 
-def end_attempt(holdings, held):
+def end_attempt(claimed_jobs, claimed):
     """End a job's attempt without settling it."""
-    holdings.finish(Ended(held), lambda ended: None)
+    claimed_jobs.finish(AttemptResult(claimed), lambda ended: None)
 
 
 def runner_context(test, concurrency):
     """Return what a runner needs: the test's own `holdings`, and `crashes` for its errors."""
     return SimpleNamespace(
         options=WorkerOptions.checked(concurrency=concurrency),
-        holdings=test.holdings,
+        claimed_jobs=test.claimed_jobs,
         crash=test.crashes.append,
     )
 

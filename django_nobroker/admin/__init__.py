@@ -9,18 +9,32 @@ The templates depend only on `admin/base_site.html` and `admin/change_list.html`
 replace any other template.
 """
 
-from .dead_letters import DeadLetterPages
-from .jobs import JobPages
-from .queues import QueueControlPages
-from .schedules import SchedulePages
-from .subjects import JobsAboutIt
-from .workers import WorkerPages
+from .dead_letters import DeadLetterAdmin
+from .jobs import JobAdmin
+from .queues import QueueControlAdmin
+from .schedules import ScheduleAdmin
+from .subjects import RelatedJobsMixin
+from .workers import WorkerAdmin
+
+# Aliases.
+DeadLetterPages = DeadLetterAdmin
+JobPages = JobAdmin
+JobsAboutIt = RelatedJobsMixin
+QueueControlPages = QueueControlAdmin
+SchedulePages = ScheduleAdmin
+WorkerPages = WorkerAdmin
 
 __all__ = [
+    "DeadLetterAdmin",
     "DeadLetterPages",
+    "JobAdmin",
     "JobPages",
     "JobsAboutIt",
+    "QueueControlAdmin",
     "QueueControlPages",
+    "RelatedJobsMixin",
+    "ScheduleAdmin",
     "SchedulePages",
+    "WorkerAdmin",
     "WorkerPages",
 ]

@@ -18,7 +18,7 @@ from .changelist import actions
 from .changelist.exporting import export
 from .changelist.filters import ByDay, ByError, ByQueue, ByTask
 from .changelist.groups import dead_view
-from .changelist.lists import ListPages
+from .changelist.lists import JobListAdmin
 from .detail import base
 from .display import cells
 from .operations import RETRY
@@ -26,7 +26,7 @@ from .pages import sees_secrets
 
 
 @admin.register(DeadLetter)
-class DeadLetterPages(ListPages):
+class DeadLetterAdmin(JobListAdmin):
     """The list of jobs that are out of attempts, or were rejected; the newest first."""
 
     list_display = ("job", "error", "work", "tries", "died")

@@ -12,7 +12,7 @@ from django.utils.translation import gettext as _
 from .. import sql
 from ..models import Ticket
 from ..reports import figures, gates
-from .changelist.lists import ListPages
+from .changelist.lists import JobListAdmin
 from .display import cells
 
 # Gates of each kind in the list, and jobs in each table of a gate.
@@ -20,7 +20,7 @@ PAGE_SIZE = 50
 SHEETS = ["nobroker/pages.css", "nobroker/queues.css"]
 
 
-def list_view(pages: ListPages, request: HttpRequest) -> HttpResponse:
+def list_view(pages: JobListAdmin, request: HttpRequest) -> HttpResponse:
     """Show the keys in use and the unfinished batches."""
     pages.check_access(request)
     alias, search = sql.database(), request.GET.get("q", "").replace("\0", "").strip()[:200]
@@ -37,7 +37,7 @@ def list_view(pages: ListPages, request: HttpRequest) -> HttpResponse:
     return pages.render(request, "gates", context)
 
 
-def detail_view(pages: ListPages, request: HttpRequest, slug: str) -> HttpResponse:
+def detail_view(pages: JobListAdmin, request: HttpRequest, slug: str) -> HttpResponse:
     """Show the holders or members of one gate, and the jobs that wait for it."""
     pages.check_access(request)
     try:
@@ -55,7 +55,10 @@ def detail_view(pages: ListPages, request: HttpRequest, slug: str) -> HttpRespon
         "waiting": _waiting(gate),
         "is_stuck": gate.counts["dead"] and gates.dead_blockers(sql.database(), 1, gate=name),
         "tables": [
-            (_("Jobs") if gate.has_members else _("Held by"), _rows(pages, request, gate, holding)),
+            (
+                _("Jobs") if gate.has_members else _("Held by"),
+                _rows(pages, request, gate, holding),
+            ),
             (_("Waiting"), _rows(pages, request, gate, [Ticket.State.WAITING])),
         ],
         "limit": PAGE_SIZE,
@@ -76,7 +79,7 @@ def _waiting(gate: gates.Gate) -> str:
 
 
 def _rows(
-    pages: ListPages, request: HttpRequest, gate: gates.Gate, states: Collection[str]
+    pages: JobListAdmin, request: HttpRequest, gate: gates.Gate, states: Collection[str]
 ) -> list[tuple[Any, ...]]:
     states = [state for state in states if gate.counts[state]]
     ids = [pk for pk, _state in gates.jobs_at(sql.database(), gate.name, states, PAGE_SIZE)]

@@ -22,7 +22,7 @@ from .changelist import actions
 from .changelist.exporting import export
 from .changelist.filters import ByAnyQueue, ByError, ByState, ByTask, ByWorker, whole_number_in
 from .changelist.groups import failing_view
-from .changelist.lists import ListPages
+from .changelist.lists import JobListAdmin
 from .detail.job_page import JobPage
 from .display import cells
 from .operations import RUN_NOW
@@ -30,7 +30,7 @@ from .tasks import tasks_view
 
 
 @admin.register(Job)
-class JobPages(ListPages, JobPage):
+class JobAdmin(JobListAdmin, JobPage):
     """All jobs, newest first; ordered by finish time when filtered by a final state."""
 
     styles = ("lists", "job")

@@ -15,7 +15,7 @@ from django.utils.translation import gettext, ngettext_lazy
 from django.utils.translation import gettext_lazy as _
 
 from .. import transitions
-from ..models import PARKED, SETTLED, Job, JobQuerySet, State
+from ..models import BLOCKED_TIME, SETTLED, Job, JobQuerySet, State
 from ..reports.figures import counted
 from ..reports.states import NOT_DUE, status_of
 from . import journal
@@ -117,7 +117,7 @@ class Operation:
             "priority": job.priority,
             "attempts": f"{job.attempts}/{job.max_attempts}",
             "due": f"{job.available_at:%Y-%m-%d %H:%M:%S} UTC"
-            if job.available_at < PARKED
+            if job.available_at < BLOCKED_TIME
             else "–",
             "after": self.became % chosen,
         }

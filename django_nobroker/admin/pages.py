@@ -46,7 +46,7 @@ class ActionForm(helpers.ActionForm):
         self.fields["action"].widget.attrs["x-model"] = "action"
 
 
-class QueuePages(_Base):
+class BaseAdmin(_Base):
     """Pages that show rows. Django's own add, change and delete are off.
 
     They would bypass `transitions` and overwrite concurrent changes by workers.

@@ -21,11 +21,11 @@ from ..reports import activity, figures, health, stats
 from ..reports.access import may
 from . import journal
 from .display.queue_rows import QueueRow, charted
-from .pages import QueuePages, choose_again
+from .pages import BaseAdmin, choose_again
 
 
 @admin.register(QueueControl)
-class QueueControlPages(QueuePages):
+class QueueControlAdmin(BaseAdmin):
     """A list of all queues, paused or not, and a page of recent activity for each."""
 
     styles = ("charts", "queues")

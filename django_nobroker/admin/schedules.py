@@ -35,7 +35,7 @@ from ..transitions import periodic
 from ..values import masks, payloads
 from . import journal
 from .display import cells
-from .pages import QueuePages, sees_secrets
+from .pages import BaseAdmin, sees_secrets
 
 if TYPE_CHECKING:
     _Form = forms.ModelForm[Schedule]
@@ -216,7 +216,7 @@ def _checked(check: Any) -> Any:
 
 
 @admin.register(Schedule)
-class SchedulePages(QueuePages):
+class ScheduleAdmin(BaseAdmin):
     """Lists periodic jobs with their next and last runs; edits those not in settings."""
 
     form = ScheduleForm

@@ -31,7 +31,7 @@ else:
 FIELD = "jobs_about_it"
 
 
-class JobsAboutIt(_Base):
+class RelatedJobsMixin(_Base):
     """Lists, on an object's change page, the jobs enqueued with it as `subject`.
 
     A mixin for a project's ModelAdmin. The list is hidden from users without `view_job`.

@@ -17,10 +17,10 @@ from ..reports.task_stats import TaskStats
 from .changelist import filters
 from .display import cells
 from .display.queue_rows import Figure
-from .pages import QueuePages
+from .pages import BaseAdmin
 
 
-def tasks_view(pages: QueuePages, request: HttpRequest, task: str | None) -> HttpResponse:
+def tasks_view(pages: BaseAdmin, request: HttpRequest, task: str | None) -> HttpResponse:
     """Show the figures of one task, or of all tasks."""
     pages.check_access(request)
     if task and "\0" in task:
@@ -41,7 +41,7 @@ def tasks_view(pages: QueuePages, request: HttpRequest, task: str | None) -> Htt
     return pages.render(request, "task" if task else "tasks", context)
 
 
-def _row(pages: QueuePages, name: str, stats: TaskStats, depth: dict[str, str]) -> dict[str, Any]:
+def _row(pages: BaseAdmin, name: str, stats: TaskStats, depth: dict[str, str]) -> dict[str, Any]:
     counts = [
         Figure(
             str(status.label),

@@ -21,7 +21,7 @@ from ..reports import figures, stats
 from ..reports.figures import Moment, counted
 from ..reports.stats import Holding
 from .display import cells
-from .pages import QueuePages
+from .pages import BaseAdmin
 
 
 class WorkerList(ChangeList):
@@ -36,7 +36,7 @@ class WorkerList(ChangeList):
 
 
 @admin.register(WorkerProcess)
-class WorkerPages(QueuePages):
+class WorkerAdmin(BaseAdmin):
     """Lists workers with their host, queues and last heartbeat."""
 
     change_list_template = "admin/nobroker/workers.html"

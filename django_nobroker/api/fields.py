@@ -14,7 +14,7 @@ from typing import Any, NamedTuple
 
 from .. import conf
 from ..exceptions import QueueError
-from ..models import PARKED
+from ..models import BLOCKED_TIME
 from ..ukue import codec
 from ..values import payloads
 
@@ -145,7 +145,7 @@ def duration(least: float = -MAX_SECONDS) -> Field:
 def _time(value: Any) -> datetime:
     if re.fullmatch(RFC_3339, value, re.IGNORECASE):
         instant = datetime.fromisoformat(value.upper())
-        if instant < PARKED:
+        if instant < BLOCKED_TIME:
             return instant
     raise ValueError
 
@@ -163,7 +163,7 @@ BINARY = Field({"type": "string", "format": "byte"}, _binary, "valid base64")
 TIME = Field(
     {"type": "string", "format": "date-time"},
     _time,
-    f"an RFC 3339 time before the year {PARKED.year}, such as 2030-01-31T09:00:00Z",
+    f"an RFC 3339 time before the year {BLOCKED_TIME.year}, such as 2030-01-31T09:00:00Z",
 )
 QUEUE = Field(
     {"type": "string", "pattern": "^[A-Za-z0-9_.-]{1,128}$"},

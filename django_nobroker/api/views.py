@@ -22,7 +22,7 @@ from ..ukue import codec
 from . import fields, openapi, serializers
 from .endpoints import ERRORS, Refused, Router, error_response, respond
 from .tokens import find_job
-from .waiting import Claim
+from .waiting import ClaimRequest
 from .workers import DEFAULT_LEASE, remote_worker
 
 View = TypeVar("View", bound=Callable[..., Any])
@@ -67,7 +67,9 @@ def dispatch(request: HttpRequest, route: str, **captured: str) -> HttpResponse:
 async def async_claim(request: HttpRequest, **captured: str) -> HttpResponse:
     """Serve `claim` under ASGI."""
     try:
-        return await Claim(**router.find(request, "v1/claim").arguments(request)).async_wait()
+        return await ClaimRequest(
+            **router.find(request, "v1/claim").arguments(request)
+        ).async_wait()
     except ERRORS as error:
         return error_response(error)
 
@@ -88,7 +90,7 @@ def visible_jobs(client: APIClient, queue: str = "") -> JobQuerySet:
 )
 def claim(request: HttpRequest, **arguments: Any) -> HttpResponse:
     """Lease the next due job of a queue, waiting up to 30 seconds for one."""
-    return Claim(**arguments).wait(request)
+    return ClaimRequest(**arguments).wait(request)
 
 
 @router.add("POST", "v1/jobs/<id>/ack", **HELD, returns={200: "OK", 409: "Error"})

@@ -38,7 +38,7 @@ TICK = 0.1
 # once, for their first try. Later polls share one thread, which is connected while any claim waits.
 _first_tries = threading.BoundedSemaphore(4)
 _poller = ThreadPoolExecutor(1, thread_name_prefix="nobroker-api")
-_waiting: set[Claim] = set()
+_waiting: set[ClaimRequest] = set()
 
 
 class JobResponse(JsonResponse):
@@ -68,7 +68,7 @@ class JobResponse(JsonResponse):
             self._worker.release(self._job)
 
 
-class Claim:
+class ClaimRequest:
     """One request for a job."""
 
     def __init__(

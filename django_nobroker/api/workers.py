@@ -22,7 +22,7 @@ from django.dispatch import receiver
 from .. import conf, events, sql, transitions
 from ..clock import Ahead, Now, monotonic
 from ..conf import QueueOptions
-from ..events.counters import Ledger, forget_minutes
+from ..events.counters import Counters, forget_minutes
 from ..exceptions import LeaseLost, RemoteError
 from ..leasing import Leaser
 from ..models import HEARTBEAT_EVERY, Attempt, Job, State, WorkerProcess
@@ -82,7 +82,7 @@ class RemoteWorker(Leaser):
         self._prunes = Throttle(PRUNE_INTERVAL)
         self._heartbeats = Throttle(HEARTBEAT_EVERY)
         self._up_until = -math.inf
-        self._ledger = Ledger()
+        self._counters = Counters()
         self._chart_writes = Throttle(1.0, CHART_WRITES)
         self._chart_lock = threading.Lock()
         self._is_new = True
@@ -125,9 +125,9 @@ class RemoteWorker(Leaser):
         failure = Failure.remote(message)
         if retry_in is None:
             retry_in = wait_after(self.options.backoff, job.attempts)
-        verdict = settle.rejected(job, failure) if dead else settle.nacked(job, failure, retry_in)
-        self._settle(verdict, RemoteError(failure.message))
-        return verdict.values.get("delay")
+        outcome = settle.rejected(job, failure) if dead else settle.nacked(job, failure, retry_in)
+        self._settle(outcome, RemoteError(failure.message))
+        return outcome.values.get("delay")
 
     def extend(self, job: Job, seconds: float) -> None:
         """Make a lease end `seconds` from now."""
@@ -140,18 +140,18 @@ class RemoteWorker(Leaser):
         if not self._apply(settle.released(job)):
             raise not_held(job.id)
 
-    def _apply(self, verdict: settle.Verdict) -> bool:
-        return bool(repeated(self.alias, lambda: settle.apply(self.alias, [verdict])))
+    def _apply(self, outcome: settle.Outcome) -> bool:
+        return bool(repeated(self.alias, lambda: settle.apply(self.alias, [outcome])))
 
-    def _settle(self, verdict: settle.Verdict, error: Exception | None = None) -> None:
-        job, now = verdict.job, datetime.now(UTC)
+    def _settle(self, outcome: settle.Outcome, error: Exception | None = None) -> None:
+        job, now = outcome.job, datetime.now(UTC)
         seconds = max(0.0, (now - (job.leased_at or now)).total_seconds())
-        if not self._apply(verdict):
+        if not self._apply(outcome):
             if not self._is_repeated(job):
-                events.report([events.Event(job, verdict, error, seconds, is_lost=True)])
+                events.report([events.Event(job, outcome, error, seconds, is_lost=True)])
             raise not_held(job.id)
-        reported = [events.Event(job, verdict, error, seconds)]
-        self._ledger.count(reported)
+        reported = [events.Event(job, outcome, error, seconds)]
+        self._counters.count(reported)
         if self._chart_writes.allows():
             self._write_charts()
         events.report(reported)
@@ -222,7 +222,7 @@ class RemoteWorker(Leaser):
     def _write_charts(self) -> None:
         with self._chart_lock, self._best_effort("update the charts"):
             # No identity: processes share the worker's row, so it cannot number their batches.
-            self._ledger.write(self.alias, identity="")
+            self._counters.write(self.alias, identity="")
 
     @contextmanager
     def _best_effort(self, action: str) -> Iterator[None]:

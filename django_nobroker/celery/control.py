@@ -18,7 +18,7 @@ from .. import sql, transitions
 from ..exceptions import SerializationError, UnknownTask
 from ..models import Job, JobQuerySet, State
 from ..sql import formats
-from ..transitions.enqueue import Terms
+from ..transitions.enqueue import EnqueueOptions
 from . import messages
 from .app import get_app
 
@@ -63,7 +63,7 @@ def _revoke(task_id: str) -> None:
 
 def _remember(alias: str, task_id: str) -> None:
     """Revoke a task that is not published yet, such as a later link of a chain."""
-    terms = Terms(
+    terms = EnqueueOptions(
         queue=get_app().conf.task_default_queue,
         task=MARKER,
         backend=messages.BACKEND,

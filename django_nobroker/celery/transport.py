@@ -19,7 +19,7 @@ from .. import conf, sql, transitions
 from ..exceptions import QueueError
 from ..gates import Gates, Rate
 from ..models import Job, JobQuerySet, State
-from ..transitions.enqueue import Terms
+from ..transitions.enqueue import EnqueueOptions
 from . import chords, control, messages
 from .app import acks_early, get_app
 
@@ -99,13 +99,13 @@ def _length(queue: str) -> int:
         raise ConnectionError(f"The jobs in queue {queue} cannot be read: {error}") from error
 
 
-def _terms(queue: str, message: dict[str, Any]) -> Terms:
+def _terms(queue: str, message: dict[str, Any]) -> EnqueueOptions:
     headers = message["headers"]
     name, eta = headers["task"], headers.get("eta")
     limits = [float(limit or 0) for limit in headers.get("timelimit") or ()]
     is_join = name == chords.JOIN and not headers.get("retries")
     task, attempts = get_app().tasks.get(name), conf.current().options(queue).max_attempts
-    return Terms(
+    return EnqueueOptions(
         queue=conf.checked_queue_name(queue),
         task=name,
         backend=messages.BACKEND,

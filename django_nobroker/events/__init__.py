@@ -10,13 +10,13 @@ from __future__ import annotations
 from collections.abc import Iterable, Sequence
 
 from ..integrations.telemetry import flush
-from ..transitions.settle import Verdict
+from ..transitions.settle import Outcome
 from .base import Event
-from .counters import Ledger, count_now
+from .counters import Counters, count_now
 from .log import contained, record
 from .notify import notifications
 
-__all__ = ["Event", "Ledger", "flush", "report", "report_and_count"]
+__all__ = ["Counters", "Event", "flush", "report", "report_and_count"]
 
 
 def report(events: Iterable[Event]) -> None:
@@ -29,8 +29,8 @@ def report(events: Iterable[Event]) -> None:
                     send()
 
 
-def report_and_count(verdicts: Sequence[Verdict], error: BaseException | None = None) -> None:
-    """Report committed verdicts, and add them to the charts, in a process without a `Ledger`."""
-    events = [Event(verdict.job, verdict, error) for verdict in verdicts]
+def report_and_count(outcomes: Sequence[Outcome], error: BaseException | None = None) -> None:
+    """Report committed verdicts, and add them to the charts, in a process without a `Counters`."""
+    events = [Event(outcome.job, outcome, error) for outcome in outcomes]
     report(events)
     count_now(events)

@@ -8,10 +8,10 @@ from typing import Any
 from ..exceptions import LeaseLost, NobrokerError
 from ..integrations import adapters
 from ..models import Job
-from ..sql import Move
+from ..sql import Transition
 from ..tasks import SUPPORTED
 from ..texts import JobTexts
-from ..transitions.settle import Verdict
+from ..transitions.settle import Outcome
 
 
 @dataclass(slots=True)
@@ -19,7 +19,7 @@ class Event:
     """A committed verdict, or one that came too late."""
 
     job: Job
-    verdict: Verdict
+    outcome: Outcome
     # What the handler raised. For other failures it is made from the verdict.
     error: BaseException | None = None
     # How long the attempt ran, if that is known.
@@ -31,14 +31,14 @@ class Event:
     # The TaskResult that was sent with task_started.
     task_result: Any = None
     # The move that was written, if any.
-    move: Move | None = field(init=False)
+    move: Transition | None = field(init=False)
     # Whether the attempt failed because its lease expired.
     is_expiry: bool = field(init=False)
 
     def __post_init__(self) -> None:
-        self.move = None if self.is_lost else self.verdict.move
-        self.is_expiry = bool(self.verdict.values.get("losses"))
-        if self.error is None and (failure := self.verdict.failure) is not None:
+        self.move = None if self.is_lost else self.outcome.move
+        self.is_expiry = bool(self.outcome.values.get("losses"))
+        if self.error is None and (failure := self.outcome.failure) is not None:
             kind = LeaseLost if self.is_expiry else NobrokerError
             self.error = kind(failure.message.removeprefix(f"{kind.__name__}: "))
 

@@ -24,7 +24,7 @@ from .base import Event
 # After these moves a job was not tried: it counts neither as done nor as failed.
 UNTRIED = (moves.RELEASE, moves.POSTPONE)
 # The columns of Minute, and the fields of WorkerStats, that a move adds to.
-COLUMNS: dict[sql.Move | None, tuple[str, ...]] = {
+COLUMNS: dict[sql.Transition | None, tuple[str, ...]] = {
     moves.ACK: ("done",),
     moves.RETRY: ("failed",),
     moves.BURY: ("failed", "dead"),
@@ -51,7 +51,7 @@ class WorkerStats(NamedTuple):
     lost_leases: int
 
 
-class Ledger:
+class Counters:
     """Counts jobs: in total, and by the minute until that is written to the database."""
 
     def __init__(self) -> None:

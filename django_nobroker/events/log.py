@@ -46,7 +46,7 @@ def contained(job: Job, kind: type[BaseException] = BaseException) -> Iterator[N
 
 
 def _record(event: Event) -> None:
-    job, move, error = event.job, event.verdict.move, event.error
+    job, move, error = event.job, event.outcome.move, event.error
     if event.is_lost:
         message = (
             "%s: %s by %s came too late (after %.1f s) and was ignored because the lease was lost."
@@ -55,7 +55,7 @@ def _record(event: Event) -> None:
     elif error is not None and move is moves.ACK:
         message = "%s is done, but code that ran after its commit raised %.200s."
         _log(logging.ERROR, event, message, type(error).__qualname__)
-    elif error is not None and event.verdict.has_attempt:
+    elif error is not None and event.outcome.has_attempt:
         _record_failure(event, error)
     else:
         _log(logging.DEBUG, event, "%s: %s (ran for %.3f s).", move.name, event.seconds)
@@ -75,7 +75,7 @@ def _record_failure(event: Event, error: BaseException) -> None:
         with sentry.capture(job, error, event.texts):
             _log(logging.ERROR, event, message, *args)
     else:
-        delay = event.verdict.values.get("delay", 0.0)
+        delay = event.outcome.values.get("delay", 0.0)
         _log(logging.WARNING, event, f"{message} Retrying in %.1f s.", *args, delay)
     opentelemetry.end_attempt(job, error, event.texts, is_dead=event.move is moves.BURY)
 

@@ -21,7 +21,7 @@ from django.utils.log import AdminEmailHandler
 from .. import signals
 from ..logs import about
 from ..models import Job
-from ..sql import Move
+from ..sql import Transition
 from ..tasks import FRAMEWORK, SUPPORTED
 from ..tasks.signals import (
     LOG_OF_TASKS,
@@ -43,7 +43,7 @@ if SUPPORTED:
 Notification = tuple[str, Callable[[], object]]
 
 # None stands for a lost lease.
-SIGNALS: dict[Move | None, tuple[str, ...]] = {
+SIGNALS: dict[Transition | None, tuple[str, ...]] = {
     moves.ACK: ("job_done",),
     moves.RETRY: ("job_failed",),
     moves.BURY: ("job_failed", "job_dead"),
@@ -92,7 +92,7 @@ def _task_finished(event: Event, read: Callable[[Event], Any]) -> Callable[[], o
         return None if event.is_lost else partial(log_state, task_finished, job, state)
     if event.move is moves.ACK and result is not None:
         finished_at = job.leased_at + timedelta(seconds=event.seconds)
-        results.finish(result, finished_at, event.verdict.values["result"])
+        results.finish(result, finished_at, event.outcome.values["result"])
     elif (result := read(event)) is None:
         return None
     return partial(send_signal, task_finished, result)

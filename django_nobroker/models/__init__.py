@@ -2,11 +2,11 @@
 
 from .batches import Batch, BatchProgress
 from .job import (
+    BLOCKED_OFFSET,
+    BLOCKED_TIME,
     COUNT_LIMIT,
     FENCE_LIMIT,
     KEY_LENGTH,
-    PARKED,
-    PARKED_OFFSET,
     QUEUE_LENGTH,
     SETTLED,
     SNOOZE_LIMIT,
@@ -34,6 +34,8 @@ from .steps import Step
 from .tickets import GateLock, Ticket
 
 __all__ = [
+    "BLOCKED_OFFSET",
+    "BLOCKED_TIME",
     "COUNT_LIMIT",
     "FENCE_LIMIT",
     "FORMAT_VERSION",
@@ -41,8 +43,6 @@ __all__ = [
     "HEARTBEAT_EVERY",
     "KEY_LENGTH",
     "LARGEST",
-    "PARKED",
-    "PARKED_OFFSET",
     "QUEUE_LENGTH",
     "SETTLED",
     "SNOOZE_LIMIT",

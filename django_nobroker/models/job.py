@@ -39,11 +39,11 @@ SNOOZE_LIMIT = 2_000_000_000
 FENCE_LIMIT = 2**62
 QUEUE_LENGTH = 128
 KEY_LENGTH = 190
-# A job that waits at a gate is parked: it is ready, but PARKED_OFFSET is added to its
-# `available_at`, which puts it at or after PARKED, where no claim of any release reaches it.
-PARKED = datetime(9000, 1, 1, tzinfo=UTC)
-PARKED_OFFSET = PARKED - EARLIEST
-_BLOCKED = Q(gated=True, available_at__gte=PARKED)
+# A job that waits at a gate is parked: it is ready, but BLOCKED_OFFSET is added to its
+# `available_at`, which puts it at or after BLOCKED_TIME, where no claim of any release reaches it.
+BLOCKED_TIME = datetime(9000, 1, 1, tzinfo=UTC)
+BLOCKED_OFFSET = BLOCKED_TIME - EARLIEST
+_BLOCKED = Q(gated=True, available_at__gte=BLOCKED_TIME)
 
 
 class State(models.TextChoices):
@@ -177,7 +177,7 @@ class Job(ResumableMixin, models.Model):
     # The hash of a payload that was freed, to detect edits.
     _payload_hash: int | None = None
     # The verdict by which a handler settled its own job, with Queue.ack() or Queue.nack().
-    verdict_by_hand: Any = None
+    manual_outcome: Any = None
 
     class Meta:
         db_table = "nobroker_job"
@@ -321,7 +321,7 @@ class Job(ResumableMixin, models.Model):
     def due_at(self) -> datetime:
         """When it is due, gates aside. Unlike `available_at`, meaningful for a blocked job too."""
         time: datetime = self.available_at
-        return time - PARKED_OFFSET if time >= PARKED and self.gated else time
+        return time - BLOCKED_OFFSET if time >= BLOCKED_TIME and self.gated else time
 
     @cached_property
     def batch(self) -> Batch | None:

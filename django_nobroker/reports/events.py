@@ -32,7 +32,7 @@ def label(event: str) -> str:
     return "started" if event == "leased" else event
 
 
-class Event(NamedTuple):
+class HistoryEntry(NamedTuple):
     """One thing that happened to a job."""
 
     at: datetime
@@ -45,11 +45,11 @@ class Event(NamedTuple):
     error_class: str = ""
 
 
-def of_job(job: Job, attempts: list[Attempt]) -> list[Event]:
+def of_job(job: Job, attempts: list[Attempt]) -> list[HistoryEntry]:
     """Return what happened to a job, the oldest first; `attempts` are its failed ones."""
     about = (job.pk, job.queue, job.task)
     found = [
-        Event(attempt.ended_at, "failed", *about, attempt.worker, attempt.error_class)
+        HistoryEntry(attempt.ended_at, "failed", *about, attempt.worker, attempt.error_class)
         for attempt in attempts
     ]
     # The last attempt may be written just after the job's end, so sort the end last.
@@ -63,7 +63,7 @@ def attempts_of(job: Job) -> list[Attempt]:
     return list(attempts.order_by("-fence", "-pk")[:MOST_ATTEMPTS])[::-1]
 
 
-def latest(alias: str, count: int, queue: str | None = None) -> list[Event]:
+def latest(alias: str, count: int, queue: str | None = None) -> list[HistoryEntry]:
     """Return the latest `count` events, the oldest first.
 
     Each kind is read by its index: the newest jobs, those that run, the last that ended, and the
@@ -74,29 +74,29 @@ def latest(alias: str, count: int, queue: str | None = None) -> list[Event]:
         # Attempts have no index by queue, so scan only the newest LOOKED_THROUGH.
         before = attempts.values_list("pk", flat=True)[LOOKED_THROUGH : LOOKED_THROUGH + 1]
         attempts = attempts.filter(pk__gt=next(iter(before), 0), job__queue=queue)
-    found: set[Event] = set()
+    found: set[HistoryEntry] = set()
     for state in (None, State.LEASED, *SETTLED):
         rows = select(alias, state=state, queue=queue).values_list(*_IN_ROW)
         found.update(event for row in rows[:count] for event in _in_row(row))
     failed: Any = attempts.values_list(
         "ended_at", "job", "job__queue", "job__task", "worker", "error_class"
     )
-    found |= {Event(at, "failed", *about) for at, *about in failed[:count]}
+    found |= {HistoryEntry(at, "failed", *about) for at, *about in failed[:count]}
     # The last attempt may be written just after the job's end, so sort it before that end.
     ends = {event.id: event.at for event in found if event.event in SETTLED}
 
-    def order(event: Event) -> tuple[datetime, bool, Event]:
+    def order(event: HistoryEntry) -> tuple[datetime, bool, HistoryEntry]:
         return min(event.at, ends.get(event.id, event.at)), event.event in SETTLED, event
 
     return sorted(found, key=order)[-count:]
 
 
-def _in_row(row: Sequence[Any]) -> Iterator[Event]:
+def _in_row(row: Sequence[Any]) -> Iterator[HistoryEntry]:
     """Yield the events derived from a job's _IN_ROW columns."""
     pk, queue, task, state, worker, created_at, leased_at, finished_at = row
     about = (pk, queue, task)
-    yield Event(created_at, "enqueued", *about)
+    yield HistoryEntry(created_at, "enqueued", *about)
     if leased_at is not None:
-        yield Event(leased_at, "leased", pk, queue, task, worker)
+        yield HistoryEntry(leased_at, "leased", pk, queue, task, worker)
     if finished_at is not None:
-        yield Event(finished_at, state, *about)
+        yield HistoryEntry(finished_at, state, *about)

@@ -24,7 +24,7 @@ MOST_AHEAD = 1000
 LONG_RUN = 10
 
 
-class Why(Enum):
+class WaitReason(Enum):
     """What keeps a job from running."""
 
     LEASED = auto()
@@ -41,10 +41,10 @@ class Why(Enum):
 
 
 @dataclass(frozen=True, slots=True)
-class Obstacle:
+class Wait:
     """One reason to wait, with its time, the person or worker, and the number of jobs ahead."""
 
-    why: Why
+    why: WaitReason
     when: datetime | None = None
     who: str = ""
     # Capped at MOST_AHEAD + 1.
@@ -53,7 +53,7 @@ class Obstacle:
     detail: str = ""
 
 
-def obstacles(job: Job, now: datetime) -> list[Obstacle]:
+def obstacles(job: Job, now: datetime) -> list[Wait]:
     """Return what keeps a job from running or from being finished; nothing for a settled job.
 
     `now` is the time of the job's database.
@@ -64,7 +64,7 @@ def obstacles(job: Job, now: datetime) -> list[Obstacle]:
         return []
     found = [*_gate(job, now), *_delay(job, now), *_pause(job), *_lacking(job)]
     # Without a HANDLER, a worker that was started with a function may still run it.
-    if all(obstacle.why == Why.NO_HANDLER for obstacle in found):
+    if all(obstacle.why == WaitReason.NO_HANDLER for obstacle in found):
         found.append(_turn(job))
     return found
 
@@ -83,69 +83,69 @@ def runs_long(job: Job, now: datetime) -> bool:
     return bool(now - job.leased_at > timedelta(seconds=limit))
 
 
-def _turn(job: Job) -> Obstacle:
+def _turn(job: Job) -> Wait:
     """Return how many jobs are ahead of one that could run now."""
     connection = connections[job._state.db or ""]
     lanes = sql.dialect(connection).lanes(connection, [job.queue])
     ahead = sql.count_ahead(job, lanes, MOST_AHEAD + 1)
-    return Obstacle(Why.BEHIND, ahead=ahead) if ahead else Obstacle(Why.NEXT)
+    return Wait(WaitReason.BEHIND, ahead=ahead) if ahead else Wait(WaitReason.NEXT)
 
 
-def _lease(job: Job, now: datetime) -> list[Obstacle]:
+def _lease(job: Job, now: datetime) -> list[Wait]:
     until = job.lease_expires_at
-    why = Why.EXPIRED if until is not None and until <= now else Why.LEASED
-    found = [Obstacle(why, when=until, who=job.leased_by)]
-    if why == Why.EXPIRED and not is_served(job):
-        found.append(Obstacle(Why.NO_WORKER))
+    why = WaitReason.EXPIRED if until is not None and until <= now else WaitReason.LEASED
+    found = [Wait(why, when=until, who=job.leased_by)]
+    if why == WaitReason.EXPIRED and not is_served(job):
+        found.append(Wait(WaitReason.NO_WORKER))
     return found
 
 
-def _gate(job: Job, now: datetime) -> list[Obstacle]:
+def _gate(job: Job, now: datetime) -> list[Wait]:
     detail = gates.why_blocked(job, now) if job.is_blocked else ""
-    return [Obstacle(Why.BLOCKED, detail=detail)] if detail else []
+    return [Wait(WaitReason.BLOCKED, detail=detail)] if detail else []
 
 
-def _delay(job: Job, now: datetime) -> list[Obstacle]:
+def _delay(job: Job, now: datetime) -> list[Wait]:
     if job.unknown_since is not None:
-        return [Obstacle(Why.UNKNOWN_TASK, when=job.unknown_since)]
-    return [Obstacle(Why.DELAYED, when=job.due_at)] if job.due_at > now else []
+        return [Wait(WaitReason.UNKNOWN_TASK, when=job.unknown_since)]
+    return [Wait(WaitReason.DELAYED, when=job.due_at)] if job.due_at > now else []
 
 
-def _pause(job: Job) -> list[Obstacle]:
+def _pause(job: Job) -> list[Wait]:
     pauses = QueueControl.objects.using(job._state.db).filter(queue=job.queue)
-    return [Obstacle(Why.PAUSED, when=pause.paused_at, who=pause.paused_by) for pause in pauses]
+    return [Wait(WaitReason.PAUSED, when=pause.paused_at, who=pause.paused_by) for pause in pauses]
 
 
-def _lacking(job: Job) -> list[Obstacle]:
+def _lacking(job: Job) -> list[Wait]:
     """Return what a job lacks to run at all: a worker, Django's tasks or a handler."""
     found = []
     if not is_served(job):
-        found.append(Obstacle(Why.NO_WORKER))
+        found.append(Wait(WaitReason.NO_WORKER))
     if job.task and not tasks.can_run():
-        found.append(Obstacle(Why.NO_TASKS))
+        found.append(Wait(WaitReason.NO_TASKS))
     elif not job.task and conf.current().lacks_handler(job.queue):
-        found.append(Obstacle(Why.NO_HANDLER))
+        found.append(Wait(WaitReason.NO_HANDLER))
     return found
 
 
 MESSAGES = {
-    Why.LEASED: _("Worker %(who)s holds the lease until %(when)s."),
-    Why.EXPIRED: _(
+    WaitReason.LEASED: _("Worker %(who)s holds the lease until %(when)s."),
+    WaitReason.EXPIRED: _(
         "The lease held by %(who)s expired on %(when)s. Another worker will recover the job."
     ),
-    Why.UNKNOWN_TASK: _(
+    WaitReason.UNKNOWN_TASK: _(
         "Workers have been unable to import %(task)s since %(when)s. Check that the code is "
         "deployed. The job becomes a dead letter if this lasts longer than %(grace)s."
     ),
-    Why.DELAYED: _("Scheduled for %(when)s."),
-    Why.PAUSED: _("Queue %(queue)s was paused on %(when)s."),
-    Why.NO_WORKER: _("No running worker serves queue %(queue)s."),
-    Why.NO_TASKS: _("Tasks require Django 6.0 or later, or django-nobroker[backport]."),
-    Why.NO_HANDLER: _(
+    WaitReason.DELAYED: _("Scheduled for %(when)s."),
+    WaitReason.PAUSED: _("Queue %(queue)s was paused on %(when)s."),
+    WaitReason.NO_WORKER: _("No running worker serves queue %(queue)s."),
+    WaitReason.NO_TASKS: _("Tasks require Django 6.0 or later, or django-nobroker[backport]."),
+    WaitReason.NO_HANDLER: _(
         "Queue %(queue)s has no HANDLER setting. Only a worker started with an explicit handler "
         "can run this job."
     ),
-    Why.NEXT: _("This job is next in its queue and will start as soon as a worker is free."),
+    WaitReason.NEXT: _("This job is next in its queue and will start as soon as a worker is free."),
 }
 
 
@@ -154,9 +154,9 @@ def reasons(job: Job, now: datetime) -> list[str]:
     return [explain(job, obstacle, now) for obstacle in obstacles(job, now)]
 
 
-def explain(job: Job, obstacle: Obstacle, now: datetime) -> str:
+def explain(job: Job, obstacle: Wait, now: datetime) -> str:
     """Return the message for one obstacle."""
-    if obstacle.why == Why.BLOCKED:
+    if obstacle.why == WaitReason.BLOCKED:
         return obstacle.detail
     when = Moment(obstacle.when or now, now)
     return _message(job, obstacle) % {
@@ -173,13 +173,13 @@ def explain(job: Job, obstacle: Obstacle, now: datetime) -> str:
     }
 
 
-def _message(job: Job, obstacle: Obstacle) -> str:
+def _message(job: Job, obstacle: Wait) -> str:
     match obstacle.why:
-        case Why.DELAYED if job.attempts:
+        case WaitReason.DELAYED if job.attempts:
             return gettext("Attempt %(attempt)s of %(limit)s failed. Next attempt: %(when)s.")
-        case Why.PAUSED if obstacle.who:
+        case WaitReason.PAUSED if obstacle.who:
             return gettext("Queue %(queue)s was paused by %(who)s on %(when)s.")
-        case Why.BEHIND:
+        case WaitReason.BEHIND:
             return ngettext(
                 "%(count)s job is ahead of this one in the queue.",
                 "%(count)s jobs are ahead of this one in the queue.",

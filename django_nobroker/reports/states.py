@@ -19,7 +19,7 @@ from django.utils.translation import gettext_lazy as _
 
 from ..clock import Ahead, Now
 from ..indexes import WrittenOut
-from ..models import PARKED, PARKED_OFFSET, SETTLED, Attempt, Job, State
+from ..models import BLOCKED_OFFSET, BLOCKED_TIME, SETTLED, Attempt, Job, State
 
 # A requeued job keeps its last error until it runs, but has 0 attempts.
 HAS_FAILED = Q(attempts__gt=0) | Q(unknown_since__isnull=False)
@@ -52,15 +52,17 @@ FILTERS = {
 }
 # Jobs whose due time is in the future, blocked or not: those that "run now" changes.
 NOT_DUE = Q(available_at__gt=Now()) & ~Q(
-    gated=True, available_at__gte=PARKED, available_at__lte=Ahead(PARKED_OFFSET.total_seconds())
+    gated=True,
+    available_at__gte=BLOCKED_TIME,
+    available_at__lte=Ahead(BLOCKED_OFFSET.total_seconds()),
 )
-_WAITING = Q(state=State.READY, available_at__lt=PARKED)
+_WAITING = Q(state=State.READY, available_at__lt=BLOCKED_TIME)
 # `status_of` as conditions, for counting. To filter, use `matching`, which can use the indexes.
 CONDITIONS = {
     Status.READY.value: _WAITING & ~HAS_FAILED & Q(available_at__lte=Now()),
     Status.SCHEDULED.value: _WAITING & ~HAS_FAILED & Q(available_at__gt=Now()),
     Status.RETRYING.value: _WAITING & HAS_FAILED,
-    Status.BLOCKED.value: Q(state=State.READY, available_at__gte=PARKED),
+    Status.BLOCKED.value: Q(state=State.READY, available_at__gte=BLOCKED_TIME),
     Status.RUNNING.value: Q(state=State.LEASED),
     **{state: Q(state=state) for state in SETTLED},
 }
@@ -70,7 +72,7 @@ def status_of(job: Job, now: datetime) -> Status:
     """Return the status of a job. `now` is the database's current time."""
     if job.state != State.READY:
         return Status.RUNNING if job.state == State.LEASED else Status(job.state)
-    if job.available_at >= PARKED:
+    if job.available_at >= BLOCKED_TIME:
         return Status.BLOCKED
     if job.attempts or job.unknown_since:
         return Status.RETRYING
@@ -81,12 +83,12 @@ def matching(alias: str, name: str, scan_limit: int | None = None) -> Match:
     """Return the condition for one of FILTERS. `scan_limit` bounds the search for retries."""
     if name in (FAILING, Status.RETRYING):
         return failing(alias, scan_limit, needs_error_class=name == FAILING)
-    delayed = Q(available_at__gt=Now(), available_at__lt=PARKED)
+    delayed = Q(available_at__gt=Now(), available_at__lt=BLOCKED_TIME)
     waiting = {
         DUE: Q(available_at__lte=Now()),
         DELAYED: delayed,
         Status.SCHEDULED: delayed & ~HAS_FAILED,
-        Status.BLOCKED: Q(available_at__gte=PARKED),
+        Status.BLOCKED: Q(available_at__gte=BLOCKED_TIME),
     }
     if name in waiting:
         return Match(stored_as([State.READY]) & waiting[name])
@@ -124,7 +126,7 @@ def failing(alias: str, most: int | None = None, *, needs_error_class: bool = Tr
         failed = failed.exclude(error_class="")
     if most is None:
         return Match(Q(pk__in=failed.values("pk")))
-    delayed = Q(available_at__gt=Now(), available_at__lt=PARKED)
+    delayed = Q(available_at__gt=Now(), available_at__lt=BLOCKED_TIME)
     attempts = Attempt.objects.using(alias)
     oldest, first = _before(waiting.filter(delayed), most), _before(attempts, most)
     tried = Q(pk__in=attempts.filter(pk__gt=first).values("job"))

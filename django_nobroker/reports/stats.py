@@ -56,7 +56,7 @@ class QueueStats(NamedTuple):
     total: int
 
 
-class Hindrance(TextChoices):
+class QueueWaitReason(TextChoices):
     """What keeps waiting jobs from running: a value for programs, and a label for people."""
 
     PAUSED = "paused", _("The queue is paused.")
@@ -159,7 +159,7 @@ def waiting(alias: str, most: int = 1) -> dict[str, Waiting]:
 
 def hindrances(
     alias: str, waiting: dict[str, Waiting], paused: Collection[str]
-) -> dict[str, list[Hindrance]]:
+) -> dict[str, list[QueueWaitReason]]:
     """Return what keeps the ready jobs of each queue from running, if anything."""
     served = served_now(alias)
     found = {}
@@ -168,9 +168,9 @@ def hindrances(
         found[queue] = [
             hindrance
             for hindrance, is_so in (
-                (Hindrance.PAUSED, queue in paused),
-                (Hindrance.UNSERVED, not any(serves(names, queue) for names in served)),
-                (Hindrance.UNHANDLED, jobs.needs_handler and not is_handled),
+                (QueueWaitReason.PAUSED, queue in paused),
+                (QueueWaitReason.UNSERVED, not any(serves(names, queue) for names in served)),
+                (QueueWaitReason.UNHANDLED, jobs.needs_handler and not is_handled),
             )
             if is_so
         ]
@@ -218,7 +218,7 @@ class QueueOverview:
     leased: int = 0
     dead: int = 0
     control: QueueControl | None = None
-    hindrances: Sequence[Hindrance] = ()
+    hindrances: Sequence[QueueWaitReason] = ()
     hour: Sequence[Activity] = field(default_factory=list)
 
     @property

@@ -22,7 +22,7 @@ from .counting import (
     in_lanes,
     with_key_anywhere,
 )
-from .moves import Given, Move, Row
+from .moves import Given, Row, Transition
 from .mysql import MySQL
 from .own_sessions import adopt, cut, descriptor, has_pending_input, open_connection, own_connection
 from .poolers import OWN, has_pooler, is_crowded, needed_sessions, pool_size
@@ -42,12 +42,12 @@ __all__ = [
     "Lane",
     "Line",
     "Mark",
-    "Move",
     "NewJobs",
     "Repeated",
     "Row",
     "Session",
     "Start",
+    "Transition",
     "adopt",
     "by_queue",
     "by_queue_and_state",

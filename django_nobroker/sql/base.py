@@ -23,7 +23,7 @@ from ..clock import Ahead, Now
 from ..fields import UTCDateTimeField
 from ..models import Attempt, Job, JobQuerySet, State
 from .claims import Claim, Lane, Mark, Start
-from .moves import Move, Row
+from .moves import Row, Transition
 from .rows import LEASED
 from .sessions import Session
 
@@ -165,7 +165,7 @@ class Dialect:
         """Return those of these lanes that have ready jobs from their marks on."""
         return self.lanes(connection, sorted({lane.queue for lane, _ in starts}))
 
-    def lease(self, connection: BaseDatabaseWrapper, claim: Claim, move: Move) -> list[Job]:
+    def lease(self, connection: BaseDatabaseWrapper, claim: Claim, move: Transition) -> list[Job]:
         """Apply `move` to due jobs of one lane, in its order; return them."""
         sets = move.with_values(claim.given)
         due = self.due(connection, claim).values_list("pk", "fence", "attempts", "max_attempts")
@@ -233,7 +233,9 @@ class Dialect:
 
     # Changing jobs that are held
 
-    def move(self, connection: BaseDatabaseWrapper, move: Move, rows: Sequence[Row]) -> set[int]:
+    def move(
+        self, connection: BaseDatabaseWrapper, move: Transition, rows: Sequence[Row]
+    ) -> set[int]:
         """Change the jobs that still have the fence given; return the ids of those changed."""
         jobs = Job.objects.using(connection.alias)
         return {

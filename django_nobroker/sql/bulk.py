@@ -18,7 +18,7 @@ from ..fields import LATE, UTCDateTimeField
 from ..models import Job
 from .base import Dialect, NewJobs, RowInsert
 from .claims import Claim, Lane, Mark, Start
-from .moves import GivenColumn, GivenParameter, Move, assignments, compile_expression, filled
+from .moves import GivenColumn, GivenParameter, Transition, assignments, compile_expression, filled
 from .rows import LEASED, instance, layout, read
 
 Item = TypeVar("Item")
@@ -290,7 +290,7 @@ class BatchDialect(Dialect):
 
     # Leasing
 
-    def lease(self, connection: BaseDatabaseWrapper, claim: Claim, move: Move) -> list[Job]:
+    def lease(self, connection: BaseDatabaseWrapper, claim: Claim, move: Transition) -> list[Job]:
         sets, set_params = assignments(connection.alias, move, GivenParameter)
         columns = layout(connection.alias, claim.columns, self.time, self.payload(claim))
         candidates, where = self.candidates(connection, claim)
@@ -393,7 +393,9 @@ class BatchDialect(Dialect):
 
     # Changing jobs that are held
 
-    def move(self, connection: BaseDatabaseWrapper, move: Move, rows: Sequence[Any]) -> set[int]:
+    def move(
+        self, connection: BaseDatabaseWrapper, move: Transition, rows: Sequence[Any]
+    ) -> set[int]:
         if not rows:
             return set()
         sets, params = assignments(connection.alias, move, GivenColumn)
@@ -402,7 +404,7 @@ class BatchDialect(Dialect):
     def move_batch(
         self,
         connection: BaseDatabaseWrapper,
-        move: Move,
+        move: Transition,
         rows: Sequence[Any],
         sets: str,
         params: Sequence[Any],

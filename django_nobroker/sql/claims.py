@@ -29,7 +29,7 @@ class Lane:
     begins_at: datetime | None = field(default=None, compare=False)
 
     @property
-    def solo(self) -> bool:
+    def isolated(self) -> bool:
         """Whether its jobs are leased one at a time, since each has cost a worker its lease."""
         return self.lease_losses > 0
 

@@ -25,7 +25,7 @@ from django.db.models import (
 from ..clock import Now
 from ..fields import UTCDateTimeField
 from ..indexes import WrittenOut
-from ..models import PARKED, SETTLED, Job, JobQuerySet, State
+from ..models import BLOCKED_TIME, SETTLED, Job, JobQuerySet, State
 from .claims import Lane
 
 # By state
@@ -123,8 +123,8 @@ def _lane_count(alias: str, most: int) -> tuple[str, Sequence[Any]]:
     jobs = _ready_in(alias, ANY_LANE)
     ranges = (
         Q(available_at__lte=Now()),
-        Q(available_at__gt=Now(), available_at__lt=PARKED),
-        Q(available_at__gte=PARKED),
+        Q(available_at__gt=Now(), available_at__lt=BLOCKED_TIME),
+        Q(available_at__gte=BLOCKED_TIME),
     )
     parts = [_compiled(jobs.filter(times).values("pk")[:most]) for times in ranges]
     ordered = jobs.order_by("available_at", "id")
@@ -227,7 +227,7 @@ def dead_groups(jobs: JobQuerySet, since: datetime, seconds: int) -> Iterable[De
     """Count dead letters by queue, task, error class and periods of `seconds` from `since`."""
     found = (
         jobs.order_by()
-        .values("queue", "task", "error_class", slot=Slot("finished_at", since, seconds))
+        .values("queue", "task", "error_class", slot=Period("finished_at", since, seconds))
         .annotate(number=Count("pk"), first=Min("finished_at"), last=Max("finished_at"))
         .annotate(newest=Max("pk"))
         .values_list("queue", "task", "error_class", "slot", "number", "first", "last", "newest")
@@ -235,7 +235,7 @@ def dead_groups(jobs: JobQuerySet, since: datetime, seconds: int) -> Iterable[De
     return (DeadGroup(*row) for row in found)
 
 
-class Slot(Func):
+class Period(Func):
     """The number of whole periods of `seconds` from `since` to an instant.
 
     Always 0 on a database without SQL for it here.

@@ -30,7 +30,7 @@ KINDS: dict[str, Field[Any, Any]] = {
 
 
 @dataclass(frozen=True, eq=False)
-class Move:
+class Transition:
     """A change to jobs. Create it at import: it is compiled once for each database and instance."""
 
     name: str
@@ -64,11 +64,11 @@ class GivenParameter(GivenColumn):
     """A parameter of the statement, filled in when the statement is run."""
 
     def as_sql(self, compiler: Any, connection: BaseDatabaseWrapper) -> tuple[str, tuple[Any, ...]]:
-        return "%s", (Slot(self.name),)
+        return "%s", (Placeholder(self.name),)
 
 
 @dataclass(frozen=True)
-class Slot:
+class Placeholder:
     """A placeholder for a value among the parameters of a compiled statement."""
 
     name: str
@@ -76,11 +76,13 @@ class Slot:
 
 def filled(params: Sequence[Any], values: Mapping[str, Any]) -> list[Any]:
     """Return the parameters with these values in their slots."""
-    return [values[item.name] if isinstance(item, Slot) else item for item in params]
+    return [values[item.name] if isinstance(item, Placeholder) else item for item in params]
 
 
 @lru_cache
-def assignments(alias: str, move: Move, given: type[GivenColumn]) -> tuple[str, tuple[Any, ...]]:
+def assignments(
+    alias: str, move: Transition, given: type[GivenColumn]
+) -> tuple[str, tuple[Any, ...]]:
     """Compile the SET clause of an UPDATE of the job table by this move."""
     return compile_assignments(connections[alias], move.in_terms_of(given))
 

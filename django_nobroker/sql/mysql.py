@@ -22,7 +22,7 @@ from ..models import Attempt, Job, JobQuerySet
 from .base import IDLE_TIMEOUT, Change, NewJobs, Problem
 from .bulk import BatchDialect, Condition, parts
 from .claims import Claim, Mark, time_parameter
-from .moves import GivenParameter, Move, Row, assignments, compile_assignments, filled
+from .moves import GivenParameter, Row, Transition, assignments, compile_assignments, filled
 from .rows import future_columns, layout, read
 from .session_values import asked, session_value
 from .sessions import MySQLSession
@@ -153,7 +153,7 @@ class MySQL(BatchDialect):
   CAST(MIN(available_at) AS CHAR), MIN(available_at)
 FROM {table} WHERE state IN ('ready', ''){named} GROUP BY state, queue, priority, lease_losses"""
 
-    def lease(self, connection: BaseDatabaseWrapper, claim: Claim, move: Move) -> list[Job]:
+    def lease(self, connection: BaseDatabaseWrapper, claim: Claim, move: Transition) -> list[Job]:
         alias = connection.alias
         payload = self.payload(claim)
         columns, column_params = future_columns(alias, claim.columns, self.time, payload, move)
@@ -184,7 +184,9 @@ FROM {table} WHERE state IN ('ready', ''){named} GROUP BY state, queue, priority
 
     # Changing jobs that are held
 
-    def move(self, connection: BaseDatabaseWrapper, move: Move, rows: Sequence[Any]) -> set[int]:
+    def move(
+        self, connection: BaseDatabaseWrapper, move: Transition, rows: Sequence[Any]
+    ) -> set[int]:
         # Results and errors may be of any size, and a statement may not.
         moved: set[int] = set()
         for part in parts(rows, [row_size(row) for row in rows], SMALL):
@@ -194,7 +196,7 @@ FROM {table} WHERE state IN ('ready', ''){named} GROUP BY state, queue, priority
     def move_batch(
         self,
         connection: BaseDatabaseWrapper,
-        move: Move,
+        move: Transition,
         rows: Sequence[Any],
         sets: str,
         params: Sequence[Any],
@@ -220,7 +222,7 @@ FROM {table} WHERE state IN ('ready', ''){named} GROUP BY state, queue, priority
     def _update_batch(
         self,
         connection: BaseDatabaseWrapper,
-        move: Move,
+        move: Transition,
         rows: Sequence[Any],
         sets: str,
         params: Sequence[Any],

@@ -20,7 +20,7 @@ from .base import IDLE_TIMEOUT, Change, NewJobs, Problem
 from .bulk import BatchDialect, Condition
 from .claims import Mark, time_parameter
 from .listening import CHANNEL, ListeningSession
-from .moves import GivenParameter, Move, assignments, filled
+from .moves import GivenParameter, Transition, assignments, filled
 from .session_values import asked, session_value
 from .sessions import PostgreSQLSession
 from .statements import REOPENS
@@ -148,7 +148,9 @@ SELECT job.queue, job.priority, job.lease_losses, {self.due_in}, {self.begins_at
 
     # Changing jobs that are held
 
-    def move(self, connection: BaseDatabaseWrapper, move: Move, rows: Sequence[Any]) -> set[int]:
+    def move(
+        self, connection: BaseDatabaseWrapper, move: Transition, rows: Sequence[Any]
+    ) -> set[int]:
         if len({tuple(row[1:]) for row in rows}) != 1:
             return super().move(connection, move, rows)
         # Mostly the rows differ in their ids alone, and the server needs two thirds of the time.
@@ -176,7 +178,7 @@ SELECT job.queue, job.priority, job.lease_losses, {self.due_in}, {self.begins_at
     def move_batch(
         self,
         connection: BaseDatabaseWrapper,
-        move: Move,
+        move: Transition,
         rows: Sequence[Any],
         sets: str,
         params: Sequence[Any],

@@ -16,7 +16,7 @@ from django.db.models import Value
 
 from ..fields import FROM, LATE, UncheckedTimeField
 from ..models import Job
-from .moves import GivenParameter, Move, compile_expression, job_compiler
+from .moves import GivenParameter, Transition, compile_expression, job_compiler
 
 # The columns that a worker reads itself, and those that it converts only when a handler reads them.
 # All others of a leased Job are deferred.
@@ -100,7 +100,7 @@ def _selected(compiler: Any, field: Any, sql: str, time: str) -> str:
 
 @lru_cache
 def future_columns(
-    alias: str, names: tuple[str, ...], time: str, payload: str, move: Move
+    alias: str, names: tuple[str, ...], time: str, payload: str, move: Transition
 ) -> tuple[str, tuple[Any, ...]]:
     """Return columns for a SELECT, each as it will be after the move, and their parameters.
 

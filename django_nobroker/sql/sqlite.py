@@ -15,7 +15,7 @@ from ..models import Job
 from .base import NewJobs, Problem
 from .bulk import BatchDialect, Condition
 from .claims import Mark, time_parameter
-from .moves import Move
+from .moves import Transition
 from .sessions import SQLiteSession
 
 # Times are compared as text, with or without digits after the third.
@@ -114,7 +114,7 @@ FROM head JOIN {table} AS job ON job.id = head.id
     def move_batch(
         self,
         connection: BaseDatabaseWrapper,
-        move: Move,
+        move: Transition,
         rows: Sequence[Any],
         sets: str,
         params: Sequence[Any],

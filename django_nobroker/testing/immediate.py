@@ -25,7 +25,7 @@ from ..policies import policy_of
 from ..queue import Queue
 from ..steps import Checkpoints
 from ..tasks import calls, typed
-from ..transitions.enqueue import Terms
+from ..transitions.enqueue import EnqueueOptions
 from ..transitions.gates.issuing import keyed_tickets
 from ..transitions.moves import EXPIRED
 from ..transitions.on_dead import DEAD_JOB
@@ -76,7 +76,9 @@ class ImmediateBackend(NobrokerBackend):
         self._ids = itertools.count(1)
         self._members: dict[Batch, list[int]] = defaultdict(list)
 
-    def _write(self, task: Task[..., Any], made: Sequence[calls.Call], terms: Terms) -> list[Job]:
+    def _write(
+        self, task: Task[..., Any], made: Sequence[calls.Call], terms: EnqueueOptions
+    ) -> list[Job]:
         texts = [call.text for call in made]
         new = replace(terms, max_attempts=1).new
         if terms.gates is not None:
@@ -102,7 +104,9 @@ class ImmediateBackend(NobrokerBackend):
         self._jobs.update((str(job.id), job) for job in jobs)
         return jobs
 
-    def _enqueue(self, task: Task[..., Any], made: list[calls.Call], terms: Terms) -> list[Any]:
+    def _enqueue(
+        self, task: Task[..., Any], made: list[calls.Call], terms: EnqueueOptions
+    ) -> list[Any]:
         """Run the task once for each call; return the results, finished."""
         gates = terms.gates or Gates()
         required, optional = self._parents(gates.after), self._parents(gates.after_ended)
@@ -148,7 +152,7 @@ class ImmediateBackend(NobrokerBackend):
             raise TaskResultDoesNotExist(result_id)
         return self._results[str(result_id)]
 
-    def _run_unless_expired(self, result: Any, terms: Terms) -> None:
+    def _run_unless_expired(self, result: Any, terms: EnqueueOptions) -> None:
         from ..tasks.framework import TaskError, TaskResultStatus
 
         expires = checked_expires(terms.expires)

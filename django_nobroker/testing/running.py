@@ -19,7 +19,7 @@ from ..tasks import SUPPORTED
 from ..transitions import steps
 from ..transitions.gates.changes import Changes
 from ..worker import Worker, WorkerOptions, WorkerStats
-from ..worker.execution.checkpoints import HeldCheckpoints
+from ..worker.execution.checkpoints import WorkerCheckpoints
 
 
 def run_due(
@@ -131,17 +131,17 @@ def run_interrupted(
     Sleeps interrupt a job too, but are not waited for. Raises QueueError if a job has more than
     `max_steps` steps, loops and sleeps.
     """
-    suspend = HeldCheckpoints.suspend
+    suspend = WorkerCheckpoints.suspend
     endless: list[Job] = []
 
-    def interrupt(checkpoints: HeldCheckpoints, *args: Any, **kwargs: Any) -> None:
+    def interrupt(checkpoints: WorkerCheckpoints, *args: Any, **kwargs: Any) -> None:
         if len(checkpoints.stored) > max_steps:
             endless.append(checkpoints.job)
             suspend(checkpoints, seconds=86400)
         steps.wake(Job.objects.using(checkpoints.alias).filter(pk=checkpoints.job.pk))
         suspend(checkpoints, seconds=0)
 
-    with mock.patch.multiple(HeldCheckpoints, committed=interrupt, suspend=interrupt):
+    with mock.patch.multiple(WorkerCheckpoints, committed=interrupt, suspend=interrupt):
         stats = run_due(queue, handler, using=using, ignore_rates=ignore_rates)
     if endless:
         raise QueueError(

@@ -8,8 +8,8 @@ writes one wins and the other changes nothing.
 from . import periodic, settle, steps
 from .corrections import SEEN, correct
 from .enqueue import enqueue, enqueue_many, enqueue_text, enqueue_texts, load_times
-from .lease import lease, refuse_transaction, return_strays
-from .notices import EVERY_QUEUE, Notice, announce, call, lane_name, lane_of
+from .lease import lease, refuse_transaction, release_orphans
+from .notifications import EVERY_QUEUE, JobNotification, announce, call, lane_name, lane_of
 from .operate import (
     EDITABLE,
     CompactionResult,
@@ -43,7 +43,7 @@ __all__ = [
     "SEEN",
     "CompactionResult",
     "HeldUp",
-    "Notice",
+    "JobNotification",
     "Round",
     "announce",
     "call",
@@ -71,10 +71,10 @@ __all__ = [
     "reap",
     "recover",
     "refuse_transaction",
+    "release_orphans",
     "requeue",
     "restart",
     "resume",
-    "return_strays",
     "settle",
     "steps",
 ]

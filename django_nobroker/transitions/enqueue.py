@@ -35,7 +35,7 @@ from ..tasks import forwarding
 from ..values import metadata, payloads
 from ..values.arguments import Expires, checked_expires, checked_time, seconds_of, whole_number
 from .gates.issuing import Issuer
-from .notices import announce, lane_name
+from .notifications import announce, lane_name
 from .repeats import repeated
 
 if TYPE_CHECKING:
@@ -47,7 +47,7 @@ MAX_TRIES = 5
 
 
 @dataclass(frozen=True, kw_only=True)
-class Terms:
+class EnqueueOptions:
     """The options of an enqueue, which are checked at the first use."""
 
     queue: str
@@ -66,7 +66,7 @@ class Terms:
     system_metadata: Mapping[str, Any] | None = None
 
     @cached_property
-    def notice(self) -> str:
+    def notification(self) -> str:
         """The name to notify of: the lane of jobs that are due at once, else the queue."""
         if self.delay or self.run_after is not None:
             return self.queue
@@ -105,19 +105,19 @@ def _is_before(first: float | datetime, second: float | datetime) -> bool:
     return a < b
 
 
-_cached_terms = lru_cache(typed=True)(Terms)
+_cached_terms = lru_cache(typed=True)(EnqueueOptions)
 
 
-def terms_of(**given: Any) -> Terms:
+def terms_of(**given: Any) -> EnqueueOptions:
     """Return these terms, cached with their checks and their INSERT if they are plain values."""
     if given.get("job_id") is not None or given.get("subject") is not None:
         # These rarely repeat, and would evict the terms that do.
-        return Terms(**given)
+        return EnqueueOptions(**given)
     is_plain = {*map(type, given.values())} <= {str, int, float, NoneType}
-    return _cached_terms(**given) if is_plain else Terms(**given)
+    return _cached_terms(**given) if is_plain else EnqueueOptions(**given)
 
 
-def task_terms(task: Task[..., Any], /, **overrides: Any) -> Terms:
+def task_terms(task: Task[..., Any], /, **overrides: Any) -> EnqueueOptions:
     """Return the terms of a task's jobs, from the task, its policy and its queue."""
     policy = policy_of(task.func)
     queue = overrides.get("queue", task.queue_name)
@@ -142,7 +142,7 @@ def task_terms(task: Task[..., Any], /, **overrides: Any) -> Terms:
     return terms_of(**(given | overrides))
 
 
-def on_commit(write: Callable[[Terms], object], terms: Terms) -> None:
+def on_commit(write: Callable[[EnqueueOptions], object], terms: EnqueueOptions) -> None:
     """Check the terms now, and call `write` with them when COMMIT_DATABASE commits."""
     # By then the caller may have left the context that middleware records, such as a tenant.
     terms = replace(terms, metadata=deepcopy(chain.collect_metadata()))
@@ -150,10 +150,10 @@ def on_commit(write: Callable[[Terms], object], terms: Terms) -> None:
     transaction.on_commit(lambda: write(terms), using=conf.current().commit_database)
 
 
-Write = Callable[[Any, Terms, sql.NewJobs, list[str]], list[Job]]
+Write = Callable[[Any, EnqueueOptions, sql.NewJobs, list[str]], list[Job]]
 
 
-def enqueue(alias: str, payload: Any, terms: Terms) -> Job:
+def enqueue(alias: str, payload: Any, terms: EnqueueOptions) -> Job:
     """Write one job, or return the job in its queue that has the same key, unchanged.
 
     Raises SerializationError and QueueError before anything is written.
@@ -162,7 +162,7 @@ def enqueue(alias: str, payload: Any, terms: Terms) -> Job:
 
 
 def enqueue_text(
-    alias: str, text: str, terms: Terms, *, signal: bool = True, is_free: bool = False
+    alias: str, text: str, terms: EnqueueOptions, *, signal: bool = True, is_free: bool = False
 ) -> Job:
     """Write one job, as `enqueue` does, whose payload is JSON text from `payloads.encode`.
 
@@ -176,20 +176,20 @@ def enqueue_text(
     return job
 
 
-def enqueue_many(alias: str, values: Iterable[Any], terms: Terms) -> list[Job]:
+def enqueue_many(alias: str, values: Iterable[Any], terms: EnqueueOptions) -> list[Job]:
     """Write one job for each payload, all or none; return them in the same order."""
     texts = [payloads.encode(value, f"payloads[{index}]") for index, value in enumerate(values)]
     return enqueue_texts(alias, texts, terms)
 
 
-def enqueue_texts(alias: str, texts: list[str], terms: Terms) -> list[Job]:
+def enqueue_texts(alias: str, texts: list[str], terms: EnqueueOptions) -> list[Job]:
     """Write jobs, as `enqueue_many` does, whose payloads are JSON text from `payloads.encode`."""
     jobs = _traced(_write, connections[alias], terms, texts)
     signal_enqueued(alias, jobs)
     return jobs
 
 
-def enqueue_with_times(alias: str, texts: list[str], terms: Terms) -> list[Job]:
+def enqueue_with_times(alias: str, texts: list[str], terms: EnqueueOptions) -> list[Job]:
     """Write jobs as `enqueue_texts` does, and return them with `created_at` loaded."""
     connection = connections[alias]
     if len(texts) == 1 and connection.features.can_return_columns_from_insert:
@@ -205,7 +205,7 @@ def enqueue_with_times(alias: str, texts: list[str], terms: Terms) -> list[Job]:
 
 
 def _traced(
-    write: Write, connection: BaseDatabaseWrapper, terms: Terms, texts: list[str]
+    write: Write, connection: BaseDatabaseWrapper, terms: EnqueueOptions, texts: list[str]
 ) -> list[Job]:
     """Check the terms and call `write`, in a span if the project records spans."""
     new = terms.new
@@ -226,7 +226,7 @@ def _traced(
     )
 
 
-def _with_metadata(new: sql.NewJobs, terms: Terms) -> sql.NewJobs:
+def _with_metadata(new: sql.NewJobs, terms: EnqueueOptions) -> sql.NewJobs:
     values = chain.collect_metadata() if terms.metadata is None else terms.metadata
     try:
         text = metadata.encode(values, terms.system_metadata)
@@ -236,20 +236,20 @@ def _with_metadata(new: sql.NewJobs, terms: Terms) -> sql.NewJobs:
 
 
 def _write(
-    connection: BaseDatabaseWrapper, terms: Terms, new: sql.NewJobs, texts: list[str]
+    connection: BaseDatabaseWrapper, terms: EnqueueOptions, new: sql.NewJobs, texts: list[str]
 ) -> list[Job]:
     jobs = sql.dialect(connection).insert(connection, new, texts)
-    announce(connection, [terms.notice])
+    announce(connection, [terms.notification])
     return jobs
 
 
-def _gates(terms: Terms) -> Gates | None:
+def _gates(terms: EnqueueOptions) -> Gates | None:
     if terms.task:
         return terms.gates
     return override(conf.current().options(terms.queue).gates, terms.gates)
 
 
-def check_gates_on_commit(alias: str, terms: Terms, texts: Sequence[str]) -> None:
+def check_gates_on_commit(alias: str, terms: EnqueueOptions, texts: Sequence[str]) -> None:
     """Raise now the QueueError that `on_commit` would raise later because of gates."""
     if gates := _gates(terms):
         if gates.batch is not None:
@@ -264,7 +264,7 @@ def _write_gated(
     write: Write,
     gates: Gates,
     connection: BaseDatabaseWrapper,
-    terms: Terms,
+    terms: EnqueueOptions,
     new: sql.NewJobs,
     texts: list[str],
 ) -> list[Job]:
@@ -281,12 +281,12 @@ def _write_gated(
 
 
 def _write_keyed(
-    connection: BaseDatabaseWrapper, terms: Terms, new: sql.NewJobs, texts: list[str]
+    connection: BaseDatabaseWrapper, terms: EnqueueOptions, new: sql.NewJobs, texts: list[str]
 ) -> list[Job]:
     alias = connection.alias
     for _ in range(MAX_TRIES):
         if created := _insert_keyed(connection, new, texts[0]):
-            announce(connection, [terms.notice])
+            announce(connection, [terms.notification])
             return [created]
         if found := _existing(alias, terms):
             return [found]
@@ -338,7 +338,7 @@ def _insert_keyed(connection: BaseDatabaseWrapper, new: sql.NewJobs, text: str) 
         raise
 
 
-def _existing(alias: str, terms: Terms) -> Job | None:
+def _existing(alias: str, terms: EnqueueOptions) -> Job | None:
     """Return the job that has the key, with `created` False, or None if there is none to see."""
     found = Job.objects.using(alias).with_key(terms.queue, terms.job_id).first()
     if found is None:
@@ -357,7 +357,7 @@ def _existing(alias: str, terms: Terms) -> Job | None:
     return found
 
 
-def _unseen(alias: str, terms: Terms) -> Job:
+def _unseen(alias: str, terms: EnqueueOptions) -> Job:
     """Return a job without an id, for one that is newer than our snapshot."""
     known = {"id": None, "queue": terms.queue, "job_id": terms.job_id, "created": False}
     return instance(alias, known)

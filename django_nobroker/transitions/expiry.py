@@ -60,8 +60,8 @@ def seconds_left(job: Job, default: float | datetime | None) -> float:
 
 def cancel_leased(alias: str, expired: Sequence[Job]) -> None:
     """Cancel jobs that had expired when they were leased."""
-    verdicts = [settle.Verdict(job, EXPIRE) for job in expired]
-    repeated(alias, lambda: settle.apply(alias, verdicts))
+    outcomes = [settle.Outcome(job, EXPIRE) for job in expired]
+    repeated(alias, lambda: settle.apply(alias, outcomes))
     _log(len(expired), expired[0].queue)
 
 

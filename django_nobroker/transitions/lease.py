@@ -19,7 +19,7 @@ from . import expiry, on_dead, settle
 
 # Seconds that one claim may spend on a backlog of expired jobs.
 EXPIRY_BUDGET = 10.0
-LEASE = sql.Move(
+LEASE = sql.Transition(
     "lease",
     lambda given: {
         "state": State.LEASED.value,
@@ -101,7 +101,7 @@ def refuse_transaction(connection: BaseDatabaseWrapper) -> None:
         )
 
 
-def return_strays(alias: str, worker: str, knows: Callable[[Job], bool]) -> None:
+def release_orphans(alias: str, worker: str, knows: Callable[[Job], bool]) -> None:
     """Release the jobs leased in a worker's name that it does not know of.
 
     A connection that breaks after the commit of a lease, and before its response, leaves them

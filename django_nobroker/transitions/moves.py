@@ -16,7 +16,7 @@ from ..clock import Ahead, Now
 from ..exceptions import JobExpired
 from ..fields import UTCDateTimeField
 from ..models import COUNT_LIMIT, SNOOZE_LIMIT, Job, State, fence_after
-from ..sql import Given, Move
+from ..sql import Given, Transition
 from ..values.failures import Failure
 
 _LEAVE = {"fence": fence_after(), "lease_expires_at": None}
@@ -40,7 +40,7 @@ def _error(given: Given) -> dict[str, Any]:
     }
 
 
-ACK = Move(
+ACK = Transition(
     "ack",
     lambda given: {
         # leased_by and leased_at stay: a success writes no Attempt.
@@ -53,7 +53,7 @@ ACK = Move(
     {"result": "text"},
 )
 # For a batch in which some jobs also get new metadata.
-ACK_WITH_METADATA = Move(
+ACK_WITH_METADATA = Transition(
     "ack with metadata",
     lambda given: {
         **ACK.sets(given),
@@ -61,7 +61,7 @@ ACK_WITH_METADATA = Move(
     },
     {**ACK.columns, "metadata": "text"},
 )
-RETRY = Move(
+RETRY = Transition(
     "retry",
     lambda given: {
         **_FREE,
@@ -72,7 +72,7 @@ RETRY = Move(
     },
     {**_ERROR, "delay": "float"},
 )
-BURY = Move(
+BURY = Transition(
     "bury",
     lambda given: {
         **_FREE,
@@ -82,8 +82,8 @@ BURY = Move(
     },
     _ERROR,
 )
-RELEASE = Move("release", lambda given: {**_FREE, **_GIVE_BACK, "state": State.READY.value})
-INTERRUPT = Move(
+RELEASE = Transition("release", lambda given: {**_FREE, **_GIVE_BACK, "state": State.READY.value})
+INTERRUPT = Transition(
     "interrupt",
     lambda given: {
         **_FREE,
@@ -97,7 +97,7 @@ INTERRUPT = Move(
     },
     {"error_class": "text", "last_error": "text"},
 )
-SNOOZE = Move(
+SNOOZE = Transition(
     "snooze",
     lambda given: {
         **_FREE,
@@ -109,7 +109,7 @@ SNOOZE = Move(
     },
     {"delay": "float"},
 )
-POSTPONE = Move(
+POSTPONE = Transition(
     "postpone",
     lambda given: {
         **_FREE,
@@ -129,13 +129,15 @@ EXPIRED: dict[str, Any] = {
     "last_error": _EXPIRY.message,
     "started_at": None,
 }
-EXPIRE = Move("expire", lambda given: {**_FREE, **_GIVE_BACK, **ending(State.CANCELLED), **EXPIRED})
+EXPIRE = Transition(
+    "expire", lambda given: {**_FREE, **_GIVE_BACK, **ending(State.CANCELLED), **EXPIRED}
+)
 # These two are for jobs at gates, which hold no lease. RESCHEDULE must leave the fence alone,
 # because a late ack calculates with it.
-RESCHEDULE = Move(
+RESCHEDULE = Transition(
     "reschedule", lambda given: {"available_at": Ahead(given("delay"))}, {"delay": "float"}
 )
-DROP = Move(
+DROP = Transition(
     "drop",
     lambda given: {
         **ending(State.CANCELLED),
@@ -144,13 +146,13 @@ DROP = Move(
     },
     {"error_class": "text", "last_error": "text", "merged_into": "integer"},
 )
-CANCEL = Move("cancel", lambda given: {**_FREE, **_GIVE_BACK, **ending(State.CANCELLED)})
-EXTEND = Move(
+CANCEL = Transition("cancel", lambda given: {**_FREE, **_GIVE_BACK, **ending(State.CANCELLED)})
+EXTEND = Transition(
     "extend", lambda given: {"lease_expires_at": Ahead(given("seconds"))}, {"seconds": "float"}
 )
 # The keeper must not wait for the transaction of a handler that holds its own row.
-RENEW = Move("renew", EXTEND.sets, EXTEND.columns, skip_locked=True)
-PROGRESS = Move(
+RENEW = Transition("renew", EXTEND.sets, EXTEND.columns, skip_locked=True)
+PROGRESS = Transition(
     "progress",
     lambda given: {"progress": given("progress"), "progress_note": given("note")},
     {"progress": "float", "note": "text"},
@@ -167,11 +169,11 @@ ENDINGS = {
 
 # Not frozen: that would make creating one, for each job, take three times as long.
 @dataclass(slots=True)
-class Verdict:
+class Outcome:
     """How one leased job is to be settled."""
 
     job: Job
-    move: Move
+    move: Transition
     failure: Failure | None = None
     # The values that the move needs.
     values: dict[str, Any] = field(default_factory=dict)
@@ -185,6 +187,6 @@ class Verdict:
 
 
 @lru_cache
-def skipping(move: Move) -> Move:
+def skipping(move: Transition) -> Transition:
     """Return the same move with SKIP LOCKED."""
     return replace(move, skip_locked=True)

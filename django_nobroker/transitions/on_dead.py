@@ -21,13 +21,13 @@ from ..models import Job
 from ..policies import ON_DEAD, Policy, policy_of
 from ..tasks import calls
 from ..values import metadata, payloads
-from .enqueue import Terms, enqueue_text, task_terms
+from .enqueue import EnqueueOptions, enqueue_text, task_terms
 
 logger = logging.getLogger("django_nobroker")
 
 # In the system metadata of an on_dead job: the id of the dead job.
 DEAD_JOB = "dead_job"
-RECORD = sql.Move("record", lambda given: {"metadata_text": given("text")}, {"text": "text"})
+RECORD = sql.Transition("record", lambda given: {"metadata_text": given("text")}, {"text": "text"})
 
 
 def record(alias: str, jobs: Sequence[Job], policy: Policy) -> None:
@@ -87,6 +87,6 @@ def _enqueue(alias: str, job: Job, hook: dict[str, Any]) -> None:
         terms = task_terms(task, job_id=None, **options)
     else:
         attempts = hook.get("max_attempts") or conf.current().options(queue).max_attempts
-        terms = Terms(task=path, max_attempts=attempts, **options)
+        terms = EnqueueOptions(task=path, max_attempts=attempts, **options)
     payload = calls.Call([job.id]).payload if path else {"id": job.id}
     enqueue_text(alias, payloads.encode(payload), terms)

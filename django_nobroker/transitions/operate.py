@@ -22,9 +22,9 @@ from ..models import JobQuerySet, QueueControl, State, Step
 from ..values import payloads
 from ..values.arguments import seconds_of
 from . import endings, steps
-from .enqueue import Terms
+from .enqueue import EnqueueOptions
 from .gates import events
-from .notices import EVERY_QUEUE, announce
+from .notifications import EVERY_QUEUE, announce
 from .repeats import repeated
 
 BATCH = 500
@@ -118,7 +118,7 @@ def edit(
     if payload_text is not None:
         values["payload_text"] = payloads.encode(payloads.decode(payload_text))
     if priority is not None or available_at is not None:
-        checked = Terms(
+        checked = EnqueueOptions(
             queue="edit", max_attempts=1, priority=priority or 0, run_after=available_at
         ).new
         if priority is not None:

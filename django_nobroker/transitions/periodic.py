@@ -22,7 +22,7 @@ from ..clock import Ahead, Now
 from ..models import GONE_AFTER, LARGEST, UNFINISHED, Job, PeriodicSetting, Schedule, State
 from ..periodic import key_of
 from ..tasks.periodic import DEFAULTS, Columns, Wanted, load_tasks
-from .enqueue import Terms, enqueue_text, task_terms
+from .enqueue import EnqueueOptions, enqueue_text, task_terms
 from .operate import cancel
 
 logger = logging.getLogger("django_nobroker")
@@ -328,7 +328,7 @@ def _unfinished(schedule: Any) -> int | None:
     return None if is_free else schedule.last_job
 
 
-def _terms(schedule: Schedule, slot: datetime) -> Terms:
+def _terms(schedule: Schedule, slot: datetime) -> EnqueueOptions:
     """Return the terms of the job for a slot."""
     options = conf.current().options(schedule.queue)
     own: dict[str, Any] = {
@@ -344,7 +344,9 @@ def _terms(schedule: Schedule, slot: datetime) -> Terms:
     }
     if schedule.expires is not None:
         own["expires"] = schedule.expires
-    return task_terms(schedule.loaded_task, **own) if schedule.loaded_task else Terms(**own)
+    return (
+        task_terms(schedule.loaded_task, **own) if schedule.loaded_task else EnqueueOptions(**own)
+    )
 
 
 def _change(schedule: Schedule, **values: Any) -> bool:

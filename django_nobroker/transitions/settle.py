@@ -18,7 +18,7 @@ from .. import compat, sql
 from ..exceptions import Interrupted, LeaseLost
 from ..logs import about
 from ..models import FENCE_LIMIT, Attempt, Job, State, Step
-from ..sql import Move
+from ..sql import Transition
 from ..values.failures import Failure
 from . import endings
 from .gates import events
@@ -37,7 +37,7 @@ from .moves import (
     SNOOZE,
     skipping,
 )
-from .moves import Verdict as Verdict
+from .moves import Outcome as Outcome
 from .repeats import repeated
 
 logger = logging.getLogger("django_nobroker")
@@ -53,57 +53,57 @@ INTERRUPTED = Failure.of(Interrupted()).error_class
 
 def acked(
     job: Job, result: str | None = None, *, forget: bool = False, metadata_text: str | None = None
-) -> Verdict:
+) -> Outcome:
     """Leased -> done; `forget` deletes the row instead."""
-    return Verdict(job, ACK, None, {"result": result, "metadata": metadata_text}, forget)
+    return Outcome(job, ACK, None, {"result": result, "metadata": metadata_text}, forget)
 
 
-def nacked(job: Job, failure: Failure, delay: float, *, losses: int = 0) -> Verdict:
+def nacked(job: Job, failure: Failure, delay: float, *, losses: int = 0) -> Outcome:
     """Leased -> ready after `delay` seconds, or dead when its attempts are used up."""
     if job.attempts >= job.max_attempts:
         return rejected(job, failure, losses=losses)
     return _failed(job, RETRY, failure, delay=max(delay, 0.0), losses=losses)
 
 
-def rejected(job: Job, failure: Failure, *, losses: int = 0) -> Verdict:
+def rejected(job: Job, failure: Failure, *, losses: int = 0) -> Outcome:
     """Leased -> dead, whatever attempts are left."""
     return _failed(job, BURY, failure, losses=losses)
 
 
-def released(job: Job) -> Verdict:
+def released(job: Job) -> Outcome:
     """Leased -> ready, without using up an attempt."""
-    return Verdict(job, RELEASE)
+    return Outcome(job, RELEASE)
 
 
-def interrupted(job: Job, failure: Failure) -> Verdict:
+def interrupted(job: Job, failure: Failure) -> Outcome:
     """Leased -> the end of its lane, without using up an attempt: its worker ended."""
     return _failed(job, INTERRUPT, failure)
 
 
-def snoozed(job: Job, seconds: float) -> Verdict:
+def snoozed(job: Job, seconds: float) -> Outcome:
     """Leased -> ready after `seconds`, without using up an attempt."""
-    return Verdict(job, SNOOZE, values={"delay": seconds})
+    return Outcome(job, SNOOZE, values={"delay": seconds})
 
 
-def postponed(job: Job, failure: Failure, delay: float) -> Verdict:
+def postponed(job: Job, failure: Failure, delay: float) -> Outcome:
     """Leased -> ready after `delay` seconds, untried: this release does not know its task."""
     return _failed(job, POSTPONE, failure, delay=delay)
 
 
-def _failed(job: Job, move: Move, failure: Failure, **values: Any) -> Verdict:
+def _failed(job: Job, move: Transition, failure: Failure, **values: Any) -> Outcome:
     error = {"error_class": failure.error_class, "last_error": failure.message}
-    return Verdict(job, move, failure, {**values, **error})
+    return Outcome(job, move, failure, {**values, **error})
 
 
-def apply(alias: str, verdicts: Iterable[Verdict], *, skip_locked: bool = False) -> set[int]:
+def apply(alias: str, outcomes: Iterable[Outcome], *, skip_locked: bool = False) -> set[int]:
     """Apply the verdicts in one transaction; return the ids of the jobs that they changed.
 
     The others were no longer held, and nothing was written for them. With `skip_locked` they may
     also have been locked by another transaction; `still_held` tells which.
     """
-    groups: dict[str, list[Verdict]] = defaultdict(list)
-    for verdict in verdicts:
-        groups[verdict.move.name].append(verdict)
+    groups: dict[str, list[Outcome]] = defaultdict(list)
+    for outcome in outcomes:
+        groups[outcome.move.name].append(outcome)
     if list(groups) == [ACK.name] and not any(v.forget or v.job.gated for v in groups[ACK.name]):
         # One statement needs no transaction.
         return _apply(alias, groups[ACK.name], skip_locked)
@@ -111,42 +111,42 @@ def apply(alias: str, verdicts: Iterable[Verdict], *, skip_locked: bool = False)
     with transaction.atomic(using=alias):
         if len(groups) > 1 and not skip_locked:
             # In the order of the ids, to avoid deadlocks. A single move does so by itself.
-            ids = [verdict.job.id for group in groups.values() for verdict in group]
+            ids = [outcome.job.id for group in groups.values() for outcome in group]
             sql.dialect(connections[alias]).lock_jobs(connections[alias], ids)
         for name in sorted(groups):
             settled |= _apply(alias, groups[name], skip_locked)
     return settled
 
 
-def _apply(alias: str, verdicts: list[Verdict], skip_locked: bool) -> set[int]:
-    moved = _move(alias, verdicts[0].move, verdicts, skip_locked)
-    failed = [verdict for verdict in verdicts if verdict.has_attempt and verdict.job.id in moved]
+def _apply(alias: str, outcomes: list[Outcome], skip_locked: bool) -> set[int]:
+    moved = _move(alias, outcomes[0].move, outcomes, skip_locked)
+    failed = [outcome for outcome in outcomes if outcome.has_attempt and outcome.job.id in moved]
     if failed:
         Attempt.objects.using(alias).bulk_create(map(_attempt, failed), batch_size=ATTEMPTS)
-    if state := ENDINGS.get(verdicts[0].move.name):
-        held = [verdict.job for verdict in verdicts if verdict.job.id in moved]
+    if state := ENDINGS.get(outcomes[0].move.name):
+        held = [outcome.job for outcome in outcomes if outcome.job.id in moved]
         endings.ended(alias, state, list(moved), held)
-    if gated := [v for v in verdicts if v.job.gated and v.job.id in moved]:
+    if gated := [v for v in outcomes if v.job.gated and v.job.id in moved]:
         events.settled(alias, gated)
-    forgotten = [v.job.id for v in verdicts if v.forget and v.job.id in moved]
+    forgotten = [v.job.id for v in outcomes if v.forget and v.job.id in moved]
     if forgotten:
         sql.dialect(connections[alias]).delete(Job.objects.using(alias), forgotten)
     return moved
 
 
-def _move(alias: str, move: Move, verdicts: list[Verdict], skip_locked: bool) -> set[int]:
+def _move(alias: str, move: Transition, outcomes: list[Outcome], skip_locked: bool) -> set[int]:
     connection = connections[alias]
-    jobs = [verdict.job for verdict in verdicts]
-    if move is ACK and any(verdict.values["metadata"] for verdict in verdicts):
+    jobs = [outcome.job for outcome in outcomes]
+    if move is ACK and any(outcome.values["metadata"] for outcome in outcomes):
         move = ACK_WITH_METADATA
-    given = [[verdict.values[name] for verdict in verdicts] for name in move.columns]
+    given = [[outcome.values[name] for outcome in outcomes] for name in move.columns]
     rows = zip([job.id for job in jobs], [job.lease_fence for job in jobs], *given, strict=True)
     move = skipping(move) if skip_locked else move
     return sql.dialect(connection).move(connection, move, list(rows))
 
 
-def _attempt(verdict: Verdict) -> Attempt:
-    job, failure = verdict.job, verdict.failure or Failure()
+def _attempt(outcome: Outcome) -> Attempt:
+    job, failure = outcome.job, outcome.failure or Failure()
     return Attempt(
         job_id=job.id,
         fence=job.lease_fence,
@@ -159,13 +159,13 @@ def _attempt(verdict: Verdict) -> Attempt:
     )
 
 
-def apply_one(alias: str, verdict: Verdict) -> None:
+def apply_one(alias: str, outcome: Outcome) -> None:
     """Apply one verdict, in the caller's transaction if there is one.
 
     Raises LeaseLost if the job is no longer held, and marks the caller's block for rollback.
     """
-    if verdict.job.id not in repeated(alias, lambda: apply(alias, [verdict])):
-        raise lease_lost(alias, verdict.job)
+    if outcome.job.id not in repeated(alias, lambda: apply(alias, [outcome])):
+        raise lease_lost(alias, outcome.job)
 
 
 def lease_lost(alias: str, job: Job) -> LeaseLost:
@@ -203,25 +203,25 @@ def lock(alias: str, job: Job) -> bool:
     return bool(list(rows.select_for_update().values_list("pk", flat=True)))
 
 
-def was_applied(alias: str, verdict: Verdict) -> bool:
+def was_applied(alias: str, outcome: Outcome) -> bool:
     """Return whether a verdict was applied whose commit got no response.
 
     Call this only once the job is no longer held. A failure is proved by its Attempt, an ack by the
     row of the job. A released job may have been leased and settled by others since; the verdict was
     applied if the lease neither expired nor was ended by a person.
     """
-    job = verdict.job
+    job = outcome.job
     attempts = Attempt.objects.using(alias).filter(job=job.id, fence=job.lease_fence)
-    if verdict.has_attempt and verdict.failure is not None:
+    if outcome.has_attempt and outcome.failure is not None:
         # Another Attempt with the same fence is from whoever ended the lease.
         written = attempts.values_list("error_class", "message")
-        return (verdict.failure.error_class, verdict.failure.message) in written
+        return (outcome.failure.error_class, outcome.failure.message) in written
     # By the id alone: with a state as well, the planner might prefer the index on that.
     rows = Job.objects.using(alias).filter(pk=job.id)
     row = rows.only("fence", "state", "leased_by", "leased_at").first()
     if row is None:
-        return verdict.forget
-    if verdict.move is not ACK:
+        return outcome.forget
+    if outcome.move is not ACK:
         return row.state != State.CANCELLED and not attempts.exists()
     # A late ack leaves a higher fence, but writes the start of its own lease.
     is_ours = row.fence == (job.lease_fence + 1) % FENCE_LIMIT or row.leased_at == job.leased_at
@@ -233,19 +233,19 @@ def was_cancelled(row: Job, job: Job) -> bool:
     return row.state == State.CANCELLED and row.fence == (job.lease_fence + 1) % FENCE_LIMIT
 
 
-def ack_late(alias: str, verdict: Verdict, *, skip_locked: bool = False) -> bool:
+def ack_late(alias: str, outcome: Outcome, *, skip_locked: bool = False) -> bool:
     """Apply an ack after its lease expired, if the job is not settled yet; return whether it was.
 
     Whoever has leased the job since loses it. Waits for a locked row unless `skip_locked`.
     """
-    job, connection = verdict.job, connections[alias]
+    job, connection = outcome.job, connections[alias]
     with transaction.atomic(using=alias):
         # Locked first, so that nobody edits the payload between the check and the ack.
         locked = sql.dialect(connection).lock_jobs(connection, [job.id], skip_locked=skip_locked)
         if connection.features.has_select_for_update and not locked:
             return False
         row = only_expired(alias, job)
-        if row is None or not apply(alias, [replace(verdict, job=row)]):
+        if row is None or not apply(alias, [replace(outcome, job=row)]):
             return False
         # The worker that did it, not the one that has leased it since.
         done = Job.objects.using(alias).filter(pk=job.id)

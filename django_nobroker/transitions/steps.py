@@ -16,7 +16,7 @@ from . import settle
 
 BATCH = 2000
 
-CHECKPOINT = sql.Move(
+CHECKPOINT = sql.Transition(
     "checkpoint",
     lambda given: {
         # Only attempts without progress count towards the limits.

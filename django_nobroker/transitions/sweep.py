@@ -65,7 +65,7 @@ def reap(
     queues: Sequence[str] | None = None,
     holder_prefix: str = "",
     asked: float | None = None,
-    report: Callable[[Sequence[settle.Verdict]], None] | None = None,
+    report: Callable[[Sequence[settle.Outcome]], None] | None = None,
 ) -> int:
     """End expired leases, up to 200 in each queue; return how many.
 
@@ -103,21 +103,21 @@ def reap(
 
 
 def recover(
-    alias: str, report: Callable[[Sequence[settle.Verdict]], None]
+    alias: str, report: Callable[[Sequence[settle.Outcome]], None]
 ) -> Iterator[tuple[int, bool]]:
     """End all expired leases at once; return each job's id, and whether it is dead.
 
     For a person who knows that the workers are gone: a live one has no time to renew.
     """
-    reaped: list[settle.Verdict] = []
+    reaped: list[settle.Outcome] = []
     options = current().options
 
-    def collect(verdicts: Sequence[settle.Verdict]) -> None:
-        report(verdicts)
-        reaped.extend(verdicts)
+    def collect(outcomes: Sequence[settle.Outcome]) -> None:
+        report(outcomes)
+        reaped.extend(outcomes)
 
     while reap(alias, options, in_touch=math.inf, report=collect):
-        yield from ((verdict.job.id, verdict.move is BURY) for verdict in reaped)
+        yield from ((outcome.job.id, outcome.move is BURY) for outcome in reaped)
         reaped.clear()
 
 
@@ -147,7 +147,7 @@ def _reap(
     options: Callable[[str], QueueOptions],
     began: float,
     timeout: float,
-) -> list[settle.Verdict]:
+) -> list[settle.Outcome]:
     """End these leases of one queue, or raise HeldUp if that took too long."""
     with transaction.atomic(using=expired.db):
         reaped = _end(expired.db, _locked(expired), options)
@@ -166,7 +166,7 @@ def _locked(expired: JobQuerySet) -> list[Job]:
 
 def _end(
     alias: str, rows: Sequence[Job], options: Callable[[str], QueueOptions]
-) -> list[settle.Verdict]:
+) -> list[settle.Outcome]:
     """End these leases together or, if the database refuses a row, one by one."""
     try:
         return _applied(alias, [_expiry(job, options) for job in rows])
@@ -175,10 +175,10 @@ def _end(
         if connection.closed_in_transaction or sql.dialect(connection).is_conflict(error):
             # No row is at fault: the caller repeats all of it.
             raise
-    return [verdict for job in rows for verdict in _end_alone(alias, job, options)]
+    return [outcome for job in rows for outcome in _end_alone(alias, job, options)]
 
 
-def _expiry(job: Job, options: Callable[[str], QueueOptions]) -> settle.Verdict:
+def _expiry(job: Job, options: Callable[[str], QueueOptions]) -> settle.Outcome:
     message = f"LeaseLost: lease expired, held by {job.leased_by or 'an unknown worker'}"
     if job.attempts >= job.max_attempts:
         # A job on its last attempt is leased only when it can start at once.
@@ -188,16 +188,16 @@ def _expiry(job: Job, options: Callable[[str], QueueOptions]) -> settle.Verdict:
     return settle.nacked(job, failure, delay, losses=1)
 
 
-def _applied(alias: str, verdicts: list[settle.Verdict]) -> list[settle.Verdict]:
+def _applied(alias: str, outcomes: list[settle.Outcome]) -> list[settle.Outcome]:
     """Apply the verdicts in a transaction; return those whose job was still held."""
     with transaction.atomic(using=alias):
-        ended = settle.apply(alias, verdicts)
-    return [verdict for verdict in verdicts if verdict.job.id in ended]
+        ended = settle.apply(alias, outcomes)
+    return [outcome for outcome in outcomes if outcome.job.id in ended]
 
 
 def _end_alone(
     alias: str, job: Job, options: Callable[[str], QueueOptions]
-) -> list[settle.Verdict]:
+) -> list[settle.Outcome]:
     try:
         return _applied(alias, [_expiry(job, options)])
     except DatabaseError as error:

@@ -12,9 +12,9 @@ from .. import conf, sql
 from ..models import Job, JobQuerySet, State
 from . import endings
 from .enqueue import signal_enqueued
-from .gates.events import parked_time
+from .gates.events import blocked_time
 from .gates.issuing import Issuer
-from .notices import announce
+from .notifications import announce
 from .operate import batches
 from .repeats import repeated
 
@@ -43,7 +43,7 @@ def import_jobs(alias: str, jobs: Sequence[Job]) -> None:
     for job, _ in gated:
         job.gated = True
         if job.state == State.READY:
-            job.available_at = parked_time(job.available_at)
+            job.available_at = blocked_time(job.available_at)
     if connection.features.can_return_rows_from_bulk_insert:
         Job.objects.using(alias).bulk_create(jobs)
     else:

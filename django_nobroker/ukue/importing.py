@@ -23,7 +23,7 @@ from django.db import IntegrityError, transaction
 
 from .. import conf, transitions
 from ..exceptions import NobrokerError, QueueError
-from ..models import COUNT_LIMIT, PARKED, Format, Job, State
+from ..models import BLOCKED_TIME, COUNT_LIMIT, Format, Job, State
 from ..transitions.repeats import repeated
 from ..transitions.transfers import check_import
 from ..values.arguments import EARLIEST
@@ -164,6 +164,6 @@ def _number(row: Row, column: str, least: int, most: int) -> int:
 
 
 def _time(row: Row, column: str) -> datetime:
-    # From PARKED on, a job would count as blocked.
-    latest = int(PARKED.timestamp() - 1) * 1000
+    # From BLOCKED_TIME on, a job would count as blocked.
+    latest = int(BLOCKED_TIME.timestamp() - 1) * 1000
     return EARLIEST + timedelta(milliseconds=_number(row, column, 0, latest))

@@ -96,12 +96,12 @@ class Runnable(Protocol):
     serial: bool
 
     def prepare_thread(self) -> None: ...
-    def bind(self, held: Held) -> Callable[[], Any]: ...
-    def stored(self, held: Held, value: Any) -> str | None: ...
+    def bind(self, claimed: ClaimedJob) -> Callable[[], Any]: ...
+    def stored(self, claimed: ClaimedJob, value: Any) -> str | None: ...
 
 
 @dataclass(eq=False, slots=True)
-class Held:
+class ClaimedJob:
     """One lease of a job. Times use the monotonic clock."""
 
     job: Job
@@ -193,7 +193,7 @@ class Held:
                 self.phase = Phase.CLEANUP
 
     def end(self, *only_from: Phase) -> bool:
-        """End the job on this worker. Called through `Holdings`, which counts the free slots."""
+        """End the job on this worker. Called through `ClaimedJobs`, which counts the free slots."""
         with self._lock:
             if self.phase is Phase.ENDED or (only_from and self.phase not in only_from):
                 return False
@@ -242,32 +242,32 @@ class Held:
                 task.get_loop().call_soon_threadsafe(task.cancel)
 
 
-class Ended(NamedTuple):
+class AttemptResult(NamedTuple):
     """How a job ended on this worker. The settler decides what becomes of it."""
 
-    held: Held
+    claimed: ClaimedJob
     error: BaseException | None = None
     # How long the attempt took. None: the job was not started, and is released.
     seconds: float | None = None
 
 
-class Holdings:
+class ClaimedJobs:
     """The jobs held, counted so that the claimer knows how many more it can start soon."""
 
     def __init__(self, wake: Callable[[], None]) -> None:
         self._lock = threading.Lock()
-        self._held: dict[tuple[int, int], Held] = {}
+        self._jobs: dict[tuple[int, int], ClaimedJob] = {}
         # The newest lease of each job, by the id of the job.
-        self._latest: dict[int, Held] = {}
+        self._latest: dict[int, ClaimedJob] = {}
         # Finished jobs whose rows another transaction has kept locked for long. Their leases are
         # renewed, but they no longer count: the worker goes on, and may end, without them.
-        self._stuck: dict[tuple[int, int], Held] = {}
+        self._stuck: dict[tuple[int, int], ClaimedJob] = {}
         # The leases of jobs whose outcome the database refuses. They are left to expire.
         self._left_to_expire: set[tuple[int, int]] = set()
         # Jobs that no runner was given yet.
-        self._new: list[Held] = []
+        self._new: list[ClaimedJob] = []
         self._unfinished = 0
-        self._solo: set[Held] = set()
+        self._isolated: set[ClaimedJob] = set()
         self._moved_at = monotonic()
         self._wake = wake
         # The feeder is woken when at most this many jobs are unfinished.
@@ -276,86 +276,88 @@ class Holdings:
         self.wake_when_settled = False
         # Whether a solo job waits for a slot. It gets one only when another job is settled, so
         # the end of a handler does not wake the feeder meanwhile.
-        self.solo_waits = False
+        self.isolated_waits = False
 
-    def add(self, held: Sequence[Held], *, solo: bool = False) -> None:
+    def add(self, claimed: Sequence[ClaimedJob], *, isolated: bool = False) -> None:
         """Take in jobs that were just leased. An earlier lease of the same job is lost."""
         self._moved_at = monotonic()
-        for one in held:
+        for one in claimed:
             if (older := self._latest.get(one.job.id)) is not None:
                 older.lose()
         with self._lock:
-            for one in held:
-                self._held[one.key] = self._latest[one.job.id] = one
-            self._new += held
-            self._unfinished += len(held)
-            self._solo.update(held if solo else ())
+            for one in claimed:
+                self._jobs[one.key] = self._latest[one.job.id] = one
+            self._new += claimed
+            self._unfinished += len(claimed)
+            self._isolated.update(claimed if isolated else ())
 
-    def take_new(self) -> list[Held]:
+    def take_new(self) -> list[ClaimedJob]:
         """Return the jobs that no runner has been given yet; each is returned once."""
         with self._lock:
             new, self._new = self._new, []
         return new
 
-    def withdraw(self, *, at_lock: bool = True) -> list[Held]:
+    def withdraw(self, *, at_lock: bool = True) -> list[ClaimedJob]:
         """Return the unstarted jobs, and prevent runners from starting them.
 
         `at_lock=False` skips jobs that wait for the write lock: releasing them frees no thread.
         """
         phases = [Phase.WAITING, Phase.AWAITING_LOCK] if at_lock else [Phase.WAITING]
         with self._lock:
-            waiting = [held for held in self._held.values() if held.end(*phases)]
+            waiting = [claimed for claimed in self._jobs.values() if claimed.end(*phases)]
             self._unfinished -= len(waiting)
         if waiting:
             self._wake()
         return waiting
 
-    def finish(self, ended: Ended, settle: Callable[[Ended], None], *only_from: Phase) -> bool:
+    def finish(
+        self, ended: AttemptResult, settle: Callable[[AttemptResult], None], *only_from: Phase
+    ) -> bool:
         """End a job and hand it to `settle`, unless another thread was first or the phase is wrong.
 
         Both happen under the lock, so the shutdown never sees an ended job that is not handed over.
         """
         with self._lock:
-            if not ended.held.end(*only_from):
+            if not ended.claimed.end(*only_from):
                 return False
             self._unfinished -= 1
             self._moved_at = monotonic()
             settle(ended)
-        if self._unfinished <= self.wake_at and not self.solo_waits:
+        if self._unfinished <= self.wake_at and not self.isolated_waits:
             self._wake()
         return True
 
     def notify_stopping(self) -> None:
         """Set `job.stopping` on all jobs. Takes no lock, because signal handlers call it."""
-        for held in self._held.copy().values():
-            held.job.stopping = True
+        for claimed in self._jobs.copy().values():
+            claimed.job.stopping = True
 
-    def remove(self, held: Iterable[Held]) -> None:
+    def remove(self, claimed: Iterable[ClaimedJob]) -> None:
         """Remove jobs that are settled or lost."""
         was_behind = self.is_behind
         with self._lock:
-            for one in held:
-                if self._held.pop(one.key, None) is None:
+            for one in claimed:
+                if self._jobs.pop(one.key, None) is None:
                     self._stuck.pop(one.key, None)
-                self._solo.discard(one)
+                self._isolated.discard(one)
                 if self._latest.get(one.job.id) is one:
                     del self._latest[one.job.id]
         if self.wake_when_settled or was_behind:
             self._wake()
 
-    def set_aside(self, held: Held) -> bool:
+    def set_aside(self, claimed: ClaimedJob) -> bool:
         """Stop waiting for a finished job whose row is locked; return whether it was waited for."""
         with self._lock:
-            is_new = self._held.pop(held.key, None) is not None
+            is_new = self._jobs.pop(claimed.key, None) is not None
             if is_new:
-                self._stuck[held.key] = held
-                self._solo.discard(held)
+                self._stuck[claimed.key] = claimed
+                self._isolated.discard(claimed)
         self._wake()
         return is_new
 
-    def leave_to_expire(self, held: Held) -> None:
+    def leave_to_expire(self, claimed: ClaimedJob) -> None:
         """Remember the lease of a job that could not be settled."""
-        self._left_to_expire.add(held.key)
+        self._left_to_expire.add(claimed.key)
 
     def has_lease(self, job: Job) -> bool:
         """Return whether this worker knows of the lease that is in the row of a job.
@@ -365,7 +367,7 @@ class Holdings:
         # `fence` is that of the row, `lease_fence` that of the lease that a worker got.
         key = (job.id, job.fence)
         with self._lock:
-            return any(key in known for known in (self._held, self._stuck, self._left_to_expire))
+            return any(key in known for known in (self._jobs, self._stuck, self._left_to_expire))
 
     def is_stalled(self, seconds: float) -> bool:
         """Return whether jobs run, and none was leased or has finished for this many seconds."""
@@ -375,21 +377,21 @@ class Holdings:
         """Return for how many seconds the oldest unstarted job has waited here."""
         with self._lock:
             # They start in the order in which they came.
-            for held in self._held.values():
-                if held.phase is Phase.WAITING:
-                    return held.elapsed
+            for claimed in self._jobs.values():
+                if claimed.phase is Phase.WAITING:
+                    return claimed.elapsed
         return 0.0
 
-    def mark_lapsed(self) -> list[Held]:
+    def mark_lapsed(self) -> list[ClaimedJob]:
         """Mark jobs whose lease has expired by this process's clock; return those newly marked."""
         now = monotonic()
         lapsed = [
-            held
-            for held in self.all()
-            if now > held.deadline and held.lease is Lease.HELD and not held.job.lease_lost
+            claimed
+            for claimed in self.all()
+            if now > claimed.deadline and claimed.lease is Lease.HELD and not claimed.job.lease_lost
         ]
-        for held in lapsed:
-            held.job.lease_lost = True
+        for claimed in lapsed:
+            claimed.job.lease_lost = True
         return lapsed
 
     @property
@@ -405,37 +407,37 @@ class Holdings:
     @property
     def is_behind(self) -> bool:
         """Whether too many jobs have finished and are not settled yet."""
-        return len(self._held) - self._unfinished > MAX_UNSETTLED
+        return len(self._jobs) - self._unfinished > MAX_UNSETTLED
 
     @property
     def running(self) -> int:
         """How many jobs are in their handlers, or wait for the write lock."""
-        return sum(held.phase not in (Phase.WAITING, Phase.ENDED) for held in self.all())
+        return sum(claimed.phase not in (Phase.WAITING, Phase.ENDED) for claimed in self.all())
 
     @property
-    def has_solo(self) -> bool:
+    def has_isolated(self) -> bool:
         """Whether a job is held that has ever lost a lease: it may have crashed a worker.
 
         Nothing is prefetched beside such a job: another crash would take those jobs down too.
         """
-        return bool(self._solo)
+        return bool(self._isolated)
 
     @property
     def needs_settling(self) -> bool:
         """Whether the next job can be leased only when a finished one is settled."""
-        return self.has_solo or self.solo_waits
+        return self.has_isolated or self.isolated_waits
 
     def __len__(self) -> int:
         """How many jobs are held, without those set aside."""
-        return len(self._held)
+        return len(self._jobs)
 
-    def all(self) -> list[Held]:
+    def all(self) -> list[ClaimedJob]:
         """Return all currently held jobs."""
         with self._lock:
-            return [*self._held.values(), *self._stuck.values()]
+            return [*self._jobs.values(), *self._stuck.values()]
 
 
-class Pace:
+class Prefetch:
     """Learns from the run time of jobs how many to prefetch."""
 
     def __init__(self, concurrency: int) -> None:
@@ -466,7 +468,7 @@ class Pace:
         self._limit = 0
 
 
-class NoPrefetch(Pace):
+class NoPrefetch(Prefetch):
     """Disabled: only what can be started now is leased."""
 
     def prefetch(self) -> int:

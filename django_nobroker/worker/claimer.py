@@ -25,14 +25,14 @@ from ..integrations import telemetry
 from ..leasing import lease_lanes
 from ..models import Job, State
 from ..sql import Lane
-from .claimed import PREFETCH_SECONDS, Held
+from .claimed import PREFETCH_SECONDS, ClaimedJob
 from .context import Context
-from .dispatcher import Announcer
+from .dispatcher import SignalDispatcher
 from .execution.handlers import NoHandler, Tasks
 from .execution.runner import Runner
 from .listener import BaseListener
 from .options import WorkerOptions
-from .runtime.connection import STATEMENT_ERRORS, Link, Unreachable
+from .runtime.connection import STATEMENT_ERRORS, Unreachable, WorkerConnection
 from .runtime.system import resident_bytes
 from .runtime.watchdog import waiting
 
@@ -45,8 +45,8 @@ RETRY_SCAN_LIMIT = 1000
 # Strays are jobs that are leased in this worker's name without its knowledge: the lease was
 # committed, but the connection broke before the answer came. After a break, check for them
 # 60 times, at least a second apart: a claim that waits for a table lock may commit much later.
-STRAY_CHECKS = 60
-STRAYS_EVERY = 1.0
+ORPHAN_CHECKS = 60
+ORPHANS_EVERY = 1.0
 # Seconds without leasing after jobs have waited here although slots were free. Doubled each time,
 # up to LONGEST_BACKOFF.
 FIRST_BACKOFF = 0.1
@@ -78,68 +78,68 @@ class NeedsFreeSlot(Exception):
 class Claimer:
     """Turns free slots into leased jobs. All its methods use the caller's connection."""
 
-    def __init__(self, context: Context, announcer: Announcer) -> None:
+    def __init__(self, context: Context, dispatcher: SignalDispatcher) -> None:
         self.alias = context.alias
         self.lanes = context.lanes
         self._context = context
         self._options = context.options
         self._handlers = context.handlers
-        self._holdings = context.holdings
-        self._announcer = announcer
+        self._claimed_jobs = context.claimed_jobs
+        self._dispatcher = dispatcher
         self._speedups = context.speedups
         # Whether the last poll has not scanned a lane to its end.
         self.has_more_to_scan = False
         # How many searches for strays are left, and when the next one is due.
-        self._stray_checks = 0
-        self._stray_check_at = 0.0
+        self._orphan_checks = 0
+        self._orphan_check_at = 0.0
         self._backoff = FIRST_BACKOFF
         self._backs_off_until = 0.0
 
-    def claim(self) -> list[Held]:
+    def claim(self) -> list[ClaimedJob]:
         """Lease up to `room()` jobs, from the first lanes that have any.
 
         Return all jobs that no runner was given yet, also those of a poll that failed half-way.
         """
         self.has_more_to_scan = False
         # Set before the poll, or a job that is settled during it would wake nobody.
-        self._holdings.wake_when_settled = True
-        self._return_strays()
+        self._claimed_jobs.wake_when_settled = True
+        self._release_orphans()
         self._context.admitter.admit()
         room = self.room()
         lanes = self._context.paused.leave_out(self.lanes.due()) if room else []
         if self._lease_from(lanes, room):
-            self._holdings.wake_when_settled = self._holdings.has_solo
-        return self._holdings.take_new()
+            self._claimed_jobs.wake_when_settled = self._claimed_jobs.has_isolated
+        return self._claimed_jobs.take_new()
 
     def room(self) -> int:
         """Return how many jobs to lease now: for the free slots, and some to prefetch.
 
         If there is no room, the holdings wake the feeder when there is.
         """
-        is_behind = self._announcer.is_behind or self._holdings.is_behind
+        is_behind = self._dispatcher.is_behind or self._claimed_jobs.is_behind
         if is_behind or monotonic() < self._backs_off_until:
             return 0
         concurrency = self._options.concurrency
-        if self._holdings.has_solo:
+        if self._claimed_jobs.has_isolated:
             # No prefetch, and finished jobs count until they are settled: in a crash they would run
             # again.
-            return max(0, min(concurrency - len(self._holdings), self._jobs_left()))
+            return max(0, min(concurrency - len(self._claimed_jobs), self._jobs_left()))
         # Nothing is prefetched behind jobs that run long.
-        is_stalled = self._holdings.is_stalled(PREFETCH_SECONDS)
-        ahead = 0 if is_stalled else self._speedups.pace.prefetch()
+        is_stalled = self._claimed_jobs.is_stalled(PREFETCH_SECONDS)
+        ahead = 0 if is_stalled else self._speedups.prefetch.prefetch()
         # Lease again when half of what was prefetched is used up: claims are few and large, and the
         # other half keeps the runners busy until the answer is there.
-        self._holdings.wake_at = max(concurrency - 1, ahead // 2)
-        self._holdings.solo_waits = False
-        unfinished = self._holdings.unfinished
-        if unfinished > self._holdings.wake_at:
+        self._claimed_jobs.wake_at = max(concurrency - 1, ahead // 2)
+        self._claimed_jobs.isolated_waits = False
+        unfinished = self._claimed_jobs.unfinished
+        if unfinished > self._claimed_jobs.wake_at:
             return 0
         return max(0, min(concurrency + ahead - unfinished, self._jobs_left()))
 
     def connection_lost(self) -> None:
         """Begin to search for strays: a lease may have been committed without an answer."""
-        self._stray_checks = STRAY_CHECKS
-        self._stray_check_at = monotonic()
+        self._orphan_checks = ORPHAN_CHECKS
+        self._orphan_check_at = monotonic()
 
     def back_off(self) -> None:
         """Leave due jobs to other workers for a while: here they wait although slots are free."""
@@ -212,8 +212,8 @@ class Claimer:
 
         Raises NeedsFreeSlot if the first job may not be prefetched.
         """
-        if lane.solo and len(self._holdings) >= self._options.concurrency:
-            self._holdings.solo_waits = True
+        if lane.isolated and len(self._claimed_jobs) >= self._options.concurrency:
+            self._claimed_jobs.isolated_waits = True
             raise NeedsFreeSlot
         handler = self._handlers.of_queue(lane.queue)
         if handler is None and not tasks.can_run():
@@ -224,7 +224,7 @@ class Claimer:
             since, until = self._speedups.scans.window(lane, since)
         options = self._context.queue_options(lane.queue)
         deadline = monotonic() + options.visibility_timeout
-        free = max(0, self._options.concurrency - self._holdings.unfinished)
+        free = max(0, self._options.concurrency - self._claimed_jobs.unfinished)
         claim = sql.Claim(
             lane,
             count,
@@ -240,12 +240,12 @@ class Claimer:
             traced=telemetry.is_on(),
         )
         jobs = transitions.lease(self.alias, claim)
-        held = [Held(job, handler or UNASSIGNED, options, deadline) for job in jobs]
-        self._holdings.add(held, solo=lane.solo)
+        claimed = [ClaimedJob(job, handler or UNASSIGNED, options, deadline) for job in jobs]
+        self._claimed_jobs.add(claimed, isolated=lane.isolated)
         if jobs:
             self._record(lane, jobs)
         elif not free and self._is_last_attempt(claim):
-            self._speedups.pace.reset()
+            self._speedups.prefetch.reset()
             raise NeedsFreeSlot
         elif handler is None:
             self._speedups.scans.found_none(lane, until)
@@ -257,24 +257,24 @@ class Claimer:
 
     def _record(self, lane: Lane, jobs: Sequence[Job]) -> None:
         """Count leased jobs, and adjust the size and the start of the next claims."""
-        self._context.ledger.leased(len(jobs))
+        self._context.counters.leased(len(jobs))
         if any(job.attempts >= job.max_attempts for job in jobs):
             # Such jobs are leased into free slots only.
-            self._speedups.pace.reset()
+            self._speedups.prefetch.reset()
         else:
-            self._speedups.pace.claimed(len(jobs))
+            self._speedups.prefetch.claimed(len(jobs))
         self._speedups.watermarks.taken(lane, jobs[-1])
         self.lanes.mark_served(lane)
         logger.debug("Leased %s job(s) from queue %s.", len(jobs), lane.queue)
 
-    def _return_strays(self) -> None:
+    def _release_orphans(self) -> None:
         """Release jobs that are leased in this worker's name but not held, after a break."""
-        if self._stray_checks and monotonic() >= self._stray_check_at:
+        if self._orphan_checks and monotonic() >= self._orphan_check_at:
             identity = self._context.process.identity
-            transitions.return_strays(self.alias, identity, self._holdings.has_lease)
+            transitions.release_orphans(self.alias, identity, self._claimed_jobs.has_lease)
             # Count checks, not seconds: one long wait for a lock could use up all the time.
-            self._stray_checks -= 1
-            self._stray_check_at = monotonic() + STRAYS_EVERY
+            self._orphan_checks -= 1
+            self._orphan_check_at = monotonic() + ORPHANS_EVERY
 
     def _log_missing_handler(self, lane: Lane) -> None:
         """Log once that the payload jobs of a queue wait for a handler; tasks need none."""
@@ -295,7 +295,7 @@ class Claimer:
 
     def _jobs_left(self) -> int:
         most = self._options.max_jobs
-        return 2**31 if most is None else most - self._context.ledger.taken
+        return 2**31 if most is None else most - self._context.counters.taken
 
 
 class Feeder:
@@ -321,18 +321,18 @@ class Feeder:
 
     def run(self) -> None:
         """Poll until the worker is to stop."""
-        link = Link(self._context.alias, "claimer")
+        db = WorkerConnection(self._context.alias, "claimer")
         while not self._context.is_stopping:
-            self._poll(link)
-        link.close()
+            self._poll(db)
+        db.close()
 
     def stop_if_due(self, busy: bool) -> None:
         """Stop the worker if it has reached one of its limits."""
-        if self._context.options.burst and not self._context.has_run_chores:
+        if self._context.options.burst and not self._context.has_ticked:
             # The keeper may be about to enqueue periodic jobs. Until then only the limits of time
             # and memory count.
             busy = True
-        reason = self._stop_conditions.reached(busy=busy, leased=self._context.ledger.taken)
+        reason = self._stop_conditions.reached(busy=busy, leased=self._context.counters.taken)
         if reason is not None and not self._context.is_stopping:
             logger.info("Worker stopping: %s.", reason)
             self._context.stop()
@@ -345,52 +345,52 @@ class Feeder:
         self._interval = min(2 * self._interval, self._longest_interval())
         return interval if next_due is None else min(interval, next_due)
 
-    def _poll(self, link: Link) -> None:
+    def _poll(self, db: WorkerConnection) -> None:
         """Lease jobs and give them to the runners; then wait, unless there may be more."""
         try:
-            claimed = link.run(self._claimer.claim)
-            self._hand_out(claimed)
+            batch = db.run(self._claimer.claim)
+            self._hand_out(batch)
             has_new_handler = self._context.handlers.import_missing()
-            busy = bool(claimed) or has_new_handler or len(self._context.holdings) > 0
-            link.run(lambda: self.stop_if_due(busy))
+            busy = bool(batch) or has_new_handler or len(self._context.claimed_jobs) > 0
+            db.run(lambda: self.stop_if_due(busy))
         except Unreachable:
             self._claimer.connection_lost()
             # These were leased before the connection broke.
-            self._hand_out(self._context.holdings.take_new())
+            self._hand_out(self._context.claimed_jobs.take_new())
             # Check only the time and memory limits, which need no database.
             self.stop_if_due(busy=True)
-            self._context.work_event.wait(link.retry_delay)
+            self._context.work_event.wait(db.retry_delay)
             return
         except STATEMENT_ERRORS as error:
             logger.error("Polling for jobs failed: %s. Retrying.", type(error).__name__)
-            self._hand_out(self._context.holdings.take_new())
+            self._hand_out(self._context.claimed_jobs.take_new())
             self.stop_if_due(busy=True)
             time.sleep(REFUSED_PAUSE)
             return
-        if claimed or self._claimer.has_more_to_scan:
+        if batch or self._claimer.has_more_to_scan:
             self._interval = min(FIRST_INTERVAL, self._poll_interval)
         if has_new_handler:
             self._context.lanes.retry_empty()
-        elif not claimed and not self._context.is_stopping:
+        elif not batch and not self._context.is_stopping:
             seconds = self.seconds_to_next_poll()
             with waiting():
                 self._context.work_event.wait(seconds)
             self._context.lanes.expire_after_wait()
 
-    def _hand_out(self, claimed: Sequence[Held]) -> None:
+    def _hand_out(self, batch: Sequence[ClaimedJob]) -> None:
         """Pass jobs to the runners, unless stopping. Unstarted jobs are released."""
-        for held in claimed:
+        for claimed in batch:
             if self._context.is_stopping:
                 return
-            self._tasks.assign(held)
-            self._runner.submit(held)
-        if claimed:
+            self._tasks.assign(claimed)
+            self._runner.submit(claimed)
+        if batch:
             # Release the GIL, so that a runner starts immediately.
             time.sleep(0)
 
     def _longest_interval(self) -> float:
         dialect = sql.dialect(connections[self._context.alias])
-        if dialect.active_interval is None or not self._context.holdings.is_recently_active:
+        if dialect.active_interval is None or not self._context.claimed_jobs.is_recently_active:
             return self._poll_interval
         return min(dialect.active_interval, self._poll_interval)
 

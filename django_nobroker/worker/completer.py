@@ -42,11 +42,11 @@ from ..tasks import FRAMEWORK
 from ..transitions import announce, moves, settle
 from ..values.arguments import seconds_of
 from ..values.failures import Failure
-from .claimed import Ended, Fault, Held, Lease
+from .claimed import AttemptResult, ClaimedJob, Fault, Lease
 from .context import Context
-from .dispatcher import Announcer
+from .dispatcher import SignalDispatcher
 from .execution.handlers import Forwarder
-from .runtime.connection import Link, Unreachable
+from .runtime.connection import Unreachable, WorkerConnection
 from .runtime.watchdog import waiting
 
 logger = logging.getLogger("django_nobroker")
@@ -93,26 +93,26 @@ UNKNOWN_PAUSE = (2.0, 60.0)
 INTERRUPTIONS = 9
 
 
-class Settler:
+class Completer:
     """Settles the jobs put into its outbox, until it is stopped and the outbox is empty."""
 
-    def __init__(self, context: Context, announcer: Announcer) -> None:
+    def __init__(self, context: Context, dispatcher: SignalDispatcher) -> None:
         self._context = context
         self._alias = context.alias
-        self._holdings = context.holdings
-        self._announcer = announcer
-        self._pace = context.speedups.pace
-        self._outbox: queue.SimpleQueue[Ended | None] = queue.SimpleQueue()
+        self._claimed_jobs = context.claimed_jobs
+        self._dispatcher = dispatcher
+        self._prefetch = context.speedups.prefetch
+        self._outbox: queue.SimpleQueue[AttemptResult | None] = queue.SimpleQueue()
         self._abandoned = threading.Event()
-        self._writer = SettlementWriter(context.alias, self._abandoned)
+        self._writer = CompletionWriter(context.alias, self._abandoned)
         self._restore_logging = compat.logging_restorer(logger.name, FRAMEWORK)
         self._stopping = False
         # Jobs whose rows another transaction has locked, and when they are tried again.
-        self._locked: list[Settlement] = []
+        self._locked: list[Completion] = []
         self._retry_at = 0.0
         self._next_commit_at = 0.0
 
-    def put(self, ended: Ended) -> None:
+    def put(self, ended: AttemptResult) -> None:
         """Settle a job as it ended. From any thread."""
         self._learn(ended)
         self._outbox.put(ended)
@@ -128,26 +128,26 @@ class Settler:
 
     def run(self) -> None:
         """Settle one group after the other."""
-        link = Link(self._alias, "settler")
+        db = WorkerConnection(self._alias, "settler")
         self._writer.skips_locked = True
         while not self._abandoned.is_set() and (self._locked or not self._stopping):
             if group := self._group():
                 began = monotonic()
-                self._settle(group, link)
+                self._settle(group, db)
                 ended = monotonic()
                 self._next_commit_at = ended + min(REST * (ended - began), PAUSE)
             if self._locked and monotonic() >= self._retry_at:
                 locked, self._locked = self._locked, []
-                self._write(locked, link)
-        link.close()
+                self._write(locked, db)
+        db.close()
 
-    def _group(self) -> list[Ended]:
+    def _group(self) -> list[AttemptResult]:
         """Wait for a job that has ended; return it with those that end soon after.
 
         Empty when it is time to try locked rows again, or to stop.
         """
         timeout = max(0.0, self._retry_at - monotonic()) if self._locked else None
-        group: list[Ended] = []
+        group: list[AttemptResult] = []
         with waiting():
             self._take_more(group, timeout)
         while not self._stopping and 0 < len(group) < MAX_JOBS:
@@ -162,11 +162,11 @@ class Settler:
         """Return whether outcomes may wait for more: other jobs run, and no slot depends on it."""
         return (
             monotonic() < self._next_commit_at
-            and self._holdings.unfinished > 0
-            and not self._holdings.needs_settling
+            and self._claimed_jobs.unfinished > 0
+            and not self._claimed_jobs.needs_settling
         )
 
-    def _take_more(self, group: list[Ended], timeout: float | None = 0.0) -> None:
+    def _take_more(self, group: list[AttemptResult], timeout: float | None = 0.0) -> None:
         """Add the jobs in the outbox. Wait up to `timeout` seconds if the group is empty."""
         with contextlib.suppress(queue.Empty):
             while len(group) < MAX_JOBS:
@@ -176,76 +176,78 @@ class Settler:
                     break
                 group.append(ended)
 
-    def settle_group(self, group: Sequence[Ended], link: Link) -> None:
+    def settle_group(self, group: Sequence[AttemptResult], db: WorkerConnection) -> None:
         """Settle jobs on the calling thread, which waits for locked rows."""
         for ended in group:
             self._learn(ended)
-        self._settle(group, link)
+        self._settle(group, db)
 
-    def _learn(self, ended: Ended) -> None:
+    def _learn(self, ended: AttemptResult) -> None:
         """Tell the prefetch how long the job ran, without waiting for its settlement."""
-        held, _, seconds = ended
-        if seconds is not None and held.fault is not Fault.UNKNOWN_TASK:
-            self._pace.ran(seconds)
+        claimed, _, seconds = ended
+        if seconds is not None and claimed.fault is not Fault.UNKNOWN_TASK:
+            self._prefetch.ran(seconds)
 
-    def _settle(self, group: Sequence[Ended], link: Link) -> None:
+    def _settle(self, group: Sequence[AttemptResult], db: WorkerConnection) -> None:
         """Decide what becomes of each job, and write it."""
         # A handler may have disabled logging for the whole process, as Alembic does.
         self._restore_logging()
         interrupted = [
-            held.job for held, error, _ in group if error is not None and is_interruption(error)
+            claimed.job
+            for claimed, error, _ in group
+            if error is not None and is_interruption(error)
         ]
         before: dict[int, int] = {}
         if interrupted:
             # Without an answer each counts as interrupted for the first time, which does no harm.
             with contextlib.suppress(Unreachable):
-                before = link.run(lambda: settle.interruptions(self._alias, interrupted))
-        self._write([self._decide(ended, before) for ended in group], link)
+                before = db.run(lambda: settle.interruptions(self._alias, interrupted))
+        self._write([self._decide(ended, before) for ended in group], db)
 
-    def _write(self, settlements: Sequence[Settlement], link: Link) -> None:
+    def _write(self, completions: Sequence[Completion], db: WorkerConnection) -> None:
         """Write outcomes in commits of a bounded size, failed attempts last.
 
         The table of attempts may be locked, which must not delay the jobs that succeeded.
         """
-        others: list[Settlement] = []
-        failed: list[Settlement] = []
-        for one in settlements:
-            (failed if one.verdict.has_attempt else others).append(one)
+        others: list[Completion] = []
+        failed: list[Completion] = []
+        for one in completions:
+            (failed if one.outcome.has_attempt else others).append(one)
         for group in (others, failed):
             for batch in parts(group, [one.size for one in group], MAX_BYTES, MAX_JOBS):
-                self._write_batch(batch, link)
+                self._write_batch(batch, db)
 
-    def _write_batch(self, batch: Sequence[Settlement], link: Link) -> None:
+    def _write_batch(self, batch: Sequence[Completion], db: WorkerConnection) -> None:
         """Write outcomes; remove the jobs from the holdings, count and announce them."""
-        self._writer.write(batch, link)
-        settled = [one for one in batch if one.status is Status.SETTLED]
+        self._writer.write(batch, db)
+        settled = [one for one in batch if one.status is WriteStatus.SETTLED]
         # Usually empty. A status is still OPEN only if `abandon` was called.
-        others = [one for one in batch if one.status is not Status.SETTLED]
-        if locked := [one for one in others if one.status is Status.LOCKED]:
+        others = [one for one in batch if one.status is not WriteStatus.SETTLED]
+        if locked := [one for one in others if one.status is WriteStatus.LOCKED]:
             self._locked += locked
             self._retry_at = monotonic() + LOCKED_PAUSE
             self._give_up_locked(locked)
-        lost = [one for one in others if one.status is Status.LOST]
-        refused = [one for one in others if one.status is Status.REFUSED]
+        lost = [one for one in others if one.status is WriteStatus.LOST]
+        refused = [one for one in others if one.status is WriteStatus.REFUSED]
         for one in refused:
-            self._holdings.leave_to_expire(one.held)
+            self._claimed_jobs.leave_to_expire(one.claimed)
         # Before they are removed: the worker may end as soon as it holds no job.
-        self._announcer.put([one.event() for one in (*settled, *lost)])
-        self._context.admitter.note_settled([one.held.job for one in settled])
-        self._holdings.remove([one.held for one in (*settled, *lost, *refused)])
-        made = {one.verdict.move for one in settled}
+        self._dispatcher.put([one.event() for one in (*settled, *lost)])
+        self._context.admitter.note_settled([one.claimed.job for one in settled])
+        self._claimed_jobs.remove([one.claimed for one in (*settled, *lost, *refused)])
+        made = {one.outcome.move for one in settled}
         if not made.isdisjoint(BACK_TO_READY):
             self._context.poll_now()
         if not made.isdisjoint(DUE_AT_ONCE):
-            self._notify_released(settled, link)
+            self._notify_released(settled, db)
 
-    def _give_up_locked(self, locked: Sequence[Settlement]) -> None:
+    def _give_up_locked(self, locked: Sequence[Completion]) -> None:
         """Set aside and log jobs whose rows stay locked. Their writes are still retried."""
         now, stuck = monotonic(), []
         for one in locked:
             one.locked_since = min(one.locked_since, now)
-            if now - one.locked_since >= STUCK_AFTER and self._holdings.set_aside(one.held):
-                stuck.append(one.held)
+            if now - one.locked_since >= STUCK_AFTER and self._claimed_jobs.set_aside(one.claimed):
+                stuck.append(one.claimed)
         if stuck:
             logger.warning(
                 "Cannot save the outcome of %s job(s): another transaction has locked their rows "
@@ -256,35 +258,35 @@ class Settler:
                 named(stuck),
             )
 
-    def _notify_released(self, settled: Sequence[Settlement], link: Link) -> None:
+    def _notify_released(self, settled: Sequence[Completion], db: WorkerConnection) -> None:
         """Notify other workers of jobs that this one released."""
-        queues = {one.held.job.queue for one in settled if one.verdict.move in DUE_AT_ONCE}
+        queues = {one.claimed.job.queue for one in settled if one.outcome.move in DUE_AT_ONCE}
         with contextlib.suppress(Unreachable):
-            link.run(lambda: announce(connections[self._alias], queues))
+            db.run(lambda: announce(connections[self._alias], queues))
 
-    def _decide(self, ended: Ended, interruptions: dict[int, int]) -> Settlement:
+    def _decide(self, ended: AttemptResult, interruptions: dict[int, int]) -> Completion:
         """Decide what becomes of a job."""
-        held, error, seconds = ended
+        claimed, error, seconds = ended
         if seconds is None:
-            return Settlement(held, settle.released(held.job), None, 0.0)
+            return Completion(claimed, settle.released(claimed.job), None, 0.0)
         try:
-            outcome = verdict(held, error, interruptions.get(held.job.id, 0))
+            outcome = outcome_of(claimed, error, interruptions.get(claimed.job.id, 0))
         except BaseException as problem:
             # An exception class of the user's own may raise when it is inspected.
-            delay = wait_after(held.options.backoff, held.job.attempts)
-            outcome = settle.nacked(held.job, Failure.of(problem), delay)
+            delay = wait_after(claimed.options.backoff, claimed.job.attempts)
+            outcome = settle.nacked(claimed.job, Failure.of(problem), delay)
         # For an atomic handler its own transaction has written the outcome.
-        status = Status.SETTLED if held.lease is Lease.SETTLED else Status.OPEN
-        return Settlement(held, outcome, error, seconds, status)
+        status = WriteStatus.SETTLED if claimed.lease is Lease.SETTLED else WriteStatus.OPEN
+        return Completion(claimed, outcome, error, seconds, status)
 
 
-def named(held: Sequence[Held]) -> str:
+def named(claimed: Sequence[ClaimedJob]) -> str:
     """Return the end of a sentence that names jobs, the first ones if there are many."""
-    names = ", ".join(str(one.job) for one in held[:MAX_NAMED])
-    return names + (" …" if len(held) > MAX_NAMED else ".")
+    names = ", ".join(str(one.job) for one in claimed[:MAX_NAMED])
+    return names + (" …" if len(claimed) > MAX_NAMED else ".")
 
 
-class Status(Enum):
+class WriteStatus(Enum):
     """How far a settlement is."""
 
     # Still to be written. If the worker ends first, it never is.
@@ -300,15 +302,15 @@ class Status(Enum):
 
 # Not frozen: the writer updates it.
 @dataclass(slots=True)
-class Settlement:
+class Completion:
     """A job whose handler has ended, and what becomes of it."""
 
-    held: Held
-    verdict: settle.Verdict
+    claimed: ClaimedJob
+    outcome: settle.Outcome
     error: BaseException | None
     # How long the handler ran.
     seconds: float
-    status: Status = Status.OPEN
+    status: WriteStatus = WriteStatus.OPEN
     # Whether the connection broke during the write: then it may have been committed all the same.
     in_doubt: bool = False
     # When the row was first found locked, by the monotonic clock.
@@ -316,19 +318,19 @@ class Settlement:
 
     def event(self) -> Event:
         """Return what to report once the job is settled or lost."""
-        held, is_lost = self.held, self.status is Status.LOST
-        facts = is_lost, isinstance(held.handler, Forwarder), held.task_result
-        return Event(held.job, self.verdict, self.error, self.seconds, *facts)
+        claimed, is_lost = self.claimed, self.status is WriteStatus.LOST
+        facts = is_lost, isinstance(claimed.handler, Forwarder), claimed.task_result
+        return Event(claimed.job, self.outcome, self.error, self.seconds, *facts)
 
     @property
     def size(self) -> int:
         """The bytes that it takes in a statement, roughly."""
-        result, failure = self.held.result, self.verdict.failure
+        result, failure = self.claimed.result, self.outcome.failure
         size = len(result) if result else 0
         return size + len(failure.message) + len(failure.traceback) if failure else size
 
 
-class SettlementWriter:
+class CompletionWriter:
     """Writes settlements, retrying through outages until it is abandoned."""
 
     def __init__(self, alias: str, abandoned: threading.Event) -> None:
@@ -338,189 +340,200 @@ class SettlementWriter:
         self.skips_locked = False
         self._skip_until = 0.0
 
-    def write(self, group: Sequence[Settlement], link: Link) -> None:
+    def write(self, group: Sequence[Completion], db: WorkerConnection) -> None:
         """Write a group in one transaction, or one by one if it is refused; set each status."""
-        error = self._write_or_refuse(group, link)
+        error = self._write_or_refuse(group, db)
         if error is None:
             return
         if len(group) > 1:
             for one in group:
-                self.write([one], link)
+                self.write([one], db)
             return
         [one] = group
         # Not the text of the error, in which some databases show the whole row.
-        name, job = type(error).__name__, one.held.job
+        name, job = type(error).__name__, one.claimed.job
         logger.error(
             "%s cannot be settled, because the database rejected its outcome: %s",
             job,
             name,
             extra=about(job),
         )
-        one.verdict = _refused(one, Failure.of(f"its outcome could not be stored: {name}"))
-        error = self._write_or_refuse(group, link)
+        one.outcome = _refused(one, Failure.of(f"its outcome could not be stored: {name}"))
+        error = self._write_or_refuse(group, db)
         if error is not None:
-            one.status = Status.REFUSED
+            one.status = WriteStatus.REFUSED
             name = type(error).__name__
             logger.error("%s stays leased until its lease expires: %s", job, name, extra=about(job))
 
-    def _write_or_refuse(self, group: Sequence[Settlement], link: Link) -> BaseException | None:
+    def _write_or_refuse(
+        self, group: Sequence[Completion], db: WorkerConnection
+    ) -> BaseException | None:
         """Try until the group is written; return the error if the database refuses it."""
         refusals = 0
         while not self._abandoned.is_set():
             try:
-                link.run(lambda: self._write_once(group))
+                db.run(lambda: self._write_once(group))
                 break
             except Unreachable as error:
                 for one in group:
                     one.in_doubt = True
                 # An outage is not the fault of an outcome, however long it lasts.
-                is_outage = self._is_full(error) or not self._is_writable(link)
+                is_outage = self._is_full(error) or not self._is_writable(db)
                 refusals = 0 if is_outage else refusals + 1
                 if refusals == REFUSALS:
                     return error.__cause__ or error
-                self._abandoned.wait(link.retry_delay)
+                self._abandoned.wait(db.retry_delay)
             except Exception as error:
                 # The connection works: the database refuses one of the outcomes.
                 return error
         return None
 
-    def _write_once(self, group: Sequence[Settlement]) -> None:
+    def _write_once(self, group: Sequence[Completion]) -> None:
         """Write what an earlier try has not written; find out why if a row did not change."""
-        pending = [one for one in group if one.status in (Status.OPEN, Status.LOCKED)]
-        ours = [one for one in pending if one.held.lease is not Lease.LOST]
-        changed, has_skipped = self._apply([one.verdict for one in ours])
+        pending = [one for one in group if one.status in (WriteStatus.OPEN, WriteStatus.LOCKED)]
+        ours = [one for one in pending if one.claimed.lease is not Lease.LOST]
+        changed, has_skipped = self._apply([one.outcome for one in ours])
         for one in ours:
-            if one.verdict.job.id in changed:
-                one.status = Status.SETTLED
-        unchanged = [one for one in pending if one.status is not Status.SETTLED]
+            if one.outcome.job.id in changed:
+                one.status = WriteStatus.SETTLED
+        unchanged = [one for one in pending if one.status is not WriteStatus.SETTLED]
         if not unchanged:
             return
         locked = self._locked(unchanged) if has_skipped else set()
         for one in unchanged:
-            one.status = Status.LOCKED if one.held.key in locked else self._resolve_unchanged(one)
+            one.status = (
+                WriteStatus.LOCKED if one.claimed.key in locked else self._resolve_unchanged(one)
+            )
 
-    def _apply(self, verdicts: Sequence[settle.Verdict]) -> tuple[set[int], bool]:
+    def _apply(self, outcomes: Sequence[settle.Outcome]) -> tuple[set[int], bool]:
         """Return the ids of the jobs that were changed, and whether locked rows were left out."""
-        if not verdicts:
+        if not outcomes:
             return set(), False
         dialect = sql.dialect(connections[self._alias])
         is_free = dialect.skips_locked_freely
         if self.skips_locked and (is_free or monotonic() < self._skip_until):
-            return settle.apply(self._alias, verdicts, skip_locked=True), True
+            return settle.apply(self._alias, outcomes, skip_locked=True), True
         try:
-            return settle.apply(self._alias, verdicts), False
+            return settle.apply(self._alias, outcomes), False
         except Error as error:
             if dialect.is_conflict(error):
                 # The link retries, skipping locked rows.
                 self._skip_until = monotonic() + SKIP_FOR
             raise
 
-    def _locked(self, unchanged: Sequence[Settlement]) -> set[tuple[int, int]]:
+    def _locked(self, unchanged: Sequence[Completion]) -> set[tuple[int, int]]:
         """Return the keys of the jobs that this worker still holds: their rows are locked."""
-        ours = [one.held for one in unchanged if one.held.lease is not Lease.LOST]
-        ids = settle.still_held(self._alias, [held.job for held in ours])
+        ours = [one.claimed for one in unchanged if one.claimed.lease is not Lease.LOST]
+        ids = settle.still_held(self._alias, [claimed.job for claimed in ours])
         if ids:
             self._skip_until = monotonic() + SKIP_FOR
-        return {held.key for held in ours if held.job.id in ids}
+        return {claimed.key for claimed in ours if claimed.job.id in ids}
 
-    def _resolve_unchanged(self, one: Settlement) -> Status:
+    def _resolve_unchanged(self, one: Completion) -> WriteStatus:
         """Return what became of a job whose row did not change: its lease is over, or it is locked.
 
         A success still counts if nothing but leases and expiries has happened to the job since.
         """
-        if (verdict := self._written_before(one)) is not None:
-            if verdict is not one.verdict:
+        if (outcome := self._written_before(one)) is not None:
+            if outcome is not one.outcome:
                 # The handler settled the job itself: what it raised afterwards does not count.
-                one.verdict, one.error = verdict, None
-            return Status.SETTLED
-        if one.verdict.move is moves.ACK:
-            if settle.ack_late(self._alias, one.verdict, skip_locked=self.skips_locked):
-                return Status.SETTLED
+                one.outcome, one.error = outcome, None
+            return WriteStatus.SETTLED
+        if one.outcome.move is moves.ACK:
+            if settle.ack_late(self._alias, one.outcome, skip_locked=self.skips_locked):
+                return WriteStatus.SETTLED
             # Not written, perhaps because the row is locked: then it is tried again.
-            if self.skips_locked and settle.only_expired(self._alias, one.held.job) is not None:
-                return Status.LOCKED
-        return Status.LOST
+            if self.skips_locked and settle.only_expired(self._alias, one.claimed.job) is not None:
+                return WriteStatus.LOCKED
+        return WriteStatus.LOST
 
-    def _written_before(self, one: Settlement) -> settle.Verdict | None:
+    def _written_before(self, one: Completion) -> settle.Outcome | None:
         """Return the verdict already written, by the handler or by an unanswered commit, if any."""
-        job = one.held.job
+        job = one.claimed.job
         is_broken = one.in_doubt or isinstance(one.error, InterfaceError | OperationalError)
         # Check whether the handler settled the job itself. With KEEP_DONE 0, a missing row counts
         # as done only after a connection error.
-        forget = is_broken and one.held.options.keep_done == 0
-        asked = [job.verdict_by_hand or settle.acked(job, one.held.result, forget=forget)]
+        forget = is_broken and one.claimed.options.keep_done == 0
+        asked = [job.manual_outcome or settle.acked(job, one.claimed.result, forget=forget)]
         if one.in_doubt:
-            asked.append(one.verdict)
-        found = (verdict for verdict in asked if settle.was_applied(self._alias, verdict))
+            asked.append(one.outcome)
+        found = (outcome for outcome in asked if settle.was_applied(self._alias, outcome))
         return next(found, None)
 
     def _is_full(self, error: Unreachable) -> bool:
         cause = error.__cause__
         return isinstance(cause, Error) and sql.dialect(connections[self._alias]).is_full(cause)
 
-    def _is_writable(self, link: Link) -> bool:
+    def _is_writable(self, db: WorkerConnection) -> bool:
         """Return whether the database accepts writes, by attempting a no-op write.
 
         A database that is read-only for a while, or locked, still answers queries.
         """
         nothing = Job.objects.using(self._alias).filter(pk=0)
-        return link.accepts_writes(lambda: nothing.update(fence=F("fence")))
+        return db.accepts_writes(lambda: nothing.update(fence=F("fence")))
 
 
-def _refused(one: Settlement, failure: Failure) -> settle.Verdict:
+def _refused(one: Completion, failure: Failure) -> settle.Outcome:
     """Return what becomes of a job whose outcome the database refuses: a failed attempt."""
-    held = one.held
-    if one.verdict.move is moves.ACK and held.result is not None:
+    claimed = one.claimed
+    if one.outcome.move is moves.ACK and claimed.result is not None:
         # It would return the same result again.
-        return settle.rejected(held.job, failure)
-    return settle.nacked(held.job, failure, wait_after(held.options.backoff, held.job.attempts))
+        return settle.rejected(claimed.job, failure)
+    return settle.nacked(
+        claimed.job, failure, wait_after(claimed.options.backoff, claimed.job.attempts)
+    )
 
 
-def verdict(held: Held, error: BaseException | None, interruptions: int = 0) -> settle.Verdict:
+def outcome_of(
+    claimed: ClaimedJob, error: BaseException | None, interruptions: int = 0
+) -> settle.Outcome:
     """Return the transition for a handler that returned (None) or raised.
 
     `interruptions` is how often the job was interrupted before.
     """
-    job = held.job
-    if error is None or held.lease is Lease.SETTLED:
+    job = claimed.job
+    if error is None or claimed.lease is Lease.SETTLED:
         return settle.acked(
-            job, held.result, forget=held.options.keep_done == 0, metadata_text=held.metadata_text
+            job,
+            claimed.result,
+            forget=claimed.options.keep_done == 0,
+            metadata_text=claimed.metadata_text,
         )
     if is_interruption(error):
-        return _interrupted(held, error, interruptions)
+        return _interrupted(claimed, error, interruptions)
     if isinstance(error, Suspend):
         return settle.snoozed(job, error.seconds)
     if isinstance(error, Skip):
-        return settle.Verdict(job, moves.EXPIRE if error.expired else moves.CANCEL)
+        return settle.Outcome(job, moves.EXPIRE if error.expired else moves.CANCEL)
     if isinstance(error, Snooze):
         return settle.snoozed(job, seconds_of(error.seconds, "Snooze", at_least=1.0))
-    return _failed(held, error)
+    return _failed(claimed, error)
 
 
-def _failed(held: Held, error: BaseException) -> settle.Verdict:
-    job, policy = held.job, held.handler.policy
+def _failed(claimed: ClaimedJob, error: BaseException) -> settle.Outcome:
+    job, policy = claimed.job, claimed.handler.policy
     failure = Failure.of(error)
-    if held.fault is Fault.UNKNOWN_TASK:
-        return _unknown(held, failure)
+    if claimed.fault is Fault.UNKNOWN_TASK:
+        return _unknown(claimed, failure)
     is_dead = isinstance(error, policy.dead_on)
-    if (pause := _excused(held, error)) and job.snoozes < CONFLICTS and not is_dead:
+    if (pause := _excused(claimed, error)) and job.snoozes < CONFLICTS and not is_dead:
         return settle.snoozed(job, random.uniform(*pause))
-    if held.fault is Fault.PERMANENT or isinstance(error, StepError):
+    if claimed.fault is Fault.PERMANENT or isinstance(error, StepError):
         return settle.rejected(job, failure)
     if isinstance(error, Reject) or not (isinstance(error, Retry) or policy.retries(error)):
         return settle.rejected(job, failure)
     if isinstance(error, Retry):
         return settle.nacked(job, failure, seconds_of(error.delay, "Retry(delay=...)"))
-    backoff = policy.backoff or held.options.backoff
+    backoff = policy.backoff or claimed.options.backoff
     return settle.nacked(job, failure, wait_after(backoff, job.attempts))
 
 
-def _excused(held: Held, error: BaseException) -> tuple[float, float] | None:
+def _excused(claimed: ClaimedJob, error: BaseException) -> tuple[float, float] | None:
     """Return the range of seconds to snooze if this error costs no attempt, else None."""
     # The handler may have begun, and a job with max_attempts=1 must not run twice.
-    if held.job.max_attempts > 1 and sql.is_crowded(error):
+    if claimed.job.max_attempts > 1 and sql.is_crowded(error):
         return CROWDED_PAUSE
-    return CONFLICT_PAUSE if held.fault is Fault.CONFLICT else None
+    return CONFLICT_PAUSE if claimed.fault is Fault.CONFLICT else None
 
 
 def is_interruption(error: BaseException | None) -> bool:
@@ -529,21 +542,21 @@ def is_interruption(error: BaseException | None) -> bool:
     return issubclass(type(error), Interrupted)
 
 
-def _interrupted(held: Held, error: BaseException, before: int) -> settle.Verdict:
-    job = held.job
+def _interrupted(claimed: ClaimedJob, error: BaseException, before: int) -> settle.Outcome:
+    job = claimed.job
     failure = Failure.of(error)
     if job.max_attempts == 1:
         # It must not begin a second time.
         return settle.rejected(job, failure)
     if before < INTERRUPTIONS:
         return settle.interrupted(job, failure)
-    backoff = held.handler.policy.backoff or held.options.backoff
+    backoff = claimed.handler.policy.backoff or claimed.options.backoff
     return settle.nacked(job, failure, wait_after(backoff, job.attempts))
 
 
-def _unknown(held: Held, failure: Failure) -> settle.Verdict:
+def _unknown(claimed: ClaimedJob, failure: Failure) -> settle.Outcome:
     """Return what becomes of a job whose task is not known here: another release may have it."""
-    job, grace = held.job, held.options.unknown_grace
+    job, grace = claimed.job, claimed.options.unknown_grace
     age = 0.0
     if job.unknown_since is not None and job.leased_at is not None:
         age = (job.leased_at - job.unknown_since).total_seconds()

@@ -6,11 +6,11 @@ import logging
 from collections.abc import Callable, Sequence
 
 from .. import conf
-from ..events.counters import Ledger
+from ..events.counters import Counters
 from ..models import WorkerProcess
 from ..sql import Lane
 from .admitter import Admitter
-from .claimed import Holdings
+from .claimed import ClaimedJobs
 from .execution.handlers import Handlers
 from .lanes import LaneReader, Lanes, PausedQueues
 from .options import WorkerOptions
@@ -39,18 +39,18 @@ class Context:
         # Ends the feeder's wait for work, and the main thread's wait for a stop.
         self.work_event = Waker()
         self.stop_event = Waker()
-        self.holdings = Holdings(self.work_event.wake)
-        self.ledger = Ledger()
+        self.claimed_jobs = ClaimedJobs(self.work_event.wake)
+        self.counters = Counters()
         self.speedups = Speedups(alias, options.concurrency)
         self.paused = PausedQueues(alias)
         reader = LaneReader(alias, options.queues, self.paused, self.speedups.watermarks)
-        readings = self.speedups.readings(reader.read_all, reader.read_some)
-        self.lanes = Lanes(options, readings, self.speedups.peers)
+        cache = self.speedups.cache(reader.read_all, reader.read_some)
+        self.lanes = Lanes(options, cache, self.speedups.peers)
         self.admitter = Admitter(
             alias, self.paused, self.lanes, self.speedups.peers, self.work_event.wake
         )
         # Whether the keeper has finished its first beat, in which it enqueues due periodic jobs.
-        self.has_run_chores = False
+        self.has_ticked = False
         self.is_stopping = False
         # Whether to exit immediately, even if jobs are running.
         self.is_aborting = False
@@ -67,7 +67,7 @@ class Context:
         """Stop leasing and let running jobs finish, or exit now. Safe in a signal handler."""
         self.is_aborting = self.is_aborting or at_once
         self.is_stopping = True
-        self.holdings.notify_stopping()
+        self.claimed_jobs.notify_stopping()
         self.work_event.wake()
         self.stop_event.wake()
 

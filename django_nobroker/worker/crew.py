@@ -9,18 +9,18 @@ from ..clock import monotonic
 from ..events.counters import WorkerStats
 from ..exceptions import Interrupted
 from ..logs import about
-from .claimed import Ended, Phase
+from .claimed import AttemptResult, Phase
 from .claimer import Claimer, Feeder
-from .completer import Settler, named
+from .completer import Completer, named
 from .context import Context
-from .dispatcher import Announcer
+from .dispatcher import SignalDispatcher
 from .execution.inline import Inline
 from .execution.runner import Runner
 from .listener import choose_listener
-from .maintenance import Keeper, visibility_timeouts
-from .runtime.connection import Link, cut_overdue
+from .maintenance import Maintenance, visibility_timeouts
+from .runtime.connection import WorkerConnection, cut_overdue
 from .runtime.threads import WorkerThread
-from .runtime.watchdog import StandstillWatch
+from .runtime.watchdog import Watchdog
 
 logger = logging.getLogger("django_nobroker")
 
@@ -50,23 +50,23 @@ class Crew:
     def __init__(self, context: Context, on_standstill: Callable[[], None]) -> None:
         self.context = context
         self._on_standstill = on_standstill
-        self.holdings = context.holdings
-        self.ledger = context.ledger
-        self._announcer = Announcer(context)
-        self._settler = Settler(context, self._announcer)
-        self._claimer = Claimer(context, self._announcer)
-        self._keeper = Keeper(context, self._announcer)
-        self._runner = Runner(context, self._settler.put)
+        self.claimed_jobs = context.claimed_jobs
+        self.counters = context.counters
+        self._dispatcher = SignalDispatcher(context)
+        self._completer = Completer(context, self._dispatcher)
+        self._claimer = Claimer(context, self._dispatcher)
+        self._maintenance = Maintenance(context, self._dispatcher)
+        self._runner = Runner(context, self._completer.put)
         self._listener = choose_listener(context)
         self._feeder = Feeder(context, self._claimer, self._runner, self._listener)
         own = (context.crash, context.alias)
         # The feeder's thread is named after the claimer, which runs on it.
         self._feeding = WorkerThread("nobroker-claimer", self._feeder.run, *own)
-        self._settling = WorkerThread("nobroker-settler", self._settler.run, *own)
-        self._keeping = WorkerThread("nobroker-keeper", self._keeper.run, *own)
+        self._settling = WorkerThread("nobroker-settler", self._completer.run, *own)
+        self._keeping = WorkerThread("nobroker-keeper", self._maintenance.run, *own)
         self._listening = WorkerThread("nobroker-listener", self._listener.run, *own)
         self._parts = (self._feeding, self._settling, self._keeping, self._listening)
-        self._standstill_watch = StandstillWatch(self._parts)
+        self._watchdog = Watchdog(self._parts)
         # Whether handlers still run although the worker has ended, and whether that is because one
         # ignored its time limit.
         self.gave_up = self.limit_was_ignored = False
@@ -79,19 +79,19 @@ class Crew:
             for thread in self._parts:
                 thread.start()
             while not self.context.is_stopping:
-                self._watch(CHECK_INTERVAL if len(self.holdings) else IDLE_CHECK_INTERVAL)
+                self._watch(CHECK_INTERVAL if len(self.claimed_jobs) else IDLE_CHECK_INTERVAL)
             self._drain()
         finally:
             self._end()
         if self.context.crashed_by is not None:
             raise self.context.crashed_by
-        return self.ledger.stats
+        return self.counters.stats
 
     def work_inline(self) -> WorkerStats:
         """Work on this thread and its connection alone; see `inline`."""
-        link = Link(self.context.alias, "worker")
+        db = WorkerConnection(self.context.alias, "worker")
         inline = Inline(
-            self.context, self._claimer, self._settler, self._announcer, self._keeper, link
+            self.context, self._claimer, self._completer, self._dispatcher, self._maintenance, db
         )
         while not self.context.is_stopping:
             busy = inline.work_once()
@@ -99,42 +99,42 @@ class Crew:
             if not busy and not self.context.is_stopping:
                 self.context.work_event.wait(self._feeder.seconds_to_next_poll())
                 self.context.lanes.expire_after_wait()
-        self._keeper.sign_off()
-        return self.ledger.stats
+        self._maintenance.sign_off()
+        return self.counters.stats
 
     def _watch(self, seconds: float = CHECK_INTERVAL) -> None:
         """Wait a moment, and do what other threads cannot do while they are blocked."""
         self.context.stop_event.wait(seconds)
-        standstill = self._standstill_watch.check(cut_overdue())
+        standstill = self._watchdog.check(cut_overdue())
         if standstill is not None:
             # Before crash(), which logs: logging may be what hangs.
             self._on_standstill()
             self.context.crash(standstill)
-        self._announcer.warn_if_stuck()
+        self._dispatcher.warn_if_stuck()
         self._release_waiting()
         self._runner.timeouts.check(max(visibility_timeouts(self.context)))
-        for held in self.holdings.mark_lapsed():
+        for claimed in self.claimed_jobs.mark_lapsed():
             logger.warning(
                 "%s: lease lost because it expired before it could be renewed. Another worker may "
                 "have taken the job.",
-                held.job,
-                extra=about(held.job),
+                claimed.job,
+                extra=about(claimed.job),
             )
 
     def _release_waiting(self) -> None:
         """Release all unstarted jobs, if the worker stops or one of them has waited for long."""
         if not self.context.is_stopping:
-            waited = self.holdings.longest_wait()
+            waited = self.claimed_jobs.longest_wait()
             if waited < WAIT_FOR_SLOT:
                 return
-            if self.holdings.running >= self.context.options.concurrency:
-                self.context.speedups.pace.reset()
+            if self.claimed_jobs.running >= self.context.options.concurrency:
+                self.context.speedups.prefetch.reset()
             elif waited < WAIT_FOR_START:
                 return
             else:
                 self._claimer.back_off()
-        for held in self.holdings.withdraw(at_lock=self.context.is_stopping):
-            self._settler.put(Ended(held))
+        for claimed in self.claimed_jobs.withdraw(at_lock=self.context.is_stopping):
+            self._completer.put(AttemptResult(claimed))
 
     def _drain(self) -> None:
         """Wait until all handlers have ended and are settled, up to --shutdown-timeout."""
@@ -143,12 +143,15 @@ class Crew:
         # A claim may be under way. What it leases has to be released again.
         self._wait_while(self._feeding.is_alive, until)
         self._release_waiting()
-        if running := self.holdings.running:
+        if running := self.claimed_jobs.running:
             logger.info("Waiting for %s running job(s).", running)
         self._wait_while(self._runner.timeouts.is_draining, until)
         # Wait for the settler. Jobs with locked rows count only if a timeout bounds the wait.
         self._wait_while(
-            lambda: len(self.holdings.all() if until else self.holdings) > self.holdings.unfinished,
+            lambda: (
+                len(self.claimed_jobs.all() if until else self.claimed_jobs)
+                > self.claimed_jobs.unfinished
+            ),
             until,
         )
 
@@ -160,7 +163,7 @@ class Crew:
 
     def _end(self) -> None:
         """End all threads. Jobs whose handlers still run are interrupted: no result counts."""
-        all_finished = not self.holdings.unfinished
+        all_finished = not self.claimed_jobs.unfinished
         self.limit_was_ignored = bool(self._runner.timeouts.abandoned)
         self.gave_up = self.limit_was_ignored or not all_finished
         is_late = self._shutdown_deadline is not None and monotonic() > self._shutdown_deadline
@@ -183,15 +186,15 @@ class Crew:
             lambda: self._runner.stop(0.0 if self.gave_up else left()),
             self._release_waiting,
             self._interrupt_running,
-            self._settler.stop,
+            self._completer.stop,
             lambda: self._settling.join(max(left(), HARD_GRACE)),
-            self._settler.abandon,
-            self._announcer.stop,
+            self._completer.abandon,
+            self._dispatcher.stop,
             lambda: self._wait_while(
-                lambda: all_finished and self._announcer.is_busy, self._shutdown_deadline
+                lambda: all_finished and self._dispatcher.is_busy, self._shutdown_deadline
             ),
-            lambda: self._announcer.join(left()),
-            self._keeper.stop,
+            lambda: self._dispatcher.join(left()),
+            self._maintenance.stop,
             lambda: self._keeping.join(max(left(), SIGN_OFF_GRACE)),
             lambda: self._feeding.join(left()),
             # After the claimer, whose last jobs may have come too late to be released.
@@ -208,16 +211,20 @@ class Crew:
 
     def _interrupt_running(self) -> None:
         """Settle jobs as interrupted whose handlers still run. Those on threads cannot be ended."""
-        running = [held for held in self.holdings.all() if held.phase is not Phase.ENDED]
+        running = [
+            claimed for claimed in self.claimed_jobs.all() if claimed.phase is not Phase.ENDED
+        ]
         if running:
             logger.warning("Interrupting %s running job(s): %s", len(running), named(running))
-        for held in running:
-            ended = Ended(held, held.aborted_by or Interrupted("the worker stopped"), held.elapsed)
-            self.holdings.finish(ended, self._settler.put)
+        for claimed in running:
+            ended = AttemptResult(
+                claimed, claimed.aborted_by or Interrupted("the worker stopped"), claimed.elapsed
+            )
+            self.claimed_jobs.finish(ended, self._completer.put)
 
     def _log_abandoned(self) -> None:
         """Log which jobs ended and could not be settled."""
-        left = self.holdings.all()
+        left = self.claimed_jobs.all()
         if left:
             logger.error(
                 "Worker stopped before the outcome of %s job(s) could be written. When their "

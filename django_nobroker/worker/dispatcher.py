@@ -30,7 +30,7 @@ from ..logs import about
 from ..models import Job
 from ..signals import job_enqueued
 from .context import Context
-from .runtime.connection import Link, Unreachable
+from .runtime.connection import Unreachable, WorkerConnection
 from .runtime.sessions import Sessions
 from .runtime.threads import WorkerThread
 
@@ -46,12 +46,12 @@ TRIES = 5
 Batch = list[tuple[Job, Iterable[Notification]]]
 
 
-class Announcer:
+class SignalDispatcher:
     """Takes events from the settler and the keeper."""
 
     def __init__(self, context: Context) -> None:
-        self._ledger = context.ledger
-        self._link = Link(context.alias, "announcer")
+        self._counters = context.counters
+        self._db = WorkerConnection(context.alias, "announcer")
         # In batches: a thread that wakes up for each job takes time from those that run them.
         self._inbox: queue.SimpleQueue[Batch | None] = queue.SimpleQueue()
         self._lock = threading.Lock()
@@ -66,7 +66,7 @@ class Announcer:
 
     def put(self, events: list[Event]) -> None:
         """Report committed outcomes."""
-        self._ledger.count(events)
+        self._counters.count(events)
         record([event for event in events if event.error is None])
         for event in events:
             if event.error is not None:
@@ -170,6 +170,6 @@ class Announcer:
     def _result(self, event: Event) -> Any:
         for _ in range(TRIES):
             with suppress(Unreachable):
-                return self._link.run(lambda: read_result(event))
-            time.sleep(self._link.retry_delay)
+                return self._db.run(lambda: read_result(event))
+            time.sleep(self._db.retry_delay)
         raise Unreachable("the row could not be read")

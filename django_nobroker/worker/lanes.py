@@ -29,7 +29,7 @@ from django.db import connections
 from .. import sql
 from ..clock import monotonic
 from ..leasing import paused_and_owners
-from ..models import PARKED, Job
+from ..models import BLOCKED_TIME, Job
 from ..models.tickets import HAS_GATES
 from ..sql import Lane, formats
 from .options import WorkerOptions
@@ -106,7 +106,7 @@ class NoWatermarks(Watermarks):
         return None
 
 
-class Readings:
+class LaneCache:
     """Reads the lanes, all or some, as seldom as the order of jobs allows."""
 
     def __init__(
@@ -179,7 +179,7 @@ class Readings:
             del self._known[lane]
 
 
-class ReadEveryTime(Readings):
+class ReadEveryTime(LaneCache):
     """Disabled: all lanes are read at every call."""
 
     def renew(self) -> list[Lane]:
@@ -220,7 +220,7 @@ class PausedQueues:
         """Return the lanes of queues that are not paused."""
         if not lanes:
             return lanes
-        has_blocked = any(lane.begins_at and lane.begins_at >= PARKED for lane in lanes)
+        has_blocked = any(lane.begins_at and lane.begins_at >= BLOCKED_TIME for lane in lanes)
         self.renew(0.0 if has_blocked and not self.has_gates else PAUSED_MAX_AGE)
         if any(lane.queue in self for lane in lanes):
             # It may have been resumed, which sends no notification.
@@ -276,9 +276,9 @@ class Lanes:
     claim each, so that a flood in one never starves another.
     """
 
-    def __init__(self, options: WorkerOptions, readings: Readings, peers: Peers) -> None:
+    def __init__(self, options: WorkerOptions, cache: LaneCache, peers: Peers) -> None:
         self._options = options
-        self._readings = readings
+        self._cache = cache
         self._peers = peers
         self._clock = monotonic
         self._lanes: list[Lane] = []
@@ -298,7 +298,7 @@ class Lanes:
         if named and self._clock() - self._read_at < NOTHING_DUE_FOR and not self._due():
             # Nothing else was due a moment ago: lease at once. The next call reads all lanes.
             return self._in_order(named)
-        lanes = self._readings.renew()
+        lanes = self._cache.renew()
         # None if the last reading is still good enough.
         if lanes is not None:
             self._keep(lanes)
@@ -308,7 +308,7 @@ class Lanes:
 
     def due_within(self, seconds: float) -> list[Lane]:
         """Read all lanes; return those with jobs due within `seconds`, skipped ones too."""
-        self._keep(self._readings.renew_all())
+        self._keep(self._cache.renew_all())
         return [lane for lane in self._lanes if lane.due_in <= seconds]
 
     def next_due(self) -> float | None:
@@ -321,8 +321,8 @@ class Lanes:
             self._read_at + lane.due_in + MARGIN + self._peers.delay(number_of(lane))
             for lane in self._lanes
         ]
-        if self._readings.again_at is not None:
-            ahead.append(self._readings.again_at)
+        if self._cache.again_at is not None:
+            ahead.append(self._cache.again_at)
         ahead = [instant for instant in ahead if instant > now]
         ahead += [until for _, until, _ in self._empty.values() if until > now]
         return min(ahead) - now if ahead else None
@@ -339,11 +339,11 @@ class Lanes:
 
     def expire(self) -> None:
         """Read the lanes again at the next call of `due`. From any thread."""
-        self._readings.expire()
+        self._cache.expire()
 
     def expire_after_wait(self) -> None:
         """Read the lanes again after the worker has waited, unless that is slow."""
-        self._readings.expire_if_cheap()
+        self._cache.expire_if_cheap()
 
     def mark_empty(self, lane: Lane) -> None:
         """Skip a due lane that gave no job, for a moment or until another job is the first there.

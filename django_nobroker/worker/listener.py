@@ -20,8 +20,8 @@ from .. import conf, sql
 from ..clock import monotonic
 from ..transitions import lane_of
 from .context import Context
-from .peers import Peers, PendingNotices
-from .runtime.connection import AnswerTimeout, discard, one_line
+from .peers import Peers, PendingNotifications
+from .runtime.connection import QueryTimeout, discard, one_line
 from .runtime.watchdog import note_step
 
 logger = logging.getLogger("django_nobroker")
@@ -61,14 +61,14 @@ class Listener(BaseListener):
     def __init__(
         self,
         alias: str,
-        pending: PendingNotices,
+        pending: PendingNotifications,
         woken: Callable[[Sequence[sql.Lane]], None],
     ) -> None:
         super().__init__()
         self._alias = alias
         self._pending = pending
         self._woken = woken
-        self._answer_timeout = AnswerTimeout()
+        self._query_timeout = QueryTimeout()
         self._pause = 0.0
         self._is_lost = False
 
@@ -83,7 +83,7 @@ class Listener(BaseListener):
 
     def _listen(self) -> None:
         connection = connections[self._alias]
-        with self._answer_timeout.on(connection):
+        with self._query_timeout.on(connection):
             session = sql.dialect(connection).listen(connection)
         try:
             is_working = not session.is_shared and self._probe(session)
@@ -92,7 +92,7 @@ class Listener(BaseListener):
         finally:
             self.is_listening = False
             # Behind a pooler the server's session outlives this connection, and would still listen.
-            with contextlib.suppress(Error), self._answer_timeout.on(session):
+            with contextlib.suppress(Error), self._query_timeout.on(session):
                 session.unlisten()
             session.close()
             discard(self._alias)
@@ -109,7 +109,7 @@ class Listener(BaseListener):
         self.is_listening = True
         self._found()
         while not self._stopped.is_set():
-            with self._answer_timeout.on(session):
+            with self._query_timeout.on(session):
                 heard = session.wait(self._pending.seconds_to_next(CHECK_INTERVAL))
             self._pending.add(heard)
             if names := self._pending.pop_due():
@@ -121,7 +121,7 @@ class Listener(BaseListener):
         token = f"?{secrets.token_hex(8)}"
         connection = connections[self._alias]
         try:
-            with self._answer_timeout.on(connection):
+            with self._query_timeout.on(connection):
                 sql.dialect(connection).notify(connection, [token])
         finally:
             discard(self._alias)
@@ -200,11 +200,11 @@ def choose_listener(context: Context) -> BaseListener:
     if not context.speedups.may_listen:
         return BaseListener()
     if dialect.can_listen(connection) and conf.current().notify:
-        pending = PendingNotices(context.options.serves, context.speedups.peers)
+        pending = PendingNotifications(context.options.serves, context.speedups.peers)
         return Listener(context.alias, pending, context.poll_now)
     if dialect.has_data_version:
-        holdings, peers = context.holdings, context.speedups.peers
+        claimed_jobs, peers = context.claimed_jobs, context.speedups.peers
         return Watcher(
-            context.alias, peers, lambda: holdings.is_recently_active, context.work_event.wake
+            context.alias, peers, lambda: claimed_jobs.is_recently_active, context.work_event.wake
         )
     return BaseListener()

@@ -32,10 +32,10 @@ from ..sql import formats
 from ..tasks.databases import is_same_database, job_databases
 from ..tasks.periodic import load_tasks, wanted
 from ..transitions import expiry, periodic, settle
-from .claimed import Held, Lease, Phase
+from .claimed import ClaimedJob, Lease, Phase
 from .context import Context
-from .dispatcher import Announcer
-from .runtime.connection import STATEMENT_ERRORS, Link, Unreachable
+from .dispatcher import SignalDispatcher
+from .runtime.connection import STATEMENT_ERRORS, Unreachable, WorkerConnection
 from .runtime.watchdog import waiting
 
 logger = logging.getLogger("django_nobroker")
@@ -44,8 +44,8 @@ logger = logging.getLogger("django_nobroker")
 RENEW_BELOW = 2 / 3
 # The keeper checks all leases 4 times within the shortest visibility timeout, and at least once a
 # second.
-BEATS_PER_TIMEOUT = 4
-LONGEST_BEAT = 1.0
+TICKS_PER_TIMEOUT = 4
+LONGEST_TICK = 1.0
 # Seconds for which it tries to sign off, less than the main thread waits for it, and the pause
 # between two tries.
 SIGN_OFF_FOR = 4.0
@@ -57,35 +57,35 @@ BUDGET = 0.5
 FORGOTTEN_AFTER = 60 * HEARTBEAT_EVERY
 
 
-class Keeper:
+class Maintenance:
     """Renews leases, and then does the chores that are due. What fails is tried again."""
 
-    def __init__(self, context: Context, announcer: Announcer) -> None:
+    def __init__(self, context: Context, dispatcher: SignalDispatcher) -> None:
         self._context = context
         self._alias = context.alias
         self._stopped = threading.Event()
         # The last value of `PausedQueues.refusal`, so that only changes are logged.
         self._refusal: str | None = None
-        self._long_running: set[Held] = set()
-        self.link = Link(context.alias, "keeper")
-        self.reap = Reap(context, self.link, announcer)
-        self.schedules = RunSchedules(context, self.link, announcer)
-        self.chores = (
+        self._long_running: set[ClaimedJob] = set()
+        self.db = WorkerConnection(context.alias, "keeper")
+        self.reap = Reap(context, self.db, dispatcher)
+        self.schedules = RunSchedules(context, self.db, dispatcher)
+        self.tasks = (
             self.reap,
-            CancelExpired(context, self.link),
-            Prune(context, self.link),
-            PruneSteps(context, self.link),
-            Heartbeat(context, self.link),
-            ForgetWorkers(context, self.link),
-            ForgetMinutes(context, self.link),
-            ChartMinutes(context, self.link),
-            DeclareSchedules(context, self.link),
+            CancelExpired(context, self.db),
+            Prune(context, self.db),
+            PruneSteps(context, self.db),
+            Heartbeat(context, self.db),
+            ForgetWorkers(context, self.db),
+            ForgetMinutes(context, self.db),
+            ChartMinutes(context, self.db),
+            DeclareSchedules(context, self.db),
             self.schedules,
         )
 
     def run(self) -> None:
         """Beat until stopped; then flush the chart counts and remove this worker's row."""
-        while not self._is_stopped_within(self.beat()):
+        while not self._is_stopped_within(self.tick()):
             pass
         until = monotonic() + SIGN_OFF_FOR
         while not self._try_to_sign_off():
@@ -93,7 +93,7 @@ class Keeper:
                 logger.warning("Worker %s could not deregister.", self._context.process.identity)
                 break
             time.sleep(SIGN_OFF_PAUSE)
-        self.link.close()
+        self.db.close()
 
     def stop(self) -> None:
         """End after the beat that is under way."""
@@ -103,20 +103,20 @@ class Keeper:
         with waiting():
             return self._stopped.wait(seconds)
 
-    def beat(self) -> float:
+    def tick(self) -> float:
         """Renew leases and do the chores that are due; return the seconds until the next beat."""
-        pause = min(LONGEST_BEAT, min(visibility_timeouts(self._context)) / BEATS_PER_TIMEOUT)
+        pause = min(LONGEST_TICK, min(visibility_timeouts(self._context)) / TICKS_PER_TIMEOUT)
         try:
-            self._attempt(lambda: self.link.run(self.renew))
+            self._attempt(lambda: self.db.run(self.renew))
             self._attempt(self._check_environment)
-            for chore in self.chores:
-                self._attempt(chore.run_if_due)
+            for task in self.tasks:
+                self._attempt(task.run_if_due)
             # A periodic job starts when it is due, and not up to a second later.
             pause = min(pause, max(0.0, self.schedules.due_at - monotonic()))
         except Unreachable:
             self.reap.connection_lost()
-        if not self._context.has_run_chores:
-            self._context.has_run_chores = True
+        if not self._context.has_ticked:
+            self._context.has_ticked = True
             if self._context.options.burst:
                 # The feeder waits for this before it ends.
                 self._context.work_event.wake()
@@ -124,7 +124,7 @@ class Keeper:
 
     def _try_to_sign_off(self) -> bool:
         try:
-            return self.link.run(self.sign_off)
+            return self.db.run(self.sign_off)
         except (Unreachable, *STATEMENT_ERRORS):
             return False
 
@@ -140,7 +140,7 @@ class Keeper:
         paused = self._context.paused
         if not paused.is_known or formats.own():
             # The claimer reads this too, but not while all slots are busy.
-            self.link.run(paused.renew)
+            self.db.run(paused.renew)
         before, self._refusal = self._refusal, paused.refusal
         if self._refusal == before:
             return
@@ -155,24 +155,24 @@ class Keeper:
         """Renew the leases of all jobs held, prefetched ones too; mark those that are lost."""
         now = monotonic()
         due = [
-            held
-            for held in self._context.holdings.all()
-            if held.lease is not Lease.LOST
-            and held.deadline - now < held.options.visibility_timeout * RENEW_BELOW
+            claimed
+            for claimed in self._context.claimed_jobs.all()
+            if claimed.lease is not Lease.LOST
+            and claimed.deadline - now < claimed.options.visibility_timeout * RENEW_BELOW
         ]
         if not due:
             return
         renewed = settle.extend(
             self._alias,
-            [(held.job, held.options.visibility_timeout) for held in due],
+            [(claimed.job, claimed.options.visibility_timeout) for claimed in due],
             wait=False,
         )
         missing = []
-        for held in due:
-            if held.job.id in renewed:
-                held.renew(now)
+        for claimed in due:
+            if claimed.job.id in renewed:
+                claimed.renew(now)
             else:
-                missing.append(held)
+                missing.append(claimed)
         self._mark_lost(missing)
         self._warn_of_long_runs(due)
 
@@ -183,55 +183,59 @@ class Keeper:
         """
         identity = self._context.process.identity
         # The claimer's connection may have broken just before the end, after a lease.
-        transitions.return_strays(self._alias, identity, self._context.holdings.has_lease)
-        if not self._context.ledger.write(self._alias, identity):
+        transitions.release_orphans(self._alias, identity, self._context.claimed_jobs.has_lease)
+        if not self._context.counters.write(self._alias, identity):
             return False
         WorkerProcess.objects.using(self._alias).filter(pk=identity).delete()
         return True
 
-    def _mark_lost(self, missing: list[Held]) -> None:
+    def _mark_lost(self, missing: list[ClaimedJob]) -> None:
         """Mark jobs as lost whose lease could not be renewed, unless only their rows are locked."""
         if not missing:
             return
-        kept = settle.still_held(self._alias, [held.job for held in missing])
-        for held in missing:
-            if held.job.id in kept or held.phase is Phase.ENDED or held.lease is Lease.SETTLED:
+        kept = settle.still_held(self._alias, [claimed.job for claimed in missing])
+        for claimed in missing:
+            if (
+                claimed.job.id in kept
+                or claimed.phase is Phase.ENDED
+                or claimed.lease is Lease.SETTLED
+            ):
                 continue
-            held.lose()
+            claimed.lose()
             logger.warning(
                 "%s: lease lost because it expired or the job was cancelled. If the handler "
                 "succeeds, its result is saved unless the job has since finished or been "
                 "cancelled or requeued.",
-                held.job,
-                extra=about(held.job),
+                claimed.job,
+                extra=about(claimed.job),
             )
 
-    def _warn_of_long_runs(self, renewed: list[Held]) -> None:
+    def _warn_of_long_runs(self, renewed: list[ClaimedJob]) -> None:
         """Log once per attempt that it has run for much longer than its visibility timeout."""
         warned = self._long_running = {h for h in self._long_running if h.phase is Phase.RUNNING}
-        for held in renewed:
-            is_long = held.elapsed > LONG_RUN * held.options.visibility_timeout
-            if is_long and held.phase is Phase.RUNNING and held not in warned:
-                warned.add(held)
+        for claimed in renewed:
+            is_long = claimed.elapsed > LONG_RUN * claimed.options.visibility_timeout
+            if is_long and claimed.phase is Phase.RUNNING and claimed not in warned:
+                warned.add(claimed)
                 logger.warning(
                     "%s has been running for %.0f s, over %s times its visibility timeout.",
-                    held.job,
-                    held.elapsed,
+                    claimed.job,
+                    claimed.elapsed,
                     LONG_RUN,
-                    extra=about(held.job),
+                    extra=about(claimed.job),
                 )
 
 
-class Chore:
+class MaintenanceTask:
     """Runs every `every` seconds, or once in each poll interval if that is longer."""
 
     every: float
     # Whether it also runs if the database belongs to another ENVIRONMENT: see `formats`.
     any_environment = False
 
-    def __init__(self, context: Context, link: Link) -> None:
+    def __init__(self, context: Context, db: WorkerConnection) -> None:
         self.context = context
-        self.link = link
+        self.db = db
         self.due_at = 0.0
 
     @property
@@ -251,7 +255,7 @@ class Chore:
         raise NotImplementedError
 
 
-class Reap(Chore):
+class Reap(MaintenanceTask):
     """Ends the leases of workers that are gone: for their jobs that is a failed attempt.
 
     During an outage no worker can renew its leases. So an expired lease is ended only after its
@@ -265,9 +269,11 @@ class Reap(Chore):
 
     every = 1.0
 
-    def __init__(self, context: Context, link: Link, announcer: Announcer) -> None:
-        super().__init__(context, link)
-        self._announcer = announcer
+    def __init__(
+        self, context: Context, db: WorkerConnection, dispatcher: SignalDispatcher
+    ) -> None:
+        super().__init__(context, db)
+        self._dispatcher = dispatcher
         # When this worker got its first answer.
         self.first_answer_at: float | None = None
         # When the next query for expired leases should be answered. An answer that comes 40 seconds
@@ -279,7 +285,7 @@ class Reap(Chore):
     def run(self) -> None:
         alias = self.context.alias
         queues = self.context.options.queues
-        expired = self.link.run(
+        expired = self.db.run(
             lambda: transitions.queues_with_expired(alias, queues, detect_gates=True)
         )
         if HAS_GATES in expired:
@@ -296,7 +302,7 @@ class Reap(Chore):
             if monotonic() > now + BUDGET:
                 break
         while True:
-            noted = self.link.run(lambda: transitions.note_expired(alias, expired))
+            noted = self.db.run(lambda: transitions.note_expired(alias, expired))
             if noted < transitions.REAP_BATCH or monotonic() > now + BUDGET:
                 break
 
@@ -322,7 +328,7 @@ class Reap(Chore):
         # Taken before the first try: the link may repeat it after a conflict.
         asked = monotonic()
         try:
-            return self.link.run(
+            return self.db.run(
                 lambda: transitions.reap(
                     self.context.alias,
                     self.context.queue_options,
@@ -341,8 +347,8 @@ class Reap(Chore):
             self._note_outage(max(timeout, held_up / transitions.PATIENCE))
             return 0
 
-    def _report(self, reaped: Sequence[settle.Verdict]) -> None:
-        self._announcer.put([Event(verdict.job, verdict) for verdict in reaped])
+    def _report(self, reaped: Sequence[settle.Outcome]) -> None:
+        self._dispatcher.put([Event(outcome.job, outcome) for outcome in reaped])
 
     def _in_touch(self, timeout: float) -> float:
         """Return the seconds since the first successful query.
@@ -369,7 +375,7 @@ class Reap(Chore):
         self.outage_ended |= {timeout: now for timeout in timeouts if timeout <= seconds}
 
 
-class Prune(Chore):
+class Prune(MaintenanceTask):
     """Deletes jobs that were kept long enough."""
 
     every = 10.0
@@ -377,7 +383,7 @@ class Prune(Chore):
     def run(self) -> None:
         alias, settings = self.context.alias, conf.current()
         until = monotonic() + BUDGET
-        while self.link.run(
+        while self.db.run(
             lambda: transitions.prune(alias, settings.defaults, dict(settings.queues))
         ):
             if monotonic() > until:
@@ -386,22 +392,22 @@ class Prune(Chore):
                 return
 
 
-class CancelExpired(Chore):
+class CancelExpired(MaintenanceTask):
     """Cancels expired jobs that no claim reaches, because their queue is paused or behind."""
 
     every = 10.0
 
-    def __init__(self, context: Context, link: Link) -> None:
-        super().__init__(context, link)
+    def __init__(self, context: Context, db: WorkerConnection) -> None:
+        super().__init__(context, db)
         # The lanes that the last run had no time for.
         self._lanes: list[sql.Lane] = []
 
     def run(self) -> None:
-        self._lanes = self._lanes or self.link.run(self._read_lanes)
+        self._lanes = self._lanes or self.db.run(self._read_lanes)
         until = monotonic() + BUDGET
         while self._lanes and monotonic() < until:
             lane = self._lanes.pop()
-            if self.link.run(partial(expiry.sweep, self.context.alias, lane)):
+            if self.db.run(partial(expiry.sweep, self.context.alias, lane)):
                 # More may have moved up to its head.
                 self._lanes.insert(0, lane)
 
@@ -412,18 +418,18 @@ class CancelExpired(Chore):
         return [lane for lane in lanes if lane.queue in paused or lane.due_in < -self.every]
 
 
-class Heartbeat(Chore):
+class Heartbeat(MaintenanceTask):
     """Writes this worker's row, for people and for other workers, and counts the others."""
 
     every = HEARTBEAT_EVERY
     any_environment = True
 
-    def __init__(self, context: Context, link: Link) -> None:
-        super().__init__(context, link)
+    def __init__(self, context: Context, db: WorkerConnection) -> None:
+        super().__init__(context, db)
         self._queues = context.process.queues
 
     def run(self) -> None:
-        self.link.run(self._beat)
+        self.db.run(self._beat)
 
     def _beat(self) -> None:
         context, process = self.context, self.context.process
@@ -435,7 +441,7 @@ class Heartbeat(Chore):
             "quiet_until": Ahead(self.interval + GONE_AFTER)
             if self.interval > self.every
             else None,
-            "running": context.holdings.running,
+            "running": context.claimed_jobs.running,
             "queues": process.queues,
         }
         if not workers.filter(pk=process.pk).update(**values):
@@ -456,7 +462,7 @@ def _up(alias: str, queues: str) -> sql.Repeated:
     return sql.Repeated.of(up.values_list("pk", flat=True))
 
 
-class ForgetWorkers(Chore):
+class ForgetWorkers(MaintenanceTask):
     """Removes the rows of workers that have been gone for long."""
 
     every = 60.0
@@ -465,30 +471,30 @@ class ForgetWorkers(Chore):
     def run(self) -> None:
         workers = WorkerProcess.objects.using(self.context.alias)
         silent = workers.filter(heartbeat_at__lt=Ahead(-FORGOTTEN_AFTER))
-        self.link.run(silent.exclude(quiet_until__gte=Now()).delete)
+        self.db.run(silent.exclude(quiet_until__gte=Now()).delete)
 
 
-class PruneSteps(Chore):
+class PruneSteps(MaintenanceTask):
     """Deletes orphaned checkpoints, regardless of how their jobs were deleted."""
 
     every = 60.0
 
     def run(self) -> None:
-        if self.link.run(lambda: transitions.steps.delete_orphans(self.context.alias)):
+        if self.db.run(lambda: transitions.steps.delete_orphans(self.context.alias)):
             # There may be more: go on at the next beat.
             self.due_at = 0.0
 
 
-class ForgetMinutes(Chore):
+class ForgetMinutes(MaintenanceTask):
     """Deletes the charts' per-minute counts after a week."""
 
     every = 60.0
 
     def run(self) -> None:
-        self.link.run(lambda: forget_minutes(self.context.alias))
+        self.db.run(lambda: forget_minutes(self.context.alias))
 
 
-class ChartMinutes(Chore):
+class ChartMinutes(MaintenanceTask):
     """Writes what was done in each minute, for the charts. An idle worker has nothing to write."""
 
     every = 10.0
@@ -499,16 +505,16 @@ class ChartMinutes(Chore):
 
     def run(self) -> None:
         context = self.context
-        self.link.run(lambda: context.ledger.write(context.alias, context.process.identity))
+        self.db.run(lambda: context.counters.write(context.alias, context.process.identity))
 
 
-class DeclareSchedules(Chore):
+class DeclareSchedules(MaintenanceTask):
     """Applies the PERIODIC setting, and records that a worker with it is still running."""
 
     every = 10.0
 
-    def __init__(self, context: Context, link: Link) -> None:
-        super().__init__(context, link)
+    def __init__(self, context: Context, db: WorkerConnection) -> None:
+        super().__init__(context, db)
         self.is_in_force: bool | None = None
         if not any(is_same_database(context.alias, alias) for alias in job_databases()):
             if conf.current().periodic:
@@ -532,11 +538,11 @@ class DeclareSchedules(Chore):
 
     def run(self) -> None:
         alias = self.context.alias
-        if not self.wanted.schedules and not self.link.run(lambda: periodic.has_settings(alias)):
+        if not self.wanted.schedules and not self.db.run(lambda: periodic.has_settings(alias)):
             # Keep checking: a later release may add schedules and then be rolled back.
             return
         was_in_force = self.is_in_force
-        self.is_in_force = self.link.run(
+        self.is_in_force = self.db.run(
             lambda: periodic.declare(
                 alias, self.wanted, every=self.every, refresh=was_in_force is None
             )
@@ -549,7 +555,7 @@ class DeclareSchedules(Chore):
             )
 
 
-class RunSchedules(Chore):
+class RunSchedules(MaintenanceTask):
     """Enqueues periodic jobs when they are due.
 
     It sleeps until the next scheduled time, and polls every 10 seconds for changed schedules.
@@ -557,9 +563,11 @@ class RunSchedules(Chore):
 
     every = 10.0
 
-    def __init__(self, context: Context, link: Link, announcer: Announcer) -> None:
-        super().__init__(context, link)
-        self._announcer = announcer
+    def __init__(
+        self, context: Context, db: WorkerConnection, dispatcher: SignalDispatcher
+    ) -> None:
+        super().__init__(context, db)
+        self._dispatcher = dispatcher
         # Schedules that this process cannot read, with their revisions: they are tried again once
         # they are changed. Another process may read them.
         self.refused: dict[str, int] = {}
@@ -570,15 +578,15 @@ class RunSchedules(Chore):
     def run(self) -> None:
         alias, until = self.context.alias, monotonic() + BUDGET
         if self.refused:
-            self.refused = self.link.run(lambda: periodic.unchanged(alias, self.refused))
+            self.refused = self.db.run(lambda: periodic.unchanged(alias, self.refused))
         while monotonic() < until:
-            wait = self.link.run(lambda: periodic.seconds_to_next(alias, self.refused))
+            wait = self.db.run(lambda: periodic.seconds_to_next(alias, self.refused))
             if wait is None:
                 return
             if wait > 0:
                 self.due_at = min(self.due_at, monotonic() + wait)
                 return
-            if due := self.link.run(lambda: periodic.due_schedules(alias, self.refused)):
+            if due := self.db.run(lambda: periodic.due_schedules(alias, self.refused)):
                 load_tasks(due)
                 self._take(due)
         # There may be more: go on at the next beat.
@@ -587,9 +595,9 @@ class RunSchedules(Chore):
     def _take(self, schedules: list[Schedule]) -> None:
         """Enqueue the jobs of some schedules together or, if that fails, those of each half."""
         try:
-            if jobs := self.link.run(lambda: periodic.take_slots(schedules)):
+            if jobs := self.db.run(lambda: periodic.take_slots(schedules)):
                 self.context.poll_now()
-                self._announcer.put_enqueued(jobs)
+                self._dispatcher.put_enqueued(jobs)
             for schedule in schedules:
                 self._problems.pop(schedule.name, None)
         except Unreachable:
@@ -623,5 +631,5 @@ def visibility_timeouts(context: Context) -> set[float]:
     settings = conf.current()
     queues = context.options.queues or tuple(settings.queues)
     known = {context.queue_options(name).visibility_timeout for name in queues}
-    held = {held.options.visibility_timeout for held in context.holdings.all()[:1000]}
-    return {*known, *held, settings.defaults.visibility_timeout}
+    claimed = {claimed.options.visibility_timeout for claimed in context.claimed_jobs.all()[:1000]}
+    return {*known, *claimed, settings.defaults.visibility_timeout}

@@ -57,7 +57,7 @@ class NoPeers(Peers):
         return 0.0
 
 
-class PendingNotices:
+class PendingNotifications:
     """Received notifications, each held until it is this worker's turn to act on it."""
 
     def __init__(self, serves: Callable[[str], bool], peers: Peers) -> None:
@@ -68,10 +68,12 @@ class PendingNotices:
 
     def add(self, texts: Iterable[str]) -> None:
         """Add notices of new jobs in the queues that this worker serves."""
-        for notice in filter(None, map(transitions.Notice.parse, texts)):
-            if notice.name == transitions.EVERY_QUEUE or self._serves(notice.queue):
-                due_at = self._clock() + self._peers.delay(notice.number)
-                self._due_at[notice.name] = min(due_at, self._due_at.get(notice.name, due_at))
+        for notification in filter(None, map(transitions.JobNotification.parse, texts)):
+            if notification.name == transitions.EVERY_QUEUE or self._serves(notification.queue):
+                due_at = self._clock() + self._peers.delay(notification.number)
+                self._due_at[notification.name] = min(
+                    due_at, self._due_at.get(notification.name, due_at)
+                )
 
     def seconds_to_next(self, most: float) -> float:
         """Return the seconds until one is due, up to `most`."""

@@ -5,7 +5,7 @@ from django.db.models import QuerySet
 from django.forms import ModelForm
 from django.http import HttpRequest
 
-from django_nobroker.admin import JobsAboutIt
+from django_nobroker.admin import RelatedJobsMixin
 
 from .catalogue import enqueue_thumbnails, remake_thumbnails
 from .models import Order, OrderLine, Product
@@ -38,7 +38,7 @@ class OrderLineInline(admin.TabularInline):
 
 
 @admin.register(Order)
-class OrderAdmin(JobsAboutIt, admin.ModelAdmin):
+class OrderAdmin(RelatedJobsMixin, admin.ModelAdmin):
     list_display = ("__str__", "customer", "placed_at", "announced_at")
     list_filter = ("announced_at",)
     date_hierarchy = "placed_at"

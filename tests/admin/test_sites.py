@@ -9,22 +9,22 @@ from django.urls import path, reverse
 
 from django_nobroker import Queue
 from django_nobroker.admin import (
-    DeadLetterPages,
-    JobPages,
-    QueueControlPages,
-    SchedulePages,
-    WorkerPages,
+    DeadLetterAdmin,
+    JobAdmin,
+    QueueControlAdmin,
+    ScheduleAdmin,
+    WorkerAdmin,
 )
 from django_nobroker.models import DeadLetter, Job, QueueControl, Schedule, WorkerProcess
 
 from .letters import dead
 
 site = admin.AdminSite(name="operations")
-site.register(DeadLetter, DeadLetterPages)
-site.register(Job, JobPages)
-site.register(QueueControl, QueueControlPages)
-site.register(Schedule, SchedulePages)
-site.register(WorkerProcess, WorkerPages)
+site.register(DeadLetter, DeadLetterAdmin)
+site.register(Job, JobAdmin)
+site.register(QueueControl, QueueControlAdmin)
+site.register(Schedule, ScheduleAdmin)
+site.register(WorkerProcess, WorkerAdmin)
 urlpatterns = [path("admin/", admin.site.urls), path("operations/", site.urls)]
 
 

@@ -37,7 +37,7 @@ def post(server, path, **body):
 
 
 def work(port):
-    """Claim and acknowledge jobs over HTTP, and record each lease."""
+    """ClaimRequest and acknowledge jobs over HTTP, and record each lease."""
     while True:
         try:
             with closing(http.client.HTTPConnection("127.0.0.1", port)) as server:

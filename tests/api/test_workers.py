@@ -33,7 +33,7 @@ def resize(job):
 
 class WorkerTestCase(APIMixin, TestCase):
     def claim_elsewhere(self, *args, **fields):
-        """Claim from a web process that has just started."""
+        """ClaimRequest from a web process that has just started."""
         workers.remote_worker.cache_clear()
         return self.claim(*args, **fields)
 
@@ -174,7 +174,7 @@ class ReportingTests(WorkerTestCase):
 
     def test_failed_housekeeping_does_not_fail_ack(self):
         self.enqueue()
-        with mock.patch.object(workers.Ledger, "write", side_effect=OperationalError):
+        with mock.patch.object(workers.Counters, "write", side_effect=OperationalError):
             self.settle("ack", self.claim())
 
     def test_admin(self):

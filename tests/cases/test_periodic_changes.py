@@ -28,14 +28,14 @@ needs_tasks = skipUnless(SUPPORTED, "needs the tasks framework")
 def deploy(**entries):
     with override_settings(NOBROKER={"PERIODIC": entries}):
         bench = Bench()
-        bench.keeper.beat()
+        bench.maintenance.tick()
     return bench
 
 
 def next_slot(bench):
     Schedule.objects.filter(paused_at=None).update(next_at=Ahead(-1))
     bench.make_due()
-    bench.keeper.beat()
+    bench.maintenance.tick()
 
 
 def verb(*args):
@@ -71,7 +71,7 @@ class DeployTests(Quiet, TestCase):
     def test_first_schedule_is_rolled_back(self):
         old = deploy()
         deploy(sync=SYNC)
-        self.assertLess(max(chore.due_at for chore in old.keeper.chores), float("inf"))
+        self.assertLess(max(task.due_at for task in old.maintenance.tasks), float("inf"))
         PeriodicSetting.objects.update(held_until=Ahead(-1))
         next_slot(old)
         self.assertEqual((Schedule.objects.count(), jobs()), (0, []))

@@ -154,8 +154,8 @@ class PassingTests(TransactionTestCase):
     def test_batch_of_acks_waits_and_leaves_out_what_was_lost(self):
         with transaction.atomic():
             queue.cancel(id=self.held.id)
-            verdicts = [settle.acked(self.held), settle.acked(self.free)]
-            batch = Elsewhere(settle.apply, queue.alias, verdicts)
+            outcomes = [settle.acked(self.held), settle.acked(self.free)]
+            batch = Elsewhere(settle.apply, queue.alias, outcomes)
         self.assertEqual(batch.answer(), {self.free.id})
 
 
@@ -201,11 +201,11 @@ class OtherRowsTests(TransactionTestCase):
 
     def test_nor_do_verdicts_of_several_kinds(self):
         leased = queue.lease(20)
-        verdicts = [settle.acked(job) for job in leased[::2]]
-        verdicts += [settle.released(job) for job in leased[1::2]]
+        outcomes = [settle.acked(job) for job in leased[::2]]
+        outcomes += [settle.released(job) for job in leased[1::2]]
         with transaction.atomic():
             list(queue.jobs.filter(pk=self.held.pk).select_for_update())
-            settled = Elsewhere(settle.apply, queue.alias, verdicts).answer()
+            settled = Elsewhere(settle.apply, queue.alias, outcomes).answer()
             self.assertEqual(settled, {job.id for job in leased})
 
 

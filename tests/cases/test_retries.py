@@ -151,8 +151,8 @@ class ManyDeadTests(TestCase):
         jobs = queue.enqueue_many(range(1_203), max_attempts=1)
         leased = queue.lease(1_202)
         settle.apply(queue.alias, [settle.acked(job) for job in leased[:2]])
-        verdicts = [settle.rejected(job, settle.Failure(message="no")) for job in leased[2:]]
-        settle.apply(queue.alias, verdicts)
+        outcomes = [settle.rejected(job, settle.Failure(message="no")) for job in leased[2:]]
+        settle.apply(queue.alias, outcomes)
         self.assertEqual(queue.requeue_dead(id=jobs[0].id), 0)
         self.assertEqual(queue.requeue_dead(), 1_200)
         self.assertEqual(queue.requeue_dead(), 0)

@@ -74,4 +74,4 @@ class ResumingTests(Quiet, Tables, ProcessTestCase):
     @transaction.atomic
     def expire(self):
         Job.objects.filter(state="leased").update(lease_expires_at=Ahead(-1))
-        list(transitions.recover("default", lambda verdicts: None))
+        list(transitions.recover("default", lambda outcomes: None))

@@ -16,7 +16,7 @@ from tests.rows import alter
 
 from .base import HOUR, GatesMixin, admit, rows
 
-PARKED_YEAR = r"\b90\d\d-\d\d-|, 90\d\d\b|\b7,?0\d\d years"
+BLOCKED_YEAR = r"\b90\d\d-\d\d-|, 90\d\d\b|\b7,?0\d\d years"
 
 
 def command(*args):
@@ -41,7 +41,7 @@ class PageTests(GatesMixin, TestCase):
         pages = [page, self.get("job_changelist"), self.get("job_failing")]
         outputs = [command("show", job.id, "--json"), command("list"), command("list", "--json")]
         for text in (shown, *outputs, *(each.content.decode() for each in pages)):
-            self.assertNotRegex(text, PARKED_YEAR)
+            self.assertNotRegex(text, BLOCKED_YEAR)
 
     def test_limit(self):
         holder, waiter = self.queue.enqueue_many("ab", limit=Limit(1, key="../<b>%s"))

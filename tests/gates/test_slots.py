@@ -75,7 +75,7 @@ class LimitTests(GatesMixin, TestCase):
     def test_a_killed_worker_leaves_no_slot_taken(self):
         self.queue.enqueue_many("ab", limit=Limit(1), max_attempts=1)
         expire(*self.lease("a"))
-        list(transitions.recover("default", report=lambda verdicts: None))
+        list(transitions.recover("default", report=lambda outcomes: None))
         self.finish("b")
 
     def test_each_job_keeps_the_limit_it_was_enqueued_with(self):

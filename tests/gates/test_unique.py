@@ -6,7 +6,7 @@ from django.test import TestCase
 
 from django_nobroker import Limit, Queue, Unique, transitions, wait
 from django_nobroker.gates import Gates
-from django_nobroker.transitions.enqueue import Terms
+from django_nobroker.transitions.enqueue import EnqueueOptions
 
 from .base import HOUR, GatesMixin, admit, elapse, rows
 
@@ -33,7 +33,9 @@ class UniqueTests(GatesMixin, TestCase):
     def test_jobs_of_different_tenants_are_not_merged(self):
         options = {"queue": "default", "max_attempts": 1, "gates": Gates(unique=Unique("key"))}
         for tenant in "aab":
-            transitions.enqueue("default", tenant, Terms(metadata={"tenant": tenant}, **options))
+            transitions.enqueue(
+                "default", tenant, EnqueueOptions(metadata={"tenant": tenant}, **options)
+            )
         self.lease("a", "b")
 
     def test_until_finished(self):

@@ -132,10 +132,10 @@ class HotStatements(Quiet):
         self.assert_by(plans, LANE, in_order=True)
 
     def test_claim_of_a_job_whose_lease_was_lost(self):
-        [*_, solo] = lanes()
-        self.assertTrue(solo.solo)
+        [*_, isolated] = lanes()
+        self.assertTrue(isolated.isolated)
         with explained() as plans:
-            self.assertEqual(len(claim(solo, 1)), 1)
+            self.assertEqual(len(claim(isolated, 1)), 1)
         self.assert_by(plans, LANE, PRIMARY, in_order=True)
         self.assert_along_lane(plans)
 

@@ -26,7 +26,7 @@ def claim(lane, count, **kinds):
 
 def held(count):
     """Return jobs that are held, and lost ones if there are too few."""
-    jobs = [job for lane in lanes() for job in claim(lane, 1 if lane.solo else count)][:count]
+    jobs = [job for lane in lanes() for job in claim(lane, 1 if lane.isolated else count)][:count]
     lost = range(10**9, 10**9 + count - len(jobs))
     return jobs + [Job(id=number, fence=1, attempts=1, max_attempts=5) for number in lost]
 

@@ -32,7 +32,7 @@ class TotalsTests(Quiet, TestCase):
                 bench = Bench()
                 Queue().enqueue(1)
                 bench.finish(*bench.claimer.claim(), error=error)
-                self.assertEqual(tuple(bench.ledger.stats), expected)
+                self.assertEqual(tuple(bench.counters.stats), expected)
 
 
 class TakenTests(Quiet, TestCase):
@@ -44,17 +44,17 @@ class TakenTests(Quiet, TestCase):
                 bench = Bench()
                 Queue().enqueue(1)
                 held = bench.claimer.claim()
-                self.assertEqual(bench.ledger.taken, 1)
+                self.assertEqual(bench.counters.taken, 1)
                 bench.finish(*held, error=error)
-                self.assertEqual(bench.ledger.taken, expected)
+                self.assertEqual(bench.counters.taken, expected)
 
     def test_one_that_is_given_back(self):
         Queue().enqueue(1)
         bench = Bench(max_jobs=1)
         bench.finish(*bench.claimer.claim(), seconds=None)
-        self.assertEqual((bench.ledger.taken, bench.ledger.stats.leased), (0, 1))
+        self.assertEqual((bench.counters.taken, bench.counters.stats.leased), (0, 1))
         bench.finish(*bench.claimer.claim())
-        self.assertEqual((bench.ledger.taken, bench.ledger.stats.leased), (1, 2))
+        self.assertEqual((bench.counters.taken, bench.counters.stats.leased), (1, 2))
 
     def test_one_whose_task_is_not_known_here(self):
         Queue().enqueue(1)
@@ -62,7 +62,7 @@ class TakenTests(Quiet, TestCase):
         [held] = bench.claimer.claim()
         held.fault = Fault.UNKNOWN_TASK
         bench.finish(held, error=LookupError())
-        self.assertEqual(bench.ledger.taken, 0)
+        self.assertEqual(bench.counters.taken, 0)
 
 
 class MinuteTests(Quiet, TestCase):
@@ -72,7 +72,7 @@ class MinuteTests(Quiet, TestCase):
         for error in errors:
             Queue().enqueue(1)
             bench.finish(*bench.claimer.claim(), error=error, seconds=2.0)
-        return bench.ledger
+        return bench.counters
 
     def total(self, name):
         return sum(Minute.objects.values_list(name, flat=True))
@@ -111,7 +111,7 @@ class MinuteTests(Quiet, TestCase):
         Queue().enqueue(1)
         bench = Bench()
         bench.finish(*bench.claimer.claim(), seconds=None)
-        bench.ledger.write("default", "bench")
+        bench.counters.write("default", "bench")
         self.assertFalse(Minute.objects.exists())
 
 
@@ -132,8 +132,8 @@ class UnheardTests(Quiet, TransactionTestCase):
                 mock.patch.object(connection, "_commit", commit_unheard),
                 self.assertRaises(OperationalError),
             ):
-                bench.ledger.write("default", "bench")
-        bench.ledger.write("default", "bench")
+                bench.counters.write("default", "bench")
+        bench.counters.write("default", "bench")
         self.assertEqual((Minute.objects.get().done, Total.objects.get().done), (1, 1))
 
 
@@ -148,38 +148,38 @@ class MeetingTests(Quiet, TransactionTestCase):
 
     @skipUnlessDBFeature("has_select_for_update")
     def test_one_that_stands_still_is_not_waited_for(self):
-        self.finish_one().ledger.write("default", "other")
+        self.finish_one().counters.write("default", "other")
         bench = self.finish_one()
         other = connections.create_connection("default")
         self.addCleanup(other.close)
         other.set_autocommit(False)
         with other.cursor() as cursor:
             cursor.execute("UPDATE nobroker_total SET done = done + 1")
-        self.assertFalse(elsewhere(write_as_worker, bench.ledger))
+        self.assertFalse(elsewhere(write_as_worker, bench.counters))
         other.rollback()
-        self.assertTrue(bench.ledger.write("default", "bench"))
+        self.assertTrue(bench.counters.write("default", "bench"))
         self.assertEqual(Total.objects.get().done, 2)
 
     def test_a_row_that_its_snapshot_does_not_show(self):
         bench = self.finish_one()
         with mock.patch.object(counters, "add_all", side_effect=IntegrityError("duplicate key")):
-            self.assertFalse(bench.ledger.write("default", "bench"))
-        self.assertTrue(bench.ledger.write("default", "bench"))
+            self.assertFalse(bench.counters.write("default", "bench"))
+        self.assertTrue(bench.counters.write("default", "bench"))
         self.assertEqual((Minute.objects.get().done, Total.objects.get().done), (1, 1))
 
     def test_what_came_after_a_write_that_failed_is_written_with_it(self):
         bench = self.finish_one()
         with mock.patch.object(counters, "add_all", side_effect=IntegrityError("duplicate key")):
-            self.assertFalse(bench.ledger.write("default", "bench"))
+            self.assertFalse(bench.counters.write("default", "bench"))
         Queue().enqueue(2)
         bench.finish(*bench.claimer.claim())
-        self.assertTrue(bench.ledger.write("default", "bench"))
+        self.assertTrue(bench.counters.write("default", "bench"))
         self.assertEqual(Total.objects.get().done, 2)
 
     @skipUnless(connection.vendor == "postgresql", "a snapshot that an INSERT does not follow")
     def test_the_first_row_of_a_minute_written_by_both(self):
         bench = self.finish_one()
-        [(queue, minute)] = bench.ledger._minutes
+        [(queue, minute)] = bench.counters._minutes
         add_to_minute = counters.add_to_minute
 
         def add_late(alias, *given):
@@ -190,8 +190,8 @@ class MeetingTests(Quiet, TransactionTestCase):
             with connection.cursor() as cursor:
                 cursor.execute("SET TRANSACTION ISOLATION LEVEL REPEATABLE READ")
             WorkerProcess.objects.exists()
-            self.assertFalse(bench.ledger.write("default", "bench"))
-        self.assertTrue(bench.ledger.write("default", "bench"))
+            self.assertFalse(bench.counters.write("default", "bench"))
+        self.assertTrue(bench.counters.write("default", "bench"))
         self.assertEqual(Minute.objects.get().done, 6)
 
 
@@ -212,9 +212,9 @@ class ReapedTests(Quiet, TestCase):
         jobs += Queue("mail").enqueue_many(range(2))
         alter(jobs[0], available_at=Ahead(-60))
         expire(*Queue("mail").lease(5))
-        book, reaped = counters.Ledger(), []
+        book, reaped = counters.Counters(), []
         transitions.reap("default", conf.current().options, in_touch=HOUR, report=reaped.extend)
-        book.count(Event(verdict.job, verdict) for verdict in reaped)
+        book.count(Event(outcome.job, outcome) for outcome in reaped)
         book.write("default", "bench")
         row = Minute.objects.get(queue="mail")
         self.assertEqual((row.done, row.failed, row.dead, row.run_seconds), (0, 5, 3, 0.0))
@@ -226,5 +226,5 @@ class ReapedTests(Quiet, TestCase):
         expire(*Queue().lease(1))
         bench = Bench()
         bench.be_in_touch()
-        bench.keeper.beat()
+        bench.maintenance.tick()
         self.assertEqual(Minute.objects.get().failed, 1)

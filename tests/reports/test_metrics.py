@@ -34,7 +34,7 @@ def run(queue, *errors):
         Queue(queue).enqueue(1)
         bench = Bench(queues=[queue])
         bench.finish(*bench.claimer.claim(), error=error, seconds=2.0)
-        bench.ledger.write("default", "bench")
+        bench.counters.write("default", "bench")
 
 
 class GaugeTests(Quiet, TestCase):
@@ -105,9 +105,9 @@ class CounterTests(Quiet, TestCase):
             away,
             self.assertRaises(OperationalError),
         ):
-            bench.ledger.write("default", "bench")
+            bench.counters.write("default", "bench")
         for _ in range(2):
-            bench.ledger.write("default", "bench")
+            bench.counters.write("default", "bench")
         self.assertEqual(Total.objects.get().done, 1)
 
     def test_queues_beyond_the_limit_are_summed_up(self):

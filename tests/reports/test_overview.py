@@ -8,7 +8,7 @@ from django_nobroker import Queue, transitions
 from django_nobroker.clock import Ahead
 from django_nobroker.models import WorkerProcess
 from django_nobroker.reports import stats
-from django_nobroker.reports.stats import Hindrance
+from django_nobroker.reports.stats import QueueWaitReason
 
 from ..rows import alter
 from .test_activity import minute
@@ -82,22 +82,22 @@ class HindranceTests(TestCase):
     def test_only_workers_that_give_signs_of_life_count(self):
         Queue("mail").enqueue(1)
         worker = WorkerProcess.objects.create(identity="w", queues="*")
-        self.assertNotIn(Hindrance.UNSERVED, self.hindrances())
+        self.assertNotIn(QueueWaitReason.UNSERVED, self.hindrances())
         WorkerProcess.objects.filter(pk=worker.pk).update(heartbeat_at=Ahead(-60))
-        self.assertIn(Hindrance.UNSERVED, self.hindrances())
+        self.assertIn(QueueWaitReason.UNSERVED, self.hindrances())
 
     def test_a_worker_for_all_queues_but_some(self):
         Queue("mail").enqueue(1)
         for served, is_served in (("*, !sms", True), ("*, !mail", False), ("sms, mail", True)):
             WorkerProcess.objects.update_or_create(identity="w", defaults={"queues": served})
             with self.subTest(queues=served):
-                self.assertEqual(Hindrance.UNSERVED not in self.hindrances(), is_served)
+                self.assertEqual(QueueWaitReason.UNSERVED not in self.hindrances(), is_served)
 
     def test_a_task_needs_no_handler(self):
         job = Queue("mail").enqueue(1)
-        self.assertIn(Hindrance.UNHANDLED, self.hindrances())
+        self.assertIn(QueueWaitReason.UNHANDLED, self.hindrances())
         alter(job, task="shop.tasks.send")
-        self.assertNotIn(Hindrance.UNHANDLED, self.hindrances())
+        self.assertNotIn(QueueWaitReason.UNHANDLED, self.hindrances())
 
 
 class HoldingTests(TestCase):

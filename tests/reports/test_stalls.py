@@ -82,7 +82,7 @@ class StalledTests(HealthCase):
     def test_worker_sends_heartbeats_but_claims_nothing(self):
         self.worker.delete()
         jobs = self.backlog()
-        Bench().keeper.beat()
+        Bench().maintenance.tick()
         self.assert_stalled(jobs[0])
 
     def test_cancelling_a_job_is_not_progress(self):
@@ -154,7 +154,7 @@ class HealthyTests(HealthCase):
         bench = Bench(concurrency=1)
         held = bench.claimer.claim()
         bench.finish(*held)
-        bench.ledger.write("default", "bench")
+        bench.counters.write("default", "bench")
         self.assert_healthy()
         Minute.objects.update(minute=Ahead(-HOUR))
         self.assert_stalled(jobs[len(held)])
@@ -196,7 +196,7 @@ class PeriodicTests(HealthCase):
             return Bench()
 
     def test_schedule_keeps_being_skipped(self):
-        self.bench("sync").keeper.beat()
+        self.bench("sync").maintenance.tick()
         periodic.run_now("default", "sync")
         job = Queue("sync").lease_one()
         Schedule.objects.update(next_at=Ahead(-1))
@@ -212,10 +212,10 @@ class PeriodicTests(HealthCase):
 
     def test_different_settings_outlast_a_deploy(self):
         for names in (["billing"], ["shop"], ["billing"]):
-            self.bench(*names).keeper.beat()
+            self.bench(*names).maintenance.tick()
         self.assert_healthy()
         PeriodicSetting.objects.update(conflict_since=Ahead(-HOUR))
-        self.bench("billing").keeper.beat()
+        self.bench("billing").maintenance.tick()
         self.assert_problem("different PERIODIC", "nobroker_periodic_conflict{}")
         self.client.force_login(staff("view_job", "view_schedule"))
         for model in ("queuecontrol", "schedule"):
@@ -224,7 +224,7 @@ class PeriodicTests(HealthCase):
         # The old workers stop. A later overlap starts a new grace period.
         PeriodicSetting.objects.update(conflict_until=Now())
         self.assert_healthy()
-        self.bench("billing").keeper.beat()
+        self.bench("billing").maintenance.tick()
         self.assert_healthy()
 
     @override_settings(NOBROKER={"PERIODIC": {"sync": {"queue": "sync", "every": 60}}})

@@ -6,7 +6,7 @@ from django_nobroker import Queue, tasks, transitions
 from django_nobroker.clock import Ahead, Now
 from django_nobroker.models import GONE_AFTER, Job, WorkerProcess
 from django_nobroker.reports import reasons
-from django_nobroker.reports.reasons import Obstacle, Why, obstacles
+from django_nobroker.reports.reasons import Wait, WaitReason, obstacles
 
 from ..rows import alter, expire
 
@@ -39,9 +39,9 @@ class WaitingTests(TestCase):
         second = self.queue.enqueue(2)
         low = self.queue.enqueue(3, priority=-1)
         self.queue.enqueue(4, priority=5, delay=600)
-        self.assertEqual(found(first), [Obstacle(Why.NEXT)])
-        self.assertEqual(found(second), [Obstacle(Why.BEHIND, ahead=1)])
-        self.assertEqual(found(low), [Obstacle(Why.BEHIND, ahead=2)])
+        self.assertEqual(found(first), [Wait(WaitReason.NEXT)])
+        self.assertEqual(found(second), [Wait(WaitReason.BEHIND, ahead=1)])
+        self.assertEqual(found(low), [Wait(WaitReason.BEHIND, ahead=2)])
         self.queue.enqueue(5, priority=5)
         Queue("reports").enqueue(6, priority=9)
         self.assertEqual([found(job)[0].ahead for job in (first, second, low)], [1, 2, 3])
@@ -58,7 +58,7 @@ class WaitingTests(TestCase):
         self.queue.enqueue_many(range(reasons.MOST_AHEAD + 20))
         self.queue.enqueue_many(range(20), priority=3)
         job = self.queue.enqueue({})
-        self.assertEqual(found(job), [Obstacle(Why.BEHIND, ahead=reasons.MOST_AHEAD + 1)])
+        self.assertEqual(found(job), [Wait(WaitReason.BEHIND, ahead=reasons.MOST_AHEAD + 1)])
 
     def test_many_lanes_take_no_more_queries(self):
         for priority in range(-100, 101):
@@ -69,56 +69,65 @@ class WaitingTests(TestCase):
 
     def test_delayed(self):
         job = self.queue.enqueue({}, delay=600)
-        self.assertEqual(found(job), [Obstacle(Why.DELAYED, when=Job.objects.get().available_at)])
+        self.assertEqual(
+            found(job), [Wait(WaitReason.DELAYED, when=Job.objects.get().available_at)]
+        )
 
     def test_paused(self):
         job = self.queue.enqueue({})
         transitions.pause("default", "reports", by="bob")
-        self.assertEqual(whys(job), [Why.NEXT])
+        self.assertEqual(whys(job), [WaitReason.NEXT])
         transitions.pause("default", "emails", by="ann")
         [pause] = found(job)
-        self.assertEqual((pause.why, pause.who), (Why.PAUSED, "ann"))
+        self.assertEqual((pause.why, pause.who), (WaitReason.PAUSED, "ann"))
         self.assertIsNotNone(pause.when)
 
     def test_no_worker_is_up_for_its_queue(self):
         job = self.queue.enqueue({})
         WorkerProcess.objects.update(queues="reports, emails-too")
-        self.assertEqual(whys(job), [Why.NO_WORKER])
+        self.assertEqual(whys(job), [WaitReason.NO_WORKER])
         serve("*, !emails")
-        self.assertEqual(whys(job), [Why.NO_WORKER])
+        self.assertEqual(whys(job), [WaitReason.NO_WORKER])
         everywhere = serve("*")
-        self.assertEqual(whys(job), [Why.NEXT])
+        self.assertEqual(whys(job), [WaitReason.NEXT])
         WorkerProcess.objects.filter(pk=everywhere.pk).update(heartbeat_at=Ahead(-GONE_AFTER - 5))
-        self.assertEqual(whys(job), [Why.NO_WORKER])
+        self.assertEqual(whys(job), [WaitReason.NO_WORKER])
 
     def test_no_handler_for_payloads(self):
-        self.assertEqual(whys(Queue("reports").enqueue({})), [Why.NO_HANDLER, Why.NEXT])
+        self.assertEqual(
+            whys(Queue("reports").enqueue({})), [WaitReason.NO_HANDLER, WaitReason.NEXT]
+        )
 
     def test_a_task_needs_no_handler_but_a_django_that_has_tasks(self):
         job = Queue("reports").enqueue({})
         alter(job, task="shop.tasks.count")
-        self.assertEqual(whys(job), [Why.NEXT] if tasks.SUPPORTED else [Why.NO_TASKS])
+        self.assertEqual(whys(job), [WaitReason.NEXT] if tasks.SUPPORTED else [WaitReason.NO_TASKS])
 
     def test_no_worker_knows_its_task(self):
         job = self.queue.enqueue({}, delay=5)
         alter(job, task="shop.tasks.newer", unknown_since=Ahead(-60))
-        self.assertEqual(whys(job)[0], Why.UNKNOWN_TASK)
+        self.assertEqual(whys(job)[0], WaitReason.UNKNOWN_TASK)
 
     def test_all_that_stands_in_its_way_is_told(self):
         job = Queue("other").enqueue({}, delay=600)
         transitions.pause("default", "other")
-        expected = [Why.DELAYED, Why.PAUSED, Why.NO_WORKER, Why.NO_HANDLER]
+        expected = [
+            WaitReason.DELAYED,
+            WaitReason.PAUSED,
+            WaitReason.NO_WORKER,
+            WaitReason.NO_HANDLER,
+        ]
         self.assertEqual(whys(job), expected)
 
     def test_leased_and_expired(self):
         job = self.queue.enqueue({})
         held = self.queue.lease_one()
         [lease] = found(job)
-        self.assertEqual((lease.why, lease.who), (Why.LEASED, held.leased_by))
+        self.assertEqual((lease.why, lease.who), (WaitReason.LEASED, held.leased_by))
         expire(job)
-        self.assertEqual(whys(job), [Why.EXPIRED])
+        self.assertEqual(whys(job), [WaitReason.EXPIRED])
         WorkerProcess.objects.all().delete()
-        self.assertEqual(whys(job), [Why.EXPIRED, Why.NO_WORKER])
+        self.assertEqual(whys(job), [WaitReason.EXPIRED, WaitReason.NO_WORKER])
 
     def test_settled_jobs_wait_for_nothing(self):
         job = self.queue.enqueue({})

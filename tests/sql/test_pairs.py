@@ -32,8 +32,8 @@ def lease_anew(job):
     return claim.lease_one() is not None
 
 
-def settled(verdict):
-    return bool(settle.apply("default", [verdict]))
+def settled(outcome):
+    return bool(settle.apply("default", [outcome]))
 
 
 def raising(call):
@@ -208,8 +208,8 @@ class TwiceTests(TestCase):
     def test_in_one_batch(self):
         Queue().enqueue({})
         held = Queue().lease_one()
-        verdicts = [settle.acked(held), settle.rejected(held, Failure.of("x"))]
-        self.assertEqual(settle.apply("default", verdicts), {held.id})
+        outcomes = [settle.acked(held), settle.rejected(held, Failure.of("x"))]
+        self.assertEqual(settle.apply("default", outcomes), {held.id})
         self.assertEqual(Queue().get(id=held.id).state, "done")
         self.assertEqual(Queue().get(id=held.id).fence, 2)
 
@@ -232,7 +232,7 @@ class TwiceTests(TestCase):
         jobs = Queue().lease(6)
         Queue().cancel(id=jobs[5].id)
         failure = Failure.of("x")
-        verdicts = [
+        outcomes = [
             settle.acked(jobs[0], "1"),
             settle.nacked(jobs[1], failure, 60),
             settle.rejected(jobs[2], failure),
@@ -240,7 +240,7 @@ class TwiceTests(TestCase):
             settle.snoozed(jobs[4], 60),
             settle.nacked(jobs[5], failure, 0),
         ]
-        done = settle.apply("default", verdicts)
+        done = settle.apply("default", outcomes)
         self.assertEqual(done, {job.id for job in jobs[:5]})
         states = [Queue().get(id=job.id).state for job in jobs]
         self.assertEqual(states, ["done", "ready", "dead", "ready", "ready", "cancelled"])

@@ -9,7 +9,7 @@ from django.test import TransactionTestCase
 from django_nobroker import sql
 from django_nobroker.sql import sessions
 from django_nobroker.worker.runtime import connection as worker_connection
-from django_nobroker.worker.runtime.connection import Link, Unreachable
+from django_nobroker.worker.runtime.connection import Unreachable, WorkerConnection
 from tests.cases.test_tenants import execute
 from tests.concurrency.proxy import Proxy
 from tests.elsewhere import Elsewhere
@@ -54,7 +54,9 @@ class InterruptTests(Quiet, TransactionTestCase):
     def test_worker_leaves_no_session_waiting_for_a_lock(self):
         def wait():
             with suppress(Unreachable):
-                Link("default", "test").run(lambda: execute("SELECT pg_advisory_xact_lock(1)"))
+                WorkerConnection("default", "test").run(
+                    lambda: execute("SELECT pg_advisory_xact_lock(1)")
+                )
 
         waiting = (
             "SELECT 1 FROM pg_stat_activity"

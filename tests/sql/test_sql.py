@@ -130,11 +130,11 @@ class BatchTests(TestCase):
 
     def test_each_row_gets_its_own(self):
         jobs = self.held(50)
-        verdicts = [
+        outcomes = [
             settle.nacked(job, Failure(f"m.E{job.id}", f"error {job.id}"), job.payload * 60)
             for job in reversed(jobs)
         ]
-        self.assertEqual(settle.apply("default", verdicts), {job.id for job in jobs})
+        self.assertEqual(settle.apply("default", outcomes), {job.id for job in jobs})
         for job in Job.objects.all():
             attempt = job.failed_attempts.get()
             self.assertEqual((job.last_error, attempt.message), (f"error {job.id}",) * 2)
@@ -158,7 +158,7 @@ class BatchTests(TestCase):
 
     def test_one_alone_is_changed_as_among_others(self):
         values = {"float": 0.5, "integer": 1, "text": "%s"}
-        for move in [one for one in vars(moves).values() if isinstance(one, sql.Move)]:
+        for move in [one for one in vars(moves).values() if isinstance(one, sql.Transition)]:
             for each in (move, moves.skipping(move)):
                 given = [values[kind] for kind in each.columns.values()]
                 alone, *others = [(job.id, job.lease_fence, *given) for job in self.held(3)]

@@ -10,7 +10,7 @@ from django.test import TestCase, TransactionTestCase, tag
 
 from django_nobroker import Queue, sql, tasks
 from django_nobroker.models import Job
-from django_nobroker.worker.claimed import Pace
+from django_nobroker.worker.claimed import Prefetch
 from tests.work import Quiet, work
 
 CONTROL = (
@@ -140,10 +140,12 @@ class WorkerTests(Fast, Quiet, TransactionTestCase):
         How many outcomes one commit holds is a matter of time: a busy machine may stretch a run.
         How many jobs one claim holds would be too, if their run time were not given.
         """
-        ran = Pace.ran
+        ran = Prefetch.ran
         for _ in range(3):
             (enqueue or Queue().enqueue_many)(range(1000))
-            quick = mock.patch.object(Pace, "ran", lambda pace, seconds: ran(pace, 0.0001))
+            quick = mock.patch.object(
+                Prefetch, "ran", lambda prefetch, seconds: ran(prefetch, 0.0001)
+            )
             with quick, counted() as counter:
                 stats = work(handler, **options)
             self.assertEqual(stats.succeeded, 1000)

@@ -10,7 +10,7 @@ from django.test import TransactionTestCase, skipUnlessDBFeature
 
 from django_nobroker import Queue, Retry, policy
 from django_nobroker.models import Attempt, Step
-from django_nobroker.worker.claimed import Held
+from django_nobroker.worker.claimed import ClaimedJob
 from tests.work import DEADLINE, Quiet, elsewhere, eventually, fresh, work
 
 from .tables import Row, Tables, counts, increment
@@ -85,7 +85,7 @@ class AsyncTests(WorkerTestCase):
                         await asyncio.Event().wait()
 
         overdue = threading.Event()
-        with mock.patch.object(Held, "is_overdue", property(lambda held: overdue.is_set())):
+        with mock.patch.object(ClaimedJob, "is_overdue", property(lambda held: overdue.is_set())):
             self.assertIn("JobTimeout", self.run_job(handler, "dead").last_error)
         self.assertEqual(counts(), [1] * 3 + [0] * 7)
 

@@ -13,7 +13,7 @@ from django_nobroker.models import Schedule
 from django_nobroker.tasks.framework import task
 from django_nobroker.testing import run_due
 from django_nobroker.transitions import expiry, periodic, settle
-from django_nobroker.worker.claimed import Held
+from django_nobroker.worker.claimed import ClaimedJob
 from django_nobroker.worker.execution.handlers import Handler
 from django_nobroker.worker.maintenance import CancelExpired
 from tests.rows import HOUR, SELDOM, alter, bring_forward, expire
@@ -147,7 +147,7 @@ class ExpiryTests(TestCase):
     def test_prefetched_job_does_not_start_after_its_deadline(self):
         for expires, begins in ((60, False), (HOUR, True), (None, True)):
             queue.enqueue(0, expires=expires)
-            held = Held(
+            held = ClaimedJob(
                 queue.lease_one(),
                 Handler.of(print),
                 queue.options,

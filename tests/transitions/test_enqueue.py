@@ -10,7 +10,7 @@ from django.utils.timezone import now
 
 from django_nobroker import Queue, QueueError, SerializationError
 from django_nobroker.models import Job
-from django_nobroker.transitions.enqueue import Terms, enqueue, enqueue_many, terms_of
+from django_nobroker.transitions.enqueue import EnqueueOptions, enqueue, enqueue_many, terms_of
 
 
 class Marker(Exception):
@@ -63,7 +63,9 @@ class EnqueueTests(TestCase):
                 Queue().enqueue(1, priority=priority)
 
     def test_names_with_any_characters(self):
-        terms = Terms(queue="a", task="büro.tasks.o'neill", backend="50 %s '\\", max_attempts=5)
+        terms = EnqueueOptions(
+            queue="a", task="büro.tasks.o'neill", backend="50 %s '\\", max_attempts=5
+        )
         enqueue_many("default", [1, 2], terms)
         enqueue("default", 3, terms)
         stored = Job.objects.values_list("task", "backend").distinct()

@@ -8,7 +8,7 @@ from django.test.utils import CaptureQueriesContext
 
 from django_nobroker import Queue, sql, transitions
 from django_nobroker.models import Job
-from django_nobroker.transitions import notices
+from django_nobroker.transitions import notifications
 from tests.work import states
 
 HAS_NOTICES = sql.dialect(connection).has_notices
@@ -22,7 +22,7 @@ def cancel_and_requeue():
 class NoticeCase(TransactionTestCase):
     def setUp(self):
         self.told = []
-        notices._sent_at.clear()
+        notifications._sent_at.clear()
         if HAS_NOTICES:
             dialect = type(sql.dialect(connection))
             patch = mock.patch.object(dialect, "notify", self.notify)
@@ -31,7 +31,7 @@ class NoticeCase(TransactionTestCase):
 
     def notify(self, connection, queues):
         self.assertFalse(connection.in_atomic_block, "told before the commit")
-        self.told.append([notices.Notice.parse(text).name for text in queues])
+        self.told.append([notifications.Notice.parse(text).name for text in queues])
 
 
 @skipUnless(HAS_NOTICES, "only PostgreSQL has notices")
@@ -73,7 +73,7 @@ class TellTests(NoticeCase):
 
     def test_each_transaction_anew(self):
         for name in "ab":
-            notices._sent_at.clear()
+            notifications._sent_at.clear()
             with transaction.atomic():
                 Queue(name).enqueue(1)
         self.assertEqual(self.told, [["a:0"], ["b:0"]])
@@ -83,7 +83,7 @@ class TellTests(NoticeCase):
         told = []
         for instant in instants:
             self.told.clear()
-            with mock.patch.object(notices, "monotonic", return_value=instant):
+            with mock.patch.object(notifications, "monotonic", return_value=instant):
                 Queue(queue).enqueue(1)
             told += [instant] * len(self.told)
         return told
@@ -97,15 +97,15 @@ class TellTests(NoticeCase):
         self.assertEqual(self.enqueue_at(1.0, queue="b"), [1.0])
 
     def test_not_every_name_is_remembered_for_ever(self):
-        with mock.patch.object(notices, "MAX_NAMES", 3):
+        with mock.patch.object(notifications, "MAX_NAMES", 3):
             for number in range(10):
                 Queue(f"tenant{number}").enqueue(1)
-                self.assertLessEqual(len(notices._sent_at), 3)
+                self.assertLessEqual(len(notifications._sent_at), 3)
         self.assertEqual(len(self.told), 10)
 
     def test_a_job_that_was_there_already_is_no_news(self):
         Queue("a").enqueue(1, job_id="key")
-        notices._sent_at.clear()
+        notifications._sent_at.clear()
         Queue("a").enqueue(1, job_id="key")
         self.assertEqual(len(self.told), 1)
 
@@ -120,7 +120,7 @@ class TellTests(NoticeCase):
             lambda: transitions.pause("default", "a") and transitions.resume("default", "a"),
         ):
             self.told.clear()
-            notices._sent_at.clear()
+            notifications._sent_at.clear()
             act()
             self.assertEqual(len(self.told), 1)
 
@@ -142,7 +142,7 @@ class TellTests(NoticeCase):
         for error in (DatabaseError("no"), ValueError("no")):
             with self.subTest(error), mock.patch.object(dialect, "notify", side_effect=error):
                 job = Queue("a").enqueue(1)
-                notices._sent_at.clear()
+                notifications._sent_at.clear()
                 with transaction.atomic():
                     second = Queue("a").enqueue(2)
                 self.assertEqual(states(job, second), ["ready", "ready"])
@@ -150,7 +150,7 @@ class TellTests(NoticeCase):
     def test_a_hook_that_fails_keeps_no_later_one_from_running(self):
         later = []
         with (
-            mock.patch.object(notices, "send", side_effect=ValueError("no")),
+            mock.patch.object(notifications, "send", side_effect=ValueError("no")),
             self.assertLogs("django.db.backends.base", "ERROR"),
             transaction.atomic(),
         ):

@@ -246,8 +246,8 @@ class LateTests(Settled):
 
 
 class OtherMovesTests(Settled):
-    def apply(self, verdict):
-        self.assertEqual(settle.apply("default", [verdict]), {verdict.job.id})
+    def apply(self, outcome):
+        self.assertEqual(settle.apply("default", [outcome]), {outcome.job.id})
 
     def test_reject(self):
         held = leased(max_attempts=9)

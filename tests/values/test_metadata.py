@@ -8,7 +8,7 @@ from django.utils import timezone, translation
 from django_nobroker import Job, Queue, transitions
 from django_nobroker.exceptions import SerializationError
 from django_nobroker.middleware import LocaleMiddleware, chain
-from django_nobroker.transitions.enqueue import Terms
+from django_nobroker.transitions.enqueue import EnqueueOptions
 
 from ..rows import insert
 
@@ -61,7 +61,9 @@ class MetadataTests(TestCase):
         self.assertFalse(Job.objects.exists())
 
     def test_system_metadata_is_kept_apart(self):
-        terms = Terms(queue="a", max_attempts=1, metadata={"b": 1}, system_metadata={"c": 2})
+        terms = EnqueueOptions(
+            queue="a", max_attempts=1, metadata={"b": 1}, system_metadata={"c": 2}
+        )
         transitions.enqueue("default", 1, terms)
         job = Job.objects.get()
         self.assertEqual((job.metadata, job.system_metadata), ({"b": 1}, {"c": 2}))
@@ -76,7 +78,7 @@ class MetadataTests(TestCase):
 
     def test_optional_columns_are_inserted_and_claimed(self):
         later = datetime(2999, 1, 1, tzinfo=UTC)
-        terms = Terms(queue="a", max_attempts=1)
+        terms = EnqueueOptions(queue="a", max_attempts=1)
         terms.new.columns.update(expires_at=later, gated=False)
         transitions.enqueue("default", 1, terms)
         transitions.enqueue_many("default", [2, 3], terms)

@@ -12,8 +12,8 @@ from django_nobroker.models import Job
 from django_nobroker.tasks import FRAMEWORK, SUPPORTED
 from django_nobroker.transitions import settle
 from django_nobroker.worker import completer, dispatcher
-from django_nobroker.worker.claimed import Held
-from django_nobroker.worker.runtime.connection import Link, Unreachable
+from django_nobroker.worker.claimed import ClaimedJob
+from django_nobroker.worker.runtime.connection import Unreachable, WorkerConnection
 from tests.rows import alter, expire, seen_expired
 from tests.work import DEADLINE, Quiet, fresh
 from tests.worker.execution.test_tasks import drain
@@ -47,17 +47,17 @@ class ThreadedTests(EndsCase, TransactionTestCase):
             self.assertEqual(drain().succeeded, 3)
 
     def test_a_connection_that_breaks_while_a_row_is_read(self):
-        once = Link._once
+        once = WorkerConnection._once
         broken = []
 
-        def once_broken(link, work):
-            if link.name == "announcer" and not broken:
+        def once_broken(db, work):
+            if db.name == "announcer" and not broken:
                 broken.append(1)
                 raise OperationalError("gone")
-            return once(link, work)
+            return once(db, work)
 
         samples.choose.enqueue("reject")
-        with mock.patch.object(Link, "_once", once_broken):
+        with mock.patch.object(WorkerConnection, "_once", once_broken):
             stats = drain()
         self.assertEqual((stats.dead, len(broken)), (1, 1))
         self.assertEqual([status for _, status, _ in self.ends], ["FAILED"])
@@ -95,11 +95,11 @@ class InlineTests(EndsCase, TestCase):
         result = samples.add.enqueue(1)
         apply = settle.apply
 
-        def refuse_acks(alias, verdicts):
-            verdicts = list(verdicts)
-            if any(verdict.move.name == "ack" for verdict in verdicts):
+        def refuse_acks(alias, outcomes):
+            outcomes = list(outcomes)
+            if any(outcome.move.name == "ack" for outcome in outcomes):
                 raise ValueError("too much")
-            return apply(alias, verdicts)
+            return apply(alias, outcomes)
 
         with mock.patch.object(completer.settle, "apply", refuse_acks):
             stats = drain()
@@ -110,7 +110,7 @@ class InlineTests(EndsCase, TestCase):
 
     def test_a_database_that_is_slow_is_no_receiver_that_hangs(self):
         seen = []
-        read = dispatcher.Announcer._result
+        read = dispatcher.SignalDispatcher._result
 
         def read_slowly(self, finished):
             self.warn_if_stuck()
@@ -125,14 +125,14 @@ class InlineTests(EndsCase, TestCase):
         samples.choose.enqueue("reject")
         with (
             mock.patch.object(dispatcher, "STUCK_AFTER", -1.0),
-            mock.patch.object(dispatcher.Announcer, "_result", read_slowly),
+            mock.patch.object(dispatcher.SignalDispatcher, "_result", read_slowly),
         ):
             drain()
         self.assertEqual(seen, [None, "received"])
 
     def test_nobody_waits_for_long_while_rows_cannot_be_read(self):
         seen = []
-        read = dispatcher.Announcer._result
+        read = dispatcher.SignalDispatcher._result
 
         def fail_once(self, finished):
             seen.append(self.is_stuck)
@@ -140,7 +140,7 @@ class InlineTests(EndsCase, TestCase):
                 raise Unreachable("away")
             return read(self, finished)
 
-        put = dispatcher.Announcer.put
+        put = dispatcher.SignalDispatcher.put
 
         def put_and_look(self, finished):
             put(self, finished)
@@ -151,8 +151,8 @@ class InlineTests(EndsCase, TestCase):
             samples.choose.enqueue("reject")
         with (
             mock.patch.object(dispatcher, "STUCK_AFTER", -1.0),
-            mock.patch.object(dispatcher.Announcer, "_result", fail_once),
-            mock.patch.object(dispatcher.Announcer, "put", put_and_look),
+            mock.patch.object(dispatcher.SignalDispatcher, "_result", fail_once),
+            mock.patch.object(dispatcher.SignalDispatcher, "put", put_and_look),
         ):
             drain()
         self.assertEqual(seen, [True, True, True, False])
@@ -161,10 +161,10 @@ class InlineTests(EndsCase, TestCase):
         samples.add.enqueue(1)
         apply = settle.apply
 
-        def apply_unheard(alias, verdicts):
-            apply(alias, verdicts)
+        def apply_unheard(alias, outcomes):
+            apply(alias, outcomes)
             # Tried again on a new connection: the fence has moved.
-            return apply(alias, verdicts)
+            return apply(alias, outcomes)
 
         with mock.patch.object(completer.settle, "apply", apply_unheard):
             stats = drain()
@@ -180,24 +180,24 @@ class InlineTests(EndsCase, TestCase):
         signals.task_finished.connect(receive)
         self.addCleanup(signals.task_finished.disconnect, receive)
         samples.add.enqueue(1)
-        stop = Held.stop
+        stop = ClaimedJob.stop
 
-        def stop_renewed(held):
-            held.since -= 100
-            held.renew(held.deadline + 1000)
-            stop(held)
+        def stop_renewed(claimed):
+            claimed.since -= 100
+            claimed.renew(claimed.deadline + 1000)
+            stop(claimed)
 
-        with mock.patch.object(Held, "stop", stop_renewed):
+        with mock.patch.object(ClaimedJob, "stop", stop_renewed):
             drain()
         self.assertGreaterEqual(told[0], 100)
         self.assertLess(told[0], 200)
 
     def test_a_task_whose_worker_vanished(self):
         result = samples.add.enqueue(1)
-        held = Queue().lease_one()
-        alter(held, max_attempts=1)
-        expire(held)
-        seen_expired(held, seconds=31)
+        claimed = Queue().lease_one()
+        alter(claimed, max_attempts=1)
+        expire(claimed)
+        seen_expired(claimed, seconds=31)
         with self.assertLogs(FRAMEWORK, "ERROR") as logs:
             drain()
         self.assertEqual(self.ends, [(result.id, "FAILED", 1)])

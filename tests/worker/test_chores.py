@@ -27,7 +27,7 @@ class ReapTests(Quiet, TestCase):
         jobs = self.expired()
         bench = Bench()
         bench.be_in_touch()
-        bench.keeper.beat()
+        bench.maintenance.tick()
         for job in jobs:
             job = fresh(job)
             self.assertEqual((job.state, job.attempts, job.lease_losses), ("ready", 1, 1))
@@ -39,14 +39,14 @@ class ReapTests(Quiet, TestCase):
         jobs = self.expired()
         bench = Bench()
         bench.be_in_touch()
-        bench.keeper.beat()
+        bench.maintenance.tick()
         self.assertEqual(states(*jobs), ["ready"] * 3)
 
     def test_not_before_it_has_been_in_touch_for_a_whole_lease(self):
         jobs = self.expired()
         bench = Bench()
         bench.be_in_touch(seconds=5)
-        bench.keeper.beat()
+        bench.maintenance.tick()
         self.assertEqual(states(*jobs), ["leased"] * 3)
 
     @skipUnless(sql.dialect(connection).has_single_writer, "others have more than one writer")
@@ -54,29 +54,29 @@ class ReapTests(Quiet, TestCase):
         bench = Bench()
         bench.be_in_touch()
         [job] = self.expired(1)
-        bench.keeper.beat()
+        bench.maintenance.tick()
         self.assertEqual(states(job), ["leased"])
         # A quarter of a visibility timeout later.
         seen_expired(job, seconds=8)
         bench.make_due()
-        bench.keeper.beat()
+        bench.maintenance.tick()
         self.assertEqual(states(job), ["ready"])
 
     def test_nor_after_it_has_been_stopped_itself(self):
         jobs = self.expired()
         bench = Bench()
         bench.be_in_touch()
-        bench.keeper.reap.answer_due_at -= HOUR
-        bench.keeper.beat()
+        bench.maintenance.reap.answer_due_at -= HOUR
+        bench.maintenance.tick()
         self.assertEqual(states(*jobs), ["leased"] * 3)
 
     def test_by_workers_that_live_for_one_beat(self):
         jobs = self.expired()
-        Bench().keeper.beat()
+        Bench().maintenance.tick()
         self.assertEqual(states(*jobs), ["leased"] * 3)
         self.assertTrue(all(fresh(job).expired_seen_at for job in jobs))
         seen_expired(*jobs, seconds=31)
-        Bench().keeper.beat()
+        Bench().maintenance.tick()
         self.assertEqual(states(*jobs), ["ready"] * 3)
 
     def test_what_was_noted_before_an_outage_proves_nothing_after_it(self):
@@ -87,15 +87,15 @@ class ReapTests(Quiet, TestCase):
         down = mock.patch.object(
             transitions, "queues_with_expired", side_effect=OperationalError("gone")
         )
-        with down, mock.patch.object(bench.keeper.link, "run", self.unreachable()):
-            bench.keeper.beat()
+        with down, mock.patch.object(bench.maintenance.db, "run", self.unreachable()):
+            bench.maintenance.tick()
         for _ in range(2):
             bench.make_due()
-            bench.keeper.beat()
+            bench.maintenance.tick()
             self.assertEqual(states(job), ["leased"])
-        bench.keeper.reap.outage_ended[30.0] -= 30
+        bench.maintenance.reap.outage_ended[30.0] -= 30
         bench.make_due()
-        bench.keeper.beat()
+        bench.maintenance.tick()
         self.assertEqual(states(job), ["ready"])
 
     def unreachable(self):
@@ -115,8 +115,8 @@ class ReapTests(Quiet, TestCase):
         [urgent], [job] = self.expired(1, "urgent"), self.expired(1)
         bench = Bench()
         bench.be_in_touch()
-        bench.keeper.reap.answer_due_at -= 5
-        bench.keeper.beat()
+        bench.maintenance.reap.answer_due_at -= 5
+        bench.maintenance.tick()
         self.assertEqual(states(urgent, job), ["leased", "ready"])
 
     @override_settings(NOBROKER={"QUEUES": {"urgent": {"VISIBILITY_TIMEOUT": 1}}})
@@ -132,7 +132,7 @@ class ReapTests(Quiet, TestCase):
             return reap(*args, queues=queues, **kwargs)
 
         with mock.patch.object(transitions, "reap", held_up):
-            bench.keeper.beat()
+            bench.maintenance.tick()
         self.assertEqual(states(urgent, job), ["leased", "ready"])
 
     def test_the_last_attempt_is_dead(self):
@@ -140,7 +140,7 @@ class ReapTests(Quiet, TestCase):
         alter(job, attempts=job.max_attempts)
         bench = Bench()
         bench.be_in_touch()
-        bench.keeper.beat()
+        bench.maintenance.tick()
         self.assertEqual(states(job), ["dead"])
         self.assertIn("lease expired", fresh(job).failed_attempts.get().message)
 
@@ -148,7 +148,7 @@ class ReapTests(Quiet, TestCase):
         jobs = self.expired()
         bench = Bench(queues=["other"])
         bench.be_in_touch()
-        bench.keeper.beat()
+        bench.maintenance.tick()
         self.assertEqual(states(*jobs), ["leased"] * 3)
 
 
@@ -192,20 +192,20 @@ class PruneTests(Quiet, TestCase):
         }
         jobs = [self.settled(*case) for case in cases]
         age(*jobs, seconds=3600)
-        Bench().keeper.beat()
+        Bench().maintenance.tick()
         self.assertEqual(states(*jobs), list(cases.values()))
 
     def test_nothing_before_its_time(self):
         jobs = [self.settled("a", "done"), self.settled("dead", "dead")]
         age(*jobs, seconds=30)
-        Bench().keeper.beat()
+        Bench().maintenance.tick()
         self.assertEqual(states(*jobs), ["done", "dead"])
 
     def test_waiting_and_leased_jobs_never(self):
         ready = Queue("a").enqueue(1)
         leased = Queue("b").enqueue(1)
         Queue("b").lease_one()
-        Bench().keeper.beat()
+        Bench().maintenance.tick()
         self.assertEqual(states(ready, leased), ["ready", "leased"])
 
     def test_more_than_a_batch_goes_on_at_the_next_beat(self):
@@ -213,5 +213,5 @@ class PruneTests(Quiet, TestCase):
         Job.objects.update(state="done", finished_at=Ahead(-3600))
         bench = Bench()
         for _ in range(3):
-            bench.keeper.beat()
+            bench.maintenance.tick()
         self.assertFalse(Job.objects.exists())

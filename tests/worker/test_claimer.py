@@ -40,11 +40,11 @@ class RoomTests(Quiet, TestCase):
         bench = Bench(concurrency=3)
         claimed = bench.claimer.claim()
         for one in claimed:
-            end_attempt(bench.holdings, one)
+            end_attempt(bench.claimed_jobs, one)
         with mock.patch.object(claimed, "MAX_UNSETTLED", 2):
             self.assertEqual(bench.claimer.claim(), [])
             bench.wakes = 0
-            bench.settler.settle_group([(one, None, 0.1) for one in claimed], bench.link)
+            bench.completer.settle_group([(one, None, 0.1) for one in claimed], bench.db)
             self.assertEqual(bench.wakes, 1)
             self.assertTrue(bench.claimer.claim())
 
@@ -77,7 +77,7 @@ class RoomTests(Quiet, TestCase):
             claimed = bench.claimer.claim()
             bench.finish(*claimed)
         bench.finish(*bench.claimer.claim()[1:])
-        bench.holdings._moved_at -= 3600
+        bench.claimed_jobs._moved_at -= 3600
         self.assertEqual(len(bench.claimer.claim()), 1)
 
     def test_no_more_than_the_jobs_it_is_to_do(self):
@@ -101,7 +101,7 @@ class RoomTests(Quiet, TestCase):
         for priority in (3, 2, 1):
             Queue().enqueue_many([priority] * 2, priority=priority)
         claimed = Bench(concurrency=5).claimer.claim()
-        self.assertEqual([held.job.payload for held in claimed], [3, 3, 2, 2, 1])
+        self.assertEqual([one.job.payload for one in claimed], [3, 3, 2, 2, 1])
 
 
 @with_speedups
@@ -115,7 +115,7 @@ class BusyTests(Quiet, TestCase):
         bench.context.handlers.import_missing()
         bench.finish(*bench.claimer.claim())
         # However slowly this test runs.
-        bench.holdings.is_stalled = lambda seconds: False
+        bench.claimed_jobs.is_stalled = lambda seconds: False
         [self.running, *others] = bench.claimer.claim()
         bench.finish(*others)
         self.assertGreater(bench.claimer.room(), 1)
@@ -127,7 +127,7 @@ class BusyTests(Quiet, TestCase):
         Queue("orphans").enqueue_many(range(3))
         bench.claimer.lanes.expire()
         self.assertGreater(len(bench.claimer.claim()), 1)
-        self.assertGreater(bench.pace.prefetch(), 0)
+        self.assertGreater(bench.prefetch.prefetch(), 0)
 
     def test_nothing_takes_the_slot_of_a_job_on_its_last_attempt(self):
         bench = self.bench()
@@ -135,7 +135,7 @@ class BusyTests(Quiet, TestCase):
         bench.claimer.lanes.expire()
         self.assertEqual(bench.claimer.claim(), [])
         bench.finish(self.running)
-        self.assertEqual([held.job.id for held in bench.claimer.claim()], [once.id])
+        self.assertEqual([claimed.job.id for claimed in bench.claimer.claim()], [once.id])
 
     @mock.patch.object(tasks, "SUPPORTED", True)
     @mock.patch.object(scans, "WINDOW", 1)
@@ -146,7 +146,7 @@ class BusyTests(Quiet, TestCase):
         bench.claimer.lanes.expire()
         self.assertEqual(bench.claimer.claim(), [])
         bench.finish(self.running)
-        self.assertEqual([held.job.queue for held in bench.claimer.claim()], ["tasks"])
+        self.assertEqual([claimed.job.queue for claimed in bench.claimer.claim()], ["tasks"])
 
 
 class WhatTests(Quiet, TestCase):
@@ -163,8 +163,8 @@ class WhatTests(Quiet, TestCase):
         for _ in range(30):
             insert(task="shop.tasks.send")
         good = Queue().enqueue("good")
-        [held] = Bench().claimer.claim()
-        self.assertEqual(held.job.id, good.id)
+        [claimed] = Bench().claimer.claim()
+        self.assertEqual(claimed.job.id, good.id)
 
     @mock.patch.object(tasks, "SUPPORTED", True)
     def test_a_job_with_a_task_needs_no_handler(self):
@@ -172,9 +172,9 @@ class WhatTests(Quiet, TestCase):
         Queue("orphans").enqueue(1)
         bench = Bench(handler=None)
         self.assertTrue(bench.claimer.has_due())
-        [held] = bench.claimer.claim()
-        self.assertEqual(held.job.task, "shop.tasks.send")
-        bench.finish(held)
+        [claimed] = bench.claimer.claim()
+        self.assertEqual(claimed.job.task, "shop.tasks.send")
+        bench.finish(claimed)
         # By what was read before, and by what is there now.
         for _ in range(2):
             self.assertEqual(bench.claimer.claim(), [])
@@ -211,21 +211,23 @@ class WhatTests(Quiet, TestCase):
     @override_settings(NOBROKER={"QUEUES": {"slow": {"VISIBILITY_TIMEOUT": 7200}}})
     def test_for_as_long_as_its_queue_says(self):
         Queue("slow").enqueue(1)
-        [held] = Bench().claimer.claim()
-        self.assertGreater((held.job.lease_expires_at - held.job.leased_at).total_seconds(), 7000)
-        self.assertEqual(held.options.visibility_timeout, 7200)
+        [claimed] = Bench().claimer.claim()
+        self.assertGreater(
+            (claimed.job.lease_expires_at - claimed.job.leased_at).total_seconds(), 7000
+        )
+        self.assertEqual(claimed.options.visibility_timeout, 7200)
 
     def test_what_is_leased_says_so_in_the_row(self):
         job = Queue().enqueue({"to": 1})
-        [held] = Bench().claimer.claim()
+        [claimed] = Bench().claimer.claim()
         row = fresh(job)
         self.assertEqual(
             (row.state, row.attempts, row.fence, row.leased_by), ("leased", 1, 1, "bench")
         )
         for name in ("state", "attempts", "fence", "leased_by"):
-            self.assertEqual(getattr(held.job, name), getattr(row, name), name)
+            self.assertEqual(getattr(claimed.job, name), getattr(row, name), name)
         for name in ("leased_at", "lease_expires_at", "started_at"):
-            between = getattr(held.job, name) - getattr(row, name)
+            between = getattr(claimed.job, name) - getattr(row, name)
             self.assertLess(abs(between.total_seconds()), 1, name)
 
 
@@ -255,13 +257,13 @@ class BreakTests(Quiet, TransactionTestCase):
         with self.broken(at=2, after=False), self.assertRaises(OperationalError):
             self.bench.claimer.claim()
         claimed = self.bench.claimer.claim()
-        self.assertEqual([held.job.payload for held in claimed], ["a", "b"])
+        self.assertEqual([one.job.payload for one in claimed], ["a", "b"])
 
     def test_a_lease_whose_answer_was_lost_is_given_back_with_its_attempt(self):
         with self.broken(at=2, after=True), self.assertRaises(OperationalError):
             self.bench.claimer.claim()
         self.assertEqual(states(*self.jobs), ["leased", "leased"])
-        [first] = self.bench.holdings.take_new()
+        [first] = self.bench.claimed_jobs.take_new()
         self.bench.claimer.connection_lost()
         [second] = self.bench.claimer.claim()
         self.assertEqual((first.job.id, second.job.id), tuple(job.id for job in self.jobs))
@@ -270,7 +272,7 @@ class BreakTests(Quiet, TransactionTestCase):
     def test_one_that_waited_for_a_lock_is_given_back_although_it_is_committed_late(self):
         Job.objects.all().delete()
         self.bench.claimer.connection_lost()
-        with mock.patch.object(claimer, "STRAYS_EVERY", 0.0):
+        with mock.patch.object(claimer, "ORPHANS_EVERY", 0.0):
             for _ in range(5):
                 self.assertEqual(self.bench.claimer.claim(), [])
             job = Queue("a", max_attempts=1).enqueue("late")
@@ -278,11 +280,11 @@ class BreakTests(Quiet, TransactionTestCase):
             late = sql.Claim(lane, 1, "bench", 60.0)
             self.assertEqual(transitions.lease("default", late), [job])
             self.bench.claimer.lanes.expire()
-            [held] = self.bench.claimer.claim()
-        self.assertEqual((held.job, fresh(job).attempts), (job, 1))
+            [claimed] = self.bench.claimer.claim()
+        self.assertEqual((claimed.job, fresh(job).attempts), (job, 1))
 
     def test_what_others_hold_is_left_alone(self):
-        held = Queue("a").lease_one()
+        claimed = Queue("a").lease_one()
         self.bench.claimer.connection_lost()
         self.bench.claimer.claim()
-        self.assertEqual(fresh(held).fence, held.fence)
+        self.assertEqual(fresh(claimed).fence, claimed.fence)

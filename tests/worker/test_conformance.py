@@ -63,8 +63,8 @@ class ConformanceTests(TransactionTestCase):
         def overrun(handler):
             with Background(worker(handler)) as up:
                 self.assertTrue(jobs.started.wait(DEADLINE))
-                [held] = up.worker._crew.holdings.all()
-                held.since -= HOUR - 0.2
+                [claimed] = up.worker._crew.claimed_jobs.all()
+                claimed.since -= HOUR - 0.2
                 up.wait()
             self.assertFalse(up.worker.limit_was_ignored)
 

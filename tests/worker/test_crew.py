@@ -17,8 +17,8 @@ from django_nobroker.models import Job, WorkerProcess
 from django_nobroker.transitions import settle
 from django_nobroker.worker import completer, crew
 from django_nobroker.worker.claimer import Claimer
-from django_nobroker.worker.completer import Settler
-from django_nobroker.worker.maintenance import Keeper
+from django_nobroker.worker.completer import Completer
+from django_nobroker.worker.maintenance import Maintenance
 from django_nobroker.worker.runtime.threads import WorkerThread
 from tests.work import DEADLINE, Background, Quiet, eventually, fresh, states, work, worker
 
@@ -85,12 +85,12 @@ class DeathTests(CrewCase):
 
     def test_of_the_keeper(self):
         error = Death()
-        with dying(Keeper, "beat", error=error):
+        with dying(Maintenance, "beat", error=error):
             self.ends_with(error, self.hang)
 
     def test_of_the_settler(self):
         error = Death()
-        with dying(Settler, "_settle", error=error):
+        with dying(Completer, "_settle", error=error):
             job = self.ends_with(error, lambda job: None)
         self.assertEqual(job.state, "leased")
 
@@ -131,7 +131,7 @@ class DeathTests(CrewCase):
         def start(part):
             if part.name == "nobroker-runner-1":
                 needed.set()
-                eventually(lambda: up.worker._crew.holdings.unfinished < 2)
+                eventually(lambda: up.worker._crew.claimed_jobs.unfinished < 2)
                 raise error
             real(part)
 
@@ -233,7 +233,7 @@ class EndTests(CrewCase):
             is_away.set()
             up.worker.stop()
             free.set()
-            eventually(lambda: up.worker._crew.holdings.unfinished == 0)
+            eventually(lambda: up.worker._crew.claimed_jobs.unfinished == 0)
             self.assertEqual(states(job), ["leased"])
             is_away.clear()
             up.wait()
@@ -247,7 +247,7 @@ class EndTests(CrewCase):
             self.assertLogs("django_nobroker", "ERROR") as log,
             Background(worker(lambda job: None, burst=False, shutdown_timeout=0)) as up,
         ):
-            eventually(lambda: up.worker._crew and up.worker._crew.ledger.stats.leased)
+            eventually(lambda: up.worker._crew and up.worker._crew.counters.stats.leased)
         self.assertIn("in queue default", log.output[-1])
 
     @skipIf(connection.vendor == "sqlite", "it has no row locks")
@@ -283,21 +283,21 @@ class EndTests(CrewCase):
         logging.getLogger("django_nobroker").setLevel(logging.ERROR)
         Queue().enqueue(1)
         asked, abandoned = threading.Event(), threading.Event()
-        claim, abandon = Claimer.claim, Settler.abandon
+        claim, abandon = Claimer.claim, Completer.abandon
 
         def claim_late(claimer):
             asked.set()
             abandoned.wait(DEADLINE)
             return claim(claimer)
 
-        def abandon_and_tell(settler):
-            abandon(settler)
+        def abandon_and_tell(completer):
+            abandon(completer)
             abandoned.set()
 
         with (
             mock.patch.object(crew, "HARD_GRACE", 4.0),
             mock.patch.object(Claimer, "claim", claim_late),
-            mock.patch.object(Settler, "abandon", abandon_and_tell),
+            mock.patch.object(Completer, "abandon", abandon_and_tell),
             self.assertLogs("django_nobroker", "ERROR") as log,
             Background(worker(lambda job: None, burst=False)) as up,
         ):
@@ -307,16 +307,16 @@ class EndTests(CrewCase):
         self.assertIn("in queue default", log.output[-1])
 
     def test_the_keeper_signs_off_although_the_others_took_all_the_time(self):
-        sign_off = Keeper.sign_off
+        sign_off = Maintenance.sign_off
 
-        def sign_off_slowly(keeper):
+        def sign_off_slowly(maintenance):
             time.sleep(0.2)
-            return sign_off(keeper)
+            return sign_off(maintenance)
 
         Queue().enqueue(1)
         with (
             mock.patch.object(crew, "THREAD_GRACE", 0.0),
-            mock.patch.object(Keeper, "sign_off", sign_off_slowly),
+            mock.patch.object(Maintenance, "sign_off", sign_off_slowly),
         ):
             work(lambda job: eventually(WorkerProcess.objects.exists))
         self.assertFalse(WorkerProcess.objects.exists())

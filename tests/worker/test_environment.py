@@ -30,10 +30,10 @@ class CopyTests(Quiet, TestCase):
 
     def test_nothing_happens_in_it(self):
         queue = Queue()
-        held = queue.enqueue(1)
+        claimed = queue.enqueue(1)
         queue.lease_one()
-        expire(held)
-        seen_expired(held, seconds=HOUR)
+        expire(claimed)
+        seen_expired(claimed, seconds=HOUR)
         waiting = queue.enqueue(2)
         columns = {"queue": "default", "payload_text": "1", "every": SELDOM}
         Schedule.objects.create(name="sync", next_at=Ahead(-HOUR), **columns)
@@ -43,12 +43,12 @@ class CopyTests(Quiet, TestCase):
                 self.assertEqual(work(nothing).leased, 0)
             [line] = log.output
             self.assertIn("belongs to production, but this is staging", line)
-        self.assertEqual(states(held, waiting), ["leased", "ready"])
+        self.assertEqual(states(claimed, waiting), ["leased", "ready"])
         self.assertEqual(Job.objects.count(), 2)
         self.assertIn(old, Minute.objects.all())
         with override_settings(NOBROKER=PRODUCTION):
             work(nothing)
-        self.assertNotEqual(states(held), ["leased"])
+        self.assertNotEqual(states(claimed), ["leased"])
         self.assertEqual((states(waiting), Job.objects.count()), (["done"], 3))
 
     def test_workers_without_an_environment_run_everywhere(self):
@@ -60,7 +60,7 @@ class CopyTests(Quiet, TestCase):
     def test_a_worker_notices_what_is_loaded_over_its_database(self):
         formats.adopt("default")
         bench = Bench()
-        bench.keeper.beat()
+        bench.maintenance.tick()
         self.assertEqual(WorkerProcess.objects.get().queues, "*")
         for keys, leased in (
             # While a backup is loaded, its jobs may come first.
@@ -78,7 +78,7 @@ class CopyTests(Quiet, TestCase):
                 claimed = bench.claimer.claim()
                 self.assertEqual(len(claimed), leased)
                 bench.make_due()
-                bench.keeper.beat()
+                bench.maintenance.tick()
                 self.assertEqual(WorkerProcess.objects.get().queues, "*" if leased else "")
 
 

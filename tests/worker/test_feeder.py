@@ -84,7 +84,7 @@ class BlockedTests(Quiet, TransactionTestCase):
 
     def assert_given_back(self, up, jobs):
         self.assertTrue(self.started.wait(DEADLINE))
-        eventually(lambda: up.worker._crew.ledger.stats.leased >= len(jobs))
+        eventually(lambda: up.worker._crew.counters.stats.leased >= len(jobs))
         eventually(lambda: states(*jobs[1:]) == ["ready"] * len(jobs[1:]))
         self.free.set()
         eventually(lambda: states(*jobs) == ["done"] * len(jobs))
@@ -172,7 +172,7 @@ class PauseTests(TestCase):
         listener.is_listening = is_notified
         parts = (bench.context, bench.claimer, None)
         lazy = claimer.Feeder(*parts, listener)
-        bench.holdings._moved_at -= 3600
+        bench.claimed_jobs._moved_at -= 3600
         return [lazy.seconds_to_next_poll() for _ in range(20)][-1]
 
     def test_fewer_looks_where_notices_come_through(self):

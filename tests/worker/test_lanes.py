@@ -6,7 +6,7 @@ from datetime import UTC, datetime
 from django.test import SimpleTestCase
 
 from django_nobroker.sql import Lane
-from django_nobroker.worker.lanes import Lanes, Readings
+from django_nobroker.worker.lanes import LaneCache, Lanes
 from django_nobroker.worker.options import WorkerOptions
 from django_nobroker.worker.peers import Peers
 
@@ -19,8 +19,8 @@ class LanesTests(SimpleTestCase):
             self.reads.append("all")
             return list(found)
 
-        readings = Readings(read, lambda lanes: [])
-        return Lanes(WorkerOptions.checked(**options), readings, Peers(count, rank))
+        cache = LaneCache(read, lambda lanes: [])
+        return Lanes(WorkerOptions.checked(**options), cache, Peers(count, rank))
 
     def order(self, lanes):
         return [(lane.queue, lane.priority) for lane in lanes.due()]
@@ -73,7 +73,7 @@ class LanesTests(SimpleTestCase):
         lanes.due()
         lanes.expire()
         lanes.notify([Lane("a", 0, 0)])
-        lanes._clock = lanes._readings._clock = lambda: time.monotonic() + 1
+        lanes._clock = lanes._cache._clock = lambda: time.monotonic() + 1
         self.assertEqual(self.order(lanes), [])
         self.assertEqual(len(self.reads), 2)
 
@@ -90,7 +90,7 @@ class LanesTests(SimpleTestCase):
         alone = Lane("a", 0, 2, -1)
         lanes = self.lanes(alone, Lane("a", 0, 0, -9), queues=["a"])
         self.assertEqual([lane.lease_losses for lane in lanes.due()], [0, 2])
-        self.assertTrue(alone.solo)
+        self.assertTrue(alone.isolated)
 
     def test_what_is_not_due_waits(self):
         lanes = self.lanes(Lane("a", 0, 0, 3600), Lane("a", 1, 0, 7200), queues=["a"])
@@ -111,11 +111,11 @@ class LanesTests(SimpleTestCase):
         """A worker with a long poll interval is woken once, and must not miss the job."""
         lanes = self.lanes()
         lanes.due()
-        lanes._readings._fresh_until = time.monotonic() + 1
+        lanes._cache._fresh_until = time.monotonic() + 1
         self.assertIsNone(lanes.next_due())
         lanes.due()
         self.assertTrue(0 < lanes.next_due() <= 1)
-        lanes._readings._fresh_until = 0.0
+        lanes._cache._fresh_until = 0.0
         lanes.due()
         self.assertIsNone(lanes.next_due())
 
@@ -133,7 +133,7 @@ class LanesTests(SimpleTestCase):
     def test_expired_lanes_are_read_again(self):
         lanes = self.lanes(Lane("a", 0, 0, -1), queues=["a"])
         lanes.due()
-        lanes._readings._fresh_until += 3600
+        lanes._cache._fresh_until += 3600
         lanes.due()
         self.assertEqual(len(self.reads), 1)
         lanes.expire()
@@ -145,7 +145,7 @@ class LanesTests(SimpleTestCase):
         lanes.mark_empty(lanes.due()[0])
         self.assertEqual(self.order(lanes), [("b", 0)])
         self.assertTrue(0 < lanes.next_due() < 1, "it is asked for again soon")
-        lanes._readings._read_all = lambda: [Lane("a", 0, 0, -1, head=9)]
+        lanes._cache._read_all = lambda: [Lane("a", 0, 0, -1, head=9)]
         lanes.expire()
         self.assertEqual(self.order(lanes), [("a", 0)])
 

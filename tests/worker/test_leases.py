@@ -19,9 +19,9 @@ from tests.work import DEADLINE, Background, Quiet, fresh, states, worker
 from tests.workbench import Bench, end_attempt, fake_task
 
 
-def near(*held, left=1.0):
+def near(*claimed, left=1.0):
     """Let leases have run down to so many seconds, as far as their worker knows."""
-    for one in held:
+    for one in claimed:
         one.deadline = time.monotonic() + left
 
 
@@ -43,7 +43,7 @@ class LeasedAgainTests(Quiet, TestCase):
 
     def outcome(self):
         """Return what was counted: succeeded, failed and lost."""
-        stats = self.bench.ledger.stats
+        stats = self.bench.counters.stats
         return stats.succeeded, stats.failed, stats.lost_leases
 
     def test_the_older_lease_is_lost_and_its_handler_told(self):
@@ -52,14 +52,14 @@ class LeasedAgainTests(Quiet, TestCase):
         self.assertEqual((self.newer.lease, self.newer.job.lease_lost), (Lease.HELD, False))
 
     def test_both_handlers_take_up_room(self):
-        self.assertEqual((len(self.bench.holdings), self.bench.holdings.unfinished), (2, 2))
+        self.assertEqual((len(self.bench.claimed_jobs), self.bench.claimed_jobs.unfinished), (2, 2))
         Queue().enqueue(2)
         self.bench.claimer.lanes.expire()
         self.assertEqual(self.bench.claimer.claim(), [])
 
     def test_the_end_of_the_older_does_not_let_go_of_the_newer(self):
         self.bench.finish(self.older)
-        self.assertEqual(self.bench.holdings.all(), [self.newer])
+        self.assertEqual(self.bench.claimed_jobs.all(), [self.newer])
         self.assertEqual(fresh(self.newer.job).state, "leased")
         self.assertEqual(self.outcome(), (0, 0, 1))
 
@@ -68,7 +68,7 @@ class LeasedAgainTests(Quiet, TestCase):
             end()
             alter(self.newer.job, lease_expires_at=Ahead(1))
             near(self.older, self.newer)
-            self.bench.keeper.renew()
+            self.bench.maintenance.renew()
             row = fresh(self.newer.job)
             self.assertGreater((row.lease_expires_at - row.leased_at).total_seconds(), 25)
             self.assertGreater(self.newer.deadline - time.monotonic(), 20)
@@ -76,7 +76,7 @@ class LeasedAgainTests(Quiet, TestCase):
 
     def test_the_older_is_not_renewed_with_it(self):
         near(self.older, self.newer)
-        self.bench.keeper.renew()
+        self.bench.maintenance.renew()
         self.assertLess(self.older.deadline - time.monotonic(), 2)
         self.assertTrue(self.older.lapsed)
 
@@ -85,13 +85,13 @@ class LeasedAgainTests(Quiet, TestCase):
         self.bench.finish(self.older, error=ValueError())
         self.assertEqual(fresh(self.newer.job).state, "done")
         self.assertEqual(self.outcome(), (1, 0, 1))
-        self.assertEqual((len(self.bench.holdings), self.bench.holdings.unfinished), (0, 0))
+        self.assertEqual((len(self.bench.claimed_jobs), self.bench.claimed_jobs.unfinished), (0, 0))
 
     def test_and_though_both_end_at_once(self):
         for one in (self.older, self.newer):
-            end_attempt(self.bench.holdings, one)
-        self.bench.settler.settle_group(
-            [(self.older, None, 0.1), (self.newer, None, 0.1)], self.bench.link
+            end_attempt(self.bench.claimed_jobs, one)
+        self.bench.completer.settle_group(
+            [(self.older, None, 0.1), (self.newer, None, 0.1)], self.bench.db
         )
         self.assertEqual(self.outcome(), (1, 0, 1))
         settled = [event.job.lease_fence for event in self.bench.finished]
@@ -110,8 +110,8 @@ class ReadAgainTests(Quiet, TestCase):
         super().setUp()
         Queue().enqueue(1)
         self.bench = Bench()
-        [self.held] = self.bench.claimer.claim()
-        self.job = self.held.job
+        [self.claimed] = self.bench.claimer.claim()
+        self.job = self.claimed.job
 
     def take_away(self):
         """Let another lease the job; then have it read again."""
@@ -128,19 +128,19 @@ class ReadAgainTests(Quiet, TestCase):
         before = snapshot(self.job)
         for error in (None, ValueError(), Snooze(60), Reject()):
             with self.subTest(error=repr(error)):
-                self.bench.settler.settle_group([(self.held, error, 0.1)], self.bench.link)
+                self.bench.completer.settle_group([(self.claimed, error, 0.1)], self.bench.db)
                 self.assertEqual(snapshot(self.job), before)
-        self.bench.settler.settle_group([(self.held, None, None)], self.bench.link)
+        self.bench.completer.settle_group([(self.claimed, None, None)], self.bench.db)
         self.assertEqual(snapshot(self.job), before)
-        self.assertEqual(self.bench.ledger.stats.lost_leases, 5)
+        self.assertEqual(self.bench.counters.stats.lost_leases, 5)
 
     def test_it_renews_nothing(self):
         self.take_away()
         before = snapshot(self.job)
-        near(self.held)
-        self.bench.keeper.renew()
+        near(self.claimed)
+        self.bench.maintenance.renew()
         self.assertEqual(snapshot(self.job), before)
-        self.assertIs(self.held.lease, Lease.LOST)
+        self.assertIs(self.claimed.lease, Lease.LOST)
 
     def test_it_notes_no_progress(self):
         self.take_away()
@@ -151,16 +151,16 @@ class ReadAgainTests(Quiet, TestCase):
 
     def test_who_holds_it_by_now_settles_it(self):
         theirs = self.take_away()
-        self.bench.finish(self.held, error=ValueError())
+        self.bench.finish(self.claimed, error=ValueError())
         Queue().ack(theirs)
         self.assertEqual(fresh(self.job).state, "done")
 
     def test_while_it_is_held_reading_it_changes_nothing(self):
         self.job.refresh_from_db()
-        near(self.held)
-        self.bench.keeper.renew()
-        self.assertIs(self.held.lease, Lease.HELD)
-        self.bench.finish(self.held)
+        near(self.claimed)
+        self.bench.maintenance.renew()
+        self.assertIs(self.claimed.lease, Lease.HELD)
+        self.bench.finish(self.claimed)
         self.assertEqual(fresh(self.job).state, "done")
 
 
@@ -178,14 +178,14 @@ class HeldUpTests(Quiet, TestCase):
         bench = Bench()
         bench.be_in_touch()
         with mock.patch.object(sweep, "PATIENCE", -1):
-            bench.keeper.beat()
+            bench.maintenance.tick()
         bench.make_due()
-        bench.keeper.beat()
+        bench.maintenance.tick()
         self.assertEqual(states(job), ["leased"])
         self.assertEqual(bench.returns, 0)
-        bench.keeper.reap.outage_ended[30.0] -= 30
+        bench.maintenance.reap.outage_ended[30.0] -= 30
         bench.make_due()
-        bench.keeper.beat()
+        bench.maintenance.tick()
         self.assertEqual(states(job), ["ready"])
 
     def test_a_repeated_try_has_been_under_way_since_the_first(self):
@@ -209,9 +209,9 @@ class HeldUpTests(Quiet, TestCase):
 
         with (
             mock.patch.object(transitions, "reap", reap),
-            mock.patch.object(bench.keeper.link, "run", run),
+            mock.patch.object(bench.maintenance.db, "run", run),
         ):
-            bench.keeper.beat()
+            bench.maintenance.tick()
         self.assertEqual(len(asked), 2)
         self.assertEqual(*asked)
 

@@ -11,9 +11,9 @@ from django.test import TransactionTestCase
 
 from django_nobroker import Queue, sql
 from django_nobroker.sql import listening, postgresql
-from django_nobroker.transitions import notices
+from django_nobroker.transitions import notifications
 from django_nobroker.worker import listener
-from django_nobroker.worker.peers import Peers, PendingNotices
+from django_nobroker.worker.peers import Peers, PendingNotifications
 from tests.concurrency.stage import other_sessions
 from tests.work import DEADLINE, Quiet, eventually, states, with_speedups, worker
 
@@ -41,14 +41,14 @@ class Ears:
 
 
 def make_listener(woken, serves=bool, peers=None):
-    return listener.Listener("default", PendingNotices(serves, peers or Peers()), woken)
+    return listener.Listener("default", PendingNotifications(serves, peers or Peers()), woken)
 
 
 @skipUnless(HEARS, "only psycopg 3 lets a worker listen")
 class ListenerTests(Quiet, TransactionTestCase):
     def setUp(self):
         super().setUp()
-        notices._sent_at.clear()
+        notifications._sent_at.clear()
 
     def listen(self, serves=lambda queue: queue == "a", peers=None):
         ears = Ears(lambda woken: make_listener(woken, serves, peers), self)
@@ -59,18 +59,18 @@ class ListenerTests(Quiet, TransactionTestCase):
     def test_hears_of_the_queues_that_are_served(self):
         ears = self.listen()
         Queue("b").enqueue(1)
-        notices._sent_at.clear()
+        notifications._sent_at.clear()
         Queue("a").enqueue(1, priority=7)
         eventually(lambda: ears.wakes == 2)
         self.assertEqual(ears.told, [sql.Lane("a", 7, 0)])
-        notices._sent_at.clear()
+        notifications._sent_at.clear()
         Queue("a").enqueue(1, delay=60)
         eventually(lambda: ears.wakes == 3)
         self.assertEqual(ears.told, [])
 
     def test_hears_of_all_of_them(self):
         ears = self.listen(serves=lambda queue: False)
-        notices.send("default", {notices.EVERY_QUEUE})
+        notifications.send("default", {notifications.EVERY_QUEUE})
         eventually(lambda: ears.wakes == 2)
 
     def test_a_session_that_was_ended_is_replaced_and_said(self):
@@ -186,7 +186,7 @@ class WorkerTests(Quiet, TransactionTestCase):
     """A worker that would look by itself once in an hour."""
 
     def test_starts_what_it_is_told_of(self):
-        notices._sent_at.clear()
+        notifications._sent_at.clear()
         lazy = worker(
             lambda job: Group.objects.create(name=str(job.id)), burst=False, poll_interval=3600
         )

@@ -19,12 +19,12 @@ class ClaimTests(Quiet, TestCase):
         Queue("other").enqueue(1)
         bench = Bench()
         bench.claimer.claim()
-        bench.claimer.lanes._readings._fresh_until = time.monotonic() + 3600
+        bench.claimer.lanes._cache._fresh_until = time.monotonic() + 3600
         transitions.pause("default", "default")
         bench.context.paused._read_at = -math.inf
-        bench.finish(*bench.holdings.all())
+        bench.finish(*bench.claimed_jobs.all())
         claimed = bench.claimer.claim() + bench.claimer.claim()
-        self.assertEqual({held.job.queue for held in claimed}, {"other"})
+        self.assertEqual({one.job.queue for one in claimed}, {"other"})
 
     def test_a_queue_that_is_resumed_is_served_at_once(self):
         transitions.pause("default", "default")

@@ -3,7 +3,7 @@
 from django.test import SimpleTestCase
 
 from django_nobroker.transitions import EVERY_QUEUE
-from django_nobroker.worker.peers import Peers, PendingNotices
+from django_nobroker.worker.peers import Peers, PendingNotifications
 
 
 class Clock:
@@ -42,7 +42,7 @@ class PendingNoticesTests(SimpleTestCase):
     PEERS = Peers(4, 1)
 
     def setUp(self):
-        self.pending = PendingNotices(lambda queue: queue == "mail", self.PEERS)
+        self.pending = PendingNotifications(lambda queue: queue == "mail", self.PEERS)
         self.clock = self.pending._clock = Clock()
 
     def test_a_notice_is_followed_when_it_is_this_workers_turn(self):

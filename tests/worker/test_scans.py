@@ -21,8 +21,8 @@ class WindowTests(Quiet, TestCase):
     def test_a_queue_of_tasks_is_claimed_from_past_what_was_taken(self):
         insert(task="shop.tasks.send")
         bench = Bench(None)
-        [held] = bench.claimer.claim()
-        bench.finish(held)
+        [claimed] = bench.claimer.claim()
+        bench.finish(claimed)
         insert(task="shop.tasks.send")
         with mock.patch.object(sql, "Claim", wraps=sql.Claim) as claim:
             bench.claimer.lanes.expire()

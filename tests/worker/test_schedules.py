@@ -32,10 +32,10 @@ class ScheduleTests(Quiet, TestCase):
     @setting(sync=SYNC)
     def test_from_the_settings_to_the_handler(self):
         bench = Bench()
-        bench.keeper.beat()
+        bench.maintenance.tick()
         self.make_due("sync")
         bench.make_due()
-        bench.keeper.beat()
+        bench.maintenance.tick()
         self.assertEqual(bench.returns, 1)
         seen = []
         work(lambda job: seen.append((job.payload, job.scheduled_for)), ["sync"])
@@ -47,14 +47,14 @@ class ScheduleTests(Quiet, TestCase):
             NOBROKER={"PERIODIC": {"daily": {"queue": "sync", "payload": 1, "cron": "0 8 * * *"}}}
         ):
             bench = Bench()
-        bench.keeper.beat()
+        bench.maintenance.tick()
         schedule = Schedule.objects.with_last().get()
         # Eight o'clock in Shanghai, within the next day.
         self.assertEqual((schedule.next_at.hour, schedule.next_at.utcoffset()), (0, timedelta()))
         self.assertLessEqual(schedule.next_at - schedule.now, timedelta(days=1))
         self.make_due("daily")
         bench.make_due()
-        bench.keeper.beat()
+        bench.maintenance.tick()
         due = Schedule.objects.get().last_at
         self.assertEqual(Job.objects.get().scheduled_for, due)
         self.assertLess(abs((schedule.now - due).total_seconds()), 60)
@@ -62,22 +62,22 @@ class ScheduleTests(Quiet, TestCase):
     def test_the_keeper_wakes_for_the_next_slot(self):
         with setting(sync={**SYNC, "every": 1}):
             bench = Bench()
-            bench.keeper.beat()
-        self.assertLessEqual(bench.keeper.schedules.due_at, monotonic() + 1)
+            bench.maintenance.tick()
+        self.assertLessEqual(bench.maintenance.schedules.due_at, monotonic() + 1)
         Schedule.objects.update(next_at=Ahead(0.5))
         bench.make_due()
-        self.assertLessEqual(bench.keeper.beat(), 0.5)
+        self.assertLessEqual(bench.maintenance.tick(), 0.5)
 
     def test_one_that_cannot_be_enqueued_holds_no_other_up(self):
         with setting(bad={**SYNC, "queue": "a"}, good=SYNC):
             bench = Bench()
-        bench.keeper.beat()
+        bench.maintenance.tick()
         Schedule.objects.filter(pk="bad").update(every=None, cron="no cron at all !")
         self.make_due("bad", "good")
         bench.make_due()
         logging.getLogger("django_nobroker").setLevel(logging.ERROR)
         with self.assertLogs("django_nobroker", "ERROR") as logs:
-            bench.keeper.beat()
+            bench.maintenance.tick()
         self.assertIn("The periodic job bad cannot be enqueued by this worker", logs.output[0])
         self.assertEqual(len(logs.output), 1)
         self.assertEqual(Queue("sync").stats().ready, 1)
@@ -92,33 +92,33 @@ class ScheduleTests(Quiet, TestCase):
             for revision in range(3):
                 Schedule.objects.update(next_at=Ahead(-1), revision=revision)
                 bench.make_due()
-                bench.keeper.beat()
+                bench.maintenance.tick()
         self.assertEqual(len(logs.output), 1)
         periodic.change_schedule(Schedule.objects.get(), {"timezone": "UTC"})
         self.make_due("sync")
         bench.make_due()
-        bench.keeper.beat()
+        bench.maintenance.tick()
         self.assertEqual(Job.objects.count(), 1)
 
     def test_who_has_none_asks_once_in_ten_seconds_and_writes_nothing(self):
         bench = Bench()
-        bench.keeper.beat()
-        for chore in bench.keeper.chores:
-            chore.due_at = float("inf")
-        bench.keeper.schedules.due_at = 0.0
+        bench.maintenance.tick()
+        for task in bench.maintenance.tasks:
+            task.due_at = float("inf")
+        bench.maintenance.schedules.due_at = 0.0
         with self.assertNumQueries(1):
-            bench.keeper.beat()
+            bench.maintenance.tick()
         with self.assertNumQueries(0):
-            bench.keeper.beat()
+            bench.maintenance.tick()
 
     def test_settings_are_held_for_a_minute_however_seldom_the_worker_polls(self):
         with setting(sync=SYNC):
-            Bench(poll_interval=3600).keeper.beat()
+            Bench(poll_interval=3600).maintenance.tick()
         self.assertFalse(PeriodicSetting.objects.filter(held_until__gt=Ahead(120)).exists())
 
     def test_a_worker_for_another_database_leaves_the_settings_alone(self):
         with setting(sync=SYNC), mock.patch("django_nobroker.sql.database", return_value="x"):
-            Bench().keeper.beat()
+            Bench().maintenance.tick()
         self.assertFalse(Schedule.objects.exists())
 
     def test_a_worker_of_the_old_release_says_why_its_settings_wait(self):
@@ -126,13 +126,13 @@ class ScheduleTests(Quiet, TestCase):
             old = Bench()
         with setting(new=SYNC):
             new = Bench()
-        old.keeper.beat()
-        new.keeper.beat()
+        old.maintenance.tick()
+        new.maintenance.tick()
         logging.getLogger("django_nobroker").setLevel(logging.WARNING)
         with self.assertLogs("django_nobroker", "WARNING") as logs:
             for _ in range(2):
                 old.make_due()
-                old.keeper.beat()
+                old.maintenance.tick()
         self.assertEqual(len(logs.output), 1)
         self.assertIn("replaced by other settings", logs.output[0])
         self.assertEqual(Schedule.objects.get().name, "new")
@@ -153,11 +153,11 @@ class TogetherTests(Quiet, TransactionTestCase):
         self.assertEqual(Job.objects.count(), 5)
         self.assertEqual(Schedule.objects.filter(next_at__gt=Now()).count(), 5)
 
-        self.assertTrue(all(bench.keeper.chores[-2].is_in_force for bench in benches))
+        self.assertTrue(all(bench.maintenance.tasks[-2].is_in_force for bench in benches))
 
     @setting(sync=SYNC)
     def test_a_worker_that_cron_starts_runs_what_is_due_before_it_ends(self):
-        Bench().keeper.beat()
+        Bench().maintenance.tick()
         for _ in range(3):
             Schedule.objects.update(next_at=Ahead(-1))
             self.assertEqual(work(lambda job: None, ["sync"], poll_interval=30).succeeded, 1)
@@ -169,7 +169,7 @@ class TogetherTests(Quiet, TransactionTestCase):
         def receive(job, **kwargs):
             threads.append(threading.current_thread().name)
 
-        Bench().keeper.beat()
+        Bench().maintenance.tick()
         Schedule.objects.update(next_at=Ahead(-1))
         job_enqueued.connect(receive)
         self.addCleanup(job_enqueued.disconnect, receive)
@@ -179,12 +179,12 @@ class TogetherTests(Quiet, TransactionTestCase):
     def beat_together(self, benches):
         start = threading.Barrier(len(benches))
 
-        def beat(bench):
+        def tick(bench):
             start.wait()
-            bench.keeper.beat()
-            bench.keeper.link.close()
+            bench.maintenance.tick()
+            bench.maintenance.db.close()
 
-        threads = [threading.Thread(target=beat, args=[bench]) for bench in benches]
+        threads = [threading.Thread(target=tick, args=[bench]) for bench in benches]
         for thread in threads:
             thread.start()
         for thread in threads:
@@ -195,7 +195,7 @@ class TogetherTests(Quiet, TransactionTestCase):
 class TaskTests(Quiet, TestCase):
     def run_slot(self, **entry):
         with setting(task={"every": SELDOM, **entry}):
-            Bench().keeper.beat()
+            Bench().maintenance.tick()
         Schedule.objects.update(next_at=Ahead(-1))
         [schedule] = periodic.due_schedules("default")
         return next(iter(periodic.take_slots([schedule])), None)

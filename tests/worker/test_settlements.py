@@ -65,23 +65,23 @@ class RefusedTests(Quiet, TransactionTestCase):
     def test_the_database_was_read_only_for_a_while(self):
         jobs = Queue().enqueue_many(range(3))
         bench = Bench(concurrency=3)
-        held = bench.claimer.claim()
+        claimed = bench.claimer.claim()
         with read_only(10 * completer.REFUSALS) as left:
-            bench.finish(*held)
+            bench.finish(*claimed)
         self.assertEqual(left, [])
         self.assertEqual(set(states(*jobs)), {"done"})
-        self.assertEqual(tuple(bench.ledger.stats), (3, 3, 0, 0, 0))
+        self.assertEqual(tuple(bench.counters.stats), (3, 3, 0, 0, 0))
 
     def test_an_outcome_that_is_refused_again_and_again_names_the_error_of_the_database(self):
         job = Queue().enqueue(1)
         bench = Bench()
-        held = bench.claimer.claim()
+        claimed = bench.claimer.claim()
         refusals = [OperationalError("check violated") for _ in range(completer.REFUSALS)]
         with (
             mock.patch.object(worker_connection, "LONGEST_PAUSE", 0.001),
             failing(*refusals) as left,
         ):
-            bench.finish(*held)
+            bench.finish(*claimed)
         self.assertEqual(left, [])
         self.assertIn("could not be stored: OperationalError", fresh(job).last_error)
 
@@ -126,11 +126,11 @@ class RefusedTests(Quiet, TransactionTestCase):
     def test_one_bad_outcome_in_a_group(self):
         jobs = Queue().enqueue_many(range(20))
         bench = Bench(concurrency=20)
-        held = bench.claimer.claim()
+        claimed = bench.claimer.claim()
         with failing(DataError("one of them")):
-            bench.finish(*held)
+            bench.finish(*claimed)
         self.assertEqual(set(states(*jobs)), {"done"})
-        self.assertEqual(bench.ledger.stats.succeeded, 20)
+        self.assertEqual(bench.counters.stats.succeeded, 20)
 
     def test_a_group_too_large_for_one_statement(self):
         jobs = Queue().enqueue_many(range(100))
@@ -165,9 +165,9 @@ class UnheardTests(Quiet, TransactionTestCase):
         """Settle a job by a commit without an answer; return what was counted, and the log."""
         Queue().enqueue(1, **options)
         bench = Bench()
-        [held] = bench.claimer.claim()
-        held.fault = fault
-        end_attempt(bench.holdings, held)
+        [claimed] = bench.claimer.claim()
+        claimed.fault = fault
+        end_attempt(bench.claimed_jobs, claimed)
         real, calls = settle.apply, []
 
         def apply(*args, **options):
@@ -181,13 +181,13 @@ class UnheardTests(Quiet, TransactionTestCase):
             mock.patch.object(settle, "apply", apply),
             self.assertLogs("django_nobroker", "WARNING") as log,
         ):
-            bench.settler.settle_group([(held, error, seconds)], bench.link)
-        self.assertEqual(calls, [{held.job.id}, set()])
+            bench.completer.settle_group([(claimed, error, seconds)], bench.db)
+        self.assertEqual(calls, [{claimed.job.id}, set()])
         self.assertNotIn("too late", "\n".join(log.output))
-        self.assertEqual((bench.ledger.stats.lost_leases, len(bench.holdings)), (0, 0))
+        self.assertEqual((bench.counters.stats.lost_leases, len(bench.claimed_jobs)), (0, 0))
         [event] = bench.finished
         self.assertIs(event.error, error)
-        return event.move.name, bench.ledger.stats
+        return event.move.name, bench.counters.stats
 
     def test_each_outcome(self):
         for wanted, given in (
@@ -209,9 +209,9 @@ class UnheardTests(Quiet, TransactionTestCase):
     def test_given_back_and_taken_by_another_worker_meanwhile(self):
         real = settle.was_applied
 
-        def was_applied(alias, verdict):
+        def was_applied(alias, outcome):
             Queue().lease()
-            return real(alias, verdict)
+            return real(alias, outcome)
 
         for given in ({"seconds": None}, {"error": Interrupted()}):
             with self.subTest(**given), mock.patch.object(settle, "was_applied", was_applied):
@@ -222,7 +222,7 @@ class UnheardTests(Quiet, TransactionTestCase):
     def test_done_after_its_lease_had_expired(self):
         [job] = Queue().enqueue_many([1])
         bench = Bench()
-        [held] = bench.claimer.claim()
+        [claimed] = bench.claimer.claim()
         expire(job)
         transitions.reap("default", lambda name: Queue().options, in_touch=HOUR)
         real = settle.ack_late
@@ -233,8 +233,8 @@ class UnheardTests(Quiet, TransactionTestCase):
             return False
 
         with mock.patch.object(settle, "ack_late", unheard):
-            bench.finish(held)
-        self.assertEqual((bench.ledger.stats.succeeded, bench.ledger.stats.lost_leases), (1, 0))
+            bench.finish(claimed)
+        self.assertEqual((bench.counters.stats.succeeded, bench.counters.stats.lost_leases), (1, 0))
 
     def test_done_and_deleted(self):
         with self.settings(NOBROKER={"KEEP_DONE": 0}):
@@ -244,9 +244,9 @@ class UnheardTests(Quiet, TransactionTestCase):
     def test_what_really_was_lost_meanwhile(self):
         Queue().enqueue(1)
         bench = Bench()
-        [held] = bench.claimer.claim()
-        expire(held.job)
+        [claimed] = bench.claimer.claim()
+        expire(claimed.job)
         transitions.reap("default", lambda name: Queue().options, in_touch=HOUR)
         with failing(OperationalError("gone away")):
-            bench.finish(held, error=ValueError("no"))
-        self.assertEqual((bench.ledger.stats.failed, bench.ledger.stats.lost_leases), (0, 1))
+            bench.finish(claimed, error=ValueError("no"))
+        self.assertEqual((bench.counters.stats.failed, bench.counters.stats.lost_leases), (0, 1))

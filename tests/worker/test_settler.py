@@ -11,7 +11,7 @@ from django_nobroker.exceptions import Interrupted
 from django_nobroker.models import Attempt, Job
 from django_nobroker.transitions import settle
 from django_nobroker.worker import completer
-from django_nobroker.worker.claimed import Ended
+from django_nobroker.worker.claimed import AttemptResult
 from django_nobroker.worker.runtime import connection as worker_connection
 from tests.elsewhere import Elsewhere
 from tests.rows import HOUR, expire
@@ -20,24 +20,24 @@ from tests.workbench import Bench, end_attempt
 
 
 class GroupTests(Quiet, TestCase):
-    def held(self, count):
+    def claimed(self, count):
         """Return a bench that holds so many jobs, and these."""
         Queue().enqueue_many(range(count))
         bench = Bench(concurrency=count)
         return bench, bench.claimer.claim()
 
     def test_all_that_ended_in_one_go(self):
-        bench, held = self.held(50)
-        bench.finish(*held)
-        self.assertEqual(set(states(*(one.job for one in held))), {"done"})
-        self.assertEqual(bench.ledger.stats.succeeded, 50)
-        self.assertEqual(len(bench.holdings), 0)
+        bench, claimed = self.claimed(50)
+        bench.finish(*claimed)
+        self.assertEqual(set(states(*(one.job for one in claimed))), {"done"})
+        self.assertEqual(bench.counters.stats.succeeded, 50)
+        self.assertEqual(len(bench.claimed_jobs), 0)
 
     def test_each_in_its_own_way(self):
-        bench, (good, bad, rejected, snoozed, unstarted) = self.held(5)
+        bench, (good, bad, rejected, snoozed, unstarted) = self.claimed(5)
         for one in (good, bad, rejected, snoozed, unstarted):
-            end_attempt(bench.holdings, one)
-        bench.settler.settle_group(
+            end_attempt(bench.claimed_jobs, one)
+        bench.completer.settle_group(
             [
                 (good, None, 0.1),
                 (bad, ValueError("no"), 0.1),
@@ -45,7 +45,7 @@ class GroupTests(Quiet, TestCase):
                 (snoozed, Snooze(60), 0.1),
                 (unstarted, None, None),
             ],
-            bench.link,
+            bench.db,
         )
         jobs = [fresh(one.job) for one in (good, bad, rejected, snoozed, unstarted)]
         self.assertEqual(
@@ -53,24 +53,24 @@ class GroupTests(Quiet, TestCase):
             [("done", 1), ("ready", 1), ("dead", 1), ("ready", 0), ("ready", 0)],
         )
         self.assertEqual(Attempt.objects.count(), 2)
-        self.assertEqual(tuple(bench.ledger.stats), (5, 1, 2, 1, 0))
+        self.assertEqual(tuple(bench.counters.stats), (5, 1, 2, 1, 0))
         # Those that failed are settled in a commit of their own.
         self.assertEqual(bench.returns, 2)
 
     def test_what_is_no_longer_held_is_counted_as_lost(self):
-        bench, (kept, lost) = self.held(2)
+        bench, (kept, lost) = self.claimed(2)
         transitions.cancel(Job.objects.filter(pk=lost.job.pk))
         with self.assertLogs("django_nobroker", "WARNING") as log:
             bench.finish(kept, lost)
         self.assertEqual(states(kept.job, lost.job), ["done", "cancelled"])
-        self.assertEqual(tuple(bench.ledger.stats), (2, 1, 0, 0, 1))
+        self.assertEqual(tuple(bench.counters.stats), (2, 1, 0, 0, 1))
         self.assertIn("too late", "\n".join(log.output))
 
     def test_a_row_that_is_gone(self):
-        bench, (kept, gone) = self.held(2)
+        bench, (kept, gone) = self.claimed(2)
         Job.objects.filter(pk=gone.job.pk).delete()
         bench.finish(kept, gone, error=ValueError())
-        self.assertEqual(bench.ledger.stats.lost_leases, 1)
+        self.assertEqual(bench.counters.stats.lost_leases, 1)
         self.assertEqual(Attempt.objects.count(), 1)
 
     def test_nothing_of_a_payload_or_a_message_is_logged(self):
@@ -90,63 +90,63 @@ class LockedAttemptsTests(Quiet, TransactionTestCase):
         bench = Bench(concurrency=3)
         failed, *others = bench.claimer.claim()
         for one in (failed, *others):
-            end_attempt(bench.holdings, one)
+            end_attempt(bench.claimed_jobs, one)
         ended = [(failed, ValueError("no"), 0.1), *((one, None, 0.1) for one in others)]
         with transaction.atomic():
             with connection.cursor() as cursor:
                 cursor.execute("LOCK TABLE nobroker_attempt IN SHARE MODE")
-            settling = Elsewhere(bench.settler.settle_group, ended, bench.link)
+            settling = Elsewhere(bench.completer.settle_group, ended, bench.db)
             eventually(lambda: set(states(*(one.job for one in others))) == {"done"})
             self.assertEqual(states(failed.job), ["leased"])
         settling.answer()
         self.assertEqual(states(failed.job), ["ready"])
 
 
-class RunningSettler(Quiet, TransactionTestCase):
+class RunningCompleter(Quiet, TransactionTestCase):
     """A settler on a thread of its own, and jobs that it is to settle."""
 
     def setUp(self):
         super().setUp()
         self.jobs = Queue().enqueue_many(range(4))
         self.bench = Bench(concurrency=4)
-        self.held = self.bench.claimer.claim()
-        self.settler = self.bench.settler
-        self.running = Elsewhere(self.settler.run)
+        self.claimed = self.bench.claimer.claim()
+        self.completer = self.bench.completer
+        self.running = Elsewhere(self.completer.run)
         self.addCleanup(self.running.answer)
-        self.addCleanup(self.settler.abandon)
+        self.addCleanup(self.completer.abandon)
 
-    def end(self, *held, error=None):
-        for one in held:
-            self.bench.holdings.finish(Ended(one, error, 0.1), self.settler.put)
+    def end(self, *claimed, error=None):
+        for one in claimed:
+            self.bench.claimed_jobs.finish(AttemptResult(one, error, 0.1), self.completer.put)
 
 
-class PauseTests(RunningSettler):
+class PauseTests(RunningCompleter):
     """After a commit, jobs that have ended wait for others while any run."""
 
     def setUp(self):
         self.enterContext(mock.patch.multiple(completer, PAUSE=HOUR, REST=1e9))
         super().setUp()
         self.commits = []
-        write = self.settler._writer.write
+        write = self.completer._writer.write
 
-        def counted(batch, link):
+        def counted(batch, db):
             self.commits.append(len(batch))
-            write(batch, link)
+            write(batch, db)
 
-        self.settler._writer.write = counted
+        self.completer._writer.write = counted
 
-    def end_and_wait(self, held):
+    def end_and_wait(self, claimed):
         """End a job, and let the settler look for others several times."""
-        look = self.settler._take_more
-        with mock.patch.object(self.settler, "_take_more", side_effect=look) as looks:
-            self.end(held)
+        look = self.completer._take_more
+        with mock.patch.object(self.completer, "_take_more", side_effect=look) as looks:
+            self.end(claimed)
             eventually(lambda: looks.call_count > 5)
 
-    def settled(self, *held):
-        eventually(lambda: set(states(*(one.job for one in held))) == {"done"})
+    def settled(self, *claimed):
+        eventually(lambda: set(states(*(one.job for one in claimed))) == {"done"})
 
     def test_they_are_settled_when_nothing_runs(self):
-        first, *others = self.held
+        first, *others = self.claimed
         self.end(first)
         self.settled(first)
         self.end_and_wait(others[0])
@@ -155,7 +155,7 @@ class PauseTests(RunningSettler):
         self.settled(*others)
 
     def test_they_are_settled_after_the_pause(self):
-        first, second, *running = self.held
+        first, second, *running = self.claimed
         with mock.patch.object(completer, "PAUSE", 0.01):
             self.end(first)
             self.settled(first)
@@ -164,7 +164,7 @@ class PauseTests(RunningSettler):
         self.assertEqual(states(*(one.job for one in running)), ["leased"] * 2)
 
     def test_enough_of_them_do_not_wait(self):
-        first, second, third, running = self.held
+        first, second, third, running = self.claimed
         self.end(first)
         self.settled(first)
         self.end_and_wait(second)
@@ -175,16 +175,16 @@ class PauseTests(RunningSettler):
         self.assertEqual(states(running.job), ["leased"])
 
     def test_beside_a_solo_job_none_waits(self):
-        first, second, third, solo = self.held
-        self.bench.holdings._solo.add(solo)
+        first, second, third, isolated = self.claimed
+        self.bench.claimed_jobs._isolated.add(isolated)
         self.end(first)
         self.settled(first)
         self.end(second, third)
         self.settled(second, third)
 
     def test_none_waits_when_a_solo_job_needs_a_slot(self):
-        first, second, *_ = self.held
-        self.bench.holdings.solo_waits = True
+        first, second, *_ = self.claimed
+        self.bench.claimed_jobs.isolated_waits = True
         self.end(first)
         self.settled(first)
         self.end(second)
@@ -192,7 +192,7 @@ class PauseTests(RunningSettler):
 
 
 @skipIf(connection.vendor == "sqlite", "it has no row locks")
-class LockedTests(RunningSettler):
+class LockedTests(RunningCompleter):
     """Another transaction holds the row of one job that ended, for as long as it likes."""
 
     def setUp(self):
@@ -207,34 +207,34 @@ class LockedTests(RunningSettler):
         super().setUp()
 
     def test_the_others_are_settled_at_once(self):
-        locked, *others = self.held
+        locked, *others = self.claimed
         with transaction.atomic():
             Queue().cancel(id=locked.job.id)
             self.end(locked, *others[:2])
             self.end(others[2], error=ValueError("no"))
-            eventually(lambda: len(self.bench.holdings) == 1)
+            eventually(lambda: len(self.bench.claimed_jobs) == 1)
             self.assertEqual(states(*self.jobs[1:]), ["done", "done", "ready"])
             # It is still held: its lease is renewed, and the end of the worker waits for it.
-            self.assertEqual(self.bench.holdings.all(), [locked])
-            self.settler.stop()
+            self.assertEqual(self.bench.claimed_jobs.all(), [locked])
+            self.completer.stop()
             self.running.wait(2 * completer.LOCKED_PAUSE)
-            self.assertEqual(self.bench.holdings.all(), [locked])
+            self.assertEqual(self.bench.claimed_jobs.all(), [locked])
         self.running.answer()
-        self.assertEqual((states(locked.job), len(self.bench.holdings)), (["cancelled"], 0))
-        self.assertEqual(tuple(self.bench.ledger.stats), (4, 2, 1, 0, 1))
+        self.assertEqual((states(locked.job), len(self.bench.claimed_jobs)), (["cancelled"], 0))
+        self.assertEqual(tuple(self.bench.counters.stats), (4, 2, 1, 0, 1))
 
     def test_it_is_settled_once_the_other_lets_go(self):
         with transaction.atomic():
-            list(Job.objects.filter(pk=self.held[0].job.pk).select_for_update())
-            self.end(*self.held)
-            eventually(lambda: len(self.bench.holdings) == 1)
-        self.settler.stop()
+            list(Job.objects.filter(pk=self.claimed[0].job.pk).select_for_update())
+            self.end(*self.claimed)
+            eventually(lambda: len(self.bench.claimed_jobs) == 1)
+        self.completer.stop()
         self.running.answer()
         self.assertEqual(set(states(*self.jobs)), {"done"})
-        self.assertEqual(tuple(self.bench.ledger.stats), (4, 4, 0, 0, 0))
+        self.assertEqual(tuple(self.bench.counters.stats), (4, 4, 0, 0, 0))
 
     def test_a_late_ack_does_not_wait_either(self):
-        late, other = self.held[:2]
+        late, other = self.claimed[:2]
         expire(late.job)
         transitions.reap("default", lambda name: Queue().options, in_touch=HOUR)
         with transaction.atomic():
@@ -245,29 +245,29 @@ class LockedTests(RunningSettler):
 
     def test_told_to_abandon_it_ends_at_once(self):
         with transaction.atomic():
-            list(Job.objects.filter(pk=self.held[0].job.pk).select_for_update())
-            self.end(*self.held)
-            eventually(lambda: len(self.bench.holdings) == 1)
-            self.settler.abandon()
+            list(Job.objects.filter(pk=self.claimed[0].job.pk).select_for_update())
+            self.end(*self.claimed)
+            eventually(lambda: len(self.bench.claimed_jobs) == 1)
+            self.completer.abandon()
             self.running.answer()
-        self.assertEqual(self.bench.holdings.all(), self.held[:1])
+        self.assertEqual(self.bench.claimed_jobs.all(), self.claimed[:1])
 
 
-class InterruptedTests(RunningSettler):
+class InterruptedTests(RunningCompleter):
     def test_what_ends_while_it_is_interrupted_has_one_outcome(self):
-        first, second = self.held[:2]
+        first, second = self.claimed[:2]
         self.end(first, error=Interrupted())
         self.end(first)
         self.end(second)
         self.end(second, error=Interrupted())
-        self.settler.stop()
+        self.completer.stop()
         self.running.answer()
         self.assertEqual(states(first.job, second.job), ["ready", "done"])
-        self.assertEqual(tuple(self.bench.ledger.stats), (4, 1, 0, 0, 0))
+        self.assertEqual(tuple(self.bench.counters.stats), (4, 1, 0, 0, 0))
         self.assertEqual(Attempt.objects.count(), 1)
 
 
-class AwayTests(RunningSettler):
+class AwayTests(RunningCompleter):
     def test_it_waits_until_it_is_told_to_abandon(self):
         """What it could not settle it does not let go of."""
         tries = []
@@ -278,15 +278,17 @@ class AwayTests(RunningSettler):
 
         with (
             mock.patch.object(settle, "apply", away),
-            mock.patch.object(worker_connection.Link, "accepts_writes", lambda self, work: False),
+            mock.patch.object(
+                worker_connection.WorkerConnection, "accepts_writes", lambda self, work: False
+            ),
             mock.patch.object(worker_connection, "LONGEST_PAUSE", 0.001),
         ):
-            self.end(*self.held)
+            self.end(*self.claimed)
             eventually(lambda: len(tries) > 3 * completer.REFUSALS)
-            self.assertEqual(len(self.bench.holdings), 4)
-            self.settler.abandon()
+            self.assertEqual(len(self.bench.claimed_jobs), 4)
+            self.completer.abandon()
             self.running.answer()
-        self.assertEqual((len(self.bench.holdings), set(states(*self.jobs))), (4, {"leased"}))
+        self.assertEqual((len(self.bench.claimed_jobs), set(states(*self.jobs))), (4, {"leased"}))
 
 
 class LargeTests(Quiet, TestCase):
@@ -294,19 +296,19 @@ class LargeTests(Quiet, TestCase):
         """A thousand results of a megabyte each are not put into one statement."""
         jobs = Queue().enqueue_many(range(10))
         bench = Bench(concurrency=10)
-        held = bench.claimer.claim()
-        for one in held:
+        claimed = bench.claimer.claim()
+        for one in claimed:
             one.result = '"' + "x" * 100 + '"'
         real, groups = settle.apply, []
 
-        def apply(alias, verdicts, **options):
-            groups.append(len(verdicts))
-            return real(alias, verdicts, **options)
+        def apply(alias, outcomes, **options):
+            groups.append(len(outcomes))
+            return real(alias, outcomes, **options)
 
         with (
             mock.patch.object(completer, "MAX_BYTES", 350),
             mock.patch.object(settle, "apply", apply),
         ):
-            bench.finish(*held)
+            bench.finish(*claimed)
         self.assertEqual(groups, [3, 3, 3, 1])
         self.assertEqual(set(states(*jobs)), {"done"})

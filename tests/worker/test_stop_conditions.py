@@ -86,13 +86,13 @@ class LimitsTests(Quiet, TestCase):
 class LockedRowTests(Quiet, TransactionTestCase):
     @skipUnlessDBFeature("has_select_for_update_skip_locked")
     def test_a_burst_passes_by_what_another_transaction_holds(self):
-        held, free = Queue().enqueue_many(range(2))
+        claimed, free = Queue().enqueue_many(range(2))
         with elsewhere(), transaction.atomic():
-            list(Job.objects.select_for_update().filter(pk=held.pk))
+            list(Job.objects.select_for_update().filter(pk=claimed.pk))
             with Background(worker(print_nothing)) as burst:
                 burst.wait()
             self.assertEqual(burst.stats.succeeded, 1)
-        self.assertEqual(states(held, free), ["ready", "done"])
+        self.assertEqual(states(claimed, free), ["ready", "done"])
 
 
 class IdleTests(Quiet, TestCase):

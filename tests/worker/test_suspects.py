@@ -20,18 +20,18 @@ class SuspectTests(Quiet, TestCase):
     def quick(self, **options):
         """Return a bench whose handlers are known to be quick: it would lease far ahead."""
         bench = Bench(**options)
-        bench.pace.ran(0.00001)
-        bench.pace._limit = 500
+        bench.prefetch.ran(0.00001)
+        bench.prefetch._limit = 500
         return bench
 
     def test_one_at_a_time(self):
         self.suspects(3)
         bench = self.quick()
         for _ in range(3):
-            [held] = bench.claimer.claim()
-            self.assertTrue(held.job.lease_losses > 0)
+            [claimed] = bench.claimer.claim()
+            self.assertTrue(claimed.job.lease_losses > 0)
             self.assertEqual(bench.claimer.claim(), [])
-            bench.finish(held)
+            bench.finish(claimed)
         self.assertEqual(bench.claimer.claim(), [])
 
     @with_speedups
@@ -41,13 +41,13 @@ class SuspectTests(Quiet, TestCase):
         bench = self.quick()
         [suspect] = bench.claimer.claim()
         self.assertTrue(suspect.job.lease_losses > 0)
-        end_attempt(bench.holdings, suspect)
+        end_attempt(bench.claimed_jobs, suspect)
         # It has returned and is not settled: a crash now would lose it a second time.
         self.assertEqual(bench.claimer.claim(), [])
         bench.finish(suspect)
         innocents = bench.claimer.claim()
         self.assertGreater(len(innocents), 1)
-        self.assertFalse(any(held.job.lease_losses > 0 for held in innocents))
+        self.assertFalse(any(claimed.job.lease_losses > 0 for claimed in innocents))
 
     @with_speedups
     def test_not_while_innocents_are_unsettled(self):
@@ -55,12 +55,14 @@ class SuspectTests(Quiet, TestCase):
         self.suspects(1)
         bench = self.quick()
         innocents = bench.claimer.claim()
-        self.assertEqual([held.job.lease_losses > 0 for held in innocents], [False, False])
-        for held in innocents:
-            end_attempt(bench.holdings, held)
+        self.assertEqual([claimed.job.lease_losses > 0 for claimed in innocents], [False, False])
+        for claimed in innocents:
+            end_attempt(bench.claimed_jobs, claimed)
         self.assertEqual(bench.claimer.claim(), [])
         bench.finish(*innocents)
-        self.assertEqual([held.job.lease_losses > 0 for held in bench.claimer.claim()], [True])
+        self.assertEqual(
+            [claimed.job.lease_losses > 0 for claimed in bench.claimer.claim()], [True]
+        )
 
     def test_beside_others_only_in_a_slot_that_is_free(self):
         self.suspects(1)

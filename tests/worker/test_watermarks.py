@@ -11,7 +11,7 @@ from django_nobroker import Queue, sql, transitions
 from django_nobroker.models import Job
 from django_nobroker.sql import Lane, Mark
 from django_nobroker.worker import lanes
-from django_nobroker.worker.lanes import CHEAP, KNOWN, READINGS, Lanes, Readings, Watermarks
+from django_nobroker.worker.lanes import CHEAP, KNOWN, READINGS, LaneCache, Lanes, Watermarks
 from django_nobroker.worker.options import WorkerOptions
 from django_nobroker.worker.peers import Peers
 from tests.rows import alter
@@ -81,9 +81,9 @@ class DearLanesTests(SimpleTestCase):
 
         self.alive = {lane.queue for lane in found}
         clock = iter(range(10**9))
-        self.readings = Readings(read, read_heads)
-        self.readings._clock = lambda: next(clock) * took / 2
-        return Lanes(WorkerOptions.checked(), self.readings, Peers())
+        self.cache = LaneCache(read, read_heads)
+        self.cache._clock = lambda: next(clock) * took / 2
+        return Lanes(WorkerOptions.checked(), self.cache, Peers())
 
     def due(self, lanes):
         lanes.expire()
@@ -111,7 +111,7 @@ class DearLanesTests(SimpleTestCase):
         lanes = self.lanes(lane("a"), took=4 * CHEAP)
         for _ in range(READINGS - 1):
             self.due(lanes)
-        self.readings._clock = itertools.repeat(1000.0).__next__
+        self.cache._clock = itertools.repeat(1000.0).__next__
         for _ in range(5):
             self.due(lanes)
         self.assertEqual(self.reads, ["all"] * (READINGS + 4))
@@ -146,7 +146,7 @@ class DearLanesTests(SimpleTestCase):
 class ClaimTests(Quiet, TestCase):
     def payloads(self, bench):
         bench.claimer.lanes.expire()
-        return [held.job.payload for held in bench.claimer.claim()]
+        return [claimed.job.payload for claimed in bench.claimer.claim()]
 
     def test_what_comes_before_the_mark_later_is_found(self):
         Queue().enqueue_many([1, 2, 3])
@@ -179,7 +179,7 @@ class ClaimTests(Quiet, TestCase):
         bench = Bench(concurrency=1)
         [read] = bench.lanes.due_within(math.inf)
         Queue().enqueue("now")
-        [head] = bench.lanes._readings._read_some([read])
+        [head] = bench.lanes._cache._read_some([read])
         self.assertLess(head.begins_at, read.begins_at)
 
     def test_jobs_of_one_instant_are_all_taken(self):
@@ -189,9 +189,9 @@ class ClaimTests(Quiet, TestCase):
         bench = Bench(concurrency=2)
         found = []
         while claimed := bench.claimer.claim():
-            found += [held.job.payload for held in claimed]
-            for held in claimed:
-                bench.finish(held, seconds=10.0)
+            found += [one.job.payload for one in claimed]
+            for one in claimed:
+                bench.finish(one, seconds=10.0)
         self.assertEqual(found, list(range(6)))
 
     def test_a_claim_begins_behind_the_job_of_its_mark(self):

@@ -10,7 +10,7 @@ from django.test import TransactionTestCase, override_settings
 from django_nobroker import Queue, Retry, Worker
 from django_nobroker.exceptions import LeaseInTransaction
 from django_nobroker.models import Job, WorkerProcess
-from django_nobroker.worker.claimed import Pace
+from django_nobroker.worker.claimed import Prefetch
 from django_nobroker.worker.claimer import Claimer
 from tests.rows import age
 from tests.work import DEADLINE, Background, Quiet, eventually, fresh, run, states, work, worker
@@ -106,7 +106,7 @@ class RunTests(Quiet, TransactionTestCase):
         Queue().enqueue_many(["slow", *range(30)])
         with (
             mock.patch.object(Claimer, "claim", claim),
-            mock.patch.object(Pace, "prefetch", lambda pace: 30),
+            mock.patch.object(Prefetch, "prefetch", lambda prefetch: 30),
         ):
             stats = work(handler)
         self.assertEqual(stats.succeeded, 31)

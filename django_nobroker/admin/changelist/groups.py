@@ -22,7 +22,7 @@ from django.utils.translation import gettext as _
 from ... import sql
 from ...clock import Now
 from ...fields import UTCDateTimeField
-from ...models import PARKED, PARKED_OFFSET
+from ...models import BLOCKED_OFFSET, BLOCKED_TIME
 from ...reports.access import may
 from ...reports.figures import Moment, number
 from ...reports.states import Status, matching
@@ -33,7 +33,7 @@ from . import filters
 from .filters import DEPTH
 
 if TYPE_CHECKING:
-    from .lists import ListPages
+    from .lists import JobListAdmin
 
 # The query splits the whole time range into SLOTS buckets. A group's chart merges the buckets that
 # it spans into at most BARS bars.
@@ -118,7 +118,7 @@ class FailingGroup(Group):
     count: int
 
 
-def dead_view(pages: ListPages, request: HttpRequest) -> HttpResponse:
+def dead_view(pages: JobListAdmin, request: HttpRequest) -> HttpResponse:
     """Show the dead letters in groups, the largest first."""
     pages.check_access(request)
     dead: Any = pages.get_queryset(request)
@@ -136,7 +136,7 @@ def dead_view(pages: ListPages, request: HttpRequest) -> HttpResponse:
     return _show(pages, request, "dead_groups", groups, RETRY, context)
 
 
-def failing_view(pages: ListPages, request: HttpRequest) -> HttpResponse:
+def failing_view(pages: JobListAdmin, request: HttpRequest) -> HttpResponse:
     """Show the jobs awaiting a retry, grouped by error, the largest group first."""
     pages.check_access(request)
     jobs: Any = pages.get_queryset(request)
@@ -155,7 +155,7 @@ def failing_view(pages: ListPages, request: HttpRequest) -> HttpResponse:
 
 
 def _show(
-    pages: ListPages,
+    pages: JobListAdmin,
     request: HttpRequest,
     template: str,
     groups: Sequence[Group],
@@ -208,7 +208,7 @@ def waiting(jobs: Any) -> list[FailingGroup]:
     columns = ("queue", "task", "error_class")
     figures = {"count": Count("pk"), "newest": Max("pk")}
     due = Case(
-        When(available_at__gte=PARKED, then=F("available_at") - PARKED_OFFSET),
+        When(available_at__gte=BLOCKED_TIME, then=F("available_at") - BLOCKED_OFFSET),
         default="available_at",
         output_field=UTCDateTimeField(),
     )

@@ -30,13 +30,13 @@ from ...reports.summaries import summarized
 from ..detail import base
 from ..display import cells
 from ..operations import CANCEL, DISCARD, RETRY
-from ..pages import QueuePages, sees_secrets
+from ..pages import BaseAdmin, sees_secrets
 from . import filters
 from .actions import plan_in
 from .filters import DEPTH, JobFilter, whole_number_in
 
 
-class ListPages(QueuePages):
+class JobListAdmin(BaseAdmin):
     """A list of jobs."""
 
     change_list_template = "admin/nobroker/job_list.html"
@@ -155,7 +155,7 @@ class ListPages(QueuePages):
 class JobList(ChangeList):
     """A ChangeList that scans only the newest jobs where no index applies."""
 
-    model_admin: ListPages
+    model_admin: JobListAdmin
 
     # Whether the scan limit, or the limit on search results, was reached.
     is_cut = False

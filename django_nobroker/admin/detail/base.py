@@ -18,7 +18,7 @@ from django.utils.translation import gettext as _
 from ...clock import Now
 from ...models import Job
 from ..changelist.filters import whole_number_in
-from ..pages import QueuePages
+from ..pages import BaseAdmin
 
 FILTERS = "_changelist_filters"
 # Names the originating changelist, unless it is the list of all jobs.
@@ -26,7 +26,7 @@ LIST = "_changelist"
 LETTERS = "deadletter"
 
 
-class BaseJobPage(QueuePages):
+class BaseJobPage(BaseAdmin):
     """The base of the views for a single job."""
 
     def find(self, request: HttpRequest, object_id: str) -> Any:

@@ -26,7 +26,7 @@ Address = Callable[[str], str]
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Event:
+class TimelineEntry:
     """A timeline entry; failures have a message and a traceback."""
 
     when: Moment | None
@@ -43,8 +43,8 @@ class Event:
 class Timeline:
     """One page of a timeline. `before` is the cursor for older attempts, or None."""
 
-    recent: list[Event]
-    first: list[Event]
+    recent: list[TimelineEntry]
+    first: list[TimelineEntry]
     before: int | None
 
 
@@ -84,7 +84,7 @@ def _attempts(job: Job, before: int | None) -> list[Attempt]:
     return sorted(read, key=lambda attempt: (attempt.fence, attempt.pk), reverse=True)
 
 
-def _failure(attempt: Attempt, now: datetime, texts: JobTexts, url: Address) -> Event:
+def _failure(attempt: Attempt, now: datetime, texts: JobTexts, url: Address) -> TimelineEntry:
     def part(name: str) -> Excerpt:
         start, size = getattr(attempt, f"{name}_start"), getattr(attempt, f"{name}_size") or 0
         seen = texts.text(start or "", is_cut=size > SHOWN)
@@ -93,7 +93,7 @@ def _failure(attempt: Attempt, now: datetime, texts: JobTexts, url: Address) -> 
     took = ""
     if attempt.started_at is not None:
         took = duration(max(0.0, (attempt.ended_at - attempt.started_at).total_seconds()))
-    return Event(
+    return TimelineEntry(
         when=moment(attempt.ended_at, now),
         what=_("Attempt %(number)s failed") % {"number": attempt.number},
         kind="failed",
@@ -104,19 +104,21 @@ def _failure(attempt: Attempt, now: datetime, texts: JobTexts, url: Address) -> 
     )
 
 
-def _last(job: Job, now: datetime) -> Iterator[Event]:
+def _last(job: Job, now: datetime) -> Iterator[TimelineEntry]:
     """Yield the latest events: the job's end or due time, and its last lease."""
     ends = {State.DONE: _("Done"), State.DEAD: _("Dead"), State.CANCELLED: _("Cancelled")}
     if job.state in ends:
         end = ends[State(job.state)]
-        yield Event(when=moment(job.finished_at, now), what=end, kind=job.state)
+        yield TimelineEntry(when=moment(job.finished_at, now), what=end, kind=job.state)
     if status_of(job, now) in {Status.SCHEDULED, Status.RETRYING}:
-        yield Event(when=moment(job.available_at, now), what=_("Due"), kind="coming")
+        yield TimelineEntry(when=moment(job.available_at, now), what=_("Due"), kind="coming")
     if job.leased_at is not None or job.leased_by:
-        yield Event(when=moment(job.leased_at, now), what=_("Started"), worker=job.leased_by)
+        yield TimelineEntry(
+            when=moment(job.leased_at, now), what=_("Started"), worker=job.leased_by
+        )
 
 
-def _first(job: Job, now: datetime) -> Iterator[Event]:
+def _first(job: Job, now: datetime) -> Iterator[TimelineEntry]:
     if job.started_at is not None and job.started_at != job.leased_at:
-        yield Event(when=moment(job.started_at, now), what=_("First started"))
-    yield Event(when=moment(job.created_at, now), what=_("Enqueued"))
+        yield TimelineEntry(when=moment(job.started_at, now), what=_("First started"))
+    yield TimelineEntry(when=moment(job.created_at, now), what=_("Enqueued"))

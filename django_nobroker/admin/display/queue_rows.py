@@ -14,7 +14,7 @@ from ...models import QueueControl
 from ...reports import figures
 from ...reports.activity import Activity
 from ...reports.states import DELAYED, DUE, Status
-from ...reports.stats import Hindrance, QueueOverview
+from ...reports.stats import QueueOverview, QueueWaitReason
 from . import charts
 from .charts import Chart, Series
 
@@ -51,7 +51,7 @@ class QueueRow:
         self.lately = _lately(queue)
         # Why its jobs are not running. The note for a pause names the user.
         self.notes = [_paused(queue.control)] if queue.control else []
-        self.notes += [str(one.label) for one in queue.hindrances if one != Hindrance.PAUSED]
+        self.notes += [str(one.label) for one in queue.hindrances if one != QueueWaitReason.PAUSED]
         self._hour = [step.done for step in queue.hour]
 
     @property

@@ -15,7 +15,7 @@ from django_nobroker.management.tables import layout
 from django_nobroker.models import QueueControl
 from django_nobroker.reports import stats
 from django_nobroker.reports.states import Status, counts_by_queue
-from django_nobroker.reports.stats import Hindrance, QueueReport
+from django_nobroker.reports.stats import QueueReport, QueueWaitReason
 
 HEADER = ("queue", *Status.values, "total", "waiting", "notes")
 
@@ -53,7 +53,7 @@ def waiting_seconds(report: QueueReport) -> float | None:
 
 
 def as_row(
-    queue: str, counts: dict[str, int], waited: float | None, notes: list[Hindrance]
+    queue: str, counts: dict[str, int], waited: float | None, notes: list[QueueWaitReason]
 ) -> tuple[str, ...]:
     """Return the cells of a queue's line."""
     numbers = [*(counts[status] for status in Status), sum(counts.values())]
@@ -61,7 +61,7 @@ def as_row(
     return (queue, *map(str, numbers), wait, "; ".join(note.value for note in notes))
 
 
-def as_dict(report: QueueReport, notes: list[Hindrance]) -> dict[str, Any]:
+def as_dict(report: QueueReport, notes: list[QueueWaitReason]) -> dict[str, Any]:
     """Return a queue's line for JSON."""
     return {
         "queue": report.queue,

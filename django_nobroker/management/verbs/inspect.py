@@ -10,7 +10,7 @@ from typing import Any
 from django_nobroker.management.base import Verb, cell, plain
 from django_nobroker.management.selecting import add_limit, warn_of_unknown
 from django_nobroker.reports import events
-from django_nobroker.reports.events import Event
+from django_nobroker.reports.events import HistoryEntry
 from django_nobroker.values.failures import in_a_line
 
 # With --follow: seconds between polls, and events fetched per poll.
@@ -49,7 +49,7 @@ class Command(Verb):
             self._print([event for event in new if since is None or event.at >= since])
             seen = set(found)
 
-    def _print(self, found: list[Event]) -> None:
+    def _print(self, found: list[HistoryEntry]) -> None:
         for event in found:
             if self.options["json"]:
                 self.stdout.write(json.dumps(event._asdict(), default=plain))

@@ -13,7 +13,7 @@ from django_nobroker.management.base import Verb, cell, plain
 from django_nobroker.models import Job
 from django_nobroker.reports import events, reasons, selection
 from django_nobroker.reports.facts import Fact, facts
-from django_nobroker.reports.reasons import Obstacle, Why
+from django_nobroker.reports.reasons import Wait, WaitReason
 from django_nobroker.reports.states import status_of
 from django_nobroker.texts import JobTexts
 from django_nobroker.values.failures import in_a_line
@@ -22,8 +22,8 @@ from django_nobroker.values.failures import in_a_line
 SHOWN = 4000
 TEXTS = ("payload", "result", "error")
 HINTS = {
-    Why.EXPIRED: " To recover it now, run `nobroker recover`.",
-    Why.PAUSED: " To resume it, run `nobroker resume {queue}`.",
+    WaitReason.EXPIRED: " To recover it now, run `nobroker recover`.",
+    WaitReason.PAUSED: " To resume it, run `nobroker resume {queue}`.",
 }
 
 
@@ -83,7 +83,7 @@ def described(job: Any, texts: JobTexts, details: list[Fact]) -> dict[str, Any]:
     }
 
 
-def reason(job: Any, obstacle: Obstacle) -> str:
+def reason(job: Any, obstacle: Wait) -> str:
     """Return why a job is waiting, with the command that resolves it."""
     hint = HINTS.get(obstacle.why, "").format(queue=job.queue)
     return reasons.explain(job, obstacle, job.now) + hint

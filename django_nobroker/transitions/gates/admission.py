@@ -33,7 +33,7 @@ def run_round(alias: str, ids: Collection[int] = ()) -> bool:
     with sql.dialect(connection).short_transaction(connection):
         now = _lock(alias)
         if now is not None:
-            Round(Changes(alias, now)).run(ids)
+            AdmissionRound(Changes(alias, now)).run(ids)
     return now is not None
 
 
@@ -49,7 +49,7 @@ def _lock(alias: str) -> datetime | None:
     return now
 
 
-class Round:
+class AdmissionRound:
     """Applies the rule of each gate that has changed."""
 
     def __init__(self, changes: Changes) -> None:

@@ -12,12 +12,12 @@ from django.db import connections
 from django.db.models import OuterRef, Q, Subquery
 
 from ... import sql
-from ...models import PARKED, PARKED_OFFSET, UNFINISHED, Job, State, Ticket
+from ...models import BLOCKED_OFFSET, BLOCKED_TIME, UNFINISHED, Job, State, Ticket
 from ...values.failures import Failure
 from .. import endings
 from ..moves import DROP, RESCHEDULE
-from ..notices import announce
-from .events import parked_delay, parked_time
+from ..notifications import announce
+from .events import blocked_delay, blocked_time
 
 COLUMNS = (
     *("id", "queue", "state", "fence", "gated", "merged_into", "available_at"),
@@ -40,8 +40,8 @@ class Entry:
     fence: int = 0
     gated: bool | None = None
     merged_into: int | None = None
-    available_at: datetime = PARKED
-    created_at: datetime = PARKED
+    available_at: datetime = BLOCKED_TIME
+    created_at: datetime = BLOCKED_TIME
     expires_at: datetime | None = None
     started_at: datetime | None = None
     leased_at: datetime | None = None
@@ -52,14 +52,14 @@ class Entry:
     tickets: list[Ticket] = field(default_factory=list)
 
     @property
-    def is_parked(self) -> bool:
+    def is_blocked_time(self) -> bool:
         """Whether claims can't reach the job."""
-        return self.available_at >= PARKED
+        return self.available_at >= BLOCKED_TIME
 
     @property
     def due_at(self) -> datetime:
         """When the job is due, gates aside."""
-        return self.available_at - PARKED_OFFSET if self.is_parked else self.available_at
+        return self.available_at - BLOCKED_OFFSET if self.is_blocked_time else self.available_at
 
     @property
     def member_state(self) -> str | None:
@@ -166,8 +166,8 @@ class Changes:
     def reschedule(self, entry: Entry, due: datetime, *, park: bool) -> None:
         """Set when a job is due, and park or admit it."""
         delay = max((due - self.now).total_seconds(), 0.0)
-        entry.available_at = parked_time(due) if park else due
-        self._rescheduled[entry] = parked_delay(delay) if park else delay
+        entry.available_at = blocked_time(due) if park else due
+        self._rescheduled[entry] = blocked_delay(delay) if park else delay
 
     def drop(self, entry: Entry, reason: Exception, merged_into: int | None) -> None:
         """Cancel a blocked job."""
@@ -194,7 +194,9 @@ class Changes:
         if self._rescheduled:
             rows = [(entry.id, entry.fence, delay) for entry, delay in self._rescheduled.items()]
             self.dialect.move(self.connection, RESCHEDULE, rows)
-            announce(self.connection, {one.queue for one in self._rescheduled if not one.is_parked})
+            announce(
+                self.connection, {one.queue for one in self._rescheduled if not one.is_blocked_time}
+            )
         if self._dropped:
             dropped = self.dialect.move(self.connection, DROP, self._dropped)
             endings.ended(self.alias, State.CANCELLED, list(dropped))

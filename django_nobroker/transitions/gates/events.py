@@ -14,10 +14,10 @@ from django.db import connections
 
 from ... import sql
 from ...clock import Now
-from ...models import FENCE_LIMIT, PARKED_OFFSET, SETTLED, Job, State, Ticket
+from ...models import BLOCKED_OFFSET, FENCE_LIMIT, SETTLED, Job, State, Ticket
 from ...values.arguments import CENTURY, EARLIEST
-from ..moves import ENDINGS, INTERRUPT, RELEASE, RESCHEDULE, RETRY, SNOOZE, Verdict
-from ..notices import announce
+from ..moves import ENDINGS, INTERRUPT, RELEASE, RESCHEDULE, RETRY, SNOOZE, Outcome
+from ..notifications import announce
 
 # The `gated` column of some jobs, by id.
 Gated = dict[int, bool | None]
@@ -25,41 +25,45 @@ Gated = dict[int, bool | None]
 MAX_DELAY = 5 * CENTURY
 
 
-def parked_delay(seconds: float) -> float:
+def blocked_delay(seconds: float) -> float:
     """Return the delay that parks a job which is due in `seconds`."""
-    return min(seconds, MAX_DELAY) + PARKED_OFFSET.total_seconds()
+    return min(seconds, MAX_DELAY) + BLOCKED_OFFSET.total_seconds()
 
 
-def parked_time(due: datetime) -> datetime:
+def blocked_time(due: datetime) -> datetime:
     """Return the `available_at` that parks a job which is due at this time."""
-    return EARLIEST + min(due - EARLIEST, timedelta(seconds=MAX_DELAY)) + PARKED_OFFSET
+    return EARLIEST + min(due - EARLIEST, timedelta(seconds=MAX_DELAY)) + BLOCKED_OFFSET
 
 
-def settled(alias: str, verdicts: Sequence[Verdict]) -> None:
+def settled(alias: str, outcomes: Sequence[Outcome]) -> None:
     """Report verdicts on gated jobs, all with the same move, that have just been applied."""
-    move, connection = verdicts[0].move, connections[alias]
+    move, connection = outcomes[0].move, connections[alias]
     if move is RELEASE:
         return
     if move in (RETRY, SNOOZE, INTERRUPT):
         # The next attempt needs a new slot of its rate, so no claim may see the job before.
-        rated = _with_tickets(alias, [each.job.id for each in verdicts], [Ticket.Kind.RATE])
+        rated = _with_tickets(alias, [each.job.id for each in outcomes], [Ticket.Kind.RATE])
         rows = [
-            (job.id, (job.lease_fence + 1) % FENCE_LIMIT, parked_delay(each.values.get("delay", 0)))
-            for each in verdicts
+            (
+                job.id,
+                (job.lease_fence + 1) % FENCE_LIMIT,
+                blocked_delay(each.values.get("delay", 0)),
+            )
+            for each in outcomes
             if (job := each.job).id in rated
         ]
         sql.dialect(connection).move(connection, RESCHEDULE, rows)
     state = Ticket.State(ENDINGS.get(move.name, Ticket.State.PENDING))
-    sql.insert_events(connection, [each.job.id for each in verdicts], state)
+    sql.insert_events(connection, [each.job.id for each in outcomes], state)
     results = {
         each.job.id: each.values["result"]
-        for each in verdicts
+        for each in outcomes
         if each.forget and each.values["result"] not in (None, "null")
     }
     # These jobs are about to be deleted, before a round can copy their results.
     for pk in _with_tickets(alias, results, [Ticket.Kind.MEMBER]) if results else ():
         _event(pk, state, result=results[pk]).save(using=alias)
-    announce(connection, {each.job.queue for each in verdicts})
+    announce(connection, {each.job.queue for each in outcomes})
 
 
 def operate(alias: str, gated: Gated, change: Callable[[list[int]], int], locked: list[int]) -> int:
@@ -90,7 +94,7 @@ def operate(alias: str, gated: Gated, change: Callable[[list[int]], int], locked
         park = new.state == State.READY and new.id in with_gates and not was_admitted
         if park != (new.due_at != new.available_at):
             delay = (new.due_at - new.now).total_seconds()
-            rows.append((new.id, new.fence, parked_delay(delay) if park else delay))
+            rows.append((new.id, new.fence, blocked_delay(delay) if park else delay))
     dialect.move(connection, RESCHEDULE, rows)
     Ticket.objects.using(alias).bulk_create(events)
     announce(connection, {job.queue for job in before})

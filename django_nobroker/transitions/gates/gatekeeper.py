@@ -15,7 +15,7 @@ from django.db.models import Case, F, OuterRef, Subquery, Value, When
 
 from ...clock import Ahead, Now, monotonic
 from ...fields import KeyField
-from ...models import PARKED, Job, State, Ticket
+from ...models import BLOCKED_TIME, Job, State, Ticket
 from ..repeats import repeated
 from .admission import ROUND_SIZE, run_round
 from .tracking import DUE_SOON
@@ -29,7 +29,7 @@ SWEEPS = {Ticket.State.HOLDING: 0.25, Ticket.State.PENDING: 0.25, None: 1.0}
 BLOCKING = (Ticket.State.HOLDING, Ticket.State.PENDING, Ticket.State.DEAD)
 
 _STATUS = Case(
-    When(state=State.READY, available_at__gte=PARKED, then=Value("parked")),
+    When(state=State.READY, available_at__gte=BLOCKED_TIME, then=Value("parked")),
     When(state=State.READY, available_at__gt=Ahead(DUE_SOON.total_seconds()), then=Value("later")),
     default=F("state"),
     output_field=KeyField(),

@@ -13,7 +13,7 @@ from ...exceptions import QueueError
 from ...gates import Gates
 from ...models import Batch, Job, State, Ticket
 from ...values.arguments import seconds_of
-from .events import parked_delay, parked_time
+from .events import blocked_delay, blocked_time
 from .keys import Keys
 
 Kind = Ticket.Kind
@@ -55,9 +55,9 @@ class Issuer:
         if not (self.keyed or self.parents or self.batches):
             return new
         if new.run_after is not None:
-            return replace(new, run_after=parked_time(new.run_after))
+            return replace(new, run_after=blocked_time(new.run_after))
         debounce = self.gates.unique and self.gates.unique.debounce
-        return replace(new, delay=parked_delay(seconds_of(debounce or max(new.delay, 0), "delay")))
+        return replace(new, delay=blocked_delay(seconds_of(debounce or max(new.delay, 0), "delay")))
 
     def issue(self, jobs: Sequence[Job]) -> None:
         """Insert the tickets, in the transaction that has inserted the jobs."""

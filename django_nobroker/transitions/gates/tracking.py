@@ -79,13 +79,13 @@ class Tracker:
         running_until = self._running_until(entry, events)
         for ticket in stages:
             is_due = self._is_due(ticket)
-            if ticket.state == WAITING and (events or is_due or not entry.is_parked):
+            if ticket.state == WAITING and (events or is_due or not entry.is_blocked_time):
                 self.changes.touch(ticket)
             if is_due or entry.state != State.READY:
                 self.changes.update(ticket, check_at=None)
             self._correct_stage(entry, ticket, running_until)
         if entry.state == State.READY and stages:
-            has_returned = entry.is_parked and entry.next_ticket() is None
+            has_returned = entry.is_blocked_time and entry.next_ticket() is None
             if has_returned or entry.due_at > self.now + DUE_SOON:
                 for ticket in entry.of_kind(*Ticket.PER_ATTEMPT):
                     self._release(entry, ticket)
@@ -110,7 +110,7 @@ class Tracker:
     def _advance(self, entry: Entry) -> None:
         """Put a ready job in line at its next gate, or admit it if there is none."""
         ticket = entry.next_ticket()
-        if entry.is_parked != (ticket is not None):
+        if entry.is_blocked_time != (ticket is not None):
             self.changes.reschedule(entry, entry.due_at, park=ticket is not None)
         if ticket is None:
             return
@@ -158,7 +158,7 @@ class Tracker:
             return
         if entry.state == State.DONE:
             self.changes.update(ticket, result=JOB_RESULT)
-        elif not entry.gated and not entry.is_parked:
+        elif not entry.gated and not entry.is_blocked_time:
             self.changes.mark_gated(entry)
         self.changes.update(ticket, check_at=None)
         self._set_state(ticket, entry.member_state)

@@ -14,14 +14,14 @@ from ...exceptions import LeaseLost
 from ...models import Step
 from ...outcomes import Suspend
 from ...steps import Checkpoints
-from ..claimed import Fault, Held, Lease, Phase
-from .pipeline import lock_if_needed, write_turn
+from ..claimed import ClaimedJob, Fault, Lease, Phase
+from .atomic import lock_if_needed, write_turn
 
 # Seconds for the worker's other threads to take SQLite's write lock, which is not fair.
 HANDOVER = 0.001
 
 
-class HeldCheckpoints(Checkpoints):
+class WorkerCheckpoints(Checkpoints):
     """Stops the handler when the worker stops, the lease is lost or the time limit is exceeded."""
 
     # Kept in case the handler swallows it, as gather(return_exceptions=True) does.
@@ -29,9 +29,9 @@ class HeldCheckpoints(Checkpoints):
     # The deadlock or serialization failure that last rolled back a checkpoint.
     _conflict: Error | None = None
 
-    def __init__(self, held: Held) -> None:
-        super().__init__(held.job, held.options.visibility_timeout)
-        self._held = held
+    def __init__(self, claimed: ClaimedJob) -> None:
+        super().__init__(claimed.job, claimed.options.visibility_timeout)
+        self._jobs = claimed
 
     def finish(self, error: BaseException | None) -> BaseException | None:
         """Return the attempt's error, given what the handler raised (None if it returned)."""
@@ -46,24 +46,24 @@ class HeldCheckpoints(Checkpoints):
             return self._suspension
         # A step may have outside effects, which max_attempts=1 forbids repeating.
         if error is not None and error is self._conflict and self.job.max_attempts > 1:
-            self._held.fault = Fault.CONFLICT
+            self._jobs.fault = Fault.CONFLICT
         return error
 
     @contextmanager
     def atomic(self) -> Iterator[None]:
-        held, connection = self._held, connections[self.alias]
+        claimed, connection = self._jobs, connections[self.alias]
         try:
             with write_turn(self.alias), transaction.atomic(using=self.alias):
                 self._suspend_if_over()
                 with self._suspend_if_lost():
-                    lock_if_needed(connection, held)
+                    lock_if_needed(connection, claimed)
                 yield
         except Error as error:
             if sql.dialect(connection).is_rollback(error):
                 self._conflict = error
             raise
         finally:
-            held.mark_locked(False)
+            claimed.mark_locked(False)
         if sql.dialect(connection).has_single_writer:
             time.sleep(HANDOVER)
 
@@ -72,7 +72,7 @@ class HeldCheckpoints(Checkpoints):
         requested_at = monotonic()
         with self._suspend_if_lost():
             super().save(step)
-        transaction.on_commit(lambda: self._held.renew(requested_at), using=self.alias)
+        transaction.on_commit(lambda: self._jobs.renew(requested_at), using=self.alias)
 
     def committed(self, *, is_early_exit: bool = False) -> None:
         # After an early exit the handler may be returning a value that only this attempt knows.
@@ -84,10 +84,10 @@ class HeldCheckpoints(Checkpoints):
         raise self._suspension
 
     def _suspend_if_over(self) -> None:
-        held = self._held
+        claimed = self._jobs
         if self._suspension is not None:
             raise self._suspension
-        if held.aborted_by or held.lease is Lease.LOST or held.phase is not Phase.RUNNING:
+        if claimed.aborted_by or claimed.lease is Lease.LOST or claimed.phase is not Phase.RUNNING:
             self.suspend(0)
 
     @contextmanager
@@ -96,7 +96,7 @@ class HeldCheckpoints(Checkpoints):
         try:
             yield
         except LeaseLost:
-            self._held.lose()
+            self._jobs.lose()
             self.suspend(0)
 
 

@@ -31,7 +31,7 @@ from ...tasks import calls, typed
 from ...tasks.calls import mismatch
 from ...tasks.signals import is_received, log_state, send_signal
 from ...values.arguments import find_function
-from ..claimed import Fault, Held
+from ..claimed import ClaimedJob, Fault
 
 logger = logging.getLogger("django_nobroker")
 
@@ -73,16 +73,16 @@ class Handler:
     def prepare_thread(self) -> None:
         """Create what must outlive the attempt's context."""
 
-    def bind(self, held: Held) -> Callable[[], Any]:
+    def bind(self, claimed: ClaimedJob) -> Callable[[], Any]:
         """Return the function with its arguments; raise for a payload that is not JSON."""
         try:
-            _ = held.job.payload
+            _ = claimed.job.payload
         except SerializationError:
-            held.fault = Fault.PERMANENT
+            claimed.fault = Fault.PERMANENT
             raise
-        return partial(self.function, held.job)
+        return partial(self.function, claimed.job)
 
-    def stored(self, held: Held, value: Any) -> str | None:
+    def stored(self, claimed: ClaimedJob, value: Any) -> str | None:
         """Discard the function's return value."""
         if value is not None:
             refuse_unstarted(self.name, value)
@@ -213,57 +213,60 @@ class TaskHandler(Handler):
         # The deadline of the last claim whose starts nobody logs. Asking for each job is slow.
         self._unlogged = 0.0
 
-    def bind(self, held: Held) -> Callable[[], Any]:
+    def bind(self, claimed: ClaimedJob) -> Callable[[], Any]:
         """Return the function with its arguments, and send `task_started`.
 
         Raises SerializationError for a payload that is no call, UnknownTask for one that does
         not fit the function's signature in this release.
         """
-        call = read_call(held)
-        self._check_signature(held, call)
+        call = read_call(claimed)
+        self._check_signature(claimed, call)
         if self.task.takes_context or is_received(task_started) or is_received(task_finished):
-            self._send_started(held, call)
-        elif held.deadline != self._unlogged and not log_state(task_started, held.job, "RUNNING"):
-            self._unlogged = held.deadline
+            self._send_started(claimed, call)
+        elif claimed.deadline != self._unlogged and not log_state(
+            task_started, claimed.job, "RUNNING"
+        ):
+            self._unlogged = claimed.deadline
         # Receivers may have changed the arguments.
-        source = held.task_result or call
+        source = claimed.task_result or call
         try:
             args, kwargs = typed.load(self.task, source.args, source.kwargs)
         except SerializationError:
-            held.fault = Fault.PERMANENT
+            claimed.fault = Fault.PERMANENT
             raise
         if self.task.takes_context:
-            args = [results.JobContext(task_result=held.task_result, job=held.job), *args]
+            args = [results.JobContext(task_result=claimed.task_result, job=claimed.job), *args]
         return partial(self.function, *args, **kwargs)
 
-    def _send_started(self, held: Held, call: calls.Call) -> None:
+    def _send_started(self, claimed: ClaimedJob, call: calls.Call) -> None:
         try:
             # After a failed attempt this reads the earlier ones from the database.
-            result = held.task_result = results.running(held.job, self.task, call)
+            result = claimed.task_result = results.running(claimed.job, self.task, call)
         except Error:
-            held.fault = Fault.CONFLICT
+            claimed.fault = Fault.CONFLICT
             raise
         send_signal(task_started, result)
 
-    def stored(self, held: Held, value: Any) -> str:
+    def stored(self, claimed: ClaimedJob, value: Any) -> str:
         """Return what the task returned, as JSON; raise TypeError or ValueError if it cannot be."""
         try:
             text = calls.stored_result(value)
             if len(text) > ALWAYS_FITS:
-                connection = connections[held.job._state.db or ""]
+                connection = connections[claimed.job._state.db or ""]
                 sql.dialect(connection).refuse_large(connection, text, "The return value")
             return text
         except (TypeError, ValueError, RecursionError):
-            held.fault = Fault.PERMANENT
+            claimed.fault = Fault.PERMANENT
             if inspect.iscoroutine(value):
                 value.close()
             raise
 
-    def _check_signature(self, held: Held, call: calls.Call) -> None:
+    def _check_signature(self, claimed: ClaimedJob, call: calls.Call) -> None:
         if error := mismatch(self.task, call.args, call.kwargs):
-            held.fault = Fault.UNKNOWN_TASK
+            claimed.fault = Fault.UNKNOWN_TASK
             misfit = UnknownTask(
-                f"The arguments of {held.job} do not match the signature of {self.name}: {error}."
+                f"The arguments of {claimed.job} do not match the signature of {self.name}: "
+                f"{error}."
             )
             if not self._is_misfit_logged:
                 self._is_misfit_logged = True
@@ -298,17 +301,17 @@ class Forwarder(Handler):
         with suppress(Exception):
             task_backends[self.alias]
 
-    def bind(self, held: Held) -> Callable[[], Any]:
+    def bind(self, claimed: ClaimedJob) -> Callable[[], Any]:
         """Return the hand-over; raise SerializationError for a payload that is no call."""
-        call = read_call(held)
+        call = read_call(claimed)
         # Fail before forwarding if the metadata cannot be written back.
-        forwarding.metadata_with_place(held.job, self.alias, "")
-        task = results.as_enqueued(self.task, held.job, call)
+        forwarding.metadata_with_place(claimed.job, self.alias, "")
+        task = results.as_enqueued(self.task, claimed.job, call)
         return partial(self.function, self.alias, task, call)
 
-    def stored(self, held: Held, value: str) -> str:
+    def stored(self, claimed: ClaimedJob, value: str) -> str:
         """Record where the task went."""
-        held.metadata_text = forwarding.metadata_with_place(held.job, self.alias, value)
+        claimed.metadata_text = forwarding.metadata_with_place(claimed.job, self.alias, value)
         return forwarding.legacy_result(self.alias, value)
 
 
@@ -319,9 +322,9 @@ class NoHandler(Handler):
         super().__init__(self.bind, path)
         self.error = error
 
-    def bind(self, held: Held) -> NoReturn:
+    def bind(self, claimed: ClaimedJob) -> NoReturn:
         """Raise the error of the lookup."""
-        held.fault = Fault.PERMANENT if isinstance(self.error, NotATask) else Fault.UNKNOWN_TASK
+        claimed.fault = Fault.PERMANENT if isinstance(self.error, NotATask) else Fault.UNKNOWN_TASK
         raise self.error
 
 
@@ -333,21 +336,21 @@ class Tasks:
         # Why a path could not be imported, and until when it is not tried again.
         self._unknown: dict[str, tuple[str, float]] = {}
 
-    def assign(self, held: Held) -> None:
+    def assign(self, claimed: ClaimedJob) -> None:
         """Assign the handler for a task's job."""
-        if not (path := held.job.task):
+        if not (path := claimed.job.task):
             return
         try:
-            if adapted := self._adapted(held.job):
-                held.handler = adapted
+            if adapted := self._adapted(claimed.job):
+                claimed.handler = adapted
                 return
             if (handler := self._found.get(path)) is None:
                 handler = self._found[path] = self._look_up(path)
-            held.handler = handler.forwarders.get(held.job.backend, handler)
-            if isinstance(held.handler, Forwarder) and held.options.timeout is None:
-                held.options = replace(held.options, timeout=forwarding.TIMEOUT)
+            claimed.handler = handler.forwarders.get(claimed.job.backend, handler)
+            if isinstance(claimed.handler, Forwarder) and claimed.options.timeout is None:
+                claimed.options = replace(claimed.options, timeout=forwarding.TIMEOUT)
         except BaseException as error:
-            held.handler = NoHandler(path, error)
+            claimed.handler = NoHandler(path, error)
 
     def _adapted(self, job: Job) -> Handler | None:
         """Return the handler for a task of another framework, or None for a Django task."""
@@ -382,12 +385,12 @@ class Tasks:
         return TaskHandler(task, path)
 
 
-def read_call(held: Held) -> calls.Call:
+def read_call(claimed: ClaimedJob) -> calls.Call:
     """Return the arguments in a job's payload; raise SerializationError if it has none."""
     try:
-        return calls.read(held.job.payload_text, lambda: f"payload of {held.job}")
+        return calls.read(claimed.job.payload_text, lambda: f"payload of {claimed.job}")
     except SerializationError:
-        held.fault = Fault.PERMANENT
+        claimed.fault = Fault.PERMANENT
         raise
 
 

@@ -16,13 +16,13 @@ from django.db import connections
 from django.utils import timezone, translation
 
 from ... import sql
-from ..claimed import Ended, Held
+from ..claimed import AttemptResult, ClaimedJob
 from ..claimer import Claimer
-from ..completer import Settler
+from ..completer import Completer
 from ..context import Context
-from ..dispatcher import Announcer
-from ..maintenance import Keeper
-from ..runtime.connection import Link
+from ..dispatcher import SignalDispatcher
+from ..maintenance import Maintenance
+from ..runtime.connection import WorkerConnection
 from .handlers import Tasks
 from .pipeline import run_attempt
 
@@ -34,56 +34,56 @@ class Inline:
         self,
         context: Context,
         claimer: Claimer,
-        settler: Settler,
-        announcer: Announcer,
-        keeper: Keeper,
-        link: Link,
+        completer: Completer,
+        dispatcher: SignalDispatcher,
+        maintenance: Maintenance,
+        db: WorkerConnection,
     ) -> None:
         self._context = context
-        self._holdings = context.holdings
+        self._claimed_jobs = context.claimed_jobs
         self._claimer = claimer
-        self._settler = settler
-        self._announcer = announcer
-        announcer.threaded = False
-        self._keeper = keeper
-        self._link = link
+        self._completer = completer
+        self._dispatcher = dispatcher
+        dispatcher.threaded = False
+        self._maintenance = maintenance
+        self._db = db
         self._tasks = Tasks()
 
     def work_once(self) -> bool:
         """Lease, run and settle due jobs; return whether there were any."""
-        self._keeper.beat()
+        self._maintenance.tick()
         self._announce()
-        claimed = self._claimer.claim()
+        batch = self._claimer.claim()
         if self._context.handlers.import_missing():
             self._context.lanes.retry_empty()
-            claimed += self._claimer.claim()
-        for held in claimed:
+            batch += self._claimer.claim()
+        for claimed in batch:
             if not self._context.is_stopping:
-                self._run(held)
-        if left := self._holdings.withdraw():
-            self._settler.settle_group([Ended(held) for held in left], self._link)
-        return bool(claimed)
+                self._run(claimed)
+        if left := self._claimed_jobs.withdraw():
+            self._completer.settle_group([AttemptResult(claimed) for claimed in left], self._db)
+        return bool(batch)
 
-    def _run(self, held: Held) -> None:
-        self._tasks.assign(held)
-        if not held.begin():
+    def _run(self, claimed: ClaimedJob) -> None:
+        self._tasks.assign(claimed)
+        if not claimed.begin():
             return
         # As on the threads of a worker, which know nothing of the request that a test has made.
         context = copy_context()
         context.run(translation.deactivate)
         context.run(timezone.deactivate)
         context.run(setcontext, DefaultContext.copy())
-        with protect_transaction(self._link.alias):
-            ended = context.run(run_attempt, held)
-        group: list[Ended] = []
-        self._holdings.finish(ended, group.append)
-        self._settler.settle_group(group, self._link)
+        with protect_transaction(self._db.alias):
+            ended = context.run(run_attempt, claimed)
+        group: list[AttemptResult] = []
+        self._claimed_jobs.finish(ended, group.append)
+        self._completer.settle_group(group, self._db)
         self._announce()
 
     def _announce(self) -> None:
-        if self._announcer.has_pending:
-            with protect_transaction(self._link.alias):
-                self._announcer.drain()
+        if self._dispatcher.has_pending:
+            with protect_transaction(self._db.alias):
+                self._dispatcher.drain()
 
 
 @contextmanager

@@ -22,7 +22,7 @@ from asgiref.sync import async_to_sync
 from ... import compat
 from ...exceptions import QueueError
 from ...outcomes import Snooze
-from ..claimed import Fault, Held, Phase
+from ..claimed import ClaimedJob, Fault, Phase
 from ..runtime import system
 from ..runtime.scope import track_loop
 from ..runtime.sessions import Sessions
@@ -45,30 +45,30 @@ def run_function(call: Callable[[], Any]) -> Any:
         compat.forget_running_loop()
 
 
-def run_coroutine(held: Held, call: Callable[[], Awaitable[Any]]) -> Any:
+def run_coroutine(claimed: ClaimedJob, call: Callable[[], Awaitable[Any]]) -> Any:
     """Await `call()` in a task that `held` can cancel; return its value or raise its error."""
     if has_gevent():
-        held.fault = Fault.PERMANENT
+        claimed.fault = Fault.PERMANENT
         raise QueueError(
-            f"{held.job} is async, but gevent has patched this worker. Serve its queue with a "
+            f"{claimed.job} is async, but gevent has patched this worker. Serve its queue with a "
             "worker that doesn't call gevent.monkey.patch_all()."
         )
-    value, error = run_function(partial(async_to_sync(_await), held, call))
+    value, error = run_function(partial(async_to_sync(_await), claimed, call))
     if error is not None:
         raise error
     return value
 
 
 async def _await(
-    held: Held, call: Callable[[], Awaitable[Any]]
+    claimed: ClaimedJob, call: Callable[[], Awaitable[Any]]
 ) -> tuple[Any, BaseException | None]:
-    runner = held.thread
-    held.task, held.thread = (
+    runner = claimed.thread
+    claimed.task, claimed.thread = (
         asyncio.current_task(),
-        threading.get_ident() if held.on_loop else runner,
+        threading.get_ident() if claimed.on_loop else runner,
     )
     try:
-        if held.phase is not Phase.RUNNING and not held.begin():
+        if claimed.phase is not Phase.RUNNING and not claimed.begin():
             # The job is released. This only unwinds the middleware.
             raise Snooze(1)
         return await call(), None
@@ -76,7 +76,7 @@ async def _await(
         # Returned, because a Future ignores an exception that is falsy.
         return None, error
     finally:
-        held.task, held.thread = None, runner
+        claimed.task, claimed.thread = None, runner
 
 
 def _run_on_shared_thread(call: Callable[[], Any]) -> Any:
@@ -105,11 +105,11 @@ class EventLoop:
         while self._thread.is_alive() and not running.wait(0.1):
             pass
 
-    def run(self, held: Held, call: Callable[[], Awaitable[Any]]) -> Any:
+    def run(self, claimed: ClaimedJob, call: Callable[[], Awaitable[Any]]) -> Any:
         """Like `run_coroutine`. While another handler blocks the loop, the job can be released."""
-        held.pause(Phase.WAITING)
+        claimed.pause(Phase.WAITING)
         with compat.async_to_sync_on(self._loop):
-            return run_coroutine(held, call)
+            return run_coroutine(claimed, call)
 
     def stop(self, timeout: float) -> None:
         """Stop the loop, and wait up to `timeout` seconds for its thread."""

@@ -30,7 +30,7 @@ from ... import sql
 from ...clock import monotonic
 from ...exceptions import Interrupted, JobTimeout
 from ...logs import about
-from ..claimed import Ended, Held, Phase
+from ..claimed import AttemptResult, ClaimedJob, Phase
 from ..context import Context
 from ..runtime import system
 from ..runtime.connection import release_write_lock
@@ -60,10 +60,10 @@ class _Pool:
 
     def __init__(self, size: int) -> None:
         self.size = size
-        self.inbox: queue.SimpleQueue[Held | None] = queue.SimpleQueue()
+        self.inbox: queue.SimpleQueue[ClaimedJob | None] = queue.SimpleQueue()
         self.threads: list[threading.Thread] = []
         # Those in the inbox or on a thread.
-        self.jobs: set[Held] = set()
+        self.jobs: set[ClaimedJob] = set()
         self.lock = threading.Lock()
 
     def leave_if_surplus(self) -> bool:
@@ -77,22 +77,22 @@ class _Pool:
 class Runner:
     """Up to `concurrency` threads and one event loop, started when jobs need them."""
 
-    def __init__(self, context: Context, settle: Callable[[Ended], None]) -> None:
+    def __init__(self, context: Context, settle: Callable[[AttemptResult], None]) -> None:
         self.timeouts = Timeouts(context)
         self._context = context
-        self._holdings = context.holdings
+        self._claimed_jobs = context.claimed_jobs
         self._settle = settle
         self._pool = _Pool(context.options.concurrency)
         self._serial = self._pool if self._pool.size == 1 else _Pool(1)
         self._loop: EventLoop | None = None
 
-    def submit(self, held: Held) -> None:
+    def submit(self, claimed: ClaimedJob) -> None:
         """Run a job as soon as a thread is free."""
-        if self._loop is None and held.on_loop and not has_gevent():
+        if self._loop is None and claimed.on_loop and not has_gevent():
             self._loop = EventLoop(self._context.crash, self._pool.size)
-        pool = self._serial if held.handler.serial else self._pool
-        pool.jobs.add(held)
-        pool.inbox.put(held)
+        pool = self._serial if claimed.handler.serial else self._pool
+        pool.jobs.add(claimed)
+        pool.inbox.put(claimed)
         with pool.lock:
             if len(pool.threads) >= min(pool.size, len(pool.jobs)):
                 return
@@ -103,7 +103,7 @@ class Runner:
                 pool.threads.append(thread)
             except RuntimeError:
                 # A concurrency that suits async handlers may exceed a container's thread limit.
-                if not (held.on_loop and pool.threads):
+                if not (claimed.on_loop and pool.threads):
                     raise
                 pool.size = len(pool.threads)
                 logger.warning("Only %s threads could be started. Lower --concurrency.", pool.size)
@@ -117,9 +117,13 @@ class Runner:
                 pool.inbox.put(None)
             for thread in threads:
                 thread.join(max(0.0, until - monotonic()))
-        cancelled = [held for held in self._holdings.all() if held.abort(Interrupted())]
+        cancelled = [
+            claimed for claimed in self._claimed_jobs.all() if claimed.abort(Interrupted())
+        ]
         until = monotonic() + STOP_GRACE
-        while monotonic() < until and any(held.phase is not Phase.ENDED for held in cancelled):
+        while monotonic() < until and any(
+            claimed.phase is not Phase.ENDED for claimed in cancelled
+        ):
             time.sleep(0.01)
         if (loop := self._loop) is not None:
             self._loop = None
@@ -128,30 +132,30 @@ class Runner:
     def _run(self, pool: _Pool) -> None:
         sessions = Sessions()
         try:
-            while (held := pool.inbox.get()) is not None:
-                if held.begin():
-                    self._run_one(held, sessions)
-                if held.phase is Phase.WAITING and not held.lapsed:
+            while (claimed := pool.inbox.get()) is not None:
+                if claimed.begin():
+                    self._run_one(claimed, sessions)
+                if claimed.phase is Phase.WAITING and not claimed.lapsed:
                     # It has expired. Release it at once, so that it takes up no slot.
-                    self._holdings.finish(Ended(held), self._settle, Phase.WAITING)
-                pool.jobs.remove(held)
+                    self._claimed_jobs.finish(AttemptResult(claimed), self._settle, Phase.WAITING)
+                pool.jobs.remove(claimed)
                 # Sync jobs would take turns on all the threads of a burst of async jobs, and leave
                 # a connection open on each.
-                if self._loop and not held.on_loop and pool.leave_if_surplus():
+                if self._loop and not claimed.on_loop and pool.leave_if_surplus():
                     return
         finally:
             sessions.close()
 
-    def _run_one(self, held: Held, sessions: Sessions) -> None:
-        if on_loop := held.on_loop:
+    def _run_one(self, claimed: ClaimedJob, sessions: Sessions) -> None:
+        if on_loop := claimed.on_loop:
             # Async handlers may have far more slots than the server allows connections.
             sessions.close()
         with sessions:
-            if held.time_limit is None:
-                ended = run_attempt(held, self._loop)
+            if claimed.time_limit is None:
+                ended = run_attempt(claimed, self._loop)
             else:
-                with self.timeouts.scope_for(held).thread():
-                    ended = run_attempt(held, self._loop)
+                with self.timeouts.scope_for(claimed).thread():
+                    ended = run_attempt(claimed, self._loop)
         if on_loop:
             sessions.close()
         try:
@@ -159,7 +163,7 @@ class Runner:
                 asyncio.set_event_loop(None)
         except RuntimeError:
             pass  # The handler has not given this thread a loop.
-        self._holdings.finish(ended, self._settle, Phase.CLEANUP)
+        self._claimed_jobs.finish(ended, self._settle, Phase.CLEANUP)
 
 
 class Timeouts:
@@ -167,32 +171,36 @@ class Timeouts:
 
     def __init__(self, context: Context) -> None:
         self._context = context
-        self.abandoned: set[Held] = set()
-        self._grace_ends: dict[Held, float] = {}
+        self.abandoned: set[ClaimedJob] = set()
+        self._grace_ends: dict[ClaimedJob, float] = {}
         self._drain_ends = math.inf
         self._is_loop_blocked = False
         # The silence that the supervisor was last told to tolerate.
         self._patience = 0.0
 
-    def scope_for(self, held: Held) -> Scope:
+    def scope_for(self, claimed: ClaimedJob) -> Scope:
         """Give an attempt with a time limit its scope. Called by its runner."""
-        held.scope = Scope()
-        if held.time_limit and held.time_limit + GRACE < self._patience:
-            self._heartbeat(held.time_limit + GRACE)
-        return held.scope
+        claimed.scope = Scope()
+        if claimed.time_limit and claimed.time_limit + GRACE < self._patience:
+            self._heartbeat(claimed.time_limit + GRACE)
+        return claimed.scope
 
     def check(self, lease: float) -> None:
         """Cancel or abandon overdue attempts. `lease` is the longest visibility timeout."""
-        running = [one for one in self._context.holdings.all() if one.phase is Phase.RUNNING]
+        running = [one for one in self._context.claimed_jobs.all() if one.phase is Phase.RUNNING]
         now = monotonic()
-        overdue = {held: held.scope for held in running if held.scope and held.is_overdue}
-        self._grace_ends = {held: self._grace_ends.get(held, now + GRACE) for held in overdue}
-        for held, scope in overdue.items():
-            if held.aborted_by is None:
-                self._cancel(held, scope)
-            elif now >= self._grace_ends[held]:
-                if held not in self.abandoned:
-                    self._abandon(held, scope, held.aborted_by)
+        overdue = {
+            claimed: claimed.scope for claimed in running if claimed.scope and claimed.is_overdue
+        }
+        self._grace_ends = {
+            claimed: self._grace_ends.get(claimed, now + GRACE) for claimed in overdue
+        }
+        for claimed, scope in overdue.items():
+            if claimed.aborted_by is None:
+                self._cancel(claimed, scope)
+            elif now >= self._grace_ends[claimed]:
+                if claimed not in self.abandoned:
+                    self._abandon(claimed, scope, claimed.aborted_by)
                 system.kill_trees(scope.subprocesses())
         self._heartbeat(
             min([lease, *(one.time_limit + GRACE for one in running if one.time_limit)])
@@ -200,13 +208,17 @@ class Timeouts:
 
     def is_draining(self) -> bool:
         """Return whether a stopping worker has jobs left that it should wait for."""
-        jobs = {held for held in self._context.holdings.all() if held.phase is not Phase.ENDED}
+        jobs = {
+            claimed
+            for claimed in self._context.claimed_jobs.all()
+            if claimed.phase is not Phase.ENDED
+        }
         if jobs & self.abandoned:
             jobs -= self.abandoned
             if self._is_loop_blocked:
-                jobs = {held for held in jobs if not held.on_loop}
+                jobs = {claimed for claimed in jobs if not claimed.on_loop}
             if monotonic() > self._drain_ends:
-                jobs = {held for held in jobs if held.time_limit}
+                jobs = {claimed for claimed in jobs if claimed.time_limit}
         return bool(jobs)
 
     def _heartbeat(self, patience: float) -> None:
@@ -214,16 +226,16 @@ class Timeouts:
         self._patience = patience
         self._context.on_beat(patience, bool(self.abandoned))
 
-    def _cancel(self, held: Held, scope: Scope) -> None:
-        error = JobTimeout(f"{held.job} exceeded its time limit after {held.elapsed:.1f} s.")
-        if held.task is None:
+    def _cancel(self, claimed: ClaimedJob, scope: Scope) -> None:
+        error = JobTimeout(f"{claimed.job} exceeded its time limit after {claimed.elapsed:.1f} s.")
+        if claimed.task is None:
             # That of a coroutine comes with its CancelledError.
-            error.__traceback__ = stack_of(held.thread)
-        if held.abort(error):
+            error.__traceback__ = stack_of(claimed.thread)
+        if claimed.abort(error):
             sql.call_all([session.cancel for session in scope.interrupt()], timeout=0)
 
-    def _abandon(self, held: Held, scope: Scope, error: BaseException) -> None:
-        self.abandoned.add(held)
+    def _abandon(self, claimed: ClaimedJob, scope: Scope, error: BaseException) -> None:
+        self.abandoned.add(claimed)
         self._context.stop()
         if self._context.options.shutdown_timeout is None:
             self._drain_ends = min(self._drain_ends, monotonic() + DRAIN)
@@ -231,16 +243,18 @@ class Timeouts:
             logger.error,
             "%s: its handler %s did not stop at its time limit. Failing the attempt and stopping "
             "the worker.",
-            held.job,
-            held.handler.name,
-            extra=about(held.job),
+            claimed.job,
+            claimed.handler.name,
+            extra=about(claimed.job),
         )
         # On another thread: the job may hang in a log handler, and hold its lock.
         sql.call_all([log], RESPONSE_TIMEOUT)
-        if (task := held.task) is not None and held.on_loop:
+        if (task := claimed.task) is not None and claimed.on_loop:
             self._is_loop_blocked = self._is_loop_blocked or _is_blocked(task.get_loop())
         error.__traceback__ = error.__traceback__ or (
-            stack_of(held.thread) if task is None or self._is_loop_blocked else stack_of_task(task)
+            stack_of(claimed.thread)
+            if task is None or self._is_loop_blocked
+            else stack_of_task(task)
         )
         if sql.call_all([one.end for one in scope.interrupt(for_good=True)], RESPONSE_TIMEOUT):
             release_write_lock(scope.runner)

@@ -102,14 +102,14 @@ class Unreachable(Exception):
     """The database could not be used just now; the connection has been dropped."""
 
 
-class Link:
+class WorkerConnection:
     """Runs the database work of one thread of a worker, on that thread's connection."""
 
     def __init__(self, alias: str, name: str) -> None:
         self.alias = alias
         # The thread's name in log messages.
         self.name = name
-        self._answer_timeout = AnswerTimeout()
+        self._query_timeout = QueryTimeout()
         self._pause = 0.0
         self._down_since: float | None = None
 
@@ -160,7 +160,7 @@ class Link:
         # Some errors of a driver come through Django's own code unwrapped.
         with (
             write_lock(self.alias),
-            self._answer_timeout.on(connection),
+            self._query_timeout.on(connection),
             connection.wrap_database_errors,
         ):
             return work()
@@ -220,7 +220,7 @@ def discard(alias: str) -> None:
         take_own(alias)
 
 
-class AnswerTimeout:
+class QueryTimeout:
     """How many seconds one thread of the worker waits for an answer of the database."""
 
     def __init__(self) -> None:
@@ -268,7 +268,7 @@ class _Wait:
     """A call that waits for an answer on one connection."""
 
     def __init__(
-        self, connection: BaseDatabaseWrapper, timeout: AnswerTimeout, seconds: float
+        self, connection: BaseDatabaseWrapper, timeout: QueryTimeout, seconds: float
     ) -> None:
         self.connection = connection
         self.timeout = timeout

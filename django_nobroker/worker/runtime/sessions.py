@@ -22,7 +22,7 @@ from ... import compat, sql
 from ...clock import monotonic
 from ...exceptions import JobTimeout
 from ...sql.statements import LOCAL, SET_SEARCH_PATH, changes_session
-from .connection import AnswerTimeout, discard, last_break
+from .connection import QueryTimeout, discard, last_break
 
 logger = logging.getLogger("django_nobroker")
 
@@ -53,7 +53,7 @@ def all_open() -> dict[Any, sql.Session]:
 class Watch:
     """Notices what jobs do to one Django connection, and lets a time limit interrupt it."""
 
-    def __init__(self, connection: Any, timeout: AnswerTimeout, search_path: str | None) -> None:
+    def __init__(self, connection: Any, timeout: QueryTimeout, search_path: str | None) -> None:
         self.connection = connection
         # None while the connection is closed, or back in Django's pool.
         self.session = _sessions.get(connection) if connection.connection else None
@@ -145,7 +145,7 @@ class Sessions:
         _thread.sessions, _thread.has_connected = self, True
         self._watches: dict[str, Watch] = {}
         self._checked_at = monotonic()
-        self._timeout = AnswerTimeout()
+        self._timeout = QueryTimeout()
         for alias in connections:
             # The driver of an alias may not be installed on this host.
             with suppress(ImproperlyConfigured, ImportError):

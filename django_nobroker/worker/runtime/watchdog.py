@@ -62,7 +62,7 @@ class WatchedThread(threading.Thread):
     steps: Steps | None = None
 
 
-class StandstillWatch:
+class Watchdog:
     """Compares the steps of some threads. For the main thread."""
 
     def __init__(self, threads: Sequence[WatchedThread]) -> None:

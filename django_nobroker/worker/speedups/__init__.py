@@ -6,8 +6,8 @@ disabled every job still runs as promised, only later or at a lower rate.
 
 from __future__ import annotations
 
-from ..claimed import NoPrefetch, Pace
-from ..lanes import NoWatermarks, ReadEveryTime, Readings, Watermarks
+from ..claimed import NoPrefetch, Prefetch
+from ..lanes import LaneCache, NoWatermarks, ReadEveryTime, Watermarks
 from ..peers import NoPeers, Peers
 from ..scans import NoWindows, TaskScans
 
@@ -24,9 +24,9 @@ class Speedups:
     """The speed-ups of one worker."""
 
     def __init__(self, alias: str, concurrency: int) -> None:
-        self.pace = NoPrefetch(concurrency) if _disabled else Pace(concurrency)
+        self.prefetch = NoPrefetch(concurrency) if _disabled else Prefetch(concurrency)
         self.peers = NoPeers() if _disabled else Peers()
         self.watermarks = NoWatermarks() if _disabled else Watermarks()
         self.scans = NoWindows(alias) if _disabled else TaskScans(alias)
-        self.readings = ReadEveryTime if _disabled else Readings
+        self.cache = ReadEveryTime if _disabled else LaneCache
         self.may_listen = not _disabled

@@ -9,7 +9,7 @@ from django.test import SimpleTestCase, TestCase, TransactionTestCase, override_
 from django_nobroker import Queue, Reject, Retry, Snooze, policy
 from django_nobroker.models import Job
 from django_nobroker.transitions import settle
-from django_nobroker.worker.execution import pipeline
+from django_nobroker.worker.execution import atomic
 from tests.work import Quiet, elsewhere, fresh, states, work
 
 
@@ -237,9 +237,9 @@ class TurnTests(SimpleTestCase):
     def setUp(self):
         self.now = 100.0
         self.slept = []
-        self.enterContext(mock.patch.object(pipeline, "monotonic", lambda: self.now))
-        self.enterContext(mock.patch.object(pipeline.time, "sleep", self.sleep))
-        self.turn = pipeline._Turn()
+        self.enterContext(mock.patch.object(atomic, "monotonic", lambda: self.now))
+        self.enterContext(mock.patch.object(atomic.time, "sleep", self.sleep))
+        self.turn = atomic._Turn()
 
     def sleep(self, seconds):
         self.slept.append(self.now)
@@ -258,7 +258,7 @@ class TurnTests(SimpleTestCase):
     def test_all_workers_until_the_same_moment(self):
         for takes in (0.11, 0.15):
             with self.subTest(takes):
-                self.now, turn = 100.9, pipeline._Turn()
+                self.now, turn = 100.9, atomic._Turn()
                 with turn.take():
                     self.now += takes
                 with turn.take():

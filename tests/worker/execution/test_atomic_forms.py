@@ -88,10 +88,10 @@ class LateTests(Quiet, TransactionTestCase):
             for commits in (True, False):
                 with self.subTest(first=first, commits=commits):
                     self.job = Queue().enqueue(1)
-                    held = self.lease_twice()
+                    claimed = self.lease_twice()
                     with suppress(RolledBack), transaction.atomic():
-                        self.assertIsNone(attempt(held[first]))
-                        other = Elsewhere(attempt, held[second])
+                        self.assertIsNone(attempt(claimed[first]))
+                        other = Elsewhere(attempt, claimed[second])
                         # Not needed: the outcome is the same if it comes too late to wait.
                         other.wait(0.05)
                         if not commits:
@@ -99,7 +99,7 @@ class LateTests(Quiet, TransactionTestCase):
                     error = other.answer()
                     self.assertIs(type(error), LeaseLost if commits else type(None))
                     self.assertEqual(
-                        groups(), {f"fence {held[first if commits else second].key[1]}"}
+                        groups(), {f"fence {claimed[first if commits else second].key[1]}"}
                     )
                     self.assertEqual(states(self.job), ["done"])
                 Group.objects.all().delete()

@@ -176,8 +176,8 @@ class ForwardingTests(Quiet, TestCase):
         Queue().enqueue_many([1, 2])
         Job.objects.update(metadata_text='{"a": 1}')
         first, second = Queue().lease(2)
-        verdicts = [settle.acked(first), settle.acked(second, metadata_text='{"a": 2}')]
-        settle.apply("default", verdicts)
+        outcomes = [settle.acked(first), settle.acked(second, metadata_text='{"a": 2}')]
+        settle.apply("default", outcomes)
         self.assertEqual([job.metadata["a"] for job in Job.objects.order_by("pk")], [1, 2])
 
     @to({**OURS, "OPTIONS": {"DATABASE": "jobs"}})

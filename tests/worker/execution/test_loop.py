@@ -12,7 +12,7 @@ from django.test import SimpleTestCase
 from django_nobroker.conf import QueueOptions
 from django_nobroker.exceptions import Interrupted
 from django_nobroker.models import Job
-from django_nobroker.worker.claimed import Held, Holdings
+from django_nobroker.worker.claimed import ClaimedJob, ClaimedJobs
 from django_nobroker.worker.execution.handlers import Handler
 from django_nobroker.worker.execution.runner import Runner
 from django_nobroker.worker.runtime.threads import WorkerThread
@@ -26,7 +26,7 @@ class LoopTests(SimpleTestCase):
     def setUp(self):
         self.ended = queue.SimpleQueue()
         self.crashes = []
-        self.holdings = Holdings(lambda: None)
+        self.claimed_jobs = ClaimedJobs(lambda: None)
         self.started = queue.SimpleQueue()
 
     def loop(self, concurrency=2):
@@ -34,11 +34,11 @@ class LoopTests(SimpleTestCase):
         self.addCleanup(loop.stop, 0)
         return loop
 
-    def held(self, handler, payload="{}", deadline=NEVER):
-        job_id = id(handler) + len(self.holdings)
+    def claimed(self, handler, payload="{}", deadline=NEVER):
+        job_id = id(handler) + len(self.claimed_jobs)
         job = Job(id=job_id, queue="a", task="", payload_text=payload)
-        one = Held(job, Handler.of(handler), QueueOptions(), deadline=deadline)
-        self.holdings.add([one])
+        one = ClaimedJob(job, Handler.of(handler), QueueOptions(), deadline=deadline)
+        self.claimed_jobs.add([one])
         return one
 
     def end(self):
@@ -56,7 +56,7 @@ class LoopTests(SimpleTestCase):
             found.put(getcontext().prec)
 
         with localcontext(prec=3):
-            self.loop().submit(self.held(handler))
+            self.loop().submit(self.claimed(handler))
             self.assertEqual(found.get(timeout=DEADLINE), 28)
 
     def test_what_a_handler_raises_is_handed_on_and_the_loop_lives(self):
@@ -68,13 +68,13 @@ class LoopTests(SimpleTestCase):
                 if error:
                     raise error
 
-            one = self.held(handler)
+            one = self.claimed(handler)
             loop.submit(one)
-            held, found, seconds = self.end()
-            self.assertIs(held, one)
+            claimed, found, seconds = self.end()
+            self.assertIs(claimed, one)
             self.assertIs(type(found), type(error))
             self.assertGreaterEqual(seconds, 0)
-        self.assertEqual(self.holdings.unfinished, 0)
+        self.assertEqual(self.claimed_jobs.unfinished, 0)
         self.assertEqual(self.crashes, [])
 
     def test_no_more_at_a_time_than_it_may(self):
@@ -89,20 +89,20 @@ class LoopTests(SimpleTestCase):
 
         loop = self.loop(3)
         for _ in range(12):
-            loop.submit(self.held(handler))
+            loop.submit(self.claimed(handler))
         for _ in range(12):
             self.end()
         self.assertEqual(most, 3)
 
     def test_what_has_not_started_can_be_taken_back(self):
         loop = self.loop(1)
-        jobs = [self.held(self.hang) for _ in range(3)]
+        jobs = [self.claimed(self.hang) for _ in range(3)]
         loop.submit(jobs[0])
         self.started.get(timeout=DEADLINE)
         for one in jobs[1:]:
             loop.submit(one)
-        self.assertEqual(self.holdings.withdraw(), jobs[1:])
-        self.assertEqual(self.holdings.withdraw(), [])
+        self.assertEqual(self.claimed_jobs.withdraw(), jobs[1:])
+        self.assertEqual(self.claimed_jobs.withdraw(), [])
 
     def test_what_waits_behind_one_that_blocks_the_loop_can_be_taken_back(self):
         free = threading.Event()
@@ -112,13 +112,15 @@ class LoopTests(SimpleTestCase):
             free.wait(DEADLINE)
 
         loop = self.loop(3)
-        jobs = [self.held(block) for _ in range(3)]
+        jobs = [self.claimed(block) for _ in range(3)]
         loop.submit(jobs[0])
         self.started.get(timeout=DEADLINE)
         for one in jobs[1:]:
             loop.submit(one)
-        eventually(lambda: all(one.job.handler_name for one in jobs) and self.holdings.running == 1)
-        self.assertEqual(self.holdings.withdraw(), jobs[1:])
+        eventually(
+            lambda: all(one.job.handler_name for one in jobs) and self.claimed_jobs.running == 1
+        )
+        self.assertEqual(self.claimed_jobs.withdraw(), jobs[1:])
         free.set()
         self.assertIs(self.end()[0], jobs[0])
         loop.stop(DEADLINE)
@@ -128,11 +130,11 @@ class LoopTests(SimpleTestCase):
         """Return a held job of a task; `prepare` is called when its arguments are made."""
 
         class Prepared(Handler):
-            def bind(self, held):
+            def bind(self, claimed):
                 prepare()
-                return super().bind(held)
+                return super().bind(claimed)
 
-        one = self.held(function)
+        one = self.claimed(function)
         one.handler = Prepared.of(function)
         return one
 
@@ -142,7 +144,7 @@ class LoopTests(SimpleTestCase):
         async def nothing(job):
             pass
 
-        one = self.task(nothing, lambda: taken.extend(self.holdings.withdraw()))
+        one = self.task(nothing, lambda: taken.extend(self.claimed_jobs.withdraw()))
         self.loop().submit(one)
         self.assertEqual(self.end()[:2], (one, None))
         self.assertEqual(taken, [])
@@ -160,10 +162,10 @@ class LoopTests(SimpleTestCase):
         loop = self.loop(2)
         one = self.task(nothing, lambda: blocked.wait(DEADLINE))
         loop.submit(one)
-        blocker = self.held(block)
+        blocker = self.claimed(block)
         loop.submit(blocker)
         self.assertTrue(blocked.wait(DEADLINE))
-        eventually(lambda: self.holdings.withdraw() == [one])
+        eventually(lambda: self.claimed_jobs.withdraw() == [one])
         free.set()
         self.assertIs(self.end()[0], blocker)
         loop.stop(DEADLINE)
@@ -179,19 +181,19 @@ class LoopTests(SimpleTestCase):
         loop = self.loop()
         with self.assertLogs("django_nobroker", "ERROR") as log:
             for handler in (stop, nothing):
-                one = self.held(handler)
+                one = self.claimed(handler)
                 loop.submit(one)
                 self.assertIs(self.end()[0], one)
         self.assertIn("loop.stop()", log.output[0])
 
     def test_losing_the_lease_cancels_the_handler(self):
         loop = self.loop()
-        one = self.held(self.hang)
+        one = self.claimed(self.hang)
         loop.submit(one)
         self.started.get(timeout=DEADLINE)
         one.lose()
-        held, error, _ = self.end()
-        self.assertIs(held, one)
+        claimed, error, _ = self.end()
+        self.assertIs(claimed, one)
         self.assertIsInstance(error, asyncio.CancelledError)
         self.assertIsNone(one.task)
 
@@ -202,17 +204,17 @@ class LoopTests(SimpleTestCase):
             ran.append(job)
 
         loop = self.loop()
-        one = self.held(handler, deadline=0.0)
+        one = self.claimed(handler, deadline=0.0)
         loop.submit(one)
-        next_one = self.held(handler)
+        next_one = self.claimed(handler)
         loop.submit(next_one)
         self.assertIs(self.end()[0], next_one)
         self.assertEqual(ran, [next_one.job])
-        self.assertEqual(self.holdings.withdraw(), [one])
+        self.assertEqual(self.claimed_jobs.withdraw(), [one])
 
     def test_stopping_cancels_what_goes_on_and_marks_it_as_interrupted(self):
         loop = self.loop()
-        one = self.held(self.hang)
+        one = self.claimed(self.hang)
         loop.submit(one)
         self.started.get(timeout=DEADLINE)
         loop.stop(0)
@@ -230,7 +232,7 @@ class LoopTests(SimpleTestCase):
                     continue
 
         loop = self.loop()
-        loop.submit(self.held(stubborn))
+        loop.submit(self.claimed(stubborn))
         self.started.get(timeout=DEADLINE)
         events = loop._loop._loop
         loop.stop(0)
@@ -242,7 +244,7 @@ class LoopTests(SimpleTestCase):
 
     def test_at_the_thread_limit_jobs_wait_for_the_threads_that_exist(self):
         loop = self.loop(100)
-        first, second = self.held(self.hang), self.held(self.hang)
+        first, second = self.claimed(self.hang), self.claimed(self.hang)
         loop.submit(first)
         self.started.get(timeout=DEADLINE)
         with (
@@ -265,8 +267,8 @@ class LoopTests(SimpleTestCase):
             threads.append(await sync_to_async(threading.get_ident)())
 
         loop = self.loop(1)
-        loop.submit(self.held(handler))
+        loop.submit(self.claimed(handler))
         self.end()
         self.assertEqual(len(set(threads)), 1)
         self.assertNotIn(loop._loop._thread.ident, threads)
-        eventually(lambda: self.holdings.unfinished == 0)
+        eventually(lambda: self.claimed_jobs.unfinished == 0)

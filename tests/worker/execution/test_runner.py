@@ -11,7 +11,7 @@ from django_nobroker.conf import QueueOptions
 from django_nobroker.exceptions import SerializationError
 from django_nobroker.models import Job
 from django_nobroker.outcomes import Snooze
-from django_nobroker.worker.claimed import Fault, Held, Holdings
+from django_nobroker.worker.claimed import ClaimedJob, ClaimedJobs, Fault
 from django_nobroker.worker.execution import pipeline
 from django_nobroker.worker.execution.handlers import Handler
 from django_nobroker.worker.execution.runner import Runner
@@ -24,17 +24,17 @@ class RunnerMixin:
         self.ended = queue.SimpleQueue()
         self.crashes = []
         self.numbers = iter(range(1, 1000))
-        self.holdings = Holdings(lambda: None)
+        self.claimed_jobs = ClaimedJobs(lambda: None)
 
     def runner(self, concurrency=1):
         runner = Runner(runner_context(self, concurrency), self.ended.put)
         self.addCleanup(runner.stop, DEADLINE)
         return runner
 
-    def held(self, handler, payload="{}", deadline=float("inf")):
+    def claimed(self, handler, payload="{}", deadline=float("inf")):
         job = Job(id=next(self.numbers), queue="a", payload_text=payload)
-        one = Held(job, Handler.of(handler), QueueOptions(), deadline=deadline)
-        self.holdings.add([one])
+        one = ClaimedJob(job, Handler.of(handler), QueueOptions(), deadline=deadline)
+        self.claimed_jobs.add([one])
         return one
 
     def end(self):
@@ -43,7 +43,7 @@ class RunnerMixin:
 
     def unread(self, read):
         """Return a held job whose payload is still to be read; `read` is called when it is."""
-        one = self.held(lambda job: None)
+        one = self.claimed(lambda job: None)
         del one.job.payload_text
 
         def refresh(*args, **kwargs):
@@ -59,19 +59,19 @@ class RunnerTests(RunnerMixin, SimpleTestCase):
         seen = []
         runner = self.runner()
         for payload in "123":
-            runner.submit(self.held(lambda job: seen.append(job.payload), payload))
+            runner.submit(self.claimed(lambda job: seen.append(job.payload), payload))
         for _ in range(3):
             _, error, seconds = self.end()
             self.assertIsNone(error)
             self.assertGreaterEqual(seconds, 0)
         self.assertEqual(seen, [1, 2, 3])
-        self.assertEqual(self.holdings.unfinished, 0)
+        self.assertEqual(self.claimed_jobs.unfinished, 0)
 
     def test_a_large_payload_is_let_go_of_when_its_handler_is_through(self):
         runner = self.runner()
-        small, large = self.held(lambda job: job.payload), self.unread(lambda: None)
-        for held in (small, large):
-            runner.submit(held)
+        small, large = self.claimed(lambda job: job.payload), self.unread(lambda: None)
+        for claimed in (small, large):
+            runner.submit(claimed)
             self.assertIsNone(self.end()[1])
         self.assertTrue(small.job.holds("payload_text"))
         self.assertFalse(large.job.holds("payload_text"))
@@ -81,10 +81,10 @@ class RunnerTests(RunnerMixin, SimpleTestCase):
         runner = self.runner()
         read = mock.Mock()
         large = self.unread(read)
-        self.holdings.withdraw()
-        small = self.held(lambda job: None)
-        for held in (large, small):
-            runner.submit(held)
+        self.claimed_jobs.withdraw()
+        small = self.claimed(lambda job: None)
+        for claimed in (large, small):
+            runner.submit(claimed)
         self.assertIs(self.end()[0], small)
         read.assert_not_called()
 
@@ -97,7 +97,7 @@ class RunnerTests(RunnerMixin, SimpleTestCase):
                 threads.append(threading.get_ident())
                 raise error
 
-            runner.submit(self.held(handler))
+            runner.submit(self.claimed(handler))
             _, found, _ = self.end()
             self.assertIs(found, error)
         self.assertEqual(len(set(threads)), 1)
@@ -109,14 +109,14 @@ class RunnerTests(RunnerMixin, SimpleTestCase):
         self.assertEqual(threading.active_count(), before)
         together = threading.Barrier(3)
         for _ in range(9):
-            runner.submit(self.held(lambda job: together.wait(DEADLINE)))
+            runner.submit(self.claimed(lambda job: together.wait(DEADLINE)))
         for _ in range(9):
             self.assertIsNone(self.end()[1])
         self.assertLessEqual(threading.active_count(), before + 3)
 
     def test_a_job_cannot_be_taken_back_while_its_payload_is_read(self):
         taken = []
-        one = self.unread(lambda: taken.extend(self.holdings.withdraw()))
+        one = self.unread(lambda: taken.extend(self.claimed_jobs.withdraw()))
         self.runner().submit(one)
         self.assertEqual(self.end()[:2], (one, None))
         self.assertEqual(taken, [])
@@ -132,8 +132,8 @@ class RunnerTests(RunnerMixin, SimpleTestCase):
             one = self.unread(fail)
             with mock.patch.object(pipeline, "connections", {"": dead}):
                 self.runner().submit(one)
-                held, error, _ = self.end()
-            self.assertIs(held, one)
+                claimed, error, _ = self.end()
+            self.assertIs(claimed, one)
             self.assertIsInstance(error, Snooze)
 
     def test_what_has_not_started_can_be_taken_back(self):
@@ -145,13 +145,13 @@ class RunnerTests(RunnerMixin, SimpleTestCase):
             started.set()
             free.wait(DEADLINE)
 
-        jobs = [self.held(handler) for _ in range(3)]
+        jobs = [self.claimed(handler) for _ in range(3)]
         runner.submit(jobs[0])
         self.assertTrue(started.wait(DEADLINE))
         for one in jobs[1:]:
             runner.submit(one)
-        self.assertEqual(self.holdings.withdraw(), jobs[1:])
-        self.assertEqual(self.holdings.withdraw(), [])
+        self.assertEqual(self.claimed_jobs.withdraw(), jobs[1:])
+        self.assertEqual(self.claimed_jobs.withdraw(), [])
         free.set()
         self.assertIs(self.end()[0], jobs[0])
         runner.stop(DEADLINE)
@@ -160,16 +160,16 @@ class RunnerTests(RunnerMixin, SimpleTestCase):
     def test_what_lapsed_unstarted_is_not_started(self):
         ran = []
         runner = self.runner()
-        one = self.held(ran.append, deadline=0.0)
+        one = self.claimed(ran.append, deadline=0.0)
         runner.submit(one)
         runner.stop(DEADLINE)
         self.assertEqual(ran, [])
-        self.assertEqual(self.holdings.withdraw(), [one])
+        self.assertEqual(self.claimed_jobs.withdraw(), [one])
 
     def test_a_payload_that_cannot_be_read(self):
         ran = []
         runner = self.runner()
-        one = self.held(ran.append, payload="{broken")
+        one = self.claimed(ran.append, payload="{broken")
         runner.submit(one)
         _, error, _ = self.end()
         self.assertIsInstance(error, SerializationError)
@@ -178,17 +178,17 @@ class RunnerTests(RunnerMixin, SimpleTestCase):
 
     def test_serial_handlers_share_one_thread(self):
         runner, threads = self.runner(3), set()
-        jobs = [self.held(lambda job: threads.add(threading.get_ident())) for _ in range(6)]
+        jobs = [self.claimed(lambda job: threads.add(threading.get_ident())) for _ in range(6)]
         for one in jobs:
             one.handler.serial = True
             runner.submit(one)
-        self.assertEqual([self.end().held for _ in jobs], jobs)
+        self.assertEqual([self.end().claimed for _ in jobs], jobs)
         self.assertEqual(threads, {thread.ident for thread in runner._serial.threads})
         self.assertEqual(len(threads), 1)
 
     def test_stopping(self):
         runner = self.runner(2)
-        runner.submit(self.held(print_nothing))
+        runner.submit(self.claimed(print_nothing))
         self.end()
         runner.stop(DEADLINE)
         self.assertEqual([thread.is_alive() for thread in runner._pool.threads], [False])
@@ -202,10 +202,10 @@ class RunnerTests(RunnerMixin, SimpleTestCase):
             started.set()
             free.wait(DEADLINE)
 
-        runner.submit(self.held(handler))
+        runner.submit(self.claimed(handler))
         self.assertTrue(started.wait(DEADLINE))
         runner.stop(0)
-        self.assertEqual(self.holdings.running, 1)
+        self.assertEqual(self.claimed_jobs.running, 1)
 
 
 @skipIf(connection.vendor == "sqlite", "its connections do not break")
@@ -216,7 +216,7 @@ class BrokenConnectionTests(RunnerMixin, TransactionTestCase):
             connection.connection.close()
             connection.cursor().execute("SELECT 1")
 
-        first, second = self.unread(lose_connection), self.held(lambda job: Job.objects.count())
+        first, second = self.unread(lose_connection), self.claimed(lambda job: Job.objects.count())
         first.job._state.db = "default"
         runner = self.runner()
         runner.submit(first)

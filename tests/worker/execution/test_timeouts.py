@@ -14,7 +14,7 @@ from django_nobroker import Queue, policy, sql
 from django_nobroker.conf import QueueOptions
 from django_nobroker.exceptions import JobTimeout
 from django_nobroker.models import Attempt
-from django_nobroker.worker.claimed import Fault, Held, Holdings, Phase
+from django_nobroker.worker.claimed import ClaimedJob, ClaimedJobs, Fault, Phase
 from django_nobroker.worker.execution import runner
 from django_nobroker.worker.execution.handlers import Handler
 from tests.work import DEADLINE, Background, Quiet, eventually, fresh, states, work, worker
@@ -226,12 +226,14 @@ class WriteLockTests(Quiet, TransactionTestCase):
         handler = policy(atomic=True)(lambda job: self.hang_first(job))
         with Background(worker(handler, burst=False, concurrency=3)) as up:
             self.assertTrue(self.hangs.wait(DEADLINE))
-            holdings = up.worker._crew.holdings
+            claimed_jobs = up.worker._crew.claimed_jobs
             eventually(
-                lambda: sum(held.phase is Phase.AWAITING_LOCK for held in holdings.all()) == 2
+                lambda: (
+                    sum(claimed.phase is Phase.AWAITING_LOCK for claimed in claimed_jobs.all()) == 2
+                )
             )
             up.worker.stop()
-            eventually(lambda: holdings.unfinished == 1)
+            eventually(lambda: claimed_jobs.unfinished == 1)
             self.free.set()
         [hangs] = self.called
         self.assertEqual(states(hangs), ["done"])
@@ -241,30 +243,30 @@ class WriteLockTests(Quiet, TransactionTestCase):
     def test_a_limit_that_is_over_just_before_they_wait_for_it_does_not_count(self):
         Queue().enqueue(1)
         handler = Handler.of(policy(atomic=True, timeout=LIMIT)(lambda job: None))
-        held = Held(Queue().lease_one(), handler, QueueOptions(), deadline=float("inf"))
-        Holdings(lambda: None).add([held])
-        held.aborted_by = JobTimeout("late")
-        self.assertIsNone(attempt(held))
-        self.assertEqual(states(held.job), ["done"])
-        self.assertIsNone(held.aborted_by)
+        claimed = ClaimedJob(Queue().lease_one(), handler, QueueOptions(), deadline=float("inf"))
+        ClaimedJobs(lambda: None).add([claimed])
+        claimed.aborted_by = JobTimeout("late")
+        self.assertIsNone(attempt(claimed))
+        self.assertEqual(states(claimed.job), ["done"])
+        self.assertIsNone(claimed.aborted_by)
 
     def test_a_limit_that_begins_anew_while_it_is_checked_cancels_nothing(self):
         Queue().enqueue(1)
         handler = Handler.of(policy(atomic=True, timeout=DEADLINE)(lambda job: None))
-        held = Held(Queue().lease_one(), handler, QueueOptions(), deadline=float("inf"))
-        held.begin()
-        held.since -= DEADLINE
-        self.assertTrue(held.is_overdue)
-        held.pause(Phase.AWAITING_LOCK)
-        held.begin()
-        self.assertFalse(held.abort(JobTimeout("late")))
-        self.assertIsNone(held.aborted_by)
+        claimed = ClaimedJob(Queue().lease_one(), handler, QueueOptions(), deadline=float("inf"))
+        claimed.begin()
+        claimed.since -= DEADLINE
+        self.assertTrue(claimed.is_overdue)
+        claimed.pause(Phase.AWAITING_LOCK)
+        claimed.begin()
+        self.assertFalse(claimed.abort(JobTimeout("late")))
+        self.assertIsNone(claimed.aborted_by)
 
     def test_another_process_that_keeps_it_is_a_conflict(self):
         Queue().enqueue(1)
         handler = Handler.of(policy(atomic=True)(lambda job: self.hang_first(job)))
-        held = Held(Queue().lease_one(), handler, QueueOptions(), deadline=float("inf"))
-        Holdings(lambda: None).add([held])
+        claimed = ClaimedJob(Queue().lease_one(), handler, QueueOptions(), deadline=float("inf"))
+        ClaimedJobs(lambda: None).add([claimed])
         other = connection.copy()
         self.addCleanup(other.close)
         self.addCleanup(connection.close)
@@ -272,5 +274,5 @@ class WriteLockTests(Quiet, TransactionTestCase):
             cursor.execute("PRAGMA busy_timeout = 0")
         with other.cursor() as cursor:
             cursor.execute("BEGIN IMMEDIATE")
-        self.assertIn("locked", str(attempt(held)))
-        self.assertEqual((held.fault, self.called), (Fault.CONFLICT, []))
+        self.assertIn("locked", str(attempt(claimed)))
+        self.assertEqual((claimed.fault, self.called), (Fault.CONFLICT, []))

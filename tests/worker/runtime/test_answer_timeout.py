@@ -17,9 +17,9 @@ from django.test import SimpleTestCase, TransactionTestCase
 
 from django_nobroker.worker.runtime import connection as worker_connection
 from django_nobroker.worker.runtime.connection import (
-    AnswerTimeout,
-    Link,
+    QueryTimeout,
     Unreachable,
+    WorkerConnection,
     cut_overdue,
     take_own,
 )
@@ -39,7 +39,7 @@ class DeadlineTests(SimpleTestCase):
         self.addCleanup(self.server.close)
         # Only what is asked of Django's connection, or of the listener's.
         self.connection = SimpleNamespace(connection=self.session)
-        self.timeout = AnswerTimeout()
+        self.timeout = QueryTimeout()
 
     def ask(self):
         """Wait for an answer as a driver does."""
@@ -119,7 +119,7 @@ class AnswerTests(Quiet, TransactionTestCase):
     """On the connections of Django's own backends."""
 
     def test_each_answer_has_the_whole_time(self):
-        with AnswerTimeout().on(connection), connection.cursor() as cursor:
+        with QueryTimeout().on(connection), connection.cursor() as cursor:
             for number in range(3):
                 cursor.execute(f"SELECT {number}")
                 self.assertEqual(cursor.fetchone(), (number,))
@@ -134,7 +134,7 @@ class AnswerTests(Quiet, TransactionTestCase):
             connection.Database, "connect", side_effect=connection.Database.OperationalError
         )
         with connect as connecting, self.assertRaises(Unreachable):
-            Link("default", "test").run(connection.ensure_connection)
+            WorkerConnection("default", "test").run(connection.ensure_connection)
         self.assertEqual(connecting.call_args.kwargs["connect_timeout"], 5)
         self.assertEqual(connection.settings_dict["OPTIONS"], before)
 
@@ -152,7 +152,7 @@ class AnswerTests(Quiet, TransactionTestCase):
         def ask():
             take_own("default")
             try:
-                Link("default", "test").run(connection.introspection.table_names)
+                WorkerConnection("default", "test").run(connection.introspection.table_names)
             except Unreachable as error:
                 errors.append(str(error))
             finally:

@@ -16,7 +16,12 @@ from django.test import TestCase, TransactionTestCase, override_settings
 
 from django_nobroker import sql
 from django_nobroker.worker.runtime import connection as worker_connection
-from django_nobroker.worker.runtime.connection import LONGEST_PAUSE, Link, Unreachable, discard
+from django_nobroker.worker.runtime.connection import (
+    LONGEST_PAUSE,
+    Unreachable,
+    WorkerConnection,
+    discard,
+)
 from tests.work import Quiet
 
 
@@ -37,21 +42,21 @@ class Failing:
 class LinkTests(Quiet, TransactionTestCase):
     def setUp(self):
         super().setUp()
-        self.link = Link("default", "test")
+        self.db = WorkerConnection("default", "test")
         self.addCleanup(discard, "default")
 
     def test_returns_what_the_work_returns(self):
-        self.assertEqual(self.link.run(lambda: 5), 5)
-        self.assertEqual(self.link.retry_delay, 0.0)
+        self.assertEqual(self.db.run(lambda: 5), 5)
+        self.assertEqual(self.db.retry_delay, 0.0)
 
     def test_an_error_of_the_statement_passes(self):
         for error in (IntegrityError("twice"), DataError("too long"), ValueError("ours")):
             with self.subTest(error=repr(error)):
                 work = Failing(error)
                 with self.assertRaises(type(error)):
-                    self.link.run(work)
+                    self.db.run(work)
                 self.assertEqual(work.calls, 1)
-                self.assertEqual(self.link.retry_delay, 0.0)
+                self.assertEqual(self.db.retry_delay, 0.0)
 
     def test_what_lost_against_another_transaction_is_repeated(self):
         conflict = mock.patch.object(
@@ -59,7 +64,7 @@ class LinkTests(Quiet, TransactionTestCase):
         )
         work = Failing(OperationalError("deadlock"), OperationalError("deadlock"))
         with conflict:
-            self.assertEqual(self.link.run(work), "done")
+            self.assertEqual(self.db.run(work), "done")
         self.assertEqual(work.calls, 3)
 
     def test_but_not_for_ever(self):
@@ -67,7 +72,7 @@ class LinkTests(Quiet, TransactionTestCase):
             type(sql.dialect(connection)), "is_conflict", lambda self, error: True
         )
         with conflict, self.assertRaises(Unreachable):
-            self.link.run(Failing(*[OperationalError("deadlock")] * 1000))
+            self.db.run(Failing(*[OperationalError("deadlock")] * 1000))
 
     def test_a_broken_connection_is_dropped_and_another_opened(self):
         for error in (OperationalError("gone away"), InterfaceError("closed")):
@@ -75,19 +80,19 @@ class LinkTests(Quiet, TransactionTestCase):
                 before = connections["default"]
                 last_break = worker_connection.last_break()
                 with self.assertRaises(Unreachable):
-                    self.link.run(Failing(error))
-                self.assertGreater(self.link.retry_delay, 0.0)
+                    self.db.run(Failing(error))
+                self.assertGreater(self.db.retry_delay, 0.0)
                 self.assertGreater(worker_connection.last_break(), last_break)
                 self.assertIsNot(connections["default"], before)
-                self.assertEqual(self.link.run(Group.objects.count), 0)
-                self.assertEqual(self.link.retry_delay, 0.0)
+                self.assertEqual(self.db.run(Group.objects.count), 0)
+                self.assertEqual(self.db.retry_delay, 0.0)
 
     def test_says_once_how_many_connections_a_full_server_must_allow(self):
         error = OperationalError('FATAL: too many connections for role "shop"')
         with self.assertLogs("django_nobroker", "WARNING") as logs:
             for _ in range(2):
                 with self.assertRaises(Unreachable):
-                    self.link.run(Failing(error))
+                    self.db.run(Failing(error))
         [_, hint] = logs.output
         self.assertIn("2 connections per concurrent job, plus 6", hint)
 
@@ -95,17 +100,17 @@ class LinkTests(Quiet, TransactionTestCase):
         connection.ensure_connection()
         connection.connection.close()
         with self.assertRaises(Unreachable):
-            self.link.run(Group.objects.count)
-        self.assertEqual(self.link.run(Group.objects.count), 0)
+            self.db.run(Group.objects.count)
+        self.assertEqual(self.db.run(Group.objects.count), 0)
 
     def test_is_said_once_when_it_goes_and_once_when_it_comes(self):
         with self.assertLogs("django_nobroker", "WARNING") as log:
             for _ in range(3):
                 with self.assertRaises(Unreachable):
-                    self.link.run(Failing(OperationalError("gone away")))
-            self.link.run(lambda: "asks nothing of the database")
-            self.link.run(Group.objects.count)
-            self.link.run(Group.objects.count)
+                    self.db.run(Failing(OperationalError("gone away")))
+            self.db.run(lambda: "asks nothing of the database")
+            self.db.run(Group.objects.count)
+            self.db.run(Group.objects.count)
         self.assertEqual(len(log.output), 2)
         self.assertIn("gone away", log.output[0])
         self.assertIn("reconnected", log.output[1])
@@ -114,13 +119,13 @@ class LinkTests(Quiet, TransactionTestCase):
         pauses = []
         for _ in range(12):
             with self.assertRaises(Unreachable):
-                self.link.run(Failing(OperationalError("gone away")))
-            pauses.append(self.link._pause)
-            self.assertTrue(0 < self.link.retry_delay <= LONGEST_PAUSE)
+                self.db.run(Failing(OperationalError("gone away")))
+            pauses.append(self.db._pause)
+            self.assertTrue(0 < self.db.retry_delay <= LONGEST_PAUSE)
         self.assertEqual(pauses, sorted(pauses))
         self.assertEqual(pauses[-1], LONGEST_PAUSE)
-        self.link.run(Group.objects.count)
-        self.assertEqual(self.link.retry_delay, 0.0)
+        self.db.run(Group.objects.count)
+        self.assertEqual(self.db.retry_delay, 0.0)
 
     def test_what_was_half_written_is_not_kept(self):
         def work():
@@ -129,18 +134,18 @@ class LinkTests(Quiet, TransactionTestCase):
                 raise OperationalError("gone away")
 
         with self.assertRaises(Unreachable):
-            self.link.run(work)
+            self.db.run(work)
         self.assertFalse(Group.objects.exists())
 
     @override_settings(DEBUG=True)
     def test_the_log_of_queries_does_not_grow(self):
         for _ in range(50):
-            self.link.run(Group.objects.count)
+            self.db.run(Group.objects.count)
         self.assertLessEqual(len(connection.queries_log), 2)
 
     def test_closing(self):
         connection.ensure_connection()
-        self.link.close()
+        self.db.close()
         self.assertIsNone(connection.connection)
 
 
@@ -150,12 +155,12 @@ class InTransactionTests(Quiet, TestCase):
     def test_an_error_is_the_tests(self):
         work = Failing(OperationalError("deadlock"))
         with self.assertRaises(OperationalError):
-            Link("default", "test").run(work)
+            WorkerConnection("default", "test").run(work)
         self.assertEqual(work.calls, 1)
         self.assertTrue(connection.in_atomic_block)
 
     def test_closing_leaves_it_open(self):
-        Link("default", "test").close()
+        WorkerConnection("default", "test").close()
         Group.objects.create(name="still there")
 
 

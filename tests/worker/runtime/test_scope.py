@@ -174,7 +174,7 @@ class DrainTests(ScopeCase):
         self.jobs = [Queue(name).enqueue(1) for name in self.free]
         self.worker = worker(lambda job: self.free[job.queue].wait(), None, concurrency=2)
         self.beats = []
-        self.worker.on_beat = lambda *beat: self.beats.append(beat)
+        self.worker.on_beat = lambda *tick: self.beats.append(tick)
 
     def test_job_stays_leased_until_the_others_have_finished(self):
         with Background(self.worker):

@@ -12,7 +12,7 @@ from django.db.utils import IntegrityError
 from django.test import TransactionTestCase, override_settings
 
 from django_nobroker import Queue, policy, sql
-from django_nobroker.transitions import notices
+from django_nobroker.transitions import notifications
 from django_nobroker.worker.runtime import connection as worker_connection
 from tests.work import Quiet, fresh, work
 
@@ -177,7 +177,7 @@ class MessTests(Quiet, TransactionTestCase):
     @skipIf(PLAIN, "the plain ORM path asks no driver")
     def test_the_connection_is_kept_after_an_enqueue(self):
         def handler(job):
-            notices._sent_at.clear()
+            notifications._sent_at.clear()
             Queue("next").enqueue(job.payload)
 
         with opened() as found:

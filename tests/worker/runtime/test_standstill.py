@@ -10,11 +10,11 @@ from django_nobroker import Queue, policy, sql
 from django_nobroker.exceptions import Standstill
 from django_nobroker.transitions import settle
 from django_nobroker.worker.claimer import Claimer
-from django_nobroker.worker.completer import Settler
+from django_nobroker.worker.completer import Completer
 from django_nobroker.worker.listener import Listener, Watcher
-from django_nobroker.worker.maintenance import Keeper
+from django_nobroker.worker.maintenance import Maintenance
 from django_nobroker.worker.runtime import watchdog
-from django_nobroker.worker.runtime.watchdog import LIMIT, StandstillWatch
+from django_nobroker.worker.runtime.watchdog import LIMIT, Watchdog
 from tests.work import DEADLINE, Background, Quiet, eventually, states, with_speedups, worker
 
 
@@ -47,7 +47,7 @@ class StandstillTests(Quiet, TransactionTestCase):
         """
         crew = eventually(lambda: up.worker._crew)
         eventually(lambda: all(part.steps for part in crew._parts))
-        watches = [StandstillWatch([part]) for part in crew._parts]
+        watches = [Watchdog([part]) for part in crew._parts]
         for watch in watches:
             watch.check(0.0)
 
@@ -62,8 +62,8 @@ class StandstillTests(Quiet, TransactionTestCase):
         listener = Watcher if connection.vendor == "sqlite" else Listener
         parts = {
             "claimer": (Claimer, "claim"),
-            "settler": (Settler, "_settle"),
-            "keeper": (Keeper, "renew"),
+            "settler": (Completer, "_settle"),
+            "keeper": (Maintenance, "renew"),
         }
         dialect = sql.dialect(connection)
         if dialect.has_data_version or dialect.can_listen(connection):

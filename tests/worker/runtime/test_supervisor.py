@@ -24,8 +24,8 @@ class SupervisorTests(Quiet, SimpleTestCase):
 
     def popen(self, args, pass_fds, **kwargs):
         process = mock.Mock(**{"poll.return_value": None})
-        process.link = Parent(os.dup(pass_fds[0]), 0, 1)
-        self.addCleanup(process.link._socket.close)
+        process.db = Parent(os.dup(pass_fds[0]), 0, 1)
+        self.addCleanup(process.db._socket.close)
         self.started.append(process)
         return process
 
@@ -36,7 +36,7 @@ class SupervisorTests(Quiet, SimpleTestCase):
         self.addCleanup(lambda: [child.socket.close() for child in children])
         self.tick()
         if ready:
-            self.started[0].link.heartbeat()
+            self.started[0].db.heartbeat()
             self.tick()
         return self.started[0]
 
@@ -81,7 +81,7 @@ class SupervisorTests(Quiet, SimpleTestCase):
         self.start(finite=True, max_time=5)
         self.exit(-9)
         self.tick(6)
-        self.started[1].link.heartbeat()
+        self.started[1].db.heartbeat()
         self.exit(-9)
         self.assert_exits_with(1)
 
@@ -91,7 +91,7 @@ class SupervisorTests(Quiet, SimpleTestCase):
             pauses = []
             for _ in range(3):
                 if ready:
-                    self.started[-1].link.heartbeat()
+                    self.started[-1].db.heartbeat()
                 self.exit(code)
                 pauses.append(self.supervisor._slots[0].pause)
                 self.tick(pauses[-1])
@@ -99,7 +99,7 @@ class SupervisorTests(Quiet, SimpleTestCase):
 
     def test_silent_child_is_killed_after_the_time_it_asked_for(self):
         child = self.start()
-        child.link.heartbeat(600)
+        child.db.heartbeat(600)
         self.tick()
         self.tick(599)
         self.killpg.assert_not_called()
@@ -127,7 +127,7 @@ class SupervisorTests(Quiet, SimpleTestCase):
     def test_retiring_children_are_replaced_at_once_but_do_not_pile_up(self):
         first = self.start()
         for _ in range(2):
-            self.started[-1].link.heartbeat(retiring=True)
+            self.started[-1].db.heartbeat(retiring=True)
             self.tick()
             self.assertEqual(len(self.started), 2)
         self.exit(6, 0)
@@ -140,7 +140,7 @@ class SupervisorTests(Quiet, SimpleTestCase):
         for number in (signal.SIGHUP, signal.SIGHUP, signal.SIGTERM, signal.SIGHUP):
             self.supervisor._on_signal(number, None)
             self.tick()
-        self.assertEqual(child.link._socket.recv(9), supervisor.STOP)
+        self.assertEqual(child.db._socket.recv(9), supervisor.STOP)
 
     def test_signals_end_the_wait(self):
         signal.signal(signal.SIGHUP, signal.SIG_DFL)

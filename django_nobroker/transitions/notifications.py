@@ -37,7 +37,7 @@ NUMBERS = 100_000
 _sent_at: dict[tuple[str, str], float] = {}
 
 
-class Notice(NamedTuple):
+class JobNotification(NamedTuple):
     """A message to the workers."""
 
     # A lane, a queue or EVERY_QUEUE.
@@ -48,7 +48,7 @@ class Notice(NamedTuple):
         return f"{self.name} {self.number}"
 
     @classmethod
-    def parse(cls, text: str) -> Notice | None:
+    def parse(cls, text: str) -> JobNotification | None:
         """Parse a notice; return None for any other text."""
         name, _, number = text.partition(" ")
         try:
@@ -85,12 +85,12 @@ def announce(connection: BaseDatabaseWrapper, queues: Iterable[str]) -> None:
     if not _has_notices(connection) or compat.in_test_case(connection):
         # A test's transaction is never committed, and the test may count the hooks.
         return
-    notice = connection.__dict__.get(ATTRIBUTE)
+    notification = connection.__dict__.get(ATTRIBUTE)
     # A savepoint that is rolled back discards the hooks set inside it, perhaps ours.
-    if notice is None or not compat.is_pending_on_commit(connection, notice):
-        notice = connection.__dict__[ATTRIBUTE] = _Unsent(connection.alias)
-        transaction.on_commit(notice, using=connection.alias, robust=True)
-    notice.queues.update(queues)
+    if notification is None or not compat.is_pending_on_commit(connection, notification):
+        notification = connection.__dict__[ATTRIBUTE] = _Unsent(connection.alias)
+        transaction.on_commit(notification, using=connection.alias, robust=True)
+    notification.queues.update(queues)
 
 
 def send(alias: str, queues: Iterable[str]) -> None:
@@ -111,7 +111,9 @@ def call(alias: str, names: Iterable[str]) -> None:
     number = random.randrange(NUMBERS)
     connection = connections[alias]
     try:
-        sql.dialect(connection).notify(connection, [str(Notice(name, number)) for name in names])
+        sql.dialect(connection).notify(
+            connection, [str(JobNotification(name, number)) for name in names]
+        )
     except Exception as error:
         # No error is fatal here: the jobs are committed, and polling will find them.
         logger.debug("Could not notify workers of new jobs: %s", type(error).__name__)

@@ -1,0 +1,152 @@
+"""Runs the handlers of `@policy(atomic=True)`, each in one transaction with the ack of its job.
+
+If the job was settled elsewhere meanwhile, all that the handler wrote is rolled back.
+"""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, nullcontext
+from typing import Any
+
+from django.db import Error, connections, transaction
+from django.db.backends.base.base import BaseDatabaseWrapper
+
+from ... import compat, sql
+from ...clock import monotonic
+from ...exceptions import QueueError
+from ...outcomes import Snooze
+from ...transitions import settle
+from ..claimed import ClaimedJob, Fault, Phase
+from ..runtime.connection import write_lock
+
+# Other processes retry SQLite's write lock up to 0.1 s apart, so back-to-back atomic handlers would
+# starve them. Once a second the lock is left free for at least GAP seconds, and at least until
+# GAP_UNTIL past the full second. That makes the gaps of all workers overlap.
+GAP = 0.1
+GAP_UNTIL = 0.2
+
+
+class _Turn:
+    """Leaves the gaps between back-to-back atomic handlers on SQLite.
+
+    Only the thread that has the write lock uses it, so it needs no lock of its own.
+    """
+
+    # By the monotonic clock, which all processes of a machine share.
+    second = 0
+    ended_at = 0.0
+
+    @contextmanager
+    def take(self) -> Iterator[None]:
+        """Run a handler within the block; if it is the first in this second, leave a gap before."""
+        now = monotonic()
+        if int(now) != self.second and now - self.ended_at < GAP:
+            time.sleep(max(GAP, int(now) + GAP_UNTIL - now))
+        self.second = int(now)
+        try:
+            yield
+        finally:
+            self.ended_at = monotonic()
+
+
+_turn = _Turn()
+
+
+@contextmanager
+def write_turn(alias: str) -> Iterator[None]:
+    """Hold SQLite's write lock for a handler's transaction. Does nothing on other databases."""
+    single_writer = sql.dialect(connections[alias]).has_single_writer
+    with write_lock(alias), _turn.take() if single_writer else nullcontext():
+        yield
+
+
+def run_atomic(claimed: ClaimedJob, call: Callable[[], Any]) -> None:
+    """Call the handler and settle its job as done, in one transaction on the job's database.
+
+    Raises what the handler raises, and then has written nothing.
+    """
+    alias = claimed.job._state.db or ""
+    connection = connections[alias]
+    _open(connection, claimed)
+    # On SQLite, waiting for the write lock does not count towards the time limit.
+    single_writer = sql.dialect(connection).has_single_writer
+    if single_writer:
+        claimed.pause(Phase.AWAITING_LOCK)
+    try:
+        with write_turn(alias), transaction.atomic(using=alias):
+            if single_writer and not claimed.begin():
+                # The job was released. This only unwinds the middleware.
+                raise Snooze(1)
+            if compat.atomic_depth(connection) == 1:
+                # This runs before the handler's own on_commit hooks. If one of those fails, the
+                # job is done all the same.
+                transaction.on_commit(claimed.mark_settled, using=alias)
+            lock_if_needed(connection, claimed)
+            _call(alias, claimed, call)
+            _ack(alias, claimed)
+        claimed.mark_settled()
+    except Error as error:
+        if claimed.phase is Phase.AWAITING_LOCK or sql.dialect(connection).is_rollback(error):
+            claimed.fault = Fault.CONFLICT
+        raise
+    finally:
+        claimed.mark_locked(False)
+
+
+def _open(connection: BaseDatabaseWrapper, claimed: ClaimedJob) -> None:
+    """Open the connection; if that fails, the handler was not called."""
+    try:
+        connection.ensure_connection()
+    except Error:
+        claimed.fault = Fault.CONFLICT
+        raise
+
+
+def _call(alias: str, claimed: ClaimedJob, call: Callable[[], Any]) -> None:
+    # If the handler commits, or ignores a rollback by the database, the job must not be done.
+    with sql.dialect(connections[alias]).same_transaction(connections[alias]):
+        depth = compat.atomic_depth(connections[alias])
+        claimed.result = claimed.handler.stored(claimed, call())
+        if compat.atomic_depth(connections[alias]) > depth:
+            # Ours would never be committed.
+            raise transaction.TransactionManagementError(
+                f"{claimed.handler.name} entered an atomic() block without exiting it. Use `with "
+                "transaction.atomic():`."
+            )
+        if connections[alias].needs_rollback:
+            # Django would roll back without an error.
+            raise transaction.TransactionManagementError(
+                f"{claimed.handler.name} caught a database error, or marked its transaction for "
+                "rollback. Wrap the code that may fail in its own atomic() block, inside the try."
+            )
+
+
+def lock_if_needed(connection: BaseDatabaseWrapper, claimed: ClaimedJob) -> None:
+    """Lock the job's row first, where a renewal of its lease would make the final write fail.
+
+    The keeper renews leases in transactions of its own. A transaction that sees one snapshot from
+    start to end cannot write to a row that has changed meanwhile.
+    """
+    if not sql.dialect(connection).has_one_snapshot(connection):
+        return
+    if not settle.lock(connection.alias, claimed.job):
+        claimed.lose()
+        raise settle.lease_lost(connection.alias, claimed.job)
+    # While the row is locked, nobody can renew the lease or take the job.
+    claimed.mark_locked(True)
+
+
+def _ack(alias: str, claimed: ClaimedJob) -> None:
+    job = claimed.job
+    if job.manual_outcome is not None:
+        job.manual_outcome = None
+        raise QueueError(
+            f"{job}: an atomic handler must not settle its own job, which is settled with the "
+            "handler's transaction. Raise Reject, Retry or Snooze instead."
+        )
+    outcome = settle.acked(job, claimed.result, forget=claimed.options.keep_done == 0)
+    if not (settle.apply(alias, [outcome]) or settle.ack_late(alias, outcome)):
+        claimed.lose()
+        raise settle.lease_lost(alias, job)
