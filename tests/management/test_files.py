@@ -31,6 +31,10 @@ def read(content, **options):
     return found
 
 
+def notes(content):
+    return Source(io.BytesIO(content.encode())).notes
+
+
 class CsvTests(SimpleTestCase):
     def test_the_same_jobs_as_from_a_clean_file(self):
         for name, content in {
@@ -90,9 +94,9 @@ class CsvTests(SimpleTestCase):
                 self.assertEqual(read(rows, **options)[0]["n"], value)
 
     def test_a_text_among_numbers_is_told(self):
-        rows = "id,zip,no\n1,01067,12a\n2,50667,x\nTotal,,3\n"
+        rows = "id,zip,no\n1,01067,12a\n2,50667,x\nn/a,,3\n"
         [note] = Source(io.BytesIO(rows.encode())).notes
-        for word in ("'id'", "line 4", "'Total'"):
+        for word in ("'id'", "line 4", "'n/a'"):
             self.assertIn(word, note)
 
         self.assertEqual(Source(io.BytesIO(rows.encode()), is_text=True).notes, [])
@@ -109,7 +113,7 @@ class CsvTests(SimpleTestCase):
             (CLEAN.encode("cp1252"), "Line 2", "--encoding"),
         ):
             with self.subTest(content), self.assertRaises(NobrokerError) as caught:
-                read(content, is_csv=True)
+                read(content, extension=".csv")
             for word in words:
                 self.assertIn(word, str(caught.exception))
         with self.assertRaisesMessage(NobrokerError, "Unknown encoding"):
@@ -119,7 +123,7 @@ class CsvTests(SimpleTestCase):
         self.assertEqual(read("id\n1\n2\n"), [{"id": 1}, {"id": 2}])
         self.assertEqual(read("id,n\n"), [])
         with self.assertRaisesMessage(NobrokerError, "no header"):
-            read("", is_csv=True)
+            read("", extension=".csv")
 
 
 class JsonLinesTests(SimpleTestCase):
@@ -138,12 +142,12 @@ class JsonLinesTests(SimpleTestCase):
         self.assertEqual(read(""), [])
 
     def test_under_the_name_of_a_csv_file(self):
-        self.assertEqual(read('{"a": 1}\n', is_csv=True), [{"a": 1}])
+        self.assertEqual(read('{"a": 1}\n', extension=".csv"), [{"a": 1}])
 
     def test_a_broken_line_is_named(self):
         for content, *words in (
             ('{"a": 1}\n  {"b" 2}\n', "Line 2", "column 8"),
-            ("{\n", "Line 1", "jq"),
+            ("{\n", "Line 1", "ends the file"),
             ('{"a": NaN}\n', "Line 1", "NaN"),
         ):
             with self.subTest(content), self.assertRaises(NobrokerError) as caught:
@@ -151,31 +155,126 @@ class JsonLinesTests(SimpleTestCase):
             for word in words:
                 self.assertIn(word, str(caught.exception))
 
-    def test_a_list_of_jobs_on_one_line_is_no_job(self):
-        with self.assertRaisesMessage(NobrokerError, "jq"):
-            read('[{"a": 1}, {"a": 2}]\n')
+    def test_single_list_of_objects_in_jsonl_file_needs_format(self):
+        content = json.dumps(JOBS)
+        with self.assertRaisesRegex(NobrokerError, "^Line 1 .*--format json "):
+            read(content, extension=".jsonl")
+        self.assertEqual(read(content, extension=".jsonl", file_format="json"), JOBS)
+        self.assertEqual(read(content, extension=".jsonl", file_format="jsonl"), [JOBS])
+
+    def test_any_other_list_on_one_line_is_one_job_with_warning(self):
+        for value in ([1, 2], [{"a": 1}]):
+            with self.subTest(value):
+                self.assertEqual(read(json.dumps(value), extension=".json"), [value])
+                self.assertIn("--format json", notes(json.dumps(value))[0])
+
+
+JSON_VALUES = st.recursive(
+    st.none() | st.booleans() | st.integers() | st.text('a,"\\[]{}\n\u2028', max_size=4),
+    lambda items: st.lists(items, max_size=3) | st.dictionaries(st.text("k]", max_size=2), items),
+    max_leaves=6,
+)
+
+
+@tag("any-database")
+class JsonDocumentTests(SimpleTestCase):
+    def test_each_item_of_a_list_is_a_job(self):
+        indented = json.dumps(JOBS, indent=2)
+        for name, content in {
+            "indented": indented,
+            "one line": json.dumps(JOBS),
+            "Windows": indented.replace("\n", "\r\n").encode("utf-16"),
+            "item on the first line": json.dumps(JOBS).replace("}, ", "},\n"),
+            "indented objects without a list": "\n".join(json.dumps(one, indent=2) for one in JOBS),
+        }.items():
+            with self.subTest(name):
+                self.assertEqual(read(content), JOBS)
+        self.assertEqual(read("[\n]\n"), [])
+
+    @settings(derandomize=True, deadline=None, database=None, max_examples=100)
+    @given(st.lists(JSON_VALUES, min_size=1, max_size=4), st.sampled_from([0, 2, "\t"]))
+    def test_list_is_read_like_json_loads_wherever_the_buffer_ends(self, values, indent):
+        with mock.patch("django_nobroker.management.files.documents.CHUNK", 1):
+            self.assertEqual(read(json.dumps(values, indent=indent, ensure_ascii=False)), values)
+
+    def test_object_around_a_list_is_one_job_with_warning(self):
+        content = json.dumps({"orders": JOBS}, indent=2)
+        self.assertEqual(read(content), [{"orders": JOBS}])
+        self.assertIn("one job, including the list 'orders'", notes(content)[0])
+
+    def test_error_names_its_line(self):
+        for content, message in (
+            ('[\n {"a": 1},\n {"b" 2}\n]', "Line 3 .* column 7"),
+            ('[\n {"a": 1}\n {"b": 2}\n]', "Line 3 .* column 2"),
+            ('[\n {"a": 1},\n]', "Line 3 "),
+            ('[\n {"a": 1},\n {"b":\n', "Line 3 ends the file"),
+            ('[\n {"a": 1}', "Line 2 ends the file"),
+            ("[\n 1,\n NaN\n]", "Line 3 .*NaN"),
+            ("[\n 1\n]\n[\n 2\n]", "Line 4 .*--format jsonl"),
+            ("[\n" + "1,\n" * 40_000 + "x\n]", "Line 40002 "),
+            ("[\n" * 100_000, "Line 2 "),
+        ):
+            with self.subTest(content[:30]), self.assertRaisesRegex(NobrokerError, f"^{message}"):
+                read(content)
+
+
+@tag("any-database")
+class TotalTests(SimpleTestCase):
+    ROWS = "id,name,balance\n1,Ann,120.5\n2,Bob,9.99\n"
+
+    def test_labeled_row_that_adds_up_is_skipped_with_warning(self):
+        for total in (
+            "Total,,130.49",
+            ",Grand total:,130.49",
+            "SUMME,,130.5",
+            "Total (2 rows),,$130.49",
+            "Total,all,130.49",
+            "\n合計,,130.49",
+        ):
+            with self.subTest(total):
+                self.assertEqual(read(self.ROWS + total), read(self.ROWS))
+                self.assertRegex(notes(self.ROWS + total)[0], "^Skipped line [45], a total")
+                self.assertEqual(len(read(self.ROWS + total, totals="keep")), 3)
+
+    def test_subtotals_and_decimal_commas(self):
+        rows = "name;amount\nA;1,5\nB;2\nSubtotal;3,5\nC;4\nD;1\nSubtotal;5\nTotal;8,5\n"
+        self.assertEqual([job["amount"] for job in read(rows)], [1.5, 2, 4, 1])
+
+    def test_row_that_may_be_a_total_is_refused_with_option(self):
+        for total in ("Total,,999", "Average,,65.25", ",,130.49", "North total,,130.49"):
+            with self.subTest(total):
+                with self.assertRaisesRegex(NobrokerError, "^Line 4 .*--totals skip"):
+                    read(self.ROWS + total)
+                self.assertEqual(read(self.ROWS + total, totals="skip"), read(self.ROWS))
+                self.assertEqual(len(read(self.ROWS + total, totals="keep")), 3)
+
+    def test_data_that_resembles_a_total_is_enqueued(self):
+        for rows, warnings in (
+            ("company,staff\nShell,5\nBP,7\nTotal,9", 1),
+            ("company,staff\nShell,5\nTotal,5\nBP,7", 0),
+            ("company,city\nShell,London\nBP,London\nTotal Fitness,", 0),
+            ("id,amount\n1,1\n2,2\n3,3", 0),
+            ("name\nsum\nmean\ntotal", 0),
+        ):
+            with self.subTest(rows):
+                self.assertEqual((len(read(rows)), len(notes(rows))), (3, warnings))
 
 
 @tag("any-database")
 class AmbiguityTests(SimpleTestCase):
     def assert_refused(self, content, line, option):
         with self.assertRaisesRegex(NobrokerError, f"^Line {line}\\b.*{option}"):
-            read(content, is_csv=True)
+            read(content, extension=".csv")
 
     def test_missing_header(self):
         for rows in (
             ["ann@example.org", "bob@example.org"],
             ["ann@example.org"],
-            ["Ann,Bonn", "Bob,Köln"],
+            ["Ann,12 Main St", "Bob,5 Elm Rd"],
+            ["Apple,US0378331005", "Shell,GB00BP6MXD84"],
             ["ann,vip", "bob,vip"],
             ["Ann,n/a", "Bob,x5"],
             ["user1", "user2"],
-            ["alice", "bob99", "cy7"],
-            ["ann_lee", "bob"],
-            ["apple,red", "pear,green"],
-            ["Ann,Manager", "Bob,Engineer"],
-            ["Ann,Kansas City", "Bob,Bonn"],
-            ["IBM", "Apple"],
             ["cus_NffrFeUf", "cus_9s6XKz", "cus_4QFJ"],
             ["cat.jpg", "img1.png", "img2.png"],
             ["cat.jpg", "dog.png"],
@@ -206,6 +305,27 @@ class AmbiguityTests(SimpleTestCase):
             with self.subTest(header):
                 [job] = read(f"{header}\n{row}\n")
                 self.assertEqual(",".join(job), header)
+
+    def test_row_of_plain_words_is_the_header_with_warning(self):
+        for header, *rows in (
+            ["SYMBOL,EXCHANGE", "AAPL,NASDAQ", "IBM,NYSE"],
+            ["foo,bar", "alpha,beta", "gamma,delta"],
+            ["Common Species,Usual Habitat", "Red Fox,Mixed Forest"],
+            ["Line 1,Line 2", "12 Main St,Apt 4"],
+            ["ticker", "aapl", "ibm"],
+            ["TICKER", "AAPL"],
+            ["種,生息地", "狐,森"],
+        ):
+            with self.subTest(header):
+                content = "\n".join([header, *rows])
+                self.assertEqual(read(content), [*csv.DictReader([header, *rows])])
+                [note] = notes(content)
+                self.assertIn(f"header: {header.split(',')[0]!r}", note)
+
+    def test_plain_header_below_title_or_above_ragged_row(self):
+        content = "SYMBOL,EXCHANGE\nAAPL,NASDAQ\nIBM,NYSE\n"
+        self.assertEqual(read("Portfolio 2026\n" + content), read(content))
+        self.assert_refused(content + "SAP,XETRA,DE\n", 4, "--columns")
 
     def test_header_above_repeated_categories(self):
         self.assertEqual(len(read("Species,Habitat\n" + "Fox,Forest\nCod,Sea\n" * 3)), 6)
@@ -344,7 +464,7 @@ class PropertyTests(SimpleTestCase):
             # Unquoted, this can be byte for byte a file with two columns.
             return
         try:
-            jobs = read(content, is_csv=True, is_text=True)
+            jobs = read(content, extension=".csv", is_text=True)
         except NobrokerError as error:
             self.assertRegex(str(error), r"^Line \d+.* --\w+")
         else:

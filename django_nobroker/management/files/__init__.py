@@ -1,23 +1,27 @@
-"""Reads payloads from JSON Lines and CSV files, as people and spreadsheets save them.
+"""Reads payloads from JSON, JSON Lines and CSV files, as people and spreadsheets save them.
 
 An ambiguous file is refused with the line, the cause and the option that decides. `text` decodes
-the file, `sheet` splits it into rows, `headers` recognizes column names, and `columns` parses
-numbers. Both consult `vocabulary` where the values do not decide.
+the file and `documents` parses JSON. For CSV, `sheet` splits the rows, `headers` recognizes column
+names, `totals` recognizes sums, and `columns` parses numbers. They consult `vocabulary` where the
+values do not decide.
 """
 
 from __future__ import annotations
 
 import json
 from collections.abc import Iterator
+from itertools import islice
 from typing import Any, BinaryIO
 
-from django_nobroker.exceptions import QueueError, SerializationError
+from django_nobroker.exceptions import QueueError
 from django_nobroker.values import payloads
 
+from . import documents
 from .sheet import CsvOptions, Sheet
 from .text import Text
 
-ONE_PER_LINE = "Put one job on each line: use `jq -c .`, or `jq -c '.[]'` for a list."
+FORMATS = ("csv", "json", "jsonl")
+EXTENSIONS = {".csv": "csv", ".tsv": "csv", ".json": "json", ".jsonl": "jsonl", ".ndjson": "jsonl"}
 
 
 class Source:
@@ -27,65 +31,69 @@ class Source:
         self,
         file: BinaryIO,
         *,
-        is_csv: bool | None = None,
+        extension: str = "",
+        file_format: str | None = None,
         encoding: str | None = None,
         **csv_options: Any,
     ) -> None:
-        """`is_csv` is what the file's extension suggests. For the rest, see `CsvOptions`."""
+        """Without `file_format`, it is detected. For the other options, see `CsvOptions`."""
         self._text = Text(file, encoding)
-        options = CsvOptions(**csv_options)
-        is_csv = options.has_layout or self._is_csv(is_csv)
-        self.sheet = Sheet(self._text, options) if is_csv else None
         # Warnings about how the file was interpreted.
-        self.notes = self.sheet.notes if self.sheet else []
+        self.notes: list[str] = []
+        options = CsvOptions(**csv_options)
+        self._format = file_format or (
+            "csv" if options.has_layout else self._detect_format(EXTENSIONS.get(extension.lower()))
+        )
+        self.sheet = Sheet(self._text, options) if self._format == "csv" else None
+        self.notes += self.sheet.notes if self.sheet else []
         # The line number of the last payload read.
         self.line = 0
-        self.count = self._validate()
+        self.count = self._validate(is_detected=file_format is None)
 
     def __iter__(self) -> Iterator[Any]:
-        rows = self.sheet.payloads() if self.sheet else self._json_lines()
+        read = documents.read_document if self._format == "json" else documents.read_lines
+        rows = self.sheet.payloads() if self.sheet else read(self._text)
         for self.line, value in rows:
             yield value
 
-    def _validate(self) -> int:
+    def _validate(self, *, is_detected: bool) -> int:
         """Check that all payloads can be stored, and return their count."""
         count, value = 0, None
         for value in self:
             payloads.encode(value, f"Line {self.line}")
             count += 1
-        items = value if count == 1 and isinstance(value, list) else []
-        if len(items) > 1 and all(isinstance(item, dict) for item in items):
-            raise QueueError(
-                f"The file contains a single list of {len(items)} objects. {ONE_PER_LINE}"
-            )
+        if count == 1 and is_detected and (note := self._note_on_only_job(value)):
+            self.notes.append(note)
         return count
 
-    def _is_csv(self, by_extension: bool | None) -> bool:
-        first = next(filter(None, map(str.strip, self._text)), "")
-        if by_extension is not None and not first.startswith("{"):
-            return by_extension
-        if first[:1] in ("", "{", "["):
-            return False
+    def _note_on_only_job(self, value: Any) -> str | None:
+        if isinstance(value, list) and self._format == "jsonl":
+            return "The list is read as one job. Pass --format json for a job for each item."
+        if isinstance(value, dict) and self._format == "json":
+            for key in (key for key, item in value.items() if _is_list_of_objects(item)):
+                return f"The file is read as one job, including the list {key!r:.80}."
+        return None
+
+    def _detect_format(self, by_extension: str | None) -> str:
+        lines = ((number, line.strip()) for number, line in enumerate(self._text, 1))
+        (number, first), *rest = [*islice((pair for pair in lines if pair[1]), 2)] or [(1, "")]
+        if by_extension == "csv" and not first.startswith("{"):
+            return "csv"
+        if first.startswith(("{", "[")) and documents.is_incomplete(first):
+            return "json"
         try:
-            json.loads(first)
-        except ValueError:
-            return True
-        return False
+            value = json.loads(first)
+        except (ValueError, RecursionError):
+            return "jsonl" if by_extension or first[:1] in ("", "{", "[") else "csv"
+        if rest or not _is_list_of_objects(value):
+            return "jsonl"
+        if by_extension == "jsonl":
+            raise QueueError(
+                f"Line {number} is a single list of {len(value)} objects. Pass --format json for "
+                "a job for each object, or --format jsonl for one job."
+            )
+        return "json"
 
-    def _json_lines(self) -> Iterator[tuple[int, Any]]:
-        for number, line in enumerate(self._text, 1):
-            if line.strip():
-                yield number, _decode(line, f"Line {number}")
 
-
-def _decode(line: str, where: str) -> Any:
-    try:
-        return payloads.decode(line.strip(), lambda: where)
-    except SerializationError as error:
-        reason = error.__context__
-        if not isinstance(reason, json.JSONDecodeError):
-            raise
-        column = reason.colno + len(line) - len(line.lstrip())
-        raise SerializationError(
-            f"{where} is not valid JSON: {reason.msg} at column {column}. {ONE_PER_LINE}"
-        ) from None
+def _is_list_of_objects(value: Any) -> bool:
+    return isinstance(value, list) and len(value) > 1 and all(type(one) is dict for one in value)

@@ -75,7 +75,7 @@ class Column:
 
     def add(self, cell: Cell) -> None:
         """Take a non-empty value into account."""
-        readings = {decimal: _parse(cell.text, decimal) for decimal in NUMBERS}
+        readings = {decimal: parse_number(cell.text, decimal) for decimal in NUMBERS}
         possible = {decimal for decimal, number in readings.items() if number is not None}
         self.decimals &= possible
         if possible or cell.text.isdecimal():
@@ -158,7 +158,7 @@ class Column:
         if self.type == "text":
             return text
         [decimal] = self.decimals
-        return _parse(text.strip(), decimal)
+        return parse_number(text.strip(), decimal)
 
 
 def choose_formats(columns: Sequence[Column], separator: str, decimal: str | None) -> None:
@@ -178,7 +178,7 @@ def choose_formats(columns: Sequence[Column], separator: str, decimal: str | Non
             column.refuse_ambiguity(separator)
 
 
-def _parse(text: str, decimal: str) -> int | float | None:
+def parse_number(text: str, decimal: str) -> int | float | None:
     """Return the number, or None if the text is not one or a float would lose digits."""
     if len(text) > MAX_LENGTH or not NUMBERS[decimal].match(text):
         return None

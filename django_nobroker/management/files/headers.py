@@ -23,24 +23,25 @@ MISSING = re.compile(r"[^\w#%]*|n/?a|nan|none|null|unknown", re.IGNORECASE)
 # As in cus_4QFJ or INV-7.
 PREFIX = re.compile(r"[a-z]+[_:-]", re.IGNORECASE)
 PLACEHOLDER = re.compile(r"[a-z]|(col|column|field)[ _]?\d+", re.IGNORECASE)
+NUMBERED = re.compile(r"\D+\d?")
 # Fewer values than this may share a pattern by chance.
 MIN_VALUES = 3
 
 
-class HeaderKind(Enum):
+class Verdict(Enum):
     """What a row appears to be."""
 
     # It has only known column names, or has words above numbers, dates or the like.
     HEADER = auto()
-    # It differs from the rows below in a way that data rarely does.
+    # It has plain words, or differs from the rows below in a way that data rarely does.
     PLAUSIBLE = auto()
-    # Nothing distinguishes it from data.
+    # It has values like those of the rows below, or values that do not look like names.
     DATA = auto()
 
 
 def judge(
     row: Sequence[str], below: Sequence[Sequence[str]], expected: Container[str] = ()
-) -> HeaderKind:
+) -> Verdict:
     """Return whether a row is the header of the rows below, which have the same width."""
     columns = [
         (name, [value for value in values if not MISSING.fullmatch(value)])
@@ -51,14 +52,14 @@ def judge(
         (name, values) for name, values in columns if not (name in expected or is_common(name))
     ]
     if any(_is_data(name, values) for name, values in unknown):
-        return HeaderKind.DATA
+        return Verdict.DATA
     if not unknown or any(_has_another_kind(name, values) for name, values in columns):
-        return HeaderKind.HEADER
+        return Verdict.HEADER
     if any(_stands_out(name, values) for name, values in columns):
-        return HeaderKind.PLAUSIBLE
-    if _is_spelled_differently(columns):
-        return HeaderKind.PLAUSIBLE
-    return HeaderKind.DATA
+        return Verdict.PLAUSIBLE
+    if _is_spelled_differently(columns) or all(_is_plain(*column) for column in unknown):
+        return Verdict.PLAUSIBLE
+    return Verdict.DATA
 
 
 def is_typed(text: str) -> bool:
@@ -79,6 +80,13 @@ def _is_data(name: str, values: Sequence[str]) -> bool:
     if _kind(name) is not None and _kind(name) in map(_kind, others):
         return True
     return _without_digits(name) in map(_without_digits, values)
+
+
+def _is_plain(name: str, values: Sequence[str]) -> bool:
+    if name in values or MISSING.fullmatch(name) or _kind(name) is not None:
+        return False
+    # A number may follow a name, as in "Address 2". Any other must set it apart from its values.
+    return NUMBERED.fullmatch(name) is not None or not (values and all(map(is_typed, values)))
 
 
 def _has_another_kind(name: str, values: Sequence[str]) -> bool:

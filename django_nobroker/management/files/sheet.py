@@ -1,6 +1,6 @@
 """Finds the separator and the header of a CSV file, and turns each row into a dictionary.
 
-Every non-empty row is the header, a payload, or a title that is reported as skipped.
+Every non-empty row is the header, a payload, or a title or total that is reported as skipped.
 """
 
 from __future__ import annotations
@@ -12,15 +12,16 @@ from collections import Counter
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
-from itertools import dropwhile, islice
+from itertools import chain, dropwhile, islice, pairwise
 from typing import Any, NamedTuple
 
 from django_nobroker.exceptions import QueueError
 from django_nobroker.values.payloads import MAX_BYTES
 
 from .columns import Cell, Column, choose_formats
-from .headers import HeaderKind, is_typed, judge
+from .headers import Verdict, is_typed, judge
 from .text import Text, too_long
+from .totals import Kind, Totals
 from .vocabulary import is_common, is_rarely_a_value
 
 SEPARATORS = ",;\t|"
@@ -32,6 +33,8 @@ DECLARATION = re.compile(r'"?sep=([^"\r\n])"?[,;\s]*', re.IGNORECASE)
 SAMPLE = 100
 # The same limit as Excel's.
 MAX_COLUMNS = 16_384
+# Only the first N skipped totals are listed.
+MAX_NOTES = 5
 
 
 @dataclass(frozen=True, slots=True)
@@ -46,6 +49,8 @@ class CsvOptions:
     # Parse no numbers at all, or none in these columns.
     is_text: bool = False
     text_columns: Sequence[str] = ()
+    # "skip" or "keep" every row that may be a total.
+    totals: str | None = None
     # Names that the header is likely to have, such as the parameters of a task.
     expected: Sequence[str] = ()
 
@@ -86,11 +91,12 @@ class Sheet:
             if name not in names:
                 raise QueueError(f"--text-column: {name!r:.80} is not one of {Row(0, names)}.")
         self.columns = [Column(name) for name in names]
+        self._totals = self._find_totals() if options.totals != "keep" else set()
         self._detect_types()
 
     def payloads(self) -> Iterator[tuple[int, dict[str, Any]]]:
         """Yield the line and the payload of each row below the header."""
-        for line, cells in self._body():
+        for line, cells in self._data():
             pairs = zip(self.columns, cells, strict=True)
             yield line, {column.name: column.value(cell) for column, cell in pairs if column.name}
 
@@ -152,18 +158,50 @@ class Sheet:
                 f"title, --header {above[0].line} with --columns to name all {width} columns, or "
                 "--separator none if there is only one column."
             )
-        if verdict is HeaderKind.DATA:
+        if verdict is Verdict.DATA:
             raise QueueError(
                 f"Line {header.line} ({header}) may be data rather than a header. Pass --header "
                 f"{header.line} if it names the columns. Otherwise name them with --columns."
             )
         self.notes += [f"Skipped line {row.line}, above the header: {row}." for row in above]
-        if verdict is HeaderKind.PLAUSIBLE:
-            self.notes.append(f"Line {header.line} is read as the header: {header}.")
+        if verdict is Verdict.PLAUSIBLE:
+            self.notes.append(
+                f"Line {header.line} is read as the header: {header}. For a file without a header, "
+                "pass --columns."
+            )
         return header.line
 
+    def _find_totals(self) -> set[int]:
+        """Return the lines that sum up other rows."""
+        totals, skipped = Totals(len(self.columns)), set[int]()
+        for row, following in pairwise(chain(self._body(), [Row(0, [])])):
+            kind = totals.classify(row.cells, is_last=not following.cells)
+            if kind is Kind.DATA:
+                continue
+            if kind is Kind.TOTAL or self._options.totals == "skip":
+                skipped.add(row.line)
+                if len(skipped) <= MAX_NOTES:
+                    self.notes.append(
+                        f"Skipped line {row.line}, a total: {row}. Override with --totals keep."
+                    )
+            elif kind is Kind.LABELED:
+                self.notes.append(
+                    f"Line {row.line} ({row}) is read as a job. For a total, pass --totals skip."
+                )
+            else:
+                raise QueueError(
+                    f"Line {row.line} ({row}) may be a total rather than a job. Pass --totals skip "
+                    "or --totals keep."
+                )
+        if len(skipped) > MAX_NOTES:
+            self.notes.append(f"Skipped {len(skipped):,} totals in all.")
+        return skipped
+
+    def _data(self) -> Iterator[Row]:
+        return (row for row in self._body() if row.line not in self._totals)
+
     def _detect_types(self) -> None:
-        for line, cells in self._body():
+        for line, cells in self._data():
             for column, cell in zip(self.columns, cells, strict=True):
                 if text := cell.strip():
                     column.add(Cell(line, text))
@@ -201,7 +239,7 @@ class Sheet:
         )
 
 
-def _is_title(above: Sequence[Row], header: Row, below: Sequence[Row], verdict: HeaderKind) -> bool:
+def _is_title(above: Sequence[Row], header: Row, below: Sequence[Row], verdict: Verdict) -> bool:
     """Return whether the rows above a presumed header are clearly not part of the table."""
     if not below:
         return False
@@ -209,9 +247,11 @@ def _is_title(above: Sequence[Row], header: Row, below: Sequence[Row], verdict: 
     if all(len(row.filled) == 1 for row in above):
         # A single word may instead name the only column, which has commas in its values.
         title = above[0].filled[0]
-        is_clear = verdict is HeaderKind.HEADER and not (title.isidentifier() or is_common(title))
+        is_phrase = verdict is Verdict.PLAUSIBLE and (is_typed(title) or len(title.split()) > 2)
+        is_name = title.isidentifier() or is_common(title)
+        is_clear = (verdict is Verdict.HEADER or is_phrase) and not is_name
         return is_set_apart or is_clear or is_rarely_a_value(header.filled[0])
-    if verdict is not HeaderKind.HEADER:
+    if verdict is not Verdict.HEADER:
         return False
     # Several plain words may be a header that lacks a column.
     return is_set_apart or all(

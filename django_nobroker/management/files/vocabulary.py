@@ -31,11 +31,11 @@ OTHER_WORDS = """
     class color colour comment company contact content country coupon course currency date day
     department description destination domain email event field file first from fruit full gender
     genre group handle host image invoice item job key keyword kind label lang language last level
-    link locale location login mail make message method model month note number order organization
-    page password path person photo plan position priority product project query question queue
-    reason recipient region repo result role sender site slug source state status street subject
-    summary tag target task team template tenant term text tier time title to token topic town type
-    unit url word year
+    link locale location login mail make message method model month name note number order
+    organization page password path person photo plan position priority product project query
+    question queue reason recipient region repo result role sender site slug source state status
+    street subject summary tag target task team template tenant term text tier time title to token
+    topic town type unit url word year
     abteilung adresse anrede artikel bemerkung beschreibung betreff bezeichnung farbe firma
     kategorie kunde land mitarbeiter ort produkt sprache stadt strasse titel typ
     catégorie nom pays prénom produit société statut titre ville
@@ -44,6 +44,16 @@ OTHER_WORDS = """
     kund namn navn nimi imię klient miasto nazwa nazwisko jméno město isim şehir
     город имя клиент название фамилия 名称 城市 姓名 客户 住所 名前 氏名 이름 주소
 """
+# The labels of rows that sum up other rows.
+TOTALS = """
+    average avg mean overall subtotal subtotals sum total totals
+    durchschnitt ergebnis gesamt gesamtbetrag gesamtergebnis gesamtsumme insgesamt summe
+    zwischensumme somme totaux suma totales soma totale totaal eindtotaal summa totalt yhteensä
+    razem celkem toplam összesen итог итого всего 合計 合计 小計 小计 総計 总计 總計 합계 총계
+"""
+_TOTALS = set(TOTALS.split())
+# Words that may accompany such a label, as in "Grand total".
+_WITH_TOTALS = {"all", "general", "genel", "geral", "grand", "général", "sous", "sub", "общий"}
 _QUANTITIES = set(QUANTITIES.split())
 _IDENTIFIERS = set(IDENTIFIERS.split())
 _ROLES = set(ROLES.split())
@@ -82,6 +92,17 @@ def is_quantity(name: str) -> bool:
     return not is_identifier(name) and any(
         word in _QUANTITIES or word.endswith(_QUANTITY_ENDINGS) for word in _words(name)
     )
+
+
+def has_total(text: str) -> bool:
+    """Return whether a value may label a total, such as "North total"."""
+    return len(text) < 80 and not _TOTALS.isdisjoint(_words(text))
+
+
+def is_total(text: str) -> bool:
+    """Return whether a value is only the label of a total, such as "Total (3 rows):"."""
+    words = _words(re.sub(r"\(.*\)", "", text[:80]))
+    return has_total(text) and {*words} <= _TOTALS | _WITH_TOTALS | {"$", "€", "£"}
 
 
 def _words(name: str) -> list[str]:

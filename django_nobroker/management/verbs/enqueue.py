@@ -22,7 +22,7 @@ from django_nobroker import Queue, tasks
 from django_nobroker.exceptions import QueueError
 from django_nobroker.management.base import Verb, counted
 from django_nobroker.management.database import BAD_USAGE
-from django_nobroker.management.files import Source
+from django_nobroker.management.files import FORMATS, Source
 from django_nobroker.management.files.sheet import NO_SEPARATOR
 from django_nobroker.management.files.text import copy
 from django_nobroker.models import Job
@@ -39,7 +39,6 @@ from django_nobroker.values.failures import in_a_line
 BATCH = 500
 # Payloads that --dry-run shows.
 PREVIEW = 5
-CSV = {".csv": True, ".tsv": True, ".jsonl": False, ".ndjson": False, ".json": False}
 # A task's args and kwargs.
 Arguments = tuple[list[Any], dict[str, Any]]
 # The id of a job, its queue, and whether it is new.
@@ -52,8 +51,8 @@ class Command(Verb):
     """Validate all input, then write the jobs in one transaction."""
 
     help = (
-        "Enqueues one job, or one for each row of a JSON Lines or CSV file. If any row is "
-        "invalid, nothing is enqueued."
+        "Enqueues one job, or one for each row of a CSV, JSON or JSON Lines file. If any row "
+        "is invalid, nothing is enqueued."
     )
     done = "Nothing was enqueued."
 
@@ -72,6 +71,7 @@ class Command(Verb):
 
     def _add_file_options(self, add: Callable[..., Any]) -> None:
         add("--file", help="Enqueue a job for each row of this file.")
+        add("--format", choices=FORMATS, help="The file's format. Default: detected.")
         add("--encoding", help="The file's encoding. UTF-8 and UTF-16 are detected.")
         add(
             "--separator",
@@ -85,6 +85,7 @@ class Command(Verb):
             metavar="NAME,...",
             help="Column names for a CSV file without a header. With --header, they replace it.",
         )
+        add("--totals", choices=("skip", "keep"), help="What to do with CSV rows such as 'Total'.")
         add("--decimal", choices=(".", ","), metavar="SIGN", help="The decimal separator: . or ,")
         add("--text", action="store_true", help="Keep all CSV values as text.")
         add(
@@ -239,7 +240,8 @@ class Command(Verb):
         with tempfile.TemporaryFile() as kept:
             source = Source(
                 self._opened(options["file"], kept),
-                is_csv=CSV.get(Path(options["file"] or "-").suffix.lower()),
+                extension=Path(options["file"] or "-").suffix,
+                file_format=options["format"],
                 encoding=options["encoding"],
                 decimal=options["decimal"],
                 is_text=options["text"],
@@ -247,6 +249,7 @@ class Command(Verb):
                 separator=options["separator"],
                 header=options["header"],
                 columns=options["columns"],
+                totals=options["totals"],
                 expected=[*parameters],
             )
             for note in source.notes:
