@@ -22,6 +22,7 @@ if TYPE_CHECKING:
     from .policies import BackoffPolicy, policy
     from .queue import Queue, async_wait, wait
     from .reports.stats import QueueStats
+    from .tasks.decorator import TaskContext, task
     from .transitions import CompactionResult
     from .worker import Worker, WorkerStats
 
@@ -44,11 +45,13 @@ _HOMES = {
     "Retry": "outcomes",
     "SerializationError": "exceptions",
     "Snooze": "outcomes",
+    "TaskContext": "tasks.decorator",
     "Unique": "gates",
     "Worker": "worker",
     "WorkerStats": "worker",
     "async_wait": "queue",
     "policy": "policies",
+    "task": "tasks.decorator",
     "wait": "queue",
 }
 
@@ -69,11 +72,13 @@ __all__ = [
     "Retry",
     "SerializationError",
     "Snooze",
+    "TaskContext",
     "Unique",
     "Worker",
     "WorkerStats",
     "async_wait",
     "policy",
+    "task",
     "wait",
 ]
 

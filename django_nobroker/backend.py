@@ -140,7 +140,7 @@ class NobrokerBackend(BaseTaskBackend):
             raise InvalidTask(reason)
         made = []
         for given in arguments:
-            call = calls.encoded(*typed.dump(task, *_pair(given)), task.run_after)
+            call = calls.encoded(*typed.dump(task, *calls.checked_pair(given)), task.run_after)
             check_arguments(task, call.args, call.kwargs)
             made.append(call)
         return made, task_terms(task)
@@ -285,19 +285,6 @@ class NobrokerBackend(BaseTaskBackend):
         failed = Attempt.objects.filter(job=OuterRef("pk"))
         jobs = Job.objects.using(self.database).exclude(task="").annotate(has_failed=Exists(failed))
         return jobs.filter(pk=int(text), backend__in=[self.alias, ""]).first()
-
-
-def _pair(given: Any) -> Arguments:
-    """Return the args and kwargs of one call; raise TypeError for anything else."""
-    if isinstance(given, (tuple, list)) and len(given) == 2:
-        args, kwargs = given
-        # The usual types first: a check for an abstract class is slow.
-        if isinstance(args, (tuple, Iterable)) and isinstance(kwargs, (dict, Mapping)):
-            return args, kwargs  # type: ignore[return-value]
-    raise TypeError(
-        f"enqueue_many() takes a pair of args and kwargs for each call, such as ([7], {{}}), not "
-        f"{given!r:.80}."
-    )
 
 
 def check_django(**kwargs: Any) -> list[CheckMessage]:

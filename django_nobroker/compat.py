@@ -120,6 +120,12 @@ def unvalidated_task(kind: type[T], **values: Any) -> T:
     return task
 
 
+def changed_task(task: T, changes: dict[str, Any]) -> T:
+    """Return a copy of a Task with other fields, without the validation by its backend."""
+    values = {field.name: getattr(task, field.name) for field in fields(task)}  # type: ignore[arg-type]
+    return unvalidated_task(type(task), **(values | changes))
+
+
 @contextmanager
 def async_to_sync_on(loop: asyncio.AbstractEventLoop) -> Iterator[None]:
     """Make this thread's async_to_sync() use a running loop. The fallback is a loop per call."""

@@ -13,10 +13,10 @@ from __future__ import annotations
 import logging
 import math
 import random
-from collections.abc import Callable, Mapping
-from dataclasses import dataclass, fields
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from dataclasses import dataclass, field, fields
 from datetime import datetime, timedelta
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any, TypedDict, TypeVar, Unpack
 
 from .exceptions import QueueError
 from .gates import Gates, Limit, Rate, Unique, combine
@@ -113,8 +113,50 @@ def checked_backoff(value: Any, name: str) -> BackoffPolicy:
         raise QueueError(f"{name}: {error}") from None
 
 
-class _Misplaced(QueueError, TypeError):
-    """Above @task. A QueueError too, as any other policy that no worker can follow."""
+class _Misused(QueueError, TypeError):
+    """A decorator is used wrongly. Also a QueueError, like every other invalid policy."""
+
+
+class PolicyOptions(TypedDict, total=False):
+    """The options of @policy, which @task takes too."""
+
+    max_attempts: int | None
+    backoff: BackoffPolicy | dict[str, float] | None
+    atomic: bool
+    retry_on: Exceptions
+    dead_on: Exceptions
+    timeout: float | timedelta | None
+    forward_to: str | None
+    on_dead: Task[..., Any] | str | None
+    typed: bool
+    expires: Expires | None
+    limit: Limit | None
+    rate: Rate | None
+    unique: Unique | None
+    ordered: str | None
+
+
+OPTIONS = tuple(PolicyOptions.__annotations__)
+# Our options, by the names that other task queues give them.
+SYNONYMS = {
+    "max_retries": "max_attempts",
+    "retries": "max_attempts",
+    "retry_backoff": "backoff",
+    "autoretry_for": "retry_on",
+    "time_limit": "timeout",
+    "soft_time_limit": "timeout",
+    "on_failure": "on_dead",
+    "link_error": "on_dead",
+    "rate_limit": "rate",
+    "queue": "queue_name",
+    "bind": "takes_context",
+    "delay": "run_after",
+    "countdown": "run_after",
+    "eta": "run_after",
+    "unique_key": "job_id",
+}
+# Options that belong to one call of a task.
+CALL_OPTIONS = ("run_after", "job_id", "subject", "after", "after_ended", "batch")
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -138,6 +180,8 @@ class Policy:
     # When a job that has not started is cancelled: seconds after its enqueue, or a time.
     expires: float | datetime | None = None
     gates: Gates | None = None
+    # The options as they were written.
+    given: Mapping[str, Any] = field(default_factory=dict, compare=False, repr=False)
 
     @property
     def hook(self) -> dict[str, Any] | None:
@@ -163,23 +207,7 @@ class Policy:
 _NO_POLICY = Policy()
 
 
-def policy(
-    *,
-    max_attempts: int | None = None,
-    backoff: BackoffPolicy | dict[str, float] | None = None,
-    atomic: bool = False,
-    retry_on: Exceptions = Exception,
-    dead_on: Exceptions = (),
-    timeout: float | timedelta | None = None,
-    forward_to: str | None = None,
-    on_dead: Task[..., Any] | str | None = None,
-    typed: bool = False,
-    expires: Expires | None = None,
-    limit: Limit | None = None,
-    rate: Rate | None = None,
-    unique: Unique | None = None,
-    ordered: str | None = None,
-) -> Callable[[Handler], Handler]:
+def policy(**options: Unpack[PolicyOptions]) -> Callable[[Handler], Handler]:
     """Attach a policy to a handler or, below `@task`, to a task's function.
 
     `retry_on` and `dead_on` are exception classes, or tuples of them: an error outside
@@ -196,32 +224,70 @@ def policy(
 
     `limit`, `rate`, `unique` and `ordered` decide when the jobs of a task may start.
 
-    Raises TypeError above `@task`, and QueueError for values out of range.
+    Raises TypeError above `@task` or for an unknown option, and QueueError for values out of range.
     """
-    chosen = Policy(
-        max_attempts=checked_attempts(max_attempts),
-        backoff=None if backoff is None else checked_backoff(backoff, "backoff"),
-        atomic=_checked_flag(atomic, "atomic"),
-        retry_on=_checked_exceptions(retry_on, "retry_on"),
-        dead_on=_checked_exceptions(dead_on, "dead_on"),
-        timeout=checked_limit(timeout, "timeout"),
-        forward_to=_checked_alias(forward_to),
-        on_dead=_checked_hook(on_dead),
-        typed=_checked_flag(typed, "typed"),
-        expires=checked_expires(expires),
-        gates=combine(None, {"limit": limit, "rate": rate, "unique": unique, "ordered": ordered}),
+    refuse_unknown("@policy", options, OPTIONS)
+    chosen = _checked(options)
+    return lambda function: _attach(function, chosen)
+
+
+def extend(function: Callable[..., Any], options: Mapping[str, Any]) -> None:
+    """Add the options of @task to a function's policy; raise TypeError if the two disagree."""
+    below = policy_of(function).given
+    for name, value in options.items():
+        if name in below and _checked({name: value}) != _checked({name: below[name]}):
+            raise _Misused(
+                f"{getattr(function, '__name__', function)} has {name}={value!r:.80} in @task, but "
+                f"{name}={below[name]!r:.80} in @policy. Remove one of them."
+            )
+    _attach(function, _checked({**below, **options}))
+
+
+def refuse_unknown(what: str, given: Iterable[str], known: Sequence[str]) -> None:
+    """Raise TypeError for an option that is not known, with what to write instead."""
+    for name in given:
+        if name in known:
+            continue
+        meant = SYNONYMS.get(name, name)
+        if meant in known:
+            advice = f"Use {meant}=... instead."
+        elif meant in OPTIONS:
+            advice = (
+                f"Put @policy({meant}=...) below @task, or pass {meant} to django_nobroker's @task."
+            )
+        elif meant in CALL_OPTIONS and what == "@task":
+            advice = f"Set it for each call, with using({meant}=...)."
+        else:
+            advice = f"Valid options are {', '.join(known)}."
+        raise _Misused(f"{what} does not accept {name}. {advice}")
+
+
+def _checked(options: Mapping[str, Any]) -> Policy:
+    get = options.get
+    return Policy(
+        max_attempts=checked_attempts(get("max_attempts")),
+        backoff=None if get("backoff") is None else checked_backoff(get("backoff"), "backoff"),
+        atomic=_checked_flag(get("atomic", False), "atomic"),
+        retry_on=_checked_exceptions(get("retry_on", Exception), "retry_on"),
+        dead_on=_checked_exceptions(get("dead_on", ()), "dead_on"),
+        timeout=checked_limit(get("timeout"), "timeout"),
+        forward_to=_checked_alias(get("forward_to")),
+        on_dead=_checked_hook(get("on_dead")),
+        typed=_checked_flag(get("typed", False), "typed"),
+        expires=checked_expires(get("expires")),
+        gates=combine(None, {name: get(name) for name in ("limit", "rate", "unique", "ordered")}),
+        given=options,
     )
 
-    def attach(function: Handler) -> Handler:
-        if not callable(function) or hasattr(function, "module_path"):
-            raise _Misplaced("@policy must be placed below @task, directly above the function.")
-        if chosen.gates is not None:
-            chosen.gates.check_keys(function)
-        setattr(function, ATTRIBUTE, chosen)
-        modules.add(getattr(function, "__module__", ""))
-        return function
 
-    return attach
+def _attach(function: Handler, chosen: Policy) -> Handler:
+    if not callable(function) or hasattr(function, "module_path"):
+        raise _Misused("@policy must be placed below @task, directly above the function.")
+    if chosen.gates is not None:
+        chosen.gates.check_keys(function)
+    setattr(function, ATTRIBUTE, chosen)
+    modules.add(getattr(function, "__module__", ""))
+    return function
 
 
 def policy_of(function: Any) -> Policy:

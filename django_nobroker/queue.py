@@ -25,7 +25,6 @@ from .exceptions import JobNotFound, QueueError
 from .gates import GateOptions, combine
 from .leasing import Leaser, process_name, shared_gatekeeper
 from .models import Job, JobQuerySet, State
-from .models.keys import checked_key
 from .policies import BackoffPolicy, checked_attempts, checked_backoff, wait_after
 from .reports import stats
 from .reports.stats import QueueStats
@@ -34,6 +33,7 @@ from .transitions import CompactionResult, moves, settle
 from .transitions.enqueue import EnqueueOptions, check_gates_on_commit, on_commit, terms_of
 from .values.arguments import Expires, seconds_of, whole_number
 from .values.failures import Failure, clean
+from .values.keys import checked_key
 from .values.payloads import encode
 
 Seconds = float | timedelta
@@ -63,7 +63,7 @@ class Queue:
         using: str | None = None,
         visibility_timeout: Seconds | None = None,
         max_attempts: int | None = None,
-        backoff: BackoffPolicy | None = None,
+        backoff: BackoffPolicy | dict[str, float] | None = None,
     ) -> None:
         self.name = conf.checked_queue_name(name)
         self.using = using
@@ -341,7 +341,12 @@ class Queue:
             raise QueueError(f"fraction must be a number from 0 to 1, not {fraction!r:.80}.")
         if not 0 <= fraction <= 1:
             raise QueueError(f"fraction must be from 0 to 1, not {fraction}.")
-        settle.progress(self.alias, self._held(job), float(fraction), clean(str(note), 200))
+        values = float(fraction), clean(str(note), 200)
+        if job._state.db is None:
+            # An immediate backend runs a task without storing its job.
+            job.progress, job.progress_note = values
+        else:
+            settle.progress(self.alias, self._held(job), *values)
 
     def requeue_dead(self, job_id: str | None = None, *, id: int | None = None) -> int:
         """Make one or all dead jobs ready again, with all their attempts; return how many."""

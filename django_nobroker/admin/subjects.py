@@ -18,10 +18,10 @@ from django.utils.translation import gettext_lazy as _
 from .. import sql
 from ..clock import Now
 from ..models import Job
-from ..models.keys import subject_of
 from ..reports.access import may
 from ..reports.figures import moment
 from ..reports.states import status_of
+from ..values.keys import subject_of
 
 if TYPE_CHECKING:
     _Base = admin.ModelAdmin[Any]

@@ -6,7 +6,7 @@ from collections.abc import AsyncIterator, Iterable, Iterator, Mapping, Sequence
 from datetime import UTC, datetime
 from functools import cached_property
 from itertools import islice
-from typing import Any
+from typing import TYPE_CHECKING, Any, ClassVar
 
 from asgiref.sync import sync_to_async
 from django.db import models
@@ -29,16 +29,21 @@ from ..periodic import slot_of
 from ..values import metadata, payloads
 from ..values.arguments import EARLIEST
 from ..values.failures import in_a_line
+from ..values.keys import KEY_LENGTH as KEY_LENGTH
 from .batches import Batch
 from .resumable import ResumableMixin
 from .tickets import Dependency, Ticket
+
+if TYPE_CHECKING:
+    from django.db.models.fields.related_descriptors import RelatedManager
+
+    from .records import Attempt
 
 COUNT_LIMIT = 32_767
 SNOOZE_LIMIT = 2_000_000_000
 # The fence wraps to 0 here, so that it can never overflow.
 FENCE_LIMIT = 2**62
 QUEUE_LENGTH = 128
-KEY_LENGTH = 190
 # A job that waits at a gate is parked: it is ready, but BLOCKED_OFFSET is added to its
 # `available_at`, which puts it at or after BLOCKED_TIME, where no claim of any release reaches it.
 BLOCKED_TIME = datetime(9000, 1, 1, tzinfo=UTC)
@@ -159,7 +164,12 @@ class Job(ResumableMixin, models.Model):
     created_at = UTCDateTimeField(db_default=Now())
     finished_at = UTCDateTimeField(null=True, blank=True)
 
-    objects = JobQuerySet.as_manager()
+    if TYPE_CHECKING:
+        # Only mypy's plugin knows which methods as_manager() and related_name add.
+        objects: ClassVar[JobQuerySet]
+        failed_attempts: RelatedManager[Attempt]
+    else:
+        objects = JobQuerySet.as_manager()
 
     # Whether this enqueue wrote the row, or found one with the same key.
     created = True

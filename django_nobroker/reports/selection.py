@@ -12,7 +12,7 @@ from .. import sql
 from ..conf import checked_queue_name
 from ..exceptions import JobNotFound, QueueError
 from ..models import SETTLED, Job, JobQuerySet
-from ..models.keys import checked_key
+from ..values.keys import checked_key
 from .states import matching
 from .summaries import summarized
 

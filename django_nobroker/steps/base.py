@@ -14,8 +14,8 @@ from django.db import connections, transaction
 from .. import compat, sql
 from ..exceptions import QueueError, SerializationError, StepError
 from ..models import Job, Step
-from ..models.keys import checked_key
 from ..transitions import steps
+from ..values.keys import checked_key
 
 
 class BaseCheckpoints:

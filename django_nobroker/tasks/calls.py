@@ -79,6 +79,19 @@ def encoded(args: Sequence[Any], kwargs: Mapping[str, Any], run_after: datetime 
     return call
 
 
+def checked_pair(given: Any) -> tuple[Iterable[Any], Mapping[str, Any]]:
+    """Return the args and kwargs of one call; raise TypeError for anything else."""
+    if isinstance(given, (tuple, list)) and len(given) == 2:
+        args, kwargs = given
+        # The usual types first: a check for an abstract class is slow.
+        if isinstance(args, (tuple, Iterable)) and isinstance(kwargs, (dict, Mapping)):
+            return args, kwargs
+    raise TypeError(
+        f"enqueue_many() takes a pair of args and kwargs for each call, such as ([7], {{}}), not "
+        f"{given!r:.80}."
+    )
+
+
 def read(text: str, where: Callable[[], str]) -> Call:
     """Return the call in a payload; raise SerializationError for any other payload.
 

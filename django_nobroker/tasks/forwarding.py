@@ -289,7 +289,8 @@ def _check_policies(alias: str, paths: list[str]) -> list[CheckMessage]:
         names = [
             field.name
             for field in fields(Policy)
-            if field.name != "forward_to" and getattr(policy, field.name) != field.default
+            if field.name not in {"forward_to", "given"}
+            and getattr(policy, field.name) != field.default
         ]
         if names:
             ignored.append(f"{path} ({', '.join(names)})")

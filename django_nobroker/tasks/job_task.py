@@ -1,66 +1,66 @@
-"""The Task class of this backend, which adds the options of jobs to Django's.
+"""Subclasses of Django's Task and TaskContext, which add the options and the job.
 
-`@task` makes one wherever the alias in TASKS is ours.
+They also work with other backends, so a project can switch backends without changing its tasks.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
-from dataclasses import dataclass, field, fields, replace
+from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import dataclass, field, fields
 from datetime import datetime
-from typing import TYPE_CHECKING, Any, Self
+from typing import TYPE_CHECKING, Any, Generic, ParamSpec, Self, TypeVar, Unpack
 
 from asgiref.sync import sync_to_async
 from django.db import transaction
 
-from .. import conf
+from .. import compat, conf
 from ..gates import GateOptions, Gates, combine
+from ..policies import refuse_unknown
 from ..values.arguments import Expires, checked_expires
+from ..values.keys import checked_key, subject_of
+from . import calls, framework, typed
 from .framework import InvalidTask, Task, task_backends
+
+P = ParamSpec("P")
+R = TypeVar("R")
 
 if TYPE_CHECKING:
     from django.db.models import Model
 
-# Options of `@policy`, including their names in other task queues.
-OF_POLICY = {
-    "max_attempts": "max_attempts",
-    "max_retries": "max_attempts",
-    "retries": "max_attempts",
-    "backoff": "backoff",
-    "retry_backoff": "backoff",
-    "atomic": "atomic",
-    "retry_on": "retry_on",
-    "autoretry_for": "retry_on",
-    "dead_on": "dead_on",
-    "timeout": "timeout",
-    "time_limit": "timeout",
-    "forward_to": "forward_to",
-    "on_dead": "on_dead",
-    "on_failure": "on_dead",
-    "link_error": "on_dead",
-    "typed": "typed",
-    "limit": "limit",
-    "rate": "rate",
-    "rate_limit": "rate",
-    "unique": "unique",
-    "ordered": "ordered",
-}
-# Task options, keyed by their names in other task queues.
-OF_TASK = {
-    "queue": "queue_name",
-    "delay": "run_after",
-    "countdown": "run_after",
-    "eta": "run_after",
-    "unique_key": "job_id",
-}
+    from ..backend import NobrokerBackend
+    from ..models import Job
+    from .framework import TaskResult
+
+    # Django's classes are generic only in django-stubs.
+    class _Task(Task[P, R], Generic[P, R]): ...
+
+    _Context = framework.TaskContext[..., Any]
+else:
+
+    class _Task(Task, Generic[P, R]):
+        __slots__ = ()
+
+    _Context = framework.TaskContext
+
+# The positional and keyword arguments of one call.
+Arguments = tuple[Sequence[Any], Mapping[str, Any]]
 # The arguments that using() accepts.
-CHOICES = ("priority", "queue_name", "run_after", "backend", "job_id", "subject", "expires")
-GATES = tuple(GateOptions.__annotations__)
+CHOICES = (
+    *("priority", "queue_name", "run_after", "backend", "job_id", "subject", "expires"),
+    *GateOptions.__annotations__,
+)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class JobTask(Task):  # type: ignore[type-arg]
-    """A task, with the choices that only jobs have."""
+class TaskContext(_Context):  # type: ignore[misc]  # stubs do not know it is frozen
+    """The first argument of a task with `takes_context=True`: Django's context, and the job."""
+
+    job: Job
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class JobTask(_Task[P, R]):
+    """A Django task with the options of a job. Other backends ignore these options."""
 
     # The key of the job, unique in its queue: enqueueing it again writes nothing.
     job_id: str | None = None
@@ -72,9 +72,9 @@ class JobTask(Task):  # type: ignore[type-arg]
     gates: Gates | None = field(default=None, compare=False, repr=False)
 
     def __new__(cls, **given: Any) -> Self:
-        """Refuse what no task takes, with what to write instead."""
+        """Refuse options that no task takes, with what to write instead."""
         known = [field.name for field in fields(cls) if field.name != "func"]
-        _refuse_unknown("@task", given.keys() - {"func"}, known)
+        refuse_unknown("@task", given.keys() - {"func"}, known)
         run_after = given.get("run_after")
         if not isinstance(run_after, datetime | None):
             raise InvalidTask(
@@ -83,61 +83,122 @@ class JobTask(Task):  # type: ignore[type-arg]
             )
         return object.__new__(cls)
 
-    def get_backend(self) -> Any:
-        """Return the backend, as Django does, but without an import at each enqueue."""
-        return task_backends[self.backend]
+    if TYPE_CHECKING:
+
+        def get_backend(self) -> NobrokerBackend: ...
 
     def using(
         self,
         *,
+        priority: int | None = None,
+        queue_name: str | None = None,
+        run_after: datetime | None = None,
+        backend: str | None = None,
         job_id: str | None = None,
         subject: str | Model | None = None,
         expires: Expires | None = None,
-        **given: Any,
+        **gates: Unpack[GateOptions],
     ) -> Self:
-        """Return the task with other options: Django's, `job_id`, `subject`, `expires` and gates.
+        """Return a copy of the task with other options, which mean the same as in Queue.enqueue().
 
-        They mean what they mean for Queue.enqueue(). Raises QueueError for one that cannot be
-        stored.
+        Raises InvalidTask or QueueError for an invalid value.
         """
-        from ..models.keys import checked_key, subject_of
-
-        gates = {name: given.pop(name) for name in GATES if name in given}
-        _refuse_unknown("using()", given, CHOICES + GATES)
+        refuse_unknown("using()", gates, CHOICES)
         own = {
             "job_id": checked_key(job_id, "job_id"),
             "subject": subject_of(subject),
             "expires": checked_expires(expires),
             "gates": combine(self.gates, gates),
         }
-        chosen: Any = {name: value for name, value in own.items() if value is not None}
-        task: Any = Task.using(self, **given) if given or not chosen else self
-        changed: Self = replace(task, **chosen) if chosen else task
+        task: Any = self
+        if (priority, queue_name, run_after, backend) != (None, None, None, None):
+            task = Task.using(
+                self, priority=priority, queue_name=queue_name, run_after=run_after, backend=backend
+            )
+        # Backends validate only Django's fields, so the copy needs no second validation.
+        changed: Self = compat.changed_task(task, {k: v for k, v in own.items() if v is not None})
         return changed
 
-    def enqueue_on_commit(self, /, *args: Any, **kwargs: Any) -> None:
+    def enqueue(self, /, *args: P.args, **kwargs: P.kwargs) -> TaskResult[P, R]:
+        """Write a job in the current transaction, and return its result."""
+        backend: Any = task_backends[self.backend]
+        call = (args, kwargs) if is_ours(backend) else typed.dump(self, args, kwargs)
+        result: TaskResult[P, R] = backend.enqueue(self, *call)
+        return result
+
+    async def aenqueue(self, /, *args: P.args, **kwargs: P.kwargs) -> TaskResult[P, R]:
+        """See enqueue()."""
+        backend: Any = task_backends[self.backend]
+        call = (args, kwargs) if is_ours(backend) else typed.dump(self, args, kwargs)
+        result: TaskResult[P, R] = await backend.aenqueue(self, *call)
+        return result
+
+    def enqueue_many(self, arguments: Iterable[Arguments]) -> list[TaskResult[P, R]]:
+        """Write a job for each pair of args and kwargs, all or none; return the results in order.
+
+        Other backends receive the calls one by one.
+        """
+        backend = self.get_backend()
+        if is_ours(backend):
+            return backend.enqueue_many(self, arguments)
+        pairs = [typed.dump(self, *calls.checked_pair(pair)) for pair in arguments]
+        return [backend.enqueue(self, *pair) for pair in pairs]
+
+    async def aenqueue_many(self, arguments: Iterable[Arguments]) -> list[TaskResult[P, R]]:
+        """See enqueue_many()."""
+        return await sync_to_async(self.enqueue_many)(arguments)
+
+    def enqueue_on_commit(self, /, *args: P.args, **kwargs: P.kwargs) -> None:
         """Validate the call now, and enqueue it when the transaction on COMMIT_DATABASE commits."""
         backend = self.get_backend()
-        if hasattr(backend, "enqueue_on_commit"):
+        if is_ours(backend):
             backend.enqueue_on_commit(self, args, kwargs)
         else:
-            alias = conf.current().commit_database
-            transaction.on_commit(lambda: backend.enqueue(self, args, kwargs), using=alias)
+            call, alias = typed.dump(self, args, kwargs), conf.current().commit_database
+            transaction.on_commit(lambda: backend.enqueue(self, *call), using=alias)
 
-    async def aenqueue_on_commit(self, /, *args: Any, **kwargs: Any) -> None:
+    async def aenqueue_on_commit(self, /, *args: P.args, **kwargs: P.kwargs) -> None:
         """See enqueue_on_commit()."""
         await sync_to_async(lambda: self.enqueue_on_commit(*args, **kwargs))()
 
+    def call(self, /, *args: P.args, **kwargs: P.kwargs) -> R:
+        """Call the function now. Other backends run a task with this method."""
+        positional, named = self._received(args, kwargs)
+        return Task.call(self, *positional, **named)
 
-def _refuse_unknown(what: str, given: Iterable[str], known: Sequence[str]) -> None:
-    """Raise TypeError for a name that is not known, with what to write instead."""
-    for name in given:
-        if name in OF_POLICY:
-            raise TypeError(
-                f"{what} does not accept {name}. Put @policy({OF_POLICY[name]}=...), from "
-                "django_nobroker, on the line below @task."
-            )
-        if name in OF_TASK:
-            raise TypeError(f"{what} does not accept {name}. Use {OF_TASK[name]}=... instead.")
-        if name not in known:
-            raise TypeError(f"{what} does not accept {name}. Valid options are {', '.join(known)}.")
+    async def acall(self, /, *args: P.args, **kwargs: P.kwargs) -> R:
+        """See call()."""
+        positional, named = self._received(args, kwargs)
+        return await Task.acall(self, *positional, **named)
+
+    def _received(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Arguments:
+        """Under another backend, convert typed arguments and add a job to the context."""
+        if is_ours(self.get_backend()):
+            return args, kwargs
+        context = [*args[: bool(self.takes_context)]]
+        if context and type(context[0]) is framework.TaskContext:
+            result = context[0].task_result
+            context = [TaskContext(task_result=result, job=self._unsaved_job(result))]
+        args, kwargs = typed.load(self, *typed.dump(self, args[len(context) :], kwargs))
+        return [*context, *args], kwargs
+
+    def _unsaved_job(self, result: TaskResult[..., Any]) -> Job:
+        from ..models import Job, State
+
+        return Job(
+            queue=self.queue_name,
+            task=self.module_path,
+            backend=self.backend,
+            payload_text=calls.stored(calls.Call(result.args, result.kwargs)),
+            state=State.LEASED.value,
+            priority=self.priority,
+            attempts=result.attempts,
+            max_attempts=result.attempts,
+            job_id=self.job_id,
+            subject=self.subject,
+        )
+
+
+def is_ours(backend: Any) -> bool:
+    """Return whether a backend, or its class, is NobrokerBackend or a subclass."""
+    return issubclass(getattr(backend, "task_class", object), JobTask)

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import pkgutil
 from collections.abc import Iterable, Sequence
-from dataclasses import dataclass, fields
+from dataclasses import dataclass
 from datetime import datetime
 from typing import Any
 
@@ -22,7 +22,7 @@ from ..values import payloads
 from ..values.failures import Failure
 from . import calls, forwarding
 from .calls import Call
-from .framework import Task, TaskContext, TaskError, TaskResult, TaskResultStatus
+from .framework import Task, TaskError, TaskResult, TaskResultStatus
 from .job_task import JobTask
 
 EXPIRED = Failure.of(JobExpired()).error_class
@@ -33,13 +33,6 @@ STATUS = {
     State.DEAD.value: TaskResultStatus.FAILED,
     State.CANCELLED.value: TaskResultStatus.FAILED,
 }
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class JobContext(TaskContext):  # type: ignore[misc, type-arg]  # stubs do not know it is frozen
-    """The context for a task with takes_context: Django's, and the job."""
-
-    job: Job
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -214,8 +207,7 @@ def as_enqueued(task: Task[..., Any], job: Job, call: Call) -> Task[..., Any]:
         asked |= {"job_id": job.job_id, "subject": job.subject}
     if all(getattr(task, name) == value for name, value in asked.items()):
         return task
-    given = {field.name: getattr(task, field.name) for field in fields(task)}
-    return compat.unvalidated_task(type(task), **(given | asked))
+    return compat.changed_task(task, asked)
 
 
 def _local(value: datetime | None) -> datetime | None:

@@ -199,14 +199,14 @@ class ImmediateBackend(NobrokerBackend):
             task_finished.send(type(self), task_result=result)
 
     def _attempt(self, result: Any) -> BaseException | None:
-        from ..tasks.results import JobContext
+        from ..tasks.job_task import TaskContext
 
         try:
             args, kwargs = typed.load(result.task, result.args, result.kwargs)
             if result.task.takes_context:
                 job = self._jobs[result.id]
                 job.checkpoints = _ImmediateCheckpoints(job)
-                args.insert(0, JobContext(task_result=result, job=job))
+                args.insert(0, TaskContext(task_result=result, job=job))
             text = calls.stored_result(result.task.call(*args, **kwargs))
         except BaseException as error:
             return error

@@ -27,13 +27,13 @@ from ..gates import Gates, override
 from ..integrations import telemetry
 from ..middleware import chain
 from ..models import Job, State
-from ..models.keys import checked_key, subject_of
 from ..policies import ON_DEAD, checked_attempts, policy_of
 from ..signals import job_enqueued
 from ..sql.rows import instance
 from ..tasks import forwarding
 from ..values import metadata, payloads
 from ..values.arguments import Expires, checked_expires, checked_time, seconds_of, whole_number
+from ..values.keys import checked_key, subject_of
 from .gates.issuing import Issuer
 from .notifications import announce, lane_name
 from .repeats import repeated

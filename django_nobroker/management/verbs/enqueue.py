@@ -26,7 +26,6 @@ from django_nobroker.management.files import FORMATS, Source
 from django_nobroker.management.files.sheet import NO_SEPARATOR
 from django_nobroker.management.files.text import copy
 from django_nobroker.models import Job
-from django_nobroker.models.keys import checked_key
 from django_nobroker.reports import stats
 from django_nobroker.tasks import calls, typed
 from django_nobroker.tasks.calls import check_arguments, signature_of
@@ -34,6 +33,7 @@ from django_nobroker.texts import JobTexts
 from django_nobroker.values import payloads
 from django_nobroker.values.arguments import seconds_of
 from django_nobroker.values.failures import in_a_line
+from django_nobroker.values.keys import checked_key
 
 # Jobs that are in memory at a time.
 BATCH = 500

@@ -46,6 +46,7 @@ TRY_AGAIN = 5.0
 if tasks.SUPPORTED:
     from ...tasks import forwarding, results
     from ...tasks.framework import task_finished, task_started
+    from ...tasks.job_task import TaskContext
 
 if TYPE_CHECKING:
     from ...tasks.framework import Task
@@ -235,7 +236,7 @@ class TaskHandler(Handler):
             claimed.fault = Fault.PERMANENT
             raise
         if self.task.takes_context:
-            args = [results.JobContext(task_result=claimed.task_result, job=claimed.job), *args]
+            args = [TaskContext(task_result=claimed.task_result, job=claimed.job), *args]
         return partial(self.function, *args, **kwargs)
 
     def _send_started(self, claimed: ClaimedJob, call: calls.Call) -> None:

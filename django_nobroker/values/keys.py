@@ -7,7 +7,8 @@ from typing import Any
 from django.db import models
 
 from ..exceptions import QueueError
-from .job import KEY_LENGTH
+
+KEY_LENGTH = 190
 
 
 def subject_of(subject: Any) -> str | None:

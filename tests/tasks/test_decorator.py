@@ -1,0 +1,218 @@
+"""django_nobroker.task: its options, its errors, and one module of tasks on several backends."""
+
+import copy
+from datetime import date, timedelta
+from decimal import Decimal
+
+from django.db import transaction
+from django.test import SimpleTestCase, TestCase, override_settings, tag
+
+from django_nobroker import Job, Limit, Queue, QueueError, TaskContext, Unique, policy, task
+from django_nobroker.policies import policy_of
+from django_nobroker.tasks import FRAMEWORK, framework
+from django_nobroker.testing import run_due
+from tests.processes import finish, spawn
+
+
+@task
+def add(a, b=0):
+    return a + b
+
+
+@task(queue_name="emails", priority=3, max_attempts=5, timeout=30, limit=Limit(2))
+def send(user_id):
+    return user_id
+
+
+@task(typed=True)
+def remind(due: date, amounts: list[Decimal]):
+    return f"{due:%B}: {sum(amounts)}"
+
+
+@task(takes_context=True, typed=True, max_attempts=4, queue_name="imports")
+def describe(context: TaskContext, due: date):
+    job = context.job
+    Queue(job.queue).progress(job, 0.5, "half way")
+    return [isinstance(context, TaskContext), job.queue, job.subject, job.attempts, due.year]
+
+
+@task(typed=True)
+async def year(due: date):
+    return due.year
+
+
+def plain(shop_id=None):
+    pass
+
+
+class ForeignTask(framework.Task):
+    pass
+
+
+class ForeignBackend(framework.DummyBackend):
+    task_class = ForeignTask
+
+
+def backend(path):
+    return override_settings(TASKS={"default": {"BACKEND": path, "QUEUES": []}})
+
+
+class OptionTests(SimpleTestCase):
+    def setUp(self):
+        self.addCleanup(vars(plain).clear)
+
+    def test_result_is_a_django_task(self):
+        self.assertIsInstance(send, framework.Task)
+        self.assertEqual((send.queue_name, send.priority, send.backend), ("emails", 3, "default"))
+        self.assertEqual(copy.deepcopy(send), send)
+
+    def test_options_become_the_policy(self):
+        expected = policy(max_attempts=5, timeout=30, limit=Limit(2))(plain)
+        self.assertEqual(policy_of(send.func), policy_of(expected))
+
+    def test_options_are_merged_with_a_policy_below(self):
+        made = task(policy(timeout=30, unique=Unique())(plain), max_attempts=2, limit=Limit(1))
+        found = policy_of(made.func)
+        self.assertEqual((found.timeout, found.max_attempts), (30, 2))
+        self.assertTrue(found.gates.unique and found.gates.limit)
+
+    def test_equal_value_in_both_decorators_is_accepted(self):
+        made = task(timeout=timedelta(seconds=30))(policy(timeout=30)(plain))
+        self.assertEqual(policy_of(made.func).timeout, 30)
+
+    def test_conflict_with_policy_names_the_option(self):
+        for name, above, below in (
+            ("max_attempts", 3, 5),
+            ("atomic", True, False),
+            ("atomic", False, True),
+            ("timeout", None, 30),
+            ("limit", Limit(1), Limit(2)),
+        ):
+            with (
+                self.subTest(name),
+                self.assertRaisesRegex(TypeError, f"plain has {name}=.*@policy"),
+            ):
+                task(**{name: above})(policy(**{name: below})(plain))
+
+    def test_gates_that_exclude_each_other_are_refused_across_decorators(self):
+        with self.assertRaisesMessage(QueueError, "ordered cannot be combined with unique"):
+            task(ordered="a")(policy(unique=Unique())(plain))
+
+    def test_unknown_option_is_named_with_advice(self):
+        for name, advice in (
+            ("colour", "Valid options are priority"),
+            ("max_retries", "Use max_attempts=..."),
+            ("queue", "Use queue_name=..."),
+            ("run_after", "Set it for each call, with using(run_after=...)"),
+            ("job_id", "Set it for each call, with using(job_id=...)"),
+        ):
+            with self.assertRaisesMessage(TypeError, f"@task does not accept {name}. {advice}"):
+                task(**{name: 1})
+
+    def test_invalid_value_raises(self):
+        with self.assertRaisesMessage(QueueError, "max_attempts must be"):
+            task(max_attempts=0)(plain)
+        with self.assertRaisesMessage(QueueError, "'shop', which is not an argument"):
+            task(limit=Limit(1, key="{shop}"))(plain)
+        with self.assertRaises(framework.InvalidTask):
+            task(priority=101)(plain)
+
+    def test_anything_but_a_function_is_refused(self):
+        for value in ("emails", add):
+            with self.assertRaisesMessage(TypeError, "@task takes a function"):
+                task(value)
+
+    def test_backend_keeps_its_own_task_class(self):
+        with backend(f"{__name__}.ForeignBackend"):
+            self.assertIs(type(task(plain)), ForeignTask)
+
+    def test_task_can_be_defined_before_django_setup(self):
+        code = (
+            "import sys\n"
+            "from django_nobroker import Limit, TaskContext, task\n"
+            "@task(takes_context=True, limit=Limit(1))\n"
+            "def early(context: TaskContext): ...\n"
+            "early.using(priority=1, subject='a', job_id='b')\n"
+            "assert 'django_nobroker.models' not in sys.modules\n"
+        )
+        finish(spawn("-c", code))
+
+
+class RunsTasks:
+    """The same tasks give the same results on each backend that runs them."""
+
+    def value_of(self, result):
+        self.assertEqual(result.errors, [])
+        return result.return_value
+
+    def test_job_options_are_accepted(self):
+        chosen = send.using(subject="a", job_id="b", expires=60, limit=Limit(1))
+        self.assertEqual(self.value_of(chosen.enqueue(7)), 7)
+
+    def test_typed_arguments_are_converted(self):
+        result = remind.enqueue(date(2030, 5, 1), amounts=[Decimal("0.1"), Decimal("0.2")])
+        self.assertEqual(self.value_of(result), "May: 0.3")
+        self.assertEqual(self.value_of(year.enqueue(date(2030, 5, 1))), 2030)
+
+    def test_context_has_the_job(self):
+        result = describe.using(subject="a").enqueue(date(2030, 5, 1))
+        self.assertEqual(self.value_of(result), [True, "imports", "a", 1, 2030])
+
+    def test_enqueue_many_returns_results_in_order(self):
+        results = add.enqueue_many([([1], {}), ((2,), {"b": 3})])
+        self.assertEqual([self.value_of(result) for result in results], [1, 5])
+
+    def test_enqueue_many_refuses_a_list_of_arguments(self):
+        with self.assertRaisesMessage(TypeError, "a pair of args and kwargs"):
+            add.enqueue_many([([1], {}), 2])
+
+
+@tag("any-database")
+class WorkerTests(RunsTasks, TestCase):
+    def value_of(self, result):
+        run_due()
+        result.refresh()
+        return super().value_of(result)
+
+    def test_job_stores_the_options(self):
+        send.enqueue(1)
+        job = Job.objects.get()
+        self.assertEqual((job.queue, job.priority, job.max_attempts), ("emails", 3, 5))
+        self.assertTrue(job.gated)
+
+
+@tag("any-database")
+@backend("django_nobroker.testing.ImmediateBackend")
+class OwnImmediateBackendTests(RunsTasks, TestCase):
+    pass
+
+
+@tag("any-database")
+@backend(f"{FRAMEWORK}.backends.immediate.ImmediateBackend")
+class DjangoImmediateBackendTests(RunsTasks, TestCase):
+    def test_task_defined_under_this_backend_has_job_options(self):
+        self.assertEqual(task(plain).using(subject="a").enqueue().status, "SUCCESSFUL")
+
+
+@tag("any-database")
+@backend(f"{FRAMEWORK}.backends.dummy.DummyBackend")
+class DjangoDummyBackendTests(TestCase):
+    def stored(self):
+        return [result.args for result in framework.default_task_backend.results]
+
+    def setUp(self):
+        framework.default_task_backend.clear()
+
+    def test_every_way_to_enqueue_is_recorded(self):
+        send.using(subject="a").enqueue(1)
+        add.enqueue_many([([2], {}), ([3], {})])
+        with self.captureOnCommitCallbacks(execute=True), transaction.atomic():
+            year.enqueue_on_commit(date(2030, 5, 1))
+            self.assertEqual(len(self.stored()), 3)
+        self.assertEqual(self.stored(), [[1], [2], [3], ["2030-05-01"]])
+        self.assertFalse(Job.objects.exists())
+
+    async def test_async_enqueue_converts_typed_arguments(self):
+        result = await year.aenqueue(date(2030, 5, 1))
+        [other] = await year.aenqueue_many([([date(2030, 5, 2)], {})])
+        self.assertEqual([result.args, other.args], [["2030-05-01"], ["2030-05-02"]])

@@ -1,0 +1,123 @@
+"""Every documented call that enqueues, reads, changes or tests jobs."""
+
+from datetime import date, timedelta
+from decimal import Decimal
+from typing import assert_type
+
+from django.contrib.auth.admin import UserAdmin
+from django.contrib.auth.models import User
+from django.test import TestCase
+from django.utils import timezone
+
+from django_nobroker import (
+    BackoffPolicy,
+    Batch,
+    Job,
+    Limit,
+    Queue,
+    QueueStats,
+    Rate,
+    Unique,
+    Worker,
+    WorkerStats,
+    async_wait,
+    transitions,
+    wait,
+)
+from django_nobroker.admin import JobsAboutIt
+from django_nobroker.testing import JobAssertions, enqueued, run_due, run_interrupted
+
+from .tasks import add, book, fetch, import_rows, record, remind, reusable, send_welcome, sync
+
+
+def enqueue_tasks(user: User) -> None:
+    result = add.enqueue(1, b=2)
+    result.refresh()
+    assert_type(result.return_value, int)
+    assert_type(wait(result, timeout=10).return_value, int)
+    assert_type(add.get_result(result.id).return_value, int)
+    assert_type(add.call(1), int)
+    assert_type(import_rows.enqueue(["a"]).return_value, int)
+    remind.enqueue(date(2030, 5, 1), [Decimal("9.90")])
+    reusable.enqueue("ann@example.org")
+
+    send_welcome.using(subject=user, job_id="welcome", expires=60).enqueue(user.pk)
+    send_welcome.using(subject="auth.user:1").using(priority=5).enqueue_on_commit(1)
+    send_welcome.using(run_after=timezone.now(), queue_name="a", backend="default").enqueue(1)
+    assert_type(add.enqueue_many([([1], {}), ((2,), {"b": 3})])[0].return_value, int)
+    add.enqueue_many(([number], {}) for number in range(10))
+    add.get_backend().enqueue_many(add, [([1], {})])
+
+    sync.using(limit=Limit(1), rate=Rate(1, per=timedelta(minutes=1)), unique=Unique()).enqueue(1)
+    book.using(ordered="all").enqueue(1)
+
+
+def enqueue_workflow() -> None:
+    first = add.enqueue(1)
+    with Batch() as batch:
+        add.using(batch=batch, after=first).enqueue(1)
+        add.using(after=batch, after_ended=[first]).enqueue(1)
+    assert_type(Batch(batch.id).progress().done, int)
+
+
+async def enqueue_from_async_code() -> None:
+    result = await add.aenqueue(1)
+    await result.arefresh()
+    assert_type((await async_wait(result, timeout=10)).return_value, int)
+    assert_type((await add.aenqueue_many([([1], {})]))[0].id, str)
+    await fetch.using(subject="site").aenqueue("https://example.org")
+    await send_welcome.aenqueue_on_commit(1)
+    assert_type(await Queue().aenqueue({"a": 1}, priority=1), Job)
+    assert_type(await Queue().aenqueue_many([1, 2]), list[Job])
+    await Queue().aenqueue_on_commit(1)
+    assert_type((await Batch().aprogress()).total, int)
+
+
+def use_a_queue(user: User) -> None:
+    with Queue("emails", using="default", max_attempts=3, backoff=BackoffPolicy()) as queue:
+        job = queue.enqueue({"a": 1}, delay=60, job_id="a", subject=user, limit=Limit(1))
+        assert_type(job.created, bool)
+        assert_type(wait(job, timeout=timedelta(seconds=1)), Job)
+        queue.enqueue_many(range(5), rate=Rate(2, per=60), after=job)
+        queue.enqueue_on_commit("a", expires=timedelta(hours=1))
+        assert_type(queue.get("a"), Job)
+        assert_type(queue.stats(), QueueStats)
+        assert_type(queue.list_jobs("ready", limit=5) + queue.dlq() + queue.lease(2), list[Job])
+        if leased := queue.lease_one(visibility_timeout=60):
+            queue.nack(queue.extend(leased, 60), error="No route", delay=0)
+        assert_type(queue.requeue_dead(id=job.id) + queue.purge(), int)
+        assert_type(queue.cancel(id=job.id), bool)
+        assert_type(queue.compact().describe(), str)
+    Queue("emails", backoff={"base": 5})
+
+
+def select_jobs() -> None:
+    assert_type(Job.objects.about("auth.user:1").first(), Job | None)
+    assert_type(Job.objects.filter(queue="emails").delayed().count(), int)
+    assert_type(Job.objects.using("default").exclude(task="").blocked().get().is_blocked, bool)
+    assert_type(Queue().jobs.due().get().survivor(), Job)
+    assert_type(transitions.requeue(Job.objects.dead(), spread=600), int)
+    assert_type(transitions.edit(Job.objects.filter(queue="a"), run_now=True), int)
+    assert_type(transitions.delete(Job.objects.all(), states=["dead"]), int)
+    assert_type(transitions.pause("default", "emails", by="ann"), bool)
+    assert_type(transitions.resume("default", "emails"), bool)
+
+
+def run_a_worker() -> None:
+    worker = Worker("emails", record, concurrency=4, max_jobs=10, idle_timeout=1)
+    assert_type(worker.run(), WorkerStats)
+    worker.stop(at_once=True)
+
+
+class CustomerAdmin(JobsAboutIt, UserAdmin[User]):
+    jobs_shown = 20
+
+
+class WelcomeTests(JobAssertions, TestCase):
+    def test_welcome(self) -> None:
+        self.assertNothingEnqueued()
+        self.assertEnqueued(send_welcome, args=[1], kwargs={}, count=1)
+        self.assertEnqueued("emails", {"a": 1})
+        assert_type(enqueued(send_welcome, state="done"), list[Job])
+        assert_type(run_due(ignore_rates=True), WorkerStats)
+        assert_type(run_interrupted("emails", record), WorkerStats)
