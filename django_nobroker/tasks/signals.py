@@ -7,15 +7,17 @@ receivers only write a line to the log.
 from __future__ import annotations
 
 import logging
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from django.conf import settings
 from django.utils.log import RequireDebugTrue
 from django.utils.module_loading import import_string
 
 from .. import compat
-from ..models import Job
 from . import FRAMEWORK, SUPPORTED
+
+if TYPE_CHECKING:
+    from ..models import Job
 
 if SUPPORTED:
     from .framework import signals, task_backends

@@ -180,6 +180,7 @@ class ImmediateBackend(NobrokerBackend):
         now = timezone.now()
         put(status=TaskResultStatus.RUNNING, started_at=now, last_attempted_at=now)
         result.worker_ids.append("immediate")
+        self._jobs[result.id].attempts = 1
         task_started.send(type(self), task_result=result)
         try:
             failure = chain.run(self._jobs[result.id], partial(self._attempt, result))
