@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Any
 
 if TYPE_CHECKING:
     from .exceptions import (
+        BatchNotFound,
         JobNotFound,
         LeaseLost,
         NobrokerError,
@@ -31,6 +32,7 @@ __version__ = "0.1.0"
 _HOMES = {
     "BackoffPolicy": "policies",
     "Batch": "models",
+    "BatchNotFound": "exceptions",
     "CompactionResult": "transitions",
     "Job": "models",
     "JobNotFound": "exceptions",
@@ -58,6 +60,7 @@ _HOMES = {
 __all__ = [
     "BackoffPolicy",
     "Batch",
+    "BatchNotFound",
     "CompactionResult",
     "Job",
     "JobNotFound",

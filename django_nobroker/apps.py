@@ -7,7 +7,7 @@ from typing import Any
 from django.apps import AppConfig
 from django.conf import settings
 from django.core import checks as django_checks
-from django.db.models.signals import post_migrate
+from django.db.models.signals import post_migrate, post_save
 from django.utils.translation import gettext_lazy as _
 
 from .integrations import orm_caches
@@ -32,6 +32,7 @@ class NobrokerConfig(AppConfig):
         from .sql import checks as database_checks
         from .tasks.checks import check_policies
         from .tasks.periodic import check_periodic
+        from .transitions.fixtures import note_loaded
 
         django_checks.register(checks.check_settings)
         django_checks.register(checks.check_handlers)
@@ -42,6 +43,8 @@ class NobrokerConfig(AppConfig):
         django_checks.register(backend.check_django)
         django_checks.register(database_checks.check_databases, django_checks.Tags.database)
         post_migrate.connect(write_format, sender=self, dispatch_uid="nobroker.format")
+        for name in ("Job", "Step", "Ticket"):
+            post_save.connect(note_loaded, sender=self.get_model(name))
         # With the URL alone, the bridge's check asks for CELERY_APP.
         has_url = getattr(settings, "CELERY_BROKER_URL", None) == "nobroker://"
         if has_url or (not conf.problems() and conf.current().celery_app):

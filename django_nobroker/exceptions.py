@@ -60,6 +60,10 @@ class LeaseInTransaction(QueueError, RuntimeError):
     """Leasing inside an open transaction: a rollback would run a job that nobody leased."""
 
 
+class BatchNotFound(QueueError, ObjectDoesNotExist):
+    """No batch has this id."""
+
+
 class StepError(QueueError):
     """A handler misused `job.each()`, `job.step()` or `job.sleep()`. The job is not retried."""
 

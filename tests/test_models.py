@@ -16,7 +16,8 @@ from .rows import alter, bring_forward, expire, insert
 class SchemaTests(SimpleTestCase):
     def test_all_tables_carry_the_name(self):
         tables = {model._meta.db_table for model in apps.get_app_config("nobroker").get_models()}
-        names = "job attempt queue worker minute total meta schedule periodic gate_lock ticket step"
+        names = "job attempt queue worker minute total meta schedule periodic"
+        names += " gate_lock ticket step batch"
         self.assertEqual(tables, {f"nobroker_{name}" for name in names.split()})
 
     def test_every_column_but_the_payload_has_a_default_or_may_be_null(self):

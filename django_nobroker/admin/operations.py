@@ -15,9 +15,9 @@ from django.utils.translation import gettext, ngettext_lazy
 from django.utils.translation import gettext_lazy as _
 
 from .. import transitions
-from ..models import BLOCKED_TIME, SETTLED, Job, JobQuerySet, State
+from ..models import BLOCKED_TIME, NOT_DUE, SETTLED, Job, JobQuerySet, State
 from ..reports.figures import counted
-from ..reports.states import NOT_DUE, status_of
+from ..reports.states import status_of
 from . import journal
 
 # Seconds of work per request, well below the usual web server timeout of 30.
@@ -164,7 +164,7 @@ RUN_NOW = Operation(
     name="run-now",
     permission="retry_job",
     states=(State.READY,),
-    run=lambda jobs: transitions.edit(jobs, run_now=True),
+    run=transitions.run_now,
     label=_("Run now"),
     became=_("due now"),
     done=ngettext_lazy("The job is due now.", "%(count)s jobs are due now.", "number"),

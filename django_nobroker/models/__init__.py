@@ -1,12 +1,13 @@
 """The tables. Nothing here writes: every change of a job is in `transitions`."""
 
-from .batches import Batch, BatchProgress
+from .batches import Batch, BatchProgress, BatchRecord
 from .job import (
     BLOCKED_OFFSET,
     BLOCKED_TIME,
     COUNT_LIMIT,
     FENCE_LIMIT,
     KEY_LENGTH,
+    NOT_DUE,
     QUEUE_LENGTH,
     SETTLED,
     SNOOZE_LIMIT,
@@ -43,6 +44,7 @@ __all__ = [
     "HEARTBEAT_EVERY",
     "KEY_LENGTH",
     "LARGEST",
+    "NOT_DUE",
     "QUEUE_LENGTH",
     "SETTLED",
     "SNOOZE_LIMIT",
@@ -50,6 +52,7 @@ __all__ = [
     "Attempt",
     "Batch",
     "BatchProgress",
+    "BatchRecord",
     "DeadLetter",
     "Format",
     "GateLock",

@@ -2,18 +2,19 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Iterable, Iterator, Mapping, Sequence
-from datetime import UTC, datetime
+from collections.abc import AsyncIterator, Callable, Iterable, Iterator, Mapping, Sequence
+from datetime import UTC, datetime, timedelta
 from functools import cached_property
 from itertools import islice
-from typing import TYPE_CHECKING, Any, ClassVar
+from typing import TYPE_CHECKING, Any, ClassVar, TypeVar
 
 from asgiref.sync import sync_to_async
-from django.db import models
-from django.db.models import F, Q, Value
+from django.db import models, router
+from django.db.models import Exists, F, OuterRef, Q, Value
 from django.utils.translation import gettext_lazy as _
 
-from ..clock import Now
+from .. import conf
+from ..clock import Ahead, Now
 from ..constraints import Between, ValidName, ValidTime
 from ..exceptions import SerializationError
 from ..fields import (
@@ -30,13 +31,13 @@ from ..values import metadata, payloads
 from ..values.arguments import EARLIEST
 from ..values.failures import in_a_line
 from ..values.keys import KEY_LENGTH as KEY_LENGTH
-from .batches import Batch
 from .resumable import ResumableMixin
 from .tickets import Dependency, Ticket
 
 if TYPE_CHECKING:
     from django.db.models.fields.related_descriptors import RelatedManager
 
+    from .batches import Batch
     from .records import Attempt
 
 COUNT_LIMIT = 32_767
@@ -49,6 +50,11 @@ QUEUE_LENGTH = 128
 BLOCKED_TIME = datetime(9000, 1, 1, tzinfo=UTC)
 BLOCKED_OFFSET = BLOCKED_TIME - EARLIEST
 _BLOCKED = Q(gated=True, available_at__gte=BLOCKED_TIME)
+# Jobs whose due time is in the future, blocked or not: those that "run now" changes.
+NOT_DUE = Q(available_at__gt=Now()) & ~(
+    _BLOCKED & Q(available_at__lte=Ahead(BLOCKED_OFFSET.total_seconds()))
+)
+Method = TypeVar("Method", bound=Callable[..., Any])
 
 
 class State(models.TextChoices):
@@ -75,8 +81,14 @@ _BOUNDS: dict[str, Any] = {
 }
 
 
+def alters_data(method: Method) -> Method:
+    """Keep a method away from templates and, like `delete()`, off the manager."""
+    vars(method).update(alters_data=True, queryset_only=True)
+    return method
+
+
 class JobQuerySet(models.QuerySet["Job"]):
-    """Jobs, for reading. To change them, call `transitions`."""
+    """Jobs. The methods that change them work in chunks, and return how many they changed."""
 
     def in_queue(self, name: str) -> JobQuerySet:
         """Return the jobs of one queue."""
@@ -94,6 +106,18 @@ class JobQuerySet(models.QuerySet["Job"]):
         """
         about = self.filter(subject__gte=subject, subject__lte=subject)
         return about.order_by("-subject", "-pk")
+
+    def in_batch(self, batch: Batch) -> JobQuerySet:
+        """Return the members of a batch."""
+        members = Ticket.objects.filter(gate=batch.gate, state__in=Ticket.MEMBER_STATES)
+        return self.filter(pk__in=members.values("job"))
+
+    def skippable(self) -> JobQuerySet:
+        """Return the dead jobs, and the cancelled ones that may keep other jobs from running."""
+        members = Ticket.objects.filter(job=OuterRef("pk"), kind=Ticket.Kind.MEMBER)
+        is_awaited = Exists(members.exclude(state=Ticket.State.SKIPPED))
+        cancelled = Q(is_awaited, state=State.CANCELLED, merged_into=None)
+        return self.filter(Q(state=State.DEAD) | cancelled)
 
     def due(self) -> JobQuerySet:
         """Return the jobs that a worker may lease now."""
@@ -118,6 +142,75 @@ class JobQuerySet(models.QuerySet["Job"]):
     def settled(self, state: State) -> JobQuerySet:
         """Return the jobs that ended in this state, by the index of settled jobs."""
         return self.filter(WrittenOut("state", SETTLED), state=state)
+
+    @alters_data
+    def cancel(self) -> int:
+        """Cancel the waiting and running jobs. No blocked job starts in the meantime."""
+        return self._change("cancel")
+
+    @alters_data
+    def retry(self, *, delay: float | timedelta = 0, spread: float | timedelta = 0) -> int:
+        """Requeue the dead and cancelled jobs, due after `delay` and spread over `spread`."""
+        return self._change("requeue", delay=delay, spread=spread)
+
+    @alters_data
+    def run_now(self) -> int:
+        """Make the scheduled, retrying and sleeping jobs due. They still wait at their gates."""
+        return self._change("run_now")
+
+    @alters_data
+    def skip(self) -> int:
+        """Give up on the dead and cancelled jobs, and let the jobs that wait for them continue."""
+        return self._change("skip")
+
+    @alters_data
+    def rerun(self) -> int:
+        """Run the done jobs again, from the beginning."""
+        return self._change("rerun")
+
+    @alters_data
+    async def acancel(self) -> int:
+        """Call `cancel()` from async code."""
+        return await sync_to_async(self.cancel)()
+
+    @alters_data
+    async def aretry(self, *, delay: float | timedelta = 0, spread: float | timedelta = 0) -> int:
+        """Call `retry()` from async code."""
+        return await sync_to_async(self.retry)(delay=delay, spread=spread)
+
+    @alters_data
+    async def arun_now(self) -> int:
+        """Call `run_now()` from async code."""
+        return await sync_to_async(self.run_now)()
+
+    @alters_data
+    async def askip(self) -> int:
+        """Call `skip()` from async code."""
+        return await sync_to_async(self.skip)()
+
+    @alters_data
+    async def arerun(self) -> int:
+        """Call `rerun()` from async code."""
+        return await sync_to_async(self.rerun)()
+
+    def _change(self, transition: str, **options: Any) -> int:
+        # Imported late, because transitions import the models.
+        from .. import transitions
+
+        query = self.query
+        if query.is_sliced or query.combinator or query.distinct_fields:
+            raise TypeError(
+                "Cannot change jobs after a slice, union() or distinct(*fields). Select them with "
+                "filter(pk__in=...) instead."
+            )
+        # Not `db`, which may be a read replica.
+        alias = self._db or conf.current().database or router.db_for_write(Job)  # type: ignore[attr-defined]
+        jobs = self.using(alias)
+        if query.distinct or query.group_by is not None or len(query.alias_map) > 1:
+            # Such a query may be unable to lock its rows.
+            jobs = Job.objects.using(alias).filter(pk__in=jobs.values("pk"))
+        self._result_cache = None
+        return int(getattr(transitions, transition)(jobs, **options))
 
 
 class Job(ResumableMixin, models.Model):
@@ -336,6 +429,9 @@ class Job(ResumableMixin, models.Model):
     @cached_property
     def batch(self) -> Batch | None:
         """The batch that it is a member of. Costs a query if the job has any gate."""
+        # Imported late, because a batch has a queryset of jobs.
+        from .batches import Batch
+
         if not self.gated:
             return None
         tickets = Ticket.objects.using(self._state.db).filter(job=self.pk, kind=Ticket.Kind.MEMBER)

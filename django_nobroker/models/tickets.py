@@ -41,7 +41,8 @@ class TicketQuerySet(models.QuerySet["Ticket"]):
         for ticket in self.filter(job=job, kind__in=Ticket.DEPENDENT).order_by("pk"):
             members = self.filter(gate=ticket.gate, kind=Ticket.Kind.MEMBER)
             for member in members._in_chunks() if ticket.is_for_batch else members.order_by("pk"):
-                yield Dependency(member.job, member.state, payloads.decode(member.result or "null"))
+                state = "cancelled" if member.state == Ticket.State.SKIPPED else member.state
+                yield Dependency(member.job, state, payloads.decode(member.result or "null"))
 
     def _in_chunks(self, size: int = 500) -> Iterator[Ticket]:
         # Not iterator(), which loads all rows at once on MySQL and behind a pooler.
@@ -80,6 +81,8 @@ class Ticket(models.Model):
         DONE = "done"
         DEAD = "dead"
         CANCELLED = "cancelled"
+        # A cancelled or deleted member that its dependants ignore.
+        SKIPPED = "skipped"
 
     class Mode(models.TextChoices):
         # The variants of Unique.
@@ -89,7 +92,7 @@ class Ticket(models.Model):
         # A member that counts as done if its job disappears without an event.
         ASSUME_DONE = "assume_done"
 
-    MEMBER_STATES = (State.DONE, State.DEAD, State.CANCELLED, State.PENDING)
+    MEMBER_STATES = (State.DONE, State.DEAD, State.CANCELLED, State.SKIPPED, State.PENDING)
     DEPENDENT = (Kind.AFTER, Kind.AFTER_ENDED)
     # The kinds whose slots are taken for each attempt, rather than once.
     PER_ATTEMPT = (Kind.LIMIT, Kind.RATE)

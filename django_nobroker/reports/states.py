@@ -17,9 +17,9 @@ from typing import Any, NamedTuple
 from django.db.models import Count, Q, TextChoices
 from django.utils.translation import gettext_lazy as _
 
-from ..clock import Ahead, Now
+from ..clock import Now
 from ..indexes import WrittenOut
-from ..models import BLOCKED_OFFSET, BLOCKED_TIME, SETTLED, Attempt, Job, State
+from ..models import BLOCKED_TIME, SETTLED, Attempt, Job, State
 
 # A requeued job keeps its last error until it runs, but has 0 attempts.
 HAS_FAILED = Q(attempts__gt=0) | Q(unknown_since__isnull=False)
@@ -50,12 +50,6 @@ FILTERS = {
     DELAYED: _("Scheduled or retrying"),
     FAILING: Status.RETRYING.label,
 }
-# Jobs whose due time is in the future, blocked or not: those that "run now" changes.
-NOT_DUE = Q(available_at__gt=Now()) & ~Q(
-    gated=True,
-    available_at__gte=BLOCKED_TIME,
-    available_at__lte=Ahead(BLOCKED_OFFSET.total_seconds()),
-)
 _WAITING = Q(state=State.READY, available_at__lt=BLOCKED_TIME)
 # `status_of` as conditions, for counting. To filter, use `matching`, which can use the indexes.
 CONDITIONS = {

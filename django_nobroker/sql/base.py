@@ -15,7 +15,7 @@ from typing import Any, NamedTuple
 
 from django.db import Error, IntegrityError, connections, transaction
 from django.db.backends.base.base import BaseDatabaseWrapper
-from django.db.models import Expression, Min, Model, Q, Value
+from django.db.models import Expression, F, Min, Model, Q, QuerySet, Value
 from django.db.models.functions import Greatest
 
 from .. import compat
@@ -104,6 +104,8 @@ class Dialect:
     index_hint = ""
     # Replaces the UNION of `tickets.read_lines`. It takes the table as {} and the lines as JSON.
     ticket_lines = ""
+    # Follows a SELECT to take shared locks on its rows.
+    for_share = ""
 
     # Enqueueing
 
@@ -314,6 +316,17 @@ class Dialect:
     def short_transaction(self, connection: BaseDatabaseWrapper) -> AbstractContextManager[None]:
         """Return a READ COMMITTED transaction that the server ends if this process freezes."""
         return self.read_committed(connection)
+
+    def read_shared(self, rows: QuerySet[Any, Any]) -> list[Any]:
+        """Return the rows of a `values_list()`, locked against writers until the commit."""
+        if not self.for_share:
+            # An exclusive lock, on any database.
+            rows.update(**{rows.model._meta.pk.name: F("pk")})
+            return list(rows)
+        query, params = rows.query.get_compiler(using=rows.db).as_sql()
+        with connections[rows.db].cursor() as cursor:
+            cursor.execute(query + self.for_share, params)
+            return list(cursor.fetchall())
 
     def delete_rows(
         self, connection: BaseDatabaseWrapper, model: type[Model], ids: Iterable[int]

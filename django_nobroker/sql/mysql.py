@@ -58,6 +58,7 @@ class MySQL(BatchDialect):
     due_in = "TIMESTAMPDIFF(MICROSECOND, UTC_TIMESTAMP(6), job.available_at) / 1000000.0"
     # As in `lanes_query`, where no id is at hand.
     head = "job.available_at"
+    for_share = " LOCK IN SHARE MODE"
     index_hint = " FORCE INDEX ({})"
     forced = " FORCE INDEX (nobroker_job_lane)"
 

@@ -68,6 +68,7 @@ class PostgreSQL(BatchDialect):
     startable = """SELECT unnest((array_agg(id))[:COALESCE(
   array_position(array_agg(attempts + 1 >= max_attempts), TRUE, %s + 1) - 1, COUNT(*)::int
 )]) FROM ({}) AS due"""
+    for_share = " FOR SHARE"
     ticket_lines = """SELECT position - 1, COALESCE(job, 0)
 FROM jsonb_array_elements(%s::jsonb) WITH ORDINALITY AS lines(line, position), LATERAL (
   SELECT job FROM {} WHERE gate = line->>0 AND kind = line->>1 AND state = line->>2

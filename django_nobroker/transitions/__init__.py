@@ -5,8 +5,9 @@ delete it. Each write names the state or fence that the row must still have, so 
 writes one wins and the other changes nothing.
 """
 
-from . import periodic, settle, steps
+from . import batches, periodic, settle, steps
 from .corrections import SEEN, correct
+from .dependants import skip
 from .enqueue import enqueue, enqueue_many, enqueue_text, enqueue_texts, load_times
 from .lease import lease, refuse_transaction, release_orphans
 from .notifications import EVERY_QUEUE, JobNotification, announce, call, lane_name, lane_of
@@ -21,7 +22,9 @@ from .operate import (
     requeue,
     restart,
     resume,
+    run_now,
 )
+from .reruns import rerun
 from .rounds import Round, change_for
 from .sweep import (
     PATIENCE,
@@ -46,6 +49,7 @@ __all__ = [
     "JobNotification",
     "Round",
     "announce",
+    "batches",
     "call",
     "cancel",
     "change_for",
@@ -73,8 +77,11 @@ __all__ = [
     "refuse_transaction",
     "release_orphans",
     "requeue",
+    "rerun",
     "restart",
     "resume",
+    "run_now",
     "settle",
+    "skip",
     "steps",
 ]

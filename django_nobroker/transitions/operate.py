@@ -6,9 +6,10 @@ each batch `tell` is called with the number of jobs changed so far: what it rais
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Sequence
-from datetime import datetime
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from datetime import datetime, timedelta
 from functools import partial
+from itertools import chain
 from typing import Any, NamedTuple
 
 from django.db import connections
@@ -18,12 +19,12 @@ from django.db.models.functions import Random
 from .. import sql
 from ..clock import Ahead, Now
 from ..exceptions import QueueError
-from ..models import JobQuerySet, QueueControl, State, Step
+from ..models import NOT_DUE, UNFINISHED, Job, JobQuerySet, QueueControl, State, Step
 from ..values import payloads
 from ..values.arguments import seconds_of
 from . import endings, steps
 from .enqueue import EnqueueOptions
-from .gates import events
+from .gates import events, members
 from .notifications import EVERY_QUEUE, announce
 from .repeats import repeated
 
@@ -32,6 +33,20 @@ BATCH = 500
 READ_AHEAD = 20 * BATCH
 Tell = Callable[[int], None]
 EDITABLE = (State.READY, State.DEAD)
+# The columns of a job that is requeued, except for its due time.
+_AFRESH = {
+    "state": State.READY.value,
+    "attempts": 0,
+    "finished_at": None,
+    "leased_by": "",
+    "leased_at": None,
+    "unknown_since": None,
+    "expires_at": None,
+    "result": None,
+    "merged_into": None,
+    "progress": None,
+    "progress_note": "",
+}
 
 
 class CompactionResult(NamedTuple):
@@ -50,17 +65,40 @@ class CompactionResult(NamedTuple):
 
 
 def cancel(jobs: JobQuerySet, *, tell: Tell | None = None) -> int:
-    """ready, leased -> cancelled; return how many. A later ack changes nothing."""
-    jobs = jobs.filter(state__in=[State.READY, State.LEASED])
-    return _by_ids(jobs, partial(endings.cancel, jobs), tell)
+    """ready, leased -> cancelled; return how many. A later ack changes nothing.
+
+    If it takes several batches, the blocked jobs go first, in one transaction that keeps rounds
+    out. Otherwise, each batch would make way for the jobs that wait behind it.
+    """
+    jobs = jobs.filter(state__in=UNFINISHED)
+    change, found = partial(endings.cancel, jobs), batches(jobs)
+    if (first := next(found, None)) is None:
+        return 0
+    if first[1]:
+        return _change_batches(jobs, chain([first], found), change, tell)
+
+    def cancel_blocked() -> int:
+        with members.without_rounds(jobs.db):
+            return by_ids(blocked, partial(endings.cancel, blocked))
+
+    blocked = jobs.blocked()
+    count = repeated(jobs.db, cancel_blocked) if blocked.exists() else 0
+    if count and tell is not None:
+        tell(count)
+    return _change_batches(jobs, batches(jobs), change, tell, count)
 
 
 def requeue(
-    jobs: JobQuerySet, *, delay: float = 0.0, spread: float = 0.0, tell: Tell | None = None
+    jobs: JobQuerySet,
+    *,
+    delay: float | timedelta = 0.0,
+    spread: float | timedelta = 0.0,
+    tell: Tell | None = None,
 ) -> int:
     """dead, cancelled -> ready with all attempts; return how many.
 
-    They are due after `delay` seconds, spread over the next `spread` seconds.
+    They are due after `delay` seconds, spread over the next `spread` seconds. A job that
+    waits for one that remains cancelled is left out, since it would be cancelled again at once.
     """
     first = seconds_of(delay, "delay", at_least=0.0)
     seconds = seconds_of(spread, "spread", at_least=0.0)
@@ -68,25 +106,42 @@ def requeue(
     if seconds:
         wait = Random() * Value(seconds, output_field=FloatField())
         due = Ahead(Value(first, output_field=FloatField()) + wait)
-    requeued = _in_batches(
-        jobs.filter(state__in=[State.DEAD, State.CANCELLED]),
-        tell,
-        state=State.READY.value,
-        attempts=0,
-        available_at=due,
-        finished_at=None,
-        leased_by="",
-        leased_at=None,
-        unknown_since=None,
-        expires_at=None,
-        result=None,
-        merged_into=None,
-        progress=None,
-        progress_note="",
-    )
-    if requeued:
-        announce(connections[jobs.db], [EVERY_QUEUE])
-    return requeued
+    return make_ready(jobs.filter(state__in=[State.DEAD, State.CANCELLED]), due, tell)
+
+
+def make_ready(jobs: JobQuerySet, due: Any = None, tell: Tell | None = None) -> int:
+    """Give jobs that have ended a fresh set of attempts; return how many."""
+    alias, values = jobs.db, {**_AFRESH, "available_at": due or Now()}
+    dialect, every_job = sql.dialect(connections[alias]), Job.objects.using(alias).all()
+    # The jobs that were left out in this pass. Their dependencies may come later in it.
+    left: set[int] = set()
+
+    def change(gated: events.Gated, ids: list[int]) -> int:
+        if not any(gated.values()):
+            return dialect.update(jobs, ids, values)
+        ids = list(dialect.with_ids(jobs, ids).values_list("pk", flat=True))
+        left.update(held := members.behind_cancelled(alias, ids))
+        ids = [pk for pk in ids if pk not in held]
+        members.requeued(alias, ids)
+        followers = dialect.with_ids(every_job, ids).filter(
+            error_class=members.DEPENDENCY_CANCELLED
+        )
+        followers.update(error_class="", last_error=None)
+        return dialect.update(every_job, ids, values)
+
+    count, found = 0, (gated for gated, _ in batches(jobs))
+    while True:
+        before = count
+        for gated in found:
+            count = _change_batches(jobs, [(gated, True)], partial(change, gated), tell, count)
+        if not left or count == before:
+            break
+        again = sorted(left)
+        left.clear()
+        found = (dict.fromkeys(again[at : at + BATCH], True) for at in range(0, len(again), BATCH))
+    if count:
+        announce(connections[alias], [EVERY_QUEUE])
+    return count
 
 
 def restart(jobs: JobQuerySet, *, tell: Tell | None = None) -> int:
@@ -98,7 +153,12 @@ def restart(jobs: JobQuerySet, *, tell: Tell | None = None) -> int:
         Step.objects.using(jobs.db).filter(job__in=batch).delete()
         return requeue(batch)
 
-    return _by_ids(jobs, change, tell)
+    return by_ids(jobs, change, tell)
+
+
+def run_now(jobs: JobQuerySet, *, tell: Tell | None = None) -> int:
+    """Make the ready jobs that aren't due yet due now; return how many."""
+    return edit(jobs.filter(NOT_DUE, state=State.READY), run_now=True, tell=tell)
 
 
 def edit(
@@ -143,7 +203,7 @@ def delete(
     """Delete jobs in these states, or in any, and their attempts; return how many jobs."""
     if states is not None:
         jobs = jobs.filter(state__in=states)
-    return _by_ids(jobs, partial(endings.delete, jobs), tell)
+    return by_ids(jobs, partial(endings.delete, jobs), tell)
 
 
 def compact(alias: str, jobs: JobQuerySet) -> CompactionResult:
@@ -179,14 +239,23 @@ def resume(alias: str, queue: str) -> bool:
 
 def _in_batches(jobs: JobQuerySet, tell: Tell | None = None, **values: Any) -> int:
     dialect = sql.dialect(connections[jobs.db])
-    return _by_ids(jobs, lambda ids: dialect.update(jobs, ids, values), tell)
+    return by_ids(jobs, lambda ids: dialect.update(jobs, ids, values), tell)
 
 
-def _by_ids(jobs: JobQuerySet, change: Callable[[list[int]], int], tell: Tell | None) -> int:
+def by_ids(jobs: JobQuerySet, change: Callable[[list[int]], int], tell: Tell | None = None) -> int:
     """Change jobs in batches, each in its own transaction, repeated after a conflict."""
+    return _change_batches(jobs, batches(jobs), change, tell)
+
+
+def _change_batches(
+    jobs: JobQuerySet,
+    found: Iterable[tuple[events.Gated, bool]],
+    change: Callable[[list[int]], int],
+    tell: Tell | None,
+    changed: int = 0,
+) -> int:
     dialect = sql.dialect(connections[jobs.db])
-    changed = 0
-    for batch, _ in batches(jobs):
+    for batch, _ in found:
         work = partial(events.operate, jobs.db, batch, change)
         changed += repeated(jobs.db, partial(dialect.change_locked, jobs, list(batch), work))
         if tell is not None:

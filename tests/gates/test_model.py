@@ -185,6 +185,12 @@ class ModelTests(GatesMixin, TestCase):
 
     def requeue(self):
         for item in self.pick("dead", "cancelled"):
+            if not item.any_outcome:
+                parents = [parent.survivor for parent in item.parents]
+                if any(one.state == "cancelled" and not one.is_deleted for one in parents):
+                    self.assertEqual(transitions.requeue(rows(item)), 0)
+                    continue
+                item.parents = [parent for parent in parents if not parent.is_deleted]
             transitions.requeue(rows(item))
             item.state, item.is_delayed, item.merged_into = "ready", False, None
 

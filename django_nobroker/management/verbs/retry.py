@@ -12,9 +12,9 @@ from django_nobroker import transitions
 from django_nobroker.management.base import Verb
 from django_nobroker.management.database import BAD_USAGE
 from django_nobroker.management.selecting import add_filters, add_yes, select, warn_of_unknown
-from django_nobroker.models import JobQuerySet, State
+from django_nobroker.models import NOT_DUE, JobQuerySet, State
 from django_nobroker.reports import selection
-from django_nobroker.reports.states import NOT_DUE, Status
+from django_nobroker.reports.states import Status
 
 STATES = (Status.RETRYING, Status.SCHEDULED, Status.DEAD, Status.CANCELLED)
 
@@ -67,5 +67,5 @@ class Command(Verb):
 
 def retry(jobs: JobQuerySet, *, tell: Callable[[int], None]) -> int:
     """Make the jobs due now; return how many were changed."""
-    count = transitions.edit(jobs.filter(NOT_DUE, state=State.READY), run_now=True, tell=tell)
+    count = transitions.run_now(jobs, tell=tell)
     return count + transitions.requeue(jobs, tell=lambda requeued: tell(count + requeued))

@@ -11,5 +11,6 @@ In reading order:
 - `gatekeeper`: when a round runs, and the sweep for changes that nobody reported.
 - `admission`: a round, and the rule for each kind of gate.
 - `tracking`: keeps tickets in step with their jobs.
+- `members`: what operators change between rounds.
 - `changes`: the reads and writes of a round, in bulk.
 """

@@ -1,0 +1,77 @@
+"""Cancels, retries and prunes whole batches."""
+
+from __future__ import annotations
+
+from functools import partial
+
+from django.db import connections, transaction
+from django.db.models import Exists, OuterRef, Value
+from django.db.models.functions import Concat
+
+from ..clock import Ahead
+from ..fields import KeyField
+from ..models import Batch, BatchRecord, State, Ticket
+from ..models.tickets import BATCH_PREFIX
+from . import dependants, operate
+from .gates import members
+from .gates.joining import save as save
+from .repeats import repeated
+
+# Seconds for which a batch without tickets is kept.
+KEEP_EMPTY = 24 * 60 * 60
+
+
+def cancel(batch: Batch) -> int:
+    """Cancel the members of a batch and everything that waits for them; return how many jobs."""
+    size = _size(batch)
+    count = _cancel(batch)
+
+    def cancel_late_members() -> None:
+        nonlocal size, count
+        while (committed := repeated(batch.alias, partial(_size_after_joins, batch))) > size:
+            size, count = committed, count + _cancel(batch)
+
+    # Only after the commit: a running member may be waiting for a row that the caller has locked.
+    if connections[batch.alias].in_atomic_block or connections[batch.alias].get_autocommit():
+        transaction.on_commit(cancel_late_members, using=batch.alias, robust=True)
+    return count
+
+
+def _cancel(batch: Batch) -> int:
+    def cancel_waiting() -> int:
+        with members.without_rounds(batch.alias):
+            return operate.cancel(batch.jobs.blocked()) + dependants.cancel(batch)
+
+    return repeated(batch.alias, cancel_waiting) + operate.cancel(batch.jobs)
+
+
+def _size_after_joins(batch: Batch) -> int:
+    """Wait for the transactions that are adding members, and count the members."""
+    with transaction.atomic(using=batch.alias):
+        list(BatchRecord.objects.using(batch.alias).filter(pk=batch.id).select_for_update())
+    return _size(batch)
+
+
+def _size(batch: Batch) -> int:
+    return batch.tickets.filter(state__in=Ticket.MEMBER_STATES).count()
+
+
+def retry(batch: Batch, *, cancelled: bool = False) -> int:
+    """Requeue the dead members, or the cancelled ones too, then their dependants; return how many.
+
+    Skipped members stay as they are.
+    """
+    skipped = batch.tickets.filter(state=Ticket.State.SKIPPED, job=OuterRef("pk"))
+    jobs = batch.jobs.filter(~Exists(skipped)) if cancelled else batch.jobs.filter(state=State.DEAD)
+    return operate.requeue(jobs) + dependants.revive(batch.alias, dependants.gates_of(batch))
+
+
+def prune(alias: str) -> int:
+    """Delete some records of batches whose tickets are all gone; return how many."""
+    records = BatchRecord.objects.using(alias)
+    gate = Concat(Value(BATCH_PREFIX), OuterRef("pk"), output_field=KeyField())
+    empty = records.filter(
+        ~Exists(Ticket.objects.filter(gate=gate)), created_at__lt=Ahead(-KEEP_EMPTY)
+    )
+    ids = list(empty.values_list("pk", flat=True)[: operate.BATCH])
+    return records.filter(pk__in=ids).delete()[0] if ids else 0

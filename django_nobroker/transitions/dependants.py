@@ -1,0 +1,117 @@
+"""Operations that follow dependencies: cancel or revive what waits for jobs, and skip a job."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterator
+from functools import partial
+from typing import Any
+
+from django.db import connections
+
+from .. import sql
+from ..exceptions import DependencyCancelled
+from ..models import UNFINISHED, Batch, Job, JobQuerySet, State, Ticket
+from ..models.tickets import BATCH_PREFIX
+from ..values.failures import Failure
+from . import endings, operate
+from .gates import members
+from .repeats import repeated
+
+# The states of a dependant's ticket.
+AT_GATE = (Ticket.State.IDLE, Ticket.State.WAITING, Ticket.State.PASSED)
+
+
+def gates_of(batch: Batch) -> set[str]:
+    """Return the gates at which jobs wait for a batch, or for any of its members."""
+    return {batch.gate} | _gates_behind(batch.alias, batch.tickets.values("job"), but=batch.gate)
+
+
+def _gates_behind(alias: str, ids: Any, but: str = "") -> set[str]:
+    """Return the gates of which these jobs are members, except batches that are done with them."""
+    tickets = Ticket.objects.using(alias).filter(job__in=ids, kind=Ticket.Kind.MEMBER)
+    tickets = tickets.exclude(gate=but).exclude(
+        gate__startswith=BATCH_PREFIX, state=Ticket.State.DONE
+    )
+    return set(tickets.values_list("gate", flat=True).distinct())
+
+
+def downstream(alias: str, gates: Collection[str]) -> Iterator[list[int]]:
+    """Yield, in chunks, the jobs that wait at these gates, then those that wait for them."""
+    seen, todo = set(gates), sorted(gates)
+    while todo:
+        some, todo = todo[: operate.BATCH], todo[operate.BATCH :]
+        tickets = Ticket.objects.using(alias).filter(gate__in=some, state__in=AT_GATE)
+        waiting, last = tickets.order_by("job").values_list("job", flat=True).distinct(), 0
+        while ids := list(waiting.filter(job__gt=last)[: operate.READ_AHEAD]):
+            last = ids[-1]
+            for start in range(0, len(ids), operate.BATCH):
+                yield (chunk := ids[start : start + operate.BATCH])
+                todo += (found := _gates_behind(alias, chunk) - seen)
+                seen |= found
+
+
+def cancel(batch: Batch) -> int:
+    """Cancel the jobs that wait for a batch or its members, directly or not; return how many."""
+    reason = Failure.of(
+        DependencyCancelled(f"it depended on batch {batch.id}, which was cancelled")
+    )
+    error: dict[str, Any] = {"error_class": reason.error_class, "last_error": reason.message}
+    count = 0
+    for ids in downstream(batch.alias, gates_of(batch)):
+        # Members may wait for each other, but they are cancelled in their own right.
+        own = batch.tickets.filter(state__in=Ticket.MEMBER_STATES, job__in=ids)
+        others = set(ids) - set(own.values_list("job", flat=True))
+        jobs = _with_ids(batch.alias, others).filter(state__in=UNFINISHED)
+        count += operate.by_ids(jobs, partial(endings.cancel, jobs, **error))
+    return count
+
+
+def revive(alias: str, gates: Collection[str]) -> int:
+    """Requeue the jobs behind these gates that a dependency cancelled; return how many.
+
+    Those that depend on a job that is still cancelled stay as they are.
+    """
+    count, has_left = 0, True
+    while has_left:
+        before, has_left = count, False
+        for ids in downstream(alias, gates):
+            jobs = _with_ids(alias, ids).filter(
+                state=State.CANCELLED, error_class=members.DEPENDENCY_CANCELLED
+            )
+            found = list(jobs.values_list("pk", flat=True))
+            held = members.behind_cancelled(alias, found, Ticket.DEPENDENT)
+            count += operate.requeue(jobs.filter(pk__in=set(found) - held))
+            has_left |= bool(held)
+        # A job with several parents may have been reached before the last of them.
+        has_left &= count > before
+    return count
+
+
+def skip(jobs: JobQuerySet, *, tell: operate.Tell | None = None) -> int:
+    """dead, cancelled -> cancelled, and what waits for them continues; return how many.
+
+    A cancelled job is skipped only if it is a parent or a member, and has not been skipped yet.
+    """
+    jobs, count = jobs.skippable(), 0
+    for chunk, _ in operate.batches(jobs):
+        count += repeated(jobs.db, partial(_skip, jobs, list(chunk)))
+        if tell is not None:
+            tell(count)
+    return count
+
+
+def _skip(jobs: JobQuerySet, ids: list[int]) -> int:
+    alias = jobs.db
+    with members.without_rounds(alias):
+        dialect = sql.dialect(connections[alias])
+        ids = list(dialect.with_ids(jobs, ids).values_list("pk", flat=True))
+        dead = _with_ids(alias, ids).filter(state=State.DEAD)
+        operate.by_ids(dead, partial(endings.cancel, dead))
+        ids = list(_with_ids(alias, ids).filter(state=State.CANCELLED).values_list("pk", flat=True))
+        tickets = Ticket.objects.using(alias).filter(job__in=ids, kind=Ticket.Kind.MEMBER)
+        revive(alias, members.skip(tickets))
+    return len(ids)
+
+
+def _with_ids(alias: str, ids: Collection[int]) -> JobQuerySet:
+    return sql.dialect(connections[alias]).with_ids(Job.objects.using(alias).all(), list(ids))
