@@ -27,7 +27,8 @@ from .policies import (
     policy_of,
 )
 from .values.arguments import QUEUE_NAME, find_function, seconds_of, whole_number
-from .values.masks import SECRET_KEYS, plain_key
+from .values.credentials import plain_key
+from .values.masks import SECRET_KEYS
 
 TOKEN = re.compile(r"[!-~]+\Z")
 CLIENT_NAME = re.compile(r"[A-Za-z0-9_.-]{1,50}\Z")

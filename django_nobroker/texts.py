@@ -19,6 +19,7 @@ from .exceptions import SerializationError
 from .models import Job, Schedule
 from .tasks.secrets import secret_positions
 from .values import masks, payloads
+from .values.redaction import Redactor
 
 # Control characters except tab and newline, invisible and bidirectional characters, which could
 # mislead a reader or a terminal, and surrogates, which cannot be encoded.
@@ -34,7 +35,8 @@ class JobTexts:
     """The texts of a job or schedule, with secrets masked unless `with_secrets` is true.
 
     A secret is a value in the payload or metadata whose key, or whose parameter in the task's
-    signature, matches SECRET_KEYS. It is masked wherever it is repeated.
+    signature, matches SECRET_KEYS, or a credential inside a string such as a URL. Long secrets are
+    also masked wherever they are repeated.
     """
 
     def __init__(self, job: Job | Schedule, *, with_secrets: bool = False) -> None:
@@ -48,8 +50,8 @@ class JobTexts:
 
     @property
     def has_secrets(self) -> bool:
-        """Whether the job has, or may have, values that must not appear in other texts."""
-        return self._words != []
+        """Whether the job has values that must not appear in other texts."""
+        return bool(self._redactor)
 
     @property
     def payload_value(self) -> Any:
@@ -96,9 +98,7 @@ class JobTexts:
         """Return free text, masked. Pass `is_cut` if it may end in the middle of a secret."""
         if not text or not self.keys:
             return text
-        if self._words is None:
-            return _("Hidden because it may contain secrets.")
-        return masks.hide(text, self._words, is_cut=is_cut)
+        return self._redactor.hide(text, is_cut=is_cut)
 
     def value(self, text: str | None, *, is_payload: bool = False) -> Any:
         """Return a JSON text, such as the result, decoded and masked. Invalid JSON stays text."""
@@ -122,10 +122,8 @@ class JobTexts:
         """Return a JSON value with both its own secrets and the job's secrets masked."""
         if not self.keys:
             return value
-        if self._words is None and not is_payload:
-            return _("Hidden because it may contain secrets.")
         masked = masks.mask(value, self.keys, self.positions if is_payload else ())
-        return masks.hide_inside(masked, self._words or ())
+        return self._redactor.hide_inside(masked)
 
     def _invalid(self, text: str, *, is_payload: bool) -> str:
         if (is_payload and self.positions) or masks.is_secret(text, self.keys):
@@ -137,14 +135,11 @@ class JobTexts:
         return (isinstance(self.job, Job) and self.job.metadata_text) or "{}"
 
     @cached_property
-    def _words(self) -> list[str] | None:
+    def _redactor(self) -> Redactor:
         # What is opaque is hidden as a whole, but not every word in it is a secret.
         keys = conf.current().secret_keys
-        payload = masks.words_of(self.job.payload_text, keys, self.positions)
-        metadata = masks.words_of(self._metadata_text, self.keys)
-        if payload is None or metadata is None:
-            return None
-        return sorted(payload + metadata, key=len, reverse=True)
+        redactor = Redactor(self.keys).learn(self.job.payload_text, keys, self.positions)
+        return redactor.learn(self._metadata_text, self.keys)
 
 
 def pretty_json(value: Any, *, is_long: bool = False) -> str:

@@ -16,7 +16,9 @@ def respond(outcome, *values):
 def handler(job):
     token = job.payload["auth"]["token"]
     job.step(f"refresh {token}", str, token)
-    return respond(job.payload["outcome"], job.payload["auth"]["token"], job.metadata["cookie"])
+    bearer = job.payload["headers"][0][1].split()[1]
+    values = token, job.metadata["cookie"], job.payload["url"], bearer
+    return respond(job.payload["outcome"], *values)
 
 
 @task(takes_context=True)

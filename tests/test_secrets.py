@@ -29,6 +29,7 @@ from tests.admin.letters import dead
 from tests.admin.test_pages import staff
 from tests.management.test_verbs import nobroker
 from tests.middleware.test_sentry import events, server
+from tests.work import work
 
 if SUPPORTED:
     from tests import secret_samples as samples
@@ -57,6 +58,8 @@ class EveryOutputTests(TransactionTestCase):
     def enqueue(self):
         for outcome in ("fail", "succeed"):
             payload = {"outcome": outcome, "auth": {"token": f"{CANARY}-payload"}}
+            payload["url"] = f"https://ann:{CANARY}-user@example.org/?access_token={CANARY}-query"
+            payload["headers"] = [["Authorization", f"Bearer {CANARY}-header"]]
             Queue("hooks").enqueue(payload, max_attempts=1)
             for task in (samples.charge, samples.charge_async):
                 task.enqueue(outcome, f"{CANARY}-positional", api_key=f"{CANARY}-keyword")
@@ -147,10 +150,10 @@ class JobTextsTests(SimpleTestCase):
                 self.assertEqual(shown, visible)
 
     def test_secret_in_a_url_in_bytes_or_as_a_number(self):
-        texts = texts_of({"token": "a/b é+", "iban": 123456})
+        texts = texts_of({"token": "a/b é+", "cardnumber": 4111111111111111})
         self.assertEqual(texts.text(urlencode({"t": "a/b é+"})), f"t={MASK}")
         self.assertEqual(texts.text(str("a/b é+".encode())), f"b'{MASK}'")
-        self.assertEqual(texts.value("[123456, 1.5e-7, null]"), [MASK, 1.5e-7, None])
+        self.assertEqual(texts.value("[4111111111111111, 1.5e-7, null]"), [MASK, 1.5e-7, None])
 
     def test_secret_repeated_in_the_payload(self):
         texts = texts_of({"token": CANARY, "url": f"/?t={CANARY}"})
@@ -160,14 +163,68 @@ class JobTextsTests(SimpleTestCase):
         texts = JobTexts(Job(task="", payload_text=f'{{"token": "{CANARY}'))
         self.assertNotIn(CANARY, texts.payload + texts.payload_value + texts.editable_payload)
 
-    def test_too_many_secrets_to_search_for(self):
+    def test_thousands_of_secrets_are_masked_one_by_one(self):
         texts = texts_of({"to": "ann", "tokens": [f"{CANARY}{n}" for n in range(2000)]})
         self.assertEqual(texts.payload_value, {"to": "ann", "tokens": f"{MASK} 1"})
-        self.assertNotIn(CANARY, texts.text(f"{CANARY}7") + texts.json(f'"{CANARY}7"'))
+        self.assertEqual(texts.text(f"user 7: {CANARY}1999 is gone"), f"user 7: {MASK} is gone")
+        self.assertEqual(texts.value(f'["{CANARY}7", 7]'), [MASK, 7])
+
+    def test_unreadable_payload_keeps_the_error_but_not_its_secrets(self):
+        for text in (f'{{"token": "{CANARY}", ', "[" * 5000 + f'{{"token": "{CANARY}"}}'):
+            texts = JobTexts(Job(task="", payload_text=text))
+            self.assertEqual(texts.text(f"bad {CANARY}"), f"bad {MASK}")
 
     def test_deepest_valid_payload(self):
         text = "[" * 498 + json.dumps({"token": CANARY}) + "]" * 498
         self.assertIn(MASK, JobTexts(Job(task="", payload_text=text)).arguments)
+
+
+class LargePayloadTests(TestCase):
+    def setUp(self):
+        payload = json.dumps({"tokens": [f"{CANARY}{n:0100}" for n in range(501)]})
+        dead(2, payload_text=payload, last_error=f"user 7 has no device {CANARY}{7:0100}")
+
+    def messages(self):
+        return [row["error_message"] for row in json.loads(nobroker("dlq", "--json"))]
+
+    def test_lists_show_the_masked_error(self):
+        self.assertEqual(self.messages(), [f"user 7 has no device {MASK}"] * 2)
+
+    def test_list_beyond_its_budget_refers_to_the_job(self):
+        with mock.patch("django_nobroker.reports.summaries.BUDGET", 100_000):
+            self.assertEqual(
+                self.messages(), [f"user 7 has no device {MASK}", "(see the job's details)"]
+            )
+
+
+class GatewayError(Exception):
+    pass
+
+
+class LoggedErrorTests(TransactionTestCase):
+    def dead_record(self, error):
+        def handler(job):
+            raise error
+
+        Queue().enqueue({"token": CANARY}, max_attempts=1)
+        with self.assertLogs("django_nobroker", "ERROR") as logs:
+            work(handler)
+        return logs.records[0]
+
+    def test_error_without_secrets_is_logged_as_itself_with_control_characters_escaped(self):
+        error = GatewayError("550 refused\r\n")
+        record = self.dead_record(error)
+        self.assertIs(record.exc_info[1], error)
+        self.assertIn("550 refused\\r\n", logging.Formatter().format(record))
+
+    def test_masked_error_keeps_its_class_and_harmless_attributes_for_log_filters(self):
+        error = GatewayError(f"refused {CANARY}")
+        error.status, error.url, error.body = 404, f"/{CANARY}", {"echo": CANARY}
+        kind, logged, _ = self.dead_record(error).exc_info
+        self.assertIs(kind, GatewayError)
+        self.assertIsInstance(logged, GatewayError)
+        self.assertEqual(str(logged), f"refused {MASK}")
+        self.assertEqual((logged.status, logged.url, logged.body), (404, f"/{MASK}", None))
 
 
 @skipUnless(SUPPORTED, "Requires tasks.")

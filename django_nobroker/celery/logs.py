@@ -7,7 +7,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from contextvars import ContextVar
 
-from ..events.log import masked_exc_info
+from ..events.log import escape_traceback, masked_exc_info
 from ..models import Job
 from ..texts import JobTexts
 
@@ -37,4 +37,4 @@ def _mask(record: logging.LogRecord) -> bool:
         masked = masked_exc_info(error, texts)
         if masked[1] is not error:
             record.exc_info = masked
-    return True
+    return escape_traceback(record)

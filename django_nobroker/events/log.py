@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Iterable, Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from traceback import format_exception
 from typing import Any
 
@@ -14,7 +14,7 @@ from ..logs import about
 from ..middleware import opentelemetry, sentry
 from ..models import Job
 from ..tasks.signals import LOG_OF_TASKS, active_handlers
-from ..texts import JobTexts
+from ..texts import JobTexts, printable
 from ..transitions import moves
 from ..values.failures import in_a_line
 from .base import Event
@@ -97,19 +97,33 @@ def exc_info(event: Event) -> Any:
 
 
 def masked_exc_info(error: BaseException, texts: JobTexts) -> Any:
-    """Return the error for a log record: itself, or a copy if any of its text must be masked."""
+    """Return the error for a log record: itself, or a copy if its text contains a secret."""
+    kind = type(error)
     try:
         text = "".join(format_exception(error))
         if texts.has_secrets and _mails_local_variables():
             # Variables cannot be masked, so pass the traceback as text instead of as frames.
             error = _masked(error, texts, 0).with_traceback(None)
             error.add_note(texts.text(text))
-        elif texts.text(text) != text:
+        elif texts.hide(text) != text:
             error = _masked(error, texts, MAX_DEPTH)
     except BaseException:
         # The payload could not be read, or the error raises when it is inspected.
         error = _stand_in(error, Exception, "(message not shown)")
-    return type(error), error, error.__traceback__
+    return kind, error, error.__traceback__
+
+
+def escape_traceback(record: logging.LogRecord) -> bool:
+    """Escape the control characters in the traceback that formatters print for a record."""
+    if record.exc_info and not record.exc_text:
+        with suppress(Exception):
+            text = logging.Formatter().formatException(record.exc_info)
+            if (escaped := printable(text)) != text:
+                record.exc_text = escaped
+    return True
+
+
+logger.addFilter(escape_traceback)
 
 
 def _mails_local_variables() -> bool:
@@ -126,6 +140,12 @@ def _masked(error: BaseException, texts: JobTexts, depth: int) -> Exception:
         copy = _stand_in(error, ExceptionGroup, texts.text(error.message), members)
     else:
         copy = _stand_in(error, Exception, texts.text(str(error)))
+    # Log filters may read attributes, such as the response of an HTTP error.
+    for name, value in vars(error).items():
+        if isinstance(value, str):
+            vars(copy)[name] = texts.text(value)
+        elif not name.startswith("__"):
+            vars(copy)[name] = value if texts.hide(repr(value)) == repr(value) else None
     for note in getattr(error, "__notes__", ()):
         copy.add_note(texts.text(str(note)))
     if depth and error.__cause__ is not None:
@@ -136,8 +156,14 @@ def _masked(error: BaseException, texts: JobTexts, depth: int) -> Exception:
 
 
 def _stand_in(error: BaseException, base: type[Exception], *args: object) -> Exception:
-    """Return an exception with the name and traceback of `error`, but none of its code or data."""
+    """Return an exception with the name and traceback of `error`, but none of its code or data.
+
+    It passes isinstance() for the original class, so that log filters still recognise it.
+    """
     kind = type(error)
-    names = {"__module__": kind.__module__, "__qualname__": kind.__qualname__}
+    names: dict[str, Any] = {"__module__": kind.__module__, "__qualname__": kind.__qualname__}
+    # Formatters would look for the members of a group.
+    if base is ExceptionGroup or not issubclass(kind, BaseExceptionGroup):
+        names["__class__"] = property(lambda self: kind)
     copy: Exception = type(kind.__name__, (base,), names)(*args)
     return copy.with_traceback(error.__traceback__)

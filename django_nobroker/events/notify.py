@@ -33,7 +33,7 @@ from ..tasks.signals import (
 )
 from ..transitions import moves, settle
 from .base import Event
-from .log import exc_info, logger
+from .log import escape_traceback, exc_info, logger
 
 if SUPPORTED:
     from ..tasks import results
@@ -159,6 +159,7 @@ def logged_once(event: Event, send: Callable[[], object]) -> None:
         if threading.get_ident() != thread or record.levelno != logging.ERROR:
             return True
         record.exc_info = record.exc_info and info
+        escape_traceback(record)
         for handler in active_handlers(LOG_OF_TASKS, logging.ERROR):
             if not event.is_lost and _destination(handler) not in reached:
                 handler.handle(record)

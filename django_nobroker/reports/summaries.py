@@ -1,7 +1,7 @@
 """One-line summaries of jobs for lists: status, arguments, error message and progress.
 
-Large payloads are never fetched. Masking needs the payload, so the error message and progress note
-of such a job are shown only to readers who may see secrets.
+A large payload is fetched only if it is needed to mask an error message or a progress note, and
+only up to a budget for the whole list.
 """
 
 from __future__ import annotations
@@ -17,11 +17,15 @@ from django.utils.translation import gettext as _
 from .. import sql
 from ..clock import Now
 from ..fields import RawTextField
+from ..models import Job
 from ..texts import JobTexts
+from ..values import payloads
 from .states import Status, status_of
 
-# The largest payload that is fetched, in bytes, and the most characters fetched of an error.
+# The largest payload that is always fetched, in bytes, and the most characters fetched of an error.
 MAX_FETCHED = 16 * 1024
+# The most bytes of larger payloads that one list fetches.
+BUDGET = payloads.MAX_BYTES
 MAX_LINE = 150
 
 
@@ -39,24 +43,35 @@ def summarized(jobs: Any, *, with_secrets: bool = False) -> Iterator[Any]:
     is_small = LessThanOrEqual(sql.Bytes("payload_text"), MAX_FETCHED)
     rows = jobs.defer("payload_text", "last_error", "result").annotate(
         now=Now(),
+        payload_bytes=sql.Bytes("payload_text"),
         small_payload=Case(When(is_small, then=F("payload_text")), output_field=RawTextField()),
         error_start=Substr("last_error", 1, MAX_FETCHED, output_field=RawTextField()),
     )
+    budget = BUDGET
     for job in rows.iterator():
+        if job.small_payload is not None:
+            job.payload_text = job.small_payload
+        elif not with_secrets and _has_text(job) and job.payload_bytes <= budget:
+            budget -= job.payload_bytes
+            row = Job.objects.using(job._state.db).filter(pk=job.pk)
+            for text in row.values_list("payload_text", flat=True):
+                job.payload_text = text
         job.summary = _summary(job, with_secrets=with_secrets)
         yield job
 
 
+def _has_text(job: Any) -> bool:
+    return bool(job.error_start or (job.progress_note and job.finished_at is None))
+
+
 def _summary(job: Any, *, with_secrets: bool) -> Summary:
-    is_large = job.small_payload is None
-    if not is_large:
-        job.payload_text = job.small_payload
     texts = JobTexts(job, with_secrets=with_secrets)
     # Masked for everyone, because lists are often left open on shared screens.
+    is_large = job.small_payload is None
     arguments = _("(large payload)") if is_large else _first_line(JobTexts(job).arguments)
     status = status_of(job, job.now)
-    if is_large and not with_secrets:
-        return Summary(status, arguments)
+    if not with_secrets and not job.holds("payload_text"):
+        return Summary(status, arguments, _("(see the job's details)") if job.error_start else "")
     error = job.error_start or ""
     error = texts.text(error, is_cut=len(error) >= MAX_FETCHED)
     # Lists show the class separately.

@@ -6,25 +6,19 @@ the secrets in the payload, and would show it.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
-from typing import Any
+from collections.abc import Callable
 
 from django.db import transaction
-from django.db.models import F, Value
-from django.db.models.functions import Replace
 
 from .. import conf
-from ..fields import RawTextField
 from ..models import Attempt, Job
 from ..tasks.secrets import secret_positions
-from ..values import masks
+from ..values.redaction import Redactor
 from .operate import edit, requeue
 from .repeats import repeated
 
 # The columns that must be unchanged since the job was read.
 SEEN = ("state", "fence", "payload_text")
-# Up to this many secrets are replaced in the errors; for more, the errors are masked as a whole.
-MOST_SOUGHT = 50
 
 
 def correct(
@@ -63,32 +57,18 @@ def _forget_secrets(job: Job, payload_text: str) -> None:
     """Mask the secrets that were removed from the payload in the errors of the job."""
     keys = conf.current().secret_keys
     positions = secret_positions(job.task, keys)
-    before = masks.words_of(job.payload_text, keys, positions)
-    kept = masks.words_of(payload_text, keys, positions) or ()
-    gone = None
-    if before is not None:
-        gone = [word for word in before if word not in kept and _can_be_kept(word)]
-    if gone == []:
+    before = Redactor(keys).learn(job.payload_text, keys, positions)
+    after = Redactor(keys).learn(payload_text, keys, positions)
+    if not (gone := before.without(after)):
         return
-    if gone and len(gone) > MOST_SOUGHT:
-        gone = None
+
+    def masked(text: str | None) -> str | None:
+        return text and gone.hide(text)
+
     alias = job._state.db
     attempts = Attempt.objects.using(alias).filter(job=job.pk)
-    attempts.update(message=_without(gone, "message"), traceback=_without(gone, "traceback"))
-    left = {"last_error": _without(gone, "last_error"), "progress_note": "", "result": None}
+    for pk in list(attempts.values_list("pk", flat=True)):
+        for message, traceback in attempts.filter(pk=pk).values_list("message", "traceback"):
+            attempts.filter(pk=pk).update(message=masked(message), traceback=masked(traceback))
+    left = {"last_error": masked(job.last_error), "progress_note": "", "result": None}
     Job.objects.using(alias).filter(pk=job.pk).update(**left)
-
-
-def _without(words: Sequence[str] | None, name: str) -> Any:
-    """Return a column with these words masked, or all of it if they are not known."""
-    if words is None:
-        return Value(masks.MASK)
-    text: Any = F(name)
-    for word in words:
-        text = Replace(text, Value(word), Value(masks.MASK), output_field=RawTextField())
-    return text
-
-
-def _can_be_kept(word: str) -> bool:
-    """Return whether a column can hold a text: not with NUL or lone surrogates."""
-    return "\0" not in word and word.encode(errors="ignore").decode() == word

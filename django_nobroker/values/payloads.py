@@ -24,7 +24,9 @@ from ..exceptions import SerializationError
 MAX_BYTES = 8 * 1024 * 1024
 MAX_DEPTH = 500
 
-_STRING = re.compile(r'"(?:[^"\\]|\\.)*"')
+# Possessive, or the engine would keep a backtracking point for each character. The closing quote is
+# optional, or an unterminated string would be scanned again from each of its escaped quotes.
+_STRING = re.compile(r'"(?:[^"\\]++|\\.)*+"?')
 
 
 def encode(value: Any, where: str = "payload") -> str:

@@ -150,12 +150,10 @@ class SecretTests(ListCase):
         self.assertContains(response, "was refused")
         self.assertNotContains(response, "hunter2")
 
-    def test_an_error_is_left_out_where_the_payload_is_too_long_to_read(self):
-        secret = "x" * 20_000 + "hunter2"
-        dead(payload_text=f'{{"password": "{secret}"}}', last_error="hunter2 was refused")
-        response = self.client.get(LETTERS)
-        self.assertContains(response, "<strong>Value<wbr>Error</strong>")
-        self.assertNotContains(response, "refused")
+    def test_error_of_a_large_payload_is_shown_masked(self):
+        payload = f'{{"password": "hunter2", "body": "{"x" * 20_000}"}}'
+        dead(payload_text=payload, last_error="hunter2 was refused")
+        self.assertContains(self.client.get(LETTERS), "●●●●●● was refused")
 
 
 class DepthTests(ListCase):

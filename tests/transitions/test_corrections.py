@@ -78,10 +78,10 @@ class SecretTests(TestCase):
         transitions.correct(JOBS.get(), '{"to": "bea", "token": "canary"}')
         self.assertEqual(self.left(), before)
 
-    def test_of_very_many_no_text_is_kept(self):
+    def test_removing_many_secrets_keeps_the_rest_of_the_errors(self):
         dead({"tokens": [f"canary {number}" for number in range(99)]}, ValueError("canary 7"))
         transitions.correct(JOBS.get(), "{}")
-        self.assertEqual(self.left(), ["●●●●●●"] * 3)
+        self.assertEqual([text.strip() for text in self.left()], ["ValueError: ●●●●●●"] * 3)
 
     def test_one_that_no_column_could_hold_is_found_as_it_is_written(self):
         for secret in ("canary\0", "canary\ud800", "%_\\" * 30_000):

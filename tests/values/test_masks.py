@@ -1,20 +1,15 @@
 """Masks: they hide secrets, which are restored when the payload is saved."""
 
-import json
-
 from django.test import SimpleTestCase
 
 from django_nobroker import SerializationError
-from django_nobroker.values.failures import clean
 from django_nobroker.values.masks import (
     MASK,
     SECRET_KEYS,
     compared,
-    hide,
     marked,
     mask,
     unmask,
-    words_of,
 )
 
 PAYLOAD = {
@@ -89,35 +84,77 @@ class ChangeTests(SimpleTestCase):
         self.assertEqual(compared(edited, PAYLOAD, SECRET_KEYS, "changed"), shown)
 
 
-class HideTests(SimpleTestCase):
-    def hidden(self, text, payload):
-        return hide(text, words_of(json.dumps(payload), SECRET_KEYS))
+# Values with the secret "S3cr3tValue" somewhere other than under a secret key.
+EMBEDDED = [
+    "https://api.example/v1?page=2&access_token=S3cr3tValue&sort=name",
+    "https://app.example/callback#id_token=S3cr3tValue",
+    "https://s3.example/file?X-Amz-Signature=S3cr3tValue",
+    "/login?next=/report?user[password]=S3cr3tValue",
+    '<a href="/reset?user=1&amp;token=S3cr3tValue">',
+    "postgres://ann:S3cr3tValue@db.example/shop",
+    "redis://:S3cr3tValue@localhost:6379/0",
+    "amqp://ann@example.org:S3cr3tValue@broker",
+    "host=db.example password=S3cr3tValue dbname=shop",
+    "Server=db;Uid=ann;Pwd=S3cr3tValue;",
+    "grant_type=password&client_secret=S3cr3tValue",
+    "Bearer S3cr3tValue",
+    "curl -H 'Authorization: Basic S3cr3tValue' https://api.example",
+    "Accept: */*\r\nX-Api-Key: S3cr3tValue\r\n",
+    '{"user": "ann", "password": "S3cr3tValue"}',
+    "--password=S3cr3tValue",
+    [["Accept", "*/*"], ["Authorization", "S3cr3tValue"]],
+    [{"name": "X-Api-Key", "value": "S3cr3tValue"}],
+    [{"Key": "DB_PASSWORD", "Value": "S3cr3tValue"}],
+]
+LONG = {
+    "postgres://ann:p@ss#w+rd@db": "postgres://ann:*@db",
+    "sqs://KEYID:ab/cd+ef@queue": "sqs://KEYID:*@queue",
+    "https://abc_0123456789abcdefghij@example.org/": "https://*@example.org/",
+    "https://maps.example/?key=0123456789abcdef": "https://maps.example/?key=*",
+    "Cookie: theme=dark; sid=abc\nAccept: x": "Cookie: *\nAccept: x",
+    "password='two words' user=ann": "password='*' user=ann",
+}
 
-    def test_errors_do_not_repeat_secrets(self):
-        text = "ConnectionError: ann, hunter2 and 123456 were refused, with {'id': 'abcdef'}"
-        self.assertEqual(
-            self.hidden(text, PAYLOAD),
-            f"ConnectionError: ann, {MASK} and {MASK} were refused, with {{'id': '{MASK}'}}",
-        )
 
-    def test_whichever_way_they_are_quoted(self):
-        secret = {"token": 'can"ary \n é'}
-        for told in (str(secret), json.dumps(secret), json.dumps(secret, ensure_ascii=False)):
-            with self.subTest(told=told):
-                self.assertNotIn("ary", self.hidden(told, secret))
+class EmbeddedSecretTests(SimpleTestCase):
+    def test_only_the_secret_is_masked(self):
+        for value in EMBEDDED:
+            with self.subTest(value):
+                shown = repr(mask({"data": value}, SECRET_KEYS)["data"])
+                self.assertEqual(shown, repr(value).replace("S3cr3tValue", f"{MASK} 1"))
 
-    def test_words_too_short_to_be_secrets_stay(self):
-        self.assertEqual(self.hidden("a cat at 3", {"token": "at", "cvv": 3}), "a cat at 3")
+    def test_unchanged_masks_are_restored(self):
+        payload = {"data": [*EMBEDDED, *LONG]}
+        self.assertEqual(unmask(mask(payload, SECRET_KEYS), payload, SECRET_KEYS), payload)
 
-    def test_no_half_of_one_that_was_cut_in_two_is_left(self):
-        key = "x" * 300
-        told = clean(f"{'a' * 400}{key}{'b' * 400}", 900)
-        self.assertIn("xxx\n…", told)
-        found = self.hidden(told, {"private_key": key})
-        self.assertNotIn("x", found)
-        self.assertRegex(found, r"^a+\n… \d+ characters cut …\nb+$")
+    def test_unusual_credentials_are_masked_whole(self):
+        for text, shown in LONG.items():
+            with self.subTest(text):
+                self.assertEqual(mask(text, SECRET_KEYS), shown.replace("*", f"{MASK} 1"))
 
-    def test_payloads_that_do_not_tell_their_secrets(self):
-        many = json.dumps({"tokens": [f"token {number}" for number in range(2000)]})
-        for payload, words in (("{not json", []), ("[" * 600 + "]" * 600, None), (many, None)):
-            self.assertEqual(words_of(payload, SECRET_KEYS), words)
+    def test_values_without_secrets_are_unchanged(self):
+        for value in (
+            "http://localhost:8000/@ann",
+            "http://[::1]:8000/ann@example.org",
+            "ssh://git@example.org/shop.git",
+            "https://example.org/?code=DE&key=name&max_tokens=4096&token=",
+            "https://example.org/?token={token}",
+            "Bearer authentication is required.",
+            "Forgot your password: click here.",
+            {"fields": ["password", "email"]},
+            {"args": ["reset_password", 42]},
+            {"name": "Reset your password", "value": 3},
+        ):
+            with self.subTest(value):
+                self.assertEqual(mask(value, SECRET_KEYS), value)
+
+    def test_url_can_be_edited_around_its_mask(self):
+        edited = f"https://example.org/v2?token={MASK} 1&page=2"
+        restored = unmask(edited, "https://example.org/v1?token=abc", SECRET_KEYS)
+        self.assertEqual(restored, "https://example.org/v2?token=abc&page=2")
+
+    def test_mask_moved_to_a_visible_place_is_refused(self):
+        original = {"url": "/?token=abc", "password": "two words", "cookies": {"id": "abc"}}
+        for text in ("/?page=* 1", "/?token=* 2", "/?token=* 3", "/?token=* 4", "see * 1"):
+            with self.subTest(text), self.assertRaises(SerializationError):
+                unmask({"url": text.replace("*", MASK)}, original, SECRET_KEYS)

@@ -1,0 +1,136 @@
+"""Recognises secrets by their name, and by their place in a URL, a header or a connection string.
+
+The patterns take linear time, because payloads and errors can hold anything.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Container, Iterable, Iterator, Sequence
+
+MASK = "●●●●●●"
+# The start and the end of a secret in a text.
+Span = tuple[int, int]
+
+_PUNCTUATION = re.compile(r"[^0-9a-z]+")
+# scheme://user:password@host, but not scheme://host:8000/@ann.
+_PASSWORD = re.compile(
+    r"""://[^\s/:\["']{0,200}+:(?!\d+[/?#])([^\s"'@]{1,500}+[^\s/?"']{0,200})@"""
+    r"(?=[\w\[/%])"
+)
+# scheme://token@host
+_USER_TOKEN = re.compile(r"://([\w%~-]{20,500}+):?@")
+_PARAMETER = re.compile(r"(?:^|[?&#]|&amp;)([\w.\[\]%-]{1,100}+)=")
+_PARAMETER_VALUE = re.compile(r"""([^\s&#"'<>\\]++)""")
+_BEARER = re.compile(r"""\b[Bb]earer ([\w.~+/|-]{7,}[\w/+-]=*+)(?![\w"=])""")
+# name=value, Name: value and "name": "value".
+_NAME = re.compile(r"""(?<![\w?&-])([\w-]{1,100}+)["']? ?([:=]) ?(?!=)""")
+_VALUE = re.compile(
+    r"""(?i:b?"((?:[^"\\]++|\\.)++)"|b?'((?:[^'\\]++|\\.)++)'|"""
+    r"""(?:(basic|bearer|token|apikey|bot) )?([^\s&;,"'<>\\()\[\]{}]++))"""
+)
+_SCHEME = re.compile(r"(?i:basic|bearer|token|apikey|bot) ")
+_COOKIES = re.compile(r"""([^\s="']++=[^\r\n"'\\]*+)""")
+# Not values: format fields, variables, and what is already masked.
+_PLACEHOLDER = re.compile(rf"\$?\{{.*|%s|%\(.*|\*+|{MASK}.*|None|null|true|false|[Bb]earer")
+_WORD = re.compile(r"[A-Za-z][a-z-]*")
+# Names that are too short for SECRET_KEYS, where they would match parts of other words.
+_SHORT_NAMES = ("pwd", "pass")
+# Names of query parameters that are secret if their value is long.
+_AMBIGUOUS_NAMES = ("key", "sig", "auth", "jwt", "code")
+_LONG = 16
+
+
+def plain_key(key: str) -> str:
+    """Return the letters and digits of a key, in lower case: `API-Key` and `api_key` are one."""
+    return _PUNCTUATION.sub("", key.lower())
+
+
+def is_secret(key: str, keys: Sequence[str]) -> bool:
+    """Return whether a key or parameter name contains one of `keys`."""
+    plain = plain_key(key)
+    return key in keys or any(part in plain for part in keys)
+
+
+def in_value(text: str, keys: Sequence[str]) -> list[Span]:
+    """Return where a string of a payload or result has secrets, in order."""
+    if "=" not in text and ":" not in text and "earer " not in text:
+        return []
+    named = (span for _name, span, is_prose in _named(text, keys) if not is_prose)
+    return merged([*_unmistakable(text, keys), *named])
+
+
+def in_error(text: str, keys: Sequence[str], known: Container[str]) -> Iterator[Span]:
+    """Yield where an error has secrets.
+
+    Errors contain prose and source code, such as "Invalid token: expired" and `token=token`. So a
+    value that follows a secret name counts only if it is a `known` secret or looks random.
+    """
+    yield from _unmistakable(text, keys)
+    for name, (start, end), _is_prose in _named(text, keys):
+        value = text[start:end]
+        if value in known or (_is_random(value) and plain_key(name).endswith(tuple(keys))):
+            yield start, end
+
+
+def merged(spans: Iterable[Span]) -> list[Span]:
+    """Return the spans in order, with those that overlap joined."""
+    joined: list[Span] = []
+    for start, end in sorted(spans):
+        if joined and start < joined[-1][1]:
+            joined[-1] = joined[-1][0], max(end, joined[-1][1])
+        else:
+            joined.append((start, end))
+    return joined
+
+
+def _unmistakable(text: str, keys: Sequence[str]) -> Iterator[Span]:
+    """Yield the credentials in URLs, and bearer tokens."""
+    for pattern in (_PASSWORD, _USER_TOKEN):
+        for match in pattern.finditer(text):
+            if not _PLACEHOLDER.fullmatch(match[1]):
+                yield match.span(1)
+    for match in _BEARER.finditer(text):
+        if not _WORD.fullmatch(match[1]):
+            yield match.span(1)
+    position = 0
+    while parameter := _PARAMETER.search(text, position):
+        position, name = parameter.end(), parameter[1].lower()
+        is_ambiguous = name in _AMBIGUOUS_NAMES
+        if not (is_ambiguous or name in _SHORT_NAMES or is_secret(name, keys)):
+            continue
+        if found := _PARAMETER_VALUE.match(text, position):
+            position = found.end()
+            # Punctuation after a URL belongs to the sentence.
+            value = found[1].rstrip(".,:;)")
+            if _is_value(name, value) and (len(value) >= _LONG or not is_ambiguous):
+                yield found.start(), found.start() + len(value)
+
+
+def _named(text: str, keys: Sequence[str]) -> Iterator[tuple[str, Span, bool]]:
+    """Yield each secret name, the span of its value, and whether that is just the next word."""
+    position = 0
+    while found := _NAME.search(text, position):
+        position, name = found.end(), found[1].lower()
+        if not (name in _SHORT_NAMES or is_secret(name, keys)):
+            continue
+        match = _COOKIES.match(text, position) if name.endswith("cookie") else None
+        match = match or _VALUE.match(text, position)
+        if match is None or match.lastindex is None:
+            continue
+        start, position = match.span(match.lastindex)
+        if scheme := _SCHEME.match(text, start, position):
+            start = scheme.end()
+        value = text[start:position]
+        if _is_value(name, value):
+            is_bare = found[2] == ":" and start == found.end() and "-" not in name
+            yield name, (start, position), is_bare and bool(_WORD.fullmatch(value.rstrip(".")))
+
+
+def _is_value(name: str, value: str) -> bool:
+    is_count = value.isdecimal() and "tokens" in name
+    return bool(value) and not is_count and not _PLACEHOLDER.fullmatch(value)
+
+
+def _is_random(value: str) -> bool:
+    return len(value) >= _LONG and " " not in value and sum(map(str.isdigit, value)) >= 2

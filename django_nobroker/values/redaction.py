@@ -1,0 +1,181 @@
+"""Removes a job's secrets from free text, such as its errors, and leaves the rest readable.
+
+A secret is searched for only if it is unlikely to occur by chance. No text is ever hidden as a
+whole, however many secrets the job has.
+"""
+
+from __future__ import annotations
+
+import json
+import re
+from collections import defaultdict
+from collections.abc import Container, Iterable, Iterator, Sequence
+from dataclasses import dataclass, field
+from functools import cached_property
+from typing import Any
+from urllib.parse import quote, quote_plus, unquote
+
+from ..exceptions import SerializationError
+from . import credentials, masks, payloads
+from .credentials import MASK, Span
+from .failures import CUT
+
+# The shortest secrets that are searched for: in general, one that is only letters or only digits
+# (unless it is a password), and an integer such as a card number.
+SHORTEST = 6
+SHORTEST_WORD = 8
+SHORTEST_NUMBER = 12
+# From this length, even a word is masked inside a longer one.
+UNIQUE = 16
+# The shortest part of a secret that is masked next to a cut.
+SHORTEST_PART = 3
+# With fewer words than this, it is faster to check first whether a text contains any.
+FEW = 100
+
+# A string or a number in JSON.
+_SCALAR = re.compile(r'"(?:[^"\\]++|\\.)*+"|-?\d[\d.e+-]*')
+# The token in "Bearer token", and the values in "name=value; name=value".
+_PART = re.compile(r'(?:^[\w-]++ |=)"?+([^\s;,"=]++=*+)(?=$|[;,"])')
+_PLAIN = re.compile(r"[\w.~-]*", re.ASCII)
+
+
+@dataclass
+class Redactor:
+    """Masks a job's secrets, and the credentials that any text may contain."""
+
+    keys: Sequence[str]
+    # All secret strings, and those that are long enough to be searched for.
+    known: set[str] = field(default_factory=set)
+    sought: set[str] = field(default_factory=set)
+
+    def learn(self, text: str, keys: Sequence[str], positions: Container[int] = ()) -> Redactor:
+        """Add the secrets of a JSON text. One that cannot be decoded is searched as a string."""
+        try:
+            value = payloads.decode(text)
+        except SerializationError:
+            value = text
+        found = set(_strings_in(masks.secrets_in(value, keys, positions)))
+        found |= {part for secret in found for part in _PART.findall(secret)}
+        self.known |= found
+        self.sought |= set(filter(_is_long, found))
+        if short := {secret for secret in found - self.sought if len(secret) >= SHORTEST}:
+            # People choose short passwords, but token_type="access" is an ordinary word.
+            names = [key for key in keys if key.startswith("pass")]
+            self.sought |= short.intersection(
+                _strings_in(masks.secrets_in(value, names, positions))
+            )
+        return self
+
+    def __bool__(self) -> bool:
+        """Whether any secret is known."""
+        return bool(self.known)
+
+    def without(self, other: Redactor) -> Redactor:
+        """Return a redactor for the secrets that `other` does not have."""
+        return Redactor(self.keys, self.known - other.known, self.sought - other.sought)
+
+    def hide(self, text: str, *, is_cut: bool = False) -> str:
+        """Return the text, masked. Pass `is_cut` if it may end in the middle of a secret."""
+        spans = [*self._repeats(text), *credentials.in_error(text, self.keys, self.known)]
+        for cut in CUT.finditer(text):
+            spans.append((cut.start() - self._start_in(text[: cut.start()]), cut.start()))
+            spans.append((cut.end(), cut.end() + self._end_in(text[cut.end() :])))
+        if is_cut:
+            spans.append((len(text) - self._start_in(text), len(text)))
+        return _masked(text, spans)
+
+    def hide_inside(self, value: Any) -> Any:
+        """Return a JSON value with the job's secrets masked in its keys, strings and numbers."""
+
+        def replace(match: re.Match[str]) -> str:
+            text = str(json.loads(match[0]))
+            hidden = _masked(text, self._repeats(text))
+            return match[0] if hidden == text else json.dumps(hidden)
+
+        encoded = json.dumps(value) if self._words else ""
+        if len(self._words) < FEW and not any(json.dumps(w)[1:-1] in encoded for w in self._words):
+            return value
+        return json.loads(_SCALAR.sub(replace, encoded))
+
+    @cached_property
+    def _words(self) -> set[str]:
+        return {form for text in self.sought for form in _forms(text) if len(form) >= SHORTEST}
+
+    @cached_property
+    def _lengths(self) -> dict[str, set[int]]:
+        """The lengths of the words, by their first characters."""
+        lengths = defaultdict(set)
+        for word in self._words:
+            lengths[word[:SHORTEST]].add(len(word))
+        return dict(lengths)
+
+    def _repeats(self, text: str) -> Iterator[Span]:
+        """Yield where the words occur, in one pass over the text however many there are."""
+        lengths = self._lengths
+        if len(lengths) < FEW:
+            lengths = {start: found for start, found in lengths.items() if start in text}
+        for start in range(len(text) - SHORTEST + 1) if lengths else ():
+            for length in lengths.get(text[start : start + SHORTEST], ()):
+                word = text[start : start + length] if start + length <= len(text) else ""
+                if word in self._words and not _is_inside_word(text, start, word):
+                    yield start, start + length
+
+    def _start_in(self, text: str) -> int:
+        """Return the length of the longest start of a word with which the text ends."""
+        return max((_overlap(text, word) for word in self._words), default=0)
+
+    def _end_in(self, text: str) -> int:
+        """Return the length of the longest end of a word with which the text starts."""
+        backwards = text[::-1]
+        return max((_overlap(backwards, word[::-1]) for word in self._words), default=0)
+
+
+def _strings_in(secrets: Iterable[Any]) -> Iterator[str]:
+    # Iterative, because a deep value would exceed the recursion limit.
+    stack = list(secrets)
+    while stack:
+        item = stack.pop()
+        if isinstance(item, dict | list):
+            stack += item.values() if isinstance(item, dict) else item
+        elif isinstance(item, str) or (isinstance(item, int) and len(str(item)) >= SHORTEST_NUMBER):
+            yield str(item)
+
+
+def _is_long(text: str) -> bool:
+    return len(text) >= (SHORTEST_WORD if text.isalpha() or text.isdecimal() else SHORTEST)
+
+
+def _forms(text: str) -> Iterator[str]:
+    """Yield the forms in which an error may quote a string."""
+    yield text
+    if not _PLAIN.fullmatch(text):
+        raw = text.encode(errors="replace")
+        yield from (quote(raw), quote_plus(raw), unquote(text), repr(raw)[2:-1])
+        quoted = (repr(text), json.dumps(text), json.dumps(text, ensure_ascii=False))
+        yield from (each[1:-1] for each in quoted)
+
+
+def _is_inside_word(text: str, start: int, word: str) -> bool:
+    """Return whether an ordinary word or number is only part of a longer one here."""
+    if len(word) >= UNIQUE:
+        return False
+    end = start + len(word)
+    neighbours = text[max(start - 1, 0) : start], text[end : end + 1]
+    return any(kind(word) and any(map(kind, neighbours)) for kind in (str.isalpha, str.isdecimal))
+
+
+def _overlap(text: str, word: str) -> int:
+    head = word[:SHORTEST_PART]
+    start = text.find(head, max(len(text) - len(word), 0))
+    while start >= 0 and not word.startswith(text[start:]):
+        start = text.find(head, start + 1)
+    return len(text) - start if start >= 0 else 0
+
+
+def _masked(text: str, spans: Iterable[Span]) -> str:
+    pieces: list[str] = []
+    position = 0
+    for start, end in credentials.merged(span for span in spans if span[0] < span[1]):
+        pieces += text[position:start], MASK
+        position = end
+    return "".join([*pieces, text[position:]])
