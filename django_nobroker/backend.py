@@ -8,6 +8,7 @@ from __future__ import annotations
 import logging
 from collections.abc import Iterable, Mapping, Sequence
 from functools import partial
+from operator import is_not
 from typing import TYPE_CHECKING, Any
 
 from asgiref.sync import sync_to_async
@@ -19,8 +20,8 @@ from django.db.models import Exists, OuterRef
 
 from . import conf
 from .exceptions import QueueError
+from .policies import policy_of
 from .tasks import INSTALL_BACKPORT, SUPPORTED, calls, forwarding, typed, why_unfindable
-from .tasks.calls import check_arguments
 from .tasks.signals import is_logged, is_received
 
 if TYPE_CHECKING:
@@ -75,7 +76,7 @@ class NobrokerBackend(BaseTaskBackend):
 
     def __init__(self, alias: str, params: Mapping[str, Any]) -> None:
         super().__init__(alias, dict(params))
-        self.given_queues = params.get("QUEUES")
+        self.params = params
         options: Any = self.options
         self.forward_to = options.get("FORWARD_TO") if isinstance(options, Mapping) else None
 
@@ -108,7 +109,7 @@ class NobrokerBackend(BaseTaskBackend):
         SerializationError for those that JSON cannot hold, InvalidTask and QueueError for a task
         that cannot be enqueued so, and has then written nothing.
         """
-        return self.enqueue_many(task, [(args, kwargs)])[0]
+        return self._enqueue(task, *self._prepare(task, [(args, kwargs)]))[0]
 
     def enqueue_many(self, task: Task[..., Any], arguments: Iterable[Arguments]) -> list[Result]:
         """Write one job for each pair of args and kwargs, all or none; return their results.
@@ -131,6 +132,20 @@ class NobrokerBackend(BaseTaskBackend):
         self, task: Task[..., Any], arguments: Iterable[Arguments]
     ) -> tuple[list[calls.Call], EnqueueOptions]:
         """Validate a task and serialize its calls."""
+        policy = policy_of(getattr(task, "func", None))
+        # A task is immutable, so its options hold until the settings or its policy are replaced.
+        basis = (self.params, conf.current(), policy)
+        known, terms = getattr(task, "resolved", ((), None))
+        if terms is None or any(map(is_not, basis, known)):
+            terms = self._resolve(task)
+            if isinstance(task, JobTask):
+                object.__setattr__(task, "resolved", (basis, terms))
+        if policy.typed:
+            arguments = (typed.dump(task, *calls.checked_pair(pair)) for pair in arguments)
+        return calls.for_task(task, arguments), terms
+
+    def _resolve(self, task: Task[..., Any]) -> EnqueueOptions:
+        """Return the options of a task's jobs; raise InvalidTask if no worker could run them."""
         # Absolute: Python resolves a relative import again at each call.
         from django_nobroker.transitions.enqueue import task_terms
 
@@ -138,12 +153,7 @@ class NobrokerBackend(BaseTaskBackend):
         self.validate_task(task)
         if reason := why_unfindable(task):
             raise InvalidTask(reason)
-        made = []
-        for given in arguments:
-            call = calls.encoded(*typed.dump(task, *calls.checked_pair(given)), task.run_after)
-            check_arguments(task, call.args, call.kwargs)
-            made.append(call)
-        return made, task_terms(task)
+        return task_terms(task)
 
     def _enqueue(
         self, task: Task[..., Any], made: list[calls.Call], terms: EnqueueOptions
@@ -151,7 +161,7 @@ class NobrokerBackend(BaseTaskBackend):
         from django_nobroker.tasks.results import enqueued
 
         jobs = self._write(task, made, terms)
-        found = [enqueued(job, task, made[index], self.alias) for index, job in enumerate(jobs)]
+        found = enqueued(jobs, task, made, self.alias)
         if is_received(task_enqueued) or is_logged(task_enqueued, logging.DEBUG):
             for job, result in zip(jobs, found, strict=True):
                 if job.created:
@@ -195,7 +205,7 @@ class NobrokerBackend(BaseTaskBackend):
             for key in self.options
             if key not in OPTIONS
         ]
-        if isinstance(self.given_queues, str):
+        if isinstance(self.params.get("QUEUES"), str):
             found.append(Error(f"{where}['QUEUES'] must be a list of names.", id="nobroker.E021"))
         for name in sorted(self.queues, key=str):
             try:
@@ -225,9 +235,7 @@ class NobrokerBackend(BaseTaskBackend):
 
     def _refuse_foreign(self, task: Any) -> None:
         if not isinstance(task, Task):
-            raise InvalidTask(
-                f"{task!r:.200} is not a task. Decorate the function with Django's @task."
-            )
+            raise InvalidTask(f"{task!r:.200} is not a task. Decorate the function with @task.")
         if task.backend != self.alias:
             raise InvalidTask(
                 f"{task.module_path} uses the backend {task.backend!r}, not {self.alias!r}. Call "
@@ -238,39 +246,18 @@ class NobrokerBackend(BaseTaskBackend):
     def _write(
         self, task: Task[..., Any], made: Sequence[calls.Call], terms: EnqueueOptions
     ) -> list[Job]:
-        from django_nobroker.transitions.enqueue import enqueue_with_times
+        """Insert the jobs, or return the one with the key; raise QueueError if its task differs."""
+        from django_nobroker.transitions.enqueue import enqueue_texts
 
-        if terms.job_id is not None:
-            if len(made) > 1:
-                raise QueueError(
-                    "A job_id identifies a single job. Omit it, or enqueue these tasks one by one."
-                )
-            return [self._write_keyed(task, call, terms) for call in made]
-        return enqueue_with_times(self.database, [call.text for call in made], terms)
-
-    def _write_keyed(self, task: Task[..., Any], call: calls.Call, terms: EnqueueOptions) -> Job:
-        """Insert the job or return the one with its key; raise QueueError if the tasks differ.
-
-        Not in a transaction of its own, whose snapshot might be too old to see the other job.
-        """
-        from .transitions.enqueue import enqueue_text, load_times
-
-        job = enqueue_text(self.database, call.text, terms)
-        if job.created:
-            load_times(self.database, [job])
-            if not job.holds("created_at"):
-                # It has run and was deleted.
-                job.created_at = None
-        elif job.id is not None and (job.task, job.backend or self.alias) != (
-            task.module_path,
-            self.alias,
-        ):
+        jobs = enqueue_texts(self.database, [call.text for call in made], terms, with_times=True)
+        job = jobs[0] if jobs and not jobs[0].created else None
+        if job and job.id and (job.task, job.backend or self.alias) != (terms.task, self.alias):
             raise QueueError(
                 f"The key {terms.job_id!r} in queue {terms.queue} is already used by job "
                 f"{job.id}, which runs {job.task or 'a payload'}. Choose a job_id that begins "
                 "with the task's name."
             )
-        return job
+        return jobs
 
     def _job(self, result_id: Any) -> Any:
         """Return the job that a result id names: this backend's, in the one way it is written.

@@ -13,8 +13,9 @@ import threading
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import fields
+from functools import cache
 from types import FunctionType, MethodType
-from typing import Any, TypeVar
+from typing import Any, TypeVar, cast
 
 from asgiref.sync import SyncToAsync
 from django.db.backends.base.base import BaseDatabaseWrapper
@@ -112,18 +113,27 @@ def update_result(result: Any, **values: Any) -> None:
         object.__setattr__(result, "_return_value" if is_private else name, value)
 
 
-def unvalidated_task(kind: type[T], **values: Any) -> T:
-    """Return a Task with these fields, without the validation by its backend."""
-    task = object.__new__(kind)
-    for field in fields(kind):  # type: ignore[arg-type]
-        object.__setattr__(task, field.name, values.get(field.name, field.default))
-    return task
+def unvalidated(kind: type[T], /, **values: Any) -> T:
+    """Return a Task or TaskResult with these fields, without running its __post_init__().
+
+    That validates a task. For a result it converts the arguments, which is slow, and overflows the
+    stack of Python 3.11 if they are deeply nested.
+    """
+    instance, put = object.__new__(kind), object.__setattr__
+    for name, value in (_defaults(cast(Any, kind)) | values).items():
+        put(instance, name, value)
+    return instance
 
 
 def changed_task(task: T, changes: dict[str, Any]) -> T:
     """Return a copy of a Task with other fields, without the validation by its backend."""
-    values = {field.name: getattr(task, field.name) for field in fields(task)}  # type: ignore[arg-type]
-    return unvalidated_task(type(task), **(values | changes))
+    values = {name: getattr(task, name) for name in _defaults(cast(Any, type(task)))}
+    return unvalidated(type(task), **(values | changes))
+
+
+@cache
+def _defaults(kind: Any) -> dict[str, Any]:
+    return {field.name: field.default for field in fields(kind)}
 
 
 @contextmanager

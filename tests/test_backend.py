@@ -321,7 +321,7 @@ class KeyTests(Quiet, TestCase):
         known = {"id": None, "queue": "default", "job_id": "x", "created": False}
         unseen = instance("default", known)
         module = import_module("django_nobroker.transitions.enqueue")
-        with mock.patch.object(module, "enqueue_text", return_value=unseen):
+        with mock.patch.object(module, "enqueue_texts", return_value=[unseen]):
             result = samples.add.using(job_id="x").enqueue(1)
         self.assertEqual((result.id, result.args, result.enqueued_at), ("", [1], None))
         self.assertRaises(TaskResultDoesNotExist, result.refresh)

@@ -127,8 +127,8 @@ class TaskTests(TestCase):
             compat.update_result(result, status="SUCCESSFUL", return_value=7)
             self.assertEqual(result.return_value, 7)
 
-    def test_unvalidated_task(self):
-        task = compat.unvalidated_task(type(add), func=add.func, priority=1000)
+    def test_unvalidated(self):
+        task = compat.unvalidated(type(add), func=add.func, priority=1000)
         self.assertEqual((task.name, task.priority, task.job_id), ("add", 1000, None))
 
 

@@ -25,6 +25,9 @@ Item = TypeVar("Item")
 # SQL for the end of a WHERE clause, and its parameters.
 Condition = tuple[str, list[Any]]
 
+# A new job's id, and its `created_at` as the driver returns it, or None.
+NewRow = tuple[int, Any]
+
 # The columns of a new job, as the database fills them in.
 DEFAULTS: dict[str, Any] = {
     "task": "",
@@ -159,12 +162,18 @@ class BatchDialect(Dialect):
     ) -> list[Job]:
         if len(texts) == 1:
             return [self.insert_one(connection, new, texts[0])]
-        ids = self.insert_many(connection, new, texts)
-        known = known_columns(new)
-        return [
-            instance(connection.alias, {**known, "id": pk, "payload_text": text})
-            for pk, text in zip(sorted(ids), texts, strict=True)
-        ]
+        # The rows of a statement share their time, so convert it once.
+        known: dict[Any, dict[str, Any]] = {}
+        jobs = []
+        for (pk, time), text in zip(
+            sorted(self.insert_many(connection, new, texts)), texts, strict=True
+        ):
+            if time not in known:
+                known[time] = known_columns(new)
+                if time is not None:
+                    known[time]["created_at"] = UTCDateTimeField.from_raw(time)
+            jobs.append(instance(connection.alias, {**known[time], "id": pk, "payload_text": text}))
+        return jobs
 
     def insert_one(self, connection: BaseDatabaseWrapper, new: NewJobs, text: str) -> Job:
         insert = new.inserts.get(connection.alias)
@@ -211,9 +220,13 @@ class BatchDialect(Dialect):
 
     def insert_many(
         self, connection: BaseDatabaseWrapper, new: NewJobs, texts: Sequence[str]
-    ) -> list[int]:
-        """Insert one row for each payload; return their ids, in any order."""
+    ) -> list[NewRow]:
+        """Insert one row for each payload; return them in any order."""
         raise NotImplementedError
+
+    def returning(self, connection: BaseDatabaseWrapper) -> str:
+        """Return the clause by which an INSERT returns a `NewRow` for each job."""
+        return f" RETURNING {layout(connection.alias, RETURNED, self.time).select}"
 
     def column_values(
         self, connection: BaseDatabaseWrapper, new: NewJobs

@@ -20,7 +20,7 @@ from django.db.models import Model
 from ..exceptions import SerializationError
 from ..models import Attempt, Job, JobQuerySet
 from .base import IDLE_TIMEOUT, Change, NewJobs, Problem
-from .bulk import BatchDialect, Condition, parts
+from .bulk import BatchDialect, Condition, NewRow, parts
 from .claims import Claim, Mark, time_parameter
 from .moves import GivenParameter, Row, Transition, assignments, compile_assignments, filled
 from .rows import future_columns, layout, read
@@ -84,35 +84,35 @@ class MySQL(BatchDialect):
 
     def insert_many(
         self, connection: BaseDatabaseWrapper, new: NewJobs, texts: Sequence[str]
-    ) -> list[int]:
+    ) -> list[NewRow]:
         self._make_room(connection, new, max(texts, key=escaped_size))
         names, values, params = self.column_values(connection, new)
         head = f"INSERT INTO {self.table(connection)} ({', '.join(['payload', *names])}) VALUES "
         row = f"({', '.join(['%s', *values])})"
-        ids: list[int] = []
+        rows: list[NewRow] = []
         with transaction.atomic(using=connection.alias), connection.cursor() as cursor:
             for batch in packets(texts, SMALL, new.columns.get("metadata_text") or ""):
                 sql = head + ", ".join([row] * len(batch))
                 given = [value for text in batch for value in (text, *params)]
-                ids.extend(self._insert_ids(connection, cursor, sql, given, len(batch)))
-        return ids
+                rows.extend(self._insert_rows(connection, cursor, sql, given, len(batch)))
+        return rows
 
-    def _insert_ids(
+    def _insert_rows(
         self, connection: BaseDatabaseWrapper, cursor: Any, sql: str, params: list[Any], count: int
-    ) -> list[int]:
-        """Insert, and return the ids: from RETURNING, or counted from the first.
+    ) -> list[NewRow]:
+        """Insert, and return the rows: from RETURNING, or their ids counted from the first.
 
         InnoDB gives the rows of one INSERT ... VALUES consecutive numbers in every
         innodb_autoinc_lock_mode: MySQL manual, "AUTO_INCREMENT Handling in InnoDB".
         """
         if connection.features.can_return_rows_from_bulk_insert:
-            cursor.execute(f"{sql} RETURNING id", params)
-            return [pk for (pk,) in cursor.fetchall()]
+            cursor.execute(sql + self.returning(connection), params)
+            return list(cursor.fetchall())
         cursor.execute(sql, params)
         first = cursor.lastrowid
         cursor.execute("SELECT @@auto_increment_increment")
         [step] = cursor.fetchone()
-        return [first + index * step for index in range(count)]
+        return [(first + index * step, None) for index in range(count)]
 
     def refuse_large(self, connection: BaseDatabaseWrapper, text: str, what: str) -> None:
         # It is sent as part of a JSON array, by another session: a new one has the global limit.

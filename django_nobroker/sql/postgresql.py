@@ -17,7 +17,7 @@ from django.db.models import BooleanField, F, Func
 from .. import compat
 from ..models import Attempt, Job, JobQuerySet
 from .base import IDLE_TIMEOUT, Change, NewJobs, Problem
-from .bulk import BatchDialect, Condition
+from .bulk import BatchDialect, Condition, NewRow
 from .claims import Mark, time_parameter
 from .listening import CHANNEL, ListeningSession
 from .moves import GivenParameter, Transition, assignments, filled
@@ -87,7 +87,7 @@ FROM jsonb_array_elements(%s::jsonb) WITH ORDINALITY AS lines(line, position), L
 
     def insert_many(
         self, connection: BaseDatabaseWrapper, new: NewJobs, texts: Sequence[str]
-    ) -> list[int]:
+    ) -> list[NewRow]:
         names, parts, params = self.column_values(connection, new)
         # A VALUES list would infer the types of parameters; a SELECT needs them.
         types = {
@@ -102,11 +102,11 @@ FROM jsonb_array_elements(%s::jsonb) WITH ORDINALITY AS lines(line, position), L
             f"INSERT INTO {self.table(connection)} ({', '.join(['payload', *names])})"
             f" SELECT {', '.join(['batch.payload', *typed])}"
             " FROM unnest(%s::text[]) WITH ORDINALITY AS batch(payload, position)"
-            " ORDER BY batch.position RETURNING id"
+            f" ORDER BY batch.position{self.returning(connection)}"
         )
         with connection.cursor() as cursor:
             cursor.execute(sql, [*params, array("text", texts)])
-            return [pk for (pk,) in cursor.fetchall()]
+            return list(cursor.fetchall())
 
     # Leasing
 

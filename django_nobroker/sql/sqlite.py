@@ -13,7 +13,7 @@ from django.db.backends.base.base import BaseDatabaseWrapper
 
 from ..models import Job
 from .base import NewJobs, Problem
-from .bulk import BatchDialect, Condition
+from .bulk import BatchDialect, Condition, NewRow
 from .claims import Mark, time_parameter
 from .moves import Transition
 from .sessions import SQLiteSession
@@ -56,16 +56,16 @@ class SQLite(BatchDialect):
 
     def insert_many(
         self, connection: BaseDatabaseWrapper, new: NewJobs, texts: Sequence[str]
-    ) -> list[int]:
+    ) -> list[NewRow]:
         names, parts, params = self.column_values(connection, new)
         sql = (
             f"INSERT INTO {self.table(connection)} ({', '.join(['id', 'payload', *names])})"
             f" SELECT {', '.join([f'{NEXT_ID} + batch.key', 'batch.value', *parts])}"
-            " FROM json_each(%s) AS batch WHERE 1 ORDER BY batch.key RETURNING id"
+            f" FROM json_each(%s) AS batch WHERE 1 ORDER BY batch.key{self.returning(connection)}"
         )
         with connection.cursor() as cursor:
             cursor.execute(sql, [microseconds(), *params, json.dumps(list(texts))])
-            return [pk for (pk,) in cursor.fetchall()]
+            return list(cursor.fetchall())
 
     def lanes_query(self, table: str, count: int) -> str:
         # SQLite searches an index for a row value by its first column alone, and would read a whole

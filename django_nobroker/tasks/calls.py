@@ -1,11 +1,7 @@
-"""The payload of a task's job: `{"args": [...], "kwargs": {...}}`.
+"""The calls of tasks: checked against the signature, and stored as a job's payload.
 
-With `run_after` in ISO 8601 if the task had one.
-
-Task signatures: the parameters of the called function, not of any function it wraps.
-
-A decorator may add arguments or take them away, and `functools.wraps` then shows the parameters
-of the function inside.
+The payload is `{"args": [...], "kwargs": {...}}`, with `run_after` in ISO 8601 if the task had one.
+The signature is that of the outermost function, because a decorator may add or remove arguments.
 """
 
 from __future__ import annotations
@@ -62,29 +58,43 @@ def made(args: Sequence[Any], kwargs: Mapping[str, Any], run_after: datetime | N
     return Call(args=plain["args"], kwargs=plain["kwargs"], run_after=run_after)
 
 
-def encoded(args: Sequence[Any], kwargs: Mapping[str, Any], run_after: datetime | None) -> Call:
+def encoded(args: Iterable[Any], kwargs: Mapping[str, Any], run_after: datetime | None) -> Call:
     """Return the call that `made` returns, with its payload as text.
 
     Raises what `made` raises, and SerializationError for what else JSON cannot hold.
     """
-    call = Call([*args], {**kwargs}, run_after)
+    payload: dict[str, Any] = {"args": [*args], "kwargs": {**kwargs}}
+    if run_after is not None:
+        payload["run_after"] = run_after.isoformat()
     try:
         # Nearly all arguments are plain JSON, and need no second walk through them.
-        call.text, plain = payloads.encode_and_read(call.payload)
+        text, plain = payloads.encode_and_read(payload)
     except SerializationError:
-        # From the copy: `args` may be an iterator, which is exhausted.
-        call = made(call.args, call.kwargs, run_after)
-        call.text, plain = payloads.encode_and_read(call.payload)
-    call.args, call.kwargs = plain["args"], plain["kwargs"]
-    return call
+        call = made(payload["args"], payload["kwargs"], run_after)
+        text, plain = payloads.encode_and_read(call.payload)
+    return Call(plain["args"], plain["kwargs"], run_after, text)
+
+
+def for_task(task: Task[..., Any], arguments: Iterable[Any]) -> list[Call]:
+    """Return an encoded call for each pair of args and kwargs; raise TypeError if one won't fit."""
+    found, checked = [], None
+    for pair in arguments:
+        is_plain = type(pair) is tuple and len(pair) == 2 and type(pair[1]) is dict
+        args, kwargs = pair if is_plain and type(pair[0]) in (tuple, list) else checked_pair(pair)
+        call = encoded(args, kwargs, task.run_after)
+        if (shape := (len(call.args), *call.kwargs)) != checked:
+            check_arguments(task, call.args, call.kwargs)
+            checked = shape
+        found.append(call)
+    return found
 
 
 def checked_pair(given: Any) -> tuple[Iterable[Any], Mapping[str, Any]]:
     """Return the args and kwargs of one call; raise TypeError for anything else."""
     if isinstance(given, (tuple, list)) and len(given) == 2:
         args, kwargs = given
-        # The usual types first: a check for an abstract class is slow.
-        if isinstance(args, (tuple, Iterable)) and isinstance(kwargs, (dict, Mapping)):
+        is_list = isinstance(args, Iterable) and not isinstance(args, str | bytes)
+        if is_list and isinstance(kwargs, Mapping):
             return args, kwargs
     raise TypeError(
         f"enqueue_many() takes a pair of args and kwargs for each call, such as ([7], {{}}), not "

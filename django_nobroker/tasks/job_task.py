@@ -38,7 +38,8 @@ if TYPE_CHECKING:
 else:
 
     class _Task(Task, Generic[P, R]):
-        __slots__ = ()
+        # Where the backend caches the options of its jobs. Not a field, so copies start without.
+        __slots__ = ("resolved",)
 
     _Context = framework.TaskContext
 

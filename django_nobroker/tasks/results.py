@@ -51,24 +51,33 @@ class AttemptError(TaskError):  # type: ignore[misc]  # stubs do not know it is 
         return found
 
 
-def enqueued(job: Job, task: Task[..., Any], call: Call, backend: str) -> TaskResult[..., Any]:
-    """Return the result of a job that has just been enqueued, or that has had its key before."""
-    if not job.created and job.holds("created_at"):
-        return read(job)
+def enqueued(
+    jobs: Sequence[Job], task: Task[..., Any], made: Sequence[Call], backend: str
+) -> list[TaskResult[..., Any]]:
+    """Return the results of new jobs, or that of the job which already had the key."""
+    if jobs and not jobs[0].created and jobs[0].holds("created_at"):
+        return [read(jobs[0])]
+    ready, is_aware = TaskResultStatus.READY, settings.USE_TZ
     # If the caller's transaction is too old to see the job that has the key, its id is unknown.
-    return _new_result(
-        call,
-        task=task,
-        id=str(job.id or ""),
-        status=TaskResultStatus.READY,
-        enqueued_at=_local(job.created_at) if job.created else None,
-        started_at=None,
-        finished_at=None,
-        last_attempted_at=None,
-        backend=backend,
-        errors=[],
-        worker_ids=[],
-    )
+    times = [job.created_at if job.created else None for job in jobs]
+    return [
+        compat.unvalidated(
+            TaskResult,
+            task=task,
+            id=str(job.id or ""),
+            status=ready,
+            enqueued_at=time if is_aware else _local(time),
+            started_at=None,
+            finished_at=None,
+            last_attempted_at=None,
+            args=call.args,
+            kwargs=call.kwargs,
+            backend=backend,
+            errors=[],
+            worker_ids=[],
+        )
+        for job, call, time in zip(jobs, made, times, strict=True)
+    ]
 
 
 def running(job: Job, task: Task[..., Any], call: Call) -> TaskResult[..., Any]:
@@ -115,7 +124,7 @@ def task_of(path: str) -> Task[..., Any]:
 
     missing.__module__, _, missing.__name__ = path.rpartition(".")
     missing.__qualname__ = missing.__name__
-    return compat.unvalidated_task(
+    return compat.unvalidated(
         JobTask, func=missing, priority=0, backend="default", queue_name="default", run_after=None
     )
 
@@ -153,8 +162,10 @@ def _result(
     current = [leased_by] if leased_by else []
     failed = max(job.attempts - len(current), 0)
     workers = [attempt.worker for attempt in history[len(history) - failed :]] if failed else []
-    return _new_result(
-        call,
+    return compat.unvalidated(
+        TaskResult,
+        args=call.args,
+        kwargs=call.kwargs,
         task=task,
         id=str(job.id),
         status=STATUS.get(state, TaskResultStatus.READY),
@@ -167,14 +178,6 @@ def _result(
         errors=[_error(attempt) for attempt in history],
         worker_ids=[*workers, *current],
     )
-
-
-def _new_result(call: Call, **values: Any) -> TaskResult[..., Any]:
-    # The arguments are plain JSON. Django would convert them again, and overflow the stack of
-    # Python 3.11 for deeply nested ones.
-    result: TaskResult[..., Any] = TaskResult(args=[], kwargs={}, **values)
-    compat.update_result(result, args=call.args, kwargs=call.kwargs)
-    return result
 
 
 def _error(attempt: Attempt) -> AttemptError:

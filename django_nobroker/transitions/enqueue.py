@@ -44,6 +44,7 @@ if TYPE_CHECKING:
 logger = logging.getLogger("django_nobroker")
 
 MAX_TRIES = 5
+Insert = Callable[[BaseDatabaseWrapper, "EnqueueOptions", sql.NewJobs, list[str]], list[Job]]
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -150,30 +151,17 @@ def on_commit(write: Callable[[EnqueueOptions], object], terms: EnqueueOptions) 
     transaction.on_commit(lambda: write(terms), using=conf.current().commit_database)
 
 
-Write = Callable[[Any, EnqueueOptions, sql.NewJobs, list[str]], list[Job]]
-
-
 def enqueue(alias: str, payload: Any, terms: EnqueueOptions) -> Job:
     """Write one job, or return the job in its queue that has the same key, unchanged.
 
     Raises SerializationError and QueueError before anything is written.
     """
-    return enqueue_text(alias, payloads.encode(payload), terms)
+    return enqueue_texts(alias, [payloads.encode(payload)], terms)[0]
 
 
-def enqueue_text(
-    alias: str, text: str, terms: EnqueueOptions, *, signal: bool = True, is_free: bool = False
-) -> Job:
-    """Write one job, as `enqueue` does, whose payload is JSON text from `payloads.encode`.
-
-    Without `signal` the caller sends `job_enqueued`. `is_free`: the caller knows that no job has
-    the key, and that nobody else writes one.
-    """
-    write = _write if is_free or terms.job_id is None else _write_keyed
-    [job] = _traced(write, connections[alias], terms, [text])
-    if signal and job.created:
-        signal_enqueued(alias, [job])
-    return job
+def enqueue_text(alias: str, text: str, terms: EnqueueOptions, **flags: bool) -> Job:
+    """Write one job, as `enqueue` does, whose payload is JSON text from `payloads.encode`."""
+    return enqueue_texts(alias, [text], terms, **flags)[0]
 
 
 def enqueue_many(alias: str, values: Iterable[Any], terms: EnqueueOptions) -> list[Job]:
@@ -182,64 +170,87 @@ def enqueue_many(alias: str, values: Iterable[Any], terms: EnqueueOptions) -> li
     return enqueue_texts(alias, texts, terms)
 
 
-def enqueue_texts(alias: str, texts: list[str], terms: EnqueueOptions) -> list[Job]:
-    """Write jobs, as `enqueue_many` does, whose payloads are JSON text from `payloads.encode`."""
-    jobs = _traced(_write, connections[alias], terms, texts)
-    signal_enqueued(alias, jobs)
-    return jobs
-
-
-def enqueue_with_times(alias: str, texts: list[str], terms: EnqueueOptions) -> list[Job]:
-    """Write jobs as `enqueue_texts` does, and return them with `created_at` loaded."""
-    connection = connections[alias]
-    if len(texts) == 1 and connection.features.can_return_columns_from_insert:
-        jobs = _traced(_write, connection, terms, texts)
-        signal_enqueued(alias, jobs)
-        return jobs
-    # A refusal inside atomic() would mark the caller's own transaction for rollback.
-    with nullcontext() if connection.in_atomic_block else transaction.atomic(using=alias):
-        jobs = enqueue_texts(alias, texts, terms)
-        # Before anybody can have run and deleted them.
-        load_times(alias, jobs)
-    return jobs
-
-
-def _traced(
-    write: Write, connection: BaseDatabaseWrapper, terms: EnqueueOptions, texts: list[str]
+def enqueue_texts(
+    alias: str,
+    texts: list[str],
+    terms: EnqueueOptions,
+    *,
+    signal: bool = True,
+    is_free: bool = False,
+    with_times: bool = False,
 ) -> list[Job]:
-    """Check the terms and call `write`, in a span if the project records spans."""
-    new = terms.new
+    """Write a job for each JSON text, all or none. Every enqueue ends here.
+
+    Without `signal`, the caller sends `job_enqueued`. With `is_free`, the caller knows that no job
+    has the key, and that nobody else writes one. `with_times` loads `created_at` even where that
+    takes a second query.
+    """
+    new, connection = terms.new, connections[alias]
     if not texts:
         return []
+    is_keyed = terms.job_id is not None and not is_free
+    if is_keyed and len(texts) > 1:
+        raise QueueError(
+            "A job_id identifies a single job. Omit it, or enqueue these jobs one by one."
+        )
+    insert: Insert = _insert_keyed if is_keyed else _insert
+    if with_times and not connection.features.can_return_columns_from_insert:
+        insert = partial(_insert_and_load_times, insert)
     if gates := _gates(terms):
-        write = partial(_write_gated, write, gates)
-    if not telemetry.is_on():
-        return write(connection, terms, _with_metadata(new, terms), texts)
-    return telemetry.send(
-        terms.queue,
-        lambda traceparent: write(
-            connection,
-            terms,
-            _with_metadata(new.with_columns(traceparent=traceparent), terms),
-            texts,
-        ),
-    )
+        insert = partial(_insert_gated, insert, gates)
+
+    if telemetry.is_on():
+        jobs = telemetry.send(
+            terms.queue,
+            lambda parent: insert(
+                connection,
+                terms,
+                _with_metadata(new.with_columns(traceparent=parent), terms),
+                texts,
+            ),
+        )
+    else:
+        jobs = insert(connection, terms, _with_metadata(new, terms), texts)
+    if signal and jobs[0].created:
+        signal_enqueued(alias, jobs)
+    return jobs
 
 
 def _with_metadata(new: sql.NewJobs, terms: EnqueueOptions) -> sql.NewJobs:
     values = chain.collect_metadata() if terms.metadata is None else terms.metadata
+    if not (values or terms.system_metadata):
+        return new
     try:
-        text = metadata.encode(values, terms.system_metadata)
+        return new.with_columns(metadata_text=metadata.encode(values, terms.system_metadata))
     except SerializationError as error:
         raise SerializationError(f"Nothing was enqueued in queue {terms.queue}: {error}") from None
-    return new if text is None else new.with_columns(metadata_text=text)
 
 
-def _write(
+def _insert(
     connection: BaseDatabaseWrapper, terms: EnqueueOptions, new: sql.NewJobs, texts: list[str]
 ) -> list[Job]:
     jobs = sql.dialect(connection).insert(connection, new, texts)
     announce(connection, [terms.notification])
+    return jobs
+
+
+def _insert_and_load_times(
+    insert: Insert,
+    connection: BaseDatabaseWrapper,
+    terms: EnqueueOptions,
+    new: sql.NewJobs,
+    texts: list[str],
+) -> list[Job]:
+    # A transaction keeps workers from deleting the jobs before they are read. None is nested in the
+    # caller's, which an error would mark for rollback. None for a key, which a snapshot could hide.
+    is_own = not connection.in_atomic_block and terms.job_id is None
+    with transaction.atomic(using=connection.alias) if is_own else nullcontext():
+        jobs = insert(connection, terms, new, texts)
+        if jobs[0].created:
+            load_times(connection.alias, jobs)
+            if not jobs[0].holds("created_at"):
+                # The job with a key has already run and was deleted.
+                jobs[0].created_at = None
     return jobs
 
 
@@ -260,8 +271,8 @@ def check_gates_on_commit(alias: str, terms: EnqueueOptions, texts: Sequence[str
         Issuer(alias, gates, terms.new, texts)
 
 
-def _write_gated(
-    write: Write,
+def _insert_gated(
+    insert: Insert,
     gates: Gates,
     connection: BaseDatabaseWrapper,
     terms: EnqueueOptions,
@@ -273,19 +284,19 @@ def _write_gated(
 
     def write_both() -> list[Job]:
         with nullcontext() if connection.in_atomic_block else transaction.atomic(using=alias):
-            jobs = write(connection, terms, issuer.rows(), texts)
+            jobs = insert(connection, terms, issuer.rows(), texts)
             issuer.issue(jobs)
             return jobs
 
     return repeated(alias, write_both)
 
 
-def _write_keyed(
+def _insert_keyed(
     connection: BaseDatabaseWrapper, terms: EnqueueOptions, new: sql.NewJobs, texts: list[str]
 ) -> list[Job]:
     alias = connection.alias
     for _ in range(MAX_TRIES):
-        if created := _insert_keyed(connection, new, texts[0]):
+        if created := _try_key(connection, new, texts[0]):
             announce(connection, [terms.notification])
             return [created]
         if found := _existing(alias, terms):
@@ -326,7 +337,7 @@ def load_times(alias: str, jobs: Sequence[Job]) -> None:
             job.created_at, job.available_at = times[job.id]
 
 
-def _insert_keyed(connection: BaseDatabaseWrapper, new: sql.NewJobs, text: str) -> Job | None:
+def _try_key(connection: BaseDatabaseWrapper, new: sql.NewJobs, text: str) -> Job | None:
     """Insert; return None if the key is taken, even by a job that our snapshot does not show."""
     dialect = sql.dialect(connection)
     try:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from typing import Any
 
 from django.db import models
@@ -9,6 +10,7 @@ from django.db import models
 from ..exceptions import QueueError
 
 KEY_LENGTH = 190
+UNSTORABLE = re.compile(r"[\x00\ud800-\udfff]")
 
 
 def subject_of(subject: Any) -> str | None:
@@ -32,6 +34,6 @@ def checked_key(value: Any, name: str) -> str | None:
         raise QueueError(f"{name} must be a string, not {type(value).__name__}.")
     if not 1 <= len(value) <= KEY_LENGTH:
         raise QueueError(f"{name} must be 1 to {KEY_LENGTH} characters long, not {len(value)}.")
-    if "\x00" in value or any("\ud800" <= character <= "\udfff" for character in value):
+    if UNSTORABLE.search(value):
         raise QueueError(f"{name} must not contain NUL characters or unpaired surrogates.")
     return str(value)

@@ -163,8 +163,9 @@ class RunsTasks:
         self.assertEqual([self.value_of(result) for result in results], [1, 5])
 
     def test_enqueue_many_refuses_a_list_of_arguments(self):
-        with self.assertRaisesMessage(TypeError, "a pair of args and kwargs"):
-            add.enqueue_many([([1], {}), 2])
+        for bad in (2, ("12", {}), ([1], [])):
+            with self.assertRaisesMessage(TypeError, "a pair of args and kwargs"):
+                add.enqueue_many([([1], {}), bad])
 
 
 @tag("any-database")
