@@ -56,7 +56,7 @@ def _fresh_context() -> Iterator[None]:
 
 def _start_span(job: Job) -> Any:
     from opentelemetry.context import Context
-    from opentelemetry.trace import SpanKind, WorkerConnection, get_current_span
+    from opentelemetry.trace import Link, SpanKind, get_current_span
     from opentelemetry.trace.propagation.tracecontext import TraceContextTextMapPropagator
 
     headers = {"traceparent": (job.holds("traceparent") and job.traceparent) or ""}
@@ -67,7 +67,7 @@ def _start_span(job: Job) -> Any:
         job.queue,
         context=parent,
         kind=SpanKind.CONSUMER,
-        links=[WorkerConnection(sender)] if sender.is_valid else [],
+        links=[Link(sender)] if sender.is_valid else [],
         attributes={
             "messaging.message.id": str(job.id),
             "code.function.name": job.task or job.handler_name,
