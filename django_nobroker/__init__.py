@@ -21,10 +21,11 @@ if TYPE_CHECKING:
     from .models import Batch, Job
     from .outcomes import Reject, Retry, Snooze
     from .policies import BackoffPolicy, policy
-    from .queue import Queue, async_wait, wait
+    from .queue import Queue
     from .reports.stats import QueueStats
     from .tasks.decorator import TaskContext, task
     from .transitions import CompactionResult
+    from .waiting import async_wait, wait
     from .worker import Worker, WorkerStats
 
 __version__ = "0.1.0"
@@ -51,10 +52,10 @@ _HOMES = {
     "Unique": "gates",
     "Worker": "worker",
     "WorkerStats": "worker",
-    "async_wait": "queue",
+    "async_wait": "waiting",
     "policy": "policies",
     "task": "tasks.decorator",
-    "wait": "queue",
+    "wait": "waiting",
 }
 
 __all__ = [

@@ -3,6 +3,7 @@
 import subprocess
 import sys
 from io import StringIO
+from unittest import skipUnless
 
 from django.apps import apps
 from django.core.management import call_command
@@ -12,8 +13,28 @@ from django.test import SimpleTestCase, TransactionTestCase
 import django_nobroker
 from django_nobroker import Queue
 from django_nobroker.models import Format
+from django_nobroker.tasks import SUPPORTED
 
-from .processes import ROOT
+from .processes import ROOT, finish, spawn
+
+EARLY_TASK = """
+import django
+from django.apps import apps
+
+from django_nobroker import Limit, policy
+from django_nobroker.backend import NobrokerBackend
+from django_nobroker.tasks.framework import task
+
+
+@task(queue_name="search")
+@policy(max_attempts=3, limit=Limit(1))
+def reindex(pk: int): ...
+
+
+assert isinstance(reindex.using(priority=5).get_backend(), NobrokerBackend)
+assert not apps.apps_ready
+django.setup()
+"""
 
 
 class NamesTests(SimpleTestCase):
@@ -33,6 +54,10 @@ class NamesTests(SimpleTestCase):
             "assert not [m for m in sys.modules if m.endswith(('.models', '.worker', '.queue'))]"
         )
         subprocess.run([sys.executable, "-c", code], check=True, cwd=ROOT)
+
+    @skipUnless(SUPPORTED, "needs a tasks framework")
+    def test_task_can_be_defined_before_django_is_set_up(self):
+        finish(spawn("-c", EARLY_TASK))
 
     def test_the_app(self):
         config = apps.get_app_config("nobroker")
