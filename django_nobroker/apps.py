@@ -7,14 +7,14 @@ from typing import Any
 from django.apps import AppConfig
 from django.conf import settings
 from django.core import checks as django_checks
-from django.db.models.signals import post_migrate, post_save
+from django.db.models.signals import post_migrate, post_save, pre_migrate
 from django.utils.translation import gettext_lazy as _
 
 from .integrations import orm_caches
 
 
 class NobrokerConfig(AppConfig):
-    """Registers the system checks and the post_migrate hook."""
+    """Registers the system checks and the hooks around migrate."""
 
     name = "django_nobroker"
     label = "nobroker"
@@ -30,6 +30,7 @@ class NobrokerConfig(AppConfig):
         from . import backend, checks, conf
         from .middleware.chain import check_middleware
         from .sql import checks as database_checks
+        from .sql import migrating
         from .tasks.checks import check_policies
         from .tasks.periodic import check_periodic
         from .transitions.fixtures import note_loaded
@@ -42,6 +43,8 @@ class NobrokerConfig(AppConfig):
         django_checks.register(check_policies)
         django_checks.register(backend.check_django)
         django_checks.register(database_checks.check_databases, django_checks.Tags.database)
+        pre_migrate.connect(migrating.watch_queries, sender=self)
+        post_migrate.connect(migrating.unwatch_queries, sender=self)
         post_migrate.connect(write_format, sender=self, dispatch_uid="nobroker.format")
         for name in ("Job", "Step", "Ticket"):
             post_save.connect(note_loaded, sender=self.get_model(name))

@@ -1,17 +1,22 @@
-"""The base class of the app's migrations: an interrupted migration can be run again.
+"""Lets an interrupted migration be run again, and explains one that uses our tables too early.
 
 Migrations import this module, so its path must stay.
 """
 
 from __future__ import annotations
 
+import pkgutil
+import re
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
+from importlib import import_module
 from typing import Any
 
-from django.db import DatabaseError, migrations
+from django.db import DatabaseError, connections, migrations
 from django.db.backends.base.schema import BaseDatabaseSchemaEditor
 from django.db.migrations.state import ProjectState
+
+from .postgresql import sqlstate
 
 # The errors with which MySQL and MariaDB refuse a change that has already been made.
 _ALREADY_APPLIED = {
@@ -28,6 +33,7 @@ _ALREADY_APPLIED = {
         3822,  # MySQL: the check constraint exists.
     },
 }
+_OUR_QUERY = re.compile(r"\s*(SELECT|INSERT|UPDATE|DELETE|WITH)\b.*?\bnobroker_", re.DOTALL)
 
 
 class RepeatableMigration(migrations.Migration):
@@ -79,3 +85,39 @@ def _skip_if_applied(
         if context["connection"].vendor == "mysql" and error.args and error.args[0] in codes:
             return None
         raise
+
+
+def watch_queries(*, using: str, **kwargs: Any) -> None:
+    """Receive `pre_migrate`: make errors about our tables name the missing dependency."""
+    unwatch_queries(using=using)
+    # At the front, because `execute_wrapper()` removes the last one.
+    connections[using].execute_wrappers.insert(0, _name_dependency)
+
+
+def unwatch_queries(*, using: str, **kwargs: Any) -> None:
+    """Receive `post_migrate`."""
+    if _name_dependency in (wrappers := connections[using].execute_wrappers):
+        wrappers.remove(_name_dependency)
+
+
+def _name_dependency(execute: Callable[..., Any], sql: str, *args: Any) -> Any:
+    try:
+        return execute(sql, *args)
+    except DatabaseError as error:
+        if _is_missing_table_or_column(error) and _OUR_QUERY.match(sql):
+            modules = pkgutil.iter_modules(import_module("django_nobroker.migrations").__path__)
+            latest = max(module.name for module in modules)
+            advice = (
+                "A migration uses the job tables before they are up to date. Add "
+                f'("nobroker", "{latest}") to its dependencies.'
+            )
+            error.args = (*error.args[:-1], f"{error.args[-1]}. {advice}")
+        raise
+
+
+def _is_missing_table_or_column(error: DatabaseError) -> bool:
+    return bool(error.args) and (
+        sqlstate(error) in ("42P01", "42703")  # PostgreSQL
+        or error.args[0] in (1146, 1054)  # MySQL
+        or re.search("no such (table|column)|has no column", str(error)) is not None  # SQLite
+    )

@@ -1,8 +1,12 @@
 """Every migration of the app can be run again after an interruption at any statement."""
 
 import re
+import sys
+import tempfile
 from contextlib import contextmanager
 from itertools import count
+from pathlib import Path
+from unittest import mock
 
 from django.core.management import call_command
 from django.db import DatabaseError, connection, migrations
@@ -11,7 +15,9 @@ from django.db.migrations.loader import MigrationLoader
 from django.db.migrations.state import ProjectState
 from django.test import SimpleTestCase, TransactionTestCase
 
+from django_nobroker.models import Job
 from django_nobroker.sql.migrating import RepeatableMigration
+from django_nobroker.tasks import SUPPORTED
 
 WRITE = re.compile(r"\s*(CREATE|ALTER|DROP|RENAME|INSERT|UPDATE|DELETE)\b", re.IGNORECASE)
 
@@ -106,3 +112,65 @@ class InterruptionTests(TransactionTestCase):
         migration.operations = [migrations.RunSQL("ALTER TABLE nobroker_none ADD COLUMN x integer")]
         with self.assertRaises(DatabaseError), connection.schema_editor() as editor:
             migration.apply(ProjectState(), editor)
+
+
+DATA_MIGRATION = """
+from django.db import migrations
+
+from django_nobroker import Batch, Queue
+
+
+def backfill(apps, schema_editor):
+    {code}
+
+
+class Migration(migrations.Migration):
+    dependencies = {dependencies}
+    operations = [migrations.RunPython(backfill, migrations.RunPython.noop)]
+"""
+
+
+class DataMigrationTests(TransactionTestCase):
+    """A project's migration, here of the app `tests`, enqueues a job."""
+
+    def setUp(self):
+        self.addCleanup(call_command, "migrate", verbosity=0)
+
+    def migrate(self, code, *dependencies):
+        with (
+            tempfile.TemporaryDirectory() as directory,
+            mock.patch.object(sys, "path", [directory, *sys.path]),
+            self.settings(MIGRATION_MODULES={"tests": "project_migrations"}),
+        ):
+            package = Path(directory, "project_migrations")
+            package.mkdir()
+            (package / "__init__.py").touch()
+            text = DATA_MIGRATION.format(code=code, dependencies=[*dependencies])
+            (package / "0001_backfill.py").write_text(text)
+            try:
+                call_command("migrate", "tests", verbosity=0)
+                call_command("migrate", "tests", "zero", verbosity=0)
+            finally:
+                del sys.modules["project_migrations"]
+                del sys.modules["project_migrations.0001_backfill"]
+
+    def test_missing_table_or_column_names_the_dependency(self):
+        advice = f'Add ("nobroker", "{app_migrations()[-1].name}") to its dependencies.'
+        for state, code in (
+            ("0007", "Queue().enqueue(1, expires=60)"),
+            ("zero", "Queue().enqueue(1)"),
+            ("zero", "Queue().enqueue_many([1, 2], batch=Batch())"),
+        ):
+            call_command("migrate", "nobroker", state, verbosity=0)
+            with self.subTest(code), self.assertRaisesMessage(DatabaseError, advice):
+                self.migrate(code)
+
+    def test_dependency_on_released_migration_still_suffices(self):
+        # A project cannot raise the dependency of a migration that it has already applied.
+        code = "Queue().enqueue(1); Queue().enqueue(2, job_id='a'); Queue().enqueue_many([3, 4])"
+        if SUPPORTED:
+            code += "; from tests.task_samples import add; add.enqueue(1, 2)"
+        call_command("migrate", "nobroker", "0012", verbosity=0)
+        self.migrate(code, ("nobroker", "0012_steps"))
+        self.assertEqual(Job.objects.count(), 5 if SUPPORTED else 4)
+        self.assertEqual(connection.execute_wrappers, [])
