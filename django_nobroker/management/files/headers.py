@@ -28,7 +28,7 @@ NUMBERED = re.compile(r"\D+\d?")
 MIN_VALUES = 3
 
 
-class Verdict(Enum):
+class HeaderKind(Enum):
     """What a row appears to be."""
 
     # It has only known column names, or has words above numbers, dates or the like.
@@ -41,7 +41,7 @@ class Verdict(Enum):
 
 def judge(
     row: Sequence[str], below: Sequence[Sequence[str]], expected: Container[str] = ()
-) -> Verdict:
+) -> HeaderKind:
     """Return whether a row is the header of the rows below, which have the same width."""
     columns = [
         (name, [value for value in values if not MISSING.fullmatch(value)])
@@ -52,14 +52,14 @@ def judge(
         (name, values) for name, values in columns if not (name in expected or is_common(name))
     ]
     if any(_is_data(name, values) for name, values in unknown):
-        return Verdict.DATA
+        return HeaderKind.DATA
     if not unknown or any(_has_another_kind(name, values) for name, values in columns):
-        return Verdict.HEADER
+        return HeaderKind.HEADER
     if any(_stands_out(name, values) for name, values in columns):
-        return Verdict.PLAUSIBLE
+        return HeaderKind.PLAUSIBLE
     if _is_spelled_differently(columns) or all(_is_plain(*column) for column in unknown):
-        return Verdict.PLAUSIBLE
-    return Verdict.DATA
+        return HeaderKind.PLAUSIBLE
+    return HeaderKind.DATA
 
 
 def is_typed(text: str) -> bool:
