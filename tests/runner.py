@@ -11,6 +11,8 @@ from django.db import connections
 from django.test import TransactionTestCase
 from django.test.runner import DiscoverRunner, ParallelTestSuite, iter_test_cases
 
+from . import router
+
 
 class CountingResult(unittest.TextTestResult):
     """Counts tests by outcome; `testsRun` leaves out skips on some versions of Python."""
@@ -129,7 +131,13 @@ class Runner(DiscoverRunner):
         call_command("check", verbosity=self.verbosity, databases=databases, fail_level="WARNING")
 
     def suite_result(self, suite, result, **kwargs):
-        self.counts = result.counts
+        passed, failed, skipped = result.counts
+        if (log := router.log_path()) and log.exists():
+            self.log(
+                "\n".join(["FAIL: implicit routing", *sorted({*log.read_text().splitlines()})])
+            )
+            failed += 1
+        self.counts = passed, failed, skipped
         return self.counts[1]
 
 

@@ -1,5 +1,7 @@
 """The models, as they are read."""
 
+from unittest import mock
+
 from asgiref.sync import async_to_sync
 from django.apps import apps
 from django.db import connection, models
@@ -7,9 +9,11 @@ from django.db.models.expressions import DatabaseDefault
 from django.test import SimpleTestCase, TestCase
 from django.utils.connection import ConnectionDoesNotExist
 
-from django_nobroker import Queue, SerializationError
+from django_nobroker import Queue, SerializationError, transitions
 from django_nobroker.models import Attempt, Job, QueueControl, State
+from django_nobroker.models.base import PinnedModel
 
+from .router import PACKAGE, ImplicitRouting
 from .rows import alter, bring_forward, expire, insert
 
 
@@ -115,6 +119,32 @@ class RoutedTests(TestCase):
             with self.subTest(router=router.__name__), self.routed_by(router):
                 self.assertEqual(job.payload, {"to": 1})
                 self.assertIsNone(held.result)
+
+    def test_every_model_is_pinned_to_its_database(self):
+        for model in apps.get_app_config("nobroker").get_models():
+            with self.subTest(model.__name__):
+                self.assertTrue(issubclass(model, PinnedModel), "Derive it from PinnedModel.")
+
+    def test_deferred_column_of_another_model_ignores_the_router(self):
+        Queue().nack(Queue().lease_one(), error="refused")
+        attempt = Attempt.objects.only("id").get()
+        with self.routed_by(Refusing):
+            self.assertEqual(attempt.message, "refused")
+
+    def test_suite_router_fails_an_unpinned_query_of_the_package(self):
+        read = compile("Job.objects.count()", f"{PACKAGE}example.py", "eval")
+        with (
+            mock.patch("tests.router.log_path", return_value=None),
+            self.assertRaisesMessage(ImplicitRouting, "example.py:1"),
+        ):
+            eval(read)
+
+    def test_operations_on_a_plain_queryset_use_the_database_for_writes(self):
+        with self.routed_by(Astray):
+            self.assertEqual(transitions.edit(Job.objects.all(), run_now=True), 1)
+            self.assertEqual(transitions.cancel(Job.objects.all()), 1)
+            self.assertEqual(transitions.requeue(Job.objects.all()), 1)
+            self.assertEqual(transitions.delete(Job.objects.all()), 1)
 
     def test_all_of_it(self):
         for priority, router in enumerate(self.routers, 1):

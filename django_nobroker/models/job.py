@@ -31,6 +31,7 @@ from ..values import metadata, payloads
 from ..values.arguments import EARLIEST
 from ..values.failures import in_a_line
 from ..values.keys import KEY_LENGTH as KEY_LENGTH
+from .base import PinnedModel
 from .resumable import ResumableMixin
 from .tickets import Dependency, Ticket
 
@@ -89,6 +90,12 @@ def alters_data(method: Method) -> Method:
 
 class JobQuerySet(models.QuerySet["Job"]):
     """Jobs. The methods that change them work in chunks, and return how many they changed."""
+
+    def for_write(self) -> JobQuerySet:
+        """Return these jobs in the database given to `using()`, or else where jobs are written."""
+        # Not `db`, which may be a read replica.
+        alias = self._db or conf.current().database or router.db_for_write(Job)  # type: ignore[attr-defined]
+        return self.using(alias)
 
     def in_queue(self, name: str) -> JobQuerySet:
         """Return the jobs of one queue."""
@@ -203,17 +210,15 @@ class JobQuerySet(models.QuerySet["Job"]):
                 "Cannot change jobs after a slice, union() or distinct(*fields). Select them with "
                 "filter(pk__in=...) instead."
             )
-        # Not `db`, which may be a read replica.
-        alias = self._db or conf.current().database or router.db_for_write(Job)  # type: ignore[attr-defined]
-        jobs = self.using(alias)
+        jobs = self.for_write()
         if query.distinct or query.group_by is not None or len(query.alias_map) > 1:
             # Such a query may be unable to lock its rows.
-            jobs = Job.objects.using(alias).filter(pk__in=jobs.values("pk"))
+            jobs = Job.objects.using(jobs.db).filter(pk__in=jobs.values("pk"))
         self._result_cache = None
         return int(getattr(transitions, transition)(jobs, **options))
 
 
-class Job(ResumableMixin, models.Model):
+class Job(ResumableMixin, PinnedModel):
     """A payload, and the state of its delivery."""
 
     id = models.BigAutoField(primary_key=True)
@@ -392,7 +397,7 @@ class Job(ResumableMixin, models.Model):
         # Convert lazy columns first, or Django would treat them as deferred.
         for name in self._late[0]:
             getattr(self, name)
-        super().refresh_from_db(using or self._state.db, fields, from_queryset)
+        super().refresh_from_db(using, fields, from_queryset)
 
     def holds(self, name: str) -> bool:
         """Return whether a column is loaded, so that reading it costs no query."""
@@ -404,6 +409,8 @@ class Job(ResumableMixin, models.Model):
             self._payload_hash = hash(self.payload_text)
             del self.__dict__["payload_text"]
             self.__dict__.pop("_payload", None)
+
+    let_go_of_payload = unload_payload
 
     @property
     def payload_hash(self) -> int:

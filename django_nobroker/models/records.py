@@ -12,6 +12,7 @@ from django.utils.translation import gettext_lazy as _
 from ..clock import Ahead, Now
 from ..constraints import Between, ValidName, ValidTime
 from ..fields import KeyField, RawTextField, UncheckedTimeField, UTCDateTimeField
+from .base import PinnedModel
 from .job import KEY_LENGTH, QUEUE_LENGTH, Job
 
 FORMAT_VERSION = 1
@@ -32,7 +33,7 @@ def readable(
     )
 
 
-class Attempt(models.Model):
+class Attempt(PinnedModel):
     """One failed attempt of a job. A success writes none."""
 
     id = models.BigAutoField(primary_key=True)
@@ -57,7 +58,7 @@ class Attempt(models.Model):
         return f"attempt {self.number} of job {self.job_id}: {self.error_class}"
 
 
-class QueueControl(models.Model):
+class QueueControl(PinnedModel):
     """A paused queue: it accepts jobs, and no worker leases them."""
 
     queue = KeyField(max_length=QUEUE_LENGTH, primary_key=True)
@@ -87,7 +88,7 @@ class WorkerQuerySet(models.QuerySet["WorkerProcess"]):
         return self.filter(Q(heartbeat_at__gte=Ahead(-GONE_AFTER)) | Q(quiet_until__gte=Now()))
 
 
-class WorkerProcess(models.Model):
+class WorkerProcess(PinnedModel):
     """A running worker. Used for monitoring and charts only; recovery does not depend on it."""
 
     # The prefix of an identity that stands for all HTTP workers of one client and queue.
@@ -133,7 +134,7 @@ class WorkerProcess(models.Model):
         return str(self.identity).startswith(self.HTTP)
 
 
-class Minute(models.Model):
+class Minute(PinnedModel):
     """One minute of activity in one queue, across all workers."""
 
     id = models.BigAutoField(primary_key=True)
@@ -166,7 +167,7 @@ class Minute(models.Model):
         return f"{self.queue} at {self.minute}"
 
 
-class Total(models.Model):
+class Total(PinnedModel):
     """Cumulative counters for one queue, used for monitoring.
 
     Nothing deletes these rows or lowers their numbers.
@@ -188,7 +189,7 @@ class Total(models.Model):
         return f"totals of {self.queue}"
 
 
-class Format(models.Model):
+class Format(PinnedModel):
     """The version of the tables, written by post_migrate; without a row it is the current one."""
 
     key = KeyField(max_length=40, primary_key=True)

@@ -14,6 +14,7 @@ from ..constraints import Between, ValidName, ValidTime
 from ..fields import KeyField, RawTextField, UncheckedTimeField, UTCDateTimeField
 from ..periodic import CRON_LENGTH, MOST_SECONDS, NAME_LENGTH, SUBJECT, ZONE_LENGTH, Times
 from ..values import payloads
+from .base import PinnedModel
 from .job import COUNT_LIMIT, KEY_LENGTH, QUEUE_LENGTH, Job
 from .records import LARGEST, readable
 
@@ -27,7 +28,7 @@ class ScheduleQuerySet(models.QuerySet["Schedule"]):
         return self.annotate(now=Now(), last_state=Subquery(last))
 
 
-class Schedule(models.Model):
+class Schedule(PinnedModel):
     """A periodic job: what to enqueue, and when."""
 
     name = KeyField(max_length=NAME_LENGTH, primary_key=True)
@@ -132,7 +133,7 @@ class Schedule(models.Model):
         return f"{SUBJECT}{self.name}"
 
 
-class PeriodicSetting(models.Model):
+class PeriodicSetting(PinnedModel):
     """A single row for the active PERIODIC setting, from the newest release that has run."""
 
     id = models.SmallIntegerField(primary_key=True, db_default=1)

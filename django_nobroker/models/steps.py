@@ -5,10 +5,11 @@ from __future__ import annotations
 from django.db import models
 
 from ..fields import KeyField, RawTextField, UncheckedTimeField
+from .base import PinnedModel
 from .job import KEY_LENGTH, Job
 
 
-class Step(models.Model):
+class Step(PinnedModel):
     """How far one call of `job.step()`, `job.each()` or `job.sleep()` has got."""
 
     class Kind(models.TextChoices):

@@ -11,6 +11,7 @@ from django.db.models import Q, Value
 from ..fields import AsciiField, KeyField, RawTextField, UTCDateTimeField
 from ..indexes import PartialIndex
 from ..values import payloads
+from .base import PinnedModel
 
 GATE_LENGTH = 190
 BATCH_PREFIX = "batch:"
@@ -53,7 +54,7 @@ class TicketQuerySet(models.QuerySet["Ticket"]):
                 last = chunk[-1].job
 
 
-class Ticket(models.Model):
+class Ticket(PinnedModel):
     """The place of a job at a gate. A gate is only a name, shared by its tickets."""
 
     class Kind(models.TextChoices):
@@ -147,7 +148,7 @@ class Ticket(models.Model):
         return bool(self.gate.startswith(BATCH_PREFIX))
 
 
-class GateLock(models.Model):
+class GateLock(PinnedModel):
     """A single row, locked for the duration of a round."""
 
     id = models.SmallIntegerField(primary_key=True)

@@ -70,7 +70,7 @@ def cancel(jobs: JobQuerySet, *, tell: Tell | None = None) -> int:
     If it takes several batches, the blocked jobs go first, in one transaction that keeps rounds
     out. Otherwise, each batch would make way for the jobs that wait behind it.
     """
-    jobs = jobs.filter(state__in=UNFINISHED)
+    jobs = jobs.for_write().filter(state__in=UNFINISHED)
     change, found = partial(endings.cancel, jobs), batches(jobs)
     if (first := next(found, None)) is None:
         return 0
@@ -100,6 +100,7 @@ def requeue(
     They are due after `delay` seconds, spread over the next `spread` seconds. A job that
     waits for one that remains cancelled is left out, since it would be cancelled again at once.
     """
+    jobs = jobs.for_write()
     first = seconds_of(delay, "delay", at_least=0.0)
     seconds = seconds_of(spread, "spread", at_least=0.0)
     due: Any = Ahead(first) if first else Now()
@@ -146,7 +147,7 @@ def make_ready(jobs: JobQuerySet, due: Any = None, tell: Tell | None = None) -> 
 
 def restart(jobs: JobQuerySet, *, tell: Tell | None = None) -> int:
     """Requeue jobs without their checkpoints, so that they start over; return how many."""
-    jobs = jobs.filter(state__in=[State.DEAD, State.CANCELLED])
+    jobs = jobs.for_write().filter(state__in=[State.DEAD, State.CANCELLED])
 
     def change(ids: list[int]) -> int:
         batch = jobs.filter(pk__in=ids)
@@ -174,6 +175,7 @@ def edit(
 
     Raises SerializationError and QueueError as enqueue does.
     """
+    jobs = jobs.for_write()
     values: dict[str, Any] = {}
     if payload_text is not None:
         values["payload_text"] = payloads.encode(payloads.decode(payload_text))
@@ -201,6 +203,7 @@ def delete(
     jobs: JobQuerySet, *, states: Sequence[str] | None = None, tell: Tell | None = None
 ) -> int:
     """Delete jobs in these states, or in any, and their attempts; return how many jobs."""
+    jobs = jobs.for_write()
     if states is not None:
         jobs = jobs.filter(state__in=states)
     return by_ids(jobs, partial(endings.delete, jobs), tell)

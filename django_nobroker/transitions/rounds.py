@@ -52,7 +52,7 @@ def change_for(
     It changes at least one batch, so that any series of rounds ends.
     """
     until = monotonic() + seconds
-    changed = 0
+    jobs, changed = jobs.for_write(), 0
     for batch, is_last in batches(jobs, after):
         changed += change_batch(jobs, list(batch), change, witness)
         after = max(batch)
@@ -63,6 +63,7 @@ def change_for(
 
 def change_batch(jobs: JobQuerySet, ids: Sequence[int], change: Change, witness: Witness) -> int:
     """Change the jobs with these IDs that still match, and return the count."""
+    jobs = jobs.for_write()
     dialect = sql.dialect(connections[jobs.db])
 
     def work(held: list[int]) -> int:

@@ -162,7 +162,7 @@ class DeleteTests(TestCase):
 
     def test_nothing_left_to_delete_is_a_number_too(self):
         with transaction.atomic():
-            self.assertEqual(sql.dialect(connection).delete(JOBS.all(), []), 0)
+            self.assertEqual(sql.dialect(connection).delete(JOBS.for_write(), []), 0)
 
     def test_a_deleted_job_is_not_found(self):
         job = Queue().enqueue({}, job_id="key")

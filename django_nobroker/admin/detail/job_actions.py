@@ -35,7 +35,7 @@ def offered(request: HttpRequest, job: Any) -> list[Operation]:
         if job.state in operation.states
         and may(request, operation.permission)
         and not (is_due and operation is RUN_NOW)
-        and (operation is not RESTART or job.steps.using(job._state.db).exists())
+        and (operation is not RESTART or job.steps.db_manager(job._state.db).exists())
     ]
 
 

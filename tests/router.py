@@ -1,0 +1,46 @@
+"""The suite's database router, which fails a query of the package that names no database.
+
+In a project with a read replica, such a query would see old rows. The package asks the router in
+one way only: it calls `db_for_write()` itself to choose an alias, and passes that to every query.
+"""
+
+import os
+import sys
+import sysconfig
+from pathlib import Path
+
+import django
+
+PACKAGE = f"{Path(__file__).resolve().parent.parent / 'django_nobroker'}{os.sep}"
+# Frames that run a query on behalf of their caller.
+LIBRARIES = (f"{Path(django.__file__).parent}{os.sep}", sysconfig.get_path("stdlib"), "<frozen")
+
+
+class ImplicitRouting(AssertionError):
+    pass
+
+
+class StrictRouter:
+    def db_for_read(self, model, **hints):
+        if model._meta.app_label != "nobroker":
+            return
+        # The frame above Django's ConnectionRouter.
+        asking = frame = sys._getframe(2)
+        while frame and frame.f_code.co_filename.startswith(LIBRARIES):
+            frame = frame.f_back
+        if frame and frame is not asking and frame.f_code.co_filename.startswith(PACKAGE):
+            place = f"{frame.f_code.co_filename.removeprefix(PACKAGE)}:{frame.f_lineno}"
+            message = f"{place} lets the router choose the database of {model.__name__}."
+            # The runner reads this file, because a worker or a view may swallow the error.
+            if path := log_path():
+                with path.open("a") as log:
+                    log.write(f"{message}\n")
+            raise ImplicitRouting(f"{message} Pass the alias with using().")
+
+    db_for_write = db_for_read
+
+
+def log_path():
+    """Return the file in which all processes of this run list their implicit queries."""
+    directory = os.environ.get("NOBROKER_TEST_DIR")
+    return Path(directory, "implicit-routing.log") if directory else None
