@@ -1,0 +1,26 @@
+"""Compares the package with its releases, which are read from the Git history."""
+
+import io
+import subprocess
+import tarfile
+from unittest import SkipTest
+
+from tests.processes import ROOT
+
+# Oldest first. Add the commit of each new release.
+RELEASES = ("9328490", "f8d66a1", "9ff74ac")
+
+
+def extract(release, directory, *paths):
+    """Write these paths of a release into a directory. Skip the test if there is no history."""
+    try:
+        command = ["git", "archive", release, *paths]
+        archive = subprocess.run(command, cwd=ROOT, capture_output=True, check=True).stdout
+    except (OSError, subprocess.CalledProcessError):
+        raise SkipTest(f"needs a Git clone that contains the commit {release}") from None
+    with tarfile.open(fileobj=io.BytesIO(archive)) as files:
+        for member in files:
+            if member.isfile():
+                target = directory / member.name
+                target.parent.mkdir(parents=True, exist_ok=True)
+                target.write_bytes(files.extractfile(member).read())

@@ -1,0 +1,197 @@
+"""Prints the public API of the package in a directory as JSON: `python describe.py DIRECTORY`.
+
+Each key names something that a program may rely on. Its value is a list of parameters, or null.
+The package is imported instead of parsed, so a class may move or be an alias.
+"""
+
+import argparse
+import importlib
+import inspect
+import json
+import os
+import re
+import sys
+from contextlib import suppress
+from functools import cached_property
+from pathlib import Path
+
+import django
+from django.conf import settings
+from django.contrib.admin import ModelAdmin
+from django.core.management import get_commands, load_command_class
+from django.db.models import Model
+from django.dispatch import Signal
+
+PACKAGE = "django_nobroker"
+# Public modules. None stands for `__all__`, or else the classes and signals that a module defines.
+MODULES = {
+    "": None,
+    ".admin": None,
+    ".api.urls": ["urlpatterns"],
+    ".apps": ["NobrokerConfig"],
+    ".backend": ["NobrokerBackend"],
+    ".celery": [],
+    ".exceptions": None,
+    ".gates": ["Limit", "Rate", "Unique"],
+    ".middleware": None,
+    ".models": [
+        "Attempt",
+        "Batch",
+        "BatchProgress",
+        "DeadLetter",
+        "Job",
+        "JobQuerySet",
+        "QueueControl",
+        "Schedule",
+        "State",
+        "WorkerProcess",
+    ],
+    ".outcomes": ["Reject", "Retry", "Snooze"],
+    ".policies": ["policy"],
+    ".signals": None,
+    ".tasks": [],
+    ".tasks.job_task": ["JobTask"],
+    ".testing": None,
+    ".transitions": ["delete", "edit", "pause", "requeue", "resume"],
+    ".urls": ["urlpatterns"],
+}
+PROTOCOLS = ("__aenter__", "__call__", "__contains__", "__enter__", "__iter__", "__len__")
+METHODS = (property, cached_property, classmethod, staticmethod, type(lambda: None))
+
+
+def early_imports(root):
+    """Yield the modules and top-level names that can be imported before `django.setup()`."""
+    statements = [f"import {PACKAGE}{module}" for module in MODULES]
+    names = re.findall(
+        r'^    "(\w+)",$', (root / PACKAGE / "__init__.py").read_text(), re.MULTILINE
+    )
+    for statement in statements + [f"from {PACKAGE} import {name}" for name in names]:
+        # In a process of its own, because an earlier import could hide a circular one.
+        if not (child := os.fork()):
+            with suppress(Exception):
+                exec(statement)
+                os._exit(0)
+            os._exit(1)
+        if os.waitpid(child, 0)[1] == 0:
+            yield f"before django.setup(): {statement}", None
+
+
+def modules(documented):
+    for suffix, names in MODULES.items():
+        path = PACKAGE + suffix
+        try:
+            module = importlib.import_module(path)
+        except ModuleNotFoundError:
+            continue
+        yield path, None
+        for name in exported(module) if names is None else names:
+            value = getattr(module, name, None)
+            if name == "urlpatterns":
+                yield from ((f"route {one.pattern} ({one.name})", None) for one in value)
+            elif value is not None:
+                yield f"{path}.{name}", parameters(value)
+            if inspect.isclass(value):
+                yield from members(f"{path}.{name}", value, documented)
+
+
+def exported(module):
+    return getattr(module, "__all__", None) or [
+        name
+        for name, value in vars(module).items()
+        if isinstance(value, Signal) or (inspect.isclass(value) and is_ours(value))
+        if not name.startswith("_")
+    ]
+
+
+def members(path, cls, documented):
+    """Yield all public methods, properties and columns, and the documented attributes."""
+    for name in dir(cls):
+        owner = next((base for base in cls.__mro__ if name in vars(base)), object)
+        is_method = isinstance(vars(owner).get(name), METHODS)
+        # Most methods of the admin pages are views and columns, which no program calls.
+        is_api = is_method and not issubclass(cls, ModelAdmin) and ".admin." not in path
+        if name.startswith("_"):
+            if name in PROTOCOLS:
+                yield f"{path}.{name}", None
+        elif documented is None or (is_ours(owner) and (is_api or name in documented)):
+            yield f"{path}.{name}", parameters(getattr(cls, name)) if is_method else None
+    for name in attributes(cls):
+        if documented is None or name in documented:
+            yield f"{path}.{name}", None
+    if issubclass(cls, Model):
+        yield from ((f"{path}.{field.name}", None) for field in cls._meta.fields)
+    if issubclass(cls, BaseException):
+        bases = (base.__name__ for base in cls.__mro__[1:])
+        named = (name for name in bases if documented is None or name in documented)
+        yield from ((f"{path} is a {name}", None) for name in named)
+
+
+def attributes(cls):
+    """Yield the names that are set on the instances of a class."""
+    for base in filter(is_ours, cls.__mro__):
+        yield from inspect.get_annotations(base)
+        if inspect.isfunction(init := vars(base).get("__init__")):
+            with suppress(OSError):  # A dataclass has no source for it.
+                yield from re.findall(r"self\.([a-z]\w*)(?=[:,]| =)", inspect.getsource(init))
+
+
+def is_ours(value):
+    return value.__module__.startswith(PACKAGE)
+
+
+def parameters(value):
+    """Return [name, kind, default] for each parameter. A required parameter has no default."""
+    try:
+        found = inspect.signature(value).parameters.values()
+    except (TypeError, ValueError):
+        return None
+    return [[one.name, one.kind.name, default(one)] for one in found if one.name != "self"]
+
+
+def default(parameter):
+    if parameter.default is parameter.empty:
+        return None
+    is_literal = isinstance(parameter.default, str | int | float | tuple | None)
+    return repr(parameter.default) if is_literal else "..."
+
+
+def flags(command, parser):
+    yield command, None
+    for action in parser._actions:
+        yield from ((f"{command} {flag}", None) for flag in action.option_strings)
+        if isinstance(action, argparse._SubParsersAction):
+            for verb, subparser in action.choices.items():
+                yield from flags(f"{command} {verb}", subparser)
+
+
+def describe(root):
+    sys.path[0] = str(root)
+    has_backport = django.VERSION < (6, 0)
+    settings.configure(
+        INSTALLED_APPS=[
+            *(f"django.contrib.{app}" for app in ("admin", "auth", "contenttypes")),
+            *(["django_tasks"] if has_backport else []),
+            PACKAGE,
+        ],
+    )
+    yield from early_imports(root)
+    django.setup()
+    assert Path(sys.modules[PACKAGE].__file__).is_relative_to(root)
+    # A release promises what its manual mentions. The working tree offers all that it has.
+    manual = "".join(page.read_text() for page in root.glob("docs/**/*.md"))
+    documented = set(re.findall(r"[`.](\w+)(?=[`(])", manual)) if "--release" in sys.argv else None
+    yield from modules(documented)
+    for command, app in get_commands().items():
+        if app == PACKAGE:
+            parser = load_command_class(app, command).create_parser("manage.py", command)
+            yield from flags(f"manage.py {command}", parser)
+    conf = importlib.import_module(f"{PACKAGE}.conf")
+    for table in ("PROJECT_KEYS", "QUEUE_KEYS"):
+        yield from ((f"setting {key} in {table}", None) for key in getattr(conf, table, ()))
+
+
+if __name__ == "__main__":
+    api = {}
+    for key, value in describe(Path(sys.argv[1]).resolve()):
+        api[key] = api.get(key) or value
+    json.dump(api, sys.stdout, indent=1)
