@@ -25,11 +25,12 @@ from ..exceptions import BatchNotFound, QueueError
 from ..fields import KeyField, UncheckedTimeField
 from ..indexes import PartialIndex
 from ..values.keys import checked_key, subject_of
+from .base import PinnedModel
 from .job import KEY_LENGTH, Job, JobQuerySet, State, alters_data
 from .tickets import BATCH_PREFIX, Ticket, TicketQuerySet
 
 
-class BatchRecord(models.Model):
+class BatchRecord(PinnedModel):
     """The row of a batch. Only `transitions` write to it."""
 
     id = KeyField(primary_key=True, max_length=32)

@@ -92,7 +92,7 @@ def skip(jobs: JobQuerySet, *, tell: operate.Tell | None = None) -> int:
 
     A cancelled job is skipped only if it is a parent or a member, and has not been skipped yet.
     """
-    jobs, count = jobs.skippable(), 0
+    jobs, count = jobs.for_write().skippable(), 0
     for chunk, _ in operate.batches(jobs):
         count += repeated(jobs.db, partial(_skip, jobs, list(chunk)))
         if tell is not None:
