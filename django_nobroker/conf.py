@@ -33,6 +33,7 @@ from .values.masks import SECRET_KEYS
 TOKEN = re.compile(r"[!-~]+\Z")
 CLIENT_NAME = re.compile(r"[A-Za-z0-9_.-]{1,50}\Z")
 ENVIRONMENT_NAME = re.compile(r"[A-Za-z0-9_.-]{1,36}\Z")
+RESTART_SECONDS = 120.0
 API_RIGHTS = ("enqueue", "work", "manage")
 
 
@@ -53,8 +54,17 @@ class QueueOptions:
     timeout: float | None = None
     # How long due jobs may wait without any progress before health fails; None: no limit.
     max_wait: float | None = 900.0
+    # How long a queue may be without a worker before health fails; see `tolerated_absence`.
+    worker_grace: float | None = None
     # The default gates of payload jobs.
     gates: Gates | None = None
+
+    @property
+    def tolerated_absence(self) -> float:
+        """WORKER_GRACE or, by default, the time that a deploy takes, but at most MAX_WAIT."""
+        if self.worker_grace is not None:
+            return self.worker_grace
+        return min(RESTART_SECONDS, self.max_wait or RESTART_SECONDS)
 
     def handler_policy(self) -> Policy:
         """Import HANDLER and return its policy, or the default if it cannot be imported."""
@@ -159,7 +169,7 @@ def _boolean(value: Any, name: str) -> bool:
     raise QueueError(f"{name} must be a boolean, not {value!r}.")
 
 
-def _retention(value: Any, name: str) -> float | None:
+def _optional_seconds(value: Any, name: str) -> float | None:
     return None if value is None else seconds_of(value, name, at_least=0.0)
 
 
@@ -226,9 +236,10 @@ QUEUE_KEYS: dict[str, tuple[Parser, str]] = {
     "TIMEOUT": (checked_limit, "nobroker.E003"),
     "UNKNOWN_GRACE": (partial(seconds_of, at_least=0.0), "nobroker.E003"),
     "MAX_WAIT": (checked_limit, "nobroker.E003"),
+    "WORKER_GRACE": (_optional_seconds, "nobroker.E003"),
     "BACKOFF": (checked_backoff, "nobroker.E003"),
-    "KEEP_DONE": (_retention, "nobroker.E003"),
-    "KEEP_DEAD": (_retention, "nobroker.E003"),
+    "KEEP_DONE": (_optional_seconds, "nobroker.E003"),
+    "KEEP_DEAD": (_optional_seconds, "nobroker.E003"),
     "HANDLER": (_handler, "nobroker.E003"),
     "GATES": (_gates, "nobroker.E003"),
 }

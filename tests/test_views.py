@@ -8,6 +8,8 @@ from django.test import TestCase, override_settings
 from django.urls import include, path
 
 from django_nobroker import Queue, views
+from django_nobroker.clock import Ahead
+from tests.rows import alter
 
 TOKEN = "s3cret-of-the-monitor"
 PAGES = ("metrics", "health", "health/live", "health/ready")
@@ -76,7 +78,9 @@ class AnswerTests(ViewCase):
         self.assertContains(response, 'nobroker_jobs{queue="mail",state="ready"} 1\n')
 
     def test_a_missing_worker_takes_no_web_server_out_of_service(self):
-        Queue("mail").enqueue(1)
+        job = Queue("mail").enqueue(1)
+        self.assertEqual(self.get("health").status_code, 200)
+        alter(job, available_at=Ahead(-200))
         self.assertEqual(self.get("health").status_code, 503)
         response = self.get("health/ready")
         self.assertEqual((response.status_code, response.json()["ok"]), (200, False))

@@ -62,7 +62,7 @@ class QueueControlAdmin(BaseAdmin):
         context = {
             "title": _("Queues"),
             "rows": [QueueRow(one) for one in queues],
-            "problems": health.problems_in(alias, queues, periodic=True),
+            "health": health.of_queues(alias, queues, periodic=True),
             "tools": [
                 (self.address("tasks", model="job"), _("Tasks")),
                 (self.address("gates", model="job"), _("Keys and batches")),
@@ -92,7 +92,7 @@ class QueueControlAdmin(BaseAdmin):
             "title": _("Queue %(name)s") % {"name": name},
             "original": QueueControl(queue=name),
             "row": QueueRow(queue),
-            "problems": health.problems_in(alias, found),
+            "health": health.of_queues(alias, found),
             "is_known": bool(found),
             "periods": [charted(_("Last hour"), hour), charted(_("Last 24 hours"), day)],
         }

@@ -68,6 +68,8 @@ def _record_failure(event: Event, error: BaseException) -> None:
     args = [job.attempts, job.max_attempts, _runner(job), cause]
     if event.move is moves.BURY:
         message += " The job is dead."
+        if not event.is_expiry and job.holds("lease_losses") and job.lease_losses:
+            message += " An earlier attempt lost its lease, so its worker may have crashed."
         if event.is_task:
             # This record replaces Django's, whose text alerts may look for.
             message += " Task id=%s path=%s state=FAILED"

@@ -249,6 +249,8 @@ class Job(ResumableMixin, PinnedModel):
     unknown_since = UTCDateTimeField(null=True, blank=True)
     progress = models.FloatField(null=True, blank=True)
     progress_note = KeyField(max_length=200, db_default="", blank=True)
+    # For the health check: when a handler last reported progress, or a gate admitted the job.
+    progress_at = UncheckedTimeField(null=True, blank=True)
     result = RawTextField(null=True, blank=True)
     # The span that enqueued it, as in the HTTP header of this name.
     traceparent = AsciiField(max_length=55, null=True, blank=True)

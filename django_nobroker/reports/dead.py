@@ -8,7 +8,7 @@ from typing import Any
 from django.db.models import Count, Max, Min
 
 from ..models import JobQuerySet
-from .summaries import summarized
+from .summaries import crash_note, summarized
 
 GROUP = ("queue", "task", "error_class")
 
@@ -16,7 +16,7 @@ GROUP = ("queue", "task", "error_class")
 def by_error(letters: JobQuerySet) -> Iterable[dict[str, Any]]:
     """Return a row for each queue, task and error class, the most frequent first.
 
-    Each row has the masked error message of its newest job.
+    Each row has the masked error message of its newest job, and any note on that error.
     """
     groups = letters.order_by().values(*GROUP)
     found = groups.annotate(
@@ -24,5 +24,7 @@ def by_error(letters: JobQuerySet) -> Iterable[dict[str, Any]]:
     )
     rows = list(found.order_by("-jobs", *GROUP))
     newest = summarized(letters.filter(pk__in=[row["newest"] for row in rows]))
-    messages = {job.pk: job.summary.error_message for job in newest}
-    return [{**row, "error_message": messages.get(row["newest"], "")} for row in rows]
+    errors = {job.pk: (job.summary.error_message, crash_note(job)) for job in newest}
+    for row in rows:
+        row["error_message"], row["error_note"] = errors.get(row["newest"], ("", ""))
+    return rows

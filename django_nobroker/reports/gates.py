@@ -158,7 +158,7 @@ def dead_blockers(alias: str, most: int = 100, *, gate: str = "") -> list[int]:
     return sorted(set(dead.values_list("job", flat=True)[:most]))
 
 
-def is_admission_overdue(alias: str) -> bool:
+def is_admission_overdue(alias: str, grace: float = 0.0) -> bool:
     """Return whether gates have changed and nobody runs the rounds that would act on it."""
     tickets, jobs = Ticket.objects.using(alias), Job.objects.using(alias)
     running = jobs.filter(state=State.LEASED)
@@ -167,7 +167,8 @@ def is_admission_overdue(alias: str) -> bool:
         # An HTTP worker runs rounds only when it claims, which it does again after this job.
         return False
     is_working = WorkerProcess.objects.using(alias).up().exists() or running.exists()
-    grace = 2 * GONE_AFTER if is_working else 0
+    if is_working:
+        grace = max(grace, 2 * GONE_AFTER)
     if tickets.filter(check_at__lte=Ahead(-grace)).exists():
         return True
     # Workers that know nothing of gates finish jobs without leaving an event.

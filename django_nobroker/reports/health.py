@@ -1,11 +1,12 @@
 """The health check: whether jobs are actually running.
 
-It judges outcomes (see `stalls`), so it also reports failures whose cause it does not know.
+It judges outcomes (see `stalls`), so it also reports failures whose cause it does not know. A
+problem needs somebody to act, and fails the check. A warning may resolve itself, and does not.
 """
 
 from __future__ import annotations
 
-from collections.abc import Collection, Sequence
+from collections.abc import Collection, Iterable, Sequence
 from dataclasses import asdict, dataclass, field
 from typing import Any
 
@@ -19,7 +20,8 @@ from ..exceptions import DatabaseNotReady
 from ..models import FORMAT_VERSION, QueueControl, Schedule, WorkerProcess
 from ..sql import formats
 from ..tasks.databases import job_databases
-from . import gates, schedules, stalls, stats
+from . import gates, hangs, schedules, stalls, stats
+from .presence import Presence
 
 # A message names at most this many queues.
 MOST_NAMED = 10
@@ -45,6 +47,7 @@ class Health:
 
     database: str
     problems: list[str] = field(default_factory=list)
+    warnings: list[str] = field(default_factory=list)
     # The version of the tables; None if it is not known.
     format: int | None = None
     # The environment that the database belongs to; None: to any.
@@ -64,6 +67,10 @@ class Health:
     skipping: list[str] = field(default_factory=list)
     # The ids of dead jobs that blocked jobs wait for.
     blocking: list[int] = field(default_factory=list)
+    # The IDs of running jobs that hold a key and have made no progress for MAX_WAIT.
+    hung: list[int] = field(default_factory=list)
+    # Queues in which every recent job has failed.
+    failing: list[str] = field(default_factory=list)
     # Queues with blocked jobs that no worker admits.
     unadmitted: list[str] = field(default_factory=list)
 
@@ -87,20 +94,22 @@ def check_all() -> Health:
     main, *others = map(check, job_databases())
     for other in others:
         main.problems += [f"[{other.database}] {problem}" for problem in other.problems]
+        main.warnings += [f"[{other.database}] {warning}" for warning in other.warnings]
     return main
 
 
 def check(alias: str) -> Health:
     """Check the database and the workers. Errors are returned in `problems`, not raised."""
-    health = Health(alias)
+    health, presence = Health(alias), Presence(alias)
     try:
         health.format = formats.version(alias)
         if health.can_enqueue:
             _check_cache(health)
             _check_workers(health)
-            _check_queues(health)
-            _check_schedules(health)
-            _check_periodic_setting(health)
+            _check_queues(health, presence)
+            _check_failures(health)
+            _check_schedules(health, presence)
+            _check_periodic_setting(health, presence)
             _check_environment(health)
         else:
             health.problems.append(
@@ -114,37 +123,47 @@ def check(alias: str) -> Health:
     return health
 
 
-def problems_in(
+def of_queues(
     alias: str, queues: Sequence[stats.QueueOverview], *, periodic: bool = False
-) -> list[str]:
-    """Return the problems of these queues (and of `periodic` jobs), for the admin.
+) -> Health:
+    """Return the problems and warnings of these queues (and of `periodic` jobs), for the admin.
 
     Unlike `check`, this reuses the overview's data, so it is cheap enough for live pages.
     """
+    health, presence = Health(alias), Presence(alias)
     if guard := formats.guard(alias):
-        return [guard]
+        health.problems.append(guard)
+        return health
     active = [queue for queue in queues if queue.control is None]
     heads = stalls.heads_of(alias, (queue.waiting for queue in active))
     progress = ((one.queue, step.begins) for one in active for step in one.hour if step.done)
     running = {queue.queue for queue in active if queue.leased}
-    expired = running and running.intersection(stalls.with_expired_leases(alias))
-    health = Health(alias)
+    expired = running and running.intersection(stalls.with_expired_leases(presence))
     # The overview already has a note for each unserved queue.
-    _report_stalls(health, stalls.Stalls(stalls.stalled(alias, heads, progress), set(), expired))
-    if any(queue.waiting.blocked for queue in active) and any(queue.dead for queue in queues):
-        _check_dead_blockers(health)
+    found = stalls.Stalls(stalls.stalled(presence, heads, progress), set(), set(), expired)
+    _report_stalls(health, presence, found)
+    if any(queue.waiting.blocked for queue in active):
+        _check_blockers(health)
+    if failed := [one.queue for one in queues if any(step.failed for step in one.hour)]:
+        _check_failures(health, failed)
     if periodic:
-        _check_schedules(health)
-    return health.problems
+        _check_schedules(health, presence)
+    return health
 
 
 def periodic_problems(alias: str) -> list[str]:
-    """Return the problems of periodic jobs, for the admin."""
-    health = Health(alias)
-    _check_workers(health)
-    _check_schedules(health)
-    _check_periodic_setting(health)
-    return health.problems
+    """Return the problems and warnings of periodic jobs, for the admin."""
+    health, presence = Health(alias), Presence(alias)
+    _check_schedules(health, presence)
+    _check_periodic_setting(health, presence)
+    return health.problems + health.warnings
+
+
+def has_stuck_jobs(presence: Presence, blocked: Collection[str]) -> bool:
+    """Return whether the blocked jobs of these queues need somebody to act."""
+    health = Health(presence.alias)
+    _check_gates(health, presence, blocked)
+    return not health.ok
 
 
 def _check_cache(health: Health) -> None:
@@ -184,39 +203,33 @@ def _check_workers(health: Health) -> None:
     ]
 
 
-def _check_queues(health: Health) -> None:
+def _check_queues(health: Health, presence: Presence) -> None:
     alias = health.database
     waiting = stats.waiting(alias)
     due = [(jobs.seconds, queue) for queue, jobs in waiting.items() if jobs.seconds is not None]
     if due:
         seconds, queue = max(due)
         health.oldest_due = {"queue": queue, "seconds": round(seconds, 1)}
-    served = stats.served_now(alias)
-    health.unserved = sorted(
-        queue for queue in waiting if not any(stats.serves(names, queue) for names in served)
-    )
-    found = stalls.find(alias, waiting, served)
-    _report_stalls(health, found)
+    health.unserved = sorted(queue for queue in waiting if not presence.serves(queue))
+    _report_stalls(health, presence, stalls.find(presence, waiting))
     if blocked := {queue for queue, jobs in waiting.items() if jobs.blocked}:
         paused = QueueControl.objects.using(alias).values_list("queue", flat=True)
-        if active := blocked.difference(paused):
-            _check_dead_blockers(health)
-            _check_admission(health, active)
+        _check_gates(health, presence, blocked.difference(paused))
+    if presence.is_silenced:
+        health.warnings.append(
+            _("A long transaction holds SQLite's write lock, so no worker can start another job.")
+        )
 
 
-def _check_dead_blockers(health: Health) -> None:
-    health.blocking = gates.dead_blockers(health.database)
+def _check_gates(health: Health, presence: Presence, blocked: Collection[str]) -> None:
+    if not blocked:
+        return
+    _check_blockers(health)
+    grace = min(map(presence.grace, blocked))
+    if not presence.is_silenced and gates.is_admission_overdue(health.database, grace):
+        health.unadmitted = sorted(blocked)
     _report(
-        health,
-        [str(pk) for pk in health.blocking],
-        _("Blocked jobs are waiting for dead jobs: %s. Retry or discard the dead jobs."),
-    )
-
-
-def _check_admission(health: Health, blocked: Collection[str]) -> None:
-    health.unadmitted = sorted(blocked) if gates.is_admission_overdue(health.database) else []
-    _report(
-        health,
+        health.problems,
         health.unadmitted,
         _(
             "No worker is unblocking jobs in %s. Start an up-to-date worker "
@@ -225,43 +238,81 @@ def _check_admission(health: Health, blocked: Collection[str]) -> None:
     )
 
 
-def _report_stalls(health: Health, found: stalls.Stalls) -> None:
+def _check_blockers(health: Health) -> None:
+    health.blocking = gates.dead_blockers(health.database)
+    _report(
+        health.problems,
+        job_names(health.blocking),
+        _("Blocked jobs are waiting for %s, which died. Retry or discard each dead job."),
+    )
+    health.hung, parents = hangs.find(health.database)
+    message = _(
+        "Blocked jobs are waiting for %s, which made no progress within MAX_WAIT. Cancel a job "
+        "that hangs, and give it a time limit. Let a long job report progress, or raise MAX_WAIT."
+    )
+    _report(health.problems, job_names(health.hung), message)
+    _report(health.warnings, job_names(set(parents).difference(health.hung)), message)
+
+
+def _check_failures(health: Health, queues: Collection[str] | None = None) -> None:
+    found = stalls.failing(health.database)
+    health.failing = sorted(queue for queue in found if queues is None or queue in queues)
+    _report(
+        health.warnings,
+        [f"{queue} (job {found[queue]})" for queue in health.failing],
+        _(
+            "Every recent job in %s has failed. To see the error, open the job in the admin or "
+            "run manage.py nobroker show with its ID."
+        ),
+    )
+
+
+def _report_stalls(health: Health, presence: Presence, found: stalls.Stalls) -> None:
     health.stalled, health.expired = sorted(found.stalled), sorted(found.expired)
     over_http = set(filter(conf.current().has_http_workers, found.unserved))
-    _report(health, over_http, _("No HTTP worker serves %s, where jobs are due. Start one."))
+    problems = health.problems
+    _report(problems, over_http, _("No HTTP worker serves %s, where jobs are due. Start one."))
     _report(
-        health,
+        problems,
         found.unserved - over_http,
         _("No worker serves %s, where jobs are due. Start one with manage.py nobroker_work."),
     )
     _report(
-        health,
+        health.warnings,
+        found.awaiting,
+        _("No worker serves %s, where jobs are due. This becomes a problem after WORKER_GRACE."),
+    )
+    _report(
+        problems,
         [f"{name} (job {found.stalled[name]})" for name in found.stalled.keys() - found.unserved],
         _(
-            "Jobs are due in %s, but none has started or finished within MAX_WAIT. To see why, "
-            "open the job in the admin or run manage.py nobroker show with its ID."
+            "Jobs are due in %s, but none has started, progressed or finished within MAX_WAIT. To "
+            "see why, open the job in the admin or run manage.py nobroker show with its ID."
         ),
     )
-    _report(
-        health,
-        found.expired,
-        _(
+    if found.expired and presence.is_silenced:
+        message = _(
+            "SQLite's write lock has been held for longer than MAX_WAIT while jobs in %s are "
+            "running. If an atomic job hangs, restart its worker and give the job a time limit."
+        )
+    else:
+        message = _(
             "Jobs in %s have expired leases that have not been recovered. Start a worker, or run "
             "manage.py nobroker recover."
-        ),
-    )
+        )
+    _report(problems, found.expired, message)
 
 
-def _check_schedules(health: Health) -> None:
+def _check_schedules(health: Health, presence: Presence) -> None:
     alias = health.database
-    health.late, health.skipping = schedules.late_and_skipping(alias)
+    health.late, health.skipping = schedules.late_and_skipping(presence)
     _report(
-        health,
+        health.problems,
         health.late,
         _("Periodic jobs are late: %s. Start a worker, or check the logs of running workers."),
     )
     _report(
-        health,
+        health.problems,
         health.skipping,
         _(
             "Periodic jobs keep being skipped because their last job is unfinished: %s. Inspect "
@@ -277,30 +328,36 @@ def _check_schedules(health: Health) -> None:
         )
 
 
-def _check_periodic_setting(health: Health) -> None:
+def _check_periodic_setting(health: Health, presence: Presence) -> None:
     alias = health.database
     # With workers running, a missing entry only means that this process was deployed first.
-    # HTTP workers do not enqueue periodic jobs.
-    running = [worker.identity for worker in health.workers if worker.up]
-    if all(identity.startswith(WorkerProcess.HTTP) for identity in running):
-        _report(
-            health,
-            [one.name for one in schedules.pending(alias)],
-            _("Periodic jobs are not scheduled yet: %s. Start a worker for this database."),
-        )
+    if presence.identities or not (names := [one.name for one in schedules.pending(alias)]):
+        return
+    grace = conf.current().defaults.tolerated_absence
+    is_restarting = schedules.was_applied_within(alias, grace) or stalls.has_progress(alias, grace)
+    _report(
+        health.warnings if is_restarting or presence.is_silenced else health.problems,
+        names,
+        _("Periodic jobs are not scheduled yet: %s. Start a worker for this database."),
+    )
 
 
 def _check_environment(health: Health) -> None:
     health.environment = " and ".join(formats.owners(health.database)) or None
     if guard := formats.guard(health.database):
         # The cause of all other problems.
-        health.problems = [guard]
+        health.problems, health.warnings = [guard], []
 
 
-def _report(health: Health, names: Collection[str], message: str) -> None:
-    """Add a problem if there are any `names`, which replace %s in the message."""
+def job_names(ids: Iterable[int]) -> list[str]:
+    """Return the IDs as "job 41", which nobody can mistake for a count."""
+    return [_("job %s") % pk for pk in ids]
+
+
+def _report(findings: list[str], names: Collection[str], message: str) -> None:
+    """Add a message if there are any `names`, which replace its %s."""
     listed = ", ".join(sorted(names)[:MOST_NAMED])
     if (more := len(names) - MOST_NAMED) > 0:
         listed = _("%(names)s and %(count)d more") % {"names": listed, "count": more}
     if names:
-        health.problems.append(message % listed)
+        findings.append(message % listed)

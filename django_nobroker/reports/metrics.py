@@ -14,7 +14,8 @@ from django.db.models import Sum
 from .. import sql
 from ..models import QueueControl, Schedule, State, Total, WorkerProcess
 from ..sql import formats
-from . import gates, schedules, stalls, stats
+from . import health, schedules, stalls, stats
+from .presence import Presence
 
 CONTENT_TYPE = "text/plain; version=0.0.4; charset=utf-8"
 # Count up to N waiting jobs per queue and priority, so that a scrape stays fast with a large
@@ -54,7 +55,8 @@ def text(alias: str) -> str:
         "dead": sql.by_queue(alias, State.DEAD),
     }
     paused = dict.fromkeys(QueueControl.objects.using(alias).values_list("queue", flat=True), 1)
-    has_blocked = any(jobs.blocked for queue, jobs in waiting.items() if queue not in paused)
+    blocked = [queue for queue, jobs in waiting.items() if jobs.blocked and queue not in paused]
+    presence = Presence(alias)
     totals = _totals(alias)
     scheduled = Schedule.objects.using(alias).values_list("queue", flat=True).distinct()
     queues = _with_series(totals, [*states.values(), paused, scheduled])
@@ -70,19 +72,21 @@ def text(alias: str) -> str:
                     for labels, count in _samples(counts, queues)
                 ),
             ),
-            *_queue_gauges(alias, queues, waiting, paused),
+            *_queue_gauges(presence, queues, waiting, paused),
             *_workers(alias),
-            *_project_gauges(alias, has_blocked=has_blocked),
+            *_project_gauges(presence, blocked),
             *_counters(totals, queues),
         ]
     )
 
 
 def _queue_gauges(
-    alias: str, queues: list[str], waiting: Mapping[str, stats.Waiting], paused: Mapping[str, int]
+    presence: Presence,
+    queues: list[str],
+    waiting: Mapping[str, stats.Waiting],
+    paused: Mapping[str, int],
 ) -> Iterable[str]:
-    served = stats.served_now(alias)
-    found = stalls.find(alias, waiting, served)
+    found = stalls.find(presence, waiting)
     gauges: dict[str, tuple[str, Mapping[str, float]]] = {
         "nobroker_oldest_due_seconds": (
             "How long the oldest due job has been waiting; 0 if none is due.",
@@ -91,10 +95,14 @@ def _queue_gauges(
         "nobroker_queue_paused": ("1 if the queue is paused.", paused),
         "nobroker_queue_workers": (
             "Running workers that serve the queue.",
-            {queue: sum(stats.serves(names, queue) for names in served) for queue in queues},
+            {queue: presence.count(queue) for queue in queues},
+        ),
+        "nobroker_queue_unserved": (
+            "1 if jobs are due and no worker has served the queue for WORKER_GRACE.",
+            dict.fromkeys(found.unserved, 1),
         ),
         "nobroker_queue_stalled": (
-            "1 if jobs are due and none has started or finished for MAX_WAIT.",
+            "1 if jobs are due and none has started, progressed or finished for MAX_WAIT.",
             dict.fromkeys(found.stalled, 1),
         ),
         "nobroker_queue_lease_expired": (
@@ -106,8 +114,9 @@ def _queue_gauges(
         yield _family(name, "gauge", description, _samples(values, queues, max))
 
 
-def _project_gauges(alias: str, *, has_blocked: bool) -> Iterable[str]:
-    late, skipping = schedules.late_and_skipping(alias)
+def _project_gauges(presence: Presence, blocked: Collection[str]) -> Iterable[str]:
+    alias = presence.alias
+    late, skipping = schedules.late_and_skipping(presence)
     gauges = {
         "nobroker_periodic_late": ("Periodic jobs that are overdue.", len(late)),
         "nobroker_periodic_skipping": (
@@ -119,11 +128,8 @@ def _project_gauges(alias: str, *, has_blocked: bool) -> Iterable[str]:
             int(schedules.has_conflict(alias)),
         ),
         "nobroker_blocked_stuck": (
-            "1 if blocked jobs wait for a dead job, or no worker admits them.",
-            int(
-                has_blocked
-                and bool(gates.dead_blockers(alias) or gates.is_admission_overdue(alias))
-            ),
+            "1 if blocked jobs wait for a dead or hung job, or no worker admits them.",
+            int(health.has_stuck_jobs(presence, blocked)),
         ),
         "nobroker_other_environment": (
             "1 if the database belongs to another ENVIRONMENT, so no jobs run.",

@@ -17,6 +17,7 @@ from .. import conf, sql, tasks
 from ..models import Job, QueueControl, State
 from . import figures, gates, stats
 from .figures import Moment
+from .presence import Presence
 
 # Up to this many jobs ahead of one are counted.
 MOST_AHEAD = 1000
@@ -29,6 +30,7 @@ class WaitReason(Enum):
 
     LEASED = auto()
     EXPIRED = auto()
+    UNRENEWED = auto()
     UNKNOWN_TASK = auto()
     DELAYED = auto()
     BLOCKED = auto()
@@ -93,11 +95,13 @@ def _turn(job: Job) -> Wait:
 
 def _lease(job: Job, now: datetime) -> list[Wait]:
     until = job.lease_expires_at
-    why = WaitReason.EXPIRED if until is not None and until <= now else WaitReason.LEASED
-    found = [Wait(why, when=until, who=job.leased_by)]
-    if why == WaitReason.EXPIRED and not is_served(job):
-        found.append(Wait(WaitReason.NO_WORKER))
-    return found
+    if until is None or until > now:
+        return [Wait(WaitReason.LEASED, when=until, who=job.leased_by)]
+    presence = Presence(job._state.db or "")
+    if job.leased_by in presence.identities or presence.is_silenced:
+        return [Wait(WaitReason.UNRENEWED, when=until, who=job.leased_by)]
+    found = [Wait(WaitReason.EXPIRED, when=until, who=job.leased_by)]
+    return found if presence.serves(job.queue) else [*found, Wait(WaitReason.NO_WORKER)]
 
 
 def _gate(job: Job, now: datetime) -> list[Wait]:
@@ -132,6 +136,10 @@ MESSAGES = {
     WaitReason.LEASED: _("Worker %(who)s holds the lease until %(when)s."),
     WaitReason.EXPIRED: _(
         "The lease held by %(who)s expired on %(when)s. Another worker will recover the job."
+    ),
+    WaitReason.UNRENEWED: _(
+        "Worker %(who)s is running, but has not renewed the lease, which ended on %(when)s. This "
+        "is normal while the transaction of an atomic job is open."
     ),
     WaitReason.UNKNOWN_TASK: _(
         "Workers have been unable to import %(task)s since %(when)s. Check that the code is "

@@ -12,6 +12,7 @@ from ..clock import Ahead, Now
 from ..conf import current
 from ..models import GONE_AFTER, UNFINISHED, Job, PeriodicSetting, QueueControl, Schedule
 from ..tasks.periodic import wanted
+from .presence import Presence
 from .states import CONDITIONS
 
 # Seconds after which a slot that no worker has taken is late.
@@ -80,7 +81,7 @@ def _report(schedule: Schedule) -> ScheduleReport:
     return ScheduleReport(**values | {"is_late": is_late(schedule)})
 
 
-def late_and_skipping(alias: str) -> tuple[list[str], list[str]]:
+def late_and_skipping(presence: Presence) -> tuple[list[str], list[str]]:
     """Return the names of the periodic jobs that are overdue, and that keep being skipped."""
     is_blocked = Q(
         ~Q(queue__in=QueueControl.objects.values("queue")),
@@ -89,7 +90,7 @@ def late_and_skipping(alias: str) -> tuple[list[str], list[str]]:
         paused_at__isnull=True,
     )
     found = (
-        Schedule.objects.using(alias)
+        Schedule.objects.using(presence.alias)
         .with_last()
         .defer("payload_text")
         .annotate(is_blocked=is_blocked)
@@ -97,7 +98,7 @@ def late_and_skipping(alias: str) -> tuple[list[str], list[str]]:
         .order_by("name")
     )
     return (
-        [one.name for one in found if is_late(one)],
+        [one.name for one in found if is_late(one, presence.grace(one.queue))],
         [one.name for one in found if one.is_blocked and _keeps_skipping(one)],
     )
 
@@ -116,6 +117,11 @@ def _keeps_skipping(schedule: Any) -> bool:
         return True
 
 
+def was_applied_within(alias: str, seconds: float) -> bool:
+    """Return whether a worker with periodic jobs was running in the last N seconds."""
+    return PeriodicSetting.objects.using(alias).filter(held_until__gt=Ahead(-seconds)).exists()
+
+
 def has_conflict(alias: str) -> bool:
     """Return whether workers have had different PERIODIC settings for longer than a deploy."""
     grace = min(DEPLOY_GRACE, current().defaults.max_wait or DEPLOY_GRACE)
@@ -123,8 +129,8 @@ def has_conflict(alias: str) -> bool:
     return settings.filter(conflict_since__lte=Ahead(-grace), conflict_until__gt=Now()).exists()
 
 
-def is_late(schedule: Any) -> bool:
+def is_late(schedule: Any, grace: float = 0.0) -> bool:
     """Return whether the next slot is overdue. The schedule must come from `with_last`."""
     if schedule.next_at is None:
         return False
-    return bool((schedule.now - schedule.next_at).total_seconds() > LATE_AFTER)
+    return bool((schedule.now - schedule.next_at).total_seconds() > max(LATE_AFTER, grace))

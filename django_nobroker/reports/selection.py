@@ -14,7 +14,7 @@ from ..exceptions import JobNotFound, QueueError
 from ..models import SETTLED, Job, JobQuerySet
 from ..values.keys import checked_key
 from .states import matching
-from .summaries import summarized
+from .summaries import crash_note, summarized
 
 # The columns in a list's JSON output.
 LISTED = (
@@ -70,6 +70,7 @@ def listed(jobs: JobQuerySet, limit: int) -> Iterator[dict[str, Any]]:
     """Yield the LISTED columns and the masked summary of the first `limit` jobs."""
     for job in summarized(jobs[:limit]):
         row = {name: getattr(job, name) for name in LISTED} | {"available_at": job.due_at}
+        row["error_note"] = crash_note(job)
         yield {**row, "error": job.error_class.rpartition(".")[2], **job.summary._asdict()}
 
 

@@ -1,4 +1,4 @@
-"""Finds queues that have work and make no progress, whatever the cause.
+"""Finds queues that make no progress, or in which nothing succeeds, whatever the cause.
 
 The health check, the metrics and the admin all use this. Progress is read from the tables, so it
 counts whether it was made by a worker, an HTTP client or plain SQL.
@@ -6,22 +6,30 @@ counts whether it was made by a worker, an HTTP client or plain SQL.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Mapping, Sequence
-from datetime import datetime, timedelta
+import math
+from collections import defaultdict
+from collections.abc import Iterable, Iterator, Mapping
+from datetime import UTC, datetime, timedelta
 from itertools import chain
 from typing import Any, NamedTuple
 
-from django.db.models import Max, Min
+from django.db.models import Max, Min, Q
 
-from ..clock import Now
+from ..clock import Ahead, Now
 from ..conf import current
 from ..indexes import WrittenOut
 from ..models import GONE_AFTER, Attempt, Job, Minute, QueueControl, State
 from ..transitions.moves import EXPIRED
-from .stats import Waiting, served_now, serves
+from .presence import Presence
+from .stats import Waiting
 
 # Finished jobs and failed attempts have no index by queue, so only the latest N are searched.
 RECENT_ROWS = 5000
+# A queue is failing if this many jobs have failed since its last success, within these seconds.
+FAILING_JOBS = 3
+FAILING_WITHIN = 3600
+# The times at which a running job showed that it isn't hung.
+SIGNS_OF_LIFE = ("leased_at", "progress_at", "steps__saved_at")
 # Queue names, each with a time at which it made progress.
 Progress = Iterable[tuple[str, datetime]]
 
@@ -31,8 +39,10 @@ class Stalls(NamedTuple):
 
     # No progress for MAX_WAIT. Maps each queue to the ID of the job that has waited longest.
     stalled: dict[str, int]
-    # Jobs are due, no worker serves the queue, and no other program is working through it.
+    # Jobs are due, no worker serves the queue, and no other program is working through it. The
+    # queue is `awaiting` a worker until WORKER_GRACE has passed, and `unserved` from then on.
     unserved: set[str]
+    awaiting: set[str]
     # A lease has expired, and should have been recovered by now.
     expired: set[str]
 
@@ -46,34 +56,46 @@ class Head(NamedTuple):
     can_expire: bool
 
 
-def find(alias: str, waiting: Mapping[str, Waiting], served: Sequence[Sequence[str]]) -> Stalls:
-    """Return the stalls, given the results of `stats.waiting()` and `stats.served_now()`."""
+def find(presence: Presence, waiting: Mapping[str, Waiting]) -> Stalls:
+    """Return the stalls, given the result of `stats.waiting()`."""
+    alias = presence.alias
     paused = set(QueueControl.objects.using(alias).values_list("queue", flat=True))
     heads = heads_of(alias, (waiting[name] for name in waiting.keys() - paused))
-    unserved = {
+    recently = {
         queue: max(head.since, head.now - timedelta(seconds=GONE_AFTER))
         for queue, head in heads.items()
-        if not any(serves(names, queue) for names in served)
+        if not presence.serves(queue)
     }
+    abandoned = _idle(alias, recently)
+    cutoffs = {
+        queue: heads[queue].now - timedelta(seconds=current().options(queue).tolerated_absence)
+        for queue in abandoned
+    }
+    unserved = _idle(alias, {name: at for name, at in cutoffs.items() if heads[name].since <= at})
     return Stalls(
-        stalled=stalled(alias, heads),
-        unserved=_idle(alias, unserved),
-        expired=set(with_expired_leases(alias, served)) - paused,
+        stalled=stalled(presence, heads),
+        unserved=unserved,
+        awaiting=abandoned - unserved,
+        expired=set(with_expired_leases(presence)) - paused,
     )
 
 
-def stalled(alias: str, heads: Mapping[str, Head], known: Progress = ()) -> dict[str, int]:
+def stalled(presence: Presence, heads: Mapping[str, Head], known: Progress = ()) -> dict[str, int]:
     """Return `Stalls.stalled`. `known` is progress that the caller has already read."""
-    overdue = {}
+    alias, overdue = presence.alias, {}
     for queue, head in heads.items():
-        if (seconds := current().options(queue).max_wait) is not None:
-            max_wait = timedelta(seconds=seconds)
-            cutoff = head.now - max_wait
-            # Jobs that expire never get old enough, so their predecessors count as well.
-            if head.since <= cutoff or (
-                head.can_expire and _has_expired_jobs(alias, queue, cutoff - max_wait, cutoff)
-            ):
-                overdue[queue] = cutoff
+        options = current().options(queue)
+        if (seconds := options.max_wait) is None:
+            continue
+        if options.tolerated_absence > seconds and not presence.serves(queue):
+            seconds = options.tolerated_absence
+        max_wait = timedelta(seconds=seconds)
+        cutoff = head.now - max_wait
+        # Jobs that expire never get old enough, so their predecessors count as well.
+        if head.since <= cutoff or (
+            head.can_expire and _has_expired_jobs(alias, queue, cutoff - max_wait, cutoff)
+        ):
+            overdue[queue] = cutoff
     return {queue: heads[queue].id for queue in _idle(alias, overdue, known)}
 
 
@@ -89,19 +111,20 @@ def heads_of(alias: str, waiting: Iterable[Waiting]) -> dict[str, Head]:
     """Return the longest-waiting due job of each queue."""
     ids = [pk for queue in waiting for pk in queue.heads]
     jobs: Any = Job.objects.using(alias).only(
-        "queue", "available_at", "unknown_since", "expires_at"
+        "queue", "available_at", "unknown_since", "expires_at", "progress_at"
     )
     heads: dict[str, Head] = {}
     for job in jobs.annotate(now=Now()).in_bulk(ids).values():
         # A job that workers keep postponing has been due since the first time.
-        since = job.unknown_since or job.available_at
+        # One that a gate admitted keeps its old due time, but could not have started earlier.
+        since = job.unknown_since or max(job.available_at, job.progress_at or job.available_at)
         if since <= (heads[job.queue].since if job.queue in heads else job.now):
             heads[job.queue] = Head(job.pk, since, job.now, job.expires_at is not None)
     return heads
 
 
 def _idle(alias: str, cutoffs: Mapping[str, datetime], known: Progress = ()) -> set[str]:
-    """Return the queues where no attempt has started, saved a step or ended since the cutoff."""
+    """Return the queues where no attempt has started, progressed or ended since the cutoff."""
     idle = set(cutoffs)
     if idle:
         for queue, time in chain(known, _progress(alias, min(cutoffs.values()))):
@@ -112,13 +135,18 @@ def _idle(alias: str, cutoffs: Mapping[str, datetime], known: Progress = ()) -> 
     return idle
 
 
+def has_progress(alias: str, seconds: float) -> bool:
+    """Return whether any attempt has started, progressed or ended in the last N seconds."""
+    since = datetime.now(UTC) - timedelta(seconds=seconds)
+    return any(time > since for _queue, time in _progress(alias, since))
+
+
 def _progress(alias: str, since: datetime) -> Iterator[tuple[str, datetime]]:
     """Yield queues with a time at which they made progress, from the cheapest query first."""
     jobs: Any = Job.objects.using(alias).order_by()
     running = jobs.filter(WrittenOut("state", (State.LEASED,)), unknown_since__isnull=True)
-    times = running.values_list("queue").annotate(Max("leased_at"), Max("steps__saved_at"))
-    for queue, leased_at, saved_at in times:
-        yield queue, max(leased_at or since, saved_at or since)
+    for queue, *times in running.values_list("queue").annotate(*map(Max, SIGNS_OF_LIFE)):
+        yield queue, max(filter(None, times), default=since)
     # The per-minute counters cover jobs that KEEP_DONE has already deleted.
     minutes = Minute.objects.using(alias).filter(minute__gt=since)
     yield from minutes.values_list("queue").annotate(Max("minute"))
@@ -132,13 +160,59 @@ def _progress(alias: str, since: datetime) -> Iterator[tuple[str, datetime]]:
     yield from failed.values_list("job__queue", "ended_at")
 
 
-def with_expired_leases(alias: str, served: Sequence[Sequence[str]] | None = None) -> Iterator[str]:
+def with_expired_leases(presence: Presence) -> Iterator[str]:
     """Yield the queues with an expired lease that should have been recovered by now."""
-    expired: Any = Job.objects.using(alias).expired().order_by().values_list("queue")
-    for queue, since, now in expired.annotate(since=Min("lease_expires_at"), now=Max(Now())):
-        # After an outage, workers give the holder one more visibility timeout to renew its lease.
-        grace = current().options(queue).visibility_timeout + GONE_AFTER
-        served = served_now(alias) if served is None else served
-        is_served = any(serves(names, queue) for names in served)
-        if not is_served or (now - since).total_seconds() > grace:
+    expired: Any = Job.objects.using(presence.alias).expired().order_by()
+    holders = expired.values_list("queue", "leased_by")
+    for queue, holder, since, now in holders.annotate(Min("lease_expires_at"), now=Max(Now())):
+        options = current().options(queue)
+        if holder in presence.identities:
+            # An atomic job may lock its own row. Then the lease can be neither renewed nor taken.
+            continue
+        if presence.is_silenced:
+            grace = options.max_wait or math.inf
+        elif presence.serves(queue):
+            # After an outage, the holder gets one more visibility timeout to renew its lease.
+            grace = options.visibility_timeout + GONE_AFTER
+        else:
+            grace = options.tolerated_absence
+        if (now - since).total_seconds() >= grace:
             yield queue
+
+
+def failing(alias: str) -> dict[str, int]:
+    """Return the queues in which jobs run but none succeeds, each with the job that failed last.
+
+    A single dead job counts if nothing else in its queue has succeeded within FAILING_WITHIN.
+    """
+    attempts = Attempt.objects.using(alias)
+    latest = attempts.aggregate(pk=Max("pk"))["pk"] or 0
+    recent = attempts.filter(pk__gt=latest - RECENT_ROWS, ended_at__gt=Ahead(-FAILING_WITHIN))
+    # A job that was requeued or interrupted has no attempts.
+    unresolved = Q(job__state=State.DEAD) | Q(job__state=State.READY, job__attempts__gt=0)
+    rows = recent.filter(unresolved).order_by("pk")
+    failures: dict[str, list[Any]] = defaultdict(list)
+    for queue, pk, state, time in rows.values_list("job__queue", "job", "job__state", "ended_at"):
+        failures[queue].append((pk, state, time))
+    successes = _last_successes(alias) if failures else {}
+    found = {}
+    for queue, failed in failures.items():
+        success = successes.get(queue)
+        jobs = {pk: state for pk, state, time in failed if success is None or time > success}
+        if len(jobs) >= FAILING_JOBS or (success is None and State.DEAD in jobs.values()):
+            found[queue] = failed[-1][0]
+    return found
+
+
+def _last_successes(alias: str) -> dict[str, datetime]:
+    """Return when a job of each queue last succeeded, if that was within FAILING_WITHIN."""
+    since = Ahead(-FAILING_WITHIN)
+    done: Any = Job.objects.using(alias).settled(State.DONE).filter(finished_at__gt=since)
+    rows = done.order_by("-finished_at").values_list("queue", "finished_at")[:RECENT_ROWS]
+    found = dict(reversed(list(rows)))
+    # The counters cover the jobs that are deleted already, but only by the minute.
+    minutes = Minute.objects.using(alias).filter(minute__gt=since, done__gt=0)
+    for queue, minute in minutes.values_list("queue").annotate(Max("minute")):
+        if queue not in found or found[queue] < minute:
+            found[queue] = minute + timedelta(minutes=1)
+    return found

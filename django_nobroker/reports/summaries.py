@@ -60,6 +60,16 @@ def summarized(jobs: Any, *, with_secrets: bool = False) -> Iterator[Any]:
         yield job
 
 
+def crash_note(job: Job) -> str:
+    """Return what to show beside a job's last error if an earlier attempt lost its lease.
+
+    The error may only be an effect of that, such as "the previous sync is still running".
+    """
+    if job.lease_losses and job.error_class and not job.error_class.endswith(".LeaseLost"):
+        return _("An earlier attempt lost its lease, so its worker may have crashed.")
+    return ""
+
+
 def _has_text(job: Any) -> bool:
     return bool(job.error_start or (job.progress_note and job.finished_at is None))
 

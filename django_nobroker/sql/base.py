@@ -404,6 +404,10 @@ class Dialect:
         """Return a number that changes when another connection has committed."""
         raise NotImplementedError
 
+    def is_write_locked(self, connection: BaseDatabaseWrapper) -> bool:
+        """Return whether another connection's transaction keeps all others from writing."""
+        return False
+
     # Storage and settings
 
     def tune(self, schema_editor: Any) -> None:

@@ -20,6 +20,8 @@ from .sessions import SQLiteSession
 
 # Times are compared as text, with or without digits after the third.
 MARGIN = timedelta(milliseconds=1)
+# A probe of the write lock waits this long, so that it outlasts ordinary transactions.
+PROBE_MILLISECONDS = 100
 # A rollback takes back SQLite's own count of ids, and the next job would get the id of one that
 # never was: who kept it would be shown, or would cancel, somebody else's job. The clock is not
 # rolled back, and no database inserts a job in less than a microsecond.
@@ -150,6 +152,22 @@ RETURNING {table}.id"""
         # Django's cursor would take longer than the PRAGMA.
         with connection.wrap_database_errors:
             return int(connection.connection.execute("PRAGMA data_version").fetchone()[0])
+
+    def is_write_locked(self, connection: BaseDatabaseWrapper) -> bool:
+        with connection.cursor() as cursor:
+            # Inside a transaction, this connection may be the one that has the lock.
+            if not self.session_is_idle(connection):
+                return False
+            timeout = cursor.execute("PRAGMA busy_timeout").fetchone()[0]
+            cursor.execute(f"PRAGMA busy_timeout = {PROBE_MILLISECONDS}")
+            try:
+                cursor.execute("BEGIN IMMEDIATE")
+                cursor.execute("ROLLBACK")
+            except Error as error:
+                return self.is_conflict(error)
+            finally:
+                cursor.execute(f"PRAGMA busy_timeout = {int(timeout)}")
+        return False
 
     def table_bytes(self, connection: BaseDatabaseWrapper) -> int | None:
         with connection.cursor() as cursor:

@@ -154,7 +154,11 @@ EXTEND = Transition(
 RENEW = Transition("renew", EXTEND.sets, EXTEND.columns, skip_locked=True)
 PROGRESS = Transition(
     "progress",
-    lambda given: {"progress": given("progress"), "progress_note": given("note")},
+    lambda given: {
+        "progress": given("progress"),
+        "progress_note": given("note"),
+        "progress_at": Now(),
+    },
     {"progress": "float", "note": "text"},
 )
 

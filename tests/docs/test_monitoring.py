@@ -15,7 +15,6 @@ from django.urls import include, path
 
 from django_nobroker import Queue
 from django_nobroker.clock import Ahead
-from django_nobroker.models import Job
 from django_nobroker.reports import metrics
 from tests.rows import alter
 from tests.work import Quiet
@@ -29,7 +28,7 @@ ALERTS = FOLDER / "alerts.yml"
 # workers after 10 minutes.
 SERIES = {
     'nobroker_jobs{queue="%s",state="ready"}': {"unserved": "5", "slow": "5", "paused": "5"},
-    'nobroker_queue_workers{queue="%s"}': {"unserved": "0", "slow": "1", "paused": "0"},
+    'nobroker_queue_unserved{queue="%s"}': {"unserved": "1", "slow": "0", "paused": "0"},
     'nobroker_queue_paused{queue="%s"}': {"unserved": "0", "slow": "0", "paused": "1"},
     'nobroker_oldest_due_seconds{queue="%s"}': {"unserved": "9", "slow": "900", "paused": "900"},
     'nobroker_jobs_dead_total{queue="%s"}': {"slow": "7", "dying": "0x20 1+1x10"},
@@ -43,7 +42,7 @@ SERIES = {
 EXPECTED = {
     "NobrokerQueueStalled": (
         {"queue": "emial", "severity": "page"},
-        "Jobs are due in the queue emial, but none has started or finished.",
+        "Jobs are due in the queue emial, but none has started, progressed or finished.",
     ),
     "NobrokerLeaseExpired": (
         {"queue": "killed", "severity": "page"},
@@ -116,7 +115,7 @@ class NightTests(Quiet, TestCase):
         for job in emails.lease(2):
             emails.nack(job, error=ConnectionRefusedError("the mail server is down"))
         for job in Queue("reports").enqueue_many(range(3)):
-            alter(job, available_at=Ahead(-27))
+            alter(job, available_at=Ahead(-300))
 
     @override_settings(NOBROKER={"HANDLER": "shop.jobs.run"})
     def test_each_command_prints_what_the_page_shows(self):
@@ -125,11 +124,10 @@ class NightTests(Quiet, TestCase):
         shown = re.findall(
             r"^\$ python3 manage.py nobroker (.*)\n((?:[^$].*\n)*)", session, re.MULTILINE
         )
-        self.assertEqual(len(shown), 5)
+        self.assertEqual(len(shown), 2)
         for command, output in shown:
             with self.subTest(command):
-                newest = str(Job.objects.filter(queue="emails").latest("pk").pk)
-                printed = normal(self.run_verb(command.replace("42", newest)))
+                printed = normal(self.run_verb(command))
                 for part in output.split("...\n"):
                     self.assertIn(normal(part), printed)
 

@@ -4,7 +4,7 @@ from io import StringIO
 
 from django.contrib.auth.models import User
 from django.core.management import call_command
-from django.test import TestCase
+from django.test import TestCase, override_settings
 from django.urls import reverse
 from django.utils.html import escape
 
@@ -86,7 +86,7 @@ class PageTests(GatesMixin, TestCase):
         self.assert_shows(last, f"job {second.id}, which is dead", "1 of 2 done, 1 dead")
         self.assert_shows(first, batch.id)
         self.assertContains(self.get("job_gate", Gate(batch.gate).slug), "50%")
-        self.assertContains(self.get("queuecontrol_changelist"), f"dead jobs: {second.id}")
+        self.assertContains(self.get("queuecontrol_changelist"), f"job {second.id}, which died")
 
     def test_retrying_is_suggested_only_if_a_job_waits_for_the_dead_one(self):
         with Batch() as batch:
@@ -124,6 +124,7 @@ class HealthTests(GatesMixin, TestCase):
         self.assertEqual(health.check("default").blocking, [self.first.id])
         self.assertIn("\nnobroker_blocked_stuck{} 1", metrics.text("default"))
 
+    @override_settings(NOBROKER={"WORKER_GRACE": 0})
     def test_nobody_admits(self):
         self.assertEqual(health.check("default").unadmitted, ["default"])
         admit()

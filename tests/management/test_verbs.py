@@ -382,7 +382,9 @@ class WatchTests(VerbCase):
         self.assertTrue(as_json("health")["ok"])
         self.assertIn("w is online (queues: default), 0 of 1 slots in use", nobroker("health"))
         Queue("mail").enqueue(1)
-        self.assertIn("No worker serves mail", self.refused("health", code=1))
+        self.assertIn("Warning: No worker serves mail", nobroker("health"))
+        with self.settings(NOBROKER={"WORKER_GRACE": 0}):
+            self.assertIn("No worker serves mail", self.refused("health", code=1))
 
     def test_schedules(self):
         self.assertEqual(nobroker("schedules"), "There are no periodic jobs.\n")

@@ -28,7 +28,7 @@ class HealthTests(TestCase):
 
     def test_jobs_that_no_worker_serves(self):
         for name in ("mail", "slow"):
-            Queue(name).enqueue(1)
+            alter(Queue(name).enqueue(1), available_at=Ahead(-200))
         self.worker(queues="*, !slow")
         self.worker("gone", "slow", heartbeat_at=Ahead(-60))
         found = self.check()
@@ -49,7 +49,7 @@ class HealthTests(TestCase):
 
     def test_many_queues_are_one_short_sentence(self):
         for number in range(12):
-            Queue(f"tenant-{number}").enqueue(1)
+            alter(Queue(f"tenant-{number}").enqueue(1), available_at=Ahead(-200))
         [problem] = self.check().problems
         self.assertIn(" and 2 more, where", problem)
 

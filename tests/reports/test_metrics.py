@@ -130,7 +130,7 @@ class CounterTests(Quiet, TestCase):
 
 class PageTests(TestCase):
     def test_the_page_has_every_metric_and_no_other(self):
-        cells = page("docs/how-to/monitor.md").first_cells
+        cells = page("docs/reference/metrics.md").first_cells
         described = {cell for cell in cells if cell.startswith("nobroker_")}
         families = re.findall(r"^# TYPE (\w+)", metrics.text("default"), re.MULTILINE)
         self.assertEqual(described, set(families))

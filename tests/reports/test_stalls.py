@@ -1,19 +1,34 @@
 """The health check fails when jobs do not run, whatever the cause, and only then."""
 
+import sqlite3
+from contextlib import closing
 from datetime import timedelta
 from unittest import mock, skipUnless
 
+from django.db import connection
 from django.db.models.sql.compiler import SQLCompiler
-from django.test import TestCase, override_settings
+from django.test import TestCase, TransactionTestCase, override_settings
 from django.urls import reverse
 
-from django_nobroker import Queue, transitions
+from django_nobroker import Batch, Limit, Queue, transitions
 from django_nobroker.clock import Ahead, Now
-from django_nobroker.models import Job, Minute, PeriodicSetting, Schedule, Step, WorkerProcess
+from django_nobroker.management.verbs.health import lines
+from django_nobroker.models import (
+    Attempt,
+    Job,
+    Minute,
+    PeriodicSetting,
+    Schedule,
+    Step,
+    WorkerProcess,
+)
 from django_nobroker.reports import health
+from django_nobroker.reports.metrics import text as metrics_text
 from django_nobroker.tasks import SUPPORTED
 from django_nobroker.transitions import periodic
 from tests.admin.test_pages import staff
+from tests.gates.base import admit
+from tests.management.test_verbs import nobroker
 from tests.reports.test_metrics import scrape
 from tests.rows import HOUR, alter, expire, insert
 from tests.work import Quiet, work
@@ -32,6 +47,11 @@ class HealthCase(Quiet, TestCase):
 
     def assert_healthy(self):
         self.assertEqual(health.check("default").problems, [])
+
+    def assert_warning(self, text):
+        found = health.check("default")
+        self.assertEqual(found.problems, [])
+        self.assertIn(text, " ".join(found.warnings))
 
     def assert_problem(self, text, metric):
         self.assertIn(text, " ".join(health.check("default").problems))
@@ -144,6 +164,15 @@ class HealthyTests(HealthCase):
         Step.objects.update(saved_at=Ahead(-HOUR))
         self.assert_stalled(jobs[1])
 
+    def test_long_job_that_reports_progress(self):
+        jobs = self.backlog()
+        job = Queue("mail").lease_one()
+        Job.objects.filter(pk=job.pk).update(leased_at=Ahead(-HOUR))
+        Queue("mail").progress(job, 0.5)
+        self.assert_healthy()
+        Job.objects.filter(pk=job.pk).update(progress_at=Ahead(-HOUR))
+        self.assert_stalled(jobs[1])
+
     def test_first_job_after_a_quiet_period(self):
         Queue().enqueue(1)
         self.assert_healthy()
@@ -181,12 +210,192 @@ class ExpiredLeaseTests(HealthCase):
 
     def test_only_worker_was_killed(self):
         WorkerProcess.objects.update(heartbeat_at=Ahead(-HOUR))
+        self.assert_healthy()
+        expire(self.job)
         self.assert_problem("have expired leases", self.METRIC)
+
+    def test_lease_of_a_running_worker_is_not_reported(self):
+        expire(self.job)
+        Job.objects.update(leased_by=self.worker.identity)
+        self.assert_healthy()
+        self.assertIn("is normal while the transaction", nobroker("show", str(self.job.pk)))
 
     def test_running_workers_get_time_to_recover_it(self):
         self.assert_healthy()
         expire(self.job)
         self.assert_problem("have expired leases", self.METRIC)
+
+
+@skipUnless(connection.vendor == "sqlite", "Only SQLite has a single write lock.")
+class WriteLockTests(TransactionTestCase):
+    def setUp(self):
+        Queue().enqueue_many(range(2))
+        Queue().lease_one()
+        Job.objects.update(available_at=Ahead(-300), leased_at=Ahead(-300))
+        Job.objects.filter(state="leased").update(lease_expires_at=Ahead(-270))
+        Schedule.objects.create(name="s", queue="s", payload_text="1", every=9, next_at=Ahead(-300))
+
+    def check_while_locked(self):
+        with closing(sqlite3.connect(connection.settings_dict["NAME"])) as other:
+            other.execute("BEGIN IMMEDIATE")
+            return health.check("default")
+
+    def test_atomic_job_that_blocks_heartbeats_is_only_a_warning(self):
+        found = self.check_while_locked()
+        self.assertEqual(found.problems, [])
+        self.assertIn("holds SQLite's write lock", found.warnings[0])
+        self.assertEqual(len(health.check("default").problems), 3)
+
+    @override_settings(NOBROKER={"MAX_WAIT": 200})
+    def test_lock_held_for_longer_than_max_wait_is_a_problem(self):
+        self.assertIn("longer than MAX_WAIT", self.check_while_locked().problems[-1])
+
+
+class MissingWorkerTests(HealthCase):
+    METRIC = 'nobroker_queue_unserved{queue="default"}'
+
+    def setUp(self):
+        super().setUp()
+        self.worker.delete()
+
+    def enqueue(self, seconds_ago):
+        alter(Queue().enqueue(1), available_at=Ahead(-seconds_ago))
+
+    def test_missing_worker_is_a_warning_at_first_and_then_a_problem(self):
+        self.enqueue(60)
+        self.assert_warning("No worker serves default")
+        self.assertEqual(scrape()[self.METRIC], 0)
+        self.enqueue(200)
+        self.assert_problem("No worker serves default", self.METRIC)
+
+    def test_grace_starts_at_the_last_progress_of_an_old_backlog(self):
+        self.backlog("default")
+        Queue().ack(Queue().lease_one())
+        Job.objects.filter(state="done").update(finished_at=Ahead(-60))
+        self.assert_warning("No worker serves default")
+
+    @override_settings(NOBROKER={"MAX_WAIT": 10})
+    def test_default_grace_is_at_most_max_wait(self):
+        self.enqueue(20)
+        self.assert_problem("No worker serves default", self.METRIC)
+
+    @override_settings(NOBROKER={"WORKER_GRACE": timedelta(hours=2)})
+    def test_worker_grace_covers_everything_that_waits_for_a_worker_started_by_cron(self):
+        Queue().enqueue(1)
+        alter(Queue().lease_one(), leased_at=Ahead(-HOUR), lease_expires_at=Ahead(-HOUR))
+        self.enqueue(HOUR)
+        Queue().enqueue_many(range(2), ordered="key")
+        Schedule.objects.create(
+            name="s", queue="s", payload_text="1", every=9, next_at=Ahead(-HOUR)
+        )
+        self.assert_healthy()
+        with self.settings(NOBROKER={}):
+            found = health.check("default")
+        self.assertEqual((found.stalled, found.expired, found.late), (["default"],) * 2 + (["s"],))
+
+    @override_settings(NOBROKER={"PERIODIC": {"sync": {"queue": "sync", "every": 60}}})
+    def test_periodic_job_added_by_a_deploy_is_a_warning_while_workers_restart(self):
+        PeriodicSetting.objects.create(fingerprint="old", held_until=Now())
+        self.assert_warning("not scheduled yet: sync")
+
+
+class FailingQueueTests(HealthCase):
+    def finish(self, *outcomes, max_attempts=1):
+        for outcome in outcomes:
+            Queue().enqueue(1, max_attempts=max_attempts)
+            job = Queue().lease_one()
+            Job.objects.filter(state="done").update(finished_at=Ahead(-60))
+            if outcome == "done":
+                Attempt.objects.update(ended_at=Ahead(-90))
+                Queue().ack(job)
+            else:
+                Queue().nack(job, error="down", delay=HOUR)
+        Job.objects.filter(state="done").update(finished_at=Ahead(-60))
+        return job
+
+    def failing(self):
+        return health.check("default").failing
+
+    def test_queue_whose_only_job_died_is_a_warning_until_it_is_retried(self):
+        job = self.finish("failed")
+        self.assert_warning(f"Every recent job in default (job {job.pk}) has failed.")
+        transitions.requeue(Job.objects.all())
+        self.assertEqual(self.failing(), [])
+
+    def test_three_jobs_must_fail_after_a_success(self):
+        self.finish("failed", "done", "failed", "failed")
+        self.assertEqual(self.failing(), [])
+        self.finish("failed")
+        self.assertEqual(self.failing(), ["default"])
+
+    def test_jobs_that_will_be_retried_count_before_they_die(self):
+        self.finish("failed", max_attempts=5)
+        self.assertEqual(self.failing(), [])
+        self.finish("failed", "failed", max_attempts=5)
+        self.assertEqual(self.failing(), ["default"])
+
+    def test_success_of_a_deleted_job_counts(self):
+        self.finish("failed")
+        Minute.objects.create(queue="default", minute=Ahead(-10), done=1)
+        self.assertEqual(self.failing(), [])
+
+    def test_queues_page_shows_the_warning(self):
+        self.finish("failed")
+        Minute.objects.create(queue="default", minute=Ahead(-70), failed=1)
+        self.client.force_login(staff("view_job"))
+        response = self.client.get(reverse("admin:nobroker_queuecontrol_changelist"))
+        self.assertContains(response, "Every recent job in default")
+
+
+class BlockerTests(HealthCase):
+    def start(self, count=1):
+        """Lease jobs that have since been silent for an hour."""
+        admit()
+        jobs = Queue().lease(count)
+        admit()
+        Job.objects.filter(state="leased").update(leased_at=Ahead(-HOUR))
+        for job in Job.objects.blocked():
+            alter(job, available_at=job.available_at - timedelta(hours=1))
+        return jobs
+
+    def test_hung_holder_of_a_key_is_a_problem(self):
+        for gate in ({"ordered": "key"}, {"limit": Limit(1, key="key")}):
+            with self.subTest(gate):
+                Queue().purge()
+                Queue().enqueue_many(range(2), **gate)
+                [holder] = self.start()
+                self.assert_problem(f"waiting for job {holder.pk}, ", "nobroker_blocked_stuck{}")
+
+    def test_limit_is_healthy_while_one_of_its_holders_reports_progress(self):
+        Queue().enqueue_many(range(3), limit=Limit(2, key="key"))
+        holders = self.start(2)
+        self.assertEqual(health.check("default").hung, [job.pk for job in holders])
+        Queue().progress(holders[0], 0.5)
+        self.assert_healthy()
+
+    def test_long_holder_is_healthy_until_a_job_has_waited_for_max_wait(self):
+        Queue().enqueue(1, ordered="key")
+        self.start()
+        Queue().enqueue(2, ordered="key")
+        admit()
+        self.assert_healthy()
+
+    def test_silent_member_of_an_awaited_batch_is_a_warning(self):
+        with Batch() as batch:
+            Queue().enqueue(1, batch=batch)
+        Queue().enqueue(2, after=batch)
+        [member] = self.start()
+        self.assert_warning(f"waiting for job {member.pk}, ")
+        self.assertIn("nobroker_blocked_stuck{} 0", metrics_text("default"))
+
+    def test_command_names_a_dead_blocker_as_a_job(self):
+        Queue().enqueue_many(range(2), ordered="key", max_attempts=1)
+        [job] = self.start()
+        Queue().nack(job, error="no")
+        admit()
+        found = health.check("default")
+        self.assertIn(f"Dead and blocking other jobs: job {job.pk}", list(lines(found.as_dict())))
+        self.assertIn(f"waiting for job {job.pk}, which died", found.problems[0])
 
 
 class PeriodicTests(HealthCase):

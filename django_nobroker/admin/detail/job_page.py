@@ -18,6 +18,7 @@ from ...reports.facts import facts
 from ...reports.figures import moment
 from ...reports.reasons import reasons, runs_long
 from ...reports.states import status_of
+from ...reports.summaries import crash_note
 from ...texts import JobTexts
 from ..changelist.filters import whole_number_in
 from ..display import cells
@@ -106,6 +107,7 @@ class JobPage(BaseJobPage):
             "facts": list(self._facts(request, job, texts)),
             "payload": excerpt(texts.payload, text_url("payload")),
             "error": excerpt(texts.text(job.last_error or ""), text_url("error")),
+            "error_note": crash_note(job),
             "result": excerpt(texts.json(job.result or ""), text_url("result")),
             "progress": cells.progress(job.progress, texts.text(job.progress_note)),
             "timeline": timeline(job, now, texts, text_url, before),

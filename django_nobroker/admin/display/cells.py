@@ -12,6 +12,7 @@ from django.utils.translation import gettext as _
 from ... import conf
 from ...reports.figures import Moment
 from ...reports.states import Status
+from ...reports.summaries import crash_note
 
 MAY_BREAK = SafeString("<wbr>")
 _BETWEEN_WORDS = re.compile(r"(?<=[._])(?=[^._])|(?<=[a-z])(?=[A-Z])")
@@ -40,7 +41,8 @@ def when(moment: Moment) -> SafeString:
 def error(job: Any) -> SafeString:
     """Return the class of a job's last error and the first line of its message."""
     name = breakable(job.error_class.rpartition(".")[2])
-    return format_html("<strong>{}</strong><br>{}", name, job.summary.error_message)
+    cell = format_html("<strong>{}</strong><br>{}", name, job.summary.error_message)
+    return two_lines(cell, note) if (note := crash_note(job)) else cell
 
 
 def badge(status: Status) -> SafeString:

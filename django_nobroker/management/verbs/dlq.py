@@ -67,7 +67,7 @@ class Command(Verb):
             question = "Delete {}, including payloads and history?"
             self.change_all(letters, transitions.delete, question, "discarded", "dead letter")
         elif options["by_error"]:
-            self.print_table(BY_ERROR, dead.by_error(letters), "There are no dead letters.")
+            self.print_table(BY_ERROR, dead.by_error(letters), "There are no dead letters.", noted)
         else:
             rows = selection.listed(letters, options["limit"])
             self.print_table(HEADER, rows, "There are no dead letters.", display)
@@ -80,5 +80,11 @@ class Command(Verb):
 
 def display(row: dict[str, Any]) -> dict[str, Any]:
     """Return the cells that differ from the JSON output."""
-    error = ": ".join(filter(None, [row["error"], row["error_message"]]))
+    error = ": ".join(filter(None, [row["error"], noted(row)["error_message"]]))
     return {"key": row["job_id"], "error": error}
+
+
+def noted(row: dict[str, Any]) -> dict[str, Any]:
+    """Return the error message, after a short form of its note: long cells are cut at the end."""
+    prefix = "(after a lost lease) " if row["error_note"] else ""
+    return {"error_message": f"{prefix}{row['error_message']}".strip()}

@@ -11,7 +11,7 @@ from django.core.management.base import CommandError
 from django_nobroker.management.base import NOT_DONE, Verb, cell, plain
 from django_nobroker.reports import figures, health
 
-# Labels for the lists of queues, periodic jobs and job IDs in a report.
+# Labels for the lists of queues and periodic jobs in a report, and for those of job IDs.
 LABELS = {
     "unserved": "Queues without a worker",
     "stalled": "Stalled queues",
@@ -19,8 +19,8 @@ LABELS = {
     "unadmitted": "Queues with jobs awaiting admission",
     "late": "Overdue periodic jobs",
     "skipping": "Repeatedly skipped periodic jobs",
-    "blocking": "Dead jobs blocking other jobs",
 }
+JOB_LABELS = {"blocking": "Dead and blocking other jobs", "hung": "Hung and blocking other jobs"}
 
 
 class Command(Verb):
@@ -58,6 +58,10 @@ def lines(known: dict[str, Any]) -> Iterator[str]:
     for name, label in LABELS.items():
         if known[name]:
             yield f"{label}: {cell(known[name])}"
+    for name, label in JOB_LABELS.items():
+        if known[name]:
+            yield f"{label}: {', '.join(health.job_names(known[name]))}"
+    yield from (f"Warning: {warning}" for warning in known["warnings"])
 
 
 def worker_line(worker: dict[str, Any]) -> str:

@@ -15,6 +15,7 @@ from django_nobroker.reports import events, reasons, selection
 from django_nobroker.reports.facts import Fact, facts
 from django_nobroker.reports.reasons import Wait, WaitReason
 from django_nobroker.reports.states import status_of
+from django_nobroker.reports.summaries import crash_note
 from django_nobroker.texts import JobTexts
 from django_nobroker.values.failures import in_a_line
 
@@ -68,6 +69,7 @@ def described(job: Any, texts: JobTexts, details: list[Fact]) -> dict[str, Any]:
         "payload": texts.payload_value,
         "result": texts.value(job.result),
         "error": texts.hide(job.last_error),
+        "error_note": crash_note(job),
         "why": [reason(job, found) for found in reasons.obstacles(job, job.now)],
         "events": [event._asdict() for event in events.of_job(job, attempts)],
         "failures": [
@@ -107,6 +109,8 @@ def lines(known: dict[str, Any], details: list[Fact]) -> Iterator[str]:
         if known[name] is not None:
             text = known[name] if name == "error" else json.dumps(known[name], ensure_ascii=False)
             yield from block(name.capitalize(), text)
+    if known["error_note"]:
+        yield from block("", known["error_note"])
     yield from ("", "History")
     for event in known["events"]:
         name = events.label(event["event"])

@@ -10,7 +10,7 @@ groups:
         for: 1m
         labels: { severity: page }
         annotations:
-          summary: "Jobs are due in the queue {{ $labels.queue }}, but none has started or finished."
+          summary: "Jobs are due in the queue {{ $labels.queue }}, but none has started, progressed or finished."
 
       - alert: NobrokerLeaseExpired
         expr: max by (job, cluster, namespace, env, queue) (nobroker_queue_lease_expired) > 0
@@ -24,16 +24,13 @@ groups:
         for: 5m
         labels: { severity: ticket }
         annotations:
-          summary: "Blocked jobs wait for a dead job, or no worker admits them. Run manage.py nobroker health."
+          summary: "Blocked jobs wait for a dead or hung job, or no worker admits them. Run manage.py nobroker health."
 
       - alert: NobrokerNoWorker
         expr: |
           max by (job, cluster, namespace, env, queue) (
-            nobroker_jobs{state="ready"} > 0
-              and ignoring (state) nobroker_queue_workers == 0
-              unless ignoring (state) nobroker_queue_paused == 1
+            nobroker_jobs{state="ready"} > 0 and ignoring (state) nobroker_queue_unserved == 1
           )
-        for: 2m
         labels: { severity: page }
         annotations:
           summary: "No worker serves the queue {{ $labels.queue }}, where {{ $value }} jobs are due."

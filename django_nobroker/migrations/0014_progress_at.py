@@ -1,0 +1,18 @@
+from django.db import migrations
+
+import django_nobroker.fields
+from django_nobroker.sql.migrating import RepeatableMigration
+
+
+class Migration(RepeatableMigration):
+    dependencies = [
+        ("nobroker", "0013_batches"),
+    ]
+
+    operations = [
+        migrations.AddField(
+            model_name="job",
+            name="progress_at",
+            field=django_nobroker.fields.UncheckedTimeField(blank=True, null=True),
+        ),
+    ]

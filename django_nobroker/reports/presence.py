@@ -1,0 +1,69 @@
+"""Which workers are running, and how long monitoring tolerates their absence.
+
+Workers restart at every deploy, and some are only started by cron or an autoscaler. So a missing
+worker is a problem only after WORKER_GRACE.
+"""
+
+from __future__ import annotations
+
+import math
+from dataclasses import dataclass
+from datetime import timedelta
+from functools import cached_property
+
+from django.db import connections
+
+from .. import sql
+from ..clock import Now
+from ..conf import current
+from ..indexes import WrittenOut
+from ..models import HEARTBEAT_EVERY, Job, State, WorkerProcess
+from .stats import serves
+
+
+@dataclass
+class Presence:
+    """The workers of one database, read once for all checks."""
+
+    alias: str
+
+    @cached_property
+    def _up(self) -> list[WorkerProcess]:
+        workers = WorkerProcess.objects.using(self.alias).up()
+        return list(workers.only("queues", "heartbeat_at").annotate(now=Now()))
+
+    @property
+    def identities(self) -> list[str]:
+        """The workers that are up, except HTTP clients: those share one identity."""
+        return [worker.pk for worker in self._up if not worker.is_http]
+
+    @cached_property
+    def is_silenced(self) -> bool:
+        """Whether a running job holds SQLite's write lock, so that no heartbeat can be written.
+
+        A process that dies releases the lock, so the lock is itself a sign of life.
+        """
+        connection = connections[self.alias]
+        dialect = sql.dialect(connection)
+        recent = timedelta(seconds=2 * HEARTBEAT_EVERY)
+        if not dialect.has_single_writer or any(
+            worker.now - worker.heartbeat_at < recent  # type: ignore[attr-defined]
+            for worker in self._up
+        ):
+            return False
+        running = Job.objects.using(self.alias).filter(WrittenOut("state", (State.LEASED,)))
+        return running.exists() and dialect.is_write_locked(connection)
+
+    def count(self, queue: str) -> int:
+        """Return how many workers are up that serve a queue."""
+        return sum(serves(worker.queues.split(", "), queue) for worker in self._up)
+
+    def serves(self, queue: str) -> bool:
+        """Return whether a worker may be running that serves a queue."""
+        return bool(self.count(queue)) or self.is_silenced
+
+    def grace(self, queue: str) -> float:
+        """Return for how many seconds work that any worker does for a queue may be overdue."""
+        if self.is_silenced:
+            return math.inf
+        return 0.0 if self.identities else current().options(queue).tolerated_absence
