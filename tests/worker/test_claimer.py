@@ -38,13 +38,13 @@ class RoomTests(Quiet, TestCase):
     def test_none_while_too_many_that_have_finished_are_unsettled(self):
         self.fill(10)
         bench = Bench(concurrency=3)
-        claimed = bench.claimer.claim()
-        for one in claimed:
+        batch = bench.claimer.claim()
+        for one in batch:
             end_attempt(bench.claimed_jobs, one)
-        with mock.patch.object(claimed, "MAX_UNSETTLED", 2):
+        with mock.patch("django_nobroker.worker.claimed.MAX_UNSETTLED", 2):
             self.assertEqual(bench.claimer.claim(), [])
             bench.wakes = 0
-            bench.completer.settle_group([(one, None, 0.1) for one in claimed], bench.db)
+            bench.completer.settle_group([(one, None, 0.1) for one in batch], bench.db)
             self.assertEqual(bench.wakes, 1)
             self.assertTrue(bench.claimer.claim())
 

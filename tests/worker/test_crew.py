@@ -85,7 +85,7 @@ class DeathTests(CrewCase):
 
     def test_of_the_keeper(self):
         error = Death()
-        with dying(Maintenance, "beat", error=error):
+        with dying(Maintenance, "tick", error=error):
             self.ends_with(error, self.hang)
 
     def test_of_the_settler(self):
