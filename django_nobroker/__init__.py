@@ -28,7 +28,7 @@ if TYPE_CHECKING:
     from .waiting import async_wait, wait
     from .worker import Worker, WorkerStats
 
-__version__ = "0.1.0"
+__version__ = "0.4.0"
 
 _HOMES = {
     "BackoffPolicy": "policies",

@@ -25,6 +25,14 @@ def add_navigation(app, docname, source):
         source[0] += f"\n```{{toctree}}\n:hidden:\n:caption: {caption}\n\n{pages}\n```\n"
 
 
+def add_changelog(app, docname, source):
+    """Show the repository's changelog as a page."""
+    if docname == "changelog":
+        path = app.srcdir.parent / "CHANGELOG.md"
+        app.env.note_dependency(path)
+        source[0] = path.read_text(encoding="utf-8").replace("](docs/", "](")
+
+
 def add_index(app, exception):
     """Serve the home page at the site's root."""
     if exception is None and app.builder.name == "html":
@@ -34,4 +42,5 @@ def add_index(app, exception):
 def setup(app):
     """Connect the hooks."""
     app.connect("source-read", add_navigation)
+    app.connect("source-read", add_changelog)
     app.connect("build-finished", add_index)

@@ -5,6 +5,7 @@ import time
 import unittest
 
 from django.contrib.auth.models import AnonymousUser, User
+from django.core import mail
 from django.db import connection
 from django.http import Http404
 from django.test import (
@@ -14,9 +15,11 @@ from django.test import (
     override_settings,
     skipUnlessDBFeature,
 )
+from django.utils.module_loading import import_string
 
-from django_nobroker import Job, LeaseLost, Queue, Worker
+from django_nobroker import Job, Queue, Worker
 from django_nobroker.tasks import SUPPORTED
+from django_nobroker.testing import run_due
 
 from .pages import page
 from .play import Play
@@ -24,58 +27,44 @@ from .play import Play
 TASKS = {"default": {"BACKEND": "django_nobroker.backend.NobrokerBackend"}}
 
 
-class HandlerTests(TransactionTestCase):
+class GuideTests(TransactionTestCase):
     def setUp(self):
         self.ann = User.objects.create_user("ann", "ann@example.org")
-        self.enterContext(Play(page("docs/how-to/write-a-handler.md"), self)).run()
-        self.queue = Queue("guide", max_attempts=1)
 
-    def work(self, path, payload, **options):
-        self.queue.enqueue(payload)
-        return Worker(self.queue, path, max_jobs=1, **options).run()
+    def play(self, name):
+        self.enterContext(Play(page(f"docs/how-to/{name}.md"), self)).run()
 
-    def test_reject(self):
-        self.assertEqual(self.work("shop.jobs.send_invoice", {"invoice": -1}).dead, 1)
-        self.assertEqual(self.work("shop.jobs.send_invoice", {"invoice": 1}).succeeded, 1)
+    def work(self, path, *args):
+        import_string(path).enqueue(*args)
+        return Worker("default", max_jobs=1).run()
 
-    def test_an_ack_of_ones_own_is_a_success(self):
-        stats = self.work("shop.ledger.book", {})
+    def test_task_that_acknowledges_itself_succeeds(self):
+        self.play("write-a-handler")
+        stats = self.work("shop.ledger.book")
         self.assertEqual((stats.succeeded, stats.lost_leases), (1, 0))
-        self.assertEqual(self.queue.stats().done, 1)
+        self.assertEqual(Queue().stats().done, 1)
 
-    def test_an_ack_without_the_lease_rolls_back(self):
-        self.queue.enqueue({})
-        job = self.queue.lease_one()
-        self.queue.cancel(id=job.id)
-        with self.assertRaises(LeaseLost):
-            sys.modules["shop.ledger"].book(job)
-        self.assertEqual(self.queue.stats().cancelled, 1)
+    def test_invalid_row_stops_the_import_and_keeps_earlier_rows(self):
+        self.play("write-a-handler")
+        import_string("shop.customers.import_customers").enqueue(["bo@example.org", "nobody"])
+        self.assertEqual(run_due().dead, 1)
+        self.assertEqual([message.to for message in mail.outbox], [["bo@example.org"]])
 
-    def test_a_connection_closed_before_a_long_part_is_opened_again(self):
-        self.assertEqual(self.work("shop.films.render_film", {"owner": self.ann.pk}).succeeded, 1)
-
-    def test_progress(self):
-        self.assertEqual(self.work("shop.imports.import_rows", {"rows": [1, 2]}).succeeded, 1)
-        [job] = self.queue.list_jobs("done")
-        self.assertEqual((job.progress, job.progress_note), (1.0, "row 2"))
-
-    def test_the_page_of_the_progress_is_for_the_one_who_enqueued(self):
-        from shop.views import import_progress
-
-        job = self.queue.enqueue(1, subject=self.ann)
-        request = RequestFactory().get("/")
+    def test_progress_is_shown_only_to_the_subject(self):
+        self.play("task-results")
+        result = import_string("shop.imports.import_rows").using(subject=self.ann).enqueue([1, 2])
+        run_due()
+        view, request = import_string("shop.views.import_progress"), RequestFactory().get("/")
         request.user = self.ann
-        self.assertContains(import_progress(request, job.pk), '"state": "ready"')
+        self.assertContains(view(request, result.id), '"progress": 1.0, "note": "row 2"')
         request.user = AnonymousUser()
-        self.assertRaises(Http404, import_progress, request, job.pk)
-
-    def test_async(self):
-        self.assertEqual(self.work("shop.calls.call", {"user": self.ann.pk}).succeeded, 1)
+        self.assertRaises(Http404, view, request, result.id)
 
     @skipUnlessDBFeature("test_db_allows_multiple_connections")
-    def test_threads_of_ones_own_leave_no_connection(self):
+    def test_thread_pool_leaves_no_connection_open(self):
+        self.play("write-a-handler")
         before = self.open_connections()
-        stats = self.work("shop.pools.greet_all", {"users": [self.ann.pk] * 20})
+        stats = self.work("shop.pools.greet_all", [self.ann.pk] * 20)
         self.assertEqual(stats.succeeded, 1)
         # The server takes a moment to see that a connection was closed.
         deadline = time.monotonic() + 5

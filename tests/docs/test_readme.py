@@ -54,7 +54,9 @@ class FiguresTests(SimpleTestCase):
             [heading] = [text for text in peers.headings if text.startswith(f"{database} ")]
             lines = peers.section(heading).split("\n")
             header = next(line for line in lines if "Drain (jobs/s)" in line).split("|")
-            ours = next(line for line in lines if line.startswith("| django-nobroker 0")).split("|")
+            ours = next(line for line in lines if line.startswith("| django-nobroker tasks")).split(
+                "|"
+            )
             drained = int(ours[header.index(" Drain (jobs/s) ")].split()[0].replace(",", ""))
             with self.subTest(database=database):
-                self.assertRegex(readme, rf"{round(drained, -3):,} (jobs a second )?on {database}")
+                self.assertRegex(readme, rf"{drained:,} (tasks a second )?on {database}")

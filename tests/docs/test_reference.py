@@ -20,9 +20,10 @@ from django_nobroker import (
     conf,
     exceptions,
     outcomes,
-    policy,
+    policies,
     testing,
 )
+from django_nobroker.tasks.job_task import JobTask
 from django_nobroker.testing import JobAssertions
 from django_nobroker.values import masks
 
@@ -47,8 +48,10 @@ def errors_in(module):
 
 
 def signatures(name):
-    """Return the calls in the headings of a page, as {name: parameters}."""
-    return {m[1]: m[2] for h in page(name).headings for m in CALL.finditer(h)}
+    """Return the calls in a page's headings and on lines of their own, as {name: parameters}."""
+    found = [match for heading in page(name).headings for match in CALL.finditer(heading)]
+    found += filter(None, map(CALL.fullmatch, page(name).prose.split("\n\n")))
+    return {match[1]: match[2] for match in found}
 
 
 def parameters_of(function):
@@ -85,13 +88,16 @@ class SignatureTests(SimpleTestCase):
         self.compare("docs/reference/worker.md", functions)
 
     def test_policy(self):
-        functions = {"policy": policy, "BackoffPolicy": BackoffPolicy}
+        described = page("docs/reference/policy.md").section("Options")
+        for name in policies.OPTIONS:
+            self.assertIn(f"`{name}`", described)
+        functions = {"BackoffPolicy": BackoffPolicy}
         functions |= {name: getattr(outcomes, name) for name in ("Reject", "Snooze", "Retry")}
         self.compare("docs/reference/policy.md", functions)
 
     def test_backend(self):
-        names = ("enqueue", "enqueue_many", "aenqueue_many", "get_result")
-        functions = {name: getattr(backend.NobrokerBackend, name) for name in names}
+        names = ("using", "enqueue", "enqueue_many", "enqueue_on_commit", "get_result")
+        functions = {name: getattr(JobTask, name) for name in names}
         self.compare("docs/reference/backend.md", functions)
         self.assertLessEqual(
             set(backend.OPTIONS), set(page("docs/reference/backend.md").first_cells)
