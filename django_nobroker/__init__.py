@@ -18,6 +18,7 @@ if TYPE_CHECKING:
         SerializationError,
     )
     from .gates import Limit, Rate, Unique
+    from .messages import asend, send
     from .models import Batch, Job
     from .outcomes import Reject, Retry, Snooze
     from .policies import BackoffPolicy, policy
@@ -52,8 +53,10 @@ _HOMES = {
     "Unique": "gates",
     "Worker": "worker",
     "WorkerStats": "worker",
+    "asend": "messages",
     "async_wait": "waiting",
     "policy": "policies",
+    "send": "messages",
     "task": "tasks.decorator",
     "wait": "waiting",
 }
@@ -80,8 +83,10 @@ __all__ = [
     "Unique",
     "Worker",
     "WorkerStats",
+    "asend",
     "async_wait",
     "policy",
+    "send",
     "task",
     "wait",
 ]

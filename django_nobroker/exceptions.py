@@ -32,6 +32,14 @@ class JobTimeout(NobrokerError, TimeoutError):
     """An attempt took longer than its time limit; the traceback shows where the handler was."""
 
 
+class MessageTimeout(NobrokerError, TimeoutError):
+    """`job.receive()` timed out. If the handler does not catch it, the job is not retried."""
+
+    def __init__(self, *args: object, name: str = "") -> None:
+        super().__init__(*args)
+        self.name = name
+
+
 class JobExpired(NobrokerError):
     """Recorded on a job that was cancelled because it had not started by its `expires`."""
 
@@ -65,7 +73,7 @@ class BatchNotFound(QueueError, ObjectDoesNotExist):
 
 
 class StepError(QueueError):
-    """A handler misused `job.each()`, `job.step()` or `job.sleep()`. The job is not retried."""
+    """A handler misused `job.step()` or another checkpoint. The job is not retried."""
 
 
 class HandlerNotFound(QueueError, ImportError):

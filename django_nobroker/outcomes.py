@@ -55,8 +55,10 @@ class Suspend(BaseException):
     It is not an Exception, so that the handler's own error handling lets it pass.
     """
 
-    def __init__(self, seconds: float = 0.0) -> None:
+    def __init__(self, seconds: float = 0.0, message: str | None = None) -> None:
         self.seconds = seconds
+        # The name of a message that resumes the job sooner.
+        self.message = message
         super().__init__("suspended at a checkpoint")
 
 

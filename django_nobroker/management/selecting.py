@@ -46,7 +46,8 @@ def add_state(parser: ArgumentParser) -> None:
         choices=states.FILTERS,
         metavar="STATE",
         help=f"Only jobs in this state: {', '.join(states.STATUS_FILTERS)}. Use 'ready' for all "
-        "waiting jobs, whether or not they are due.",
+        "waiting jobs, whether or not they are due, and 'awaiting' for those that wait for a "
+        "message.",
     )
 
 

@@ -31,6 +31,7 @@ from ..values import metadata, payloads
 from ..values.arguments import EARLIEST
 from ..values.failures import in_a_line
 from ..values.keys import KEY_LENGTH as KEY_LENGTH
+from ..values.keys import subject_of
 from .base import PinnedModel
 from .resumable import ResumableMixin
 from .tickets import Dependency, Ticket
@@ -105,13 +106,14 @@ class JobQuerySet(models.QuerySet["Job"]):
         """Return the job of a queue that has this key, if there is one."""
         return self.filter(queue=queue, job_id=job_id)
 
-    def about(self, subject: str) -> JobQuerySet:
+    def about(self, subject: str | models.Model) -> JobQuerySet:
         """Return the jobs that have this subject, the newest first.
 
         A range filter with this ordering forces the subject index. With equality and ORDER BY id,
         PostgreSQL may scan the whole table backwards.
         """
-        about = self.filter(subject__gte=subject, subject__lte=subject)
+        key = subject if isinstance(subject, str) else subject_of(subject)
+        about = self.filter(subject__gte=key, subject__lte=key)
         return about.order_by("-subject", "-pk")
 
     def in_batch(self, batch: Batch) -> JobQuerySet:

@@ -2,14 +2,20 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import AsyncIterable, Callable, Iterable
 from datetime import timedelta
-from typing import Any
+from typing import TYPE_CHECKING, Any, ParamSpec, TypeVar
 
 from asgiref.sync import sync_to_async
-from django.db.models import QuerySet
+from django.db.models import Manager
 
 from ..exceptions import QueueError
+
+if TYPE_CHECKING:
+    from ..steps import Loop
+
+Row = TypeVar("Row")
+Params = ParamSpec("Params")
 
 
 class ResumableMixin:
@@ -19,15 +25,28 @@ class ResumableMixin:
     checkpoints: Any = None
 
     def each(
-        self, queryset: QuerySet[Any], chunk_size: int = 500, *, name: str | None = None
-    ) -> Any:
+        self,
+        queryset: Iterable[Row] | AsyncIterable[Row] | Manager[Any],
+        chunk_size: int = 500,
+        *,
+        name: str | None = None,
+    ) -> Loop[Row]:
         """Return a context manager that iterates over the rows this job has not processed yet.
 
-        Each chunk commits together with the cursor. `name` defaults to the model's label.
+        Each chunk commits together with the cursor. A queryset resumes by primary key, and `name`
+        defaults to its model's label. Any other iterable resumes by position, and needs a `name`.
         """
-        return self._get_checkpoints().each(queryset, chunk_size, name)
+        loop: Loop[Row] = self._get_checkpoints().each(queryset, chunk_size, name)
+        return loop
 
-    def step(self, name: str, function: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
+    def step(
+        self,
+        name: str,
+        function: Callable[Params, Any],
+        /,
+        *args: Params.args,
+        **kwargs: Params.kwargs,
+    ) -> Any:
         """Call a function in a transaction that stores its JSON result, and return the result.
 
         Later attempts get the stored result without a call.
@@ -38,8 +57,32 @@ class ResumableMixin:
         """Leave the handler and run it again after `duration`, when this call returns at once."""
         self._get_checkpoints().sleep(name, duration)
 
-    astep = sync_to_async(step)
-    asleep = sync_to_async(sleep)
+    def receive(self, name: str, timeout: float | timedelta | None = None) -> Any:
+        """Return the value of a message. Until `send()` has sent it, the job waits without a slot.
+
+        Raises TimeoutError `timeout` seconds after the wait began. The handler may then wait for
+        the same name again.
+        """
+        return self._get_checkpoints().receive(name, timeout)
+
+    async def astep(
+        self,
+        name: str,
+        function: Callable[Params, Any],
+        /,
+        *args: Params.args,
+        **kwargs: Params.kwargs,
+    ) -> Any:
+        """Like step(), for an async handler. The function may be sync or async."""
+        return await sync_to_async(self._get_checkpoints().step)(name, function, args, kwargs)
+
+    async def asleep(self, name: str, duration: float | timedelta) -> None:
+        """Like sleep(), for an async handler."""
+        await sync_to_async(self.sleep)(name, duration)
+
+    async def areceive(self, name: str, timeout: float | timedelta | None = None) -> Any:  # noqa: ASYNC109
+        """Like receive(), for an async handler."""
+        return await sync_to_async(self.receive)(name, timeout)
 
     def _get_checkpoints(self) -> Any:
         if self.checkpoints is None:

@@ -1,21 +1,42 @@
-"""The checkpoints of resumable jobs."""
+"""The checkpoints of resumable jobs, and the messages that were sent to them."""
 
 from __future__ import annotations
 
+from typing import Any
+
 from django.db import models
+from django.db.models import Q
 
 from ..fields import KeyField, RawTextField, UncheckedTimeField
 from .base import PinnedModel
 from .job import KEY_LENGTH, Job
 
 
+class StepQuerySet(models.QuerySet["Step"]):
+    """Steps, for reading."""
+
+    def awaited(self) -> StepQuerySet:
+        """Return the messages that jobs have asked for, and that have not arrived or timed out."""
+        return self.filter(kind=Step.Kind.MESSAGE, value=None, finished_at=None)
+
+    def without_values(self) -> Any:
+        """Leave out the values, which may be large, and annotate `has_message`."""
+        has_message = Q(kind=Step.Kind.MESSAGE, value__isnull=False)
+        return self.defer("value").annotate(has_message=has_message)
+
+
 class Step(PinnedModel):
-    """How far one call of `job.step()`, `job.each()` or `job.sleep()` has got."""
+    """How far one call of `job.step()`, `each()`, `sleep()` or `receive()` has got.
+
+    The row of a message is created by its sender or by its job, whichever is first. It is
+    finished once the job has received the value, or while its last wait has timed out.
+    """
 
     class Kind(models.TextChoices):
         STEP = "step"
         EACH = "each"
         SLEEP = "sleep"
+        MESSAGE = "message"
 
     id = models.BigAutoField(primary_key=True)
     # No constraint: earlier releases and other programs delete jobs without knowing this table.
@@ -24,11 +45,13 @@ class Step(PinnedModel):
     )
     name = KeyField(max_length=KEY_LENGTH)
     kind = KeyField(max_length=10, choices=Kind.choices)
-    # JSON: the result of a step, or the cursor of a loop.
+    # JSON: the result of a step, the cursor of a loop, or a message.
     value = RawTextField(null=True, blank=True)
     # The fence of the lease that last saved this row.
     fence = models.BigIntegerField(default=0)
+    # For a message: the number of waits that have timed out.
     rows_done = models.BigIntegerField(default=0)
+    # 0 while a loop does not know its length.
     rows_total = models.BigIntegerField(default=0)
     # Time spent on the rows that are done, over all attempts.
     seconds = models.FloatField(default=0.0)
@@ -37,9 +60,12 @@ class Step(PinnedModel):
     saved_at = UncheckedTimeField(null=True, blank=True)
     finished_at = UncheckedTimeField(null=True, blank=True)
 
+    objects = StepQuerySet.as_manager()
+
     class Meta:
         db_table = "nobroker_step"
         default_permissions = ()
+        permissions = (("send_message", "Can send messages to jobs"),)
         constraints = (models.UniqueConstraint(fields=["job", "name"], name="nobroker_step_name"),)
 
     def __str__(self) -> str:
@@ -48,6 +74,6 @@ class Step(PinnedModel):
     @property
     def seconds_left(self) -> float | None:
         """The estimated run time of a loop's remaining rows; None if it is unknown."""
-        if self.finished_at is not None or not self.rows_done:
+        if self.finished_at is not None or not (self.rows_done and self.rows_total):
             return None
         return (self.rows_total - self.rows_done) * self.seconds / self.rows_done

@@ -117,9 +117,7 @@ def _execution(job: Job) -> Iterator[Fact]:
 
 
 def _steps(job: Job, texts: JobTexts) -> Fact:
-    found = steps.latest(job)
-    for step in found:
-        step.name = texts.hide(step.name)
+    found = steps.latest(job, texts)
     text = "\n".join(map(steps.describe, found))
     return Fact("steps", _("Steps"), list(map(steps.as_dict, found)), text)
 

@@ -15,7 +15,8 @@ from django.utils.translation import gettext_lazy as _
 
 from .. import conf, sql, tasks
 from ..models import Job, QueueControl, State
-from . import figures, gates, stats
+from ..texts import JobTexts
+from . import figures, gates, stats, steps
 from .figures import Moment
 from .presence import Presence
 
@@ -34,6 +35,7 @@ class WaitReason(Enum):
     UNKNOWN_TASK = auto()
     DELAYED = auto()
     BLOCKED = auto()
+    MESSAGE = auto()
     PAUSED = auto()
     NO_WORKER = auto()
     NO_TASKS = auto()
@@ -51,7 +53,7 @@ class Wait:
     who: str = ""
     # Capped at MOST_AHEAD + 1.
     ahead: int = 0
-    # For BLOCKED, the whole explanation.
+    # For BLOCKED, the whole explanation; for MESSAGE, its name.
     detail: str = ""
 
 
@@ -64,7 +66,8 @@ def obstacles(job: Job, now: datetime) -> list[Wait]:
         return _lease(job, now)
     if job.state != State.READY:
         return []
-    found = [*_gate(job, now), *_delay(job, now), *_pause(job), *_lacking(job)]
+    found = _awaited(job, now) or [*_gate(job, now), *_delay(job, now)]
+    found += [*_pause(job), *_lacking(job)]
     # Without a HANDLER, a worker that was started with a function may still run it.
     if all(obstacle.why == WaitReason.NO_HANDLER for obstacle in found):
         found.append(_turn(job))
@@ -102,6 +105,12 @@ def _lease(job: Job, now: datetime) -> list[Wait]:
         return [Wait(WaitReason.UNRENEWED, when=until, who=job.leased_by)]
     found = [Wait(WaitReason.EXPIRED, when=until, who=job.leased_by)]
     return found if presence.serves(job.queue) else [*found, Wait(WaitReason.NO_WORKER)]
+
+
+def _awaited(job: Job, now: datetime) -> list[Wait]:
+    if job.due_at <= now or (step := steps.awaited(job)) is None:
+        return []
+    return [Wait(WaitReason.MESSAGE, when=step.wake_at, detail=JobTexts(job).text(step.name))]
 
 
 def _gate(job: Job, now: datetime) -> list[Wait]:
@@ -146,6 +155,7 @@ MESSAGES = {
         "deployed. The job becomes a dead letter if this lasts longer than %(grace)s."
     ),
     WaitReason.DELAYED: _("Scheduled for %(when)s."),
+    WaitReason.MESSAGE: _("Waiting for the message “%(name)s”, with no timeout."),
     WaitReason.PAUSED: _("Queue %(queue)s was paused on %(when)s."),
     WaitReason.NO_WORKER: _("No running worker serves queue %(queue)s."),
     WaitReason.NO_TASKS: _("Tasks require Django 6.0 or later, or django-nobroker[backport]."),
@@ -175,6 +185,7 @@ def explain(job: Job, obstacle: Wait, now: datetime) -> str:
         ),
         "queue": job.queue,
         "task": job.task,
+        "name": obstacle.detail,
         "attempt": job.attempts,
         "limit": job.max_attempts,
         "grace": figures.duration(conf.current().options(job.queue).unknown_grace),
@@ -185,6 +196,8 @@ def _message(job: Job, obstacle: Wait) -> str:
     match obstacle.why:
         case WaitReason.DELAYED if job.attempts:
             return gettext("Attempt %(attempt)s of %(limit)s failed. Next attempt: %(when)s.")
+        case WaitReason.MESSAGE if obstacle.when:
+            return gettext("Waiting for the message “%(name)s” until %(when)s.")
         case WaitReason.PAUSED if obstacle.who:
             return gettext("Queue %(queue)s was paused by %(who)s on %(when)s.")
         case WaitReason.BEHIND:

@@ -19,7 +19,7 @@ from django.utils.translation import gettext_lazy as _
 
 from ..clock import Now
 from ..indexes import WrittenOut
-from ..models import BLOCKED_TIME, SETTLED, Attempt, Job, State
+from ..models import BLOCKED_TIME, NOT_DUE, SETTLED, Attempt, Job, State, Step
 
 # A requeued job keeps its last error until it runs, but has 0 attempts.
 HAS_FAILED = Q(attempts__gt=0) | Q(unknown_since__isnull=False)
@@ -39,6 +39,7 @@ class Status(TextChoices):
 
 
 DUE = "due"
+AWAITING = "awaiting"
 DELAYED = "delayed"
 FAILING = "failing"
 # One filter per status. The one for Ready is `due`, because `ready` selects the stored state.
@@ -48,6 +49,7 @@ FILTERS = {
     State.READY.value: _("All waiting jobs"),
     State.LEASED.value: Status.RUNNING.label,
     DELAYED: _("Scheduled or retrying"),
+    AWAITING: _("Waiting for a message"),
     FAILING: Status.RETRYING.label,
 }
 _WAITING = Q(state=State.READY, available_at__lt=BLOCKED_TIME)
@@ -81,6 +83,7 @@ def matching(alias: str, name: str, scan_limit: int | None = None) -> Match:
     waiting = {
         DUE: Q(available_at__lte=Now()),
         DELAYED: delayed,
+        AWAITING: NOT_DUE & Q(attempts=0, pk__in=Step.objects.awaited().values("job")),
         Status.SCHEDULED: delayed & ~HAS_FAILED,
         Status.BLOCKED: Q(available_at__gte=BLOCKED_TIME),
     }

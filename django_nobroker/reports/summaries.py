@@ -21,6 +21,7 @@ from ..models import Job
 from ..texts import JobTexts
 from ..values import payloads
 from .states import Status, status_of
+from .steps import AWAITED
 
 # The largest payload that is always fetched, in bytes, and the most characters fetched of an error.
 MAX_FETCHED = 16 * 1024
@@ -36,6 +37,8 @@ class Summary(NamedTuple):
     arguments: str
     error_message: str = ""
     progress_note: str = ""
+    # The name of the message that it waits for.
+    awaits: str = ""
 
 
 def summarized(jobs: Any, *, with_secrets: bool = False) -> Iterator[Any]:
@@ -44,6 +47,7 @@ def summarized(jobs: Any, *, with_secrets: bool = False) -> Iterator[Any]:
     rows = jobs.defer("payload_text", "last_error", "result").annotate(
         now=Now(),
         payload_bytes=sql.Bytes("payload_text"),
+        awaited=AWAITED,
         small_payload=Case(When(is_small, then=F("payload_text")), output_field=RawTextField()),
         error_start=Substr("last_error", 1, MAX_FETCHED, output_field=RawTextField()),
     )
@@ -81,13 +85,15 @@ def _summary(job: Any, *, with_secrets: bool) -> Summary:
     arguments = _("(large payload)") if is_large else _first_line(JobTexts(job).arguments)
     status = status_of(job, job.now)
     if not with_secrets and not job.holds("payload_text"):
-        return Summary(status, arguments, _("(see the job's details)") if job.error_start else "")
+        hint = _("(see the job's details)") if job.error_start else ""
+        return Summary(status, arguments, hint, awaits="…" if job.awaited else "")
     error = job.error_start or ""
     error = texts.text(error, is_cut=len(error) >= MAX_FETCHED)
     # Lists show the class separately.
     name = job.error_class.rpartition(".")[2]
     message = "" if error == name else _first_line(error.removeprefix(f"{name}: "))
-    return Summary(status, arguments, message, texts.text(job.progress_note))
+    note, awaits = texts.text(job.progress_note), texts.text(job.awaited or "")
+    return Summary(status, arguments, message, note, awaits)
 
 
 def _first_line(text: str) -> str:

@@ -7,14 +7,15 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from contextlib import AbstractContextManager, ExitStack, contextmanager
+from datetime import datetime
 from functools import cached_property
 
-from django.db import connections, transaction
+from django.db import IntegrityError, connections, transaction
 
 from .. import compat, sql
 from ..exceptions import QueueError, SerializationError, StepError
 from ..models import Job, Step
-from ..transitions import steps
+from ..transitions import settle, steps
 from ..values.keys import checked_key
 
 
@@ -47,9 +48,15 @@ class BaseCheckpoints:
             )
         step = self.stored.get(name) or Step(job_id=self.job.id, name=name, kind=kind)
         if name in self._names or step.kind != kind:
-            raise self.error(f"the step name {name!r} is used twice. Give each a different name.")
+            raise self._name_taken(name)
         self._names.add(name)
         return step
+
+    def _name_taken(self, name: str) -> StepError:
+        return self.error(
+            f"the name {name!r} is used twice. Give each step, loop, sleep and message of a job "
+            "its own name."
+        )
 
     @contextmanager
     def transaction(self, step: Step) -> Iterator[None]:
@@ -97,11 +104,23 @@ class BaseCheckpoints:
 
     def save(self, step: Step) -> None:
         """Write a step; raise LeaseLost if the job is no longer held."""
-        steps.save(self.alias, self.job, step, self.lease_seconds)
+        try:
+            steps.save(self.alias, self.job, step, self.lease_seconds)
+        except IntegrityError:
+            # A message with this name has arrived since the steps were read.
+            raise self._name_taken(step.name) from None
 
-    def committed(self, *, is_early_exit: bool = False) -> None:
+    def lock_message(self, step: Step) -> datetime:
+        """Keep senders out of this transaction, and reload a message; return the current time."""
+        if not settle.lock(self.alias, self.job):
+            raise settle.lease_lost(self.alias, self.job)
+        return steps.reload(self.alias, step)
+
+    def committed(self, *, is_early_exit: bool = False, has_more_rows: bool = False) -> None:
         """Called after each step and chunk. `is_early_exit`: by `break` or `return`."""
 
-    def suspend(self, seconds: float) -> None:
-        """Leave the handler, to run it again in this many seconds."""
-        raise self.error("sleep() requires a worker. Call Queue.nack() with a delay instead.")
+    def suspend(self, seconds: float, message: str | None = None) -> None:
+        """Leave the handler, to run it again in this many seconds or when a message arrives."""
+        raise self.error(
+            "sleep() and receive() require a worker. Call Queue.nack() with a delay instead."
+        )

@@ -1,32 +1,44 @@
-"""The implementation of `job.each()`, `job.step()` and `job.sleep()`."""
+"""The implementation of `job.each()`, `job.step()`, `job.sleep()` and `job.receive()`."""
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
 from datetime import timedelta
+from functools import cached_property
 from typing import Any
 
 from asgiref.sync import async_to_sync, iscoroutinefunction
-from django.db.models import QuerySet
+from django.db.models import Manager, QuerySet
 
 from ..clock import Ahead, Now
+from ..exceptions import MessageTimeout
 from ..models import Step
 from ..values import payloads
-from ..values.arguments import seconds_of, whole_number
+from ..values.arguments import CENTURY, seconds_of, whole_number
 from .base import BaseCheckpoints
 from .keyset import Keyset
 from .loops import Loop
+from .positions import Positions
 
 
 class Checkpoints(BaseCheckpoints):
     """Runs the steps of a leased job. A worker's subclass can also suspend the job."""
 
-    def each(self, queryset: QuerySet[Any], chunk_size: int, name: str | None) -> Loop[Any]:
+    def each(self, rows: Any, chunk_size: int, name: str | None) -> Loop[Any]:
         """See `Job.each`."""
         with self.validating():
-            keyset = Keyset(queryset, self.alias)
             size = whole_number(chunk_size, "chunk_size", least=1)
-        return Loop(self, keyset, size, keyset.label if name is None else name)
+            if isinstance(rows, QuerySet | Manager):
+                keyset = Keyset(rows, self.alias)
+                return Loop(self, keyset, size, keyset.label if name is None else name)
+            positions = Positions(rows)
+        if name is None:
+            raise self.error(
+                f"each() takes a queryset, or a {type(rows).__name__} with a name: "
+                'job.each(items, name="rows").'
+            )
+        return Loop(self, positions, size, name)
 
     def step(
         self,
@@ -70,3 +82,54 @@ class Checkpoints(BaseCheckpoints):
             step.finished_at = None if seconds > 0 else Now()
         if seconds > 0:
             self.suspend(seconds)
+
+    def receive(self, name: str, timeout: float | timedelta | None) -> Any:
+        """See `Job.receive`."""
+        with self.validating():
+            seconds = None if timeout is None else seconds_of(timeout, f"the timeout of {name!r}")
+        step = self.begin(name, Step.Kind.MESSAGE)
+        # A wait that timed out does so on every run, even if the message has arrived since.
+        is_open = self._timeouts[name] >= step.rows_done
+        if is_open and (step.value is None or step.finished_at is None):
+            self._wait(step, seconds)
+        if self._timeouts[name] < step.rows_done:
+            self._timeouts[name] += 1
+            self._names.remove(name)
+            self.stored[name] = step
+            raise MessageTimeout(
+                f"{self.job} did not receive the message {name!r} in time. To handle this in the "
+                "job, catch TimeoutError.",
+                name=name,
+            )
+        return payloads.decode(step.value or "", lambda: f"the message of {step}")
+
+    @cached_property
+    def _timeouts(self) -> Counter[str]:
+        """How many waits for each name have timed out in this run."""
+        return Counter()
+
+    def _wait(self, step: Step, timeout: float | None) -> None:
+        """Record that a message is received or has timed out, or else suspend the job."""
+        with self.transaction(step):
+            now = self.lock_message(step)
+            if timeout is None:
+                step.wake_at = None
+            elif step.wake_at is None:
+                step.wake_at = now + timedelta(seconds=min(max(timeout, 0.0), CENTURY))
+            left = CENTURY if step.wake_at is None else (step.wake_at - now).total_seconds()
+            is_waiting = step.value is None and left > 0
+            if is_waiting:
+                step.finished_at = None
+            else:
+                step.rows_done += step.value is None
+                step.wake_at, step.finished_at = None, now
+        if is_waiting:
+            self.suspend(left, step.name)
+        self.committed()
+
+    def reopen(self, error: MessageTimeout) -> None:
+        """Undo a timeout that the handler did not catch, so that a retry waits again."""
+        if (step := self.stored.get(error.name)) is not None and step.rows_done:
+            with self.transaction(step):
+                self.lock_message(step)
+                step.rows_done, step.finished_at = step.rows_done - 1, None

@@ -22,12 +22,11 @@ class Keyset:
     Raises QueueError for a queryset that cannot be paged on the database `alias`.
     """
 
-    def __init__(self, queryset: QuerySet[Any], alias: str) -> None:
-        if not isinstance(queryset, QuerySet | Manager):
-            raise QueueError(
-                f"each() takes a queryset, not {type(queryset).__name__}. Call step() for each "
-                "item of a list."
-            )
+    # So that select_for_update() locks the rows for their chunk.
+    reads_in_transaction = True
+    is_async = False
+
+    def __init__(self, queryset: QuerySet[Any] | Manager[Any], alias: str) -> None:
         queryset = queryset.all()
         _check(queryset, alias)
         self.label: str = queryset.model._meta.label

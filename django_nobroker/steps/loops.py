@@ -18,6 +18,7 @@ from ..clock import Now, monotonic
 from ..models import Step
 from .base import BaseCheckpoints
 from .keyset import Keyset
+from .positions import Positions
 
 Row = TypeVar("Row")
 
@@ -28,9 +29,11 @@ class Loop(Generic[Row]):
     It must be entered with `with`, because an iterator cannot tell `break` from an exception.
     """
 
-    def __init__(self, checkpoints: BaseCheckpoints, keyset: Keyset, size: int, name: str) -> None:
+    def __init__(
+        self, checkpoints: BaseCheckpoints, pages: Keyset | Positions, size: int, name: str
+    ) -> None:
         self._checkpoints = checkpoints
-        self._keyset = keyset
+        self._pages = pages
         self._size = size
         self._name = name
         # The rows of the current chunk that the handler has not received yet.
@@ -45,10 +48,15 @@ class Loop(Generic[Row]):
         return self._checkpoints.chunk is self._transaction
 
     def __enter__(self) -> Self:
+        if self._pages.is_async:
+            raise self._checkpoints.error("each() over an async iterable requires `async with`.")
+        return self._enter()
+
+    def _enter(self) -> Self:
         self._step = step = self._checkpoints.begin(self._name, Step.Kind.EACH)
         # Only once: counting a large table would delay every resumption.
         if step._state.adding:
-            step.rows_total = self._keyset.count()
+            step.rows_total = self._pages.count() or 0
         self._is_entered = True
         self._expected_depth = self._depth()
         return self
@@ -57,12 +65,15 @@ class Loop(Generic[Row]):
         self._is_entered = False
         self._step.rows_done -= len(self._rows)
         self._rows.clear()
+        caught, self._error = self._error, None
         if error is not None:
             self._transaction.__exit__(kind, error, traceback)
-        elif self._error is not None:
+            if isinstance(self._pages, Positions):
+                self._pages.abandon()
+        elif caught is not None:
             # The handler caught it inside the block, but the loop is not finished.
             with self._transaction:
-                raise self._error
+                raise caught
         elif self._in_chunk:
             self._commit(is_finished=True)
             self._checkpoints.committed(is_early_exit=True)
@@ -95,7 +106,7 @@ class Loop(Generic[Row]):
             yield chunk
 
     async def __aenter__(self) -> Self:
-        return await sync_to_async(self.__enter__)()
+        return await sync_to_async(self._enter)()
 
     async def __aexit__(self, *exc_info: Any) -> None:
         await sync_to_async(self.__exit__)(*exc_info)
@@ -124,7 +135,7 @@ class Loop(Generic[Row]):
                     self._load_chunk()
                 else:
                     self._commit(is_finished=self._is_last_chunk)
-                    self._checkpoints.committed()
+                    self._checkpoints.committed(has_more_rows=not self._is_last_chunk)
         except BaseException as error:
             self._error = error
             raise
@@ -133,15 +144,22 @@ class Loop(Generic[Row]):
     def _load_chunk(self) -> None:
         step = self._step
         self._began = monotonic()
+        if not self._pages.reads_in_transaction:
+            rows = self._read_page()
         self._transaction.enter_context(self._checkpoints.transaction(step))
         self._checkpoints.chunk = self._transaction
         self._transaction.callback(setattr, self._checkpoints, "chunk", None)
         self._expected_depth = self._depth()
-        with self._checkpoints.validating():
-            rows, step.value = self._keyset.page(step.value, self._size)
+        if self._pages.reads_in_transaction:
+            rows = self._read_page()
         self._is_last_chunk = step.value is None
         step.rows_done += len(rows)
         self._rows.extend(rows)
+
+    def _read_page(self) -> list[Row]:
+        with self._checkpoints.validating():
+            rows, self._step.value = self._pages.page(self._step.value, self._size)
+        return rows
 
     def _refuse_open_block(self) -> None:
         if self._depth() != self._expected_depth:
@@ -154,7 +172,8 @@ class Loop(Generic[Row]):
         step = self._step
         step.seconds += monotonic() - self._began
         # Rows may have been added or removed since they were counted.
-        step.rows_total = step.rows_done if is_finished else max(step.rows_total, step.rows_done)
+        if is_finished or 0 < step.rows_total < step.rows_done:
+            step.rows_total = step.rows_done
         step.finished_at = Now() if is_finished else None
         self._transaction.close()
         self._expected_depth = self._depth()

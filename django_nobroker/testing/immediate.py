@@ -6,27 +6,31 @@ import itertools
 from collections import defaultdict
 from collections.abc import Sequence
 from contextvars import ContextVar
+from copy import copy
 from dataclasses import replace
 from datetime import UTC, datetime
 from functools import partial
 from traceback import format_exception
 from typing import TYPE_CHECKING, Any
 
+from django.db import connections
 from django.utils import timezone
 
 from .. import compat
 from ..backend import NobrokerBackend
-from ..exceptions import QueueError
+from ..exceptions import JobNotFound, QueueError
 from ..gates import Gates
 from ..middleware import chain
 from ..models import Batch, Job, State, Step
 from ..models.tickets import Dependency
+from ..outcomes import Suspend
 from ..policies import policy_of
 from ..queue import Queue
 from ..steps import Checkpoints
 from ..tasks import calls, typed
 from ..transitions.enqueue import EnqueueOptions
 from ..transitions.gates.issuing import keyed_tickets
+from ..transitions.messages import name_taken
 from ..transitions.moves import EXPIRED
 from ..transitions.on_dead import DEAD_JOB
 from ..values import metadata
@@ -43,21 +47,30 @@ CONTEXT_COLUMNS = ("queue", "priority", "max_attempts", "job_id", "subject")
 
 
 class _ImmediateCheckpoints(Checkpoints):
-    """For a job without a row: runs every step, stores none, and skips sleeps."""
+    """For a job without a row: keeps its steps in memory, and skips sleeps."""
 
-    def __init__(self, job: Job) -> None:
+    def __init__(self, job: Job, steps: dict[str, Step], *, is_atomic: bool) -> None:
         super().__init__(job, 0.0)
-        self.stored = {}
+        self._steps = steps
+        self.stored = {name: copy(step) for name, step in steps.items()}
+        # A worker would not share the transaction of the code that enqueues.
+        self._depth = -1 if is_atomic else compat.atomic_depth(connections[self.alias])
 
     def in_transaction(self) -> bool:
-        # A worker would not share the transaction of the code that enqueues.
-        return False
+        return compat.atomic_depth(connections[self.alias]) > self._depth
 
     def save(self, step: Step) -> None:
-        pass
+        saved = self._steps[step.name] = copy(step)
+        if step.kind == Step.Kind.SLEEP:
+            saved.finished_at = timezone.now()
 
-    def suspend(self, seconds: float) -> None:
-        pass
+    def lock_message(self, step: Step) -> datetime:
+        step.value = self._steps.get(step.name, step).value
+        return datetime.now(UTC)
+
+    def suspend(self, seconds: float, message: str | None = None) -> None:
+        if message is not None:
+            raise Suspend(seconds, message)
 
 
 class ImmediateBackend(NobrokerBackend):
@@ -66,13 +79,16 @@ class ImmediateBackend(NobrokerBackend):
     Arguments and results go through the same JSON as the real backend's, and the same are
     refused. `run_after` is not waited for, and what fails is not tried again. What a running task
     enqueues for later stays READY: a task that enqueues its own next run would never end. Limits,
-    rates, order and uniqueness are validated but not applied.
+    rates, order and uniqueness are validated but not applied. A task that waits for a message
+    stays READY, and resumes inside `send()`.
     """
 
     def __init__(self, alias: str, params: Any) -> None:
         super().__init__(alias, params)
         self._results: dict[str, Any] = {}
         self._jobs: dict[str, Job] = {}
+        self._steps: dict[str, dict[str, Step]] = defaultdict(dict)
+        self._terms: dict[str, EnqueueOptions] = {}
         self._ids = itertools.count(1)
         self._members: dict[Batch, list[int]] = defaultdict(list)
 
@@ -114,19 +130,33 @@ class ImmediateBackend(NobrokerBackend):
         found = super()._enqueue(task, made, terms)
         is_later = task.run_after is not None and task.run_after > timezone.now()
         for result in found:
-            self._results[result.id] = result
+            self._results[result.id], self._terms[result.id] = result, terms
             job: Any = self._jobs[result.id]
             job.batch, job.dependencies = gates.batch, partial(iter, required + optional)
             if gates.batch is not None:
                 self._members[gates.batch].append(job.id)
             if is_blocked or (is_later and _in_task.get()):
                 continue
-            before = _in_task.set(True)
-            try:
-                self._run_unless_expired(result, terms)
-            finally:
-                _in_task.reset(before)
+            self._run_unless_expired(result, terms)
         return found
+
+    def deliver_message(self, recipient: Any, name: str, text: str) -> bool:
+        """Implement `send()` for a result of this backend; return whether it took the message."""
+        if (result := self._results.get(recipient.id)) is None:
+            raise JobNotFound(f"Cannot send to job {recipient.id}, which this backend has not run.")
+        if result.is_finished:
+            return False
+        steps = self._steps[result.id]
+        is_awaited = name in steps and steps[name].finished_at is None
+        step = steps.setdefault(name, Step(name=name, kind=Step.Kind.MESSAGE))
+        if step.kind != Step.Kind.MESSAGE:
+            raise name_taken(self._jobs[result.id], step)
+        if step.value is not None:
+            return False
+        step.value, step.finished_at = text, None
+        if is_awaited:
+            self._run_with_hook(result)
+        return True
 
     def _parents(self, items: Sequence[Any]) -> list[Dependency]:
         """Return the outcomes of these results, and of the members of these batches so far."""
@@ -161,9 +191,16 @@ class ImmediateBackend(NobrokerBackend):
             result.errors.append(TaskError(exception_class_path=path, traceback=text))
             compat.update_result(result, status=TaskResultStatus.FAILED, finished_at=timezone.now())
             return
-        self._run(result)
-        if result.errors and DEAD_JOB not in (terms.system_metadata or {}):
-            self._on_dead(policy_of(result.task.func).on_dead, int(result.id))
+        self._run_with_hook(result)
+
+    def _run_with_hook(self, result: Any) -> None:
+        before = _in_task.set(True)
+        try:
+            self._run(result)
+            if result.errors and DEAD_JOB not in (self._terms[result.id].system_metadata or {}):
+                self._on_dead(policy_of(result.task.func).on_dead, int(result.id))
+        finally:
+            _in_task.reset(before)
 
     def _on_dead(self, hook: Task[..., Any] | str | None, dead_id: int) -> None:
         if isinstance(hook, str):
@@ -178,9 +215,10 @@ class ImmediateBackend(NobrokerBackend):
 
         put = partial(compat.update_result, result)
         now = timezone.now()
-        put(status=TaskResultStatus.RUNNING, started_at=now, last_attempted_at=now)
-        result.worker_ids.append("immediate")
         self._jobs[result.id].attempts = 1
+        started_at = result.started_at or now
+        put(status=TaskResultStatus.RUNNING, started_at=started_at, last_attempted_at=now)
+        result.worker_ids[:] = ["immediate"]
         task_started.send(type(self), task_result=result)
         try:
             failure = chain.run(self._jobs[result.id], partial(self._attempt, result))
@@ -188,6 +226,8 @@ class ImmediateBackend(NobrokerBackend):
                 raise failure
         except KeyboardInterrupt:
             raise
+        except Suspend:
+            put(status=TaskResultStatus.READY)
         except BaseException as error:
             kind = type(error)
             path = f"{kind.__module__}.{kind.__qualname__}"
@@ -206,7 +246,10 @@ class ImmediateBackend(NobrokerBackend):
             args, kwargs = typed.load(result.task, result.args, result.kwargs)
             if result.task.takes_context:
                 job = self._jobs[result.id]
-                job.checkpoints = _ImmediateCheckpoints(job)
+                is_atomic = policy_of(result.task.func).atomic
+                job.checkpoints = _ImmediateCheckpoints(
+                    job, self._steps[result.id], is_atomic=is_atomic
+                )
                 args.insert(0, TaskContext(task_result=result, job=job))
             text = calls.stored_result(result.task.call(*args, **kwargs))
         except BaseException as error:

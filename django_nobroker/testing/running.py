@@ -20,6 +20,7 @@ from ..transitions import steps
 from ..transitions.gates.changes import Changes
 from ..worker import Worker, WorkerOptions, WorkerStats
 from ..worker.execution.checkpoints import WorkerCheckpoints
+from .delays import Delays
 
 
 def run_due(
@@ -29,30 +30,34 @@ def run_due(
     using: str | None = None,
     max_recursion: int = 1000,
     ignore_rates: bool = False,
+    skip_delays: bool = False,
+    time_out: bool = False,
 ) -> WorkerStats:
     """Run all due jobs, of one queue or of all, on this thread; return the counts.
 
-    Retries run as well once they are due. Raises LeaseInTransaction inside an `atomic()` of the
-    test's own, and QueueError once jobs have re-enqueued themselves `max_recursion` times.
+    `skip_delays` also runs scheduled, retrying, debounced and sleeping jobs, the earliest first.
+    `time_out` lets each `job.receive()` that has a timeout and no message time out.
+
+    Raises LeaseInTransaction inside an `atomic()` of the test's own, and QueueError once jobs have
+    re-enqueued or delayed themselves `max_recursion` times.
     """
     if isinstance(queue, Queue):
         using = using or queue.alias
         queue = queue.name
-    elif queue is None and using is None:
-        # In every database that jobs are written to.
-        done = [
-            run_due(
-                None, handler, using=alias, max_recursion=max_recursion, ignore_rates=ignore_rates
-            )
-            for alias in sorted(_databases())
-        ]
-        return WorkerStats(*map(sum, zip(*done, strict=True)))
+    aliases = _databases() if queue is None and using is None else {sql.database(using)}
     options = WorkerOptions.checked(
         queues=None if queue is None else [queue], burst=True, handle_signals=False
     )
-    worker = Worker.serving(options, handler, using=using)
-    with _without_rates(worker.alias) if ignore_rates else nullcontext():
-        return _RecursionGuard(worker, max_recursion).run()
+    runs = []
+    for alias in sorted(aliases):
+        delays = Delays(alias, options, max_recursion, delays=skip_delays, timeouts=time_out)
+        has_due = True
+        while has_due:
+            worker = Worker.serving(options, handler, using=alias)
+            with _without_rates(alias) if ignore_rates else nullcontext():
+                runs.append(_RecursionGuard(worker, max_recursion).run())
+            has_due = (skip_delays or time_out) and delays.skip()
+    return WorkerStats(*map(sum, zip(*runs, strict=True)))
 
 
 @contextmanager
@@ -128,13 +133,20 @@ def run_interrupted(
 ) -> WorkerStats:
     """Run jobs like `run_due`, but interrupt and resume them at every checkpoint.
 
-    Sleeps interrupt a job too, but are not waited for. Raises QueueError if a job has more than
-    `max_steps` steps, loops and sleeps.
+    Sleeps interrupt a job too, but are not waited for; messages are. Raises QueueError if a job
+    has more than `max_steps` steps, loops and sleeps.
     """
     suspend = WorkerCheckpoints.suspend
     endless: list[Job] = []
 
-    def interrupt(checkpoints: WorkerCheckpoints, *args: Any, **kwargs: Any) -> None:
+    def interrupt(
+        checkpoints: WorkerCheckpoints,
+        seconds: float = 0.0,
+        message: str | None = None,
+        **kwargs: Any,
+    ) -> None:
+        if message is not None:
+            suspend(checkpoints, seconds, message)
         if len(checkpoints.stored) > max_steps:
             endless.append(checkpoints.job)
             suspend(checkpoints, seconds=86400)

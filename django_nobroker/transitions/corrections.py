@@ -11,7 +11,7 @@ from collections.abc import Callable
 from django.db import transaction
 
 from .. import conf
-from ..models import Attempt, Job
+from ..models import Attempt, Job, Step
 from ..tasks.secrets import secret_positions
 from ..values.redaction import Redactor
 from .operate import edit, requeue
@@ -26,9 +26,12 @@ def correct(
     payload_text: str,
     *,
     retry: bool = False,
+    restart: bool = False,
     witness: Callable[[], None] = lambda: None,
 ) -> bool:
     """Replace the payload of a ready or dead job; with `retry`, let it run now.
+
+    `restart` deletes the job's checkpoints and messages, which may stem from the old payload.
 
     Returns False, and changes nothing, if the row has changed since this instance was read: by
     another person, or by a worker that leased it. `witness` is called in the same transaction.
@@ -42,8 +45,12 @@ def correct(
             row = jobs.select_for_update().first()
             if row is None or any(getattr(row, name) != getattr(job, name) for name in SEEN):
                 return False
-            if not edit(jobs, payload_text=payload_text, run_now=retry):
+            # Without its checkpoints, nothing would end a job's sleep or its wait for a message.
+            run_now = retry or (restart and Step.objects.using(alias).filter(job=job.pk).exists())
+            if not edit(jobs, payload_text=payload_text, run_now=run_now):
                 return False
+            if restart:
+                Step.objects.using(alias).filter(job=job.pk).delete()
             _forget_secrets(row, payload_text)
             if retry:
                 requeue(jobs)

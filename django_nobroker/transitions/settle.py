@@ -20,7 +20,7 @@ from ..logs import about
 from ..models import FENCE_LIMIT, Attempt, Job, State, Step
 from ..sql import Transition
 from ..values.failures import Failure
-from . import endings
+from . import endings, messages
 from .gates import events
 from .moves import (
     ACK,
@@ -80,9 +80,9 @@ def interrupted(job: Job, failure: Failure) -> Outcome:
     return _failed(job, INTERRUPT, failure)
 
 
-def snoozed(job: Job, seconds: float) -> Outcome:
-    """Leased -> ready after `seconds`, without using up an attempt."""
-    return Outcome(job, SNOOZE, values={"delay": seconds})
+def snoozed(job: Job, seconds: float, message: str | None = None) -> Outcome:
+    """Leased -> ready after `seconds` or once `message` has arrived, without using an attempt."""
+    return Outcome(job, SNOOZE, values={"delay": seconds, "message": message})
 
 
 def postponed(job: Job, failure: Failure, delay: float) -> Outcome:
@@ -128,6 +128,8 @@ def _apply(alias: str, outcomes: list[Outcome], skip_locked: bool) -> set[int]:
         endings.ended(alias, state, list(moved), held)
     if gated := [v for v in outcomes if v.job.gated and v.job.id in moved]:
         events.settled(alias, gated)
+    if outcomes[0].move is SNOOZE:
+        messages.suspended(alias, [v for v in outcomes if v.job.id in moved])
     forgotten = [v.job.id for v in outcomes if v.forget and v.job.id in moved]
     if forgotten:
         sql.dialect(connections[alias]).delete(Job.objects.using(alias), forgotten)

@@ -5,6 +5,8 @@ A checkpoint is fenced like an ack: it commits only while its job is still held.
 
 from __future__ import annotations
 
+from datetime import datetime
+
 from django.db import connections
 from django.db.models import Exists, FloatField, OuterRef, TextField
 from django.db.models.functions import Coalesce
@@ -46,10 +48,19 @@ def save(alias: str, job: Job, step: Step, lease: float) -> None:
     step.save(using=alias)
 
 
-def wake(jobs: JobQuerySet) -> None:
-    """End the sleeps of these jobs."""
+def reload(alias: str, step: Step) -> datetime:
+    """Read what a sender may have written for a message; return the database's time."""
+    row = Step.objects.using(alias).filter(job=step.job_id, name=step.name)
+    for step.pk, step.value, step.finished_at in row.values_list("pk", "value", "finished_at"):
+        step._state.adding = False
+    now: datetime = Job.objects.using(alias).values_list(Now(), flat=True).get(pk=step.job_id)
+    return now
+
+
+def wake(jobs: JobQuerySet, kind: Step.Kind = Step.Kind.SLEEP) -> None:
+    """Bring the deadlines of these jobs' sleeps, or of their waits for messages, forward to now."""
     steps = Step.objects.using(jobs.db)
-    sleeps = steps.filter(job__in=jobs, wake_at__gt=Now()).values_list("pk", flat=True)
+    sleeps = steps.filter(job__in=jobs, kind=kind, wake_at__gt=Now()).values_list("pk", flat=True)
     # By id: on MySQL, an UPDATE with a subquery would lock every job that it reads.
     while ids := list(sleeps[:BATCH]):
         steps.filter(pk__in=ids).update(wake_at=Now())

@@ -502,7 +502,7 @@ def outcome_of(
     if is_interruption(error):
         return _interrupted(claimed, error, interruptions)
     if isinstance(error, Suspend):
-        return settle.snoozed(job, error.seconds)
+        return settle.snoozed(job, error.seconds, error.message)
     if isinstance(error, Skip):
         return settle.Outcome(job, moves.EXPIRE if error.expired else moves.CANCEL)
     if isinstance(error, Snooze):

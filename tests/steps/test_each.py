@@ -247,7 +247,7 @@ class MisuseTests(EachTestCase):
             (rows.values("count").annotate(Count("pk")), "groups"),
             (rows.values(half=F("id") / 2).distinct(), "groups"),
             (rows.select_for_update(skip_locked=True), "skip_locked"),
-            ([1], "not list"),
+            ([1], "a list with a name"),
         ]:
             with self.subTest(message):
                 self.assertRefused(looping(queryset), message)

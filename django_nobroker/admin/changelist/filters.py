@@ -159,6 +159,7 @@ class ByState(JobFilter):
     def lookups(self, request: HttpRequest, model_admin: Any) -> list[Any]:
         """Offer each status, and the current filter if it is not one of them."""
         values = {label: value for value, label in states.STATUS_FILTERS.items()}
+        values[states.FILTERS[states.AWAITING]] = states.AWAITING
         if (chosen := self.value()) in states.FILTERS:
             values[states.FILTERS[chosen]] = chosen
         return [(value, label) for label, value in values.items()]

@@ -148,8 +148,8 @@ class JobListAdmin(BaseAdmin):
     def when(self, job: Any) -> SafeString:
         """The finish or due time, absolute and relative to the database's clock."""
         moment = Moment(job.finished_at or job.available_at, job.now)
-        is_blocked = job.summary.status == Status.BLOCKED
-        return cells.live("when", job.pk, "–" if is_blocked else cells.when(moment))
+        is_unknown = job.summary.status == Status.BLOCKED or job.summary.awaits
+        return cells.live("when", job.pk, "–" if is_unknown else cells.when(moment))
 
 
 class JobList(ChangeList):

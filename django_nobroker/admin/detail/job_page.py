@@ -24,7 +24,7 @@ from ..changelist.filters import whole_number_in
 from ..display import cells
 from ..pages import sees_secrets
 from ..subjects import subject_url
-from . import job_actions, payload_editing
+from . import job_actions, payload_editing, sending
 from .base import BaseJobPage
 from .excerpts import excerpt, whole_text
 from .timeline import timeline
@@ -41,6 +41,7 @@ class JobPage(BaseJobPage):
         return [
             path("<int:pk>/do/<slug:action>/", wrap(self.act_view), name=f"{name}_act"),
             path("<int:pk>/payload/", wrap(self.payload_view), name=f"{name}_payload"),
+            path("<int:pk>/send/", wrap(self.send_view), name=f"{name}_send"),
             path("<int:pk>/text/<slug:which>/", wrap(self.text_view), name=f"{name}_text"),
             *super().get_urls(),
         ]
@@ -69,6 +70,10 @@ class JobPage(BaseJobPage):
     def payload_view(self, request: HttpRequest, pk: int) -> HttpResponse:
         """Edit the payload."""
         return payload_editing.edit(self, request, pk)
+
+    def send_view(self, request: HttpRequest, pk: int) -> HttpResponse:
+        """Send a message to the job."""
+        return sending.send(self, request, pk)
 
     def text_view(self, request: HttpRequest, pk: int, which: str) -> HttpResponse:
         """Return a text that is too long for the page as a download."""
@@ -104,6 +109,7 @@ class JobPage(BaseJobPage):
                 for operation in job_actions.offered(request, job)
             ],
             "may_edit": job.state in transitions.EDITABLE and may(request, "edit_job_payload"),
+            "send_url": sending.url(self, request, job),
             "facts": list(self._facts(request, job, texts)),
             "payload": excerpt(texts.payload, text_url("payload")),
             "error": excerpt(texts.text(job.last_error or ""), text_url("error")),

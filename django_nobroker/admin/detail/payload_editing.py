@@ -23,6 +23,7 @@ from django.utils.translation import gettext as _
 from ... import transitions
 from ...exceptions import SerializationError
 from ...models import Job
+from ...reports import steps
 from ...reports.access import may
 from ...texts import JobTexts, pretty_json
 from ...values import masks, payloads
@@ -72,10 +73,22 @@ def edit(page: BaseJobPage, request: HttpRequest, pk: int) -> HttpResponse:
         return _show(page, request, edited, "payload_form")
     if not (retry or "save" in request.POST):
         return _show(page, request, edited, "payload_difference")
+    choice = request.POST.get("checkpoints")
+    if choice not in ("keep", "delete") and _checkpoints(request, job):
+        edited.error = _("Choose whether to resume or restart the job.")
+        return _show(page, request, edited, "payload_difference")
+    if restart := choice == "delete":
+        page.check_access(request, "retry_job")
     done = _("Payload edited and job retried.") if retry else _("Payload edited.")
+    if restart:
+        done += " " + _("Its checkpoints and messages were deleted.")
     note = f"{done} {_changes(edited)}"[:MOST_LOGGED]
     if not transitions.correct(
-        job, edited.stored, retry=retry, witness=lambda: journal.record(request, [(job, note)])
+        job,
+        edited.stored,
+        retry=retry,
+        restart=restart,
+        witness=lambda: journal.record(request, [(job, note)]),
     ):
         edited.changed_meanwhile = True
         return _show(page, request, edited, "payload_form")
@@ -153,8 +166,18 @@ def _changes(edited: Edit) -> str:
     )
 
 
+def _checkpoints(request: HttpRequest, job: Job) -> list[str]:
+    """Describe the job's checkpoints, which a new payload does not change."""
+    texts = JobTexts(job, with_secrets=sees_secrets(request))
+    return [steps.describe(step) for step in steps.latest(job, texts)]
+
+
 def _show(page: BaseJobPage, request: HttpRequest, edited: Edit, template: str) -> HttpResponse:
-    context = {"edit": edited, "may_retry": may(request, "retry_job")}
+    context = {
+        "edit": edited,
+        "may_retry": may(request, "retry_job"),
+        "checkpoints": _checkpoints(request, edited.job),
+    }
     return page.show(request, edited.job, template, context)
 
 

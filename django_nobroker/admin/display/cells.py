@@ -66,6 +66,8 @@ def state(job: Any) -> SafeString:
     has_error = job.error_class or job.summary.error_message
     if status == Status.RUNNING:
         detail = progress(job.progress, job.summary.progress_note)
+    elif job.summary.awaits:
+        detail = format_html(_("Waiting for “{}”"), job.summary.awaits)
     elif has_error and status in {Status.RETRYING, Status.BLOCKED, Status.DEAD, Status.CANCELLED}:
         detail = error(job)
     else:

@@ -39,4 +39,5 @@ class Command(Verb):
 
 def display(row: dict[str, Any]) -> dict[str, Any]:
     """Return the cells that differ from the JSON output."""
-    return {"state": row["status"], "key": row["job_id"]}
+    state = f"awaiting {row['awaits']}" if row["awaits"] else row["status"]
+    return {"state": state, "key": row["job_id"]}

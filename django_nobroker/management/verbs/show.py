@@ -24,6 +24,7 @@ SHOWN = 4000
 TEXTS = ("payload", "result", "error")
 HINTS = {
     WaitReason.EXPIRED: " To recover it now, run `nobroker recover`.",
+    WaitReason.MESSAGE: " To send it, run `nobroker send {id} NAME [JSON]`.",
     WaitReason.PAUSED: " To resume it, run `nobroker resume {queue}`.",
 }
 
@@ -87,7 +88,7 @@ def described(job: Any, texts: JobTexts, details: list[Fact]) -> dict[str, Any]:
 
 def reason(job: Any, obstacle: Wait) -> str:
     """Return why a job is waiting, with the command that resolves it."""
-    hint = HINTS.get(obstacle.why, "").format(queue=job.queue)
+    hint = HINTS.get(obstacle.why, "").format(queue=job.queue, id=job.pk)
     return reasons.explain(job, obstacle, job.now) + hint
 
 

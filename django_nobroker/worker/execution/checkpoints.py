@@ -4,13 +4,14 @@ from __future__ import annotations
 
 import time
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
+from datetime import datetime
 
 from django.db import Error, connections, transaction
 
 from ... import sql
 from ...clock import monotonic
-from ...exceptions import LeaseLost
+from ...exceptions import LeaseLost, MessageTimeout
 from ...models import Step
 from ...outcomes import Suspend
 from ...steps import Checkpoints
@@ -44,6 +45,11 @@ class WorkerCheckpoints(Checkpoints):
             error = unfinished if error is None else error
         if self._suspension is not None and (error is None or _only_suspends(error)):
             return self._suspension
+        if isinstance(error, MessageTimeout):
+            # Another attempt would raise it again at once.
+            self._jobs.fault = Fault.PERMANENT
+            with suppress(Error, Suspend):
+                self.reopen(error)
         # A step may have outside effects, which max_attempts=1 forbids repeating.
         if error is not None and error is self._conflict and self.job.max_attempts > 1:
             self._jobs.fault = Fault.CONFLICT
@@ -74,13 +80,17 @@ class WorkerCheckpoints(Checkpoints):
             super().save(step)
         transaction.on_commit(lambda: self._jobs.renew(requested_at), using=self.alias)
 
-    def committed(self, *, is_early_exit: bool = False) -> None:
+    def lock_message(self, step: Step) -> datetime:
+        with self._suspend_if_lost():
+            return super().lock_message(step)
+
+    def committed(self, *, is_early_exit: bool = False, has_more_rows: bool = False) -> None:
         # After an early exit the handler may be returning a value that only this attempt knows.
         if self.job.stopping and not is_early_exit:
             self.suspend(0)
 
-    def suspend(self, seconds: float) -> None:
-        self._suspension = Suspend(seconds)
+    def suspend(self, seconds: float, message: str | None = None) -> None:
+        self._suspension = Suspend(seconds, message)
         raise self._suspension
 
     def _suspend_if_over(self) -> None:

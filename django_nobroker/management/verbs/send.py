@@ -1,0 +1,49 @@
+"""nobroker send: give a job the message that it waits for."""
+
+from __future__ import annotations
+
+from argparse import ArgumentParser
+from typing import Any
+
+from django.core.management.base import CommandError
+
+from django_nobroker.management.base import NOT_DONE, Verb
+from django_nobroker.messages import checked_name
+from django_nobroker.models import Job
+from django_nobroker.reports import selection, steps
+from django_nobroker.transitions import messages
+from django_nobroker.values import payloads
+from django_nobroker.values.failures import in_a_line
+
+
+class Command(Verb):
+    """Find, validate, send."""
+
+    help = (
+        "Sends a message to a job, which reads it with job.receive(). Exits with 1 if the job is "
+        "done or cancelled, or already has a message of that name."
+    )
+
+    def add_options(self, parser: ArgumentParser) -> None:
+        parser.add_argument("id", metavar="ID", help="The job's ID or key.")
+        parser.add_argument("name", metavar="NAME", help="The name of the message.")
+        parser.add_argument(
+            "value",
+            nargs="?",
+            default="null",
+            metavar="JSON",
+            help="Its value. Put a string in double quotes. Default: null.",
+        )
+        parser.add_argument("-q", "--queue", help="The queue to look in, if the key is ambiguous.")
+
+    def run(self, alias: str, options: dict[str, Any]) -> None:
+        name = checked_name(options["name"])
+        value = payloads.decode(options["value"], lambda: "The value")
+        text = payloads.encode(value, "The value")
+        [pk] = selection.named(alias, [options["id"]], options["queue"])
+        job = Job.objects.using(alias).get(pk=pk).survivor()
+        state = messages.send(alias, [job.pk], name, text).get(job.pk)
+        outcome = in_a_line(steps.outcome_of_send(job, name, state))
+        if state is None:
+            raise CommandError(outcome, returncode=NOT_DONE)
+        self.say(outcome, id=job.pk, name=name, state=state)

@@ -1,0 +1,106 @@
+"""send() and asend(): messages for `job.receive()`, written in the caller's transaction.
+
+Models are imported inside the functions, so that these can be imported before the apps are ready.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Any, TypeAlias
+
+from asgiref.sync import sync_to_async
+
+from .exceptions import JobNotFound, QueueError
+from .values import payloads
+from .values.keys import checked_key
+
+if TYPE_CHECKING:
+    from django.db.models import QuerySet
+
+    from .models import Job
+    from .tasks.framework import TaskResult
+
+Recipient: TypeAlias = "Job | TaskResult[..., Any] | int | str | QuerySet[Job]"
+
+
+def send(to: Recipient, name: str, value: Any = None, *, using: str | None = None) -> int:
+    """Send a JSON value to a job, or to a queryset of jobs; return how many took it.
+
+    Only unfinished jobs count, and only the first value for a name. A dead job keeps the message
+    for its retry. The jobs stay locked until the caller's transaction ends.
+
+    Raises JobNotFound, SerializationError, and QueueError if a step has this name. Nothing is
+    sent then.
+    """
+    from .models import UNFINISHED
+    from .transitions import messages
+
+    text = payloads.encode(value, f"message {checked_name(name)!r}")
+    backend: Any = to.task.get_backend() if hasattr(to, "is_finished") else None  # type: ignore[union-attr]
+    if hasattr(backend, "deliver_message"):
+        return int(backend.deliver_message(to, name, text))
+    alias, ids = _recipients(to, backend, using)
+    return sum(state in UNFINISHED for state in messages.send(alias, ids, name, text).values())
+
+
+async def asend(to: Recipient, name: str, value: Any = None, *, using: str | None = None) -> int:
+    """Like send(), from async code."""
+    return await sync_to_async(send)(to, name, value, using=using)
+
+
+def checked_name(name: Any) -> str:
+    """Return the name of a message; raise QueueError unless every database can store it."""
+    if not isinstance(name, str):
+        raise QueueError(f"The name of a message must be a string, not {type(name).__name__}.")
+    checked_key(name, "The name of a message")
+    return name
+
+
+def _recipients(to: Any, backend: Any, using: str | None) -> tuple[str, set[int]]:
+    """Return the database and the ids of the jobs. A merged duplicate stands for its survivor."""
+    from django.db.models import QuerySet
+
+    from . import sql
+    from .models import Job
+
+    is_many = isinstance(to, QuerySet) and issubclass(to.model, Job)
+    if is_many:
+        # The database for writes: a router may send plain reads to a replica.
+        alias = sql.database(using or to._db)
+        jobs = to.using(alias)
+    else:
+        pk, home = _identify(to, backend)
+        alias = sql.database(home or using)
+        jobs = Job.objects.using(alias).filter(pk=pk)
+    merged = dict(jobs.values_list("pk", "merged_into"))
+    if not merged and not is_many:
+        raise JobNotFound(
+            f"Cannot send to job {pk}, which is not in database {alias!r}. Finished jobs are "
+            "deleted after KEEP_DONE."
+        )
+    duplicates = Job.objects.using(alias).in_bulk([pk for pk, into in merged.items() if into])
+    return alias, {duplicates[pk].survivor().pk if pk in duplicates else pk for pk in merged}
+
+
+def _identify(to: Any, backend: Any) -> tuple[int, str | None]:
+    """Return the id of one job, and its database if that is known."""
+    from .models import Job
+
+    pk, alias = to, None
+    if isinstance(to, Job):
+        pk, alias = to.pk, to._state.db
+    elif backend is not None:
+        if not hasattr(backend, "database"):
+            raise QueueError(
+                f"Cannot send to task {to.task.module_path}, because its backend "
+                f"{backend.alias!r} does not store jobs. Enqueue it with NobrokerBackend."
+            )
+        pk, alias = to.id, backend.database
+    if isinstance(pk, str) and pk.isascii() and pk.isdecimal() and len(pk) < 20:
+        pk = int(pk)
+    if isinstance(pk, bool) or not isinstance(pk, int):
+        shown = f"{pk!r:.80}" if isinstance(pk, str | None) else f"a {type(pk).__name__}"
+        raise QueueError(
+            f"Cannot send to {shown}. Pass a job, a task result, a job's ID, or a queryset of "
+            "jobs such as batch.jobs."
+        )
+    return pk, alias

@@ -1,0 +1,26 @@
+"""The handler of `test_messages`. The previous release imports it too."""
+
+import random
+import time
+
+from django.db.models import F
+
+from django_nobroker import Snooze
+from tests.steps.tables import Row
+
+from . import scene
+
+
+def handle(job):
+    if not hasattr(job, "receive"):
+        scene.mark("previous")
+        # Only a due job gets here, so this cannot make up for a lost wake-up.
+        raise Snooze(1)
+    job.step("begin", int)
+    try:
+        time.sleep(random.uniform(0, 0.01))
+        value = job.receive("go")
+    finally:
+        time.sleep(random.uniform(0, 0.02))
+    scene.mark("seen", value)
+    job.step("add", Row.objects.filter(pk=job.payload).update, count=F("count") + value)
