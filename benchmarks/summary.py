@@ -14,7 +14,7 @@ from pathlib import Path
 from . import chart, contestants, rounds, servers
 
 DOCS = Path(__file__).resolve().parent.parent / "docs" / "explanation"
-PAGE, CHART = DOCS / "peers.md", DOCS / "peers.svg"
+PAGE, CHART = DOCS / "benchmarks.md", DOCS / "benchmarks.svg"
 BEGIN = "<!-- Written by benchmarks/summary.py from here -->"
 END = "<!-- to here -->"
 
@@ -51,7 +51,7 @@ def parse():
     )
     parser.add_argument("file", type=Path, help="what benchmarks.run --json has written")
     parser.add_argument("--against", metavar="NAME", help="default: ours, by database")
-    parser.add_argument("--write", action="store_true", help="write docs/explanation/peers.*")
+    parser.add_argument("--write", action="store_true", help="write docs/explanation/benchmarks.*")
     return parser.parse_args()
 
 

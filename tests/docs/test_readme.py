@@ -48,7 +48,7 @@ class QuickstartTests(TestCase):
 
 class FiguresTests(SimpleTestCase):
     def test_jobs_a_second_are_those_of_the_page_with_the_method(self):
-        peers = page("docs/explanation/peers.md")
+        peers = page("docs/explanation/benchmarks.md")
         readme = " ".join(page("README.md").prose.split())
         for database in ("PostgreSQL", "MariaDB", "SQLite"):
             [heading] = [text for text in peers.headings if text.startswith(f"{database} ")]
