@@ -66,6 +66,8 @@ def as_dict(report: QueueReport, notes: list[QueueWaitReason]) -> dict[str, Any]
     return {
         "queue": report.queue,
         **report.stats._asdict(),
+        # The same as `ready`, under the name that `list --state` has for it.
+        "due": report.stats.ready,
         "waiting_seconds": waiting_seconds(report),
         "paused": report.paused,
         "notes": [note.value for note in notes],
