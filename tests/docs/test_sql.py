@@ -23,8 +23,17 @@ def blocks(vendor):
         for block in one.of("sql"):
             where, step = block.marks
             if where in ("all", vendor):
-                found[step] = block.text
+                found[step] = for_database(block.text, vendor)
     return found
+
+
+def for_database(text, vendor):
+    """Adapt a statement as the page tells its reader to."""
+    rows = page("docs/reference/sql-format.md").section("Times").split("\n")
+    [row] = [row for row in rows if row.lower().startswith(f"| {vendor}")]
+    now, later = re.findall("`(.+?)`", row)
+    text = text.replace("{now}", now).replace("{later}", later)
+    return text.replace(" FOR UPDATE SKIP LOCKED", "") if vendor == "sqlite" else text
 
 
 def run(statements, values):
@@ -58,7 +67,6 @@ class SQLTests(TransactionTestCase):
             "id": None,  # until a claim tells
             "worker": "another program",
             "seconds": 30.0,
-            "delay": 5.0,
             "error_class": "Timeout",
             "message": "Timeout: no answer",
             "traceback": "line 1",
@@ -81,7 +89,7 @@ class SQLTests(TransactionTestCase):
         session = DIALECT.listen(connection)
         self.addCleanup(session.close)
         self.step("wake")
-        [notice] = map(transitions.Notice.parse, session.wait(10.0))
+        [notice] = map(transitions.JobNotification.parse, session.wait(10.0))
         self.assertEqual(notice.queue, "emails")
 
     def test_an_insert_is_a_job_that_is_due(self):
@@ -90,7 +98,8 @@ class SQLTests(TransactionTestCase):
         self.assertEqual(stats.run().succeeded, 1)
 
     def test_a_time_of_ones_own(self):
-        self.step("later")
+        insert = "INSERT INTO nobroker_job (payload, available_at) VALUES ('1', {later})"
+        run(for_database(insert, connection.vendor), {"seconds": 3600})
         job = Job.objects.get()
         self.assertAlmostEqual((job.available_at - job.created_at).total_seconds(), 3600, delta=1)
 
@@ -159,7 +168,7 @@ class SQLTests(TransactionTestCase):
 
     def test_retry(self):
         self.claimed()
-        self.assertEqual(self.step("retry"), [1, 1])
+        self.assertEqual(self.step("retry") + self.step("attempt"), [1, 1])
         job = self.job()
         self.assertEqual((job.state, job.attempts, job.fence), ("ready", 1, 2))
         self.assertEqual((job.error_class, job.last_error), ("Timeout", "Timeout: no answer"))
@@ -169,7 +178,7 @@ class SQLTests(TransactionTestCase):
 
     def test_bury_and_requeue(self):
         self.claimed()
-        self.assertEqual(self.step("bury"), [1, 1])
+        self.assertEqual(self.step("bury") + self.step("attempt"), [1, 1])
         self.assertEqual(Queue("emails").requeue_dead(), 1)
         self.assertEqual(self.job().attempts, 0)
 
@@ -190,7 +199,7 @@ class SQLTests(TransactionTestCase):
         self.claimed()
         with transaction.atomic():
             self.step("expired")
-            self.assertEqual(self.step("lost"), [1])
+            self.assertEqual(self.step("lost") + self.step("retry"), [1, 1])
         job = self.job()
         self.assertEqual((job.state, job.lease_losses, job.attempts), ("ready", 1, 1))
 
