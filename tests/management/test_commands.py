@@ -165,7 +165,7 @@ class StatsTests(TestCase):
             [1, 1, 0, 1, 0, 1],
         )
         self.assertEqual(report["total"], 4)
-        self.assertEqual(report["due"], Job.objects.due().count())
+        self.assertEqual(report["due"], 1)
         self.assertGreaterEqual(report["waiting_seconds"], 0)
         line = next(line for line in self.said().splitlines() if line.startswith("mail"))
         self.assertEqual(line.split()[1:10], list("110001014"))
