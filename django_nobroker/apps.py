@@ -49,7 +49,8 @@ class NobrokerConfig(AppConfig):
         for name in ("Job", "Step", "Ticket"):
             post_save.connect(note_loaded, sender=self.get_model(name))
         # With the URL alone, the bridge's check asks for CELERY_APP.
-        has_url = getattr(settings, "CELERY_BROKER_URL", None) == "nobroker://"
+        urls = [getattr(settings, name, None) for name in ("CELERY_BROKER_URL", "BROKER_URL")]
+        has_url = "nobroker://" in urls
         if has_url or (not conf.problems() and conf.current().celery_app):
             from .celery import install
 

@@ -16,8 +16,9 @@ from django.utils.translation import gettext as _
 
 from . import conf
 from .exceptions import SerializationError
+from .integrations import adapters
 from .models import Job, Schedule
-from .tasks.secrets import secret_positions
+from .tasks.secrets import ALL, secret_positions
 from .values import masks, payloads
 from .values.redaction import Redactor
 
@@ -43,10 +44,20 @@ class JobTexts:
         self.job = job
         self.keys = () if with_secrets else (*conf.current().secret_keys, masks.OPAQUE)
 
+    @property
+    def is_message(self) -> bool:
+        """Whether this is a Celery message, whose arguments were never meant to be browsed."""
+        return isinstance(self.job, Job) and self.job.backend.startswith(adapters.PREFIX)
+
     @cached_property
     def positions(self) -> Container[int]:
-        """The indexes of the task's secret positional arguments."""
-        return secret_positions(self.job.task, self.keys)
+        """The indexes of the payload's masked positional arguments."""
+        return ALL if self.is_message and self.keys else secret_positions(self.job.task, self.keys)
+
+    @property
+    def payload_keys(self) -> tuple[str, ...]:
+        """The keys whose values are masked in the payload."""
+        return (*self.keys, "kwargs", "headers") if self.is_message and self.keys else self.keys
 
     @property
     def has_secrets(self) -> bool:
@@ -70,12 +81,15 @@ class JobTexts:
             value = _decode(self.job.payload_text)
         except SerializationError:
             return self.payload
-        return pretty_json(masks.mask(value, self.keys, self.positions))
+        return pretty_json(masks.mask(value, self.payload_keys, self.positions))
 
     @property
     def arguments(self) -> str:
         """A task's arguments in call syntax, or any other payload, on one line."""
         match self.payload_value:
+            case {"celery": dict(envelope)} if self.is_message and self.keys:
+                shown = envelope.get("shown")
+                return printable(" ".join(map(str, shown)) if type(shown) is list else masks.MASK)
             case {"args": list(args), "kwargs": dict(kwargs)} if self.job.task:
                 named = (f"{name}={_dumps(value)}" for name, value in kwargs.items())
                 return printable(", ".join([*map(_dumps, args), *named]))
@@ -122,7 +136,8 @@ class JobTexts:
         """Return a JSON value with both its own secrets and the job's secrets masked."""
         if not self.keys:
             return value
-        masked = masks.mask(value, self.keys, self.positions if is_payload else ())
+        keys, positions = (self.payload_keys, self.positions) if is_payload else (self.keys, ())
+        masked = masks.mask(value, keys, positions)
         return self._redactor.hide_inside(masked)
 
     def _invalid(self, text: str, *, is_payload: bool) -> str:
@@ -137,8 +152,13 @@ class JobTexts:
     @cached_property
     def _redactor(self) -> Redactor:
         # What is opaque is hidden as a whole, but not every word in it is a secret.
-        keys = conf.current().secret_keys
-        redactor = Redactor(self.keys).learn(self.job.payload_text, keys, self.positions)
+        keys, text = conf.current().secret_keys, self.job.payload_text
+        if self.is_message and '"shown"' in text:
+            # The caller has hidden the arguments with argsrepr, so errors must not show them.
+            redactor = Redactor(self.keys).learn(text, (*keys, "kwargs"), self.positions)
+        else:
+            positions = secret_positions(self.job.task, self.keys)
+            redactor = Redactor(self.keys).learn(text, keys, positions)
         return redactor.learn(self._metadata_text, self.keys)
 
 

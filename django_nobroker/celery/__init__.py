@@ -9,6 +9,7 @@ from importlib.util import find_spec
 from typing import Any
 
 from django.core.checks import CheckMessage, Error, register
+from django.db.models.signals import post_migrate, pre_migrate
 
 from ..integrations import adapters
 from ..signals import job_dead
@@ -19,14 +20,19 @@ def install() -> None:
     if find_spec("celery") is None:
         register(_report_missing)
         return
+    from celery.signals import beat_init
     from kombu.transport import TRANSPORT_ALIASES
 
-    from . import checks, chords, execution, messages
+    from . import adapter, beat, checks, execution, messages, outbox, results
 
     TRANSPORT_ALIASES["nobroker"] = f"{__name__}.transport:Transport"
-    chords.install()
-    adapters.registry[messages.BACKEND] = execution.CeleryAdapter()
+    messages.install()
+    results.install()
+    adapters.registry[messages.BACKEND] = adapter.CeleryAdapter()
+    beat_init.connect(beat.on_beat_init)
     job_dead.connect(execution.report_death)
+    pre_migrate.connect(outbox.before_migrate)
+    post_migrate.connect(outbox.after_migrate)
     register(checks.check_celery)
 
 

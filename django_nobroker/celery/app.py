@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import logging
+import os
 from collections.abc import Mapping
 from functools import cache
 from itertools import takewhile
@@ -9,17 +11,24 @@ from typing import Any
 
 from celery import Celery, Task
 from celery.app.annotations import resolve_all
+from celery.app.defaults import _TO_OLD_KEY
 from celery.fixups.django import DjangoWorkerFixup
+from django.conf import settings
 from django.core.exceptions import ImproperlyConfigured
+from django.urls import get_resolver
 from django.utils.module_loading import import_string
 
 from .. import conf
 from ..exceptions import UnknownTask
 from ..values.failures import Failure
 
+logger = logging.getLogger("django_nobroker")
+
+ROUTING = ("queue", "exchange", "exchange_type", "routing_key")
+
 
 def get_app() -> Celery:
-    """Return the application that CELERY_APP names, with its task modules imported."""
+    """Return the application that CELERY_APP names. This imports no task module."""
     return _load(conf.current().celery_app)
 
 
@@ -31,9 +40,26 @@ def _load(path: str | None) -> Celery:
             "NOBROKER['CELERY_APP'] must be the dotted path of a Celery instance, such as "
             f"'mysite.celery.app', not {path!r}."
         )
+    return app
+
+
+def app_with_tasks() -> Celery:
+    """Return the application, with every module imported that a Celery worker would import."""
+    return _import_tasks(get_app())
+
+
+@cache
+def _import_tasks(app: Celery) -> Celery:
     # Celery would run the system checks, one of which calls this function, and django.setup(),
     # which resets logging and the script prefix of the current request.
     DjangoWorkerFixup.validate_models = lambda self: None
+    # Those checks import the URLconf, and with it the tasks that are defined next to views.
+    if getattr(settings, "ROOT_URLCONF", None) and not os.environ.get("CELERY_SKIP_CHECKS"):
+        try:
+            _ = get_resolver().url_patterns
+        except Exception as error:
+            message = "The URLconf cannot be imported, so Celery tasks in it are unknown: %s"
+            logger.warning(message, Failure.of(error).message)
     app.loader.import_default_modules()
     app.finalize()
     return app
@@ -42,7 +68,7 @@ def _load(path: str | None) -> Celery:
 def get_task(name: str) -> Task:
     """Return a registered task, or raise UnknownTask. The name is never imported."""
     try:
-        task = get_app().tasks.get(name)
+        task = app_with_tasks().tasks.get(name)
     except (Exception, SystemExit) as error:
         raise UnknownTask(f"Celery tasks cannot be loaded: {Failure.of(error).message}") from error
     if task is None:
@@ -59,19 +85,58 @@ def setting(app: Celery, name: str) -> Any:
     return app.conf[name]
 
 
+def source_of(app: Celery, name: str) -> str | None:
+    """Return the name under which the project has set a setting, or None if it has its default."""
+    spellings = (_with_namespace(app, name), name, _TO_OLD_KEY.get(name, name))
+    # The last mapping holds Celery's defaults.
+    mappings = app.conf.maps[:-1]
+    return next((key for values in mappings for key in spellings if key in values), None)
+
+
+def spelling_of(app: Celery, name: str) -> str:
+    """Return the name of a setting as this application reads it."""
+    variable = f"CELERY_{name.upper()}"
+    if name in ("broker_url", "broker_write_url", "result_backend") and os.environ.get(variable):
+        return f"the environment variable {variable}"
+    source = source_of(app, name)
+    if source in app.conf.changes:
+        return f"app.conf.{name}"
+    if source or app.namespace:
+        return source or _with_namespace(app, name)
+    # Django's settings are upper case, which Celery reads as the names of version 3.
+    return str(_TO_OLD_KEY.get(name, name)) if "INSTALLED_APPS" in app.conf else name
+
+
+def _with_namespace(app: Celery, name: str) -> str:
+    prefix = app.namespace and app.namespace.rstrip("_")
+    if not prefix:
+        return name
+    return f"{prefix}_{name.upper() if prefix.isupper() else name}"
+
+
+def is_serial() -> bool:
+    """Return whether a process runs one task at a time: prefork tasks keep state on `self`."""
+    return bool(setting(get_app(), "worker_pool") != "threads")
+
+
 def is_bridged(app: Celery) -> bool:
     """Return whether an application publishes to the database, rather than to a broker."""
     return str(app.conf.broker_write_url).startswith("nobroker://")
 
 
-def queue_of(app: Celery, call: Mapping[str, Any]) -> str:
-    """Return the queue that Celery routes a signature or an entry of `beat_schedule` to."""
-    task = app.tasks.get(call["task"])
-    queue = (call.get("options") or {}).get("queue") or getattr(task, "queue", None)
-    options = {"queue": queue} if queue else {}
+def route_of(app: Celery, call: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the routing options of a signature or an entry of `beat_schedule`."""
+    task, given = app.tasks.get(call["task"]), call.get("options") or {}
+    options = {name: given.get(name) or getattr(task, name, None) for name in ROUTING}
+    options = {name: value for name, value in options.items() if value}
     args, kwargs = call.get("args", ()), call.get("kwargs")
     route = app.amqp.router.route(options, call["task"], args, kwargs, task)
-    return str(route.get("queue", app.amqp.default_queue).name)
+    return {name: route[name] for name in ROUTING if route.get(name)}
+
+
+def queue_of(app: Celery, call: Mapping[str, Any]) -> str:
+    """Return the queue that Celery routes a signature or an entry of `beat_schedule` to."""
+    return str(route_of(app, call).get("queue", app.amqp.default_queue).name)
 
 
 @cache

@@ -1,4 +1,4 @@
-"""Runs `beat_schedule` as periodic jobs.
+"""Runs a plain `beat_schedule` as periodic jobs. Anything else needs the `scheduler`.
 
 A periodic job publishes its task as `celery beat` would, so that routing, rate limits, publish
 signals and a custom `apply_async()` all apply.
@@ -6,79 +6,162 @@ signals and a custom `apply_async()` all apply.
 
 from __future__ import annotations
 
+from copy import copy
+from itertools import groupby
 from typing import Any
 
-from celery.beat import Scheduler
-from celery.schedules import crontab, maybe_schedule, schedule
+from celery import Celery, signals
+from celery.beat import PersistentScheduler, Scheduler, Service
+from celery.schedules import crontab, schedule
 
+from ..exceptions import QueueError
 from ..models import Job
-from ..outcomes import Reject
+from ..outcomes import Reject, Skip
+from ..periodic import checked_name
 from ..tasks import calls
-from .app import get_app, get_task, is_bridged, queue_of
+from ..tasks.periodic import columns_of
+from . import outbox, scheduler
+from .app import app_with_tasks, get_app, get_task, is_bridged, queue_of
 
 # The only argument of such a job. The task's own arguments need not be JSON, and stay in the code.
 ENTRY = "beat_schedule_entry"
 CLEANUP = "celery.backend_cleanup"
 
 
-def _entries() -> dict[str, Any]:
-    app = get_app()
-    entries = dict(app.conf.beat_schedule)
+def entries(app: Celery) -> dict[str, Any]:
+    """Return `beat_schedule`, with the entry that Celery adds to it."""
+    found = dict(app.conf.beat_schedule)
     if app.conf.result_backend and app.conf.result_expires and not app.backend.supports_autoexpire:
-        entries.setdefault(CLEANUP, {"task": CLEANUP, "schedule": crontab(minute=0, hour=4)})
-    return entries
+        found.setdefault(CLEANUP, {"task": CLEANUP, "schedule": crontab(minute=0, hour=4)})
+    return found
+
+
+def has_own_scheduler(app: Celery) -> bool:
+    """Return whether `beat_scheduler` names anything but one of Celery's own."""
+    try:
+        cls = scheduler.scheduler_class(app.conf.beat_scheduler)
+    except Exception:
+        return True  # Running it reports the error.
+    return cls not in (PersistentScheduler, Scheduler)
+
+
+def needs_scheduler() -> bool:
+    """Return whether the project's schedules must be run by Celery's scheduler."""
+    return _plan()[0] is None
 
 
 def periodic() -> tuple[dict[str, Any], dict[str, Exception]]:
     """Return the entries in the form of PERIODIC, and the errors of those that cannot run."""
-    app, entries, errors = get_app(), {}, {}
-    for name, entry in _entries().items() if is_bridged(app) else ():
+    found, errors = _plan()
+    return found or {}, errors
+
+
+def _plan() -> tuple[dict[str, Any] | None, dict[str, Exception]]:
+    app = app_with_tasks()
+    if not is_bridged(app):
+        return {}, {}
+    # Such a scheduler may have its own format for entries.
+    if has_own_scheduler(app):
+        return None, {}
+    found, errors = {}, {}
+    for name, entry in entries(app).items():
         try:
-            entries[name] = {
-                "task": get_task(entry["task"]).name,
-                "kwargs": {ENTRY: name},
-                "queue": queue_of(app, entry),
-                # Otherwise the task would wait behind a backlog twice.
-                "priority": 100,
-                **_times(maybe_schedule(entry["schedule"], app=app)),
-            }
+            found[name] = _as_periodic(app, name, entry)
         except Exception as error:
             errors[name] = error
-    return entries, errors
+    # A receiver may add entries, or set up the monitoring of schedules.
+    has_receivers = len(signals.beat_init.receivers) > 1
+    return None if has_receivers or None in found.values() else found, errors
 
 
-def _times(when: Any) -> dict[str, Any]:
+def _as_periodic(app: Celery, name: str, raw: dict[str, Any]) -> dict[str, Any] | None:
+    """Return an entry in the form of PERIODIC, or None if that would change when it runs."""
+    entry = Scheduler.Entry(**{**raw, "name": name, "app": app})
+    if not (entry.task and hasattr(entry.schedule, "is_due")):
+        raise ValueError("it needs a 'task' and a 'schedule'")
+    times = _times(app, entry.schedule)
+    if times is None or entry.task not in app.tasks:
+        return None
+    # Without the priority, the task would wait behind a backlog twice.
+    found = {"task": entry.task, "kwargs": {ENTRY: name}, "priority": 100, **times}
+    try:
+        columns_of(found, checked_name(name))
+    except QueueError:
+        return None
+    return {**found, "queue": queue_of(app, raw)}
+
+
+def _times(app: Celery, when: Any) -> dict[str, Any] | None:
     # A subclass or a nowfun decides in code when it is due.
     if type(when) not in (schedule, crontab) or when.nowfun:
-        raise ValueError("only plain intervals and crontabs without nowfun are supported")
+        return None
     if type(when) is schedule:
-        if when.seconds < 1 or when.seconds % 1:
-            raise ValueError("the interval must be a whole number of seconds")
         return {"every": when.seconds}
     day, weekday = _field(when.day_of_month, 31), _field(when.day_of_week, 7)
     if "*" not in (day, weekday):
-        # Celery requires both to match, and cron either.
-        raise ValueError("day_of_month and day_of_week cannot be combined")
+        return None  # Celery requires both to match, and cron either.
     minute, hour = _field(when.minute, 60), _field(when.hour, 24)
     cron = f"{minute} {hour} {day} {_field(when.month_of_year, 12)} {weekday}"
-    return {"cron": cron, "timezone": str(get_app().timezone)}
+    return {"cron": cron, "timezone": str(app.timezone)}
 
 
 def _field(values: set[int], size: int) -> str:
-    return "*" if len(values) == size else ",".join(map(str, sorted(values)))
+    if len(values) == size:
+        return "*"
+    parts = []
+    for _, pairs in groupby(enumerate(sorted(values)), lambda pair: pair[1] - pair[0]):
+        run = [str(value) for _, value in pairs]
+        parts += [f"{run[0]}-{run[-1]}"] if len(run) > 2 else run
+    return ",".join(parts)
 
 
 def publish(job: Job) -> None:
     """Publish the task of a periodic job, from `beat_schedule`, PERIODIC or the admin."""
     app, call = get_app(), calls.read(job.payload_text, lambda: f"payload of {job}")
-    if (name := call.kwargs.get(ENTRY)) is None:
-        options = {"queue": job.queue, "priority": job.priority}
-        get_task(job.task).apply_async(call.args, call.kwargs, **options)
-    elif entry := _entries().get(name):
-        scheduler = Scheduler(app, lazy=True)
-        scheduler.apply_async(scheduler.Entry(**{**entry, "name": name}, app=app), advance=False)
-    else:
+    messages: list[outbox.Message] = []
+    name = call.kwargs.get(ENTRY)
+    with outbox.holding(messages.append):
+        if name is None:
+            options = {"queue": job.queue, "priority": job.priority}
+            get_task(job.task).apply_async(call.args, call.kwargs, **options)
+        else:
+            _apply_entry(app, name, job)
+    with outbox.finishing(job, messages):
+        if name is not None:
+            # A scheduler that takes over must not repeat this slot.
+            scheduler.note_runs({name: app.now()})
+
+
+def _apply_entry(app: Celery, name: str, job: Job) -> None:
+    if (raw := entries(app).get(name)) is None:
         raise Reject(
             f"beat_schedule has no entry {name!r} in this process. Discard {job} if the entry was "
             "removed."
         )
+    if job.scheduled_for and scheduler.is_running():
+        # A celery beat with another --scheduler, or a worker with newer settings, runs it.
+        raise Skip(expired=False)
+    publisher = _Publisher(app, lazy=True)
+    entry = publisher.Entry(**{**raw, "name": name, "app": app})
+    entry.options = {key: copy(value) for key, value in entry.options.items()}
+    publisher.apply_entry(entry)
+    if publisher.error is not None:
+        raise publisher.error
+
+
+class _Publisher(Scheduler):
+    """Keeps the error that `apply_entry` only logs. Sentry's monitors hook into that method."""
+
+    error: Exception | None = None
+
+    def apply_async(self, *args: Any, **kwargs: Any) -> Any:
+        try:
+            return super().apply_async(*args, **kwargs)
+        except Exception as error:
+            self.error = error
+
+
+def on_beat_init(sender: Service, **kwargs: Any) -> None:
+    """Keep a `celery beat` process from running what the workers run."""
+    if is_bridged(sender.app):
+        scheduler.join_lease(sender, workers_run_it=needs_scheduler())

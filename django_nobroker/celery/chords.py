@@ -1,78 +1,194 @@
-"""Chords that complete once, even if a part runs twice.
+"""Chords, whose state and results stay in the job database until they end.
 
-Celery's result backends count the parts that return, so a repeated part ends a chord too early, and
-its callback is lost. Here each part checks whether all results are stored. If they are, it enqueues
-Celery's own joining task under a unique key.
+Each part records its result under its own id, so a part that runs twice counts once. The part that
+completes the chord enqueues Celery's own joining task, which reads those records.
 """
 
 from __future__ import annotations
 
-from functools import partial
-from typing import Any, NoReturn
+from base64 import b64decode, b64encode
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from typing import Any
 
 import celery
-from celery import Celery
-from celery.result import result_from_tuple
+from celery import states
+from celery.backends.base import BaseBackend
+from celery.result import AsyncResult, GroupResult, result_from_tuple
+from celery.worker.request import Request
+from django.db import transaction
+from django.utils.encoding import force_bytes
 
-from .app import is_bridged, queue_of
+from .. import sql
+from ..models import Job
+from . import outbox
+from .app import route_of
+from .records import DAY, Kind, Records
 
 JOIN = "celery.chord_unlock"
-_get_backend = Celery._get_backend
+# How long records are kept: of a chord that never ends; of a failed one, whose dead parts may be
+# retried; and of a finished one, whose parts may run again.
+KEEP_OPEN, KEEP_FAILED, KEEP_DONE = 365 * DAY, 30 * DAY, DAY
 
 
-def install() -> None:
-    """Extend every result backend. Celery creates one per thread, and has no hook for that."""
-    Celery._get_backend = _get_extended_backend
-
-
-def _get_extended_backend(app: Celery) -> Any:
-    backend = _get_backend(app)
-    # This one counts each part once. Importing its class would require redis.
-    if type(backend).__module__ == "celery.backends.redis" and celery.VERSION >= (5, 7):
-        return backend
-    backend.on_chord_part_return = partial(_part_returned, backend, backend.on_chord_part_return)
-    if is_bridged(app):
-        backend.apply_chord = partial(_start, backend)
-        backend.add_to_chord = _add_part
-    return backend
-
-
-def _key(group_id: str) -> str:
+def _legacy_key(group_id: str) -> str:
+    """Return where earlier releases keep a chord, in the result backend."""
     return f"chord-{group_id}"
 
 
-def _start(backend: Any, header: tuple[str, Any], body: Any, **options: Any) -> None:
+def start(backend: Any, header: tuple[str, Any], body: Any, **options: Any) -> None:
+    """Record a new chord. Celery sets its size before it publishes the last part."""
     backend.ensure_chords_allowed()
-    group_id, results = header
-    # Not a saved GroupResult, which every part would have to rebuild in full.
-    chord = {"id": celery.uuid(), "parts": [part.as_tuple() for part in results]}
-    backend.store_result(_key(group_id), chord, "CHORD")
+    outbox.call(_start, backend, *header)
 
 
-def _add_part(*args: Any) -> NoReturn:
-    raise NotImplementedError("add_to_chord() requires the Redis result backend of Celery 5.7.")
+def _start(backend: Any, group_id: str, results: Any) -> None:
+    chord: dict[str, Any] = {"id": celery.uuid()}
+    # A generator of parts is consumed while they are published.
+    if type(results) in (list, tuple):
+        parts = [part.as_tuple() for part in results]
+        if any(isinstance(part, GroupResult) for part in results):
+            chord["shape"] = parts
+        # For workers of the previous release, during a deploy.
+        backend.store_result(_legacy_key(group_id), {**chord, "parts": parts}, "CHORD")
+    # The same signature may be applied again.
+    for kind in (Kind.CHORD, Kind.PART, Kind.ADDED_PART):
+        Records(kind, group_id).rows.delete()
+    Records(Kind.CHORD, group_id).put({"header": chord}, KEEP_OPEN)
 
 
-def _part_returned(
-    backend: Any, original: Any, request: Any, state: str, result: Any, **kwargs: Any
+def set_size(group_id: str, size: int) -> None:
+    """Record how many parts a chord has."""
+    Records(Kind.CHORD, group_id).put({"size": size}, KEEP_OPEN)
+
+
+def add_part(backend: Any, group_id: str, result: AsyncResult) -> None:
+    """Make a running chord wait for one more part."""
+    Records(Kind.ADDED_PART, group_id).put({result.id: None}, KEEP_OPEN)
+    backend.store_result(_legacy_key(group_id), None, "CHORD")
+
+
+def end_part(
+    backend: Any, original: Callable[..., Any], request: Any, state: str, result: Any, **kwargs: Any
 ) -> None:
-    app = backend.app
-    chord = backend.get_result(_key(request.group))
-    if chord is None:
+    """Record the result of a part, and enqueue the join if it was the last."""
+    if not (request.id and request.group):
+        return
+    chord = Records(Kind.CHORD, request.group).read()
+    if "done" in chord:
+        return
+    if chord:
+        _record_part(backend, request, state, result)
+        if _join_if_complete(backend, request, chord):
+            return
+    if legacy := backend.get_result(_legacy_key(request.group)):
+        if not chord and backend.get_state(request.id) != state:
+            # The task has ignore_result.
+            backend.store_result(request.id, result, state, request=request)
+        _join_if_stored(backend, request, legacy)
+    elif not chord:
         # The chord was started through a broker.
         original(request, state, result, **kwargs)
-        return
-    if backend.get_state(request.id) != state:
-        # The task has ignore_result.
-        backend.store_result(request.id, result, state, request=request)
+
+
+def _record_part(backend: Any, request: Any, state: str, result: Any) -> None:
+    parts = Records(Kind.PART, request.group)
+    data = b64encode(force_bytes(backend.encode(backend.encode_result(result, state)))).decode()
+    # The state comes first, so that `_join_if_complete` need not read the results.
+    value = [state, request.group_index, data]
+    # As in Celery's backends, a success is final.
+    if state == states.SUCCESS or (parts.get(request.id) or [None])[0] != states.SUCCESS:
+        parts.put({request.id: value}, KEEP_OPEN)
+
+
+def _join_if_complete(backend: Any, request: Any, chord: dict[str, Any]) -> bool:
+    rows = Records(Kind.PART, request.group).rows
+    # In this order: a part adds others before it ends.
+    ended, added = rows.count(), Records(Kind.ADDED_PART, request.group).rows.count()
+    if "size" not in chord or ended < chord["size"] + added:
+        return False
+    succeeded = not rows.exclude(value__startswith=f'["{states.SUCCESS}"').exists()
+    header = chord.get("header", {"id": request.group})
+    if (parts := header.get("shape")) is None:
+        found = Records(Kind.PART, request.group).read()
+        order = sorted(found, key=lambda name: (found[name][1] is None, found[name][1] or 0))
+        parts = [((name, None), None) for name in order]
+    _join(backend.app, request, header["id"], parts, succeeded=succeeded)
+    return True
+
+
+def _join_if_stored(backend: Any, request: Any, legacy: dict[str, Any]) -> None:
+    """End a chord that the previous release has started, or has run parts of."""
+    app, parts = backend.app, legacy["parts"]
     # The last part is the most likely to be unfinished.
-    if all(result_from_tuple(part, app).ready() for part in reversed(chord["parts"])):
-        succeeded = all(result_from_tuple(part, app).successful() for part in chord["parts"])
-        callback = app.signature(request.chord)
+    if all(result_from_tuple(part, app).ready() for part in reversed(parts)):
+        succeeded = all(result_from_tuple(part, app).successful() for part in parts)
+        _join(app, request, legacy["id"], parts, succeeded=succeeded)
+
+
+def _join(app: celery.Celery, request: Any, chord_id: str, parts: Any, *, succeeded: bool) -> None:
+    # A failed chord can still succeed if its dead parts are retried.
+    outcome = "done" if succeeded else "failed"
+    callback = app.signature(request.chord)
+    messages: list[outbox.Message] = []
+    with outbox.holding(messages.append):
         app.tasks[JOIN].apply_async(
             (request.group, callback),
-            {"result": chord["parts"]},
-            # A failed chord can still succeed if its dead parts are retried.
-            task_id=f"{chord['id']}-{'done' if succeeded else 'failed'}",
-            queue=queue_of(app, callback),
+            {"result": parts},
+            task_id=f"{chord_id}-{outcome}",
+            **route_of(app, callback),
+        )
+    with transaction.atomic(using=sql.database(None)):
+        if Records(Kind.CHORD, request.group).add(outcome, None, KEEP_OPEN):
+            outbox.write(messages)
+
+
+@contextmanager
+def joining(job: Job, request: Request) -> Iterator[None]:
+    """Let Celery's joining task read the recorded results, and publish the callback once."""
+    group_id = request.args[0]
+    recorded = _Recorded(request.task.backend, group_id)
+    if recorded.parts:
+        request.kwargs["result_from_tuple"] = recorded.from_tuple
+    messages: list[outbox.Message] = []
+    with outbox.holding(messages.append):
+        yield
+    with outbox.finishing(job, messages):
+        is_done = request.id.endswith("-done")
+        if is_done or request.id.endswith("-failed"):
+            Records(Kind.CHORD, group_id).keep_for(KEEP_DONE if is_done else KEEP_FAILED)
+            for kind in (Kind.PART, Kind.ADDED_PART):
+                if is_done:
+                    Records(kind, group_id).rows.delete()
+                else:
+                    Records(kind, group_id).keep_for(KEEP_FAILED)
+
+
+class _Recorded(BaseBackend):
+    """A result backend that reads a chord's records, and the real backend for other results."""
+
+    def __init__(self, backend: Any, group_id: str) -> None:
+        super().__init__(backend.app, max_cached_results=-1)
+        self._backend = backend
+        self.parts = Records(Kind.PART, group_id).read()
+
+    def is_cached(self, task_id: str) -> bool:
+        # Celery only names a failed part whose result is cached.
+        return True
+
+    def from_tuple(self, part: Any, app: celery.Celery) -> Any:
+        first, members = part
+        task_id = first[0] if isinstance(first, list | tuple) else first
+        if members is None:
+            return AsyncResult(task_id, backend=self, app=app)
+        results = [self.from_tuple(member, app) for member in members]
+        return GroupResult(task_id, results, app=app)
+
+    def _get_task_meta_for(self, task_id: str) -> Any:
+        if task_id not in self.parts:
+            return self._backend.get_task_meta(task_id)
+        state, _, data = self.parts[task_id]
+        meta = {"task_id": task_id, "status": state, "traceback": None}
+        return self._backend.meta_from_decoded(
+            {**meta, "result": self._backend.decode(b64decode(data))}
         )

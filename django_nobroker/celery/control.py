@@ -1,108 +1,208 @@
-"""Celery's remote control commands: `revoke` cancels jobs, and all others raise."""
+"""Answers Celery's remote control commands from the tables, in the caller's process.
+
+The processes that share a host and a --name are one node, like the pool of a Celery worker.
+"""
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from contextlib import suppress
-from functools import partial
+from functools import cached_property
+from types import SimpleNamespace
 from typing import Any
 
-from celery import signals, states
-from celery.app.task import Context
-from celery.backends.base import DisabledBackend
-from celery.exceptions import TaskRevokedError
+from celery import Celery
 from celery.utils.functional import maybe_list
-from celery.worker.request import Request
-from django.db import transaction
+from celery.worker import control as panel
+from celery.worker import state as worker_state
+from kombu import Queue
+from kombu.matcher import match
 
-from .. import sql, transitions
-from ..exceptions import SerializationError, UnknownTask
-from ..models import Job, JobQuerySet, State
-from ..sql import formats
-from ..transitions.enqueue import EnqueueOptions
-from . import messages
-from .app import get_app
+from .. import conf, sql
+from ..clock import Now
+from ..models import Job, JobQuerySet, State, WorkerProcess
+from ..reports.stats import serves
+from . import messages, revocations
+from .app import app_with_tasks, get_app, is_serial, queue_of
+from .records import DAY, Kind, Records
+from .worker import node_name
 
-# The task of a cancelled job that only records that an id is revoked.
-MARKER = "celery.revoked"
+# A worker rewrites its record more often than this.
+KEEP_WORKER = DAY
 
 
-def execute(command: dict[str, Any]) -> None:
-    """Carry out a command, or raise NotImplementedError."""
+def describe_worker(app: Celery, identity: str) -> None:
+    """Record what only a worker knows: its tasks, and their queues."""
+    queues = set(app.amqp.queues)
+    for name in app.tasks:
+        # A router may need the arguments.
+        with suppress(Exception):
+            queues.add(queue_of(app, {"task": name}))
+    tasks = panel.registered(SimpleNamespace(app=app))
+    Records(Kind.WORKER, identity).put({"tasks": tasks, "queues": sorted(queues)}, KEEP_WORKER)
+
+
+def record_totals(identity: str) -> None:
+    """Record how many tasks of each name this process has started."""
+    Records(Kind.WORKER, identity).put({"total": worker_state.total_count.copy()}, KEEP_WORKER)
+
+
+def execute(command: dict[str, Any]) -> list[dict[str, Any]]:
+    """Carry out a command and return each node's reply, or raise NotImplementedError."""
     method, arguments = command["method"], command["arguments"]
-    if method != "revoke":
+    answer: Callable[[Node], Any]
+    if method in ("revoke", "terminate"):
+        ids = maybe_list(arguments["task_id"]) or []
+        for task_id in ids:
+            terminate = method == "terminate" or bool(arguments.get("terminate"))
+            revocations.revoke(task_id, terminate=terminate)
+        answer = lambda node: panel.ok(f"tasks {set(ids)} flagged as revoked")  # noqa: E731
+    elif method in QUESTIONS:
+        answer = lambda node: getattr(node, method)(**arguments)  # noqa: E731
+    else:
         raise NotImplementedError(
-            f"nobroker:// does not support inspect or the remote control command {method!r}. "
-            "Use the admin or manage.py nobroker."
+            f"nobroker:// does not support the remote control command {method!r}. Use the admin "
+            "or manage.py nobroker."
         )
-    if arguments.get("terminate") or command.get("reply_to") or command.get("destination"):
-        raise NotImplementedError(
-            "nobroker:// does not support terminate, reply or destination. Nothing was revoked; "
-            "call revoke() without them."
-        )
-    for task_id in maybe_list(arguments["task_id"]):
-        _revoke(task_id)
+    if not command.get("reply_to"):
+        return []
+    return [{node.name: answer(node)} for node in _nodes() if _is_addressed(node.name, command)]
 
 
-def _jobs(task_id: str) -> JobQuerySet:
-    return Job.objects.using(sql.database(None)).about(messages.subject(task_id))
+def _is_addressed(name: str, command: dict[str, Any]) -> bool:
+    if command.get("destination"):
+        return name in command["destination"]
+    pattern, matcher = command.get("pattern"), command.get("matcher")
+    return not (pattern and matcher) or bool(match(name, pattern, matcher))
 
 
-def _revoke(task_id: str) -> None:
-    jobs = _jobs(task_id)
-    if not jobs:
-        _remember(jobs.db, task_id)
-    unfinished = [job for job in jobs if job.state in (State.READY, State.LEASED)]
-    if transitions.cancel(jobs.all()):
-        for job in unfinished:
-            if not messages.is_json(job):
-                # report_cancelled() cannot see the chain and chord of a pickled message.
-                with suppress(SerializationError, UnknownTask):
-                    context = Context(messages.to_request(job).request_dict)
-                    transaction.on_commit(partial(_store_revoked, context), using=jobs.db)
+def _nodes() -> list[Node]:
+    up: Any = WorkerProcess.objects.using(sql.database(None)).up().annotate(now=Now())
+    # A worker without queues belongs to another ENVIRONMENT.
+    up = up.exclude(identity__startswith=WorkerProcess.HTTP).exclude(queues="")
+    nodes: dict[str, Node] = {}
+    for process in up.order_by("started_at", "identity"):
+        if (name := node_name(process)) not in nodes:
+            nodes[name] = Node(name, earlier=list(nodes.values()))
+        nodes[name].processes.append(process)
+    return list(nodes.values())
 
 
-def _remember(alias: str, task_id: str) -> None:
-    """Revoke a task that is not published yet, such as a later link of a chain."""
-    terms = EnqueueOptions(
-        queue=get_app().conf.task_default_queue,
-        task=MARKER,
-        backend=messages.BACKEND,
-        subject=messages.subject(task_id),
-        max_attempts=1,
-    )
-    with transaction.atomic(using=alias):
-        transitions.enqueue(alias, {}, terms)
-        transitions.cancel(_jobs(task_id))
+def _jobs() -> JobQuerySet:
+    return Job.objects.using(sql.database(None)).filter(backend=messages.BACKEND)
 
 
-def is_revoked(request: Request) -> bool:
-    """Return whether a task was revoked before another task published it."""
-    return bool(request.parent_id) and _jobs(request.id).filter(state=State.CANCELLED).exists()
+class Node:
+    """Has one method for each of QUESTIONS, which returns what a Celery worker would."""
+
+    def __init__(self, name: str, earlier: list[Node]) -> None:
+        self.name = name
+        self.processes: list[Any] = []
+        self._earlier = earlier
+
+    def ping(self) -> Any:
+        return panel.ok("pong")
+
+    def active(self, safe: bool | None = None) -> list[Any]:
+        return [info for is_running, info in self._leased(safe) if is_running]
+
+    def reserved(self) -> list[Any]:
+        return [info for is_running, info in self._leased(None) if not is_running]
+
+    def scheduled(self) -> list[Any]:
+        # The first node that serves a queue reports its jobs.
+        return [
+            {"eta": job.available_at.isoformat(), "priority": 6, "request": self._info(job, None)}
+            for job in _jobs().delayed().order_by("available_at").iterator()
+            if self._serves(job.queue) and not any(n._serves(job.queue) for n in self._earlier)
+        ]
+
+    def query_task(self, ids: Any) -> dict[str, Any]:
+        return {
+            info["id"]: ["active" if is_running else "reserved", info]
+            for is_running, info in self._leased(None)
+            if info["id"] in maybe_list(ids)
+        }
+
+    def revoked(self) -> list[str]:
+        return revocations.revoked_ids()
+
+    def registered(self, taskinfoitems: Any = None, builtins: bool = False) -> Any:
+        if not (taskinfoitems or builtins) and "tasks" in self._records[-1]:
+            return self._records[-1]["tasks"]
+        return panel.registered(SimpleNamespace(app=app_with_tasks()), taskinfoitems, builtins)
+
+    def active_queues(self) -> list[Any]:
+        known = get_app().amqp.queues
+        names = {*known, *conf.current().queues}
+        for process, record in zip(self.processes, self._records, strict=True):
+            names.update(record.get("queues", ()), process.queues.split(", "))
+        served = [name for name in sorted(names) if name[0] not in "*!" and self._serves(name)]
+        queues = [known[name] if name in known else known.new_missing(name) for name in served]
+        return [Queue.as_dict(queue, recurse=True) for queue in queues]
+
+    def stats(self) -> dict[str, Any]:
+        first, total = self.processes[0], dict[str, int]()
+        for record in self._records:
+            for name, count in record.get("total", {}).items():
+                total[name] = total.get(name, 0) + count
+        slots = sum(map(_slots, self.processes))
+        return {
+            "total": total,
+            "pid": first.pid,
+            "clock": "0",
+            "uptime": round((first.now - first.started_at).total_seconds()),
+            "pool": {
+                "implementation": "django_nobroker.worker:Worker",
+                "max-concurrency": slots,
+                "processes": [process.pid for process in self.processes],
+                "max-tasks-per-child": "N/A",
+                "put-guarded-by-semaphore": False,
+                "timeouts": [0, 0],
+            },
+            "broker": {"transport": "nobroker", "hostname": None},
+            "prefetch_count": slots,
+            "rusage": {},
+        }
+
+    @cached_property
+    def _records(self) -> list[dict[str, Any]]:
+        return [Records(Kind.WORKER, process.identity).read() for process in self.processes]
+
+    def _serves(self, queue: str) -> bool:
+        return any(serves(process.queues.split(", "), queue) for process in self.processes)
+
+    def _leased(self, safe: bool | None) -> list[tuple[bool, dict[str, Any]]]:
+        """Return the leased jobs, and whether each is running. The rest were prefetched."""
+        found = []
+        for process in self.processes:
+            jobs = _jobs().filter(state=State.LEASED, leased_by=process.identity)
+            for place, job in enumerate(jobs.order_by("leased_at", "-priority", "pk")):
+                info = self._info(job, safe)
+                if is_running := place < _slots(process):
+                    started = job.leased_at and job.leased_at.timestamp()
+                    info |= {"time_start": started, "worker_pid": process.pid, "acknowledged": True}
+                found.append((is_running, info))
+        return found
+
+    def _info(self, job: Job, safe: bool | None) -> dict[str, Any]:
+        request = messages.to_context(job, decode=True)
+        return {
+            "id": request.id,
+            "name": request.shadow or job.task,
+            "args": request.get("argsrepr") if safe else request.args or [],
+            "kwargs": request.get("kwargsrepr") if safe else request.kwargs or {},
+            "type": job.task,
+            "hostname": self.name,
+            "time_start": None,
+            "acknowledged": False,
+            "delivery_info": request.delivery_info,
+            "worker_pid": None,
+        }
 
 
-def report_cancelled(jobs: JobQuerySet) -> None:
-    """Report cancelled jobs as revoked. This runs in the admin too, so it unpickles no message."""
-    # A copy of the database that is being adopted may share its original's result backend.
-    if formats.guard(jobs.db):
-        return
-    for job in jobs.exclude(task=MARKER):
-        report_revoked(messages.to_context(job))
+QUESTIONS = frozenset(name for name in vars(Node) if not name.startswith("_"))
 
 
-def report_revoked(request: Context, *, expired: bool = False) -> None:
-    """Store the state REVOKED and send `task_revoked`."""
-    _store_revoked(request, "expired" if expired else "revoked")
-    task = get_app().tasks.get(request.task)
-    signals.task_revoked.send(task, request=request, terminated=False, signum=None, expired=expired)
-
-
-def _store_revoked(request: Context, reason: str = "revoked") -> None:
-    task = get_app().tasks.get(request.task)
-    backend = (task or get_app()).backend
-    # A job can still be cancelled for a moment after its task has succeeded.
-    if isinstance(backend, DisabledBackend) or backend.get_state(request.id) == states.SUCCESS:
-        return
-    store = not task or not request.ignore_result or task.store_errors_even_if_ignored
-    # Unlike mark_as_revoked(), this also ends the rest of a chain, which a chord may wait for.
-    error, options = TaskRevokedError(reason), {"call_errbacks": False, "state": states.REVOKED}
-    backend.mark_as_failure(request.id, error, request=request, store_result=store, **options)
+def _slots(process: WorkerProcess) -> int:
+    return 1 if is_serial() else process.concurrency

@@ -8,6 +8,7 @@ from contextlib import contextmanager
 from contextvars import ContextVar
 
 from ..events.log import escape_traceback, masked_exc_info
+from ..events.mail_loop import begin_report
 from ..models import Job
 from ..texts import JobTexts
 
@@ -28,6 +29,8 @@ def masking(job: Job) -> Iterator[None]:
 def _mask(record: logging.LogRecord) -> bool:
     if (texts := _texts.get(None)) is None:
         return True
+    if record.levelno >= logging.ERROR and isinstance(texts.job, Job):
+        begin_report(texts.job, logging.getLogger(record.name))
     # Changed in place, because Celery also passes this dictionary as `record.data`.
     if isinstance(values := record.args, dict):
         for name, value in values.items():

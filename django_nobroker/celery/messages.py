@@ -1,6 +1,6 @@
 """Converts between Celery messages and payloads.
 
-JSON arguments are stored as those of a Django task, so that the admin can show, mask and edit them.
+JSON arguments are stored as those of a Django task, so that the admin can show and edit them.
 Anything else that contains arguments is stored under the key that is always masked.
 """
 
@@ -10,6 +10,7 @@ from base64 import b64decode, b64encode
 from contextlib import suppress
 from typing import Any
 
+from celery.app.amqp import AMQP
 from celery.app.task import Context
 from celery.worker.request import Request
 from django.utils.encoding import force_bytes
@@ -23,9 +24,29 @@ from ..integrations import adapters
 from ..models import Job
 from ..values import payloads
 from ..values.masks import OPAQUE
-from .app import get_app, get_task
+from .app import get_app, get_task, is_bridged
 
 BACKEND = f"{adapters.PREFIX}celery"
+REPRS = ("argsrepr", "kwargsrepr")
+
+_as_task_v2 = AMQP.as_task_v2
+
+
+class _Given(str):
+    """An `argsrepr` that the caller has passed. The one that Celery generates shows everything."""
+
+
+def install() -> None:
+    """Mark what callers pass as `argsrepr` and `kwargsrepr`, which a message does not tell."""
+    AMQP.as_task_v2 = _as_marked_task
+
+
+def _as_marked_task(*args: Any, **kwargs: Any) -> Any:
+    given = {name: _Given(kwargs[name]) for name in REPRS if kwargs.get(name) is not None}
+    message = _as_task_v2(*args, **kwargs)
+    if is_bridged(args[0].app):
+        message.headers.update(given)
+    return message
 
 
 def subject(task_id: str) -> str:
@@ -40,7 +61,10 @@ def to_payload(message: dict[str, Any], exchange: str, routing_key: str) -> dict
     envelope["route"] = [exchange, routing_key]
     del envelope["body"]
     headers = envelope["headers"]
-    opaque = {name: headers.pop(name, None) for name in ("argsrepr", "kwargsrepr")}
+    opaque = {name: headers.pop(name, None) for name in REPRS}
+    given = [message["headers"].get(name) for name in REPRS]
+    if shown := [text for text in given if isinstance(text, _Given)]:
+        envelope["shown"] = shown
     body = force_bytes(message["body"])
     if message["content-type"] == "application/json" and not headers.get("compression"):
         # Kombu also writes NaN, which is not JSON.
@@ -50,7 +74,7 @@ def to_payload(message: dict[str, Any], exchange: str, routing_key: str) -> dict
     return {"celery": envelope, OPAQUE: {**opaque, "body": b64encode(body).decode()}}
 
 
-def to_request(job: Job) -> Request:
+def to_request(job: Job, hostname: str | None = None) -> Request:
     """Return a job as a Celery worker's request; raise SerializationError or UnknownTask."""
     task, payload = get_task(job.task), job.payload
     try:
@@ -58,7 +82,7 @@ def to_request(job: Job) -> Request:
         args, kwargs, canvas = message.payload
         if not isinstance(args, list | tuple) or not isinstance(kwargs, dict):
             raise TypeError("args must be a list and kwargs a dictionary")
-        request = Request(message, app=get_app(), task=task)
+        request = Request(message, app=get_app(), task=task, hostname=hostname)
         request.request_dict.update(canvas or {}, is_eager=False)
     except ContentDisallowed as error:
         raise SerializationError(
@@ -73,15 +97,30 @@ def to_request(job: Job) -> Request:
     return request
 
 
-def to_context(job: Job) -> Context:
-    """Return what is known of a request without its task, and without unpickling anything."""
+def to_context(job: Job, *, decode: bool = False) -> Context:
+    """Return what is known of a request without its task. Only `decode` unpickles anything."""
     context = Context(id=(job.subject or "").partition(":")[2], task=job.task, delivery_info={})
     with suppress(Exception):  # The payload may be broken.
         context.update(job.payload["celery"]["headers"])
-        if is_json(job):
-            context.args, context.kwargs, canvas = _to_message(job, job.payload).payload
+        message = _to_message(job, job.payload)
+        context.update(message.headers, delivery_info=message.delivery_info)
+        if decode or is_json(job):
+            context.args, context.kwargs, canvas = message.payload
             context.update(canvas)
     return context
+
+
+def to_redis(job: Job) -> dict[str, Any]:
+    """Return a job in the form that Kombu stores in Redis."""
+    message = _to_message(job, job.payload)
+    properties = {"delivery_info": message.delivery_info, "body_encoding": "base64"}
+    return {
+        "body": b64encode(force_bytes(message.body)).decode(),
+        "content-type": message.content_type,
+        "content-encoding": message.content_encoding,
+        "headers": {**job.payload["celery"]["headers"], "task": job.task},
+        "properties": {**job.payload["celery"]["properties"], **properties},
+    }
 
 
 def is_json(job: Job) -> bool:
@@ -108,6 +147,7 @@ def _to_message(job: Job, payload: Any) -> Message:
         delivery_info={
             "exchange": exchange,
             "routing_key": routing_key,
+            "priority": properties.get("priority"),
             "redelivered": job.attempts > 1,
         },
         accept=prepare_accept_content(get_app().conf.accept_content),

@@ -2,35 +2,50 @@
 
 from __future__ import annotations
 
-import asyncio
+import json
 import math
-from collections.abc import Callable
-from concurrent.futures import ThreadPoolExecutor
-from contextvars import copy_context
+import threading
+from collections import deque
+from collections.abc import Callable, Sequence
+from contextlib import suppress
 from types import SimpleNamespace
 from typing import Any, NoReturn
 
 from celery.utils.time import maybe_iso8601, maybe_make_aware, rate
-from django.db import DatabaseError, connections
-from kombu import serialization
+from django.db import DatabaseError
+from kombu import Producer, serialization
 from kombu.transport import virtual
 
 from .. import conf, sql, transitions
-from ..exceptions import QueueError
+from ..exceptions import QueueError, SerializationError
 from ..gates import Gates, Rate
 from ..models import Job, JobQuerySet, State
 from ..transitions.enqueue import EnqueueOptions
-from . import chords, control, messages
+from . import chords, control, messages, outbox
 from .app import acks_early, get_app
+
+MAILBOX = ".pidbox"
+CANNOT_CONSUME = "Celery cannot consume nobroker://; run manage.py nobroker_work."
+
+
+class _Replies(threading.local):
+    """The replies to this thread's last command. It reads them on another channel."""
+
+    def __init__(self) -> None:
+        self.waiting: deque[Any] = deque()
+        self.receive: Callable[[Any], None] | None = None
+
+
+_replies = _Replies()
 
 
 class Channel(virtual.Channel):
-    """Publishes messages. Workers claim the jobs themselves, so nothing can be consumed."""
+    """Publishes messages. Workers claim the jobs themselves, so no task can be consumed."""
 
     def __init__(self, *args: Any, **kwargs: Any) -> None:
         super().__init__(*args, **kwargs)
-        # Health checks written for Redis call channel.client.llen(queue).
-        self.client = SimpleNamespace(llen=_length)
+        # Code written for Redis reads a queue through channel.client.
+        self.client = SimpleNamespace(llen=_length, lrange=_range)
 
     def basic_publish(
         self, message: dict[str, Any], exchange: str, routing_key: str, **kwargs: Any
@@ -38,14 +53,28 @@ class Channel(virtual.Channel):
         if "task" in message["headers"]:
             payload = messages.to_payload(message, exchange, routing_key)
             for queue in self._queues(exchange, routing_key):
-                _call(transitions.enqueue, sql.database(None), payload, _terms(queue, message))
-        elif exchange.endswith(".pidbox"):
-            # This process has just serialized the command, so even pickle is safe.
-            content = (message[key] for key in ("body", "content-type", "content-encoding"))
-            _call(control.execute, serialization.loads(*content, accept=[message["content-type"]]))
+                outbox.publish(payload, _options(queue, message))
+        elif exchange.endswith(MAILBOX) and "ticket" in message["headers"]:
+            self._inplace_augment_message(message, exchange, routing_key)
+            _replies.waiting.append(message)
+        elif exchange.endswith(MAILBOX):
+            self._command(message)
         elif exchange != get_app().conf.event_exchange:  # A system check warns about events.
             raise NotImplementedError(
                 "nobroker:// only supports Celery tasks that use task_protocol 2."
+            )
+
+    def _command(self, message: dict[str, Any]) -> None:
+        # This process has just serialized the command, so even pickle is safe.
+        content = [message[key] for key in ("body", "content-type", "content-encoding")]
+        command = serialization.loads(*content, accept=[message["content-type"]])
+        _replies.waiting.clear()
+        for reply in outbox.call(control.execute, command):
+            Producer(self, auto_declare=False).publish(
+                reply,
+                **command["reply_to"],
+                headers={"ticket": command["ticket"]},
+                serializer=serialization.registry.type_to_name[message["content-type"]],
             )
 
     def _queues(self, exchange: str, routing_key: str) -> list[str]:
@@ -54,9 +83,15 @@ class Channel(virtual.Channel):
         # A broker would know these bindings from its workers.
         for queue in list(get_app().amqp.queues.values()):
             queue(self).declare()
-        if self.typeof(exchange).type == "fanout":
+        kind = self.typeof(exchange).type
+        if kind == "fanout":
             raise NotImplementedError(f"nobroker:// cannot broadcast to the exchange {exchange!r}.")
-        if queues := self._lookup(exchange, routing_key):
+        if kind == "topic":
+            words, table = routing_key.split("."), self.get_table(exchange)
+            queues = {queue for key, _, queue in table if _matches(key.split("."), words)}
+        else:
+            queues = self._lookup(exchange, routing_key)
+        if queues:
             return sorted(queues)
         raise QueueError(
             f"No queue is bound to the exchange {exchange!r} with the routing key "
@@ -69,12 +104,17 @@ class Channel(virtual.Channel):
         return declared._replace(message_count=_length(queue)) if passive else declared
 
     def _purge(self, queue: str) -> int:
-        return transitions.cancel(_waiting(queue))
+        return 0 if queue.endswith(MAILBOX) else outbox.call(transitions.cancel, _waiting(queue))
 
-    def basic_consume(self, *args: Any, **kwargs: Any) -> NoReturn:
-        raise NotImplementedError("Celery cannot consume nobroker://; run manage.py nobroker_work.")
+    def basic_consume(
+        self, queue: str, no_ack: bool, callback: Callable[[Any], None], *args: Any, **kwargs: Any
+    ) -> None:
+        if not (queue.endswith(MAILBOX) and ".reply." in queue):
+            raise NotImplementedError(CANNOT_CONSUME)
+        _replies.receive = lambda raw: callback(self.Message(raw, channel=self))
 
-    basic_get = basic_consume
+    def basic_get(self, *args: Any, **kwargs: Any) -> NoReturn:
+        raise NotImplementedError(CANNOT_CONSUME)
 
 
 class Transport(virtual.Transport):
@@ -85,25 +125,56 @@ class Transport(virtual.Transport):
     # Without this, Kombu warns that the URL has no host.
     default_connection_params: dict[str, Any] = {}
 
+    def drain_events(self, connection: Any, timeout: float | None = None) -> None:
+        """Deliver one reply. All of them are known already, so there is nothing to wait for."""
+        if not (_replies.waiting and _replies.receive):
+            raise TimeoutError
+        _replies.receive(_replies.waiting.popleft())
+
+
+def _matches(pattern: Sequence[str], words: Sequence[str]) -> bool:
+    """Match a topic as AMQP does: * is one word, and # any number. Kombu's rules differ."""
+    if not pattern:
+        return not words
+    if pattern[0] == "#":
+        return any(_matches(pattern[1:], words[skip:]) for skip in range(len(words) + 1))
+    return bool(words) and pattern[0] in ("*", words[0]) and _matches(pattern[1:], words[1:])
+
 
 def _waiting(queue: str) -> JobQuerySet:
     jobs = Job.objects.using(sql.database(None))
     return jobs.filter(queue=queue, state=State.READY, backend=messages.BACKEND)
 
 
-def _length(queue: str) -> int:
+def _read(queue: str, query: Callable[[], Any]) -> Any:
     try:
-        return _waiting(queue).count()
+        return outbox.call(query)
     except DatabaseError as error:
         # Callers expect this error when a broker is down. They may run before `migrate`.
         raise ConnectionError(f"The jobs in queue {queue} cannot be read: {error}") from error
 
 
-def _terms(queue: str, message: dict[str, Any]) -> EnqueueOptions:
+def _length(queue: str) -> int:
+    return int(_read(queue, _waiting(queue).count))
+
+
+def _range(queue: str, start: int, end: int) -> list[bytes]:
+    """Return waiting messages as Redis stores them, the newest first."""
+    jobs = _waiting(queue).order_by("-pk")
+    found = _read(queue, lambda: list(jobs[: end + 1] if min(start, end) >= 0 else jobs))
+    raw = []
+    for job in found[start : end + 1 or None]:
+        with suppress(SerializationError, LookupError, TypeError):
+            raw.append(json.dumps(messages.to_redis(job)).encode())
+    return raw
+
+
+def _options(queue: str, message: dict[str, Any]) -> EnqueueOptions:
     headers = message["headers"]
     name, eta = headers["task"], headers.get("eta")
     limits = [float(limit or 0) for limit in headers.get("timelimit") or ()]
     is_join = name == chords.JOIN and not headers.get("retries")
+    # The worker applies the options of a task that this process has not imported.
     task, attempts = get_app().tasks.get(name), conf.current().options(queue).max_attempts
     return EnqueueOptions(
         queue=conf.checked_queue_name(queue),
@@ -111,7 +182,8 @@ def _terms(queue: str, message: dict[str, Any]) -> EnqueueOptions:
         backend=messages.BACKEND,
         subject=messages.subject(headers["id"]),
         job_id=headers["id"] if is_join else None,
-        priority=message["properties"].get("priority") or 0,
+        # Otherwise a chord's callback would wait behind a backlog twice.
+        priority=100 if is_join else message["properties"].get("priority") or 0,
         run_after=maybe_make_aware(maybe_iso8601(eta), get_app().timezone) if eta else None,
         max_attempts=1 if task and acks_early(task) else attempts,
         gates=_gates(name),
@@ -120,31 +192,29 @@ def _terms(queue: str, message: dict[str, Any]) -> EnqueueOptions:
     )
 
 
+def with_rate_limit(job: Job) -> outbox.Message | None:
+    """Return a copy of a job with its task's `rate_limit`, or None if the task has none."""
+    if (gates := _gates(job.task)) is None:
+        return None
+    options = EnqueueOptions(
+        queue=job.queue,
+        task=job.task,
+        backend=job.backend,
+        subject=job.subject,
+        priority=job.priority,
+        max_attempts=job.max_attempts,
+        gates=gates,
+        metadata=job.metadata,
+        system_metadata=job.system_metadata,
+    )
+    return outbox.Message(job.payload_text, options)
+
+
 def _gates(name: str) -> Gates | None:
     """Return the `rate_limit` of a task. As in Celery, "60/m" is one per second, not a burst."""
     app = get_app()
-    task = app.tasks.get(name)
-    per_second = rate(task.rate_limit if task else app.conf.task_default_rate_limit)
-    if not per_second or app.conf.worker_disable_rate_limits:
+    per_second = rate(getattr(app.tasks.get(name), "rate_limit", None))
+    if not per_second or app.conf.worker_disable_rate_limits or name == chords.JOIN:
         return None
     count = math.ceil(per_second)
     return Gates(rate=Rate(count, per=count / per_second, key=f"celery:{name}"))
-
-
-def _call(function: Callable[..., object], *args: Any) -> None:
-    """Call a function that queries the database, which Django forbids in an event loop's thread."""
-    if not _in_event_loop():
-        function(*args)
-        return
-    with ThreadPoolExecutor(1) as thread:
-        try:
-            thread.submit(copy_context().run, function, *args).result()
-        finally:
-            thread.submit(connections.close_all)
-
-
-def _in_event_loop() -> bool:
-    try:
-        return asyncio.get_running_loop().is_running()
-    except RuntimeError:
-        return False

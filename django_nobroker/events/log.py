@@ -18,6 +18,7 @@ from ..texts import JobTexts, printable
 from ..transitions import moves
 from ..values.failures import in_a_line
 from .base import Event
+from .mail_loop import report_death
 
 logger = logging.getLogger("django_nobroker")
 
@@ -75,7 +76,7 @@ def _record_failure(event: Event, error: BaseException) -> None:
             message += " Task id=%s path=%s state=FAILED"
             args += [job.id, in_a_line(job.task)]
         with sentry.capture(job, error, event.texts):
-            _log(logging.ERROR, event, message, *args)
+            report_death(job, lambda: _log(logging.ERROR, event, message, *args))
     else:
         delay = event.outcome.values.get("delay", 0.0)
         _log(logging.WARNING, event, f"{message} Retrying in %.1f s.", *args, delay)

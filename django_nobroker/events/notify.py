@@ -34,6 +34,7 @@ from ..tasks.signals import (
 from ..transitions import moves, settle
 from .base import Event
 from .log import escape_traceback, exc_info, logger
+from .mail_loop import report_death
 
 if SUPPORTED:
     from ..tasks import results
@@ -74,6 +75,11 @@ def notifications(
     event: Event, read: Callable[[Event], Any] = read_result
 ) -> Iterator[Notification]:
     """Yield the notifications to send for an event."""
+    for name, send in _notifications(event, read):
+        yield name, partial(report_death, event.job, send) if event.move is moves.BURY else send
+
+
+def _notifications(event: Event, read: Callable[[Event], Any]) -> Iterator[Notification]:
     job, move = event.job, event.move
     named = {"error": event.error} if move in (moves.RETRY, moves.BURY) else {}
     for name in SIGNALS.get(move, ()):

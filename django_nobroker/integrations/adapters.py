@@ -6,13 +6,14 @@ no backend, and belong to the adapter that knows their task.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Container, Mapping, Sequence
+from collections.abc import Callable, Container, Iterator, Mapping, Sequence
+from contextlib import AbstractContextManager, ExitStack, contextmanager
 from typing import TYPE_CHECKING, Any, Protocol
 
 from ..exceptions import UnknownTask
 
 if TYPE_CHECKING:
-    from ..models import Job, JobQuerySet
+    from ..models import Job, JobQuerySet, WorkerProcess
     from ..policies import Policy
 
 # An adapter's key begins with this, to tell it from an alias in TASKS.
@@ -44,8 +45,40 @@ class Adapter(Protocol):
     def periodic(self) -> Mapping[str, Any]:
         """Return entries to add to NOBROKER["PERIODIC"]."""
 
+    def serving(
+        self, alias: str, process: WorkerProcess, *, burst: bool
+    ) -> AbstractContextManager[Callable[[], None]]:
+        """Start and stop the framework around a worker's run; provide its maintenance task."""
+
+    def prepare_thread(self) -> None:
+        """Set up the calling thread before it runs a task."""
+
+    def is_traced(self, tool: str) -> bool:
+        """Return whether "sentry" or "opentelemetry" has its own integration turned on."""
+
+    def problems(self, alias: str) -> list[str]:
+        """Return what the health check must report."""
+
 
 registry: dict[str, Adapter] = {}
+
+
+@contextmanager
+def serving(
+    alias: str, process: WorkerProcess, *, burst: bool
+) -> Iterator[list[Callable[[], None]]]:
+    """Enter `Adapter.serving` of every adapter."""
+    with ExitStack() as stack:
+        yield [
+            stack.enter_context(adapter.serving(alias, process, burst=burst))
+            for adapter in registry.values()
+        ]
+
+
+def is_traced(tool: str, task: str, backend: str) -> bool:
+    """Return whether another framework's integration already records a task's spans."""
+    adapter = registry.get(backend) if backend else find(task) if task else None
+    return adapter is not None and adapter.is_traced(tool)
 
 
 def is_adapted(job: Job) -> bool:

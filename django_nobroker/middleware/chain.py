@@ -17,6 +17,7 @@ from django.utils.module_loading import import_string
 from .. import conf
 from ..integrations import telemetry
 from ..models import Job
+from ..values.metadata import UNMAILED, marks_unmailed
 from . import opentelemetry, sentry
 
 
@@ -34,6 +35,8 @@ def run(job: Job, attempt: Callable[[], BaseException | None]) -> BaseException 
 
     Middleware may replace an error but cannot suppress it: the job's work was not done.
     """
+    if UNMAILED in (job.metadata_text or "") and job.system_metadata.get(UNMAILED):
+        marks_unmailed.set(True)
     try:
         wrappers = installed()
     except ImproperlyConfigured as error:

@@ -8,7 +8,7 @@ from typing import Any
 
 from django.db import Error
 
-from ..integrations import telemetry
+from ..integrations import adapters, telemetry
 from ..models import Job
 from ..outcomes import is_failure
 from ..texts import JobTexts
@@ -20,6 +20,12 @@ class OpenTelemetryMiddleware:
 
     @contextmanager
     def run(self, job: Job) -> Iterator[None]:
+        if adapters.is_traced("opentelemetry", job.task, job.backend):
+            # That span records a failure too.
+            job.traces["otel_span_failed"] = True
+            with _fresh_context():
+                yield
+            return
         with _fresh_context(), _start_span(job) as span:
             job.traces["opentelemetry"] = span
             try:

@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager, nullcontext, suppress
 from functools import partial
 from typing import Any
 
 from ..exceptions import NobrokerError, SerializationError
 from ..fields import seconds_between
-from ..integrations import telemetry
+from ..integrations import adapters, telemetry
 from ..models import Job
 from ..outcomes import is_failure
 from ..texts import JobTexts
@@ -36,7 +36,8 @@ class SentryMiddleware:
         sdk, outcome = telemetry.sentry(), None
         with sdk.isolation_scope() as scope:
             _describe(scope, job, JobTexts(job))
-            with _start_span(sdk, job):
+            is_traced = adapters.is_traced("sentry", job.task, job.backend)
+            with nullcontext() if is_traced else _start_span(sdk, job):
                 job.traces["sentry"] = scope, _current_trace(sdk)
                 try:
                     yield
@@ -67,7 +68,8 @@ def capture(job: Job, error: BaseException, texts: JobTexts) -> Iterator[None]:
             if not job.traces.get("sentry_span_failed"):
                 trace = _record_failed_span(sdk, job)
             current.generate_propagation_context(trace)
-            sdk.capture_exception(error)
+            if not job.traces.get("sentry_captured"):
+                sdk.capture_exception(error)
         current.add_event_processor(lambda event, hint: None)
         yield
 

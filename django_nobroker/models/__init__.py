@@ -1,6 +1,7 @@
 """The tables. Nothing here writes: every change of a job is in `transitions`."""
 
 from .batches import Batch, BatchProgress, BatchRecord
+from .bridge import CeleryRecord
 from .job import (
     BLOCKED_OFFSET,
     BLOCKED_TIME,
@@ -53,6 +54,7 @@ __all__ = [
     "Batch",
     "BatchProgress",
     "BatchRecord",
+    "CeleryRecord",
     "DeadLetter",
     "Format",
     "GateLock",

@@ -17,6 +17,7 @@ from django.utils.translation import gettext as _
 from .. import conf
 from ..clock import Now
 from ..exceptions import DatabaseNotReady
+from ..integrations import adapters
 from ..models import FORMAT_VERSION, QueueControl, Schedule, WorkerProcess
 from ..sql import formats
 from ..tasks.databases import job_databases
@@ -110,6 +111,8 @@ def check(alias: str) -> Health:
             _check_failures(health)
             _check_schedules(health, presence)
             _check_periodic_setting(health, presence)
+            for adapter in adapters.registry.values():
+                health.problems += adapter.problems(alias)
             _check_environment(health)
         else:
             health.problems.append(

@@ -24,7 +24,7 @@ from .. import compat, conf, sql
 from ..clock import Ahead
 from ..exceptions import QueueError, SerializationError
 from ..gates import Gates, override
-from ..integrations import telemetry
+from ..integrations import adapters, telemetry
 from ..middleware import chain
 from ..models import Job, State
 from ..policies import ON_DEAD, checked_attempts, policy_of
@@ -199,7 +199,7 @@ def enqueue_texts(
     if gates := _gates(terms):
         insert = partial(_insert_gated, insert, gates)
 
-    if telemetry.is_on():
+    if telemetry.is_on() and not adapters.is_traced("opentelemetry", terms.task, terms.backend):
         jobs = telemetry.send(
             terms.queue,
             lambda parent: insert(
@@ -218,10 +218,13 @@ def enqueue_texts(
 
 def _with_metadata(new: sql.NewJobs, terms: EnqueueOptions) -> sql.NewJobs:
     values = chain.collect_metadata() if terms.metadata is None else terms.metadata
-    if not (values or terms.system_metadata):
+    system = terms.system_metadata
+    if metadata.marks_unmailed.get():
+        system = {**(system or {}), metadata.UNMAILED: True}
+    if not (values or system):
         return new
     try:
-        return new.with_columns(metadata_text=metadata.encode(values, terms.system_metadata))
+        return new.with_columns(metadata_text=metadata.encode(values, system))
     except SerializationError as error:
         raise SerializationError(f"Nothing was enqueued in queue {terms.queue}: {error}") from None
 

@@ -6,6 +6,7 @@ Middleware owns every key but RESERVED, under which the queue keeps its own valu
 from __future__ import annotations
 
 from collections.abc import Mapping
+from contextvars import ContextVar
 from typing import Any
 
 from ..exceptions import SerializationError
@@ -14,6 +15,11 @@ from . import payloads
 RESERVED = "nobroker"
 # Every claim loads the metadata, also for prefetched jobs.
 MAX_BYTES = 8 * 1024
+
+# The queue's own key for a job whose death is not mailed, and whether new jobs get it; see
+# `events.mail_loop`.
+UNMAILED = "unmailed"
+marks_unmailed: ContextVar[bool] = ContextVar("marks_unmailed", default=False)
 
 
 def encode(metadata: Mapping[str, Any], system: Mapping[str, Any] | None = None) -> str | None:

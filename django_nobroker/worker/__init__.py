@@ -40,6 +40,7 @@ from django.db import connections
 
 from .. import __version__, conf, sql
 from ..events.counters import WorkerStats
+from ..integrations import adapters
 from ..middleware import chain
 from ..models import WorkerProcess
 from ..queue import Queue
@@ -154,9 +155,11 @@ class Worker:
                 if inline or connection.in_atomic_block or dialect.is_private(connection):
                     return crew.work_inline()
                 log_connection_needs(connection, self.options.concurrency)
-                # This thread only watches the others, and needs no connection.
-                connection.close()
-                return crew.work()
+                serving = adapters.serving(self.alias, context.process, burst=self.options.burst)
+                with serving as context.adapter_tasks:
+                    # This thread only watches the others, and needs no connection.
+                    connections[self.alias].close()
+                    return crew.work()
         finally:
             self.gave_up = crew.gave_up
             self.limit_was_ignored = crew.limit_was_ignored

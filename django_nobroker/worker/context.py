@@ -51,6 +51,8 @@ class Context:
         )
         # Whether the keeper has finished its first beat, in which it enqueues due periodic jobs.
         self.has_ticked = False
+        # The maintenance of other frameworks; see `Adapter.serving`.
+        self.adapter_tasks: Sequence[Callable[[], None]] = ()
         self.is_stopping = False
         # Whether to exit immediately, even if jobs are running.
         self.is_aborting = False

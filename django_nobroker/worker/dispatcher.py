@@ -18,6 +18,7 @@ from typing import Any
 from ..clock import monotonic
 from ..events import Event
 from ..events.log import contained, record
+from ..events.mail_loop import report_death
 from ..events.notify import (
     Notification,
     defer_mail,
@@ -85,7 +86,18 @@ class SignalDispatcher:
         with defer_mail() as records:
             log()
         self._queue(
-            [(job, [("the email to ADMINS", partial(mail_record, one))]) for one in records]
+            [
+                (
+                    job,
+                    [
+                        (
+                            "the email to ADMINS",
+                            partial(report_death, job, partial(mail_record, one)),
+                        )
+                    ],
+                )
+                for one in records
+            ]
         )
 
     def _queue(self, batch: Batch) -> None:

@@ -81,6 +81,7 @@ class Maintenance:
             ChartMinutes(context, self.db),
             DeclareSchedules(context, self.db),
             self.schedules,
+            MaintainAdapters(context, self.db),
         )
 
     def run(self) -> None:
@@ -506,6 +507,16 @@ class ChartMinutes(MaintenanceTask):
     def run(self) -> None:
         context = self.context
         self.db.run(lambda: context.counters.write(context.alias, context.process.identity))
+
+
+class MaintainAdapters(MaintenanceTask):
+    """Runs the maintenance of other frameworks, such as the election of Celery's scheduler."""
+
+    every = 1.0
+
+    def run(self) -> None:
+        for task in self.context.adapter_tasks:
+            self.db.run(task)
 
 
 class DeclareSchedules(MaintenanceTask):

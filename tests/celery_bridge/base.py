@@ -2,9 +2,10 @@ from unittest import mock
 
 from celery import _state
 from django.core.checks.registry import registry
+from django.db.models.signals import post_migrate, pre_migrate
 from django.test import override_settings
 
-from django_nobroker.celery import app, checks, execution, install
+from django_nobroker.celery import app, checks, execution, install, outbox
 from django_nobroker.integrations import adapters
 from django_nobroker.signals import job_dead
 
@@ -26,6 +27,8 @@ class BridgeMixin:
         self.enterContext(mock.patch.object(_state, "default_app", None))
         self.addCleanup(job_dead.disconnect, execution.report_death)
         self.addCleanup(registry.registered_checks.discard, checks.check_celery)
+        self.addCleanup(pre_migrate.disconnect, outbox.before_migrate)
+        self.addCleanup(post_migrate.disconnect, outbox.after_migrate)
         self.addCleanup(project.calls.clear)
         install()
         self.configure()

@@ -68,6 +68,11 @@ def refuse(requeue):
     raise Ignore if requeue is None else Reject("no", requeue=requeue)
 
 
+@app.task(name="leave")
+def leave():
+    raise SystemExit(1)
+
+
 @app.task(name="limited", rate_limit="2/h")
 def limited():
     record("limited")

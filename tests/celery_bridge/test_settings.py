@@ -1,19 +1,23 @@
 """System checks, and beat_schedule."""
 
+import os
 from datetime import UTC, datetime, timedelta
 from unittest import mock
 from uuid import uuid4
 
-from celery import signals
+from celery import Celery, Task, bootsteps, signals
+from celery.beat import Scheduler
 from celery.schedules import crontab, schedule
 from django.core.checks import run_checks
 from django.test import SimpleTestCase, TestCase
+from kombu import Exchange, Queue
 
 from django_nobroker import Job
-from django_nobroker.celery import beat
+from django_nobroker.celery import app, beat
 from django_nobroker.models import Schedule
 from django_nobroker.testing import run_due
 
+from . import project
 from .base import SETTINGS, BridgeMixin
 from .project import calls
 
@@ -33,13 +37,23 @@ class CheckTests(BridgeMixin, SimpleTestCase):
             ({"broker_url": "memory://"}, "W080", "nobroker://"),
             ({"task_protocol": 1}, "E082", "task_protocol"),
             ({"result_backend": "rpc://"}, "E082", "rpc://"),
+            ({"result_backend": "nobroker://"}, "E082", "result_backend"),
+            ({"result_backend": "missing://"}, "E082", "result_backend"),
+            ({"task_acks_late": False}, "W081", "app.conf.task_acks_late"),
+            ({"task_queues": [Queue("ticks", message_ttl=60)]}, "W081", "message_ttl"),
+            ({"task_queues": [Queue("capped", max_length=9)]}, "W081", "max_length"),
+            ({"task_queues": [Queue("a", Exchange("b", "headers"))]}, "W081", "headers exchange"),
+            ({"task_routes": {"echo": {"queue": "mail:high"}}}, "W081", "mail:high"),
+            ({"task_routes": {"shop.*": "mail high"}}, "W081", "mail high"),
+            ({"task_annotations": {"echo": {"queue": "mail:high"}}}, "W081", "mail:high"),
+            ({"imports": [f"{__package__}.needs_library"]}, "W085", "only_workers_have"),
             ({"worker_pool": "gevent"}, "W081", "worker_pool"),
             ({"worker_max_tasks_per_child": 1}, "W081", "worker_max_tasks_per_child"),
             ({"task_send_sent_event": True}, "W081", "task_send_sent_event"),
             ({"broker_read_url": "memory://"}, "W081", "broker_read_url"),
             ({"task_publish_retry_policy": {"max_retries": 9}}, "W081", "task_publish_retry"),
             ({"task_default_delivery_mode": 1}, "W081", "task_default_delivery_mode"),
-            ({"beat_scheduler": "my.Scheduler"}, "W081", "beat_scheduler"),
+            ({"beat_scheduler": "my.Scheduler"}, "W084", "beat_scheduler"),
             ({"task_annotations": {"echo": {"Request": "my.Request"}}}, "W082", "echo"),
             ({"imports": ["missing_module"]}, "E080", "missing_module"),
         ]:
@@ -61,23 +75,45 @@ class CheckTests(BridgeMixin, SimpleTestCase):
             self.assertReported("E081", "6.0.0")
 
     def test_signal_that_is_not_sent(self):
-        receiver = signals.worker_ready.connect(lambda **kwargs: None)
-        self.addCleanup(signals.worker_ready.disconnect, receiver)
-        self.assertReported("W083", "worker_ready")
+        receiver = signals.heartbeat_sent.connect(lambda **kwargs: None)
+        self.addCleanup(signals.heartbeat_sent.disconnect, receiver)
+        self.assertReported("W083", "heartbeat_sent")
 
-    def test_unsupported_schedules(self):
-        class Conditional(schedule):
-            pass
+    def test_bootstep_that_consumes_is_reported(self):
+        self.app.steps["consumer"].add(type("Orders", (bootsteps.ConsumerStep,), {}))
+        self.assertReported("W083", "Orders")
 
-        for task, when in [
-            ("echo", 0.5),
-            ("echo", Conditional(5)),
-            ("echo", crontab(day_of_month="1-7", day_of_week="mon")),
-            ("gone", 5),
-        ]:
-            with self.subTest(when):
-                self.configure(beat_schedule={"report": {"task": task, "schedule": when}})
+    def test_task_with_an_outside_lock_is_reported(self):
+        base = type("Singleton", (Task,), {"__module__": "celery_singleton.singleton"})
+        self.app.task(name="sync", base=base, shared=False)(project.record)
+        self.assertReported("W086", "sync")
+
+    def test_invalid_entries_are_reported(self):
+        for entry in (
+            {"task": "gone", "schedule": 5},
+            {"task": "echo"},
+            {"task": "echo", "schedule": "daily"},
+            {"task": "echo", "schedule": 5, "enabled": False},
+        ):
+            with self.subTest(entry):
+                self.configure(beat_schedule={"report": entry})
                 self.assertReported("W084", "report")
+
+    def test_hint_names_the_setting_that_celery_reads(self):
+        for source, namespace, variables, name in [
+            ("django.conf:settings", "CELERY", {}, "CELERY_BROKER_URL"),
+            ("django.conf:settings", "JOBS", {}, "JOBS_BROKER_URL"),
+            ("django.conf:settings", None, {}, "BROKER_URL"),
+            ({"task_time_limit": 5}, None, {}, "broker_url"),
+            ({"CELERY_BROKER_WRITE_URL": "memory://"}, "CELERY", {}, "CELERY_BROKER_WRITE_URL"),
+            ({}, None, {"CELERY_BROKER_URL": "memory://"}, "variable CELERY_BROKER_URL"),
+        ]:
+            with self.subTest(name), mock.patch.dict(os.environ, variables):
+                project.app = Celery(set_as_current=False, fixups=[])
+                project.app.config_from_object(source, namespace=namespace)
+                app._load.cache_clear()
+                [message] = run_checks(databases=[])
+                self.assertIn(f" {name} to", message.hint)
 
 
 class BeatTests(BridgeMixin, TestCase):
@@ -104,3 +140,31 @@ class BeatTests(BridgeMixin, TestCase):
         self.configure(beat_schedule={"report": entry}, timezone="Asia/Tokyo")
         found = beat.periodic()[0]["report"]
         self.assertEqual((found["cron"], found["timezone"]), ("0,20,40 7 * * 0,5", "Asia/Tokyo"))
+
+    def test_long_crontab_is_written_with_ranges(self):
+        entry = {"task": "echo", "schedule": crontab(minute="1-59", hour="1-23")}
+        self.configure(beat_schedule={"report": entry})
+        self.assertEqual(beat.periodic()[0]["report"]["cron"], "1-59 1-23 * * *")
+
+    def test_one_custom_entry_moves_all_entries_to_the_scheduler(self):
+        class Conditional(schedule):
+            pass
+
+        for when in (0.5, Conditional(5), crontab(day_of_month="1-7", day_of_week="mon")):
+            with self.subTest(when):
+                entries = {"plain": 5, "custom": when}
+                self.configure(
+                    beat_schedule={k: {"task": "echo", "schedule": v} for k, v in entries.items()}
+                )
+                self.assertEqual((beat.needs_scheduler(), beat.periodic()), (True, ({}, {})))
+
+    def test_entry_is_published_through_apply_entry(self):
+        self.app.add_periodic_task(10**8, self.task("echo").s(1), name="report")
+        with mock.patch.object(Scheduler, "apply_entry") as apply_entry:
+            self.run_slot()
+        self.assertEqual(apply_entry.call_args.args[0].name, "report")
+
+    def test_entry_that_cannot_be_published_is_a_dead_letter(self):
+        self.app.add_periodic_task(10**8, self.task("echo").s(object()), name="report")
+        self.run_slot()
+        self.assertIn("Couldn't apply scheduled task report", Job.objects.dead().get().last_error)

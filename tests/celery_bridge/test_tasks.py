@@ -9,20 +9,25 @@ from decimal import Decimal
 from unittest import mock
 from uuid import uuid4
 
-from celery import Task, chord, group, signals
+from celery import Task, chord, exceptions, group, signals
 from celery.fixups.django import DjangoFixup
-from django.db import transaction
+from django.db import close_old_connections, transaction
+from django.db.transaction import TransactionManagementError
 from django.test import TestCase, TransactionTestCase
-from django.urls import clear_script_prefix, get_script_prefix, set_script_prefix
+from django.urls import clear_script_prefix, get_script_prefix, reverse, set_script_prefix
 from kombu import Exchange
 from kombu import Queue as CeleryQueue
 from kombu.common import Broadcast
 
-from django_nobroker import Job, Queue, QueueError
+from django_nobroker import Job, Queue, QueueError, transitions
+from django_nobroker.celery import outbox, records
+from django_nobroker.celery.app import app_with_tasks
 from django_nobroker.integrations import adapters
+from django_nobroker.models import CeleryRecord, Schedule
 from django_nobroker.reports.readiness import unrunnable
 from django_nobroker.sql import formats
 from django_nobroker.testing import JobAssertions, run_due
+from django_nobroker.texts import JobTexts
 from tests.admin.test_job_page import page
 from tests.admin.test_pages import staff
 
@@ -61,6 +66,42 @@ class PublishTests(BridgeMixin, JobAssertions, TestCase):
             send([1], queue="everyone")
         self.assertEqual(Job.objects.get().queue, "feeds")
 
+    def test_topics_match_as_in_amqp(self):
+        topic = Exchange("news", "topic")
+        keys = {"one": "mail.*", "two": "mail.*.*", "any": "mail.#", "end": "#.b"}
+        self.configure(task_queues=[CeleryQueue(name, topic, key) for name, key in keys.items()])
+        for key, queues in [
+            ("mail", {"any"}),
+            ("mail.a", {"one", "any"}),
+            ("mail.a.b", {"two", "any", "end"}),
+            ("b", {"end"}),
+        ]:
+            with self.subTest(key):
+                result = self.task("echo").apply_async([1], exchange="news", routing_key=key)
+                jobs = Job.objects.about(f"celery:{result.id}")
+                self.assertEqual({job.queue for job in jobs}, queues)
+
+    def test_publishing_imports_no_task_module(self):
+        self.configure(imports=[f"{__package__}.needs_library"])
+        self.app.send_task("heavy.train").revoke()
+        self.assertEqual(states(), ["cancelled"])
+
+    def test_task_from_a_migration_waits_for_the_job_tables(self):
+        plan = [(mock.Mock(app_label="nobroker"), False)]
+        outbox.before_migrate(using="default", plan=plan)
+        self.addCleanup(outbox.after_migrate)
+        with self.assertNumQueries(0), self.captureOnCommitCallbacks(execute=True):
+            self.task("echo").delay(1)
+        outbox.after_migrate()
+        self.assertEnqueued(self.task("echo"), args=[1], count=1)
+
+    def test_rate_limit_applies_to_tasks_published_without_it(self):
+        with mock.patch.object(self.task("limited"), "rate_limit", None):
+            for _ in range(3):
+                self.task("limited").delay()
+        run_due()
+        self.assertEqual((calls, states().count("ready")), (["limited"], 2))
+
     def test_invalid_options(self):
         for options in ({"queue": "a b"}, {"priority": 255}, {"time_limit": "soon"}):
             with self.subTest(options), self.assertRaises(ValueError):
@@ -93,13 +134,13 @@ class PublishTests(BridgeMixin, JobAssertions, TestCase):
                 self.app.task(name=name, shared=False, **options)(states).delay()
                 self.assertIs(Job.objects.get(task=name).max_attempts == 1, once)
 
-    def test_first_call_does_not_set_up_django_again(self):
+    def test_importing_tasks_does_not_set_up_django_again(self):
         self.enterContext(mock.patch.object(sys, "path", [*sys.path]))
         self.enterContext(mock.patch.object(signals.import_modules, "receivers", []))
         self.fixup = DjangoFixup(self.app).install()
         self.addCleanup(clear_script_prefix)
         set_script_prefix("/shop/")
-        self.task("echo").delay(1)
+        app_with_tasks()
         self.assertEqual(get_script_prefix(), "/shop/")
 
     def test_rate_limit(self):
@@ -117,6 +158,45 @@ class AsyncTests(BridgeMixin, TransactionTestCase):
 
         asyncio.run(view())
         self.assertEqual(states(), ["ready", "cancelled"])
+
+    def test_chord_in_event_loop(self):
+        async def view():
+            echo = self.task("echo")
+            chord([echo.s(1), echo.s(2)])(echo.s())
+
+        asyncio.run(view())
+        run_due()
+        self.assertEqual(calls[-1], [1, 2])
+
+
+class TransactionTests(BridgeMixin, TransactionTestCase):
+    def test_waiting_for_an_uncommitted_task_raises(self):
+        echo = self.task("echo")
+        parts = [echo.s(1), echo.s(2)]
+        for work in (echo.s(1), echo.s(1) | echo.s(), group(parts), chord(parts, echo.s())):
+            refused = self.assertRaisesMessage(TransactionManagementError, "echo cannot start")
+            with self.subTest(work), transaction.atomic(), refused:
+                work.delay().get(timeout=5)
+
+    def test_waiting_for_a_committed_task_is_allowed(self):
+        result = self.task("echo").delay(1)
+        with transaction.atomic(), self.assertRaises(exceptions.TimeoutError):
+            result.get(timeout=0.01, interval=0.01)
+
+    def test_receivers_may_close_the_connection(self):
+        def tidy(**kwargs):
+            close_old_connections()
+
+        for signal in (signals.task_prerun, signals.before_task_publish):
+            signal.connect(tidy)
+            self.addCleanup(signal.disconnect, tidy)
+        echo = self.task("echo")
+        self.app.add_periodic_task(10**8, echo.s("tick"), name="tick")
+        chord([echo.s(1), echo.s(2)])(echo.s())
+        run_due()
+        Schedule.objects.update(next_at=datetime.now(UTC) - timedelta(seconds=5))
+        run_due()
+        self.assertEqual((calls, {*states()}), ([1, 2, [1, 2], "tick"], {"done"}))
 
 
 class RunTests(BridgeMixin, TestCase):
@@ -154,6 +234,19 @@ class RunTests(BridgeMixin, TestCase):
             self.task("refuse").delay(requeue)
         run_due()
         self.assertEqual(states(), ["done", "ready", "dead"])
+
+    def test_sys_exit_fails_the_task_at_once(self):
+        result = self.task("leave").delay()
+        run_due()
+        self.assertEqual(states(), ["dead"])
+        self.assertIsInstance(result.result, exceptions.WorkerLostError)
+
+    def test_early_acknowledgement_applies_to_a_task_sent_by_name(self):
+        self.app.send_task("once")
+        self.app.task(name="once", shared=False, acks_late=False)(states)
+        Job.objects.update(attempts=1, lease_losses=1)
+        run_due()
+        self.assertIn("acks_late is False", Job.objects.dead().get().last_error)
 
     def test_expires(self):
         past = datetime.now(UTC) - timedelta(hours=1)
@@ -260,13 +353,26 @@ class AdminTests(BridgeMixin, TestCase):
         self.assertEqual((states(), result.state), (["done"], "SUCCESS"))
         self.assertEqual(calls, ["call", "ConnectionError", "service is up", "call", "success"])
 
-    def test_positional_secrets_are_masked(self):
+    def test_arguments_need_the_unmask_permission(self):
         log_in = self.task("shop.log-in")
-        (log_in.si("annabel", "hunter2") | log_in.si("bob", "hunter3")).delay()
+        first = log_in.si("annabel", password="hunter2").set(headers={"link": "/reset/1"})
+        (first | log_in.si("roberta", "hunter3")).delay()
+        job = Job.objects.get()
+        for url in (page(job), reverse("admin:nobroker_job_changelist")):
+            for word in ("annabel", "roberta", "hunter", "/reset/1"):
+                self.assertNotContains(self.client.get(url), word)
+        self.assertEqual(
+            JobTexts(job, with_secrets=True).arguments, '"annabel", password="hunter2"'
+        )
+
+    def test_argsrepr_is_shown_and_hides_the_arguments_in_errors(self):
+        self.task("shop.log-in").apply_async(["annabel@example.com", "x"], argsrepr="(<hidden>)")
         run_due()
-        response = self.client.get(page(Job.objects.get()))
-        self.assertContains(response, "annabel")
-        self.assertNotContains(response, "hunter")
+        job = Job.objects.dead().get()
+        self.assertEqual(JobTexts(job).arguments, "(<hidden>)")
+        response = self.client.get(page(job))
+        self.assertContains(response, "cannot log in")
+        self.assertNotContains(response, "annabel")
 
     def test_pickle_is_neither_loaded_nor_shown(self):
         self.configure(accept_content=["pickle"], task_serializer="pickle")
@@ -338,12 +444,45 @@ class ControlTests(BridgeMixin, TestCase):
         run_due()
         self.assertEqual(calls, [0])
 
+    def test_revocation_outlasts_jobs_and_then_expires(self):
+        self.app.control.revoke("report")
+        self.task("echo").apply_async([1], task_id="report")
+        run_due()
+        CeleryRecord.objects.update(expires_at=datetime(2000, 1, 1, tzinfo=UTC))
+        self.task("echo").apply_async([2], task_id="report")
+        run_due()
+        records.prune()
+        self.assertEqual((calls, CeleryRecord.objects.count()), ([2], 0))
+
+    def test_operator_can_retry_a_revoked_task(self):
+        self.task("flaky").delay(1).revoke()
+        transitions.requeue(Queue("celery").jobs)
+        run_due()
+        self.assertEqual(calls, [0, 1])
+
+    def test_cancelling_a_running_job_stops_its_retries(self):
+        def cancel(**kwargs):
+            transitions.cancel(Queue("celery").jobs)
+
+        signals.task_prerun.connect(cancel)
+        self.addCleanup(signals.task_prerun.disconnect, cancel)
+        self.task("flaky").delay(9)
+        with self.assertLogs("django_nobroker", "WARNING"):
+            run_due()
+        self.assertEqual(calls, [0])
+
+    def test_purged_id_can_be_used_again(self):
+        echo = self.task("echo")
+        echo.apply_async([1], task_id="sync")
+        self.app.control.purge()
+        (echo.si(2) | echo.si(3).set(task_id="sync")).delay()
+        run_due()
+        self.assertEqual(calls, [2, 3])
+
     def test_other_commands_raise(self):
-        result, control = self.task("echo").delay(1), self.app.control
-        for call in (control.ping, control.inspect().active, lambda: result.revoke(terminate=True)):
+        for call in (self.app.control.shutdown, self.app.control.inspect().conf):
             with self.assertRaisesMessage(NotImplementedError, "nobroker://"):
                 call()
-        self.assertEqual(states(), ["ready"])
 
     def test_length_and_purge_ignore_other_jobs(self):
         self.task("echo").delay(1)
@@ -397,3 +536,59 @@ class ChordTests(BridgeMixin, TestCase):
         Queue("celery").requeue_dead()
         run_due()
         self.assertEqual(calls[-1], [1, None])
+
+    def test_chord_outlasts_the_stored_results(self):
+        echo = self.task("echo")
+        chord([echo.s(Decimal(1)).set(queue="a"), echo.s(2)])(echo.s())
+        run_due("a")
+        self.app.backend.client.cache.clear()
+        run_due()
+        self.assertEqual(calls[-1], [Decimal(1), 2])
+        self.assertFalse(CeleryRecord.objects.filter(kind="part").exists())
+
+    def test_callback_runs_once_although_jobs_are_not_kept(self):
+        echo = self.task("echo")
+        chord([echo.s(1).set(queue="a"), echo.s(2)])(echo.s())
+        run_due()
+        Job.objects.exclude(queue="a").delete()
+        self.run_twice("a")
+        run_due()
+        self.assertEqual(calls.count([1, 2]), 1)
+
+    def test_callback_keeps_its_options(self):
+        echo = self.task("echo")
+        callback = echo.s().set(queue="urgent", priority=9, countdown=3600, time_limit=5)
+        chord([echo.s(1), echo.s(2)])(callback)
+        run_due("celery")
+        self.assertEqual(Job.objects.get(queue="urgent").priority, 100)
+        run_due()
+        job = Job.objects.delayed().get()
+        self.assertEqual((job.queue, job.priority), ("urgent", 9))
+        self.assertEqual(job.system_metadata["time_limits"], [5, 0])
+
+    def test_generated_and_added_parts(self):
+        echo = self.task("echo")
+
+        @self.app.task(name="grow", bind=True, shared=False)
+        def grow(task):
+            task.add_to_chord(echo.s(3))
+            return 2
+
+        result = chord(part for part in (echo.s(1), grow.s()))(echo.s())
+        run_due()
+        self.assertEqual(result.result, [1, 2, 3])
+
+    def test_chord_of_the_previous_release_completes(self):
+        echo = self.task("echo")
+        result = chord([echo.s(1), echo.s(2)])(echo.s())
+        CeleryRecord.objects.all().delete()
+        run_due()
+        self.assertEqual(result.result, [1, 2])
+
+    def test_chord_completes_if_the_previous_release_ran_a_part(self):
+        echo = self.task("echo")
+        result = chord([echo.s(1).set(queue="old"), echo.s(2)])(echo.s())
+        run_due("old")
+        CeleryRecord.objects.filter(kind="part").delete()
+        run_due()
+        self.assertEqual(result.result, [1, 2])

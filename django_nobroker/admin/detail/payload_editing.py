@@ -121,7 +121,7 @@ def _form(page: BaseJobPage, request: HttpRequest, job: Job) -> HttpResponse:
 def _check(edited: Edit, *, with_secrets: bool) -> None:
     """Validate the edit; set its payload and diff, or its error."""
     job, texts = edited.job, JobTexts(edited.job)
-    keys, positions = texts.keys, texts.positions
+    keys, positions = texts.payload_keys, texts.positions
     if not constant_time_compare(edited.seen, state_of(job)):
         edited.changed_meanwhile = True
         return

@@ -316,6 +316,18 @@ class Forwarder(Handler):
         return forwarding.legacy_result(self.alias, value)
 
 
+class AdaptedHandler(Handler):
+    """Runs a task of another framework."""
+
+    def __init__(self, adapter: adapters.Adapter, job: Job) -> None:
+        function, policy = adapter.handler(job)
+        super().__init__(function, job.task, policy=policy, serial=adapter.serial)
+        self.adapter = adapter
+
+    def prepare_thread(self) -> None:
+        self.adapter.prepare_thread()
+
+
 class NoHandler(Handler):
     """Fails a job whose task cannot be looked up."""
 
@@ -362,8 +374,7 @@ class Tasks:
             raise
         if adapter is None:
             return None
-        function, policy = adapter.handler(job)
-        return Handler(function, job.task, policy=policy, serial=adapter.serial)
+        return AdaptedHandler(adapter, job)
 
     def _note_unknown(self, path: str, error: UnknownTask, until: float) -> None:
         if path not in self._unknown:

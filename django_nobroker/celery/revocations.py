@@ -1,0 +1,125 @@
+"""Revoked tasks. A revocation is a record, so it also stops a task that is published later."""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from functools import partial
+
+from celery import signals, states
+from celery.app.task import Context
+from celery.backends.base import DisabledBackend
+from celery.exceptions import TaskRevokedError
+from celery.worker import state as worker_state
+from celery.worker.request import Request
+from django.db import transaction
+
+from .. import sql, transitions
+from ..clock import monotonic
+from ..exceptions import SerializationError, UnknownTask
+from ..models import Job, JobQuerySet, State
+from ..sql import formats
+from . import messages
+from .app import get_app
+from .records import Kind, Records
+
+# The task of the cancelled jobs with which earlier releases recorded a revocation.
+MARKER = "celery.revoked"
+# Jobs that were leased together share one query for this many seconds, if nothing is revoked.
+SHARED_FOR = 0.05
+
+# For each task id, the ids of the jobs that the revocation has cancelled.
+_revoked = Records(Kind.REVOKED)
+# The lease time of the last job for which there was no revocation at all, and when that was.
+_none_found: tuple[object, float] = (None, 0.0)
+
+
+def jobs_of(task_id: str) -> JobQuerySet:
+    """Return the jobs of a task id, the newest first."""
+    return Job.objects.using(sql.database(None)).about(messages.subject(task_id))
+
+
+def revoked_ids() -> list[str]:
+    """Return the task ids whose revocation has not expired."""
+    return list(_revoked.live.values_list("name", flat=True))
+
+
+def revoke(task_id: str, *, terminate: bool) -> None:
+    """Cancel the waiting jobs of a task id, and with `terminate` its running job too."""
+    affected = (State.READY, State.LEASED) if terminate else (State.READY,)
+    jobs = jobs_of(task_id).filter(state__in=affected)
+    found = list(jobs)
+    _revoked.put({task_id: [job.pk for job in found]}, worker_state.REVOKE_EXPIRES)
+    if not transitions.cancel(jobs.filter(pk__in=[job.pk for job in found])):
+        transaction.on_commit(partial(_store_if_unpublished, task_id), using=jobs.db)
+        return
+    for job in found:
+        if not messages.is_json(job):
+            # report_cancelled() cannot see the chain and chord of a pickled message.
+            with suppress(SerializationError, UnknownTask):
+                context = Context(messages.to_request(job).request_dict)
+                transaction.on_commit(partial(_store_revoked, context), using=jobs.db)
+
+
+def _store_if_unpublished(task_id: str) -> None:
+    backend = get_app().backend
+    if isinstance(backend, DisabledBackend) or jobs_of(task_id).exists():
+        return
+    if backend.get_state(task_id) == states.PENDING:
+        backend.mark_as_revoked(task_id, "revoked")
+
+
+def is_revoked(job: Job, request: Request) -> bool:
+    """Return whether a job that is about to start must be cancelled instead."""
+    global _none_found
+    if request.id in worker_state.revoked or _follows_cancelled_job(job, request):
+        return True
+    if _none_found[0] == job.leased_at and monotonic() - _none_found[1] < SHARED_FOR:
+        return False
+    if not _revoked.live.exists():
+        _none_found = job.leased_at, monotonic()
+        return False
+    if (cancelled := _revoked.get(request.id)) is None:
+        return False
+    if job.pk not in cancelled:
+        _revoked.put({request.id: [*cancelled, job.pk]}, worker_state.REVOKE_EXPIRES)
+    elif jobs_of(request.id).filter(pk=job.pk, state=State.LEASED).exists():
+        # An operator has retried the cancelled job, which ends the revocation.
+        _revoked.rows.filter(name=request.id).delete()
+        return False
+    return True
+
+
+def _follows_cancelled_job(job: Job, request: Request) -> bool:
+    """Return whether this is a new retry of a task that was cancelled while it ran."""
+    if not request.request_dict.get("retries") or job.fence > 1:
+        return False
+    earlier = jobs_of(request.id).filter(pk__lt=job.pk).values_list("state", flat=True)
+    return earlier.first() == State.CANCELLED
+
+
+def report_cancelled(jobs: JobQuerySet) -> None:
+    """Report cancelled jobs as revoked. This runs in the admin too, so it unpickles no message."""
+    # A copy of the database that is being adopted may share its original's result backend.
+    if formats.guard(jobs.db):
+        return
+    for job in jobs.exclude(task=MARKER):
+        report_revoked(messages.to_context(job))
+
+
+def report_revoked(request: Context, *, expired: bool = False) -> None:
+    """Store the state REVOKED and send `task_revoked`."""
+    _store_revoked(request, "expired" if expired else "revoked")
+    task = get_app().tasks.get(request.task)
+    signals.task_revoked.send(task, request=request, terminated=False, signum=None, expired=expired)
+
+
+def _store_revoked(request: Context, reason: str = "revoked") -> None:
+    task = get_app().tasks.get(request.task)
+    backend = (task or get_app()).backend
+    # A job can still be cancelled for a moment after its task has succeeded.
+    if isinstance(backend, DisabledBackend) or backend.get_state(request.id) == states.SUCCESS:
+        return
+    store = not task or not request.ignore_result or task.store_errors_even_if_ignored
+    # Unlike mark_as_revoked(), this also ends the rest of a chain, which a chord may wait for.
+    error, options = TaskRevokedError(reason), {"call_errbacks": False, "state": states.REVOKED}
+    backend.mark_as_failure(request.id, error, request=request, store_result=store, **options)

@@ -1,0 +1,180 @@
+"""Starts and stops Celery's own worker around ours, for its signals, logging and bootsteps.
+
+That worker consumes nothing and has no pool: `execution` runs the tasks.
+"""
+
+from __future__ import annotations
+
+import logging
+import os
+import threading
+from collections.abc import Iterator
+from contextlib import contextmanager
+from functools import cache
+from typing import TYPE_CHECKING, Any
+
+from celery import Celery, bootsteps, signals
+from celery.app import trace
+from celery.apps.worker import Worker
+from celery.concurrency.base import BasePool
+from celery.fixups.django import DjangoWorkerFixup
+from celery.utils.imports import symbol_by_name
+from celery.utils.nodenames import gethostname
+from celery.worker.consumer import Consumer, Tasks
+from kombu import Connection
+
+from .app import source_of
+
+if TYPE_CHECKING:
+    from ..models import WorkerProcess
+
+logger = logging.getLogger("django_nobroker")
+
+_lock = threading.Lock()
+# The node name and the consumer of the running worker.
+hostname = gethostname()
+consumer: Consumer | None = None
+
+
+def node_name(process: WorkerProcess) -> str:
+    """Return a worker's name in Celery. Processes with the same --name and host share it."""
+    return process.name if "@" in process.name else f"{process.name or 'celery'}@{process.host}"
+
+
+def init_process(app: Celery) -> None:
+    """Send `worker_process_init` once. Call it on the thread that runs the tasks."""
+    with _lock:
+        _init_process(app)
+
+
+@cache
+def _init_process(app: Celery) -> None:
+    app.loader.init_worker_process()
+    trace.setup_worker_optimizations(app, hostname)
+    signals.worker_process_init.send(sender=hostname)
+
+
+def needs_broker(step: Any) -> bool:
+    """Return whether a bootstep consumes messages of its own."""
+    return issubclass(symbol_by_name(step), bootsteps.ConsumerStep)
+
+
+@contextmanager
+def running(app: Celery, process: WorkerProcess, *, on_this_thread: bool) -> Iterator[None]:
+    """Run the block between Celery's start-up and shutdown.
+
+    `on_this_thread`: whether tasks will run on the calling thread.
+    """
+    global consumer, hostname
+    hostname = node_name(process)
+    names = process.queues.split(", ")
+    # The task modules are imported already.
+    app.loader.worker_initialized = True
+    app.loader.on_worker_init()
+    with _without_django_fixup():
+        worker = _Worker(
+            app=app,
+            hostname=hostname,
+            quiet=True,
+            loglevel=logging.getLogger("celery.task").getEffectiveLevel(),
+            concurrency=process.concurrency,
+            pool_cls=_Pool,
+            consumer_cls=_Consumer,
+            use_eventloop=False,
+            task_events=False,
+            without_mingle=True,
+            without_gossip=True,
+            without_heartbeat=True,
+            queues=[name for name in names if name in app.amqp.queues],
+        )
+    consumer = worker.consumer
+    worker.pool.runs_tasks_here = on_this_thread
+    # Not start(), which would log an error in a bootstep and carry on.
+    worker.blueprint.start(worker)
+    try:
+        yield
+    finally:
+        signals.worker_shutting_down.send(sender=hostname, sig="SIGTERM", how="Warm", exitcode=0)
+        worker.signal_consumer_close()
+        worker.blueprint.stop(worker)
+        signals.worker_shutdown.send(sender=worker)
+
+
+@contextmanager
+def _without_django_fixup() -> Iterator[None]:
+    """Keep Celery from closing the sockets of live connections, and reconnecting for each task."""
+    install, DjangoWorkerFixup.install = DjangoWorkerFixup.install, lambda self: self
+    try:
+        yield
+    finally:
+        DjangoWorkerFixup.install = install
+
+
+class _Pool(BasePool):
+    runs_tasks_here = False
+
+    def on_start(self) -> None:
+        signals.worker_before_create_process.send(sender=self)
+        if self.runs_tasks_here:
+            init_process(self.app)
+
+    def on_stop(self) -> None:
+        signals.worker_process_shutdown.send(sender=hostname, pid=os.getpid(), exitcode=0)
+
+
+class _Consumer(Consumer):
+    class Blueprint(Consumer.Blueprint):
+        default_steps = (Tasks,)
+
+        def claim_steps(self) -> dict[str, Any]:
+            steps = super().claim_steps()
+            return {name: step for name, step in steps.items() if not needs_broker(step)}
+
+    def start(self) -> None:
+        self.blueprint.start(self)
+        self.on_ready()
+
+    def connect(self) -> Connection:
+        # Not the configured broker, which a project that is moving back has already restored.
+        return Connection("nobroker://")
+
+
+class _Worker(Worker):
+    def on_before_init(self, quiet: bool = False, **kwargs: Any) -> None:
+        # Unlike Celery's, this does not refuse to run as root.
+        self.quiet = quiet
+        trace.setup_worker_optimizations(self.app, self.hostname)
+        signals.celeryd_init.send(self.hostname, instance=self, conf=self.app.conf, options=kwargs)
+
+    def on_after_init(self, **kwargs: Any) -> None:
+        # Other jobs share the process, so their output is only redirected on request.
+        if not source_of(self.app, "worker_redirect_stdouts"):
+            kwargs["redirect_stdouts"] = False
+        super().on_after_init(**kwargs)
+
+    def setup_logging(self, colorize: bool | None = None) -> Any:
+        """Let Celery set up logging, but replace the project's handlers only on request."""
+        root, tasks = logging.getLogger(), logging.getLogger("celery.task")
+        hijack = "worker_hijack_root_logger"
+        if tasks.hasHandlers() and not (source_of(self.app, hijack) and self.app.conf[hijack]):
+            return self._send_logging_signals(root, tasks)
+        handled = super().setup_logging(colorize)
+        if not handled and logger.handlers:
+            for handler in root.handlers:
+                if type(handler) is logging.StreamHandler:
+                    handler.addFilter(lambda record: record.name != logger.name)
+        return handled
+
+    def _send_logging_signals(self, root: logging.Logger, tasks: logging.Logger) -> Any:
+        options = {"sender": None, "loglevel": self.loglevel, "logfile": None, "colorize": False}
+        log = self.app.log
+        if not (handled := signals.setup_logging.send(format=log.format, **options)):
+            signals.after_setup_logger.send(logger=root, format=log.format, **options)
+            signals.after_setup_task_logger.send(logger=tasks, format=log.task_format, **options)
+        return handled
+
+    def install_platform_tweaks(self, worker: Any) -> None:
+        """Leave the signal handlers to our worker."""
+
+    def set_process_status(self, info: str) -> None:
+        """Keep the process's title."""

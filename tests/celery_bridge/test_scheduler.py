@@ -1,0 +1,185 @@
+"""The project's own scheduler, under the lease."""
+
+import threading
+from datetime import UTC, datetime, timedelta
+from unittest import mock
+
+from celery import beat as celery_beat
+from celery.schedules import schedule
+from django.test import TransactionTestCase
+
+from django_nobroker import Job
+from django_nobroker.celery import scheduler
+from django_nobroker.models import CeleryRecord, Schedule
+from django_nobroker.reports import health
+from django_nobroker.testing import run_due
+
+from .base import BridgeMixin
+
+HOUR = timedelta(hours=1)
+LONG_AGO = datetime(2000, 1, 1, tzinfo=UTC)
+
+
+class Hourly(schedule):
+    """Due every hour, on a clock that tests set."""
+
+    time = LONG_AGO
+
+    def __init__(self, *args, **kwargs):
+        super().__init__(HOUR)
+
+    def now(self):
+        return Hourly.time
+
+
+class Saving(celery_beat.Scheduler):
+    """Saves its runs where all hosts read them, as django-celery-beat does."""
+
+    saved = {}
+
+    def setup_schedule(self):
+        super().setup_schedule()
+        for name, entry in self.schedule.items():
+            entry.last_run_at = self.saved.get(name, entry.last_run_at)
+
+    def sync(self):
+        ran = {name: one.last_run_at for name, one in self.schedule.items() if one.total_run_count}
+        self.saved.update(ran)
+
+
+def expire_lease():
+    CeleryRecord.objects.filter(kind="lease").update(expires_at=LONG_AGO)
+
+
+def problems():
+    return [text for text in health.check("default").problems if "scheduler" in text]
+
+
+class SchedulerTests(BridgeMixin, TransactionTestCase):
+    def setUp(self):
+        super().setUp()
+        self.enterContext(mock.patch.object(Hourly, "time", LONG_AGO))
+        self.enterContext(mock.patch.dict(Saving.saved))
+        self.configure(beat_schedule={"bill": {"task": "echo", "schedule": Hourly(), "args": [1]}})
+
+    def take_over(self, cls="celery.beat:PersistentScheduler"):
+        expire_lease()
+        beat = scheduler.Beat(self.app, cls)
+        self.assertTrue(beat.acquire())
+        self.tick(beat)
+        return beat
+
+    def tick(self, beat):
+        beat._next_tick = 0
+        beat.tick()
+
+    def test_lease_has_one_holder_until_it_is_closed(self):
+        first, second = self.take_over(), scheduler.Beat(self.app, Saving)
+        self.assertFalse(second.acquire())
+        first.close()
+        self.assertTrue(second.acquire())
+
+    def test_successors_neither_repeat_nor_postpone_a_slot(self):
+        for cls in ("celery.beat:PersistentScheduler", celery_beat.Scheduler, Saving):
+            with self.subTest(cls):
+                Job.objects.all().delete()
+                CeleryRecord.objects.all().delete()
+                counts = []
+                for _ in range(6):
+                    self.take_over(cls)
+                    counts.append(Job.objects.count())
+                    Hourly.time += HOUR / 2
+                self.assertEqual(counts, [0, 0, 1, 1, 2, 2])
+
+    def test_former_holder_publishes_nothing(self):
+        former = self.take_over()
+        Hourly.time += HOUR
+        self.take_over()
+        with self.assertLogs("django_nobroker", "WARNING"):
+            self.tick(former)
+        self.assertEqual((Job.objects.count(), former.is_held), (1, False))
+
+    def test_run_that_was_published_but_not_saved_is_not_repeated(self):
+        first = self.take_over(Saving)
+        Hourly.time += HOUR
+        with mock.patch.object(Saving, "sync", side_effect=KeyboardInterrupt):
+            self.assertRaises(KeyboardInterrupt, self.tick, first)
+        Saving.saved["bill"] = LONG_AGO
+        self.take_over(Saving)
+        self.assertEqual(Job.objects.count(), 1)
+
+    def test_scheduler_that_raises_loses_the_lease_and_fails_the_health_check(self):
+        beat = self.take_over(Saving)
+        self.assertEqual(problems(), [])
+        with (
+            mock.patch.object(Saving, "tick", side_effect=KeyError),
+            self.assertLogs("django_nobroker", "ERROR"),
+        ):
+            self.tick(beat)
+        self.assertFalse(scheduler.is_running())
+        self.assertIn("KeyError", problems()[0])
+
+    def test_entry_that_cannot_be_sent_fails_the_health_check(self):
+        self.app.conf.beat_schedule["bill"]["options"] = {"queue": "a b"}
+        beat = self.take_over()
+        Hourly.time += HOUR
+        with self.assertLogs("celery.beat", "ERROR"):
+            self.tick(beat)
+        self.assertTrue(beat.is_held)
+        self.assertIn("an entry was not sent", problems()[0])
+
+    def test_scheduler_that_hangs_is_reported(self):
+        self.app.conf.beat_scheduler = Saving
+        hangs, released = threading.Event(), threading.Event()
+        self.enterContext(
+            mock.patch.object(Saving, "tick", lambda _: hangs.set() or released.wait())
+        )
+        thread = scheduler.BeatThread(self.app)
+        self.addCleanup(thread.stop)
+        self.addCleanup(released.set)
+        thread.maintain()
+        self.assertTrue(hangs.wait(30))
+        thread._beat.renewed_at -= scheduler.lease_seconds()
+        with self.assertLogs("django_nobroker", "ERROR"):
+            thread.maintain()
+        self.assertIn("has not returned", problems()[0])
+
+    def test_health_check_fails_if_no_scheduler_runs(self):
+        self.app.conf.beat_scheduler = Saving
+        self.assertIn("No worker runs", problems()[0])
+        self.take_over().close()
+        self.assertEqual(problems(), [])
+        expire_lease()
+        self.assertIn("No worker runs", problems()[0])
+
+    def start_celery_beat(self, cls):
+        service = celery_beat.Service(self.app, scheduler_cls=cls)
+        with self.assertLogs("django_nobroker", "WARNING"):
+            celery_beat.signals.beat_init.send(sender=service)
+        service.scheduler.tick()
+        return service
+
+    def test_celery_beat_waits_for_the_lease(self):
+        self.app.conf.beat_scheduler = Saving
+        worker = self.take_over(Saving)
+        service = self.start_celery_beat(Saving)
+        Hourly.time += HOUR
+        service.scheduler.tick()
+        self.assertEqual(Job.objects.count(), 0)
+        worker.close()
+        service.scheduler.tick()
+        self.assertEqual(Job.objects.count(), 1)
+
+    def test_celery_beat_leaves_a_plain_schedule_to_the_workers(self):
+        entries = {"bill": {"task": "echo", "schedule": 10**8, "args": [1]}}
+        self.configure(beat_schedule=entries, beat_scheduler=celery_beat.Scheduler)
+        self.start_celery_beat(celery_beat.Scheduler)
+        self.assertFalse(scheduler.is_running())
+
+    def test_periodic_jobs_give_way_to_celery_beat_with_another_scheduler(self):
+        self.configure(beat_schedule={"bill": {"task": "echo", "schedule": 10**8, "args": [1]}})
+        self.start_celery_beat(Saving)
+        run_due()
+        Schedule.objects.update(next_at=datetime.now(UTC) - timedelta(seconds=5))
+        run_due()
+        self.assertEqual([job.state for job in Job.objects.all()], ["cancelled"])
