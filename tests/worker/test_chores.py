@@ -23,7 +23,7 @@ class ReapTests(Quiet, TestCase):
         expire(*jobs)
         return jobs
 
-    def test_others_that_expired(self):
+    def test_expired_leases_of_other_workers_are_reaped(self):
         jobs = self.expired()
         bench = Bench()
         bench.be_in_touch()
@@ -35,14 +35,14 @@ class ReapTests(Quiet, TestCase):
         self.assertEqual(bench.returns, 1)
 
     @mock.patch.object(maintenance, "BUDGET", -1.0)
-    def test_a_batch_even_when_the_time_for_it_is_over(self):
+    def test_one_batch_is_reaped_even_without_time_budget(self):
         jobs = self.expired()
         bench = Bench()
         bench.be_in_touch()
         bench.maintenance.tick()
         self.assertEqual(states(*jobs), ["ready"] * 3)
 
-    def test_not_before_it_has_been_in_touch_for_a_whole_lease(self):
+    def test_new_worker_waits_one_visibility_timeout_before_reaping(self):
         jobs = self.expired()
         bench = Bench()
         bench.be_in_touch(seconds=5)
@@ -50,7 +50,7 @@ class ReapTests(Quiet, TestCase):
         self.assertEqual(states(*jobs), ["leased"] * 3)
 
     @skipUnless(sql.dialect(connection).has_single_writer, "others have more than one writer")
-    def test_nor_at_once_if_a_transaction_may_have_kept_its_holder_from_renewing(self):
+    def test_reaping_waits_when_a_write_lock_may_have_blocked_renewal(self):
         bench = Bench()
         bench.be_in_touch()
         [job] = self.expired(1)
@@ -62,7 +62,7 @@ class ReapTests(Quiet, TestCase):
         bench.maintenance.tick()
         self.assertEqual(states(job), ["ready"])
 
-    def test_nor_after_it_has_been_stopped_itself(self):
+    def test_suspended_worker_does_not_reap_on_resuming(self):
         jobs = self.expired()
         bench = Bench()
         bench.be_in_touch()
@@ -70,7 +70,7 @@ class ReapTests(Quiet, TestCase):
         bench.maintenance.tick()
         self.assertEqual(states(*jobs), ["leased"] * 3)
 
-    def test_by_workers_that_live_for_one_beat(self):
+    def test_short_lived_workers_reap_leases_noted_earlier(self):
         jobs = self.expired()
         Bench().maintenance.tick()
         self.assertEqual(states(*jobs), ["leased"] * 3)
@@ -79,7 +79,7 @@ class ReapTests(Quiet, TestCase):
         Bench().maintenance.tick()
         self.assertEqual(states(*jobs), ["ready"] * 3)
 
-    def test_what_was_noted_before_an_outage_proves_nothing_after_it(self):
+    def test_expiry_noted_before_an_outage_is_not_reaped_after_it(self):
         """Its holder may have been kept from renewing all the while."""
         [job] = self.expired(1)
         seen_expired(job, seconds=60)
@@ -110,7 +110,7 @@ class ReapTests(Quiet, TestCase):
         return run
 
     @override_settings(NOBROKER={"QUEUES": {"urgent": {"VISIBILITY_TIMEOUT": 1}}})
-    def test_each_queue_is_judged_by_its_own_timeout(self):
+    def test_outage_is_judged_by_each_queues_own_timeout(self):
         """A process that stands still for 5 s says nothing about leases of 30 s."""
         [urgent], [job] = self.expired(1, "urgent"), self.expired(1)
         bench = Bench()
@@ -120,7 +120,7 @@ class ReapTests(Quiet, TestCase):
         self.assertEqual(states(urgent, job), ["leased", "ready"])
 
     @override_settings(NOBROKER={"QUEUES": {"urgent": {"VISIBILITY_TIMEOUT": 1}}})
-    def test_a_queue_that_was_held_up_does_not_hold_up_the_others(self):
+    def test_delayed_reap_of_one_queue_does_not_block_others(self):
         [urgent], [job] = self.expired(1, "urgent"), self.expired(1)
         bench = Bench()
         bench.be_in_touch()
@@ -135,7 +135,7 @@ class ReapTests(Quiet, TestCase):
             bench.maintenance.tick()
         self.assertEqual(states(urgent, job), ["leased", "ready"])
 
-    def test_the_last_attempt_is_dead(self):
+    def test_expired_last_attempt_becomes_a_dead_letter(self):
         [job] = self.expired(1)
         alter(job, attempts=job.max_attempts)
         bench = Bench()
@@ -144,7 +144,7 @@ class ReapTests(Quiet, TestCase):
         self.assertEqual(states(job), ["dead"])
         self.assertIn("lease expired", fresh(job).failed_attempts.get().message)
 
-    def test_only_of_the_queues_it_serves(self):
+    def test_only_served_queues_are_reaped(self):
         jobs = self.expired()
         bench = Bench(queues=["other"])
         bench.be_in_touch()
@@ -153,7 +153,7 @@ class ReapTests(Quiet, TestCase):
 
 
 class BurstTests(Quiet, TransactionTestCase):
-    def test_a_worker_with_nothing_to_do_looks_once_before_it_ends(self):
+    def test_idle_burst_worker_checks_expired_leases_before_exiting(self):
         Queue().enqueue(1)
         job = Queue().lease_one()
         expire(job)
@@ -180,7 +180,7 @@ class PruneTests(Quiet, TestCase):
         alter(job, state=state, finished_at=Ahead(0))
         return job
 
-    def test_what_has_been_kept_for_its_time(self):
+    def test_jobs_past_their_retention_are_pruned(self):
         cases = {
             ("a", "done"): None,
             ("a", "cancelled"): None,
@@ -195,20 +195,20 @@ class PruneTests(Quiet, TestCase):
         Bench().maintenance.tick()
         self.assertEqual(states(*jobs), list(cases.values()))
 
-    def test_nothing_before_its_time(self):
+    def test_jobs_within_their_retention_are_kept(self):
         jobs = [self.settled("a", "done"), self.settled("dead", "dead")]
         age(*jobs, seconds=30)
         Bench().maintenance.tick()
         self.assertEqual(states(*jobs), ["done", "dead"])
 
-    def test_waiting_and_leased_jobs_never(self):
+    def test_ready_and_leased_jobs_are_never_pruned(self):
         ready = Queue("a").enqueue(1)
         leased = Queue("b").enqueue(1)
         Queue("b").lease_one()
         Bench().maintenance.tick()
         self.assertEqual(states(ready, leased), ["ready", "leased"])
 
-    def test_more_than_a_batch_goes_on_at_the_next_beat(self):
+    def test_pruning_continues_at_the_next_tick(self):
         Queue("a").enqueue_many(range(1100))
         Job.objects.update(state="done", finished_at=Ahead(-3600))
         bench = Bench()

@@ -28,7 +28,7 @@ class CopyTests(Quiet, TestCase):
         with override_settings(NOBROKER=PRODUCTION):
             work(nothing)
 
-    def test_nothing_happens_in_it(self):
+    def test_worker_changes_nothing_in_another_environments_database(self):
         queue = Queue()
         claimed = queue.enqueue(1)
         queue.lease_one()
@@ -57,7 +57,7 @@ class CopyTests(Quiet, TestCase):
         self.assertEqual(states(job), ["done"])
 
     @override_settings(NOBROKER=STAGING)
-    def test_a_worker_notices_what_is_loaded_over_its_database(self):
+    def test_worker_notices_a_database_restored_from_another_environment(self):
         formats.adopt("default")
         bench = Bench()
         bench.maintenance.tick()
@@ -83,7 +83,7 @@ class CopyTests(Quiet, TestCase):
 
 
 class FirstStartTests(Quiet, TransactionTestCase):
-    def test_one_of_several_wins(self):
+    def test_only_one_of_several_starting_workers_adopts_the_database(self):
         """All have seen that there is no owner before the first of them writes one."""
         write, together = formats.write, threading.Barrier(4, timeout=DEADLINE)
 

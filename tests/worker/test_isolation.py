@@ -34,7 +34,7 @@ SEEN = []
 
 
 class ContextTests(Quiet, TransactionTestCase):
-    def test_no_language_time_zone_or_variable_of_the_job_before(self):
+    def test_language_time_zone_and_context_variables_are_reset(self):
         atomic = policy(atomic=True)
         for handler in (
             found_and_changed,
@@ -50,7 +50,7 @@ class ContextTests(Quiet, TransactionTestCase):
 
 
 class ProcessTests(TransactionTestCase):
-    def test_the_log_goes_on_after_a_handler_has_disabled_it(self):
+    def test_logging_is_restored_after_a_handler_disables_it(self):
         def handler(job):
             logging.disable(logging.CRITICAL)
             # As logging.config does to each logger that exists.
@@ -66,7 +66,7 @@ class ProcessTests(TransactionTestCase):
         self.assertIn("ended with ValueError", "".join(logs.output))
 
     @skipUnless(hasattr(signal, "pthread_sigmask"), "processes are not forked here")
-    def test_a_process_that_a_handler_forks_can_be_ended(self):
+    def test_process_forked_by_a_handler_can_be_terminated(self):
         if multiprocessing.current_process().daemon:
             self.skipTest("the suite runs in parallel, in processes that may have no children")
         codes = []
@@ -83,7 +83,7 @@ class ProcessTests(TransactionTestCase):
         self.assertEqual(codes, [-signal.SIGTERM])
 
     @skipUnless(hasattr(os, "fork"), "processes are not forked here")
-    def test_a_process_that_returns_from_its_handler_ends(self):
+    def test_forked_child_exits_instead_of_running_the_worker(self):
         def handler(job):
             child = os.fork()
             if not child:
@@ -97,6 +97,6 @@ class ProcessTests(TransactionTestCase):
 
 
 class FrozenTests(Quiet, TransactionTestCase):
-    def test_a_worker_ends_in_a_test_that_freezes_the_time(self):
+    def test_idle_timeout_works_when_a_test_freezes_time(self):
         with mock.patch.object(time, "monotonic", return_value=1.0):
             self.assertEqual(work(print, burst=False, idle_timeout=0.05).leased, 0)

@@ -33,13 +33,13 @@ class RenewTests(MaintenanceCase):
             one.deadline = time.monotonic() + left
             alter(one.job, lease_expires_at=Ahead(left))
 
-    def test_a_lease_that_is_young_is_left_alone(self):
+    def test_fresh_lease_is_not_renewed(self):
         bench, [claimed] = self.claimed()
         before = fresh(claimed.job).lease_expires_at
         bench.maintenance.tick()
         self.assertEqual(fresh(claimed.job).lease_expires_at, before)
 
-    def test_all_that_is_held_started_or_not(self):
+    def test_started_and_prefetched_jobs_are_renewed(self):
         bench, claimed = self.claimed(3)
         claimed[0].begin()
         self.near(*claimed)
@@ -51,7 +51,7 @@ class RenewTests(MaintenanceCase):
             self.assertFalse(one.lapsed)
             self.assertGreater(one.deadline - time.monotonic(), 20)
 
-    def test_one_that_expired_and_nobody_took_is_still_ours(self):
+    def test_expired_but_unreaped_lease_is_renewed(self):
         bench, [claimed] = self.claimed()
         self.near(claimed, left=-HOUR)
         bench.claimed_jobs.mark_lapsed()
@@ -60,7 +60,7 @@ class RenewTests(MaintenanceCase):
         bench.finish(claimed)
         self.assertEqual(states(claimed.job), ["done"])
 
-    def test_one_that_is_lost_is_said_once(self):
+    def test_lost_lease_is_logged_once(self):
         bench, (kept, lost) = self.claimed(2)
         self.near(kept, lost)
         cancelled = []
@@ -76,7 +76,7 @@ class RenewTests(MaintenanceCase):
         bench.finish(kept, lost)
         self.assertEqual(bench.counters.stats.lost_leases, 1)
 
-    def test_one_that_runs_long_is_warned_of_once(self):
+    def test_long_running_job_is_warned_about_once(self):
         bench, [claimed] = self.claimed()
         claimed.begin()
         claimed.since -= 10 * HOUR
@@ -87,7 +87,7 @@ class RenewTests(MaintenanceCase):
         self.assertEqual(len(log.output), 1)
         self.assertIn("10 times", log.output[0])
 
-    def test_one_that_waits_for_its_settlement_does_not_run(self):
+    def test_job_awaiting_completion_is_not_warned_about(self):
         bench, [claimed] = self.claimed()
         claimed.begin()
         claimed.since -= 10 * HOUR
@@ -98,7 +98,7 @@ class RenewTests(MaintenanceCase):
 
 
 class ChoresTests(MaintenanceCase):
-    def test_one_that_the_database_refuses_keeps_no_other_from_running(self):
+    def test_failing_maintenance_task_does_not_block_the_others(self):
         bench = Bench()
         with (
             mock.patch.object(bench.maintenance.reap, "run", side_effect=DataError("out of range")),
@@ -108,7 +108,7 @@ class ChoresTests(MaintenanceCase):
         self.assertEqual(len(log.output), 1)
         self.assertTrue(WorkerProcess.objects.filter(pk="bench").exists())
 
-    def test_the_row_of_a_worker_is_written_with_what_it_runs(self):
+    def test_heartbeat_records_the_running_jobs(self):
         bench, [claimed] = self.claimed()
         claimed.begin()
         bench.maintenance.tick()
@@ -123,7 +123,7 @@ class QuietTests(MaintenanceCase):
         for task in bench.maintenance.tasks:
             task.due_at -= seconds
 
-    def test_nothing_is_asked_in_between(self):
+    def test_no_queries_run_between_long_polls(self):
         bench = Bench(poll_interval=600)
         bench.maintenance.tick()
         for _ in range(5):
@@ -134,14 +134,14 @@ class QuietTests(MaintenanceCase):
         with self.assertRaises(AssertionError), self.assertNumQueries(0):
             bench.maintenance.tick()
 
-    def test_what_is_held_is_renewed_all_the_same(self):
+    def test_leases_are_renewed_between_long_polls(self):
         bench, [claimed] = self.claimed(poll_interval=600)
         bench.maintenance.tick()
         claimed.deadline = time.monotonic() + 1
         bench.maintenance.tick()
         self.assertGreater(claimed.deadline, time.monotonic() + 20)
 
-    def test_a_look_proves_nothing_about_the_time_since_the_last_one(self):
+    def test_long_poll_interval_does_not_count_as_watching_the_database(self):
         Queue().enqueue(1)
         job = Queue().lease_one()
         expire(job)
@@ -155,7 +155,7 @@ class QuietTests(MaintenanceCase):
         bench.maintenance.tick()
         self.assertEqual(states(job), ["ready"])
 
-    def test_nobody_takes_it_for_gone(self):
+    def test_worker_with_a_long_poll_interval_counts_as_up(self):
         bench = Bench(poll_interval=3600)
         bench.maintenance.tick()
         workers = WorkerProcess.objects
@@ -174,7 +174,7 @@ class QuietTests(MaintenanceCase):
 
 
 class SignOffTests(MaintenanceCase):
-    def test_a_lease_without_an_answer_is_released_after_an_outage(self):
+    def test_unanswered_lease_is_released_after_an_outage(self):
         bench = Bench()
         job = Queue().enqueue(1, max_attempts=1)
         alter(job, state="leased", attempts=1, leased_by="bench", lease_expires_at=Ahead(30))
@@ -192,14 +192,14 @@ class SignOffTests(MaintenanceCase):
             bench.maintenance.run()
         self.assertEqual(fresh(job).state, "ready")
 
-    def test_a_lease_without_an_answer_is_given_back_at_the_end(self):
+    def test_unanswered_lease_is_released_at_shutdown(self):
         bench, [claimed] = self.claimed(1)
         [job] = Queue().enqueue_many([1])
         transitions.lease("default", sql.Claim(sql.Lane("default", 0, 0), 1, "bench", 30.0))
         bench.maintenance.sign_off()
         self.assertEqual((states(claimed.job, job), fresh(job).attempts), (["leased", "ready"], 0))
 
-    def test_minutes_are_written_at_the_end(self):
+    def test_counters_are_written_at_shutdown(self):
         bench, claimed = self.claimed(3)
         bench.finish(*claimed)
         bench.maintenance.sign_off()
@@ -207,7 +207,7 @@ class SignOffTests(MaintenanceCase):
 
 
 class ShowTests(MaintenanceCase):
-    def test_a_row_for_people(self):
+    def test_worker_row_is_written_and_removed_at_shutdown(self):
         bench, (first, _) = self.claimed(2)
         bench.maintenance.tick()
         row = WorkerProcess.objects.get()
@@ -220,7 +220,7 @@ class ShowTests(MaintenanceCase):
         bench.maintenance.sign_off()
         self.assertFalse(WorkerProcess.objects.exists())
 
-    def test_a_row_that_was_taken_off_is_written_again(self):
+    def test_deleted_worker_row_is_written_again(self):
         bench = Bench()
         bench.maintenance.tick()
         WorkerProcess.objects.all().delete()
@@ -228,7 +228,7 @@ class ShowTests(MaintenanceCase):
         bench.maintenance.tick()
         self.assertTrue(WorkerProcess.objects.filter(pk="bench").exists())
 
-    def test_so_is_that_of_a_worker_that_started_long_ago(self):
+    def test_rewritten_worker_row_has_a_fresh_heartbeat(self):
         bench = Bench()
         bench.maintenance.tick()
         bench.context.process.heartbeat_at -= timedelta(hours=1)
@@ -237,7 +237,7 @@ class ShowTests(MaintenanceCase):
         bench.maintenance.tick()
         self.assertTrue(WorkerProcess.objects.up().filter(pk="bench").exists())
 
-    def test_finds_its_place_among_those_that_serve_the_same(self):
+    def test_worker_finds_its_rank_among_peers_of_the_same_queues(self):
         for identity, queues in (("a", "*"), ("c", "*"), ("b", "mail")):
             WorkerProcess.objects.create(identity=identity, queues=queues)
         WorkerProcess.objects.create(identity="d", queues="*", heartbeat_at=Ahead(-HOUR))
@@ -245,14 +245,14 @@ class ShowTests(MaintenanceCase):
         bench.maintenance.tick()
         self.assertEqual(bench.peers._place, (3, 1))
 
-    def test_workers_not_heard_of_for_long_are_taken_off(self):
+    def test_long_silent_workers_are_removed(self):
         WorkerProcess.objects.create(identity="gone", queues="*", heartbeat_at=Ahead(-HOUR))
         WorkerProcess.objects.create(identity="late", queues="*", heartbeat_at=Ahead(-60))
         Bench().maintenance.tick()
         listed = set(WorkerProcess.objects.values_list("identity", flat=True))
         self.assertEqual(listed, {"late", "bench"})
 
-    def test_minutes_of_last_week_are_forgotten(self):
+    def test_counters_older_than_a_week_are_deleted(self):
         now = datetime.now(UTC)
         for days in (8, 6):
             Minute.objects.create(queue="default", minute=now - timedelta(days=days))

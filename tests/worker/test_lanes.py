@@ -25,7 +25,7 @@ class LanesTests(SimpleTestCase):
     def order(self, lanes):
         return [(lane.queue, lane.priority) for lane in lanes.due()]
 
-    def test_named_queues_in_strict_order(self):
+    def test_named_queues_are_served_in_strict_order(self):
         lanes = self.lanes(
             Lane("a", 0, 0, -5), Lane("b", 0, 0, -9), Lane("a", 7, 0, -1), queues=["b", "a"]
         )
@@ -33,7 +33,7 @@ class LanesTests(SimpleTestCase):
         lanes.mark_served(Lane("b", 0, 0))
         self.assertEqual(self.order(lanes), [("b", 0), ("a", 7), ("a", 0)])
 
-    def test_all_queues_in_turn(self):
+    def test_all_queues_are_served_in_turn(self):
         lanes = self.lanes(Lane("a", 0, 0, -1), Lane("b", 0, 0, -1), Lane("c", 0, 0, -1))
         served = []
         for _ in range(5):
@@ -42,7 +42,7 @@ class LanesTests(SimpleTestCase):
             lanes.mark_served(first)
         self.assertEqual(served, ["a", "b", "c", "a", "b"])
 
-    def test_a_lane_that_a_notice_names_is_claimed_from_without_a_look(self):
+    def test_notified_lane_is_claimed_without_a_scan(self):
         lanes = self.lanes()
         self.assertEqual(self.order(lanes), [])
         lanes.expire()
@@ -53,7 +53,7 @@ class LanesTests(SimpleTestCase):
         self.assertEqual(self.order(lanes), [])
         self.assertEqual(len(self.reads), 2)
 
-    def test_a_notice_is_no_answer_where_others_may_be_due_first(self):
+    def test_notification_does_not_replace_a_scan_if_other_lanes_may_be_due(self):
         lanes = self.lanes(Lane("a", 9, 0, -1))
         lanes.due()
         lanes.expire()
@@ -61,14 +61,14 @@ class LanesTests(SimpleTestCase):
         self.assertEqual(self.order(lanes), [("a", 9)])
         self.assertEqual(len(self.reads), 2)
 
-    def test_a_notice_is_followed_behind_a_job_that_cannot_be_leased(self):
+    def test_notification_revives_a_lane_marked_empty(self):
         lanes = self.lanes(Lane("a", 0, 0, -1, head=7))
         lanes.mark_empty(lanes.due()[0])
         self.assertEqual(self.order(lanes), [])
         lanes.notify([Lane("a", 0, 0)])
         self.assertEqual(self.order(lanes), [("a", 0)])
 
-    def test_nor_where_the_last_look_was_long_ago(self):
+    def test_notification_does_not_replace_an_overdue_scan(self):
         lanes = self.lanes()
         lanes.due()
         lanes.expire()
@@ -77,27 +77,27 @@ class LanesTests(SimpleTestCase):
         self.assertEqual(self.order(lanes), [])
         self.assertEqual(len(self.reads), 2)
 
-    def test_a_turn_is_for_whoever_has_work(self):
+    def test_only_queues_with_work_take_turns(self):
         lanes = self.lanes(Lane("a", 0, 0, -1), Lane("c", 100, 0, -1))
         lanes.mark_served(Lane("b", 0, 0))
         self.assertEqual(self.order(lanes), [("c", 100), ("a", 0)])
 
-    def test_priority_rules_within_a_queue_only(self):
+    def test_priority_applies_only_within_a_queue(self):
         lanes = self.lanes(Lane("a", -100, 0, -1), Lane("b", 100, 0, -1))
         self.assertEqual(self.order(lanes), [("a", -100), ("b", 100)])
 
-    def test_of_one_priority_the_longest_due_comes_first(self):
+    def test_longest_due_lane_comes_first_within_a_priority(self):
         alone = Lane("a", 0, 2, -1)
         lanes = self.lanes(alone, Lane("a", 0, 0, -9), queues=["a"])
         self.assertEqual([lane.lease_losses for lane in lanes.due()], [0, 2])
         self.assertTrue(alone.isolated)
 
-    def test_what_is_not_due_waits(self):
+    def test_lane_that_is_not_due_is_not_returned(self):
         lanes = self.lanes(Lane("a", 0, 0, 3600), Lane("a", 1, 0, 7200), queues=["a"])
         self.assertEqual(lanes.due(), [])
         self.assertTrue(3500 < lanes.next_due() <= 3601)
 
-    def test_the_workers_look_at_it_one_after_the_other(self):
+    def test_peers_poll_a_delayed_job_at_different_times(self):
         ahead = Lane("a", 0, 0, 1.0, begins_at=datetime(2030, 1, 1, tzinfo=UTC))
         found = []
         for rank in range(4):
@@ -107,7 +107,7 @@ class LanesTests(SimpleTestCase):
             found.append(round(lanes.next_due(), 4))
         self.assertEqual(len(set(found)), 3, "alone, alone and two together")
 
-    def test_no_wait_is_longer_than_an_answer_that_may_lack_a_job_is_good(self):
+    def test_wait_is_capped_while_the_cached_scan_may_miss_a_job(self):
         """A worker with a long poll interval is woken once, and must not miss the job."""
         lanes = self.lanes()
         lanes.due()
@@ -119,13 +119,13 @@ class LanesTests(SimpleTestCase):
         lanes.due()
         self.assertIsNone(lanes.next_due())
 
-    def test_nothing_to_come(self):
+    def test_next_due_is_none_without_delayed_jobs(self):
         lanes = self.lanes(Lane("a", 0, 0, -1), queues=["a"])
         self.assertIsNone(lanes.next_due())
         lanes.due()
         self.assertIsNone(lanes.next_due())
 
-    def test_what_is_excluded_is_not_there(self):
+    def test_excluded_queues_are_ignored(self):
         lanes = self.lanes(Lane("a", 0, 0, -1), Lane("b", 0, 0, 9), exclude=["a", "b"])
         self.assertEqual(lanes.due(), [])
         self.assertIsNone(lanes.next_due())
@@ -140,7 +140,7 @@ class LanesTests(SimpleTestCase):
         lanes.due()
         self.assertEqual(len(self.reads), 2)
 
-    def test_a_lane_that_gave_nothing_is_left_alone_until_its_head_changes(self):
+    def test_empty_lane_is_skipped_until_its_head_changes(self):
         lanes = self.lanes(Lane("a", 0, 0, -1, head=7), Lane("b", 0, 0, -1, head=8))
         lanes.mark_empty(lanes.due()[0])
         self.assertEqual(self.order(lanes), [("b", 0)])
@@ -149,7 +149,7 @@ class LanesTests(SimpleTestCase):
         lanes.expire()
         self.assertEqual(self.order(lanes), [("a", 0)])
 
-    def test_a_job_that_comes_back_at_once_is_seen(self):
+    def test_job_retried_at_once_is_seen(self):
         lanes = self.lanes(Lane("a", 0, 0, -1, head=7))
         lane = lanes.due()[0]
         lanes.mark_served(lane)

@@ -12,7 +12,7 @@ from django_nobroker.worker import WorkerOptions
 
 
 class OptionsTests(SimpleTestCase):
-    def test_defaults(self):
+    def test_default_options_serve_all_queues_with_one_slot(self):
         options = WorkerOptions.checked()
         self.assertIsNone(options.queues)
         self.assertEqual((options.concurrency, options.poll_interval), (1, None))
@@ -24,11 +24,11 @@ class OptionsTests(SimpleTestCase):
         options = WorkerOptions.checked(queues=["b", "a"], exclude=["c"])
         self.assertEqual((options.queues, options.exclude), (("b", "a"), ("c",)))
 
-    def test_no_queue_at_all(self):
+    def test_empty_queue_list_is_refused(self):
         with self.assertRaisesMessage(QueueError, "at least one queue"):
             WorkerOptions.checked(queues=[])
 
-    def test_names_that_are_none(self):
+    def test_invalid_queue_names_are_refused(self):
         for name in ("", "a b", "a,b", "*", "x" * 129, "é", "a\n", None, 5):
             with self.subTest(name=name):
                 with self.assertRaises(QueueError):
@@ -36,7 +36,7 @@ class OptionsTests(SimpleTestCase):
                 with self.assertRaises(QueueError):
                     WorkerOptions.checked(exclude=[name])
 
-    def test_timedeltas_are_seconds(self):
+    def test_timedeltas_are_converted_to_seconds(self):
         options = WorkerOptions.checked(
             poll_interval=timedelta(milliseconds=250),
             idle_timeout=timedelta(minutes=2),
@@ -49,7 +49,7 @@ class OptionsTests(SimpleTestCase):
         )
         self.assertEqual(options.shutdown_timeout, 9.0)
 
-    def test_values_out_of_range(self):
+    def test_values_out_of_range_are_refused(self):
         bad = {
             "concurrency": (0, -1, 1.5, True, "2", None, 100_001),
             "poll_interval": (0, -1, float("nan"), float("inf"), "1", True),
@@ -67,39 +67,39 @@ class OptionsTests(SimpleTestCase):
                 ):
                     WorkerOptions.checked(**{name: value})
 
-    def test_nothing_is_a_time_too(self):
+    def test_zero_durations_are_accepted(self):
         options = WorkerOptions.checked(idle_timeout=0, max_time=0, shutdown_timeout=0)
         self.assertEqual(
             (options.idle_timeout, options.max_time, options.shutdown_timeout), (0.0, 0.0, 0.0)
         )
 
-    def test_no_limit_of_memory_where_it_cannot_be_measured(self):
+    def test_max_memory_is_refused_where_it_cannot_be_measured(self):
         with mock.patch.dict(sys.modules, {"resource": None}):
             self.assertIsNone(WorkerOptions.checked().max_memory)
             with self.assertRaisesMessage(QueueError, "max_memory is only supported on Unix"):
                 WorkerOptions.checked(max_memory=100)
 
-    def test_an_option_that_does_not_exist(self):
+    def test_unknown_option_raises_type_error(self):
         with self.assertRaises(TypeError):
             WorkerOptions.checked(concurency=2)
 
 
 class WorkerArgumentsTests(SimpleTestCase):
-    def test_a_queue_or_its_name(self):
+    def test_worker_accepts_a_queue_or_its_name(self):
         for queue in ("emails", Queue("emails")):
             with self.subTest(queue=str(queue)):
                 self.assertEqual(Worker(queue).options.queues, ("emails",))
 
-    def test_a_bad_name(self):
+    def test_invalid_queue_name_is_refused(self):
         with self.assertRaises(QueueError):
             Worker("no name")
 
-    def test_a_handler_that_leads_nowhere(self):
+    def test_unimportable_handler_is_refused(self):
         for path in ("nowhere.at.all", "tests.work.nothing", "tests.work", "work", ""):
             with self.subTest(path=path), self.assertRaises(HandlerNotFound):
                 Worker("default", path)
 
-    def test_what_cannot_be_called(self):
+    def test_non_callable_handler_is_refused(self):
         with self.assertRaisesMessage(HandlerNotFound, "not a function"):
             Worker("default", 5)
 
@@ -108,5 +108,5 @@ class WorkerArgumentsTests(SimpleTestCase):
             with self.subTest(options=options), self.assertRaises(QueueError):
                 Worker("default", print, **options)
 
-    def test_no_two_are_the_same(self):
+    def test_each_worker_has_a_unique_identity(self):
         self.assertNotEqual(Worker("a").identity, Worker("a").identity)

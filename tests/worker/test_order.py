@@ -21,12 +21,12 @@ class OrderTests(Quiet, TestCase):
     def fill(self, name, count, **options):
         return Queue(name).enqueue_many([f"{name}{n}" for n in range(count)], **options)
 
-    def test_first_in_first_out(self):
+    def test_jobs_run_first_in_first_out(self):
         self.fill("a", 30)
         work(self.see, ["a"])
         self.assertEqual(self.seen, [f"a{n}" for n in range(30)])
 
-    def test_strict_order(self):
+    def test_named_queues_run_in_strict_order(self):
         self.fill("low", 12)
         self.fill("high", 12)
         work(self.see, ["high", "low"])
@@ -34,7 +34,7 @@ class OrderTests(Quiet, TestCase):
             self.seen, [*(f"high{n}" for n in range(12)), *(f"low{n}" for n in range(12))]
         )
 
-    def test_what_comes_in_strict_order_comes_next(self):
+    def test_new_job_in_an_earlier_queue_runs_next(self):
         self.fill("low", 2)
 
         def handler(job):
@@ -47,7 +47,7 @@ class OrderTests(Quiet, TestCase):
             work(handler, ["high", "low"])
         self.assertEqual(self.seen, ["low0", "high0", "low1"])
 
-    def test_in_turn_a_flood_starves_nobody(self):
+    def test_flooded_queue_does_not_starve_the_others(self):
         self.fill("a", 700)
         self.fill("b", 1)
         self.fill("c", 1)
@@ -55,37 +55,37 @@ class OrderTests(Quiet, TestCase):
         self.assertEqual(len(self.seen), 702)
         self.assertEqual(self.seen[:3], ["a0", "b0", "c0"])
 
-    def test_in_turn_priorities_of_one_queue_are_nothing_to_another(self):
+    def test_priorities_do_not_apply_across_queues(self):
         self.fill("a", 3, priority=100)
         self.fill("b", 1, priority=-100)
         work(self.see, None)
         self.assertEqual(self.seen[:2], ["a0", "b0"])
 
-    def test_priorities(self):
+    def test_higher_priority_runs_first(self):
         for priority in (0, -100, 100, 7):
             Queue("a").enqueue(priority, priority=priority)
         work(self.see, ["a"])
         self.assertEqual(self.seen, [100, 7, 0, -100])
 
-    def test_serves_its_queues_and_no_other(self):
+    def test_worker_serves_only_its_queues(self):
         for name in ("a", "b", "c"):
             self.fill(name, 1)
         work(self.see, ["c", "a"])
         self.assertEqual(self.seen, ["c0", "a0"])
 
-    def test_serves_all_but_what_is_excluded(self):
+    def test_worker_skips_excluded_queues(self):
         for name in ("a", "b", "c"):
             self.fill(name, 1)
         work(self.see, None, exclude=["b"])
         self.assertEqual(self.seen, ["a0", "c0"])
         self.assertEqual(Queue("b").stats().ready, 1)
 
-    def test_excluded_beats_named(self):
+    def test_exclusion_overrides_a_named_queue(self):
         self.fill("a", 1)
         work(self.see, ["a"], exclude=["a"])
         self.assertEqual(self.seen, [])
 
-    def test_a_queue_that_does_not_exist(self):
+    def test_unknown_queue_does_not_block_the_others(self):
         self.fill("a", 1)
         work(self.see, ["nosuch", "a"])
         self.assertEqual(self.seen, ["a0"])
@@ -110,13 +110,13 @@ class OrderTests(Quiet, TestCase):
         work(self.see, None)
         self.assertEqual(self.seen, ["b0", "a0"])
 
-    def test_future_jobs_of_a_higher_priority_are_in_nobodys_way(self):
+    def test_delayed_high_priority_jobs_do_not_block_due_jobs(self):
         self.fill("a", 50, priority=100, delay=3600)
         self.fill("a", 2, priority=-100)
         work(self.see, ["a"])
         self.assertEqual(self.seen, ["a0", "a1"])
 
-    def test_a_suspect_waits_for_its_place_by_time(self):
+    def test_job_with_a_lost_lease_runs_among_the_others(self):
         first, suspect, last = self.fill("a", 3)
         alter(suspect, lease_losses=1)
         work(self.see, ["a"])

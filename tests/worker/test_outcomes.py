@@ -38,7 +38,7 @@ class Outcomes(Quiet):
         # On MySQL it is not known from enqueue(), but read when it is first asked for.
         self.due_at = self.job.available_at
 
-    def test_failure_comes_back_later(self):
+    def test_failed_job_is_retried_later(self):
         stats = work(self.raising(ValueError("no luck")))
         job = fresh(self.job)
         self.assertEqual((job.state, job.attempts), ("ready", 1))
@@ -66,7 +66,7 @@ class Outcomes(Quiet):
             self.assertTrue(attempt.worker)
             self.assertLessEqual(attempt.started_at, attempt.ended_at)
 
-    def test_requeued_it_has_all_its_attempts(self):
+    def test_requeued_job_gets_all_its_attempts_back(self):
         work(self.raising(Reject("not today")))
         self.assertEqual(self.queue.requeue_dead(), 1)
         job = fresh(self.job)
@@ -89,38 +89,38 @@ class Outcomes(Quiet):
         self.assertEqual(self.queue.stats().delayed, 1)
         self.assertEqual((stats.failed, stats.dead, Attempt.objects.count()), (0, 0, 0))
 
-    def test_snooze_for_ever_is_never_dead(self):
+    def test_snoozing_never_kills_a_job(self):
         for _ in range(5):
             bring_forward(self.job)
             work(self.raising(Snooze(3600)))
         job = fresh(self.job)
         self.assertEqual((job.state, job.attempts, job.snoozes), ("ready", 0, 5))
 
-    def test_retry_says_when(self):
+    def test_retry_sets_its_own_delay(self):
         work(self.raising(Retry("rate limit", delay=7200)))
         job = fresh(self.job)
         self.assertEqual((job.state, job.attempts), ("ready", 1))
         self.assertGreater((job.available_at - self.due_at).total_seconds(), 7100)
         self.assertIn("rate limit", job.last_error)
 
-    def test_retry_at_once_until_it_is_dead(self):
+    def test_immediate_retries_use_up_the_attempts(self):
         stats = work(self.raising(Retry(delay=0)))
         self.assertEqual((fresh(self.job).state, fresh(self.job).attempts), ("dead", 3))
         self.assertEqual((stats.leased, stats.failed, stats.dead), (3, 3, 1))
 
-    def test_dead_on(self):
+    def test_error_in_dead_on_kills_the_job(self):
         work(self.raising(KeyError("x"), dead_on=LookupError))
         self.assertEqual(states(self.job), ["dead"])
 
-    def test_outside_retry_on(self):
+    def test_error_outside_retry_on_kills_the_job(self):
         work(self.raising(KeyError("x"), retry_on=OSError))
         self.assertEqual(states(self.job), ["dead"])
 
-    def test_inside_retry_on(self):
+    def test_error_in_retry_on_is_retried(self):
         work(self.raising(ConnectionError("x"), retry_on=OSError))
         self.assertEqual(states(self.job), ["ready"])
 
-    def test_the_handlers_backoff_before_the_queues(self):
+    def test_handler_backoff_overrides_queue_backoff(self):
         steady = {"base": 7200, "factor": 1, "jitter": 0, "max_delay": 7200}
         work(self.raising(ValueError(), backoff=steady))
         delay = fresh(self.job).available_at - self.due_at
@@ -133,7 +133,7 @@ class Outcomes(Quiet):
             }
         }
     )
-    def test_the_queues_backoff(self):
+    def test_queue_backoff_delays_the_retry(self):
         work(self.raising(ValueError()))
         delay = fresh(self.job).available_at - self.due_at
         self.assertGreater(delay.total_seconds(), 7100)
@@ -147,7 +147,7 @@ class Outcomes(Quiet):
         self.assertEqual((stats.succeeded, job.failed_attempts.count()), (1, 1))
 
     @override_settings(NOBROKER={"KEEP_DONE": 0})
-    def test_success_is_not_kept(self):
+    def test_done_job_and_its_history_are_deleted_with_keep_done_zero(self):
         work(self.raising(ValueError("no luck")))
         bring_forward(self.job)
         work(print_nothing)
@@ -182,7 +182,7 @@ def print_nothing(job):
 class LogTests(TestCase):
     """What error trackers and mail to ADMINS get: errors, with their exception."""
 
-    def test_one_error_when_a_job_dies(self):
+    def test_dead_job_logs_one_error(self):
         def handler(job):
             raise LookupError("no such customer")
 

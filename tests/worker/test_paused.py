@@ -14,7 +14,7 @@ MANY = 4_000
 
 
 class ClaimTests(Quiet, TestCase):
-    def test_lanes_that_were_just_read_are_no_excuse(self):
+    def test_pause_applies_despite_cached_lanes(self):
         Queue().enqueue_many(range(3))
         Queue("other").enqueue(1)
         bench = Bench()
@@ -37,7 +37,7 @@ class ClaimTests(Quiet, TestCase):
 
 
 class BusyTests(Quiet, TransactionTestCase):
-    def test_a_busy_worker_pauses_and_goes_on(self):
+    def test_busy_worker_obeys_pause_and_resume(self):
         queue = Queue()
         queue.enqueue_many(range(MANY))
         with Background(worker(lambda job: time.sleep(0.02), burst=False)) as up:

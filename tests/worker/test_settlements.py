@@ -54,7 +54,7 @@ def read_only(writes):
 class RefusedTests(Quiet, TransactionTestCase):
     """The write of an outcome fails; the worker lives, and no job is lost."""
 
-    def test_the_database_was_away(self):
+    def test_outcome_is_stored_after_an_outage(self):
         job = Queue().enqueue(1)
         with failing(OperationalError("gone away")) as left:
             stats = work(lambda job: None)
@@ -62,7 +62,7 @@ class RefusedTests(Quiet, TransactionTestCase):
         self.assertEqual((fresh(job).state, fresh(job).attempts), ("done", 1))
         self.assertEqual(stats.succeeded, 1)
 
-    def test_the_database_was_read_only_for_a_while(self):
+    def test_outcome_is_stored_after_the_database_was_read_only(self):
         jobs = Queue().enqueue_many(range(3))
         bench = Bench(concurrency=3)
         claimed = bench.claimer.claim()
@@ -72,7 +72,7 @@ class RefusedTests(Quiet, TransactionTestCase):
         self.assertEqual(set(states(*jobs)), {"done"})
         self.assertEqual(tuple(bench.counters.stats), (3, 3, 0, 0, 0))
 
-    def test_an_outcome_that_is_refused_again_and_again_names_the_error_of_the_database(self):
+    def test_repeatedly_refused_outcome_records_the_database_error(self):
         job = Queue().enqueue(1)
         bench = Bench()
         claimed = bench.claimer.claim()
@@ -86,7 +86,7 @@ class RefusedTests(Quiet, TransactionTestCase):
         self.assertIn("could not be stored: OperationalError", fresh(job).last_error)
 
     @skipIf(type(sql.dialect(connection)) is sql.Dialect, "the plain path knows no errors")
-    def test_the_disk_was_full_for_a_while(self):
+    def test_outcome_is_stored_after_the_disk_was_full(self):
         """A write that changes nothing needs no room, and is accepted all the while."""
         cause = Exception()
         # As psycopg 3 and 2 have it.
@@ -106,7 +106,7 @@ class RefusedTests(Quiet, TransactionTestCase):
         self.assertEqual(left, [])
         self.assertEqual((fresh(job).state, fresh(job).attempts), ("done", 1))
 
-    def test_an_outcome_that_cannot_be_stored(self):
+    def test_unstorable_outcome_becomes_a_failed_attempt(self):
         job = Queue().enqueue(1)
         with failing(ValueError("no such thing")) as left:
             work(lambda job: None)
@@ -116,14 +116,14 @@ class RefusedTests(Quiet, TransactionTestCase):
         self.assertIn("could not be stored", job.last_error)
         self.assertEqual(job.failed_attempts.count(), 1)
 
-    def test_nor_can_the_record_of_that(self):
+    def test_job_stays_leased_if_its_failure_cannot_be_stored_either(self):
         job = Queue().enqueue(1)
         with failing(ValueError("no"), ValueError("nor that")):
             work(lambda job: None, concurrency=1)
         # It keeps its lease, and comes back when that runs out.
         self.assertEqual(states(job), ["leased"])
 
-    def test_one_bad_outcome_in_a_group(self):
+    def test_one_bad_outcome_does_not_fail_its_batch(self):
         jobs = Queue().enqueue_many(range(20))
         bench = Bench(concurrency=20)
         claimed = bench.claimer.claim()
@@ -132,7 +132,7 @@ class RefusedTests(Quiet, TransactionTestCase):
         self.assertEqual(set(states(*jobs)), {"done"})
         self.assertEqual(bench.counters.stats.succeeded, 20)
 
-    def test_a_group_too_large_for_one_statement(self):
+    def test_batch_too_large_for_one_statement_is_stored(self):
         jobs = Queue().enqueue_many(range(100))
         bench = Bench(concurrency=100)
         error = ValueError("x" * 2_000_000)
@@ -140,7 +140,7 @@ class RefusedTests(Quiet, TransactionTestCase):
         self.assertEqual(set(states(*jobs)), {"ready"})
         self.assertEqual(Attempt.objects.count(), 100)
 
-    def test_a_bad_backoff_of_the_users_own(self):
+    def test_broken_custom_backoff_does_not_lose_the_outcome(self):
 
         class Wild(BackoffPolicy):
             def delay(self, attempt):
@@ -189,7 +189,7 @@ class UnheardTests(Quiet, TransactionTestCase):
         self.assertIs(event.error, error)
         return event.move.name, bench.counters.stats
 
-    def test_each_outcome(self):
+    def test_every_outcome_counts_once_after_an_unanswered_commit(self):
         for wanted, given in (
             ("ack", {}),
             ("retry", {"error": ValueError("no")}),
@@ -206,7 +206,7 @@ class UnheardTests(Quiet, TransactionTestCase):
                 self.assertEqual(stats.failed, wanted in {"retry", "bury"})
             Queue().purge()
 
-    def test_given_back_and_taken_by_another_worker_meanwhile(self):
+    def test_unanswered_release_is_recognized_after_another_worker_leases(self):
         real = settle.was_applied
 
         def was_applied(alias, outcome):
@@ -219,7 +219,7 @@ class UnheardTests(Quiet, TransactionTestCase):
             self.assertEqual(Job.objects.get().state, "leased")
             Queue().purge()
 
-    def test_done_after_its_lease_had_expired(self):
+    def test_unanswered_late_ack_counts_as_success(self):
         [job] = Queue().enqueue_many([1])
         bench = Bench()
         [claimed] = bench.claimer.claim()
@@ -236,12 +236,12 @@ class UnheardTests(Quiet, TransactionTestCase):
             bench.finish(claimed)
         self.assertEqual((bench.counters.stats.succeeded, bench.counters.stats.lost_leases), (1, 0))
 
-    def test_done_and_deleted(self):
+    def test_unanswered_ack_of_a_deleted_job_counts_as_success(self):
         with self.settings(NOBROKER={"KEEP_DONE": 0}):
             name, stats = self.settle()
         self.assertEqual((name, stats.succeeded, Job.objects.count()), ("ack", 1, 0))
 
-    def test_what_really_was_lost_meanwhile(self):
+    def test_lease_lost_during_an_unanswered_commit_counts_as_lost(self):
         Queue().enqueue(1)
         bench = Bench()
         [claimed] = bench.claimer.claim()

@@ -6,7 +6,7 @@ from django_nobroker.sql.statements import LOCAL, changes_session
 
 
 class StatementTests(SimpleTestCase):
-    def test_harmless(self):
+    def test_ordinary_statements_do_not_change_the_session(self):
         for statement in (
             "SELECT 1",
             "  (select 1)",
@@ -20,7 +20,7 @@ class StatementTests(SimpleTestCase):
             with self.subTest(statement):
                 self.assertFalse(changes_session(statement))
 
-    def test_local_to_its_transaction(self):
+    def test_transaction_local_statements_are_harmless_where_supported(self):
         for statement in (
             "SET LOCAL lock_timeout = 1",
             "SET TRANSACTION ISOLATION LEVEL SERIALIZABLE",
@@ -30,7 +30,7 @@ class StatementTests(SimpleTestCase):
                 self.assertFalse(changes_session(statement, LOCAL))
                 self.assertTrue(changes_session(statement))
 
-    def test_lasting(self):
+    def test_session_changing_statements_are_detected(self):
         for statement in (
             "SET search_path TO a",
             "\n set role b",

@@ -25,26 +25,26 @@ class LimitsTests(Quiet, TestCase):
             limits._busy_at -= HOUR
         return limits.reached(busy=busy, leased=leased)
 
-    def test_none_without_limits(self):
+    def test_worker_without_limits_never_stops(self):
         self.assertIsNone(self.reached())
 
-    def test_jobs(self):
+    def test_max_jobs_is_reached_once_the_last_job_ends(self):
         self.assertIsNone(self.reached(max_jobs=3, leased=2))
         self.assertIn("3 jobs", self.reached(max_jobs=3, leased=3))
         # Those that run are to end first.
         self.assertIsNone(self.reached(max_jobs=3, leased=3, busy=True))
 
-    def test_time_busy_or_not(self):
+    def test_max_time_applies_even_while_busy(self):
         self.assertIsNone(self.reached(max_time=2 * HOUR))
         for busy in (False, True):
             self.assertIn("elapsed", self.reached(max_time=60, busy=busy))
 
-    def test_memory_busy_or_not(self):
+    def test_max_memory_applies_even_while_busy(self):
         self.assertIsNone(self.reached(max_memory=10_000_000))
         for busy in (False, True):
             self.assertIn("memory", self.reached(max_memory=1, busy=busy))
 
-    def test_memory_is_that_of_this_process(self):
+    def test_resident_memory_reflects_allocations(self):
         before = resident_bytes()
         # Mapped anew: what is allocated may take up memory that was freed and never given back.
         with mmap.mmap(-1, 64 * 1024 * 1024) as ballast:
@@ -55,7 +55,7 @@ class LimitsTests(Quiet, TestCase):
         with mock.patch.dict(sys.modules, {"resource": None}):
             self.assertEqual(resident_bytes(), 0)
 
-    def test_burst(self):
+    def test_burst_ends_when_no_job_is_due(self):
         self.assertIn("no jobs are due", self.reached(burst=True))
         Queue().enqueue(1, delay=HOUR)
         self.assertIn("no jobs are due", self.reached(burst=True))
@@ -63,7 +63,7 @@ class LimitsTests(Quiet, TestCase):
         self.assertIsNone(self.reached(burst=True))
 
     @mock.patch.object(tasks, "SUPPORTED", False)
-    def test_a_burst_is_over_when_what_is_due_is_nothing_to_it(self):
+    def test_burst_ends_when_only_unrunnable_jobs_are_due(self):
         insert(task="shop.tasks.send", queue="tasks")
         Queue("paused").enqueue(1)
         transitions.pause("default", "paused")
@@ -85,7 +85,7 @@ class LimitsTests(Quiet, TestCase):
 
 class LockedRowTests(Quiet, TransactionTestCase):
     @skipUnlessDBFeature("has_select_for_update_skip_locked")
-    def test_a_burst_passes_by_what_another_transaction_holds(self):
+    def test_burst_skips_rows_locked_by_another_transaction(self):
         claimed, free = Queue().enqueue_many(range(2))
         with elsewhere(), transaction.atomic():
             list(Job.objects.select_for_update().filter(pk=claimed.pk))
@@ -105,10 +105,10 @@ class IdleTests(Quiet, TestCase):
             return False
         return bench.stop_conditions.reached(busy=False, leased=0) is not None
 
-    def test_with_nothing(self):
+    def test_empty_queue_is_idle(self):
         self.assertTrue(self.is_idle())
 
-    def test_not_when_a_job_changes_its_state_between_two_queries(self):
+    def test_job_changing_state_between_queries_is_not_idle(self):
         def change():
             if leased := Job.objects.filter(state="leased").first():
                 settle.apply("default", [settle.released(leased)])
@@ -133,10 +133,10 @@ class IdleTests(Quiet, TestCase):
             with self.subTest(is_leased=is_leased, after=query):
                 self.assertIsNone(bench.stop_conditions.reached(busy=False, leased=0))
 
-    def test_not_at_once(self):
+    def test_idle_timeout_is_not_reached_at_once(self):
         self.assertIsNone(Bench(idle_timeout=60).stop_conditions.reached(busy=False, leased=0))
 
-    def test_each_job_it_sees_begins_the_time_anew(self):
+    def test_each_job_restarts_the_idle_timeout(self):
         limits = Bench(idle_timeout=60).stop_conditions
         job = Queue().enqueue(1)
         limits._busy_at -= HOUR
@@ -146,15 +146,15 @@ class IdleTests(Quiet, TestCase):
         limits._busy_at -= HOUR
         self.assertIsNotNone(limits.reached(busy=False, leased=0))
 
-    def test_with_a_job_that_is_due(self):
+    def test_due_job_is_not_idle(self):
         Queue().enqueue(1)
         self.assertFalse(self.is_idle())
 
-    def test_with_a_job_that_waits_for_its_retry(self):
+    def test_pending_retry_is_not_idle(self):
         alter(Queue().enqueue(1, delay=HOUR), attempts=1)
         self.assertFalse(self.is_idle())
 
-    def test_with_a_retry_that_falls_due_between_two_questions(self):
+    def test_retry_falling_due_between_queries_is_not_idle(self):
         alter(job := Queue().enqueue(1, delay=HOUR), attempts=1)
         claimer = Bench(idle_timeout=60).claimer
         real = claimer.lanes.due_within
@@ -168,23 +168,23 @@ class IdleTests(Quiet, TestCase):
         with mock.patch.object(claimer.lanes, "due_within", due_within):
             self.assertTrue(claimer.has_due_or_retry())
 
-    def test_with_a_job_that_another_worker_runs(self):
+    def test_job_running_on_another_worker_is_not_idle(self):
         Queue().enqueue(1)
         Queue().lease_one()
         self.assertFalse(self.is_idle())
 
-    def test_with_one_whose_handler_is_still_to_be_imported(self):
+    def test_running_job_counts_before_its_handler_is_imported(self):
         Queue().enqueue(1)
         Queue().lease_one()
         self.assertTrue(self.is_idle(handler=None))
         with self.settings(NOBROKER={"HANDLER": "tests.worker.test_limits.print_nothing"}):
             self.assertFalse(self.is_idle(handler=None))
 
-    def test_with_a_job_that_is_only_delayed(self):
+    def test_delayed_job_is_idle(self):
         Queue().enqueue(1, delay=HOUR)
         self.assertTrue(self.is_idle())
 
-    def test_with_jobs_that_are_done_dead_or_cancelled(self):
+    def test_finished_jobs_are_idle(self):
         queue = Queue()
         _, dead, cancelled = queue.enqueue_many(range(3))
         queue.ack(queue.lease_one())
@@ -195,7 +195,7 @@ class IdleTests(Quiet, TestCase):
         self.assertTrue(self.is_idle())
 
     @mock.patch.object(tasks, "SUPPORTED", False)
-    def test_with_jobs_that_are_nothing_to_it(self):
+    def test_jobs_that_the_worker_cannot_run_are_idle(self):
         Queue("other").enqueue(1)
         insert(task="shop.tasks.send")
         self.assertTrue(self.is_idle(queues=["default"]))

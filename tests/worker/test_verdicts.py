@@ -50,7 +50,7 @@ class VerdictTests(SimpleTestCase):
         self.assert_move(outcome_of(claimed(), None), moves.ACK)
         self.assertFalse(outcome_of(claimed(), None).forget)
 
-    def test_success_may_be_forgotten_at_once(self):
+    def test_success_is_deleted_with_keep_done_zero(self):
         self.assertTrue(outcome_of(claimed(options=replace(OPTIONS, keep_done=0.0)), None).forget)
         self.assertFalse(outcome_of(claimed(options=replace(OPTIONS, keep_done=None)), None).forget)
 
@@ -59,11 +59,11 @@ class VerdictTests(SimpleTestCase):
         self.assert_move(outcome, moves.RETRY, delay=7.0, last_error="ValueError: no")
         self.assertEqual(outcome.failure.error_class, "builtins.ValueError")
 
-    def test_the_last_attempt_is_dead(self):
+    def test_failure_on_the_last_attempt_kills_the_job(self):
         self.assert_move(outcome_of(claimed(attempts=5), ValueError("no")), moves.BURY)
         self.assert_move(outcome_of(claimed(max_attempts=1), ValueError("no")), moves.BURY)
 
-    def test_what_is_no_exception_is_a_failure_all_the_same(self):
+    def test_base_exception_is_a_failure(self):
         for error in (
             SystemExit(3),
             KeyboardInterrupt(),
@@ -74,7 +74,7 @@ class VerdictTests(SimpleTestCase):
             with self.subTest(error=repr(error)):
                 self.assert_move(outcome_of(claimed(), error), moves.RETRY)
 
-    def test_interrupted_by_the_end_of_the_worker(self):
+    def test_interrupted_job_gets_its_attempt_back(self):
         cancelled = claimed()
         cancelled.aborted_by = Interrupted()
         for one, error in (
@@ -92,7 +92,7 @@ class VerdictTests(SimpleTestCase):
         self.assert_move(outcome_of(claimed(attempts=5), Interrupted()), moves.INTERRUPT)
         self.assert_move(outcome_of(claimed(attempts=5), Interrupted(), 9), moves.BURY)
 
-    def test_interrupted_one_that_must_not_be_repeated_is_dead(self):
+    def test_interrupted_job_with_one_attempt_is_dead(self):
         outcome = outcome_of(claimed(max_attempts=1), Interrupted())
         self.assert_move(outcome, moves.BURY, error_class=INTERRUPTED)
         self.assertIn("Interrupted", outcome.failure.message)
@@ -101,17 +101,17 @@ class VerdictTests(SimpleTestCase):
         outcome = outcome_of(claimed(), Reject("no such user"))
         self.assert_move(outcome, moves.BURY, last_error="Reject: no such user")
 
-    def test_snooze_is_no_failure(self):
+    def test_snooze_is_not_a_failure(self):
         outcome = outcome_of(claimed(attempts=5), Snooze(30))
         self.assert_move(outcome, moves.SNOOZE, delay=30.0)
         self.assertIsNone(outcome.failure)
 
-    def test_retry_says_when(self):
+    def test_retry_sets_its_own_delay(self):
         self.assert_move(outcome_of(claimed(), Retry(delay=99)), moves.RETRY, delay=99.0)
         self.assert_move(outcome_of(claimed(), Retry(delay=-1)), moves.RETRY, delay=0.0)
         self.assert_move(outcome_of(claimed(attempts=5), Retry(delay=99)), moves.BURY)
 
-    def test_one_that_was_made_without_its_base_goes_by_the_defaults(self):
+    def test_outcome_subclass_without_super_init_uses_the_defaults(self):
         self.assert_move(outcome_of(claimed(), BareRetry()), moves.RETRY, delay=0.0)
         self.assert_move(outcome_of(claimed(), BareSnooze()), moves.SNOOZE, delay=1.0)
 
@@ -120,24 +120,24 @@ class PolicyVerdictTests(SimpleTestCase):
     def move(self, error, **chosen):
         return outcome_of(claimed(**chosen), error).move
 
-    def test_outside_retry_on(self):
+    def test_error_outside_retry_on_kills_the_job(self):
         self.assertIs(self.move(KeyError(), retry_on=OSError), moves.BURY)
         self.assertIs(self.move(ConnectionError(), retry_on=OSError), moves.RETRY)
         self.assertIs(self.move(KeyError(), retry_on=(OSError, LookupError)), moves.RETRY)
 
-    def test_dead_on_beats_retry_on(self):
+    def test_dead_on_takes_precedence_over_retry_on(self):
         self.assertIs(self.move(KeyError(), dead_on=LookupError), moves.BURY)
         self.assertIs(self.move(KeyError(), retry_on=KeyError, dead_on=(KeyError,)), moves.BURY)
 
-    def test_what_is_no_exception_is_retried_unless_it_is_named(self):
+    def test_base_exception_is_retried_unless_listed_in_dead_on(self):
         self.assertIs(self.move(SystemExit(1), retry_on=OSError), moves.RETRY)
         self.assertIs(self.move(SystemExit(1), dead_on=SystemExit), moves.BURY)
 
-    def test_retry_and_snooze_are_the_handlers_own_word(self):
+    def test_retry_and_snooze_override_the_policy(self):
         self.assertIs(self.move(Retry(delay=1), retry_on=()), moves.RETRY)
         self.assertIs(self.move(Snooze(1), dead_on=Exception), moves.SNOOZE)
 
-    def test_its_backoff_before_the_queues(self):
+    def test_policy_backoff_overrides_queue_backoff(self):
         outcome = outcome_of(claimed(backoff={"base": 3, "factor": 1, "jitter": 0}), ValueError())
         self.assertEqual(outcome.values["delay"], 3.0)
 

@@ -25,10 +25,10 @@ async def nothing_async(job):
 
 
 class RunTests(Quiet, TransactionTestCase):
-    def test_an_empty_queue(self):
+    def test_empty_queue_gives_zero_stats(self):
         self.assertEqual(tuple(work(nothing)), (0, 0, 0, 0, 0))
 
-    def test_many_jobs_each_once(self):
+    def test_each_of_many_jobs_runs_once(self):
         for concurrency in (1, 4):
             with self.subTest(concurrency=concurrency):
                 jobs = Queue().enqueue_many(range(200))
@@ -40,7 +40,7 @@ class RunTests(Quiet, TransactionTestCase):
                 self.assertEqual(tuple(stats), (200, 200, 0, 0, 0))
                 self.assertEqual(set(states(*jobs)), {"done"})
 
-    def test_a_second_run_is_somebody_new(self):
+    def test_second_run_has_a_new_identity(self):
         one = worker(nothing)
         names = []
         for _ in range(2):
@@ -49,7 +49,7 @@ class RunTests(Quiet, TransactionTestCase):
             names.append(one.identity)
         self.assertEqual(len(set(names)), 2)
 
-    def test_the_job_says_who_holds_it(self):
+    def test_job_is_leased_by_the_workers_identity(self):
         Queue().enqueue(1)
         one = worker(lambda job: seen.append(job.leased_by))
         seen = []
@@ -65,12 +65,12 @@ class RunTests(Quiet, TransactionTestCase):
 
         self.assertEqual(work(meet, concurrency=8).succeeded, 8)
 
-    def test_plain_jobs_run_side_by_side(self):
+    def test_sync_jobs_run_side_by_side(self):
         Queue().enqueue_many(range(4))
         together = threading.Barrier(4)
         self.assertEqual(work(lambda job: together.wait(DEADLINE), concurrency=4).succeeded, 4)
 
-    def test_one_that_does_not_end_holds_up_nobody(self):
+    def test_slow_job_does_not_block_other_slots(self):
         free, done = threading.Event(), []
 
         def handler(job):
@@ -88,7 +88,7 @@ class RunTests(Quiet, TransactionTestCase):
         self.assertEqual((stats.succeeded, len(done)), (101, 100))
         self.assertEqual(states(slow), ["done"])
 
-    def test_what_waits_behind_a_slow_job_is_given_back_once(self):
+    def test_jobs_prefetched_behind_a_slow_job_are_released_once(self):
         turns = []
 
         def handler(job):
@@ -121,14 +121,14 @@ class RunTests(Quiet, TransactionTestCase):
             }
         }
     )
-    def test_each_queue_by_its_own_handler(self):
+    def test_each_queue_uses_its_own_handler(self):
         for name in ("plain", "async", "none"):
             Queue(name).enqueue_many(range(5))
         stats = work(None, None, concurrency=2)
         self.assertEqual((stats.leased, stats.succeeded), (10, 10))
         self.assertEqual(Queue("none").stats().ready, 5)
 
-    def test_refused_inside_a_transaction(self):
+    def test_run_inside_a_transaction_is_refused(self):
         with transaction.atomic(), self.assertRaises(LeaseInTransaction):
             work(nothing)
 
@@ -146,7 +146,7 @@ class RunTests(Quiet, TransactionTestCase):
         thread.join(DEADLINE)
         self.assertEqual(kept, [None])
 
-    def test_workers_are_shown_while_they_are_up(self):
+    def test_worker_is_listed_while_it_runs(self):
         with Background(worker(nothing, ["b", "a"], burst=False, name="blue")) as up:
             row = eventually(WorkerProcess.objects.first)
             self.assertEqual(row.identity, up.worker.identity)
@@ -155,7 +155,7 @@ class RunTests(Quiet, TransactionTestCase):
 
 
 class EndTests(Quiet, TransactionTestCase):
-    def test_after_so_many_jobs(self):
+    def test_worker_stops_after_max_jobs(self):
         jobs = Queue().enqueue_many(range(40))
         for concurrency, most in ((1, 1), (1, 7), (4, 3), (4, 11)):
             with self.subTest(concurrency=concurrency, most=most):
@@ -163,7 +163,7 @@ class EndTests(Quiet, TransactionTestCase):
                 self.assertEqual((stats.leased, stats.succeeded), (most, most))
         self.assertEqual(Job.objects.filter(attempts=0, state="ready").count(), len(jobs) - 22)
 
-    def test_when_idle_but_not_before_a_retry_has_its_end(self):
+    def test_idle_timeout_waits_for_a_pending_retry(self):
         def once(job):
             if job.attempts == 1:
                 raise Retry(delay=1)
@@ -173,7 +173,7 @@ class EndTests(Quiet, TransactionTestCase):
         self.assertEqual((fresh(job).state, fresh(job).attempts), ("done", 2))
         self.assertEqual((stats.leased, stats.failed, stats.succeeded), (2, 1, 1))
 
-    def test_when_idle_though_a_job_is_delayed(self):
+    def test_idle_timeout_ignores_delayed_jobs(self):
         job = Queue().enqueue(1, delay=3600)
         run(Worker("default", nothing, idle_timeout=0.05, handle_signals=False))
         self.assertEqual(states(job), ["ready"])
@@ -186,17 +186,17 @@ class EndTests(Quiet, TransactionTestCase):
         work(fail)
         self.assertEqual((fresh(job).state, fresh(job).attempts), ("ready", 1))
 
-    def test_after_so_long(self):
+    def test_worker_stops_after_max_time(self):
         job = Queue().enqueue(1)
         run(worker(nothing, burst=False, max_time=0.2))
         self.assertEqual(states(job), ["done"])
 
-    def test_over_its_memory(self):
+    def test_worker_stops_over_max_memory(self):
         with self.assertLogs("django_nobroker", "INFO") as log:
             run(worker(nothing, burst=False, max_memory=1))
         self.assertIn("1 MiB", "\n".join(log.output))
 
-    def test_stopped_from_another_thread_it_finishes_what_runs(self):
+    def test_stop_from_another_thread_lets_the_running_job_finish(self):
         started, go = threading.Event(), threading.Event()
 
         def handler(job):
@@ -212,7 +212,7 @@ class EndTests(Quiet, TransactionTestCase):
         self.assertEqual(states(first, second), ["done", "ready"])
         self.assertEqual(fresh(second).attempts, 0)
 
-    def test_stopped_before_it_starts(self):
+    def test_worker_stopped_before_it_starts_leases_nothing(self):
         job = Queue().enqueue(1)
         one = worker(nothing, burst=False)
         one.stop()
@@ -220,7 +220,7 @@ class EndTests(Quiet, TransactionTestCase):
         self.assertEqual(states(job), ["ready"])
         self.assertEqual(run(worker(nothing)).leased, 1)
 
-    def test_what_does_not_end_in_time_is_given_back(self):
+    def test_job_running_past_the_shutdown_timeout_is_released(self):
         started, go = threading.Event(), threading.Event()
 
         def handler(job):
@@ -234,7 +234,7 @@ class EndTests(Quiet, TransactionTestCase):
         self.assertEqual((fresh(job).state, fresh(job).attempts), ("ready", 0))
         go.set()
 
-    def test_what_has_been_kept_long_enough_is_pruned(self):
+    def test_worker_prunes_old_done_jobs(self):
         old, new = Queue().enqueue_many([1, 2])
         work(nothing)
         age(old)

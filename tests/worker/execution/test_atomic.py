@@ -46,12 +46,12 @@ async def make_async(job):
 
 
 class AtomicMixin(Quiet):
-    def test_a_success(self):
+    def test_success_commits_the_writes_with_the_job(self):
         job = Queue().enqueue(["a", ""])
         self.assertEqual(work(make).succeeded, 1)
         self.assertEqual((states(job), groups()), (["done"], {"a"}))
 
-    def test_what_fails_leaves_nothing(self):
+    def test_unsuccessful_attempt_rolls_back_its_writes(self):
         for then, state, attempts in (
             ("fail", "ready", 1),
             ("reject", "dead", 1),
@@ -68,14 +68,14 @@ class AtomicMixin(Quiet):
                 self.assertEqual((job.state, job.attempts), (state, attempts))
                 self.assertEqual(groups(), set())
 
-    def test_a_swallowed_error_of_the_database(self):
+    def test_swallowed_database_error_fails_the_attempt(self):
         """It spoils the transaction, so nothing is done; the error says how to catch it."""
         job = Queue().enqueue(["a", "swallow"])
         work(make, max_jobs=1)
         self.assertEqual((states(job), groups()), (["ready"], set()))
         self.assertIn("its own atomic() block", fresh(job).last_error)
 
-    def test_a_transaction_that_is_no_longer_the_one_begun(self):
+    def test_handler_that_ends_the_transaction_fails_the_attempt(self):
         """Ended by the handler, or by the database while the handler took no notice."""
         if connection.vendor == "sqlite":
             statement = "ROLLBACK"
@@ -93,7 +93,7 @@ class AtomicMixin(Quiet):
         stats = work(handler, max_jobs=1)
         self.assertEqual((stats.succeeded, states(job)), (0, ["ready"]))
 
-    def test_a_handler_that_settles_its_own_job(self):
+    def test_handler_that_settles_its_own_job_is_rolled_back(self):
         @policy(atomic=True)
         def handler(job):
             Group.objects.create(name="a")
@@ -105,7 +105,7 @@ class AtomicMixin(Quiet):
         self.assertEqual((states(job), groups()), (["ready"], set()))
         self.assertIn("must not settle its own job", fresh(job).last_error)
 
-    def test_dead_on_beats_a_conflict(self):
+    def test_dead_on_takes_precedence_over_conflict_retry(self):
         @policy(atomic=True, dead_on=OperationalError)
         def handler(job):
             raise OperationalError("conflict")
@@ -116,13 +116,13 @@ class AtomicMixin(Quiet):
             work(handler, max_jobs=1)
         self.assertEqual((states(job), fresh(job).attempts), (["dead"], 1))
 
-    def test_async(self):
+    def test_async_handler_commits_its_writes_with_the_job(self):
         job = Queue().enqueue("a")
         self.assertEqual(work(make_async).succeeded, 1)
         self.assertEqual((states(job), groups()), (["done"], {"a"}))
 
     @override_settings(NOBROKER={"KEEP_DONE": 0})
-    def test_of_which_nothing_is_kept(self):
+    def test_writes_are_committed_when_the_done_job_is_deleted(self):
         Queue().enqueue(["a", ""])
         self.assertEqual(work(make).succeeded, 1)
         self.assertEqual((Job.objects.count(), groups()), (0, {"a"}))
@@ -174,7 +174,7 @@ class ThreadedTests(AtomicMixin, TransactionTestCase):
         self.assertEqual((seen, states(job)), ([["done"]], ["done"]))
         self.assertIn("is done, but code that ran after its commit", log.output[0])
 
-    def test_a_block_that_is_never_left(self):
+    def test_unclosed_atomic_block_fails_the_attempt(self):
         @policy(atomic=True)
         def handler(job):
             transaction.atomic().__enter__()
@@ -184,7 +184,7 @@ class ThreadedTests(AtomicMixin, TransactionTestCase):
         self.assertEqual(fresh(job).state, "ready")
         self.assertIn("without exiting it", fresh(job).last_error)
 
-    def test_nothing_is_seen_before_the_end(self):
+    def test_writes_are_invisible_until_the_commit(self):
         seen = []
 
         @policy(atomic=True)
@@ -198,7 +198,7 @@ class ThreadedTests(AtomicMixin, TransactionTestCase):
         self.assertEqual((seen, groups()), ([True], {"a"}))
 
     @skipIf(connection.vendor == "sqlite", "it has one isolation level")
-    def test_a_handler_that_outlasts_a_renewal_under_a_stricter_isolation(self):
+    def test_lease_renewal_does_not_fail_a_job_under_repeatable_read(self):
         """The renewal of its own lease must not be what its snapshot cannot see."""
 
         @policy(atomic=True)
@@ -217,7 +217,7 @@ class ThreadedTests(AtomicMixin, TransactionTestCase):
         self.assertEqual((renewed, states(job)), ([set()], ["done"]))
         self.assertEqual(groups(), {"ran 1"})
 
-    def test_sync_parts_of_an_async_handler_are_inside(self):
+    def test_sync_calls_of_an_async_handler_share_the_transaction(self):
         from asgiref.sync import sync_to_async
 
         @policy(atomic=True)
@@ -251,11 +251,11 @@ class TurnTests(SimpleTestCase):
                 self.now += takes
             self.now += pause
 
-    def test_once_a_second_between_short_ones(self):
+    def test_short_handlers_release_the_write_lock_once_a_second(self):
         self.run_some(100, takes=0.03)
         self.assertEqual([int(at) for at in self.slept], [101, 102, 103])
 
-    def test_all_workers_until_the_same_moment(self):
+    def test_all_workers_pause_until_the_same_moment(self):
         for takes in (0.11, 0.15):
             with self.subTest(takes):
                 self.now, turn = 100.9, atomic._Turn()
@@ -264,10 +264,10 @@ class TurnTests(SimpleTestCase):
                 with turn.take():
                     self.assertAlmostEqual(self.now, 101.2)
 
-    def test_after_each_long_one(self):
+    def test_long_handlers_release_the_write_lock_after_each_job(self):
         self.run_some(3, takes=5)
         self.assertEqual(len(self.slept), 2)
 
-    def test_never_if_there_are_gaps_anyway(self):
+    def test_no_pause_is_added_when_jobs_already_leave_gaps(self):
         self.run_some(10, takes=5, pause=0.2)
         self.assertEqual(self.slept, [])

@@ -32,7 +32,7 @@ class LostTests(Quiet, TransactionTestCase):
     """Whoever takes the job away takes the effects with it."""
 
     @skipIf(connection.vendor == "sqlite", "there the handler's transaction locks the others out")
-    def test_a_cancelled_job_leaves_nothing(self):
+    def test_cancelled_job_rolls_back_its_writes(self):
         @policy(atomic=True)
         def handler(job):
             Group.objects.create(name="a")
@@ -66,7 +66,7 @@ class LateTests(Quiet, TransactionTestCase):
         self.job = Queue().enqueue(1)
         return work(handler, max_jobs=1)
 
-    def test_the_first_one_counts(self):
+    def test_first_of_two_attempts_to_commit_wins(self):
         stats = self.run_expired(lambda other: None)
         self.assertEqual((stats.succeeded, stats.lost_leases), (1, 0))
         self.assertEqual((states(self.job), groups()), (["done"], {"a"}))
@@ -77,12 +77,12 @@ class LateTests(Quiet, TransactionTestCase):
             Queue().ack(self.others[0])
         self.assertEqual(groups(), {"a"})
 
-    def test_the_second_one_leaves_nothing(self):
+    def test_second_attempt_to_finish_is_rolled_back(self):
         stats = self.run_expired(lambda other: Queue().ack(other))
         self.assertEqual((stats.succeeded, stats.lost_leases), (0, 1))
         self.assertEqual((states(self.job), groups()), (["done"], set()))
 
-    def test_two_that_race(self):
+    def test_racing_attempts_commit_exactly_once(self):
         """The second is through before the first has committed: it waits for what comes of that."""
         for first, second in ((0, 1), (1, 0)):
             for commits in (True, False):
@@ -122,7 +122,7 @@ class LateTests(Quiet, TransactionTestCase):
 class ManualTests(Quiet, TransactionTestCase):
     """The same by hand: the ack in the caller's own transaction."""
 
-    def test_both_or_neither(self):
+    def test_manual_ack_and_writes_commit_together_or_not_at_all(self):
         queue = Queue()
         queue.enqueue_many(["a", "b"])
         first, second = queue.lease(2)
@@ -136,7 +136,7 @@ class ManualTests(Quiet, TransactionTestCase):
             queue.ack(second)
         self.assertEqual(groups(), {"a"})
 
-    def test_in_a_workers_handler(self):
+    def test_manual_ack_inside_a_handler_counts_as_success(self):
         def handler(job):
             with transaction.atomic():
                 Group.objects.create(name="a")
@@ -153,7 +153,7 @@ class ManualTests(Quiet, TransactionTestCase):
 class TaskTests(Quiet, TransactionTestCase):
     # Nothing that failed comes back while the worker still runs.
     @override_settings(NOBROKER={"BACKOFF": {"base": 3600, "max_delay": 3600}})
-    def test_each_end(self):
+    def test_atomic_tasks_reach_the_right_state_for_each_outcome(self):
         good = [samples.make_group.enqueue("a"), samples.make_group_async.enqueue("b")]
         for then in ("fail", "reject", "snooze", "nan"):
             samples.make_group.enqueue(then, then)

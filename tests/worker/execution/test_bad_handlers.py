@@ -162,7 +162,7 @@ class Endings(Quiet):
 
     handler = staticmethod(run)
 
-    def test_each_is_a_failed_attempt_and_its_neighbours_run(self):
+    def test_any_exception_fails_only_its_own_attempt(self):
         bad, good = {}, []
         for name in ENDS:
             bad[name] = Queue(max_attempts=1).enqueue(name)
@@ -180,7 +180,7 @@ class Endings(Quiet):
                 self.assertEqual(attempt.message, job.last_error)
                 self.assertIn("Traceback", attempt.traceback)
 
-    def test_a_text_of_fifty_megabytes_is_cut(self):
+    def test_huge_error_message_is_truncated(self):
         job = Queue(max_attempts=1).enqueue("huge")
 
         def huge(job):
@@ -212,7 +212,7 @@ class Endings(Quiet):
         self.assertIn("at the bottom", attempt.traceback)
         self.assertIn("recurse(depth - 1)", attempt.traceback)
 
-    def test_causes_and_members_are_in_the_record(self):
+    def test_traceback_includes_causes_and_group_members(self):
         chain, group = (Queue(max_attempts=1).enqueue(name) for name in ("chain", "group"))
         work(self.handler)
         told = fresh(chain).failed_attempts.get().traceback
@@ -220,7 +220,7 @@ class Endings(Quiet):
             self.assertIn(words, told)
         self.assertIn("in it", fresh(group).failed_attempts.get().traceback)
 
-    def test_it_is_tried_again(self):
+    def test_system_exit_in_a_handler_is_retried(self):
         job = Queue(max_attempts=2).enqueue("exit 0")
         work(self.handler)
         self.assertEqual((fresh(job).state, fresh(job).attempts), ("ready", 1))

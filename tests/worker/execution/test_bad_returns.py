@@ -7,14 +7,14 @@ from tests.work import Quiet, fresh, states, work
 
 
 class ReturnTests(Quiet, TestCase):
-    def test_what_a_handler_returns_is_nobodys_concern(self):
+    def test_return_value_of_a_handler_is_ignored(self):
         for value in (None, 5, object(), lambda: None, ValueError("returned"), {1: {2}}):
             job = Queue().enqueue(1)
             work(lambda job, value=value: value)
             with self.subTest(type(value).__name__):
                 self.assertEqual(states(job), ["done"])
 
-    def test_what_it_returns_unstarted_is_not_success(self):
+    def test_returned_coroutine_or_generator_kills_the_job(self):
         """A wrapper that is not async itself, or a yield: the work in it would never be done."""
 
         async def coroutine(job): ...

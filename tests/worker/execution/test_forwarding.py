@@ -77,7 +77,7 @@ class ForwardingTests(Quiet, TestCase):
         return task_backends["broker"].results
 
     @to(SHELF)
-    def test_a_task_goes_to_the_other_backend_and_its_result_is_found_there(self):
+    def test_forwarded_task_gets_its_result_from_the_target_backend(self):
         self.assertEqual(self.taken(), [])
         signals = mock.Mock()
         for signal in (task_started, task_finished):
@@ -103,7 +103,7 @@ class ForwardingTests(Quiet, TestCase):
             result.refresh()
 
     @to(SHELF)
-    def test_while_the_broker_is_away_tasks_are_retried_then_dead(self):
+    def test_tasks_are_retried_then_dead_while_the_broker_is_down(self):
         # The policy is for the run, not for handing it over.
         result = self.choosy().enqueue(1)
         self.assertEqual(Job.objects.get().max_attempts, 21)
@@ -121,7 +121,7 @@ class ForwardingTests(Quiet, TestCase):
         self.assertEqual([result.args for result in self.taken()], [[1]])
 
     @to(BARE)
-    def test_what_the_other_backend_does_not_support_is_left_out(self):
+    def test_options_unsupported_by_the_target_are_dropped(self):
         result = samples.add.using(priority=7, queue_name="sums").enqueue(1)
         self.assertEqual(self.taken(), [])
         run_due()
@@ -134,7 +134,7 @@ class ForwardingTests(Quiet, TestCase):
             samples.add_async.using(priority=1)
 
     @override_settings(TASKS={"default": OURS, "broker": OURS})
-    def test_another_backend_of_ours_runs_it_by_its_policy_with_its_key(self):
+    def test_forwarding_to_another_nobroker_backend_keeps_policy_and_key(self):
         # In queues of their own, as both are in the same database here.
         result = self.choosy().using(subject="x").enqueue(1)
         self.assertEqual(run_due().succeeded, 2)
@@ -145,7 +145,7 @@ class ForwardingTests(Quiet, TestCase):
         self.assertEqual(result.return_value, 1)
 
     @override_settings(TASKS={"default": OURS, "broker": OURS, "other": {**SHELF, "OPTIONS": None}})
-    def test_a_key_does_not_meet_its_own_job_in_the_same_database(self):
+    def test_forwarded_key_does_not_collide_with_the_original_job(self):
         # What a task returns cannot pass for a task that is elsewhere.
         value = {"nobroker.forwarded_to": "default", "id": "1"}
         result = self.choosy().using(job_id="daily").enqueue(value)
@@ -207,7 +207,7 @@ class ForwardingTests(Quiet, TestCase):
                 run_due()
                 self.assertEqual(self.taken()[0].task.priority, priority)
 
-    def test_checks(self):
+    def test_system_checks_report_invalid_forwarding(self):
         for tasks, messages in (
             ({"default": "nosuch"}, ["nobroker.E026: .*'nosuch', which is not in TASKS"]),
             ({"default": "default"}, ["nobroker.E026: .*loop: default, default"]),

@@ -38,7 +38,7 @@ def settings_for(**handlers):
 
 
 class HandlerTests(SimpleTestCase):
-    def test_kinds(self):
+    def test_handler_detects_async_callables(self):
         for function, is_async in (
             (plain, False),
             (asynchronous, True),
@@ -52,7 +52,7 @@ class HandlerTests(SimpleTestCase):
             with self.subTest(function=repr(function)[:40]):
                 self.assertIs(Handler.of(function).is_async, is_async)
 
-    def test_paths(self):
+    def test_handler_resolves_dotted_and_colon_paths(self):
         for path in (
             "tests.worker.execution.test_handlers.plain",
             "tests.worker.execution.test_handlers:plain",
@@ -62,20 +62,20 @@ class HandlerTests(SimpleTestCase):
                 self.assertIs(found.function, plain)
                 self.assertEqual(found.name, path)
 
-    def test_a_method_of_a_class(self):
+    def test_handler_path_can_name_a_method(self):
         found = Handler.of("tests.worker.execution.test_handlers:AsyncCallable.method")
         self.assertIs(found.function, AsyncCallable.method)
 
-    def test_names_for_people(self):
+    def test_handler_has_a_readable_name(self):
         self.assertEqual(Handler.of(plain).name, "tests.worker.execution.test_handlers.plain")
         self.assertIn("partial", Handler.of(functools.partial(plain)).name)
         self.assertIn("Callable", Handler.of(Callable()).name)
 
-    def test_carries_its_policy(self):
+    def test_handler_carries_its_policy(self):
         handler = Handler.of(policy(dead_on=KeyError)(lambda job: None))
         self.assertFalse(handler.policy.retries(KeyError()))
 
-    def test_paths_that_lead_nowhere(self):
+    def test_invalid_path_raises_handler_not_found(self):
         for path in (
             "",
             ".",
@@ -93,7 +93,7 @@ class HandlerTests(SimpleTestCase):
             with self.subTest(path=path), self.assertRaises(HandlerNotFound):
                 Handler.of(path)
 
-    def test_what_is_no_function(self):
+    def test_non_callable_raises_handler_not_found(self):
         for value in (5, None, "tests.worker.execution.test_handlers.__doc__"):
             with self.subTest(value=value), self.assertRaises(HandlerNotFound):
                 Handler.of(value)
@@ -107,12 +107,12 @@ def of_queue(handlers, queue):
 
 
 class HandlersTests(Quiet, SimpleTestCase):
-    def test_the_workers_own_comes_first(self):
+    def test_explicit_handler_overrides_the_queue_setting(self):
         with settings_for(a="tests.worker.execution.test_handlers.asynchronous"):
             self.assertIs(Handlers(plain).of_queue("a").function, plain)
             self.assertIs(of_queue(Handlers(), "a").function, asynchronous)
 
-    def test_none_is_imported_before_it_is_looked_up(self):
+    def test_handlers_are_imported_only_after_a_lookup(self):
         handlers = Handlers()
         with settings_for(a="tests.worker.execution.test_handlers.asynchronous"):
             self.assertIsNone(handlers.of_queue("a"))
@@ -120,7 +120,7 @@ class HandlersTests(Quiet, SimpleTestCase):
             self.assertIsNotNone(handlers.of_queue("a"))
             self.assertFalse(handlers.import_missing())
 
-    def test_one_that_cannot_be_imported_is_tried_again(self):
+    def test_failed_handler_import_is_retried(self):
         with tempfile.TemporaryDirectory() as directory:
             sys.path.insert(0, directory)
             self.addCleanup(sys.path.remove, directory)

@@ -49,7 +49,7 @@ print(*queue.stats())
 
 
 class InlineTests(Quiet, TestCase):
-    def test_in_a_context_of_its_own(self):
+    def test_inline_handler_runs_in_a_fresh_context(self):
         found = []
 
         def handler(job):
@@ -64,7 +64,7 @@ class InlineTests(Quiet, TestCase):
                 work(function)
         self.assertEqual(found, [28, 28])
 
-    def test_on_the_callers_own_thread_and_connection(self):
+    def test_inline_handler_uses_the_callers_thread_and_connection(self):
         threads = []
 
         def handler(job):
@@ -77,7 +77,7 @@ class InlineTests(Quiet, TestCase):
         self.assertEqual((stats.succeeded, Group.objects.count()), (3, 3))
         self.assertEqual(states(*jobs), ["done"] * 3)
 
-    def test_what_a_handler_wrote_before_it_failed_is_kept(self):
+    def test_writes_of_a_failed_handler_are_kept(self):
         """As with a connection of its own."""
 
         def handler(job):
@@ -88,7 +88,7 @@ class InlineTests(Quiet, TestCase):
         work(handler)
         self.assertTrue(Group.objects.filter(name="kept").exists())
 
-    def test_what_broke_the_transaction_is_not(self):
+    def test_writes_are_rolled_back_after_a_database_error(self):
         def handler(job):
             Group.objects.create(name="one")
             Group.objects.create(name="one")
@@ -116,7 +116,7 @@ class InlineTests(Quiet, TestCase):
         Queue().enqueue(5)
         self.assertEqual(work(handler).succeeded, 6)
 
-    def test_stopped_by_a_handler_it_gives_back_the_rest(self):
+    def test_stopping_from_a_handler_releases_unstarted_jobs(self):
         jobs = Queue().enqueue_many(range(6))
         one = worker(lambda job: one.stop(), concurrency=3, burst=False)
         one.run()
@@ -127,6 +127,6 @@ class InlineTests(Quiet, TestCase):
 
 @tag("any-database")
 class MemoryTests(Quiet, TestCase):
-    def test_a_database_in_memory(self):
+    def test_worker_runs_on_an_in_memory_database(self):
         said = [line for line in finish(spawn("-c", MEMORY)).splitlines() if line[0].isdigit()]
         self.assertEqual(said, ["3 2 1 1 0", "1 0 1 1 0", "0 0 0 2 1 0 3"])

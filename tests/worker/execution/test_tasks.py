@@ -27,7 +27,7 @@ def drain(**options):
 
 
 class RunMixin(Quiet):
-    def test_arguments_and_results(self):
+    def test_task_receives_its_arguments_and_stores_its_result(self):
         results = [samples.add.enqueue(1, b=2), samples.add_async.enqueue("a", b="b")]
         self.assertEqual(drain().succeeded, 2)
         for result, value in zip(results, (3, "ab"), strict=True):
@@ -39,7 +39,7 @@ class RunMixin(Quiet):
             self.assertLessEqual(result.started_at, result.finished_at)
             self.assertEqual(result.last_attempted_at, result.started_at)
 
-    def test_the_context(self):
+    def test_context_describes_the_running_attempt(self):
         result = samples.tell.enqueue()
         drain()
         result.refresh()
@@ -47,7 +47,7 @@ class RunMixin(Quiet):
         self.assertEqual((known, job_id), (result.id, int(result.id)))
         self.assertEqual((attempt, workers, status), (1, result.worker_ids, "RUNNING"))
 
-    def test_the_context_of_a_second_attempt(self):
+    def test_context_describes_a_second_attempt(self):
         result = samples.fail_once.enqueue()
         drain()
         drain()
@@ -55,7 +55,7 @@ class RunMixin(Quiet):
         self.assertEqual((result.return_value, result.attempts), ([1, 2], 2))
         self.assertEqual(len(result.errors), 1)
 
-    def test_a_session_that_breaks_before_the_function_is_called_costs_no_attempt(self):
+    def test_connection_loss_before_the_call_costs_no_attempt(self):
         result = samples.fail_once.enqueue()
         drain(max_jobs=1)
         with mock.patch.object(results, "running", side_effect=OperationalError("gone")):
@@ -63,7 +63,7 @@ class RunMixin(Quiet):
         job = Job.objects.get(pk=result.id)
         self.assertEqual((job.state, job.attempts, job.failed_attempts.count()), ("ready", 1, 1))
 
-    def test_attempts_of_the_policy(self):
+    def test_task_fails_after_the_max_attempts_of_its_policy(self):
         result = samples.fail_twice.enqueue()
         drain()
         drain()
@@ -71,7 +71,7 @@ class RunMixin(Quiet):
         self.assertEqual((result.status, result.attempts), (TaskResultStatus.FAILED, 2))
         self.assertEqual([error.exception_class for error in result.errors], [ValueError] * 2)
 
-    def test_results_that_json_cannot_hold_are_dead_at_once(self):
+    def test_unserializable_result_kills_the_job_at_once(self):
         for kind in ("lambda", "nan", "set", "key", "bytes", "itself"):
             samples.return_what_json_cannot_hold.enqueue(kind)
         self.assertEqual(drain().dead, 6)
@@ -79,20 +79,20 @@ class RunMixin(Quiet):
             self.assertEqual((job.state, job.attempts, job.result), ("dead", 1, None))
             self.assertTrue(job.last_error)
 
-    def test_outcomes(self):
+    def test_reject_snooze_and_retry_work_in_tasks(self):
         for what in ("reject", "snooze", "retry"):
             samples.choose.enqueue(what)
         drain()
         states = [(job.state, job.attempts) for job in Job.objects.order_by("id")]
         self.assertEqual(states, [("dead", 1), ("ready", 0), ("ready", 1)])
 
-    def test_beside_payload_jobs_without_a_handler(self):
+    def test_tasks_run_beside_payload_jobs_that_have_no_handler(self):
         waiting = Queue().enqueue_many(range(5))
         samples.add.enqueue(1)
         self.assertEqual(drain().succeeded, 1)
         self.assertEqual(Queue().stats().ready, len(waiting))
 
-    def test_rows_that_others_wrote(self):
+    def test_malformed_task_payloads_die_without_affecting_others(self):
         for payload in ("{broken", "[]", "5", '{"args": 5}', '{"kwargs": []}', "null"):
             insert(payload, task="tests.task_samples.add")
         good = samples.add.enqueue(1)

@@ -34,7 +34,7 @@ class UnknownTests(Quiet, TestCase):
         insert('{"args": [1, 2, 3]}', task="tests.task_samples.add")
         insert('{"args": ["context and more"]}', task="tests.task_samples.tell")
 
-    def test_are_given_back_unburnt(self):
+    def test_unknown_tasks_are_postponed_without_using_an_attempt(self):
         good = samples.add.enqueue(1)
         stats = drain()
         self.assertEqual((stats.succeeded, stats.failed, stats.dead), (1, 0, 0))
@@ -50,14 +50,14 @@ class UnknownTests(Quiet, TestCase):
         # None is due: there is nothing to be hot about.
         self.assertEqual(drain().leased, 0)
 
-    def test_are_said_once_for_each_path(self):
+    def test_unknown_task_is_logged_once_per_path(self):
         with self.assertLogs("django_nobroker", "WARNING") as log:
             insert(CALL, task="tests.task_samples.nosuch")
             drain()
         self.assertEqual(sum("nosuch cannot be" in line for line in log.output), 1)
         self.assertEqual(sum("signature of tests.task_samples.add" in x for x in log.output), 1)
 
-    def test_whatever_a_module_raises_while_it_is_imported(self):
+    def test_any_import_exception_postpones_the_task(self):
         good = samples.add.enqueue(1)
         for number in range(len(BAD_MODULES)):
             insert(CALL, task=f"nobroker_bad_{number}.task")
@@ -71,7 +71,7 @@ class UnknownTests(Quiet, TestCase):
         for job in Job.objects.filter(task__startswith="nobroker_bad"):
             self.assertEqual((job.state, job.attempts, job.error_class), ("ready", 0, UNKNOWN))
 
-    def test_run_once_they_are_known(self):
+    def test_postponed_task_runs_once_it_can_be_imported(self):
         drain()
         found = tasks.find
         job = Job.objects.get(task="tests.task_samples.nosuch")
@@ -81,7 +81,7 @@ class UnknownTests(Quiet, TestCase):
         job = fresh(job)
         self.assertEqual((job.state, job.attempts, job.unknown_since), ("done", 1, None))
 
-    def test_are_dead_when_the_grace_is_over(self):
+    def test_unknown_tasks_die_after_the_grace_period(self):
         drain()
         long_ago = timezone.now() - dt.timedelta(hours=2)
         jobs = Job.objects.filter(state="ready")
@@ -95,7 +95,7 @@ class UnknownTests(Quiet, TestCase):
         Queue().requeue_dead()
         self.assertFalse(Job.objects.filter(unknown_since__isnull=False).exists())
 
-    def test_a_grace_of_nothing(self):
+    def test_zero_grace_kills_unknown_tasks_at_once(self):
         with override_settings(NOBROKER={"UNKNOWN_GRACE": 0}):
             self.assertEqual(drain().dead, 6)
 
@@ -123,7 +123,7 @@ class NoTaskTests(Quiet, TestCase):
         "__import__",
     )  # fmt: skip
 
-    def test_are_dead_at_once(self):
+    def test_paths_that_are_not_tasks_die_at_once(self):
         for path in self.PATHS:
             insert('{"args": ["true"], "kwargs": {}}', task=path)
         good = samples.add.enqueue(1)
@@ -145,12 +145,12 @@ class NoTaskTests(Quiet, TestCase):
         waiting = set(Job.objects.filter(state="ready").values_list("task", flat=True))
         self.assertEqual(waiting, {"ü.ß"})
 
-    def test_the_standard_library_is_not_even_imported(self):
+    def test_standard_library_paths_are_never_imported(self):
         for module in ("antigravity", "this", "test.autotest"):
             self.assertNotIn(module, sys.modules)
             self.assertRaises(NotATask, tasks.find, f"{module}.anything")
             self.assertNotIn(module, sys.modules)
 
-    def test_one_by_an_old_name_is_one(self):
+    def test_task_is_found_under_an_alias(self):
         self.assertIs(tasks.find("tests.task_samples.old_name"), samples.add)
         self.assertRaises(UnknownTask, tasks.find, "tests.task_samples.older_name")

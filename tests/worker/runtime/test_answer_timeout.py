@@ -57,7 +57,7 @@ class DeadlineTests(SimpleTestCase):
         eventually(lambda: worker_connection._watch.waits)
         return thread
 
-    def test_a_call_without_an_answer_ends_with_an_error(self):
+    def test_unanswered_query_raises(self):
         thread = self.call()
         pass_time(worker_connection.FIRST_TIMEOUT + 1)
         thread.join(DEADLINE)
@@ -65,7 +65,7 @@ class DeadlineTests(SimpleTestCase):
         self.assertEqual(str(self.error), "no response for 8 s")
         self.assertFalse(worker_connection._watch.waits)
 
-    def test_one_that_is_answered_in_time_is_left_alone(self):
+    def test_query_answered_in_time_keeps_its_connection(self):
         thread = self.call()
         pass_time(worker_connection.FIRST_TIMEOUT / 2)
         self.server.send(b"1")
@@ -74,7 +74,7 @@ class DeadlineTests(SimpleTestCase):
         self.server.send(b"2")
         self.assertEqual(self.session.recv(1), b"2")
 
-    def test_a_slow_server_gets_longer_each_time_and_not_for_ever(self):
+    def test_timeout_grows_for_a_slow_server_up_to_a_limit(self):
         for _ in range(5):
             self.timeout.note_cut()
         self.assertEqual(self.timeout._seconds, worker_connection.LONGEST_TIMEOUT)
@@ -82,12 +82,12 @@ class DeadlineTests(SimpleTestCase):
         with self.timeout.on(self.connection):
             self.assertEqual(self.timeout._seconds, worker_connection.FIRST_TIMEOUT)
 
-    def test_an_error_of_the_statement_keeps_its_type(self):
+    def test_statement_error_keeps_its_type(self):
         with self.assertRaises(IntegrityError), self.timeout.on(self.connection):
             pass_time(worker_connection.FIRST_TIMEOUT + 1)
             raise IntegrityError("twice")
 
-    def test_what_cannot_be_cut_is_not_overdue(self):
+    def test_connection_without_a_socket_never_times_out(self):
         # As on SQLite, which waits for its lock.
         self.connection.connection = object()
         with (
@@ -98,14 +98,14 @@ class DeadlineTests(SimpleTestCase):
             raise OperationalError("database is locked")
         self.assertEqual(self.timeout._seconds, worker_connection.FIRST_TIMEOUT)
 
-    def test_a_session_that_was_replaced_meanwhile_is_not_cut(self):
+    def test_replaced_connection_is_not_closed(self):
         with self.timeout.on(self.connection):
             self.connection.connection = None
             pass_time(worker_connection.FIRST_TIMEOUT + 1)
         self.server.send(b"1")
         self.assertEqual(self.session.recv(1), b"1")
 
-    def test_time_in_which_the_process_stood_still_does_not_count(self):
+    def test_time_while_the_process_is_suspended_does_not_count(self):
         with self.timeout.on(self.connection):
             later = worker_connection._watch.looked_at + 1000
             with mock.patch.object(worker_connection, "monotonic", return_value=later):
@@ -118,14 +118,14 @@ class DeadlineTests(SimpleTestCase):
 class AnswerTests(Quiet, TransactionTestCase):
     """On the connections of Django's own backends."""
 
-    def test_each_answer_has_the_whole_time(self):
+    def test_each_query_gets_the_full_timeout(self):
         with QueryTimeout().on(connection), connection.cursor() as cursor:
             for number in range(3):
                 cursor.execute(f"SELECT {number}")
                 self.assertEqual(cursor.fetchone(), (number,))
                 pass_time(worker_connection.FIRST_TIMEOUT - 1)
 
-    def test_a_handlers_connection_is_opened_within_a_time_too(self):
+    def test_handler_connection_has_a_connect_timeout(self):
         if connection.vendor == "sqlite":
             self.skipTest("has no server")
         connection.close()
@@ -138,7 +138,7 @@ class AnswerTests(Quiet, TransactionTestCase):
         self.assertEqual(connecting.call_args.kwargs["connect_timeout"], 5)
         self.assertEqual(connection.settings_dict["OPTIONS"], before)
 
-    def test_what_is_asked_of_a_new_connection_is_bounded_too(self):
+    def test_setup_queries_of_a_new_connection_time_out(self):
         # The statements by which Django, or the worker, sets up a session.
         words = {"postgresql": b"set_config", "mysql": b"lock_wait_timeout"}
         if connection.vendor not in words:

@@ -13,7 +13,7 @@ from tests.worker.runtime.test_sessions import MESSES, opened
 
 
 class AsyncTests(Quiet, TransactionTestCase):
-    def test_the_orm_from_async_handlers(self):
+    def test_async_handlers_can_use_the_orm_and_leak_no_connections(self):
         def create(name):
             Group.objects.create(name=name)
 
@@ -35,7 +35,7 @@ class AsyncTests(Quiet, TransactionTestCase):
         mine = connections["default"]
         self.assertEqual([one for one in found if one.connection and one is not mine], [])
 
-    def test_messes_from_async_handlers(self):
+    def test_connection_state_left_by_an_async_handler_is_reset(self):
         async def handler(job):
             if job.payload == "normal":
                 await sync_to_async(Group.objects.create)(name=f"normal {job.pk}")
@@ -83,7 +83,7 @@ class KilledTests(Quiet, TransactionTestCase):
             eventually(gone)
         return len(victims)
 
-    def test_so_does_that_of_a_job_right_after_one_that_was_busy_elsewhere(self):
+    def test_first_query_works_after_the_previous_job_lost_its_session(self):
         if connection.vendor == "sqlite":
             self.skipTest("There is no server to end a session")
 

@@ -45,11 +45,11 @@ class LinkTests(Quiet, TransactionTestCase):
         self.db = WorkerConnection("default", "test")
         self.addCleanup(discard, "default")
 
-    def test_returns_what_the_work_returns(self):
+    def test_run_returns_the_result(self):
         self.assertEqual(self.db.run(lambda: 5), 5)
         self.assertEqual(self.db.retry_delay, 0.0)
 
-    def test_an_error_of_the_statement_passes(self):
+    def test_statement_error_propagates(self):
         for error in (IntegrityError("twice"), DataError("too long"), ValueError("ours")):
             with self.subTest(error=repr(error)):
                 work = Failing(error)
@@ -58,7 +58,7 @@ class LinkTests(Quiet, TransactionTestCase):
                 self.assertEqual(work.calls, 1)
                 self.assertEqual(self.db.retry_delay, 0.0)
 
-    def test_what_lost_against_another_transaction_is_repeated(self):
+    def test_conflict_is_retried(self):
         conflict = mock.patch.object(
             type(sql.dialect(connection)), "is_conflict", lambda self, error: True
         )
@@ -67,14 +67,14 @@ class LinkTests(Quiet, TransactionTestCase):
             self.assertEqual(self.db.run(work), "done")
         self.assertEqual(work.calls, 3)
 
-    def test_but_not_for_ever(self):
+    def test_endless_conflicts_raise_unreachable(self):
         conflict = mock.patch.object(
             type(sql.dialect(connection)), "is_conflict", lambda self, error: True
         )
         with conflict, self.assertRaises(Unreachable):
             self.db.run(Failing(*[OperationalError("deadlock")] * 1000))
 
-    def test_a_broken_connection_is_dropped_and_another_opened(self):
+    def test_broken_connection_is_replaced(self):
         for error in (OperationalError("gone away"), InterfaceError("closed")):
             with self.subTest(error=repr(error)):
                 before = connections["default"]
@@ -87,7 +87,7 @@ class LinkTests(Quiet, TransactionTestCase):
                 self.assertEqual(self.db.run(Group.objects.count), 0)
                 self.assertEqual(self.db.retry_delay, 0.0)
 
-    def test_says_once_how_many_connections_a_full_server_must_allow(self):
+    def test_full_server_logs_the_required_connections_once(self):
         error = OperationalError('FATAL: too many connections for role "shop"')
         with self.assertLogs("django_nobroker", "WARNING") as logs:
             for _ in range(2):
@@ -96,14 +96,14 @@ class LinkTests(Quiet, TransactionTestCase):
         [_, hint] = logs.output
         self.assertIn("2 connections per concurrent job, plus 6", hint)
 
-    def test_one_that_is_closed_under_it(self):
+    def test_closed_connection_raises_unreachable_and_reconnects(self):
         connection.ensure_connection()
         connection.connection.close()
         with self.assertRaises(Unreachable):
             self.db.run(Group.objects.count)
         self.assertEqual(self.db.run(Group.objects.count), 0)
 
-    def test_is_said_once_when_it_goes_and_once_when_it_comes(self):
+    def test_outage_and_recovery_are_each_logged_once(self):
         with self.assertLogs("django_nobroker", "WARNING") as log:
             for _ in range(3):
                 with self.assertRaises(Unreachable):
@@ -127,7 +127,7 @@ class LinkTests(Quiet, TransactionTestCase):
         self.db.run(Group.objects.count)
         self.assertEqual(self.db.retry_delay, 0.0)
 
-    def test_what_was_half_written_is_not_kept(self):
+    def test_failed_transaction_is_rolled_back(self):
         def work():
             with transaction.atomic():
                 Group.objects.create(name="half")
@@ -138,12 +138,12 @@ class LinkTests(Quiet, TransactionTestCase):
         self.assertFalse(Group.objects.exists())
 
     @override_settings(DEBUG=True)
-    def test_the_log_of_queries_does_not_grow(self):
+    def test_query_log_does_not_grow(self):
         for _ in range(50):
             self.db.run(Group.objects.count)
         self.assertLessEqual(len(connection.queries_log), 2)
 
-    def test_closing(self):
+    def test_close_closes_the_connection(self):
         connection.ensure_connection()
         self.db.close()
         self.assertIsNone(connection.connection)
@@ -152,20 +152,20 @@ class LinkTests(Quiet, TransactionTestCase):
 class InTransactionTests(Quiet, TestCase):
     """Inside a test's own transaction nothing is repeated, dropped or closed."""
 
-    def test_an_error_is_the_tests(self):
+    def test_error_inside_a_test_transaction_is_not_retried(self):
         work = Failing(OperationalError("deadlock"))
         with self.assertRaises(OperationalError):
             WorkerConnection("default", "test").run(work)
         self.assertEqual(work.calls, 1)
         self.assertTrue(connection.in_atomic_block)
 
-    def test_closing_leaves_it_open(self):
+    def test_close_keeps_a_test_transaction_open(self):
         WorkerConnection("default", "test").close()
         Group.objects.create(name="still there")
 
 
 class DiscardTests(TransactionTestCase):
-    def test_in_whatever_state(self):
+    def test_discard_resets_a_connection_in_any_state(self):
         def leave_open():
             transaction.atomic().__enter__()
             Group.objects.create(name="left over")

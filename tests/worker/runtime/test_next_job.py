@@ -47,7 +47,7 @@ class NextJobCase(Quiet, TransactionTestCase):
 
 @tag("any-database")
 class EventLoopTests(NextJobCase):
-    def test_loop_left_running(self):
+    def test_running_loop_left_by_a_job_does_not_break_the_next(self):
         loop = asyncio.new_event_loop()
         self.addCleanup(loop.close)
         for atomic in (False, True):
@@ -55,7 +55,7 @@ class EventLoopTests(NextJobCase):
                 lambda: asyncio._set_running_loop(loop), Group.objects.count, atomic=atomic
             )
 
-    def test_loop_left_running_by_the_sync_code_of_an_async_job(self):
+    def test_running_loop_left_by_sync_code_of_an_async_job_is_cleared(self):
         loop = asyncio.new_event_loop()
         self.addCleanup(loop.close)
 
@@ -126,7 +126,7 @@ class EventLoopTests(NextJobCase):
             Queue("burst").enqueue_many(range(count))
             self.assertEqual(work(None, None, concurrency=count).succeeded, 3 * count + 1)
 
-    def test_loop_left_closed(self):
+    def test_closed_loop_left_by_a_job_is_cleared(self):
         loop = asyncio.new_event_loop()
         loop.close()
         self.in_turn(
@@ -134,7 +134,7 @@ class EventLoopTests(NextJobCase):
             lambda: self.assertRaises(RuntimeError, asyncio.get_event_loop),
         )
 
-    def test_transaction_left_open_on_an_executor_thread(self):
+    def test_transaction_left_open_on_an_executor_thread_is_rolled_back(self):
         async def handler(job):
             await asyncio.to_thread(never_left)
 
@@ -154,7 +154,7 @@ class EventLoopTests(NextJobCase):
 
 @tag("any-database")
 class TenantTests(NextJobCase):
-    def test_tenant_that_was_set_without_a_query(self):
+    def test_tenant_set_without_a_query_is_reset(self):
         with mock.patch.object(type(connections["default"]), "schema_name", "public", create=True):
             _, schema = self.in_turn(
                 lambda: setattr(connection, "schema_name", "acme"), lambda: connection.schema_name

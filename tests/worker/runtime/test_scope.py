@@ -143,7 +143,7 @@ class LeftoverTests(ScopeCase):
 
     @skipUnless(glob("/proc/self/task/*/children"), "needs Linux")
     @short_grace
-    def test_only_its_own_subprocesses_are_killed(self):
+    def test_only_the_attempts_own_subprocesses_are_killed(self):
         other = self.enterContext(subprocess.Popen(["sleep", "600"]))
         self.addCleanup(other.kill)
         script, pids = "sleep 600 >&- & echo $!; exec >&-; wait", []

@@ -135,7 +135,7 @@ class MessTests(Quiet, TransactionTestCase):
                 self.assertFalse(Group.objects.filter(name="left over").exists())
                 self.assertTrue(Group.objects.filter(name=f"normal {second.pk}").exists())
 
-    def test_settings_of_the_session_do_not_last(self):
+    def test_session_settings_are_reset_after_each_job(self):
         change, question = SETTINGS[connection.vendor]
         before = ask(question)
         found = []
@@ -151,7 +151,7 @@ class MessTests(Quiet, TransactionTestCase):
         self.assertTrue(found[0].startswith("1234"))
         self.assertEqual(found[1], str(before))
 
-    def test_role_and_search_path_do_not_last(self):
+    def test_role_and_search_path_are_reset_after_each_job(self):
         if connection.vendor != "postgresql":
             self.skipTest("PostgreSQL's own")
         found = []
@@ -197,7 +197,7 @@ class MessTests(Quiet, TransactionTestCase):
                 work(handler)
                 self.assertLessEqual(len(found), 6)
 
-    def test_a_connection_that_was_held_through_a_break_is_replaced(self):
+    def test_connection_is_replaced_after_an_outage(self):
         found = []
 
         def handler(job):
@@ -215,14 +215,14 @@ class MessTests(Quiet, TransactionTestCase):
     def look_on(self, job):
         Group.objects.create(name=job.pk)
 
-    def test_an_alias_without_its_driver_harms_nobody(self):
+    def test_database_alias_without_a_driver_is_ignored(self):
         missing = {"ENGINE": "django_nobroker.no_such_driver", "NAME": "elsewhere"}
         Queue().enqueue(1)
         with mock.patch.dict(connections.settings, {"legacy": missing}):
             self.assertEqual(work(self.look_on).succeeded, 1)
 
     @override_settings(DEBUG=True)
-    def test_the_log_of_queries_does_not_grow(self):
+    def test_query_log_does_not_grow(self):
         lengths = []
 
         def handler(job):

@@ -97,7 +97,7 @@ class SupervisorTests(Quiet, SimpleTestCase):
                 self.tick(pauses[-1])
             self.assertEqual(pauses, [0, 0, 0] if ready and code in (0, 6) else [0.5, 1, 2])
 
-    def test_silent_child_is_killed_after_the_time_it_asked_for(self):
+    def test_silent_child_is_killed_after_its_announced_timeout(self):
         child = self.start()
         child.db.heartbeat(600)
         self.tick()

@@ -23,18 +23,18 @@ class CpuCountTests(SimpleTestCase):
         ):
             return system.cpu_count()
 
-    def test_without_cgroups(self):
+    def test_cpu_count_without_cgroups_is_the_hosts(self):
         self.assertEqual(self.count("", {}), 64)
 
-    def test_cgroup_v2(self):
+    def test_cpu_count_follows_the_cgroup_v2_quota(self):
         for quota, expected in (("max", 64), (10_000, 1), (150_000, 2), (10**9, 64)):
             self.assertEqual(self.count("0::/", {"cpu.max": f"{quota} 100000\n"}), expected)
 
-    def test_quota_of_an_ancestor(self):
+    def test_cpu_count_follows_the_quota_of_a_parent_cgroup(self):
         files = {"a/cpu.max": "300000 100000", "a/b/cpu.max": "max 100000"}
         self.assertEqual(self.count("0::/a/b", files), 3)
 
-    def test_cgroup_v1(self):
+    def test_cpu_count_follows_the_cgroup_v1_quota(self):
         for quota, expected in (("-1", 64), ("200000", 2)):
             files = {
                 "cpu,cpuacct/cpu.cfs_quota_us": quota,

@@ -19,15 +19,15 @@ class WakerTests(SimpleTestCase):
         self.waker.wait(DEADLINE)
         self.assertLess(time.monotonic() - began, DEADLINE / 2)
 
-    def test_returns_by_itself(self):
+    def test_wait_returns_after_its_timeout(self):
         self.waker.wait(0.001)
         self.waker.wait(-1)
 
-    def test_a_call_before_the_wait_is_not_missed(self):
+    def test_wake_before_the_wait_is_not_missed(self):
         self.waker.wake()
         self.assert_woken()
 
-    def test_many_calls_are_one(self):
+    def test_repeated_wakes_are_merged(self):
         for _ in range(100):
             self.waker.wake()
         self.assert_woken()
@@ -35,13 +35,13 @@ class WakerTests(SimpleTestCase):
         self.waker.wake()
         self.assert_woken()
 
-    def test_a_call_from_another_thread(self):
+    def test_wake_from_another_thread_ends_the_wait(self):
         timer = threading.Timer(0.05, self.waker.wake)
         timer.start()
         self.assert_woken()
         timer.join()
 
-    def test_a_call_from_a_signal_handler(self):
+    def test_wake_from_a_signal_handler_ends_the_wait(self):
         before = signal.signal(signal.SIGALRM, lambda *args: self.waker.wake())
         self.addCleanup(signal.signal, signal.SIGALRM, before)
         signal.setitimer(signal.ITIMER_REAL, 0.05)
