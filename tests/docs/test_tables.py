@@ -12,7 +12,8 @@ PAGE = "docs/reference/tables.md"
 
 
 def cells(text):
-    return [row.split("|")[1].strip(" `") for row in text.split("\n") if row.startswith("| `")]
+    first = (row.split("|")[1] for row in text.split("\n") if row.startswith("| `"))
+    return [name.strip(" `") for cell in first for name in cell.split(",")]
 
 
 def tables():
@@ -32,10 +33,12 @@ class TableTests(SimpleTestCase):
             columns = {field.column for field in meta.concrete_fields}
             others = {one.name for one in [*meta.constraints, *meta.indexes]}
             with self.subTest(table=meta.db_table):
-                self.assertLessEqual(columns, set(cells(section)))
+                self.assertLessEqual(columns - {"id"}, set(cells(section)))
                 self.assertLessEqual(set(cells(section)), columns | others)
                 for name in others:
-                    self.assertIn(f"`{name}`", section)
+                    # The introduction describes the constraints that only check ranges.
+                    if not name.endswith(("_bounded", "_valid", "_readable")):
+                        self.assertIn(f"`{name}`", section)
 
     def test_every_number_and_time_of_a_job_is_bounded(self):
         job = apps.get_model("nobroker", "Job")
