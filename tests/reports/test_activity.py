@@ -16,7 +16,7 @@ def minute(queue="mail", back=0, **sums):
 
 
 class PeriodTests(TestCase):
-    def test_each_minute_of_the_hour_is_there(self):
+    def test_hour_has_a_step_for_each_minute(self):
         written = minute(back=10, done=3, failed=1, wait_seconds=8.0, run_seconds=2.0)
         steps = activity.of_queue("default", "mail", HOUR)
         self.assertEqual(len(steps), 60)
@@ -26,7 +26,7 @@ class PeriodTests(TestCase):
         begins = [step.begins for step in steps]
         self.assertEqual(begins, [begins[0] + timedelta(minutes=number) for number in range(60)])
 
-    def test_a_day_goes_by_quarters_of_an_hour(self):
+    def test_day_has_a_step_for_each_quarter_hour(self):
         last = minute(done=1).minute
         Minute.objects.bulk_create(
             Minute(queue="mail", minute=last - timedelta(minutes=back), done=1)
@@ -37,19 +37,19 @@ class PeriodTests(TestCase):
         self.assertEqual(sum(step.done for step in steps), 24 * 60 - 15)
         self.assertEqual([step.done for step in steps[1:-1]], [15] * 94)
 
-    def test_what_is_older_or_of_another_queue_is_left_out(self):
+    def test_older_minutes_and_other_queues_are_excluded(self):
         minute(back=61, done=1)
         minute("other", done=1)
         steps = activity.of_queue("default", "mail", HOUR)
         self.assertEqual((len(steps), activity.total(steps).done), (60, 0))
 
-    def test_a_clock_that_is_ahead_breaks_nothing(self):
+    def test_minutes_in_the_future_are_ignored(self):
         minute(back=-5, done=1)
         minute(back=1, done=2)
         steps = activity.of_queue("default", "mail", HOUR)
         self.assertEqual(activity.total(steps).done, 2)
 
-    def test_all_queues_in_one_statement(self):
+    def test_all_queues_are_read_in_one_query(self):
         for queue in ("a", "b"):
             minute(queue, done=1)
         with self.assertNumQueries(1):
@@ -57,6 +57,6 @@ class PeriodTests(TestCase):
 
 
 class MeanTests(SimpleTestCase):
-    def test_there_is_none_of_nothing(self):
+    def test_mean_of_no_jobs_is_none(self):
         self.assertIsNone(Activity(datetime.now(UTC)).mean_wait)
         self.assertIsNone(activity.total([]).mean_run)

@@ -9,7 +9,7 @@ from django_nobroker.reports import figures
 
 
 class FigureTests(SimpleTestCase):
-    def test_durations(self):
+    def test_durations_use_their_two_largest_units(self):
         for seconds, expected in (
             (None, "–"),
             (0, "0 s"),
@@ -23,15 +23,15 @@ class FigureTests(SimpleTestCase):
         ):
             self.assertEqual(figures.duration(seconds), expected)
 
-    def test_numbers_in_the_language_of_the_reader(self):
+    def test_numbers_follow_the_active_language(self):
         self.assertEqual(figures.number(1234567, or_more=True), "1,234,567+")
         with translation.override("de"):
             self.assertEqual(figures.number(1234.5, 1), "1.234,5")
 
-    def test_rates(self):
+    def test_small_rates_keep_one_decimal(self):
         self.assertEqual([figures.rate(each) for each in (0, 0.4, 12.3)], ["0", "0.4", "12"])
 
-    def test_times_in_the_zone_of_the_reader_with_time_zones_or_without(self):
+    def test_times_follow_the_active_time_zone(self):
         noon = datetime(2026, 3, 1, 12, 0, 5, tzinfo=UTC)
         for use_tz in (True, False):
             with override_settings(USE_TZ=use_tz), timezone.override("Asia/Kolkata"):

@@ -22,11 +22,11 @@ class HealthTests(TestCase):
     def worker(self, identity="a", queues="*", **columns):
         return WorkerProcess.objects.create(identity=identity, queues=queues, **columns)
 
-    def test_nothing_to_do_is_well(self):
+    def test_empty_database_is_healthy(self):
         found = self.check()
         self.assertEqual((found.ok, found.problems, found.oldest_due), (True, [], None))
 
-    def test_jobs_that_no_worker_serves(self):
+    def test_queue_without_a_worker_is_a_problem(self):
         for name in ("mail", "slow"):
             alter(Queue(name).enqueue(1), available_at=Ahead(-200))
         self.worker(queues="*, !slow")
@@ -47,13 +47,13 @@ class HealthTests(TestCase):
         found = self.check()
         self.assertEqual((found.ok, found.unserved), (True, ["mail"]))
 
-    def test_many_queues_are_one_short_sentence(self):
+    def test_message_names_at_most_ten_queues(self):
         for number in range(12):
             alter(Queue(f"tenant-{number}").enqueue(1), available_at=Ahead(-200))
         [problem] = self.check().problems
         self.assertIn(" and 2 more, where", problem)
 
-    def test_the_job_that_has_waited_longest(self):
+    def test_oldest_due_names_the_longest_waiting_queue(self):
         self.worker()
         Queue("mail").enqueue(1)
         alter(Queue("late").enqueue(1), available_at=Ahead(-HOUR))
@@ -61,7 +61,7 @@ class HealthTests(TestCase):
         self.assertEqual(oldest["queue"], "late")
         self.assertGreaterEqual(oldest["seconds"], HOUR)
 
-    def test_periodic_jobs_that_no_worker_enqueues(self):
+    def test_late_periodic_job_is_a_problem(self):
         columns = {"queue": "sync", "payload_text": "1", "every": 300}
         Schedule.objects.create(name="sync", next_at=Ahead(-HOUR), **columns)
         Schedule.objects.create(name="next", next_at=Ahead(HOUR), **columns)
@@ -70,7 +70,7 @@ class HealthTests(TestCase):
         self.assertIn("Periodic jobs are late: sync.", found.problems[0])
 
     @override_settings(NOBROKER={"ENVIRONMENT": "staging"})
-    def test_a_copy_of_another_environment(self):
+    def test_copy_of_another_environment_is_the_only_problem(self):
         Queue("mail").enqueue(1)
         Format.objects.create(key="env:production")
         found = self.check()
@@ -80,13 +80,13 @@ class HealthTests(TestCase):
         self.assertIn("manage.py nobroker adopt", problem)
         self.assertIn("nobroker_other_environment{} 1\n", metrics.text("default"))
 
-    def test_tables_of_a_later_release(self):
+    def test_newer_table_format_is_a_problem(self):
         Format.objects.update_or_create(key="format", defaults={"version": 99})
         found = self.check()
         self.assertFalse(found.ok or found.can_enqueue)
         self.assertIn("format 99", found.problems[0])
 
-    def test_no_answer_from_the_database(self):
+    def test_unreachable_database_is_a_problem(self):
         away = OperationalError("connection refused\n")
         with mock.patch.object(health.formats, "version", side_effect=away):
             found = self.check()
@@ -95,5 +95,5 @@ class HealthTests(TestCase):
             found.problems, ["The database 'default' cannot be used: connection refused"]
         )
 
-    def test_a_database_that_is_not_in_the_settings(self):
+    def test_unknown_database_alias_is_a_problem(self):
         self.assertIn("elsewhere", health.check("elsewhere").problems[0])

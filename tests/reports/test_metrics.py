@@ -38,7 +38,7 @@ def run(queue, *errors):
 
 
 class GaugeTests(Quiet, TestCase):
-    def test_jobs_in_each_state(self):
+    def test_jobs_are_counted_by_state(self):
         first, *_ = Queue("mail").enqueue_many(range(4))
         alter(first, available_at=Ahead(-HOUR))
         Queue("mail").enqueue(1, delay=60)
@@ -56,7 +56,7 @@ class GaugeTests(Quiet, TestCase):
         self.assertGreaterEqual(found['nobroker_oldest_due_seconds{queue="mail"}'], HOUR)
         self.assertEqual(found['nobroker_oldest_due_seconds{queue="other"}'], 0)
 
-    def test_workers_and_pauses(self):
+    def test_gauges_report_workers_slots_and_pauses(self):
         Queue("mail").enqueue(1)
         transitions.pause("default", "mail")
         WorkerProcess.objects.create(identity="a", queues="*", concurrency=4, running=3)
@@ -76,7 +76,7 @@ class GaugeTests(Quiet, TestCase):
 
 
 class CounterTests(Quiet, TestCase):
-    def test_what_workers_did(self):
+    def test_counters_follow_job_outcomes(self):
         run("mail", None, None, ValueError(), Reject())
         found = scrape()
         self.assertEqual(found['nobroker_jobs_done_total{queue="mail"}'], 2)
@@ -84,7 +84,7 @@ class CounterTests(Quiet, TestCase):
         self.assertEqual(found['nobroker_jobs_dead_total{queue="mail"}'], 1)
         self.assertEqual(found['nobroker_run_seconds_total{queue="mail"}'], 8)
 
-    def test_none_falls_when_jobs_and_minutes_are_deleted(self):
+    def test_counters_survive_deletion_of_jobs_and_minutes(self):
         run("mail", None, Reject())
         before = {key: value for key, value in scrape().items() if "_total{" in key}
         Minute.objects.update(minute=Ahead(-30 * 86400))
@@ -95,7 +95,7 @@ class CounterTests(Quiet, TestCase):
         self.assertFalse(Minute.objects.exists())
         self.assertLessEqual(before.items(), scrape().items())
 
-    def test_what_could_not_be_added_is_added_once_later(self):
+    def test_failed_counter_write_is_added_exactly_once_later(self):
         Queue().enqueue(1)
         bench = Bench()
         bench.finish(*bench.claimer.claim())
@@ -138,7 +138,7 @@ class PageTests(TestCase):
 
 @skipUnless(shutil.which("promtool"), "needs promtool, of Debian's package prometheus")
 class FormatTests(Quiet, TestCase):
-    def test_prometheus_has_nothing_to_say(self):
+    def test_promtool_accepts_the_output(self):
         run("mail", None, Reject())
         command = ["promtool", "check", "metrics"]
         checked = subprocess.run(

@@ -19,7 +19,7 @@ class QueuesTests(TestCase):
         return {one.queue: one for one in stats.queues("default")}
 
     @override_settings(NOBROKER={"QUEUES": {"unused": {}}})
-    def test_one_for_each_that_has_anything(self):
+    def test_overview_lists_every_known_queue(self):
         Queue("ready").enqueue(1)
         Queue("leased").enqueue(1)
         Queue("leased").lease_one()
@@ -29,7 +29,7 @@ class QueuesTests(TestCase):
         transitions.pause("default", "paused")
         self.assertEqual(list(self.seen()), ["busy", "dead", "leased", "paused", "ready", "unused"])
 
-    def test_what_is_in_one(self):
+    def test_overview_counts_jobs_by_state(self):
         queue = Queue("mail")
         first, *_ = queue.enqueue_many(range(5), max_attempts=1)
         alter(first, available_at=Ahead(-600))
@@ -42,7 +42,7 @@ class QueuesTests(TestCase):
         self.assertEqual((seen.leased, seen.dead), (1, 1))
         self.assertFalse(seen.waiting.has_more)
 
-    def test_since_when_the_first_waits(self):
+    def test_overview_has_the_wait_of_the_oldest_due_job(self):
         first, _ = Queue("mail").enqueue_many(range(2))
         alter(first, available_at=Ahead(-600))
         Queue("later").enqueue(1, delay=60)
@@ -57,7 +57,7 @@ class QueuesTests(TestCase):
                 waiting = self.seen()["mail"].waiting
             self.assertEqual((waiting.due, waiting.has_more), expected)
 
-    def test_rates_are_those_of_the_minutes_that_are_over(self):
+    def test_rates_use_only_complete_minutes(self):
         minute(done=100)
         for back in range(1, 6):
             minute(back=back, done=10, failed=2)
@@ -67,7 +67,7 @@ class QueuesTests(TestCase):
         self.assertIn(seen.a_minute("done"), (10.0, 28.0))
         self.assertIn(seen.a_minute("failed"), (2.0, 1.6))
 
-    def test_as_many_statements_for_many_queues_as_for_one(self):
+    def test_query_count_does_not_grow_with_queues(self):
         for number in range(20):
             Queue(f"q{number}").enqueue(1)
         with self.assertNumQueries(7):
@@ -79,14 +79,14 @@ class HindranceTests(TestCase):
         [queue] = stats.queues("default")
         return list(queue.hindrances)
 
-    def test_only_workers_that_give_signs_of_life_count(self):
+    def test_only_workers_with_a_recent_heartbeat_count(self):
         Queue("mail").enqueue(1)
         worker = WorkerProcess.objects.create(identity="w", queues="*")
         self.assertNotIn(QueueWaitReason.UNSERVED, self.hindrances())
         WorkerProcess.objects.filter(pk=worker.pk).update(heartbeat_at=Ahead(-60))
         self.assertIn(QueueWaitReason.UNSERVED, self.hindrances())
 
-    def test_a_worker_for_all_queues_but_some(self):
+    def test_worker_does_not_serve_its_excluded_queues(self):
         Queue("mail").enqueue(1)
         for served, is_served in (("*, !sms", True), ("*, !mail", False), ("sms, mail", True)):
             WorkerProcess.objects.update_or_create(identity="w", defaults={"queues": served})
@@ -101,7 +101,7 @@ class HindranceTests(TestCase):
 
 
 class HoldingTests(TestCase):
-    def test_what_each_worker_holds_and_until_when(self):
+    def test_held_by_counts_the_leases_of_each_worker(self):
         Queue().enqueue_many(range(3))
         jobs = Queue().lease(3)
         alter(jobs[0], leased_by="other")

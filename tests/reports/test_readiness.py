@@ -29,14 +29,14 @@ def said(**options):
 
 @skipUnless(SUPPORTED, "django.tasks came with Django 6.0")
 class CheckTests(TestCase):
-    def test_all_is_well(self):
+    def test_runnable_jobs_pass_the_check(self):
         samples.add.enqueue(1)
         samples.tell.enqueue()
         Queue().enqueue(1)
         self.assertEqual(list(readiness.unrunnable("default")), [])
         self.assertEqual(said()[1], 0)
 
-    def test_tasks_that_are_gone(self):
+    def test_missing_tasks_fail_the_check(self):
         for _ in range(3):
             insert(CALL, task="tests.task_samples.nosuch")
         insert(CALL, task="os.system", queue="other")
@@ -48,7 +48,7 @@ class CheckTests(TestCase):
         self.assertEqual(code, 1)
         self.assertIn("nosuch in queue default: 3 job(s)", text)
 
-    def test_arguments_that_no_longer_fit(self):
+    def test_mismatched_arguments_fail_the_check(self):
         samples.add.enqueue(1)
         insert('{"args": []}', task="tests.task_samples.add")
         insert('{"args": [1], "kwargs": {"c": 2}}', task="tests.task_samples.add")
@@ -61,7 +61,7 @@ class CheckTests(TestCase):
         for word in ("missing a required argument", "'c'", "too many", "JSON"):
             self.assertIn(word, reasons)
 
-    def test_finished_jobs_are_none_of_its_business(self):
+    def test_finished_jobs_are_not_checked(self):
         insert(
             CALL, task="tests.task_samples.nosuch", state="dead", finished_at="2020-01-01 00:00:00"
         )
@@ -70,5 +70,5 @@ class CheckTests(TestCase):
 
 class WithoutTasksTests(TestCase):
     @mock.patch.object(tasks, "SUPPORTED", False)
-    def test_before_django_6(self):
+    def test_check_exits_with_2_without_the_tasks_framework(self):
         self.assertEqual(said()[1], 2)

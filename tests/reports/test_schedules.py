@@ -18,14 +18,14 @@ class ScheduleReportTests(TestCase):
         periodic.add_schedule(ALIAS, "b", {**columns, "every": 300, "cron": ""})
         periodic.add_schedule(ALIAS, "a", {**columns, "every": None, "cron": "0 7 * * *"})
 
-    def test_each_in_the_order_of_the_names_by_one_query(self):
+    def test_schedules_are_read_in_name_order_by_one_query(self):
         with self.assertNumQueries(1):
             first, second = schedules(ALIAS)
         self.assertEqual((first.name, first.when), ("a", "0 7 * * * UTC"))
         self.assertEqual((second.name, second.when), ("b", "every 300 s"))
         self.assertEqual((second.last_job, second.last_state, second.is_late), (None, None, False))
 
-    def test_the_last_job_and_its_state(self):
+    def test_report_has_the_last_job_and_its_state(self):
         job = periodic.run_now(ALIAS, "b")
         self.assertEqual(asdict(schedules(ALIAS)[1])["last_state"], "ready")
         Job.objects.update(attempts=1)
@@ -34,7 +34,7 @@ class ScheduleReportTests(TestCase):
         self.assertEqual(schedules(ALIAS)[1].last_job, job.pk)
         self.assertIsNone(schedules(ALIAS)[1].last_state)
 
-    def test_one_is_late_when_no_worker_takes_its_slot(self):
+    def test_schedule_is_late_when_no_worker_takes_its_slot(self):
         Schedule.objects.update(next_at=Ahead(-LATE_AFTER - 1))
         periodic.pause_schedule(ALIAS, "a")
         self.assertEqual([one.is_late for one in schedules(ALIAS)], [False, True])

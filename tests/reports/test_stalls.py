@@ -64,20 +64,20 @@ class HealthCase(Quiet, TestCase):
 
 class StalledTests(HealthCase):
     @override_settings(NOBROKER={"QUEUES": {"email": {"HANDLER": "builtins.id"}}})
-    def test_mistyped_queue_beside_one_that_works(self):
+    def test_mistyped_queue_beside_a_working_one_is_stalled(self):
         self.backlog("email")
         jobs = self.backlog("emial")
         self.assertEqual(work(queues=None).succeeded, 3)
         self.assert_stalled(jobs[0])
 
     @override_settings(NOBROKER={"HANDLER": "tests.broken.run"})
-    def test_handler_cannot_be_imported(self):
+    def test_queue_with_an_unimportable_handler_is_stalled(self):
         jobs = self.backlog()
         work(queues=None)
         self.assert_stalled(jobs[0])
 
     @skipUnless(SUPPORTED, "needs the tasks framework")
-    def test_task_was_removed_or_its_signature_changed(self):
+    def test_removed_or_changed_task_stalls_its_queue(self):
         for name in ("removed", "add"):
             with self.subTest(name):
                 Job.objects.all().delete()
@@ -88,18 +88,18 @@ class StalledTests(HealthCase):
                 alter(job, unknown_since=Ahead(-HOUR / 2))
                 self.assert_stalled(job)
 
-    def test_handler_hangs_and_its_lease_is_renewed(self):
+    def test_hung_handler_with_a_renewed_lease_stalls_its_queue(self):
         jobs = self.backlog()
         alter(Queue("mail").lease_one(), leased_at=Ahead(-HOUR))
         self.assert_stalled(jobs[1])
 
-    def test_starved_by_another_queue(self):
+    def test_queue_starved_by_another_is_stalled(self):
         jobs = self.backlog()
         Queue("urgent").enqueue_many(range(5), priority=10)
         work(lambda job: None, ["urgent", "mail"], max_jobs=1, concurrency=1)
         self.assert_stalled(jobs[0])
 
-    def test_worker_sends_heartbeats_but_claims_nothing(self):
+    def test_worker_that_only_sends_heartbeats_stalls_its_queue(self):
         self.worker.delete()
         jobs = self.backlog()
         Bench().maintenance.tick()
@@ -110,7 +110,7 @@ class StalledTests(HealthCase):
         transitions.cancel(Job.objects.filter(pk=jobs[0].pk))
         self.assert_stalled(jobs[1])
 
-    def test_every_job_expires_before_max_wait(self):
+    def test_queue_whose_jobs_all_expire_is_stalled(self):
         first = Queue("mail").enqueue(1, expires=60)
         alter(first, available_at=Ahead(-1000), expires_at=Ahead(-940))
         self.assertIsNone(Queue("mail").lease_one())
@@ -120,7 +120,7 @@ class StalledTests(HealthCase):
         Queue("mail").lease_one()
         self.assert_healthy()
 
-    def test_unknown_orm_cache(self):
+    def test_unknown_orm_cache_is_a_problem(self):
         execute, cache = SQLCompiler.execute_sql, {}
 
         def cached(compiler, *args, **kwargs):
@@ -134,7 +134,7 @@ class StalledTests(HealthCase):
             [problem] = health.check("default").problems
         self.assertIn("ORM cache", problem)
 
-    def test_max_wait_per_project_and_queue(self):
+    def test_max_wait_can_be_set_per_project_and_queue(self):
         for name in ("off", "slow", "usual"):
             self.backlog(name)
         queues = {"off": {"MAX_WAIT": None}, "slow": {"MAX_WAIT": timedelta(hours=2)}}
@@ -145,17 +145,17 @@ class StalledTests(HealthCase):
 
 
 class HealthyTests(HealthCase):
-    def test_paused_queue(self):
+    def test_paused_queue_is_healthy(self):
         self.backlog()
         transitions.pause("default", "mail")
         self.assert_healthy()
 
-    def test_delayed_jobs_even_without_a_worker(self):
+    def test_delayed_jobs_without_a_worker_are_healthy(self):
         alter(Queue().enqueue(1, delay=HOUR), created_at=Ahead(-HOUR))
         self.worker.delete()
         self.assert_healthy()
 
-    def test_long_job_that_saves_steps(self):
+    def test_long_job_that_saves_steps_is_healthy(self):
         jobs = self.backlog()
         job = Queue("mail").lease_one()
         Job.objects.filter(pk=job.pk).update(leased_at=Ahead(-HOUR))
@@ -164,7 +164,7 @@ class HealthyTests(HealthCase):
         Step.objects.update(saved_at=Ahead(-HOUR))
         self.assert_stalled(jobs[1])
 
-    def test_long_job_that_reports_progress(self):
+    def test_long_job_that_reports_progress_is_healthy(self):
         jobs = self.backlog()
         job = Queue("mail").lease_one()
         Job.objects.filter(pk=job.pk).update(leased_at=Ahead(-HOUR))
@@ -173,12 +173,12 @@ class HealthyTests(HealthCase):
         Job.objects.filter(pk=job.pk).update(progress_at=Ahead(-HOUR))
         self.assert_stalled(jobs[1])
 
-    def test_first_job_after_a_quiet_period(self):
+    def test_first_job_after_a_quiet_period_is_healthy(self):
         Queue().enqueue(1)
         self.assert_healthy()
 
     @override_settings(NOBROKER={"KEEP_DONE": 0})
-    def test_moving_backlog_whose_done_jobs_are_deleted(self):
+    def test_moving_backlog_with_deleted_done_jobs_is_healthy(self):
         jobs = self.backlog(count=2000)
         bench = Bench(concurrency=1)
         held = bench.claimer.claim()
@@ -188,7 +188,7 @@ class HealthyTests(HealthCase):
         Minute.objects.update(minute=Ahead(-HOUR))
         self.assert_stalled(jobs[len(held)])
 
-    def test_backlog_that_another_program_works_through(self):
+    def test_backlog_processed_by_another_program_is_healthy(self):
         self.worker.delete()
         for name in ("ack", "nack"):
             with self.subTest(name):
@@ -208,7 +208,7 @@ class ExpiredLeaseTests(HealthCase):
         self.job = Queue().lease_one()
         alter(self.job, lease_expires_at=Ahead(-1))
 
-    def test_only_worker_was_killed(self):
+    def test_lease_of_a_killed_worker_is_a_problem_after_the_grace(self):
         WorkerProcess.objects.update(heartbeat_at=Ahead(-HOUR))
         self.assert_healthy()
         expire(self.job)
@@ -220,7 +220,7 @@ class ExpiredLeaseTests(HealthCase):
         self.assert_healthy()
         self.assertIn("is normal while the transaction", nobroker("show", str(self.job.pk)))
 
-    def test_running_workers_get_time_to_recover_it(self):
+    def test_running_workers_get_time_to_recover_a_lease(self):
         self.assert_healthy()
         expire(self.job)
         self.assert_problem("have expired leases", self.METRIC)
@@ -404,7 +404,7 @@ class PeriodicTests(HealthCase):
         with self.settings(NOBROKER={"PERIODIC": entries}):
             return Bench()
 
-    def test_schedule_keeps_being_skipped(self):
+    def test_repeatedly_skipped_schedule_is_a_problem(self):
         self.bench("sync").maintenance.tick()
         periodic.run_now("default", "sync")
         job = Queue("sync").lease_one()
@@ -419,7 +419,7 @@ class PeriodicTests(HealthCase):
         Queue("sync").ack(job)
         self.assert_healthy()
 
-    def test_different_settings_outlast_a_deploy(self):
+    def test_conflicting_settings_are_a_problem_after_a_deploy(self):
         for names in (["billing"], ["shop"], ["billing"]):
             self.bench(*names).maintenance.tick()
         self.assert_healthy()
@@ -437,7 +437,7 @@ class PeriodicTests(HealthCase):
         self.assert_healthy()
 
     @override_settings(NOBROKER={"PERIODIC": {"sync": {"queue": "sync", "every": 60}}})
-    def test_no_worker_has_ever_run(self):
+    def test_unscheduled_periodic_job_without_a_worker_is_a_problem(self):
         self.assert_healthy()
         self.worker.delete()
         WorkerProcess.objects.create(identity="http:resizer:sync", queues="sync")

@@ -40,7 +40,7 @@ class StateTests(VerbCase):
         self.ids = one_of_each()
         self.client.force_login(User.objects.create_superuser("root"))
 
-    def test_labels(self):
+    def test_every_status_has_the_same_label_in_admin_and_commands(self):
         for (status, pk), name in zip(self.ids.items(), STATUS_FILTERS, strict=True):
             with self.subTest(status):
                 self.assertEqual(Job.objects.get(CONDITIONS[status]).pk, pk)
@@ -52,7 +52,7 @@ class StateTests(VerbCase):
                     self.assertContains(page, f'nobroker-is-{status}">{status.title()}<')
                     self.assertNotRegex(page.text + shown, r"\b(8999|9000)[-,]")
 
-    def test_filters(self):
+    def test_admin_and_command_filters_select_the_same_jobs(self):
         for name, statuses in {
             **{status: [status] for status in COLUMNS},
             "due": ["ready"],
@@ -73,7 +73,7 @@ class StateTests(VerbCase):
     def due(self):
         return {status for status, pk in self.ids.items() if Job.objects.due().filter(pk=pk)}
 
-    def test_retry_by_id(self):
+    def test_retry_by_id_makes_waiting_and_dead_jobs_due(self):
         self.assertEqual(as_json("retry", *map(str, self.ids.values()), "--yes"), {"retried": 4})
         self.assertEqual(self.due(), {"ready", "scheduled", "retrying", "dead", "cancelled"})
         self.assertEqual(Job.objects.get(pk=self.ids["retrying"]).attempts, 1)

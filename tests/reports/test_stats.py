@@ -14,15 +14,15 @@ from ..rows import alter, insert
 
 
 class ReportTests(TestCase):
-    def test_no_jobs_no_queues(self):
+    def test_report_is_empty_without_jobs(self):
         self.assertEqual(stats.report("default"), [])
 
-    def test_each_queue_in_order_of_its_name(self):
+    def test_report_lists_queues_by_name(self):
         for name in ("b", "a", "B"):
             Queue(name).enqueue({})
         self.assertEqual([each.queue for each in stats.report("default")], ["B", "a", "b"])
 
-    def test_the_same_counts_as_the_queues_own(self):
+    def test_report_matches_queue_stats(self):
         Queue().enqueue_many(range(5), max_attempts=1)
         Queue().enqueue({}, delay=60)
         for settle in (Queue().ack, Queue().nack, lambda job: Queue().cancel(id=job.id)):
@@ -31,7 +31,7 @@ class ReportTests(TestCase):
         self.assertEqual(report.stats, Queue().stats())
         self.assertEqual(report.stats, QueueStats(2, 1, 0, 1, 1, 1, 6))
 
-    def test_counted_in_one_statement_so_that_no_job_is_counted_twice(self):
+    def test_jobs_are_counted_in_one_statement(self):
         Queue().enqueue_many(range(3))
         with self.assertNumQueries(1):
             Queue().stats()
@@ -39,7 +39,7 @@ class ReportTests(TestCase):
             # How many, since when the first waits, and what is paused.
             stats.report("default")
 
-    def test_every_state_of_every_queue(self):
+    def test_report_counts_every_state_of_every_queue(self):
         for name in ("a", "b"):
             for job, state in zip(Queue(name).enqueue_many(range(5)), State, strict=True):
                 finished = None if state in (State.READY, State.LEASED) else Ahead(0)
@@ -49,7 +49,7 @@ class ReportTests(TestCase):
             self.assertEqual(report.stats, QueueStats(1, 0, 1, 1, 1, 1, 5))
             self.assertEqual(Queue(report.queue).stats(), report.stats)
 
-    def test_since_when_the_first_due_job_waits(self):
+    def test_report_has_the_due_time_of_the_first_job(self):
         first, _ = Queue().enqueue_many([1, 2])
         alter(first, available_at=Ahead(-600))
         Queue("later").enqueue({}, delay=60)

@@ -34,7 +34,7 @@ class WaitingTests(TestCase):
         serve("emails, reports")
         self.queue = Queue("emails")
 
-    def test_the_order_of_the_lanes(self):
+    def test_jobs_ahead_are_counted_in_claim_order(self):
         first = self.queue.enqueue(1)
         second = self.queue.enqueue(2)
         low = self.queue.enqueue(3, priority=-1)
@@ -48,13 +48,13 @@ class WaitingTests(TestCase):
         order = [self.queue.lease_one().payload for _ in range(4)]
         self.assertEqual(order, [5, 1, 2, 3])
 
-    def test_jobs_that_lost_a_lease_take_their_turn_by_their_time(self):
+    def test_job_with_a_lost_lease_is_ranked_by_its_due_time(self):
         first, lost, last = self.queue.enqueue_many(range(3))
         for number, job in enumerate((first, lost, last)):
             alter(job, available_at=Ahead(number - 10), lease_losses=2 * (job == lost))
         self.assertEqual([found(job)[0].ahead for job in (first, lost, last)], [0, 1, 2])
 
-    def test_more_than_are_counted(self):
+    def test_count_of_jobs_ahead_is_capped(self):
         self.queue.enqueue_many(range(reasons.MOST_AHEAD + 20))
         self.queue.enqueue_many(range(20), priority=3)
         job = self.queue.enqueue({})
@@ -67,13 +67,13 @@ class WaitingTests(TestCase):
         with self.assertNumQueries(5):
             self.assertGreaterEqual(found(job)[0].ahead, 30)
 
-    def test_delayed(self):
+    def test_delayed_job_waits_for_its_due_time(self):
         job = self.queue.enqueue({}, delay=600)
         self.assertEqual(
             found(job), [Wait(WaitReason.DELAYED, when=Job.objects.get().available_at)]
         )
 
-    def test_paused(self):
+    def test_job_in_a_paused_queue_names_who_paused_it(self):
         job = self.queue.enqueue({})
         transitions.pause("default", "reports", by="bob")
         self.assertEqual(whys(job), [WaitReason.NEXT])
@@ -82,7 +82,7 @@ class WaitingTests(TestCase):
         self.assertEqual((pause.why, pause.who), (WaitReason.PAUSED, "ann"))
         self.assertIsNotNone(pause.when)
 
-    def test_no_worker_is_up_for_its_queue(self):
+    def test_job_without_a_running_worker_says_so(self):
         job = self.queue.enqueue({})
         WorkerProcess.objects.update(queues="reports, emails-too")
         self.assertEqual(whys(job), [WaitReason.NO_WORKER])
@@ -93,22 +93,22 @@ class WaitingTests(TestCase):
         WorkerProcess.objects.filter(pk=everywhere.pk).update(heartbeat_at=Ahead(-GONE_AFTER - 5))
         self.assertEqual(whys(job), [WaitReason.NO_WORKER])
 
-    def test_no_handler_for_payloads(self):
+    def test_payload_job_without_a_handler_says_so(self):
         self.assertEqual(
             whys(Queue("reports").enqueue({})), [WaitReason.NO_HANDLER, WaitReason.NEXT]
         )
 
-    def test_a_task_needs_no_handler_but_a_django_that_has_tasks(self):
+    def test_task_needs_the_tasks_framework_but_no_handler(self):
         job = Queue("reports").enqueue({})
         alter(job, task="shop.tasks.count")
         self.assertEqual(whys(job), [WaitReason.NEXT] if tasks.SUPPORTED else [WaitReason.NO_TASKS])
 
-    def test_no_worker_knows_its_task(self):
+    def test_postponed_job_reports_its_unknown_task(self):
         job = self.queue.enqueue({}, delay=5)
         alter(job, task="shop.tasks.newer", unknown_since=Ahead(-60))
         self.assertEqual(whys(job)[0], WaitReason.UNKNOWN_TASK)
 
-    def test_all_that_stands_in_its_way_is_told(self):
+    def test_all_reasons_are_listed_in_order(self):
         job = Queue("other").enqueue({}, delay=600)
         transitions.pause("default", "other")
         expected = [
@@ -119,7 +119,7 @@ class WaitingTests(TestCase):
         ]
         self.assertEqual(whys(job), expected)
 
-    def test_leased_and_expired(self):
+    def test_running_job_reports_its_lease_and_expiry(self):
         job = self.queue.enqueue({})
         held = self.queue.lease_one()
         [lease] = found(job)
@@ -134,7 +134,7 @@ class WaitingTests(TestCase):
         self.queue.ack(self.queue.lease_one())
         self.assertEqual(found(job), [])
 
-    def test_which_leases_are_long(self):
+    def test_job_runs_long_after_ten_visibility_timeouts(self):
         job = self.queue.enqueue({})
         self.queue.lease_one()
         for seconds, is_long in ((200, False), (400, True)):

@@ -14,28 +14,28 @@ from django_nobroker.tasks import SUPPORTED
 
 
 class VersionTests(TestCase):
-    def test_a_missing_row_is_current(self):
+    def test_missing_format_row_means_the_current_version(self):
         Format.objects.all().delete()
         self.assertEqual(formats.version("default"), FORMAT_VERSION)
 
-    def test_migrate_writes_it(self):
+    def test_migrate_writes_the_version(self):
         Format.objects.all().delete()
         emit_post_migrate_signal(verbosity=0, interactive=False, db="default")
         self.assertEqual(Format.objects.get().version, FORMAT_VERSION)
 
-    def test_migrate_raises_it(self):
+    def test_migrate_raises_an_older_version(self):
         Format.objects.update_or_create(key=formats.KEY, defaults={"version": FORMAT_VERSION - 1})
         formats.write("default")
         self.assertEqual(Format.objects.get().version, FORMAT_VERSION)
 
-    def test_migrate_of_an_older_release_leaves_it(self):
+    def test_migrate_keeps_a_newer_version(self):
         Format.objects.update_or_create(key=formats.KEY, defaults={"version": 99})
         formats.write("default")
         self.assertEqual(formats.version("default"), 99)
 
 
 class MissingTablesTests(TransactionTestCase):
-    def test_an_upgrade_without_its_migrations(self):
+    def test_missing_table_asks_for_migrate(self):
         with connection.schema_editor() as editor:
             editor.alter_db_table(WorkerProcess, "nobroker_worker", "elsewhere_worker")
         try:
@@ -45,7 +45,7 @@ class MissingTablesTests(TransactionTestCase):
             with connection.schema_editor() as editor:
                 editor.alter_db_table(WorkerProcess, "elsewhere_worker", "nobroker_worker")
 
-    def test_an_upgrade_without_its_latest_column(self):
+    def test_missing_column_asks_for_migrate(self):
         rename = "ALTER TABLE nobroker_worker RENAME COLUMN {} TO {}"
         with connection.cursor() as cursor:
             cursor.execute(rename.format("charted", "elsewhere"))
@@ -59,7 +59,7 @@ class MissingTablesTests(TransactionTestCase):
             with connection.cursor() as cursor:
                 cursor.execute(rename.format("elsewhere", "charted"))
 
-    def test_are_told_from_other_trouble(self):
+    def test_missing_tables_are_distinguished_from_other_errors(self):
         with connection.schema_editor() as editor:
             editor.alter_db_table(Format, "nobroker_meta", "elsewhere_meta")
             editor.alter_db_table(Job, "nobroker_job", "elsewhere_job")

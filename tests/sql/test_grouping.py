@@ -23,13 +23,13 @@ class GroupingTests(TestCase):
         self.assertEqual({group.slot: group.number for group in groups}, {0: 2, 1: 2, 2: 1})
         self.assertEqual(groups[0][:3], ("emails", "", "builtins.ValueError"))
 
-    def test_bytes_and_not_characters(self):
+    def test_bytes_counts_bytes_not_characters(self):
         dead(last_error="é€")
         self.assertEqual(Job.objects.values_list(sql.Bytes("last_error")).get(), (5,))
 
 
 class KeyTests(TestCase):
-    def test_in_whatever_queue(self):
+    def test_key_is_found_in_any_queue(self):
         for queue in ("a", "b", "c"):
             Queue(queue).enqueue({}, job_id="key")
             Queue(queue).enqueue({}, job_id="other")

@@ -58,16 +58,16 @@ def problems():
 
 @skipUnless(DIALECT.name == "PostgreSQL", "for PostgreSQL")
 class PostgreSQLTests(Quiet, TransactionTestCase):
-    def test_a_default_of_the_database(self):
+    def test_strict_isolation_of_the_database_warns(self):
         with database_default("repeatable read"):
             self.assertIn("ALTER DATABASE", problems()["nobroker.W005"])
         self.assertEqual(problems(), {})
 
-    def test_a_default_of_the_project(self):
+    def test_strict_isolation_set_by_the_project_warns(self):
         with project_default("SET default_transaction_isolation = 'serializable'"):
             self.assertIn("connection_created", problems()["nobroker.W005"])
 
-    def test_the_level_of_options(self):
+    def test_strict_isolation_in_options_warns(self):
         options = connection.settings_dict["OPTIONS"]
         # REPEATABLE READ for psycopg 3, SERIALIZABLE for psycopg 2.
         options["isolation_level"] = 3
@@ -77,7 +77,7 @@ class PostgreSQLTests(Quiet, TransactionTestCase):
         self.assertIn("OPTIONS", problems()["nobroker.W005"])
         self.assertTrue(DIALECT.has_one_snapshot(connection))
 
-    def test_an_atomic_handler_holds_its_row_so_that_no_renewal_spoils_its_snapshot(self):
+    def test_atomic_handler_locks_its_row_under_repeatable_read(self):
         @policy(atomic=True)
         def handler(job):
             with elsewhere(), transaction.atomic():
@@ -92,14 +92,14 @@ class PostgreSQLTests(Quiet, TransactionTestCase):
 
 @skipUnless(DIALECT.name == "MySQL", "for MySQL and MariaDB")
 class MySQLTests(TransactionTestCase):
-    def test_a_default_of_the_project(self):
+    def test_strict_isolation_set_by_the_project_warns(self):
         self.assertEqual(problems(), {})
         self.assertFalse(DIALECT.has_one_snapshot(connection))
         with project_default("SET SESSION TRANSACTION ISOLATION LEVEL REPEATABLE READ"):
             self.assertIn("connection_created", problems()["nobroker.W005"])
             self.assertTrue(DIALECT.has_one_snapshot(connection))
 
-    def test_the_level_of_options(self):
+    def test_strict_isolation_in_options_warns(self):
         options = connection.settings_dict["OPTIONS"]
         self.addCleanup(connection.close)
         self.addCleanup(options.pop, "isolation_level")
@@ -111,7 +111,7 @@ class MySQLTests(TransactionTestCase):
 
 
 class OnceTests(TransactionTestCase):
-    def test_each_session_is_asked_once(self):
+    def test_session_value_is_queried_once_per_session(self):
         self.addCleanup(connection.close)
         query = "SELECT RAND()" if connection.vendor == "mysql" else "SELECT RANDOM()"
         found = []

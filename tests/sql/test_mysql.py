@@ -35,7 +35,7 @@ class PacketTests(TransactionTestCase):
         values = {"SELECT @@max_allowed_packet": 2_000_000}
         setattr(connection, ATTRIBUTE, (connection.connection, values))
 
-    def test_too_large_for_the_server(self):
+    def test_payload_over_max_allowed_packet_is_refused(self):
         self.begin_small()
         payloads = [[LARGE], ["x" * 1_500_000, '"' * 1_100_000]]
         with answering("@@GLOBAL", 2_000_000):
@@ -46,13 +46,13 @@ class PacketTests(TransactionTestCase):
                 DIALECT.refuse_large(connection, LARGE, "The return value")
             self.assertTrue(Queue().enqueue("x" * 1_900_000).id)
 
-    def test_a_limit_that_was_raised_holds_at_once(self):
+    def test_raised_packet_limit_applies_at_once(self):
         for options in ({}, {"job_id": "a"}):
             with self.subTest(options):
                 self.begin_small()
                 self.assertEqual(Queue().enqueue(LARGE, **options).payload, LARGE)
 
-    def test_and_after_a_transaction_that_began_before(self):
+    def test_raised_packet_limit_applies_after_an_open_transaction(self):
         self.begin_small()
         with transaction.atomic(), self.assertRaisesMessage(SerializationError, "Try again"):
             Queue().enqueue(LARGE)
@@ -64,7 +64,7 @@ class PacketTests(TransactionTestCase):
 
 @skipUnless(DIALECT.name == "MySQL", "for MySQL and MariaDB")
 class ClusterTests(TransactionTestCase):
-    def test_keys_without_locks(self):
+    def test_keys_work_where_get_lock_is_prohibited(self):
         denied = OperationalError(
             1105,
             "Percona-XtraDB-Cluster prohibits use of GET_LOCK with pxc_strict_mode = ENFORCING",
@@ -75,7 +75,7 @@ class ClusterTests(TransactionTestCase):
             with transaction.atomic():
                 self.assertTrue(Queue().enqueue(1, job_id="b").created)
 
-    def test_another_error_is_one(self):
+    def test_other_get_lock_errors_propagate(self):
         with (
             answering("GET_LOCK(", OperationalError(2013, "Lost connection")),
             self.assertRaises(OperationalError),
@@ -85,7 +85,7 @@ class ClusterTests(TransactionTestCase):
 
 @skipUnless(DIALECT.name == "MySQL", "for MySQL and MariaDB")
 class FloorTests(TransactionTestCase):
-    def test_a_mysql_that_cannot_alter_the_tables(self):
+    def test_too_old_mysql_fails_the_check(self):
         for version, expected in (((8, 0, 22), ["nobroker.E010"]), ((8, 0, 25), [])):
             old = mock.Mock(vendor="mysql", display_name="MySQL")
             old.get_database_version.return_value = version

@@ -26,7 +26,7 @@ class OwnConnectionTests(TransactionTestCase):
         self.addCleanup(own.close)
         return own
 
-    def test_waits_for_locks_are_short(self):
+    def test_own_connection_has_a_short_lock_timeout(self):
         if connection.vendor not in SETTINGS:
             self.skipTest("PostgreSQL leaves locked rows out")
         statement, expected = SETTINGS[connection.vendor]
@@ -37,7 +37,7 @@ class OwnConnectionTests(TransactionTestCase):
                 self.assertEqual(cursor.fetchone()[0], expected)
             own.close()
 
-    def test_opening_one_has_a_timeout_that_options_can_only_shorten(self):
+    def test_options_can_only_shorten_the_connect_timeout(self):
         if connection.vendor == "sqlite":
             self.skipTest("has no server")
         self.assertEqual(self.own().get_connection_params()["connect_timeout"], 5)
@@ -47,7 +47,7 @@ class OwnConnectionTests(TransactionTestCase):
                 self.assertEqual(own.get_connection_params()["connect_timeout"], expected)
         self.assertNotIn("connect_timeout", connection.settings_dict["OPTIONS"])
 
-    def test_what_the_driver_asks_of_a_new_session_has_a_timeout(self):
+    def test_driver_setup_queries_time_out(self):
         if connection.vendor != "mysql":
             self.skipTest("its driver alone asks anything")
         settings = connection.settings_dict
@@ -68,7 +68,7 @@ class OwnConnectionTests(TransactionTestCase):
         self.assertTrue(proxy.waiting)
         self.assertFalse(proxy.is_cut)
 
-    def test_takes_no_connection_of_a_pool(self):
+    def test_own_connection_bypasses_the_pool(self):
         if connection.vendor != "postgresql":
             self.skipTest("has no pool")
         own = self.own(pool=True)
@@ -78,7 +78,7 @@ class OwnConnectionTests(TransactionTestCase):
 
 
 class SocketTests(SimpleTestCase):
-    def test_a_session_of_pymysql_that_the_server_ends(self):
+    def test_closed_pymysql_socket_has_pending_input(self):
         client, server = socket.socketpair()
         session = SimpleNamespace(_sock=client)
         with client, server:
@@ -87,5 +87,5 @@ class SocketTests(SimpleTestCase):
             server.close()
             self.assertTrue(sql.has_pending_input(session))
 
-    def test_a_session_of_pymysql_that_is_closed(self):
+    def test_closed_pymysql_session_has_no_descriptor(self):
         self.assertIsNone(sql.descriptor(SimpleNamespace(_sock=None)))

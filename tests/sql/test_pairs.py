@@ -153,16 +153,16 @@ class PairTests(TestCase):
     def test_every_first_transition_is_in_the_table(self):
         self.assertEqual(set(FROM_LEASED), set(EVERY))
 
-    def test_from_a_lease_that_ran_out(self):
+    def test_transitions_from_an_expired_lease_match_the_table(self):
         self.run_table(FROM_LEASED, self.expired)
 
-    def test_from_the_last_attempt(self):
+    def test_transitions_from_the_last_attempt_match_the_table(self):
         self.run_table(FROM_LAST_ATTEMPT, lambda: self.expired(max_attempts=1))
 
-    def test_from_a_second_lease(self):
+    def test_transitions_from_a_second_lease_match_the_table(self):
         self.run_table(FROM_SECOND_LEASE, self.expired)
 
-    def test_from_ready(self):
+    def test_transitions_from_ready_match_the_table(self):
         self.run_table(FROM_READY, lambda: Queue().enqueue({}), OTHERS)
 
 
@@ -176,14 +176,14 @@ class NotLeasedTests(TestCase):
                 self.assertFalse(HOLDERS[name](job))
                 self.assertEqual(snapshot(job), before)
 
-    def test_a_job_just_enqueued(self):
+    def test_job_returned_by_enqueue_cannot_be_settled(self):
         self.assertNothingHappens(Queue().enqueue({}))
 
-    def test_the_error_says_why(self):
+    def test_error_explains_that_the_job_was_not_leased(self):
         with self.assertRaisesMessage(LeaseLost, "did not come from Queue.lease()"):
             Queue().progress(Queue().enqueue({}), 0.5)
 
-    def test_a_job_looked_up(self):
+    def test_job_returned_by_get_cannot_be_settled(self):
         for name in ("ack", "nack", "reject", "cancel"):
             Queue().enqueue({})
             held = Queue().lease_one()
@@ -195,7 +195,7 @@ class NotLeasedTests(TestCase):
 class TwiceTests(TestCase):
     """The same transition twice counts once."""
 
-    def test_each_holders(self):
+    def test_only_renewals_and_progress_can_be_repeated(self):
         for name, move in HOLDERS.items():
             Queue().enqueue({})
             held = Queue().lease_one()
@@ -205,7 +205,7 @@ class TwiceTests(TestCase):
                 self.assertEqual(again, name in {"extend", "renew", "progress"})
             Queue().purge()
 
-    def test_in_one_batch(self):
+    def test_first_of_two_outcomes_in_one_batch_wins(self):
         Queue().enqueue({})
         held = Queue().lease_one()
         outcomes = [settle.acked(held), settle.rejected(held, Failure.of("x"))]
@@ -213,7 +213,7 @@ class TwiceTests(TestCase):
         self.assertEqual(Queue().get(id=held.id).state, "done")
         self.assertEqual(Queue().get(id=held.id).fence, 2)
 
-    def test_a_batch_changes_only_what_is_held(self):
+    def test_batch_changes_only_jobs_that_are_still_held(self):
         Queue().enqueue_many(range(9))
         jobs = Queue().lease(9)
         lost, gone, held = jobs[::3], jobs[1::3], jobs[2::3]
@@ -227,7 +227,7 @@ class TwiceTests(TestCase):
         self.assertEqual([snapshot(job) for job in lost], before)
         self.assertEqual(Queue().stats().done, 3)
 
-    def test_a_batch_of_every_kind(self):
+    def test_batch_can_mix_all_outcomes(self):
         Queue().enqueue_many(range(6))
         jobs = Queue().lease(6)
         Queue().cancel(id=jobs[5].id)

@@ -49,13 +49,13 @@ class PoolTests(Quiet, TransactionTestCase):
         work(handler)
         self.assertEqual(states(*jobs), ["done", "done"])
 
-    def test_the_worker_says_how_many_are_needed(self):
+    def test_worker_logs_the_required_pool_size(self):
         self.pool(min_size=1, max_size=2)
         with self.assertLogs("django_nobroker", "WARNING") as log:
             work(print, concurrency=3)
         self.assertIn('"max_size" option to 7', log.output[0])
 
-    def test_so_does_the_check(self):
+    def test_system_check_reports_the_required_pool_size(self):
         self.pool()
         [note] = unsilenced()
         self.assertEqual(note.id, "nobroker.I001")
@@ -66,7 +66,7 @@ class PoolTests(Quiet, TransactionTestCase):
 class CrowdedTests(Quiet, TransactionTestCase):
     """The handler gets no connection."""
 
-    def test_costs_no_attempt_unless_the_job_must_not_be_repeated(self):
+    def test_full_pool_costs_no_attempt_unless_the_job_cannot_be_repeated(self):
         def handler(job):
             raise OperationalError("couldn't get a connection after 30.00 sec")
 
@@ -75,7 +75,7 @@ class CrowdedTests(Quiet, TransactionTestCase):
         found = [(fresh(job).state, fresh(job).attempts) for job in jobs]
         self.assertEqual(found, [("ready", 0), ("dead", 1)])
 
-    def test_an_atomic_handler_has_not_begun(self):
+    def test_full_pool_does_not_count_against_an_atomic_handler(self):
         job = Queue().enqueue(1, max_attempts=1)
         errors = [OperationalError("gone away")]
         real = type(connection._connections["default"]).ensure_connection
@@ -92,7 +92,7 @@ class CrowdedTests(Quiet, TransactionTestCase):
             work(handler, burst=False, max_jobs=2, idle_timeout=5)
         self.assertEqual((errors, states(job)), ([], ["done"]))
 
-    def test_only_these_errors(self):
+    def test_only_connection_limit_errors_count_as_crowded(self):
         for text in (
             "the pool 'pool-1' has already 5 requests waiting",
             "connection failed: FATAL:  sorry, too many clients already",
@@ -109,11 +109,11 @@ def unsilenced():
 
 
 class PoolerTests(TransactionTestCase):
-    def test_the_server_itself_is_none(self):
+    def test_direct_connection_is_not_taken_for_a_pooler(self):
         self.assertFalse(poolers.has_pooler(connection))
 
     @skipUnless(connection.vendor == "postgresql", "for PostgreSQL")
-    def test_the_check_says_how_many_are_needed(self):
+    def test_system_check_reports_the_connections_needed_behind_a_pooler(self):
         """A pooler's number for the session is not the server's."""
         with mock.patch.object(poolers, "asked", return_value=-1):
             [note] = unsilenced()

@@ -77,11 +77,11 @@ class SameTransactionTests(TransactionTestCase):
             for step in steps:
                 step() if callable(step) else execute(step)
 
-    def test_sends_no_statement(self):
+    def test_transaction_check_sends_no_statement(self):
         with self.assertNumQueries(3):  # With BEGIN and COMMIT.
             self.run_all("SELECT 1")
 
-    def test_harmless_statements(self):
+    def test_savepoints_and_blocks_do_not_end_the_transaction(self):
         self.run_all()
         self.run_all(lambda: connection.cursor().executemany("SELECT %s", []))
         self.run_all("SAVEPOINT a", "ROLLBACK TO a", "DO $$ DECLARE n int; BEGIN END $$")

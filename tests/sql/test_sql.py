@@ -26,7 +26,7 @@ IS_PLAIN = type(sql.dialect(connection)) is Dialect
 
 class PacketTests(SimpleTestCase):
     @given(st.lists(st.integers(0, 400_000), max_size=30), st.integers(1_000, 500_000))
-    def test_nothing_is_lost_and_each_fits(self, sizes, limit):
+    def test_packets_keep_all_rows_and_fit_the_limit(self, sizes, limit):
         texts = ["x" * size for size in sizes]
         batches = list(mysql.packets(texts, limit))
         self.assertEqual([text for batch in batches for text in batch], texts)
@@ -34,20 +34,20 @@ class PacketTests(SimpleTestCase):
             self.assertTrue(batch)
             self.assertTrue(len(batch) == 1 or sum(map(len, batch)) <= limit)
 
-    def test_at_most_a_thousand_rows(self):
+    def test_packet_has_at_most_a_thousand_rows(self):
         self.assertEqual(
             [len(batch) for batch in mysql.packets(["{}"] * 2500, 10**9)], [1000, 1000, 500]
         )
 
     @given(st.text(st.sampled_from("ab\"\\'\x00é")))
-    def test_what_is_escaped_takes_more(self, text):
+    def test_escaped_size_counts_escape_characters(self, text):
         payload = json.dumps(text)
         escaped = payload.replace("\\", "\\\\").replace('"', '\\"').replace("'", "\\'")
         self.assertEqual(mysql.escaped_size(payload), len(escaped))
 
 
 class AliasTests(TestCase):
-    def test_the_routers_the_settings_and_ones_own(self):
+    def test_alias_comes_from_using_then_the_setting_then_the_router(self):
         self.assertEqual(Queue().alias, "default")
         self.assertEqual(Queue(using="other").alias, "other")
         with override_settings(DATABASE_ROUTERS=["tests.sql.test_sql.WritesElsewhere"]):
@@ -56,7 +56,7 @@ class AliasTests(TestCase):
                 self.assertEqual(Queue().alias, "default")
 
     @override_settings(DATABASE_ROUTERS=["tests.sql.test_sql.ReadsElsewhere"])
-    def test_every_read_goes_where_the_writes_go(self):
+    def test_reads_use_the_write_database(self):
         queue = Queue()
         queue.enqueue({}, job_id="key", max_attempts=1)
         self.assertFalse(queue.enqueue({}, job_id="key").created)
@@ -128,7 +128,7 @@ class BatchTests(TestCase):
             name: datetime if isinstance(value, datetime) else value for name, value in row.items()
         }
 
-    def test_each_row_gets_its_own(self):
+    def test_each_row_of_a_batch_gets_its_own_values(self):
         jobs = self.held(50)
         outcomes = [
             settle.nacked(job, Failure(f"m.E{job.id}", f"error {job.id}"), job.payload * 60)
@@ -142,13 +142,13 @@ class BatchTests(TestCase):
             wait = (job.available_at - attempt.ended_at).total_seconds()
             self.assertAlmostEqual(wait, job.payload * 60, delta=5)
 
-    def test_results(self):
+    def test_each_row_of_a_batch_gets_its_own_result(self):
         jobs = self.held(3)
         settle.apply("default", [settle.acked(job, f'"{job.id}é"') for job in jobs])
         for job in Job.objects.all():
             self.assertEqual(job.result, f'"{job.id}é"')
 
-    def test_the_largest_numbers(self):
+    def test_largest_fence_wraps_to_zero(self):
         [job] = self.held(1)
         alter(job, fence=2**62 - 1)
         job.fence = job.held_fence = 2**62 - 1
@@ -156,7 +156,7 @@ class BatchTests(TestCase):
         self.assertEqual(settle.apply("default", [settle.acked(job)]), {job.id})
         self.assertEqual(Queue().get(id=job.id).fence, 0)
 
-    def test_one_alone_is_changed_as_among_others(self):
+    def test_single_row_update_matches_the_batch_update(self):
         values = {"float": 0.5, "integer": 1, "text": "%s"}
         for move in [one for one in vars(moves).values() if isinstance(one, sql.Transition)]:
             for each in (move, moves.skipping(move)):
@@ -170,11 +170,11 @@ class BatchTests(TestCase):
                     self.assertEqual(rest, [first] * 2)
                 Job.objects.all().delete()
 
-    def test_nothing_at_all(self):
+    def test_empty_batch_sends_no_query(self):
         with self.assertNumQueries(0):
             self.assertEqual(settle.extend("default", []), set())
 
-    def test_a_thousand(self):
+    def test_batch_of_a_thousand_rows_is_applied(self):
         jobs = self.held(1000)
         self.assertEqual(len(settle.extend("default", [(job, 60) for job in jobs])), 1000)
         done = settle.apply("default", [settle.acked(job) for job in jobs])
@@ -186,7 +186,7 @@ class TextTests(HypothesisTestCase):
     @given(st.lists(st.text(st.characters(codec="utf-8", exclude_characters="\x00")), max_size=8))
     @example(["NULL", "", " ", '"', "\\", '\\"', "{a,b}", "'%s"])
     @limits(max_examples=50, deadline=None)
-    def test_texts(self, texts):
+    def test_any_error_text_is_stored_unchanged(self, texts):
         Queue().enqueue_many(texts)
         jobs = Queue().lease(len(texts) or 1)
         settle.apply(

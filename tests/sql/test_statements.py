@@ -88,7 +88,7 @@ class EnqueueTests(Fast, TestCase):
                 Queue().enqueue({"to": 1}, **options)
             self.assertEqual(len(counter), 1, str(counter))
 
-    def test_and_so_it_is_inside_a_transaction(self):
+    def test_enqueue_in_a_transaction_is_one_statement(self):
         with transaction.atomic(), counted() as counter:
             Queue().enqueue({"to": 1})
         self.assertEqual(len(counter), 1, str(counter))
@@ -100,28 +100,28 @@ class EnqueueTests(Fast, TestCase):
             self.assertIsNotNone(job.id)
         self.assertEqual(len(counter), 0, str(counter))
 
-    def test_a_thousand_are_at_most_four(self):
+    def test_thousand_jobs_take_at_most_four_statements(self):
         with counted() as counter:
             jobs = Queue().enqueue_many([{"to": n} for n in range(1000)])
         self.assert_at_most(4, counter)
         self.assertEqual(Job.objects.count(), 1000)
         self.assertEqual(len({job.id for job in jobs}), 1000)
 
-    def test_none_at_all(self):
+    def test_empty_enqueue_many_sends_no_statement(self):
         with counted() as counter:
             Queue().enqueue_many([])
         self.assertEqual(len(counter), 0, str(counter))
 
 
 class InlineTests(Fast, Quiet, TestCase):
-    def test_the_counter_counts(self):
+    def test_counter_ignores_transaction_statements(self):
         with counted() as counter:
             Job.objects.count()
             with transaction.atomic():
                 Job.objects.count()
         self.assertEqual(len(counter), 2)
 
-    def test_a_batch_by_hand(self):
+    def test_manual_lease_of_a_batch_takes_few_statements(self):
         queue = Queue()
         queue.enqueue_many(range(1000))
         with counted() as counter:
@@ -155,20 +155,20 @@ class WorkerTests(Fast, Quiet, TransactionTestCase):
                 return
         self.fail(f"{len(counter.writes)} statements, and not {most}: {counter}")
 
-    def test_a_thousand_plain_jobs_are_at_most_sixty(self):
+    def test_thousand_sync_jobs_take_at_most_sixty_statements(self):
         self.assert_drained_by(60, lambda job: None)
 
-    def test_on_several_threads_as_well(self):
+    def test_thousand_jobs_on_four_threads_take_at_most_sixty_statements(self):
         self.assert_drained_by(60, lambda job: None, concurrency=4)
 
-    def test_a_thousand_async_jobs_are_at_most_sixty(self):
+    def test_thousand_async_jobs_take_at_most_sixty_statements(self):
         async def nothing(job):
             pass
 
         self.assert_drained_by(60, nothing, concurrency=4)
 
     @skipUnless(tasks.SUPPORTED, "needs django.tasks")
-    def test_a_thousand_tasks_are_at_most_sixty(self):
+    def test_thousand_tasks_take_at_most_sixty_statements(self):
         from tests.task_samples import add
 
         def enqueue(numbers):
@@ -176,7 +176,7 @@ class WorkerTests(Fast, Quiet, TransactionTestCase):
 
         self.assert_drained_by(60, None, enqueue=enqueue, concurrency=4)
 
-    def test_not_kept_they_cost_no_more_than_twice(self):
+    def test_deleting_done_jobs_at_most_doubles_the_statements(self):
         with self.settings(NOBROKER={"KEEP_DONE": 0}):
             self.assert_drained_by(120, lambda job: None)
         self.assertFalse(Job.objects.exists())

@@ -14,7 +14,7 @@ def dead(payload=None, error="the end"):
 
 
 class CorrectTests(TestCase):
-    def test_only_a_job_that_is_as_it_was_read(self):
+    def test_job_changed_since_it_was_read_is_not_corrected(self):
         changes = {
             "edited": lambda: transitions.edit(JOBS.all(), payload_text="2"),
             "requeued": lambda: transitions.requeue(JOBS.all()),
@@ -30,26 +30,26 @@ class CorrectTests(TestCase):
                 self.assertIs(transitions.correct(seen, "3", retry=True), False)
                 self.assertEqual(list(JOBS.values()), before)
 
-    def test_with_and_without_a_retry(self):
+    def test_correction_requeues_only_with_retry(self):
         dead()
         self.assertIs(transitions.correct(JOBS.get(), ' {"a": 1}'), True)
         self.assertEqual((JOBS.get().state, JOBS.get().payload), ("dead", {"a": 1}))
         self.assertIs(transitions.correct(JOBS.get(), "2", retry=True), True)
         self.assertEqual((JOBS.get().state, JOBS.get().attempts), ("ready", 0))
 
-    def test_one_that_is_delayed_runs_now_if_it_is_to_be_retried(self):
+    def test_retry_makes_a_delayed_job_due(self):
         Queue().enqueue(1, delay=600)
         transitions.correct(JOBS.get(), "2")
         self.assertIsNone(Queue().lease_one())
         transitions.correct(JOBS.get(), "3", retry=True)
         self.assertEqual(Queue().lease_one().payload, 3)
 
-    def test_what_is_no_json_changes_nothing(self):
+    def test_invalid_json_changes_nothing(self):
         Queue().enqueue(1)
         self.assertRaises(SerializationError, transitions.correct, JOBS.get(), "{", retry=True)
         self.assertEqual(JOBS.get().payload, 1)
 
-    def test_the_witness_is_part_of_it(self):
+    def test_failing_witness_rolls_back_the_correction(self):
         def refuse():
             raise RuntimeError
 
@@ -65,14 +65,14 @@ class SecretTests(TestCase):
         texts = Attempt.objects.values_list("message", "traceback")
         return [JOBS.get().last_error, *texts.get()]
 
-    def test_one_that_is_taken_out_is_taken_out_of_the_errors(self):
+    def test_removed_secret_is_masked_in_stored_errors(self):
         dead({"password": "canary", "token": "kept one"}, ValueError("canary, kept one"))
         transitions.correct(JOBS.get(), '{"password": "new", "token": "kept one"}')
         for text in self.left():
             self.assertNotIn("canary", text)
             self.assertIn("ValueError: ●●●●●●, kept one", text)
 
-    def test_errors_stay_as_they_are_where_no_secret_goes(self):
+    def test_errors_are_unchanged_if_no_secret_is_removed(self):
         dead({"to": "ann", "token": "canary"}, ValueError("ann, canary"))
         before = self.left()
         transitions.correct(JOBS.get(), '{"to": "bea", "token": "canary"}')
@@ -83,7 +83,7 @@ class SecretTests(TestCase):
         transitions.correct(JOBS.get(), "{}")
         self.assertEqual([text.strip() for text in self.left()], ["ValueError: ●●●●●●"] * 3)
 
-    def test_one_that_no_column_could_hold_is_found_as_it_is_written(self):
+    def test_secret_with_unstorable_characters_is_still_removed(self):
         for secret in ("canary\0", "canary\ud800", "%_\\" * 30_000):
             with self.subTest(secret=secret[:7]):
                 JOBS.all().delete()

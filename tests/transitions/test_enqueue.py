@@ -31,7 +31,7 @@ class EnqueueTests(TestCase):
         with self.assertNumQueries(1):
             Queue().enqueue(2)
 
-    def test_all_terms_are_in_the_row(self):
+    def test_all_options_are_stored_in_the_row(self):
         job = Queue().enqueue(
             [1], priority=-7, delay=timedelta(hours=1), max_attempts=2, job_id="k", subject="s"
         )
@@ -42,14 +42,14 @@ class EnqueueTests(TestCase):
         wait = stored.available_at - stored.created_at
         self.assertAlmostEqual(wait.total_seconds(), 3600, delta=1)
 
-    def test_jobs_with_the_same_terms_share_nothing_else(self):
+    def test_jobs_with_the_same_options_share_no_state(self):
         first = Queue().enqueue("a", delay=60)
         first.priority = 9
         second = Queue().enqueue("b", delay=60)
         self.assertEqual((first.payload, second.payload, second.priority), ("a", "b", 0))
         self.assertEqual(second.available_at, Job.objects.get(pk=second.pk).available_at)
 
-    def test_keys_and_subjects_do_not_evict_cached_terms(self):
+    def test_keys_and_subjects_do_not_evict_cached_options(self):
         usual = terms_of(queue="a", max_attempts=5)
         for number in range(200):
             terms_of(queue="a", max_attempts=5, job_id=str(number))
@@ -62,7 +62,7 @@ class EnqueueTests(TestCase):
             with self.subTest(priority), self.assertRaises(QueueError):
                 Queue().enqueue(1, priority=priority)
 
-    def test_names_with_any_characters(self):
+    def test_task_and_backend_names_may_contain_any_character(self):
         terms = EnqueueOptions(
             queue="a", task="büro.tasks.o'neill", backend="50 %s '\\", max_attempts=5
         )
@@ -81,7 +81,7 @@ class EnqueueTests(TestCase):
             sorted(Job.objects.values_list("max_attempts", flat=True)), [1, 3, 8, 8, 8]
         )
 
-    def test_the_past_is_now(self):
+    def test_past_due_time_makes_the_job_due_now(self):
         for terms in (
             {"delay": -5},
             {"delay": timedelta(days=-100_000)},
@@ -93,12 +93,12 @@ class EnqueueTests(TestCase):
                 job = Queue().enqueue({}, **terms)
                 self.assertEqual(Queue().lease_one(), job)
 
-    def test_the_past_does_not_go_before_the_present(self):
+    def test_past_due_time_does_not_jump_the_queue(self):
         first = Queue().enqueue(1)
         Queue().enqueue(2, run_after=now() - timedelta(days=365))
         self.assertEqual(Queue().lease_one(), first)
 
-    def test_run_after_of_any_zone(self):
+    def test_run_after_accepts_any_time_zone(self):
         ahead = timezone(timedelta(hours=5, minutes=30))
         when = datetime(2035, 1, 2, 3, 4, 5, tzinfo=ahead)
         job = Queue().enqueue({}, run_after=when)
@@ -106,7 +106,7 @@ class EnqueueTests(TestCase):
         self.assertEqual(job.available_at, when)
 
     @override_settings(USE_TZ=False, TIME_ZONE="Asia/Shanghai")
-    def test_run_after_without_zones(self):
+    def test_naive_run_after_is_local_time(self):
         Queue().enqueue({}, run_after=datetime(2035, 1, 2, 8))  # noqa: DTZ001
         self.assertEqual(Job.objects.get().available_at, datetime(2035, 1, 2, 0, tzinfo=UTC))
 
@@ -116,7 +116,7 @@ class EnqueueTests(TestCase):
         self.assertEqual(Job.objects.order_by("-available_at").first(), far)
         self.assertEqual(Queue().stats().delayed, 2)
 
-    def test_subjects(self):
+    def test_subject_accepts_saved_models_only(self):
         user = User.objects.create(username="ann")
         self.assertEqual(Queue().enqueue({}, subject=user).subject, f"auth.user:{user.pk}")
         self.assertEqual(Queue().enqueue({}, subject="order 5").subject, "order 5")
@@ -129,7 +129,7 @@ class EnqueueTests(TestCase):
 
 
 class TransactionTests(TestCase):
-    def test_a_job_goes_with_its_transaction(self):
+    def test_rollback_discards_enqueued_jobs(self):
         with self.assertRaises(Marker), transaction.atomic():
             Queue().enqueue({})
             Queue().enqueue_many([1, 2])
@@ -137,7 +137,7 @@ class TransactionTests(TestCase):
             raise Marker
         self.assertEqual(Job.objects.count(), 0)
 
-    def test_a_rolled_back_block_inside_takes_only_its_own(self):
+    def test_savepoint_rollback_discards_only_its_own_jobs(self):
         with transaction.atomic():
             Queue().enqueue("J1")
             with self.assertRaises(Marker), transaction.atomic():
@@ -145,7 +145,7 @@ class TransactionTests(TestCase):
                 raise Marker
         self.assertEqual([job.payload for job in Queue().list_jobs()], ["J1"])
 
-    def test_many_in_one_block(self):
+    def test_jobs_of_one_transaction_keep_their_order(self):
         with transaction.atomic():
             for number in range(50):
                 Queue().enqueue({"id": number})
@@ -158,7 +158,7 @@ class TransactionTests(TestCase):
             Queue().enqueue({"a": object()})
         self.assertFalse(User.objects.exists())
 
-    def test_an_error_that_is_caught_leaves_the_block_usable(self):
+    def test_caught_enqueue_error_leaves_the_transaction_usable(self):
         with transaction.atomic():
             for bad in ({"payload": {1}}, {"payload": 1, "priority": 500}):
                 with self.assertRaises((SerializationError, QueueError)):
@@ -175,22 +175,22 @@ class ManyTests(TestCase):
         self.assertEqual({job.id: job.payload["n"] for job in jobs}, stored)
         self.assertEqual([job.id for job in jobs], sorted(job.id for job in jobs))
 
-    def test_a_few(self):
+    def test_enqueue_many_accepts_zero_one_or_two_payloads(self):
         for payloads in ([], [1], [1, 2]):
             with self.subTest(payloads=payloads):
                 jobs = Queue().enqueue_many(payloads)
                 self.assertEqual([Queue().get(id=job.id).payload for job in jobs], payloads)
 
-    def test_an_iterator(self):
+    def test_enqueue_many_accepts_an_iterator(self):
         self.assertEqual(len(Queue().enqueue_many(iter("abc"))), 3)
 
-    def test_nothing_costs_nothing_but_is_checked(self):
+    def test_empty_enqueue_many_validates_options_without_a_query(self):
         with self.assertNumQueries(0):
             self.assertEqual(Queue().enqueue_many([]), [])
             with self.assertRaises(QueueError):
                 Queue().enqueue_many([], priority=500)
 
-    def test_terms_hold_for_each(self):
+    def test_options_apply_to_every_job(self):
         user = User.objects.create(username="ann")
         Queue("q").enqueue_many([1, 2], priority=9, delay=60, max_attempts=2, subject=user)
         for job in Job.objects.all():
@@ -198,11 +198,11 @@ class ManyTests(TestCase):
             self.assertEqual(job.subject, f"auth.user:{user.pk}")
             self.assertGreater(job.available_at, job.created_at)
 
-    def test_they_run_in_order(self):
+    def test_jobs_are_leased_in_input_order(self):
         Queue().enqueue_many(range(20))
         self.assertEqual([job.payload for job in Queue().lease(20)], list(range(20)))
 
-    def test_large_and_small_together(self):
+    def test_large_and_small_payloads_are_stored_together(self):
         texts = ["x" * 700_000, "y", "\\\"'" * 100_000, "z" * 70_000, ""]
         jobs = Queue().enqueue_many(texts)
         self.assertEqual([Queue().get(id=job.id).payload for job in jobs], texts)

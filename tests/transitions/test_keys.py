@@ -14,7 +14,7 @@ from ..rows import alter
 
 
 class KeyTests(TestCase):
-    def test_one_job_for_a_key_in_any_state(self):
+    def test_duplicate_key_returns_the_existing_job_in_any_state(self):
         first = Queue().enqueue({"n": 1}, job_id="key")
         for state in ("ready", "leased", "done", "dead", "cancelled"):
             ends = {"finished_at": now() if state in {"done", "dead", "cancelled"} else None}
@@ -25,28 +25,28 @@ class KeyTests(TestCase):
                 self.assertEqual((again.payload, again.priority, again.state), ({"n": 1}, 0, state))
         self.assertEqual(Job.objects.count(), 1)
 
-    def test_a_key_is_of_its_queue(self):
+    def test_keys_are_scoped_to_their_queue(self):
         first, second = (Queue(name).enqueue({}, job_id="key") for name in ("a", "b"))
         self.assertTrue(first.created and second.created)
 
-    def test_keys_that_run_together(self):
+    def test_keys_with_separators_stay_distinct(self):
         pairs = [("a", "bc"), ("ab", "c"), ("a:b", "c"), ("a", "b:c")]
         for queue, key in (("q", "-".join(pair)) for pair in pairs):
             self.assertTrue(Queue(queue).enqueue({}, job_id=key).created)
 
-    def test_a_key_that_is_a_member_of_an_enumeration(self):
+    def test_key_can_be_a_string_enum_member(self):
         key = Enum("Key", {"DAILY": "daily"}, type=str).DAILY
         job = Queue().enqueue(1, job_id=key)
         again = Queue().enqueue(2, job_id=key)
         self.assertEqual((again.id, again.created), (job.id, False))
 
-    def test_the_longest_key(self):
+    def test_key_of_the_maximum_length_is_stored(self):
         key = "\U0001f600" * 190
         self.assertTrue(Queue().enqueue({}, job_id=key).created)
         self.assertFalse(Queue().enqueue({}, job_id=key).created)
         self.assertEqual(Queue().get(key).job_id, key)
 
-    def test_that_nothing_happens_to_a_dead_one_is_said(self):
+    def test_duplicate_of_a_dead_or_cancelled_job_is_logged(self):
         job = Queue("emails").enqueue({}, job_id="key")
         for state in ("dead", "cancelled"):
             alter(job, state=state, finished_at=now())
@@ -55,12 +55,12 @@ class KeyTests(TestCase):
             self.assertIn(state, logs.output[0])
             self.assertEqual(logs.records[0].job_id, job.id)
 
-    def test_nothing_is_said_of_a_live_one(self):
+    def test_duplicate_of_a_live_job_is_not_logged(self):
         Queue().enqueue({}, job_id="key")
         with self.assertNoLogs("django_nobroker"):
             Queue().enqueue({}, job_id="key")
 
-    def test_the_block_stays_usable(self):
+    def test_duplicate_key_leaves_the_transaction_usable(self):
         Queue().enqueue({}, job_id="key")
         with transaction.atomic():
             User.objects.create(username="x")

@@ -15,7 +15,7 @@ from ..rows import alter
 
 
 class LeaseTests(TestCase):
-    def test_what_a_lease_changes(self):
+    def test_lease_returns_the_job_as_it_is_stored(self):
         job = Queue().enqueue({})
         [held] = Queue(visibility_timeout=60).lease()
         stored = Job.objects.get(pk=job.pk)
@@ -33,7 +33,7 @@ class LeaseTests(TestCase):
                 else:
                     self.assertEqual(mine, theirs)
 
-    def test_the_deadline_of_this_lease_alone(self):
+    def test_visibility_timeout_can_be_set_for_one_lease(self):
         Queue().enqueue({})
         [held] = Queue().lease(visibility_timeout=timedelta(minutes=5))
         self.assertEqual(held.lease_expires_at - held.leased_at, timedelta(minutes=5))
@@ -46,7 +46,7 @@ class LeaseTests(TestCase):
         self.assertEqual((second.attempts, second.fence), (2, 3))
         self.assertEqual(second.started_at, first.started_at)
 
-    def test_a_lease_begins_without_the_last_ones_progress(self):
+    def test_new_lease_resets_the_progress(self):
         Queue().enqueue({})
         held = Queue().lease_one()
         Queue().progress(held, 0.5, "half")
@@ -67,7 +67,7 @@ class LeaseTests(TestCase):
         self.assertEqual(len(leased), 10)
         self.assertEqual(len(set(leased)), 10)
 
-    def test_only_what_is_due_and_ready(self):
+    def test_only_due_ready_jobs_are_leased(self):
         Queue().enqueue({}, delay=3600)
         Queue("other").enqueue({})
         for state in ("done", "dead", "cancelled"):
@@ -75,7 +75,7 @@ class LeaseTests(TestCase):
         self.assertEqual(Queue().lease(10), [])
         self.assertIsNone(Queue().lease_one())
 
-    def test_bad_counts(self):
+    def test_invalid_counts_and_timeouts_are_refused(self):
         for count in (0, -1, 1.5, "1", None, True):
             with self.subTest(count=count), self.assertNumQueries(0):
                 self.assertRaises(QueueError, Queue().lease, count)
@@ -85,25 +85,25 @@ class LeaseTests(TestCase):
             with self.subTest(seconds=seconds), self.assertRaises(QueueError):
                 Queue(visibility_timeout=seconds)
 
-    def test_a_lease_of_ten_years(self):
+    def test_lease_can_last_ten_years(self):
         Queue().enqueue({})
         held = Queue().lease_one(visibility_timeout=timedelta(days=3653))
         self.assertEqual(held.lease_expires_at - held.leased_at, timedelta(days=3653))
 
 
 class OrderTests(TestCase):
-    def test_priority_then_time_then_id(self):
+    def test_jobs_are_ordered_by_priority_then_time_then_id(self):
         for payload, priority in (("a", 0), ("b", 0), ("c", 5), ("d", -5), ("e", 5)):
             Queue().enqueue(payload, priority=priority)
         alter(Queue().list_jobs()[1], available_at="2026-01-01T00:00:00Z")
         self.assertEqual([job.payload for job in Queue().lease(10)], ["c", "e", "b", "a", "d"])
 
-    def test_a_count_spans_lanes(self):
+    def test_one_lease_call_spans_several_lanes(self):
         for priority in (1, 2, 3):
             Queue().enqueue_many([priority, priority], priority=priority)
         self.assertEqual([job.payload for job in Queue().lease(5)], [3, 3, 2, 2, 1])
 
-    def test_what_lost_a_lease_comes_alone(self):
+    def test_job_with_a_lost_lease_is_leased_alone(self):
         Queue().enqueue_many(["a", "b", "c"])
         alter(Queue().list_jobs()[0], lease_losses=1)
         batches = [[job.payload for job in Queue().lease(10)] for _ in range(2)]
@@ -120,7 +120,7 @@ class LanesTests(TestCase):
         found = sql.dialect(connection).lanes(connection, queues)
         return {(lane.queue, lane.priority, lane.lease_losses): lane.due_in for lane in found}
 
-    def test_every_lane_once(self):
+    def test_every_lane_is_listed_once(self):
         for queue in ("a", "b", "B"):
             Queue(queue).enqueue_many(range(3))
             Queue(queue).enqueue(1, priority=-3, delay=600)
@@ -133,7 +133,7 @@ class LanesTests(TestCase):
         self.assertLessEqual(found["b", 0, 0], 0)
         self.assertAlmostEqual(found["b", -3, 0], 600, delta=60)
 
-    def test_named_queues_only(self):
+    def test_lanes_can_be_limited_to_named_queues(self):
         for queue in ("a", "b", "c"):
             Queue(queue).enqueue({})
         self.assertEqual(set(self.lanes(["b", "c", "nobody"])), {("b", 0, 0), ("c", 0, 0)})
@@ -155,13 +155,13 @@ class KindsTests(TestCase):
         Queue().enqueue("payload")
         alter(Queue().enqueue("task"), task="app.tasks.send")
 
-    def test_without_tasks(self):
+    def test_lease_can_exclude_tasks(self):
         self.assertEqual(self.lease(payloads=True, tasks=False), ["payload"])
 
-    def test_without_payloads(self):
+    def test_lease_can_exclude_payload_jobs(self):
         self.assertEqual(self.lease(payloads=False, tasks=True), ["task"])
 
-    def test_both(self):
+    def test_lease_can_take_tasks_and_payload_jobs(self):
         self.assertEqual(self.lease(payloads=True, tasks=True), ["payload", "task"])
 
 
@@ -180,7 +180,7 @@ class LargePayloadTests(TestCase):
         connection.vendor == "sqlite" and not sql.dialect(connection).has_single_writer,
         "on the plain path all of them come with the answer",
     )
-    def test_left_out_until_they_are_asked_for(self):
+    def test_large_payloads_are_loaded_on_demand(self):
         jobs = self.lease(large=False)
         self.assertEqual(
             [job.holds("payload_text") for job in jobs[2:]],
@@ -189,12 +189,12 @@ class LargePayloadTests(TestCase):
         self.assertEqual(tuple(len(job.payload_text) for job in jobs), self.SIZES)
         self.assertEqual({job.payload.strip("x") for job in jobs}, {""})
 
-    def test_small_ones_cost_no_query(self):
+    def test_small_payloads_cost_no_query(self):
         jobs = self.lease(large=False)
         with self.assertNumQueries(0):
             self.assertEqual([len(job.payload) for job in jobs[:2]], [8, 32_766])
 
-    def test_leased_by_hand_they_are_all_there(self):
+    def test_manual_lease_loads_all_payloads(self):
         Queue().enqueue_many(["x" * size for size in self.SIZES])
         jobs = Queue().lease(10)
         self.assertTrue(all(job.holds("payload_text") for job in jobs))
@@ -256,7 +256,7 @@ class LastAttemptTests(TestCase):
             for payload, most in enumerate((1, 5, 1, 5, 5, 1, 5))
         ]
 
-    def test_up_to_the_first_that_would_have_to_wait(self):
+    def test_prefetch_stops_at_a_job_on_its_last_attempt(self):
         for count, free, leased in (
             (7, None, 7),
             (7, 7, 7),
@@ -273,17 +273,17 @@ class LastAttemptTests(TestCase):
                 self.assertEqual(self.lease(count, free), list(range(leased)))
                 Job.objects.update(state="ready", attempts=0, lease_expires_at=None)
 
-    def test_what_was_tried_before_counts(self):
+    def test_earlier_attempts_count_towards_the_last_attempt(self):
         alter(self.jobs[4], attempts=4)
         self.assertEqual(self.lease(7, 3), [0, 1, 2, 3])
 
-    def test_what_is_left_behind_is_free_for_others(self):
+    def test_jobs_left_by_a_prefetch_can_be_leased_by_others(self):
         self.assertEqual(self.lease(7, 1), [0, 1])
         self.assertEqual(self.lease(7, 7), [2, 3, 4, 5, 6])
 
 
 class InTransactionTests(TransactionTestCase):
-    def test_is_refused_before_anything_is_written(self):
+    def test_lease_in_a_transaction_is_refused_before_any_write(self):
         Queue().enqueue({})
         with transaction.atomic(), self.assertNumQueries(0):
             with self.assertRaisesMessage(LeaseInTransaction, "outside atomic()"):
@@ -291,7 +291,7 @@ class InTransactionTests(TransactionTestCase):
             self.assertTrue(connection.is_usable())
         self.assertEqual(Queue().stats().ready, 1)
 
-    def test_without_autocommit_too(self):
+    def test_lease_without_autocommit_is_refused(self):
         Queue().enqueue({})
         transaction.set_autocommit(False)
         try:
@@ -301,7 +301,7 @@ class InTransactionTests(TransactionTestCase):
             transaction.set_autocommit(True)
         self.assertEqual(Queue().stats().ready, 1)
 
-    def test_is_committed(self):
+    def test_lease_is_committed_at_once(self):
         job = Queue().enqueue({})
         Queue().lease()
         connection.close()
@@ -309,11 +309,11 @@ class InTransactionTests(TransactionTestCase):
 
 
 class InATestTests(TestCase):
-    def test_the_tests_own_transaction_is_no_hindrance(self):
+    def test_lease_works_inside_a_test_transaction(self):
         job = Queue().enqueue({})
         self.assertEqual(Queue().lease_one(), job)
 
-    def test_a_block_inside_it_is(self):
+    def test_lease_in_an_atomic_block_of_a_test_is_refused(self):
         Queue().enqueue({})
         with transaction.atomic():
             self.assertRaises(LeaseInTransaction, Queue().lease)

@@ -36,11 +36,11 @@ class NoticeCase(TransactionTestCase):
 
 @skipUnless(HAS_NOTICES, "only PostgreSQL has notices")
 class TellTests(NoticeCase):
-    def test_at_once_without_a_transaction(self):
+    def test_enqueue_outside_a_transaction_notifies_at_once(self):
         Queue("a").enqueue(1)
         self.assertEqual(self.told, [["a:0"]])
 
-    def test_once_for_a_transaction_with_all_its_queues(self):
+    def test_transaction_sends_one_notification_for_all_its_queues(self):
         with transaction.atomic():
             for number in range(50):
                 Queue("ab"[number % 2]).enqueue(number)
@@ -48,13 +48,13 @@ class TellTests(NoticeCase):
             self.assertEqual(self.told, [])
         self.assertEqual(self.told, [["a:0", "b:0", "c:0"]])
 
-    def test_not_for_what_is_rolled_back(self):
+    def test_rolled_back_enqueue_does_not_notify(self):
         with self.assertRaises(ZeroDivisionError), transaction.atomic():
             Queue("a").enqueue(1)
             _ = 1 / 0
         self.assertEqual(self.told, [])
 
-    def test_a_savepoint_that_is_rolled_back_swallows_no_later_one(self):
+    def test_savepoint_rollback_keeps_a_later_notification(self):
         with transaction.atomic():
             with self.assertRaises(ZeroDivisionError), transaction.atomic():
                 Queue("inner").enqueue(1)
@@ -62,7 +62,7 @@ class TellTests(NoticeCase):
             Queue("outer").enqueue(1)
         self.assertEqual(self.told, [["outer:0"]])
 
-    def test_nor_an_earlier_one(self):
+    def test_savepoint_rollback_keeps_an_earlier_notification(self):
         with transaction.atomic():
             Queue("outer").enqueue(1)
             with self.assertRaises(ZeroDivisionError), transaction.atomic():
@@ -71,7 +71,7 @@ class TellTests(NoticeCase):
         [queues] = self.told
         self.assertIn("outer:0", queues)
 
-    def test_each_transaction_anew(self):
+    def test_each_transaction_notifies_separately(self):
         for name in "ab":
             notifications._sent_at.clear()
             with transaction.atomic():
@@ -88,7 +88,7 @@ class TellTests(NoticeCase):
             told += [instant] * len(self.told)
         return told
 
-    def test_not_more_often_than_a_process_may(self):
+    def test_notifications_are_rate_limited_per_process(self):
         stream = [number / 1000 for number in range(22)]
         self.assertEqual(self.enqueue_at(*stream), [0.0, 0.01, 0.02])
 
@@ -96,20 +96,20 @@ class TellTests(NoticeCase):
         self.assertEqual(self.enqueue_at(1.0), [1.0])
         self.assertEqual(self.enqueue_at(1.0, queue="b"), [1.0])
 
-    def test_not_every_name_is_remembered_for_ever(self):
+    def test_number_of_remembered_queues_is_bounded(self):
         with mock.patch.object(notifications, "MAX_NAMES", 3):
             for number in range(10):
                 Queue(f"tenant{number}").enqueue(1)
                 self.assertLessEqual(len(notifications._sent_at), 3)
         self.assertEqual(len(self.told), 10)
 
-    def test_a_job_that_was_there_already_is_no_news(self):
+    def test_duplicate_key_does_not_notify(self):
         Queue("a").enqueue(1, job_id="key")
         notifications._sent_at.clear()
         Queue("a").enqueue(1, job_id="key")
         self.assertEqual(len(self.told), 1)
 
-    def test_what_a_person_makes_ready(self):
+    def test_operator_actions_that_make_jobs_due_notify(self):
         queue = Queue("a")
         queue.enqueue(1, delay=60)
         for act in (
@@ -125,7 +125,7 @@ class TellTests(NoticeCase):
             self.assertEqual(len(self.told), 1)
 
     @override_settings(NOBROKER={"NOTIFY": False})
-    def test_switched_off(self):
+    def test_notify_setting_turns_notifications_off(self):
         with (
             CaptureQueriesContext(
                 connection,
@@ -137,7 +137,7 @@ class TellTests(NoticeCase):
         self.assertEqual(self.told, [])
         self.assertFalse([query for query in queries if "notify" in query["sql"]])
 
-    def test_an_error_harms_nobody(self):
+    def test_notification_error_does_not_fail_the_enqueue(self):
         dialect = type(sql.dialect(connection))
         for error in (DatabaseError("no"), ValueError("no")):
             with self.subTest(error), mock.patch.object(dialect, "notify", side_effect=error):
@@ -147,7 +147,7 @@ class TellTests(NoticeCase):
                     second = Queue("a").enqueue(2)
                 self.assertEqual(states(job, second), ["ready", "ready"])
 
-    def test_a_hook_that_fails_keeps_no_later_one_from_running(self):
+    def test_failed_notification_does_not_skip_later_commit_hooks(self):
         later = []
         with (
             mock.patch.object(notifications, "send", side_effect=ValueError("no")),
@@ -158,7 +158,7 @@ class TellTests(NoticeCase):
             transaction.on_commit(lambda: later.append(1))
         self.assertEqual(later, [1])
 
-    def test_without_autocommit_workers_look_by_themselves(self):
+    def test_nothing_is_sent_without_autocommit(self):
         transaction.set_autocommit(False)
         try:
             Queue("a").enqueue(1)
@@ -170,7 +170,7 @@ class TellTests(NoticeCase):
 
 @skipUnless(not HAS_NOTICES, "the other databases have none")
 class NoNoticesTests(TransactionTestCase):
-    def test_cost_nothing(self):
+    def test_no_commit_hook_is_added_where_notifications_are_unsupported(self):
         with transaction.atomic():
             Queue("a").enqueue(1)
             self.assertEqual(connection.run_on_commit, [])
@@ -178,7 +178,7 @@ class NoNoticesTests(TransactionTestCase):
 
 @skipUnless(HAS_NOTICES, "only PostgreSQL has notices")
 class SessionTests(TransactionTestCase):
-    def test_what_is_told_is_heard_letter_by_letter(self):
+    def test_notifications_arrive_unchanged(self):
         dialect = sql.dialect(connection)
         if not dialect.can_listen(connection):
             self.skipTest("this driver tells notices in another way")

@@ -22,7 +22,7 @@ def dead(**terms):
 
 
 class CancelTests(TestCase):
-    def test_ready_and_leased(self):
+    def test_ready_and_leased_jobs_are_cancelled(self):
         waiting, later = Queue().enqueue(1), Queue().enqueue(2, delay=60)
         Queue().enqueue(3, priority=9)
         held = Queue().lease_one()
@@ -40,21 +40,21 @@ class CancelTests(TestCase):
         dead()
         self.assertEqual(transitions.cancel(JOBS.all()), 0)
 
-    def test_by_the_queue(self):
+    def test_queue_cancels_only_its_own_unfinished_jobs(self):
         Queue().enqueue({}, job_id="key")
         self.assertIs(Queue().cancel("key"), True)
         self.assertIs(Queue().cancel("key"), False)
         self.assertIs(Queue().cancel("nobody"), False)
         self.assertIs(Queue("other").cancel(id=Queue().get("key").id), False)
 
-    def test_many_in_batches(self):
+    def test_many_jobs_are_cancelled_in_batches(self):
         Queue().enqueue_many(range(operate.BATCH * 2 + 3))
         self.assertEqual(transitions.cancel(JOBS.all()), operate.BATCH * 2 + 3)
         self.assertEqual(transitions.cancel(JOBS.all()), 0)
 
 
 class RequeueTests(TestCase):
-    def test_all_attempts_again_and_the_history_kept(self):
+    def test_requeue_resets_attempts_and_keeps_the_history(self):
         job = dead(job_id="key")
         self.assertEqual(Queue().requeue_dead("key"), 1)
         again = Queue().get("key")
@@ -62,23 +62,23 @@ class RequeueTests(TestCase):
         self.assertEqual(again.failed_attempts.get().message, "the end")
         self.assertEqual(Queue().lease_one(), job)
 
-    def test_cancelled_ones_too(self):
+    def test_cancelled_jobs_can_be_requeued(self):
         Queue().cancel(id=Queue().enqueue({}, delay=600).id)
         self.assertEqual(transitions.requeue(JOBS.all()), 1)
         self.assertIsNotNone(Queue().lease_one())
 
-    def test_all_dead_of_one_queue(self):
+    def test_requeue_dead_takes_all_dead_jobs_of_one_queue(self):
         dead(), dead()
         Queue().cancel(id=Queue().enqueue({}).id)
         self.assertEqual(Queue("other").requeue_dead(), 0)
         self.assertEqual(Queue().requeue_dead(), 2)
         self.assertEqual(Queue().stats()[:2], (2, 0))
 
-    def test_what_is_not_dead(self):
+    def test_requeue_dead_ignores_other_states(self):
         job = Queue().enqueue({})
         self.assertEqual(Queue().requeue_dead(id=job.id), 0)
 
-    def test_spread_over_a_time(self):
+    def test_spread_distributes_due_times(self):
         for _ in range(30):
             dead()
         self.assertEqual(transitions.requeue(JOBS.all(), spread=3600), 30)
@@ -86,7 +86,7 @@ class RequeueTests(TestCase):
         self.assertTrue(all(-5 <= wait <= 3600 for wait in waits))
         self.assertGreater(max(waits) - min(waits), 600)
 
-    def test_after_a_time_and_spread_from_then_on(self):
+    def test_spread_starts_after_the_delay(self):
         for spread in (0, 60):
             with self.subTest(spread=spread):
                 job = dead()
@@ -94,13 +94,13 @@ class RequeueTests(TestCase):
                 wait = (Queue().get(id=job.id).available_at - now()).total_seconds()
                 self.assertTrue(3595 <= wait <= 3605 + spread, wait)
 
-    def test_bad_times(self):
+    def test_invalid_delay_or_spread_is_refused(self):
         for bad in (-1, float("nan"), 10**12, "x"):
             for name in ("delay", "spread"):
                 with self.subTest(name=name, bad=bad), self.assertRaises(QueueError):
                     transitions.requeue(JOBS.all(), **{name: bad})
 
-    def test_what_lost_leases_is_still_leased_alone(self):
+    def test_requeue_keeps_the_lease_losses(self):
         job = dead()
         alter(job, lease_losses=3)
         Queue().requeue_dead()
@@ -108,7 +108,7 @@ class RequeueTests(TestCase):
 
 
 class EditTests(TestCase):
-    def test_each_value(self):
+    def test_edit_changes_each_given_value(self):
         job = Queue().enqueue({}, delay=600)
         when = datetime(2040, 1, 1, tzinfo=UTC)
         self.assertEqual(transitions.edit(JOBS.all(), payload_text=' {"a" : 1}'), 1)
@@ -120,7 +120,7 @@ class EditTests(TestCase):
         self.assertEqual(transitions.edit(JOBS.all(), run_now=True), 1)
         self.assertEqual(Queue().lease_one(), job)
 
-    def test_dead_ones_and_no_others(self):
+    def test_edit_changes_dead_jobs_but_not_running_ones(self):
         dead()
         Queue().enqueue({}, priority=9)
         Queue().lease_one()
@@ -144,7 +144,7 @@ class EditTests(TestCase):
 
 
 class DeleteTests(TestCase):
-    def test_by_states(self):
+    def test_delete_can_be_limited_to_states(self):
         dead()
         Queue().enqueue({})
         self.assertEqual(transitions.delete(JOBS.all(), states=["done"]), 0)
@@ -152,7 +152,7 @@ class DeleteTests(TestCase):
         self.assertEqual(JOBS.get().state, "ready")
         self.assertFalse(Attempt.objects.exists())
 
-    def test_purge_takes_all_of_one_queue_leased_ones_too(self):
+    def test_purge_deletes_all_jobs_of_one_queue_including_leased(self):
         dead()
         Queue().enqueue_many(range(operate.BATCH + 1))
         Queue().lease(3)
@@ -160,7 +160,7 @@ class DeleteTests(TestCase):
         self.assertEqual(Queue().purge(), operate.BATCH + 2)
         self.assertEqual(JOBS.get().queue, "other")
 
-    def test_nothing_left_to_delete_is_a_number_too(self):
+    def test_deleting_no_ids_returns_zero(self):
         with transaction.atomic():
             self.assertEqual(sql.dialect(connection).delete(JOBS.for_write(), []), 0)
 
@@ -178,14 +178,14 @@ class CompactTests(TransactionTestCase):
             Queue().ack(job)
         Queue().cancel(id=Queue().list_jobs("ready")[0].id)
 
-    def test_done_and_cancelled_go_and_the_space_is_given_back(self):
+    def test_compact_removes_done_and_cancelled_jobs_and_reclaims_space(self):
         self.settled()
         result = Queue().compact()
         self.assertEqual(result.removed, 4)
         self.assertEqual(Queue().stats().total, 1)
         self.assertTrue(result.describe().startswith("4 finished jobs removed"))
 
-    def test_inside_a_transaction_as_far_as_it_can(self):
+    def test_compact_inside_a_transaction_still_removes_jobs(self):
         self.settled()
         with transaction.atomic():
             self.assertEqual(Queue().compact().removed, 4)
@@ -193,7 +193,7 @@ class CompactTests(TransactionTestCase):
 
 
 class PauseTests(TestCase):
-    def test_pause_and_resume(self):
+    def test_pause_and_resume_report_whether_they_changed_anything(self):
         self.assertIs(transitions.pause("default", "emails", by="ann"), True)
         self.assertIs(transitions.pause("default", "emails", by="bob"), False)
         self.assertEqual(QueueControl.objects.get().paused_by, "ann")
@@ -201,6 +201,6 @@ class PauseTests(TestCase):
         self.assertIs(transitions.resume("default", "emails"), True)
         self.assertIs(transitions.resume("default", "emails"), False)
 
-    def test_since_when_it_is_paused(self):
+    def test_pause_records_its_time(self):
         transitions.pause("default", "emails")
         self.assertLess(abs(QueueControl.objects.get().paused_at - now()), timedelta(minutes=5))

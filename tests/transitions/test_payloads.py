@@ -24,17 +24,17 @@ class ComesBackEqualTests(HypothesisTestCase):
 
     @given(JSON)
     @settings(max_examples=60, deadline=None, suppress_health_check=[HealthCheck.too_slow])
-    def test_any_json(self, value):
+    def test_any_json_value_round_trips(self, value):
         self.assertStored(value)
 
     @given(TEXT.filter(lambda text: not is_paired(text)))
     @settings(max_examples=60, deadline=None)
-    def test_any_text(self, text):
+    def test_any_text_round_trips(self, text):
         self.assertStored({text: text})
 
     @given(TEXT.filter(lambda text: 1 <= len(text) <= 190))
     @settings(max_examples=60, deadline=None)
-    def test_any_key(self, key):
+    def test_any_key_is_stored_or_refused(self, key):
         if "\x00" in key or any("\ud800" <= character <= "\udfff" for character in key):
             with self.assertRaises(QueueError):
                 Queue().enqueue({}, job_id=key)
@@ -45,7 +45,7 @@ class ComesBackEqualTests(HypothesisTestCase):
 
 
 class LargeTests(TestCase):
-    def test_large_payloads_are_whole(self):
+    def test_large_payloads_are_not_truncated(self):
         for size in (70_000, 1_000_000, 8 * 1024 * 1024 - 2):
             with self.subTest(size=size):
                 job = Queue().enqueue("x" * size)

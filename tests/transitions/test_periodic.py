@@ -54,7 +54,7 @@ class PeriodicCase(Quiet, TestCase):
 
 class LockedTests(Quiet, TransactionTestCase):
     @skipUnlessDBFeature("has_select_for_update")
-    def test_a_worker_that_stands_still_with_a_slot_is_not_waited_for(self):
+    def test_schedule_locked_by_a_hung_worker_is_not_waited_for(self):
         periodic.add_schedule(ALIAS, "sync", columns())
         Schedule.objects.update(next_at=Ahead(-1))
         with transaction.atomic():
@@ -93,7 +93,7 @@ class SlotTests(PeriodicCase):
         self.assertEqual((schedule.last_at, schedule.last_job, schedule.skipped), (slot, job.pk, 0))
         self.assertGreater(schedule.next_at, schedule.now)
 
-    def test_of_two_workers_that_read_the_same_slot_one_takes_it(self):
+    def test_only_one_of_two_workers_takes_a_slot(self):
         self.add()
         self.alter(next_at=Ahead(-1))
         [first], [second] = self.due(), self.due()
@@ -122,7 +122,7 @@ class SlotTests(PeriodicCase):
             self.assertEqual([taken is None for taken in self.take_all()], [finish is None])
             self.assertEqual((self.read().skipped, self.read().skipped_for), (1, job.pk))
 
-    def test_of_several_that_are_due_at_once_each_has_its_own_job_or_none(self):
+    def test_schedules_due_together_are_taken_or_skipped_separately(self):
         for name in "abc":
             self.add(name, payload_text=f'"{name}"')
         for expected in (["a", "b", "c"], ["b"]):
@@ -134,7 +134,7 @@ class SlotTests(PeriodicCase):
             Job.objects.filter(pk=done.pk).update(state="dead", finished_at=Now())
         self.assertEqual([self.read(name).skipped for name in "abc"], [1, 0, 1])
 
-    def test_a_dead_job_holds_nothing_up(self):
+    def test_dead_job_does_not_block_the_next_slot(self):
         self.add()
         self.alter(next_at=Ahead(-1))
         [job] = self.take_all()
@@ -159,7 +159,7 @@ class SlotTests(PeriodicCase):
 
 
 class SteeringTests(PeriodicCase):
-    def test_a_paused_schedule_has_no_slots_and_goes_on_with_its_next(self):
+    def test_paused_schedule_skips_slots_and_resumes_with_the_next(self):
         self.add()
         self.alter(next_at=Ahead(-1))
         [read] = self.due()
@@ -184,7 +184,7 @@ class SteeringTests(PeriodicCase):
         self.assertIsNone(periodic.run_now(ALIAS, "nothing"))
         self.assertEqual(Job.objects.count(), 1)
 
-    def test_other_times_begin_with_the_next_slot_and_other_work_loses_none(self):
+    def test_only_changing_the_times_drops_a_due_slot(self):
         self.add()
         self.alter(next_at=Ahead(-1))
         self.assertTrue(periodic.change_schedule(self.read(), {"payload_text": "2"}))
@@ -193,7 +193,7 @@ class SteeringTests(PeriodicCase):
         self.assertEqual(self.due(), [])
         self.assertEqual(self.read().next_at.minute, 0)
 
-    def test_a_change_of_a_row_that_has_changed_is_refused(self):
+    def test_change_to_a_stale_row_is_refused(self):
         self.add()
         before = self.read()
         periodic.pause_schedule(ALIAS, "sync")
@@ -212,14 +212,14 @@ class SettingsTests(PeriodicCase):
         held_until = PeriodicSetting.objects.get().held_until
         PeriodicSetting.objects.update(held_until=held_until - timedelta(seconds=seconds))
 
-    def test_what_is_new_is_added_and_what_is_gone_deleted(self):
+    def test_new_entries_are_added_and_removed_ones_deleted(self):
         self.add("by hand")
         self.assertTrue(self.declare(a={}, b={}))
         self.assertEqual(self.names(), ["a", "b", "by hand"])
         self.assertTrue(self.declare(b={}, c={}))
         self.assertEqual(self.names(), ["b", "by hand", "c"])
 
-    def test_a_deploy_at_the_very_slot_loses_it_only_where_the_times_change(self):
+    def test_deploy_drops_a_due_slot_only_if_its_times_change(self):
         self.declare(a={}, b={})
         Schedule.objects.update(next_at=Ahead(-1))
         self.declare(a={"payload_text": "2"}, b={"every": 120})
@@ -232,7 +232,7 @@ class SettingsTests(PeriodicCase):
         self.assertFalse(self.declare())
         self.assertEqual(self.names(), ["b"])
 
-    def test_of_two_workers_that_start_with_new_settings_neither_is_told_of_others(self):
+    def test_two_workers_declaring_the_same_setting_see_no_conflict(self):
         self.declare(a={})
         put = periodic._put_in_force
 
@@ -253,7 +253,7 @@ class SettingsTests(PeriodicCase):
         self.assertEqual(self.names(), ["a"])
         self.assertFalse(self.declare(b={}))
 
-    def test_workers_note_that_they_are_up(self):
+    def test_running_workers_keep_their_setting_in_force(self):
         self.declare(a={})
         self.let_pass(HOUR)
         self.assertTrue(self.declare(a={}))
@@ -266,12 +266,12 @@ class SettingsTests(PeriodicCase):
         schedule = self.read("a")
         self.assertEqual((schedule.every, schedule.next_at), (5, None))
 
-    def test_an_entry_that_cannot_be_read_leaves_the_schedule_as_it_is(self):
+    def test_invalid_entry_leaves_its_schedule_unchanged(self):
         self.declare(a={}, b={})
         periodic.declare(ALIAS, Wanted({"a": None, "c": None}), every=10)
         self.assertEqual(self.names(), ["a"])
 
-    def test_the_settings_take_over_what_was_made_in_the_admin(self):
+    def test_setting_replaces_an_admin_schedule_of_the_same_name(self):
         self.add("a", every=5)
         self.declare(a={})
         self.assertEqual((self.read("a").from_settings, self.read("a").every), (True, SELDOM))

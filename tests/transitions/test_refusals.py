@@ -26,7 +26,7 @@ class BadInputTests(TestCase):
                     self.assertEqual(Job.objects.count(), 0)
                 self.assertEqual(User.objects.filter(pk=user.pk).delete()[0], 1)
 
-    def test_payloads(self):
+    def test_invalid_payloads_are_refused(self):
         for value in (
             {1},
             b"x",
@@ -40,15 +40,15 @@ class BadInputTests(TestCase):
         ):
             self.assertRefused(SerializationError, value)
 
-    def test_priorities(self):
+    def test_invalid_priorities_are_refused(self):
         for priority in (-101, 101, 10**30, 1.0, "1", None, True, float("nan")):
             self.assertRefused(QueueError, priority=priority)
 
-    def test_delays(self):
+    def test_invalid_delays_are_refused(self):
         for delay in (10**12, 10**400, float("nan"), float("inf"), "5", None, True, timedelta.max):
             self.assertRefused(QueueError, delay=delay)
 
-    def test_times(self):
+    def test_invalid_run_after_is_refused(self):
         for when in (
             datetime(9999, 12, 31, tzinfo=UTC), datetime.max.replace(tzinfo=UTC), "2030-01-01", 5,
             datetime(2030, 1, 1),  # noqa: DTZ001
@@ -58,20 +58,20 @@ class BadInputTests(TestCase):
         self.assertRefused(QueueError, delay=5, run_after=now())
 
     @override_settings(USE_TZ=False, TIME_ZONE="America/New_York")
-    def test_naive_times_at_the_ends(self):
+    def test_naive_datetime_max_is_refused_and_min_accepted(self):
         self.assertRefused(QueueError, run_after=datetime.max)  # noqa: DTZ901
         Queue().enqueue({}, run_after=datetime.min)  # noqa: DTZ901
         self.assertEqual(Queue().stats().ready, 1)
 
-    def test_attempts(self):
+    def test_invalid_max_attempts_are_refused(self):
         for attempts in (0, -1, 32_768, 1.5, "3", True):
             self.assertRefused(QueueError, max_attempts=attempts)
 
-    def test_subjects(self):
+    def test_invalid_subjects_are_refused(self):
         for subject in ("", "x" * 191, "\x00", "\ud800", 5, b"x"):
             self.assertRefused(QueueError, subject=subject)
 
-    def test_keys(self):
+    def test_invalid_keys_are_refused(self):
         for key in ("", "x" * 191, "x" * 300, "x" * 5000, "a\x00b", "\ud800", 5, b"x", True):
             with (
                 self.subTest(key=str(key)[:10]),
@@ -81,7 +81,7 @@ class BadInputTests(TestCase):
                 Queue().enqueue({}, job_id=key)
         self.assertEqual(Job.objects.count(), 0)
 
-    def test_what_is_wrong_with_the_last_of_many_stops_all(self):
+    def test_one_invalid_payload_refuses_the_whole_batch(self):
         with self.assertRaisesMessage(SerializationError, "payloads[999]['a']"):
             Queue().enqueue_many([*range(999), {"a": {1}}])
         self.assertEqual(Job.objects.count(), 0)

@@ -21,24 +21,24 @@ class RoundTests(TestCase):
     def note(self, before):
         self.seen.extend((job.pk, job.state) for job in before)
 
-    def test_all_in_one_round(self):
+    def test_all_jobs_are_changed_in_one_round(self):
         self.assertEqual(self.cancel(), (5, self.ids[-1], True))
         self.assertEqual(self.seen, [(pk, "ready") for pk in self.ids])
         self.assertEqual(Queue().stats().cancelled, 5)
 
-    def test_one_batch_at_least(self):
+    def test_round_without_time_still_changes_one_batch(self):
         with mock.patch.object(operate, "BATCH", 2):
             self.assertEqual(self.cancel(0.0), (2, self.ids[1], False))
             self.assertEqual(self.cancel(0.0, after=self.ids[1]), (2, self.ids[3], False))
             self.assertEqual(self.cancel(0.0, after=self.ids[3]), (1, self.ids[4], True))
 
-    def test_what_has_changed_meanwhile_is_left_alone(self):
+    def test_jobs_changed_meanwhile_are_skipped(self):
         Queue().lease_one()
         jobs = Job.objects.filter(state="ready")
         changed = rounds.change_batch(jobs, self.ids, transitions.cancel, self.note)
         self.assertEqual((changed, Queue().stats().leased), (4, 1))
 
-    def test_nothing_is_changed_that_is_not_noted(self):
+    def test_failing_callback_rolls_back_the_batch(self):
         def refuse(before):
             raise RuntimeError
 

@@ -42,7 +42,7 @@ class Settled(TestCase):
 
 
 class AckTests(Settled):
-    def test_done(self):
+    def test_ack_marks_the_job_done(self):
         held = leased()
         self.assertIsNone(Queue().ack(held))
         self.assertRow(held, state="done", fence=2, attempts=1, last_error=None, error_class="")
@@ -56,7 +56,7 @@ class AckTests(Settled):
         self.assertRow(held, state="done", last_error=None, error_class="")
         self.assertEqual(Attempt.objects.get().message, "out of paper")
 
-    def test_kept_for_no_time_it_is_deleted_with_its_history(self):
+    def test_ack_with_keep_done_zero_deletes_job_and_history(self):
         with self.settings(NOBROKER={"KEEP_DONE": 0}):
             other = leased()
             Queue().nack(other, error="other", delay=3600)
@@ -66,7 +66,7 @@ class AckTests(Settled):
             self.assertEqual(Job.objects.get(), other)
             self.assertEqual(Attempt.objects.get().message, "other")
 
-    def test_after_the_deadline_but_first_it_counts(self):
+    def test_ack_after_the_deadline_counts_if_not_reaped(self):
         held = leased()
         alter(held, lease_expires_at="2026-01-01T00:00:00Z")
         Queue().ack(held)
@@ -74,7 +74,7 @@ class AckTests(Settled):
 
 
 class NackTests(Settled):
-    def test_ready_again_after_the_backoff(self):
+    def test_nack_retries_after_the_backoff(self):
         queue = Queue(backoff=BackoffPolicy(base=100, factor=3, jitter=0.5))
         held = leased(queue)
         again = queue.nack(held, error=ValueError("no stock"))
@@ -86,7 +86,7 @@ class NackTests(Settled):
         queue.nack(queue.lease_one())
         self.assertTrue(149 < self.wait(held) < 301)
 
-    def test_the_given_delay(self):
+    def test_nack_uses_the_given_delay(self):
         for delay, wanted in ((0, 0), (timedelta(hours=1), 3600), (-5, 0), (1e-5, 0), (0.25, 0.25)):
             held = leased()
             Queue().nack(held, delay=delay)
@@ -110,7 +110,7 @@ class NackTests(Settled):
         self.assertRow(held, state="dead", fence=4)
         self.assertEqual(Queue().dlq(), [again])
 
-    def test_one_attempt_is_one_run(self):
+    def test_nack_with_one_attempt_kills_the_job(self):
         self.assertEqual(Queue().nack(leased(max_attempts=1)).state, "dead")
 
     def test_an_attempt_is_recorded(self):
@@ -126,7 +126,7 @@ class NackTests(Settled):
         self.assertIn("test_an_attempt_is_recorded", attempt.traceback)
         self.assertGreaterEqual(attempt.ended_at, attempt.started_at)
 
-    def test_absurd_numbers_of_attempts_still_make_a_time(self):
+    def test_backoff_is_finite_for_huge_attempt_counts(self):
         for attempts in (50, 500, 5_000, 32_766):
             held = leased(max_attempts=32_767)
             alter(held, attempts=attempts)
@@ -150,14 +150,14 @@ class LateTests(Settled):
     def ack_late(self, held, **options):
         return settle.ack_late("default", settle.acked(held, **options))
 
-    def test_of_one_that_is_ready_again(self):
+    def test_late_ack_finishes_a_job_that_is_ready_again(self):
         held = self.expired()
         self.assertTrue(self.ack_late(held, result="1"))
         self.assertRow(held, state="done", fence=3, result="1", leased_by=held.leased_by)
         # That its lease expired stays in its history.
         self.assertIn("lease expired", Attempt.objects.get().message)
 
-    def test_of_one_whose_payload_was_let_go_of(self):
+    def test_late_ack_with_a_freed_payload_detects_edits(self):
         for edit in ({}, {"payload_text": '"edited"'}):
             with self.subTest(**edit):
                 held = self.expired()
@@ -165,13 +165,13 @@ class LateTests(Settled):
                 Job.objects.filter(pk=held.pk).update(priority=1, **edit)
                 self.assertEqual(self.ack_late(held), not edit)
 
-    def test_of_one_that_is_dead(self):
+    def test_late_ack_finishes_a_dead_job(self):
         held = self.expired(max_attempts=1)
         self.assertEqual(Queue().dlq(), [held])
         self.assertTrue(self.ack_late(held))
         self.assertRow(held, state="done", last_error=None)
 
-    def test_of_one_that_is_leased_again(self):
+    def test_late_ack_finishes_a_job_that_is_leased_again(self):
         held = self.expired()
         bring_forward(held)
         newer = Queue().lease_one()
@@ -181,7 +181,7 @@ class LateTests(Settled):
             Queue().ack(newer)
         self.assertFalse(self.ack_late(newer))
 
-    def test_of_one_whose_leases_expired_one_after_the_other(self):
+    def test_late_ack_works_after_several_expired_leases(self):
         held = self.expired(max_attempts=2)
         bring_forward(held)
         newer = Queue().lease_one()
@@ -192,12 +192,12 @@ class LateTests(Settled):
         self.assertFalse(self.ack_late(newer))
         self.assertRow(held, state="done", fence=5)
 
-    def test_of_which_nothing_is_kept(self):
+    def test_late_ack_can_delete_the_job(self):
         held = self.expired()
         self.assertTrue(self.ack_late(held, forget=True))
         self.assertFalse(Job.objects.exists() or Attempt.objects.exists())
 
-    def test_changes_nothing_if_anything_else_has_happened(self):
+    def test_late_ack_is_refused_after_any_other_change(self):
         def again(held):
             bring_forward(held)
             return Queue().lease_one()
@@ -227,7 +227,7 @@ class LateTests(Settled):
                 self.assertEqual(snapshot(held), before)
             Queue().purge()
 
-    def test_nor_if_it_was_requeued(self):
+    def test_late_ack_is_refused_after_a_requeue(self):
         for leases in (False, True):
             held = self.expired(max_attempts=1)
             transitions.requeue(Job.objects.all())
@@ -237,7 +237,7 @@ class LateTests(Settled):
                 self.assertFalse(self.ack_late(held))
             Queue().purge()
 
-    def test_nor_if_it_was_cancelled_while_it_was_held(self):
+    def test_late_ack_is_refused_after_a_cancellation(self):
         held = leased()
         transitions.cancel(Job.objects.all())
         self.assertFalse(self.ack_late(held))
@@ -249,7 +249,7 @@ class OtherMovesTests(Settled):
     def apply(self, outcome):
         self.assertEqual(settle.apply("default", [outcome]), {outcome.job.id})
 
-    def test_reject(self):
+    def test_reject_kills_the_job_at_once(self):
         held = leased(max_attempts=9)
         self.apply(settle.rejected(held, Failure.of("no such user")))
         self.assertRow(held, state="dead", attempts=1, fence=2, last_error="no such user")
@@ -262,7 +262,7 @@ class OtherMovesTests(Settled):
         self.assertEqual(stored.available_at, held.available_at)
         self.assertEqual(Queue().lease_one(), held)
 
-    def test_interrupted_it_goes_behind_what_waits(self):
+    def test_interrupted_job_goes_to_the_end_of_its_queue(self):
         first, second = Queue().enqueue_many([1, 2])
         held = Queue().lease_one()
         self.assertEqual(held, first)
@@ -290,7 +290,7 @@ class OtherMovesTests(Settled):
         self.apply(settle.snoozed(held, 1))
         self.assertRow(held, attempts=0, snoozes=2_000_000_000, lease_losses=32_767)
 
-    def test_extend(self):
+    def test_extend_moves_the_deadline_and_refuses_bad_values(self):
         held = leased()
         again = Queue().extend(held, timedelta(hours=2))
         self.assertRow(held, state="leased", fence=held.fence)
@@ -299,7 +299,7 @@ class OtherMovesTests(Settled):
             with self.subTest(seconds=seconds), self.assertRaises(QueueError):
                 Queue().extend(held, seconds)
 
-    def test_progress(self):
+    def test_progress_is_stored_and_bad_values_refused(self):
         held = leased()
         Queue().progress(held, 0.5, "x" * 10_000 + "\x00\ud800")
         stored = self.assertRow(held, state="leased", progress=0.5, fence=held.fence)
@@ -308,7 +308,7 @@ class OtherMovesTests(Settled):
             with self.subTest(fraction=fraction), self.assertRaises(QueueError):
                 Queue().progress(held, fraction)
 
-    def test_of_several_kinds_the_rows_are_locked_in_order_first(self):
+    def test_mixed_batch_locks_its_rows_in_order_first(self):
         """In the order of the ids, or two of them could deadlock."""
         if not connection.features.has_select_for_update:
             self.skipTest("one writer at a time")
@@ -326,7 +326,7 @@ class OtherMovesTests(Settled):
         self.assertRegex(statements[0], rf"[({{]{first.id}, ?{second.id}[)}}]")
         self.assertFalse([sql for sql in statements[1:] if sql.endswith("FOR UPDATE")])
 
-    def test_a_job_of_another_queue(self):
+    def test_job_of_another_queue_is_refused(self):
         held = leased()
         other = Queue("other")
         for call in (

@@ -30,7 +30,7 @@ def leased(count=1, queue="default", **terms):
 
 
 class ReapTests(Quiet, TestCase):
-    def test_ready_again_after_the_backoff(self):
+    def test_reaped_job_is_retried_after_the_backoff(self):
         [held] = leased()
         expire(held)
         self.assertEqual(reap(), 1)
@@ -56,7 +56,7 @@ class ReapTests(Quiet, TestCase):
         self.assertEqual(job.last_error, message)
         self.assertIsNotNone(job.finished_at)
 
-    def test_it_is_said(self):
+    def test_reaped_job_is_logged(self):
         [held] = leased()
         expire(held)
         with self.assertLogs("django_nobroker", "WARNING") as logs:
@@ -64,7 +64,7 @@ class ReapTests(Quiet, TestCase):
         self.assertIn(str(held), logs.output[0])
         self.assertEqual((logs.records[0].job_id, logs.records[0].attempt), (held.id, 1))
 
-    def test_a_death_is_an_error_with_its_exception(self):
+    def test_reaped_last_attempt_logs_an_error_with_lease_lost(self):
         [held] = leased(max_attempts=1)
         expire(held)
         with self.assertLogs("django_nobroker", "ERROR") as logs:
@@ -74,7 +74,7 @@ class ReapTests(Quiet, TestCase):
         self.assertIsInstance(error, LeaseLost)
         self.assertIn("lease expired, held by", str(error))
 
-    def test_a_crash_each_time_ends_in_the_dead_letters(self):
+    def test_job_that_always_crashes_becomes_a_dead_letter(self):
         job = Queue().enqueue({}, max_attempts=3)
         for _ in range(3):
             bring_forward(job)
@@ -84,19 +84,19 @@ class ReapTests(Quiet, TestCase):
         self.assertEqual((job.state, job.attempts, job.lease_losses), ("dead", 3, 3))
         self.assertEqual(job.failed_attempts.count(), 3)
 
-    def test_what_has_time_left_is_left_alone(self):
+    def test_unexpired_leases_are_not_reaped(self):
         leased(3)
         self.assertEqual(reap(), 0)
         self.assertEqual(Queue().stats().leased, 3)
 
-    def test_only_once_in_touch_for_a_whole_timeout(self):
+    def test_reap_waits_until_connected_for_a_whole_timeout(self):
         [held] = leased()
         expire(held)
         self.assertEqual(reap(in_touch=29.9), 0)
         self.assertEqual(Queue().get(id=held.id).state, "leased")
         self.assertEqual(reap(in_touch=30), 1)
 
-    def test_each_queue_by_its_own_timeout(self):
+    def test_each_queue_is_reaped_by_its_own_timeout(self):
         for name in ("quick", "slow"):
             expire(*leased(queue=name))
         timeouts = {"quick": 1.0, "slow": 900.0}
@@ -104,20 +104,20 @@ class ReapTests(Quiet, TestCase):
         self.assertEqual(done, 1)
         self.assertEqual(Queue("slow").stats().leased, 1)
 
-    def test_named_queues_only(self):
+    def test_reap_can_be_limited_to_named_queues(self):
         for name in ("a", "b"):
             expire(*leased(queue=name))
         self.assertEqual(reap(queues=["b"]), 1)
         self.assertEqual(Queue("a").stats().leased, 1)
         self.assertEqual(reap(queues=[]), 0)
 
-    def test_in_batches(self):
+    def test_reap_works_in_batches(self):
         expire(*leased(sweep.REAP_BATCH + 5))
         self.assertEqual(reap(), sweep.REAP_BATCH)
         self.assertEqual(reap(), 5)
         self.assertEqual(reap(), 0)
 
-    def test_nothing_if_it_was_held_up(self):
+    def test_delayed_reap_changes_nothing(self):
         """By a lock, for example: renewals of other workers may have waited as long."""
         jobs = leased(2)
         expire(*jobs)
@@ -128,7 +128,7 @@ class ReapTests(Quiet, TestCase):
         self.assertEqual([snapshot(job) for job in jobs], before)
         self.assertEqual(reap(asked=time.monotonic() - patience / 2), 2)
 
-    def test_the_timeout_of_its_queue_says_how_long_that_is(self):
+    def test_reap_patience_follows_the_queues_timeout(self):
         for name in ("quick", "slow"):
             expire(*leased(queue=name))
         timeouts = {"quick": 40.0, "slow": 900.0}
@@ -141,7 +141,7 @@ class ReapTests(Quiet, TestCase):
         self.assertEqual(reap_late("slow"), 1)
         self.assertEqual(Queue("quick").stats().leased, 1)
 
-    def test_rows_of_other_programs(self):
+    def test_leases_of_other_programs_are_reaped(self):
         insert("{broken", state="leased", lease_expires_at=OLD, leased_at=OLD)
         insert("{}", state="leased", lease_expires_at=OLD, attempts=32767, max_attempts=32767)
         insert("{}", state="leased", lease_expires_at=OLD, fence=2**62 - 1, lease_losses=32767)
@@ -167,19 +167,19 @@ class SeenExpiredTests(Quiet, TestCase):
     def seen_at(self):
         return Job.objects.get(pk=self.job.pk).expired_seen_at
 
-    def test_ended_by_whoever_comes_a_whole_timeout_later(self):
+    def test_noted_lease_is_reaped_one_timeout_later(self):
         self.assertEqual((reap(in_touch=0), self.note(), reap(in_touch=0)), (0, 1, 0))
         seen_expired(self.job, seconds=29)
         self.assertEqual(reap(in_touch=0), 0)
         seen_expired(self.job, seconds=31)
         self.assertEqual(reap(in_touch=0), 1)
 
-    def test_noted_once(self):
+    def test_expiry_is_noted_only_once(self):
         self.note()
         first = self.seen_at()
         self.assertEqual((self.note(), self.seen_at()), (0, first))
 
-    def test_a_renewal_voids_it(self):
+    def test_renewal_voids_a_noted_expiry(self):
         seen_expired(self.job, seconds=60)
         alter(self.job, lease_expires_at=Ahead(-5))
         self.assertEqual(reap(in_touch=0), 0)
@@ -187,11 +187,11 @@ class SeenExpiredTests(Quiet, TestCase):
         self.assertEqual(self.note(), 1)
         self.assertGreater(self.seen_at(), before)
 
-    def test_a_time_to_come_is_replaced(self):
+    def test_noted_time_in_the_future_is_replaced(self):
         seen_expired(self.job, seconds=-60)
         self.assertEqual((reap(in_touch=0), self.note(), self.note()), (0, 1, 0))
 
-    def test_so_does_the_next_lease(self):
+    def test_next_lease_voids_a_noted_expiry(self):
         seen_expired(self.job, seconds=31)
         reap(in_touch=0)
         bring_forward(self.job)
@@ -199,7 +199,7 @@ class SeenExpiredTests(Quiet, TestCase):
         alter(self.job, lease_expires_at=Ahead(-1))
         self.assertEqual((reap(in_touch=0), self.note()), (0, 1))
 
-    def test_only_leases_that_have_expired_and_of_these_queues(self):
+    def test_only_expired_leases_of_the_given_queues_are_noted(self):
         expire(*leased(queue="other"))
         self.assertEqual((self.note(), self.note()), (1, 0))
         self.assertEqual(Job.objects.filter(expired_seen_at=None).get().queue, "other")
@@ -221,23 +221,23 @@ class PruneTests(TestCase):
     def left(self):
         return sorted(Job.objects.values_list("state", flat=True))
 
-    def test_done_and_cancelled_after_their_time(self):
+    def test_done_and_cancelled_jobs_are_pruned_after_keep_done(self):
         for state in ("done", "cancelled", "dead"):
             self.settled(state, seconds=86300)
             self.settled(state, seconds=86500)
         self.assertEqual(self.prune(), 2)
         self.assertEqual(self.left(), ["cancelled", "dead", "dead", "done"])
 
-    def test_dead_letters_only_if_they_have_a_time(self):
+    def test_dead_letters_are_pruned_only_with_keep_dead(self):
         self.settled("dead")
         self.assertEqual(self.prune(), 0)
         self.assertEqual(self.prune(conf.QueueOptions(keep_dead=3600)), 1)
 
-    def test_none_keeps_for_ever(self):
+    def test_keep_done_none_keeps_jobs_forever(self):
         self.settled("done")
         self.assertEqual(self.prune(conf.QueueOptions(keep_done=None)), 0)
 
-    def test_each_queue_by_its_own_times(self):
+    def test_each_queue_uses_its_own_retention(self):
         for name in ("a", "b", "c"):
             self.settled("done", queue=name, seconds=3600)
         queues = {
@@ -256,7 +256,7 @@ class PruneTests(TestCase):
         self.assertEqual(self.prune(forgets), 0)
         self.assertEqual(self.left(), ["leased", "ready"])
 
-    def test_attempts_go_with_their_job(self):
+    def test_attempts_are_deleted_with_their_job(self):
         [held] = leased(max_attempts=1)
         Queue().nack(held, error="x")
         [other] = leased(max_attempts=1)
@@ -265,11 +265,11 @@ class PruneTests(TestCase):
         self.assertEqual(self.prune(conf.QueueOptions(keep_dead=3600)), 1)
         self.assertEqual(Attempt.objects.get().job, other)
 
-    def test_in_batches(self):
+    def test_prune_works_in_batches(self):
         self.settled("done", count=7)
         self.assertEqual([self.prune(limit=3) for _ in range(4)], [3, 3, 1, 0])
 
-    def test_a_look_costs_a_statement_for_each_state_that_is_not_kept_for_ever(self):
+    def test_prune_costs_one_query_per_state_with_a_retention(self):
         with self.assertNumQueries(2):
             self.prune()
         with self.assertNumQueries(3):

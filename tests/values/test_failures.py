@@ -40,24 +40,24 @@ class FailureTests(SimpleTestCase):
             self.assertNotIn("\x00", text)
             text.encode()
 
-    def test_an_exception(self):
+    def test_exception_gives_class_message_and_traceback(self):
         failure = Failure.of(raised(ValueError("no stock")))
         self.assertEqual(failure.error_class, "builtins.ValueError")
         self.assertEqual(failure.message, "ValueError: no stock")
         self.assertIn("in raised", failure.traceback)
         self.assertTrue(failure.traceback.rstrip().endswith("ValueError: no stock"))
 
-    def test_a_text_and_nothing(self):
+    def test_text_and_none_give_a_failure_without_a_class(self):
         self.assertEqual(Failure.of("out of paper"), Failure(message="out of paper"))
         self.assertEqual(Failure.of(None), Failure())
 
-    def test_an_exception_without_text(self):
+    def test_exception_without_text_gives_its_class_name(self):
         self.assertEqual(Failure.of(KeyboardInterrupt()).message, "KeyboardInterrupt")
 
-    def test_one_that_was_never_raised(self):
+    def test_exception_that_was_never_raised_has_a_message(self):
         self.assertEqual(Failure.of(OSError("x")).message, "OSError: x")
 
-    def test_text_that_databases_refuse(self):
+    def test_nul_and_surrogates_are_escaped(self):
         failure = Failure.of(raised(ValueError("a\x00b\ud800c\U0001f600")))
         self.assertFits(failure)
         self.assertEqual(failure.message, "ValueError: a\\x00b\\ud800c\U0001f600")
@@ -68,7 +68,7 @@ class FailureTests(SimpleTestCase):
         self.assertIn("characters cut", failure.message)
         self.assertTrue(failure.message.endswith("the end"))
 
-    def test_texts_that_raise(self):
+    def test_exception_whose_str_raises_is_described(self):
         for error in (Mute(), MuteToTheEnd(), NotText()):
             with self.subTest(error=type(error)):
                 failure = Failure.of(raised(error))
@@ -76,18 +76,18 @@ class FailureTests(SimpleTestCase):
                 self.assertIn(type(error).__name__, failure.error_class)
                 self.assertIn("str() failed", failure.message)
 
-    def test_a_name_that_is_too_long_or_strange(self):
+    def test_long_or_unstorable_class_name_is_cleaned(self):
         for name in ("N" * 100_000, "A\x00B", "\ud800"):
             error = type("X", (Exception,), {"__module__": "m"})()
             type(error).__qualname__ = name
             with self.subTest(name=name[:5]):
                 self.assertFits(Failure.of(error))
 
-    def test_a_module_that_is_no_text(self):
+    def test_class_without_a_module_name_is_handled(self):
         error = type("X", (Exception,), {"__module__": None})("text")
         self.assertFits(Failure.of(error))
 
-    def test_a_deep_recursion(self):
+    def test_deep_traceback_is_truncated(self):
         def dive(depth):
             return dive(depth + 1)
 
@@ -102,7 +102,7 @@ class FailureTests(SimpleTestCase):
         self.assertFits(failure)
         self.assertIn("in dive", failure.traceback)
 
-    def test_a_syntax_error_of_an_import(self):
+    def test_syntax_error_shows_its_location(self):
         try:
             compile("def (", "broken\x00.py".replace("\x00", ""), "exec")
         except SyntaxError as error:
@@ -120,26 +120,26 @@ class FailureTests(SimpleTestCase):
             text = Failure.of(error).traceback
         self.assertLess(text.index("first"), text.index("second"))
 
-    def test_a_circle_of_causes(self):
+    def test_circular_causes_are_handled(self):
         first, second = raised(KeyError("first")), raised(ValueError("second"))
         first.__cause__, second.__cause__ = second, first
         self.assertFits(Failure.of(first))
 
-    def test_a_group(self):
+    def test_exception_group_includes_its_members(self):
         self.assertIn("inner", Failure.of(ExceptionGroup("all", [ValueError("inner")])).traceback)
 
 
 class CleanTests(SimpleTestCase):
     @given(st.text(st.characters(codec=None)), st.integers(60, 200))
-    def test_fits_and_can_be_stored(self, text, limit):
+    def test_cleaned_text_fits_and_can_be_stored(self, text, limit):
         cleaned = clean(text, limit)
         self.assertLessEqual(len(cleaned), limit)
         self.assertNotIn("\x00", cleaned)
         cleaned.encode()
 
-    def test_escaping_does_not_make_it_too_long(self):
+    def test_escaping_does_not_exceed_the_limit(self):
         for character in ("\x00", "\ud800"):
             self.assertLessEqual(len(clean(character * 4_000, 4_000)), 4_000)
 
-    def test_what_needs_nothing_is_left_alone(self):
+    def test_storable_text_is_unchanged(self):
         self.assertEqual(clean("as it is é \U0001f600", 100), "as it is é \U0001f600")

@@ -21,7 +21,7 @@ PAYLOAD = {
 
 
 class MaskTests(SimpleTestCase):
-    def test_values_under_secret_keys_are_masked_whatever_they_are(self):
+    def test_values_of_any_type_under_secret_keys_are_masked(self):
         self.assertEqual(
             mask(PAYLOAD, SECRET_KEYS),
             {
@@ -32,16 +32,16 @@ class MaskTests(SimpleTestCase):
             },
         )
 
-    def test_values_that_are_no_objects_have_no_secrets(self):
+    def test_scalars_and_plain_lists_have_no_secrets(self):
         for value in ("password", 1, None, ["token"], []):
             self.assertEqual(mask(value, SECRET_KEYS), value)
 
 
 class UnmaskTests(SimpleTestCase):
-    def test_what_is_saved_back_is_what_was_there(self):
+    def test_unmask_reverses_mask(self):
         self.assertEqual(unmask(mask(PAYLOAD, SECRET_KEYS), PAYLOAD, SECRET_KEYS), PAYLOAD)
 
-    def test_a_mask_stands_for_its_value_wherever_the_list_is_turned(self):
+    def test_masks_are_restored_in_a_reordered_list(self):
         edited = mask(PAYLOAD, SECRET_KEYS)
         edited["options"].reverse()
         restored = unmask(edited, PAYLOAD, SECRET_KEYS)
@@ -55,7 +55,7 @@ class UnmaskTests(SimpleTestCase):
             {"to": "ann", "password": "new", "author": "Bea"},
         )
 
-    def test_no_mask_is_put_back_where_it_would_show_its_value(self):
+    def test_mask_outside_a_secret_key_is_refused(self):
         token = f"{MASK} 1"
         for edited in (
             token,
@@ -73,12 +73,12 @@ class UnmaskTests(SimpleTestCase):
 class ChangeTests(SimpleTestCase):
     """An edit shows that a secret has changed, but not its value."""
 
-    def test_of_what_was_typed_over_masks(self):
+    def test_marked_hides_newly_typed_secrets(self):
         typed = {"to": "bea", "password": f"{MASK} 1", "token": "new"}
         shown = {"to": "bea", "password": f"{MASK} 1", "token": "changed"}
         self.assertEqual(marked(typed, SECRET_KEYS, "changed"), shown)
 
-    def test_of_values_that_are_known(self):
+    def test_compared_numbers_known_secrets_and_hides_new_ones(self):
         edited = {"options": [{"api_key": 123456}], "password": "new", "author": "Bea"}
         shown = {"options": [{"api_key": f"{MASK} 2"}], "password": "changed", "author": "Bea"}
         self.assertEqual(compared(edited, PAYLOAD, SECRET_KEYS, "changed"), shown)

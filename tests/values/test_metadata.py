@@ -39,7 +39,7 @@ class MetadataTests(TestCase):
         self.assertEqual(Queue().enqueue(1).metadata, {})
         self.assertIsNone(Job.objects.get().metadata_text)
 
-    def test_every_enqueue_stores_it_and_the_claim_loads_it(self):
+    def test_every_enqueue_stores_metadata_and_the_claim_loads_it(self):
         queue = Queue()
         Adding.values = {"tenant": "ä'%s"}
         jobs = [queue.enqueue(1), queue.enqueue(2, job_id="a"), *queue.enqueue_many([3, 4])]

@@ -58,18 +58,18 @@ class RoundTripTests(SimpleTestCase):
         self.assertEqual(type(back), type(value))
 
     @given(JSON)
-    def test_any_json(self, value):
+    def test_any_json_value_round_trips(self, value):
         self.assertComesBack(value)
 
     @given(TEXT)
-    def test_any_text(self, text):
+    def test_any_text_round_trips_or_is_refused(self, text):
         if is_paired(text):
             with self.assertRaises(SerializationError):
                 payloads.encode(text)
         else:
             self.assertComesBack(text)
 
-    def test_values_that_databases_spoil(self):
+    def test_edge_case_values_round_trip(self):
         for value in (
             None,
             True,
@@ -109,15 +109,15 @@ class RoundTripTests(SimpleTestCase):
     def test_negative_zero_keeps_its_sign(self):
         self.assertEqual(math.copysign(1, payloads.decode(payloads.encode(-0.0))), -1)
 
-    def test_numbers_keep_their_kind(self):
+    def test_numbers_keep_their_type(self):
         back = payloads.decode(payloads.encode([1, 1.0, True]))
         self.assertEqual([type(item) for item in back], [int, float, bool])
 
-    def test_order_of_keys(self):
+    def test_key_order_is_kept(self):
         back = payloads.decode(payloads.encode({"b": 1, "a": 2, "c": 3}))
         self.assertEqual(list(back), ["b", "a", "c"])
 
-    def test_a_subclass_of_dict_is_a_mapping_like_any_other(self):
+    def test_dict_subclass_is_accepted(self):
         self.assertEqual(payloads.decode(payloads.encode(OrderedDict(a=1))), {"a": 1})
 
 
@@ -136,7 +136,7 @@ class RefusalTests(SimpleTestCase):
         for word in words:
             self.assertIn(word, str(caught.exception))
 
-    def test_what_json_cannot_give_back(self):
+    def test_values_that_json_would_change_are_refused(self):
         for value in (
             (1, 2),
             Pair(1, 2),
@@ -167,26 +167,26 @@ class RefusalTests(SimpleTestCase):
                 self.assertRefused(value, "payload")
                 self.assertRefused({"a": [0, value]}, "payload['a'][1]")
 
-    def test_a_form_with_several_values_for_a_key(self):
+    def test_multi_value_dict_is_refused(self):
         self.assertRefused({"form": QueryDict("a=1&a=2")}, "payload['form']", "QueryDict", "dict()")
 
-    def test_keys_that_are_not_strings(self):
+    def test_non_string_keys_are_refused(self):
         for key in (1, 1.5, None, True, (1,), b"x"):
             with self.subTest(key=key):
                 self.assertRefused({"a": {key: 1}}, "payload['a']", repr(key), "with str()")
 
-    def test_two_keys_that_would_become_one(self):
+    def test_keys_that_would_collide_are_refused(self):
         self.assertRefused({1: "a", "1": "b"}, "key 1")
 
-    def test_a_pair_of_surrogates_written_as_two(self):
+    def test_split_surrogate_pair_is_refused(self):
         self.assertRefused("\ud83d\ude00")
 
-    def test_what_holds_itself(self):
+    def test_circular_reference_is_refused(self):
         value = []
         value.append(value)
         self.assertRefused(value)
 
-    def test_nesting(self):
+    def test_nesting_over_the_limit_is_refused(self):
         self.assertEqual(payloads.decode(payloads.encode(nested(500))), nested(500))
         self.assertRefused(nested(501), "500")
         self.assertRefused(nested(100_000))
@@ -195,12 +195,12 @@ class RefusalTests(SimpleTestCase):
         value = ["[" * 600 + '"\\' + "{" * 600]
         self.assertEqual(payloads.decode(payloads.encode(value)), value)
 
-    def test_size(self):
+    def test_payload_over_the_size_limit_is_refused(self):
         longest = "x" * (payloads.MAX_BYTES - 2)
         self.assertEqual(len(payloads.encode(longest)), payloads.MAX_BYTES)
         self.assertRefused(longest + "x", "8,388,609", "8,388,608")
 
-    def test_an_integer_too_long_to_print(self):
+    def test_integer_too_long_to_print_is_refused(self):
         self.assertRefused([10**5000], "payload[0]")
 
     def test_long_values_are_not_repeated_in_the_message(self):
@@ -208,13 +208,13 @@ class RefusalTests(SimpleTestCase):
             payloads.encode({"k" * 10_000: {1}})
         self.assertLess(len(str(caught.exception)), 500)
 
-    def test_an_error_names_where(self):
+    def test_error_names_the_place_of_the_value(self):
         with self.assertRaisesMessage(SerializationError, "payloads[3]['a'] is a set"):
             payloads.encode({"a": {1}}, "payloads[3]")
 
 
 class DecodeTests(SimpleTestCase):
-    def test_what_is_not_json(self):
+    def test_invalid_json_is_refused(self):
         for text in (
             "",
             " ",
@@ -236,12 +236,12 @@ class DecodeTests(SimpleTestCase):
             with self.subTest(text=text[:20]), self.assertRaises(SerializationError):
                 payloads.decode(text)
 
-    def test_json_of_other_programs(self):
+    def test_json_formatted_by_other_programs_is_decoded(self):
         for text in ('{"a" : 1}', " [1]\n", '"é"', '"\\ud83d\\ude00"', "1E5", "0"):
             with self.subTest(text=text):
                 self.assertEqual(payloads.decode(text), json.loads(text))
 
-    def test_time_of_day_is_no_payload(self):
+    def test_time_of_day_is_refused(self):
         with self.assertRaisesMessage(SerializationError, "datetime"):
             payloads.encode(datetime(2026, 1, 1))  # noqa: DTZ001
 
@@ -249,7 +249,7 @@ class DecodeTests(SimpleTestCase):
 class AdviceTests(SimpleTestCase):
     """The error says what to use instead."""
 
-    def test_by_the_kind_of_value(self):
+    def test_error_advises_by_the_type_of_the_value(self):
         @dataclass
         class Point:
             x: int = 0
