@@ -24,7 +24,7 @@ class ActionLogTests(AskingMixin, TestCase):
     def rows(self, **query):
         return self.client.get(LOG, query).context["rows"]
 
-    def test_who_did_what_to_which_jobs(self):
+    def test_log_shows_the_user_action_and_jobs(self):
         jobs = dead(5)
         self.answer(self.ask("retry", jobs))
         self.client.post(PAUSE)
@@ -41,14 +41,14 @@ class ActionLogTests(AskingMixin, TestCase):
             self.assertContains(each, reverse("admin:nobroker_job_change", args=[job.pk]))
         self.assertContains(each, "Before: Dead")
 
-    def test_what_is_gone_has_no_link(self):
+    def test_deleted_job_has_no_link(self):
         [job] = dead()
         self.answer(self.ask("discard", [job]))
         page = self.client.get(LOG)
         self.assertContains(page, f"job {job.pk} in queue emails")
         self.assertNotContains(page, f"/{job.pk}/change/")
 
-    def test_periodic_jobs(self):
+    def test_actions_on_periodic_jobs_are_logged(self):
         self.client.post(ADD, filled())
         self.client.post(page("sync"), filled(every="90"))
         for action in ("run_now", "pause", "resume"):
@@ -61,7 +61,7 @@ class ActionLogTests(AskingMixin, TestCase):
             done, ["Deleted.", "Resumed.", "Paused.", "Enqueued.", "Changed", "Added."]
         )
 
-    def test_one_person_alone(self):
+    def test_log_can_be_filtered_by_user(self):
         self.client.post(PAUSE)
         ada = staff("view_job", "retry_job", name="ada")
         self.client.force_login(ada)
@@ -70,14 +70,14 @@ class ActionLogTests(AskingMixin, TestCase):
         [row] = self.rows(user=ada.pk)
         self.assertEqual(row["user"], ada)
 
-    def test_a_user_whose_primary_key_is_no_number(self):
+    def test_log_works_with_non_integer_user_keys(self):
         for field, pk in ((UUIDField(), uuid4()), (CharField(), "007")):
             with self.subTest(pk=pk), mock.patch.object(User._meta, "pk", field):
                 self.assertEqual(action_log._user_id(str(pk)), pk)
                 self.assertIsNone(action_log._user_id(""))
                 self.assertIsNone(action_log._user_id("\0"))
 
-    def test_older_ones_are_on_the_next_page(self):
+    def test_older_entries_are_on_the_next_page(self):
         jobs = dead(7)
         self.answer(self.ask("retry", jobs))
         seen, query = [], "each=yes"
@@ -88,7 +88,7 @@ class ActionLogTests(AskingMixin, TestCase):
                 query = page.context["older"]
         self.assertEqual(sorted(seen), sorted(str(job.pk) for job in jobs))
 
-    def test_more_than_is_read(self):
+    def test_long_group_of_entries_continues_on_the_next_page(self):
         self.answer(self.ask("retry", dead(7)))
         with mock.patch.object(action_log, "MOST_READ", 5):
             page = self.client.get(LOG)
@@ -96,30 +96,30 @@ class ActionLogTests(AskingMixin, TestCase):
             [rest] = self.client.get(f"{LOG}?{page.context['older']}").context["rows"]
         self.assertEqual(rest["line"].count, 2)
 
-    def test_absurd_addresses_and_no_entries(self):
+    def test_invalid_query_parameters_are_ignored(self):
         self.assertContains(self.client.get(LOG), "No activity has been")
         for word in ("-1", "abc", "9" * 99, "\0"):
             for name in ("before", "user"):
                 self.assertEqual(self.client.get(LOG, {name: word}).status_code, 200)
 
     @override_settings(USE_TZ=False)
-    def test_without_time_zones(self):
+    def test_log_works_without_use_tz(self):
         self.client.post(PAUSE)
         self.assertEqual(len(self.rows()), 1)
 
-    def test_nothing_of_a_row_is_markup(self):
+    def test_row_content_is_escaped(self):
         self.client.force_login(User.objects.create_superuser(EVIL))
         self.answer(self.ask("retry", dead(job_id=EVIL)))
         page = self.client.get(LOG)
         self.assertContains(page, "&lt;script&gt;")
         self.assertNotContains(page, "<script>alert")
 
-    def test_who_may_look(self):
+    def test_log_requires_the_view_permission(self):
         Queue().enqueue({})
         self.client.force_login(staff("retry_job"))
         self.assertEqual(self.client.get(LOG).status_code, 403)
 
-    def test_as_many_statements_for_many_entries_as_for_one(self):
+    def test_query_count_does_not_grow_with_entries(self):
         self.client.post(PAUSE)
         self.client.get(LOG)
         self.answer(self.ask("retry", dead(9)))

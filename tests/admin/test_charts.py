@@ -15,17 +15,17 @@ class SparklineTests(SimpleTestCase):
         path = ElementTree.fromstring(charts.sparkline(values, "x")).find("path").get("d")
         return [float(height) for height in re.findall(r"v-([\d.]+)", path)]
 
-    def test_the_highest_fills_the_line_and_the_others_are_in_proportion(self):
+    def test_bars_are_scaled_to_the_highest_value(self):
         self.assertEqual(self.heights([10, 5, 0, 20]), [10, 5, 20])
 
-    def test_what_is_there_can_be_seen(self):
+    def test_smallest_value_is_still_visible(self):
         self.assertEqual(self.heights([1, 1_000_000]), [1, 20])
 
-    def test_nothing_to_show(self):
+    def test_empty_series_draws_no_bars(self):
         for values in ([], [0, 0]):
             self.assertEqual(self.heights(values), [])
 
-    def test_its_label_is_text(self):
+    def test_label_is_escaped(self):
         drawn = charts.sparkline([1], EVIL)
         self.assertNotIn("<script", drawn)
         self.assertEqual(ElementTree.fromstring(drawn).find("title").text, EVIL)
@@ -40,7 +40,7 @@ class ChartTests(SimpleTestCase):
     def paths(self, drawing):
         return [path.get("d") for path in drawing.iter("path")]
 
-    def test_bars_stand_on_each_other(self):
+    def test_bars_are_stacked(self):
         chart, drawing = self.drawn(charts.bars, [10, 0, 40], [5, 5, 10])
         self.assertEqual(chart.top, "50")
         below, above = self.paths(drawing)
@@ -49,27 +49,27 @@ class ChartTests(SimpleTestCase):
             above, "M0 80.0v-10.0h9V80.0zM10 100.0v-10.0h9V100.0zM20 20.0v-20.0h9V20.0z"
         )
 
-    def test_a_line_is_broken_where_there_is_nothing(self):
+    def test_line_has_gaps_for_missing_values(self):
         chart, drawing = self.drawn(charts.steps, [0.5, None, 1.0, 2.0])
         self.assertEqual(chart.top, "2 s")
         self.assertEqual(self.paths(drawing), ["M0 75.0h10 M20 50.0h10 V0.0h10"])
 
-    def test_each_step_tells_its_values(self):
+    def test_each_step_has_a_tooltip_with_its_values(self):
         _, drawing = self.drawn(charts.bars, [1000, 2])
         told = [title.text for title in drawing.findall("rect/title")]
         self.assertEqual(told, [f"12:00: {EVIL}0 1,000", f"12:01: {EVIL}0 2"])
 
-    def test_no_name_is_markup(self):
+    def test_series_names_are_escaped(self):
         chart, _ = self.drawn(charts.steps, [1])
         self.assertNotIn("<script", chart.drawing)
 
-    def test_nothing_at_all(self):
+    def test_all_zero_chart_still_has_an_axis(self):
         for make in (charts.bars, charts.steps):
             chart, drawing = self.drawn(make, [0, 0])
             self.assertEqual(len(chart.ticks), 2)
             self.assertTrue(drawing.findall("rect"))
 
-    def test_the_top_is_a_round_number(self):
+    def test_axis_maximum_is_a_round_number(self):
         for value, top in ((0, "1"), (1, "1"), (3, "5"), (7, "10"), (1001, "2,000")):
             chart, _ = self.drawn(charts.bars, [value])
             self.assertEqual(chart.top, top)

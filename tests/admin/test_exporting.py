@@ -28,10 +28,10 @@ class ExportTests(TestCase):
     def setUp(self):
         self.client.force_login(User.objects.create_superuser("root"))
 
-    def test_asked_first(self):
+    def test_export_asks_for_confirmation(self):
         self.assertContains(self.export(dead(2)), "Export 2 jobs?")
 
-    def test_what_is_known_of_each(self):
+    def test_export_contains_each_jobs_fields(self):
         jobs = dead(2, payload_text='{"a": [1, "é", null]}', job_id=None, subject="shop.order:7")
         found = self.exported(jobs)
         self.assertIs(found["complete"], True)
@@ -40,7 +40,7 @@ class ExportTests(TestCase):
         self.assertEqual(first["payload"], {"a": [1, "é", None]})
         self.assertEqual((first["error"], first["subject"]), ("no", "shop.order:7"))
 
-    def test_without_secrets(self):
+    def test_export_masks_secrets(self):
         jobs = dead(
             payload_text='{"password": "canary"}',
             last_error="canary",
@@ -49,11 +49,11 @@ class ExportTests(TestCase):
         self.client.force_login(staff("view_job"))
         self.assertNotIn("canary", json.dumps(self.exported(jobs)))
 
-    def test_broken_rows(self):
+    def test_invalid_json_is_exported_as_text(self):
         [job] = self.exported(dead(payload_text="{", result="x"))["jobs"]
         self.assertEqual((job["payload"], job["result"]), ("{", "x"))
 
-    def test_no_more_than_a_browser_waits_for(self):
+    def test_export_size_is_limited(self):
         jobs = dead(3)
         with mock.patch.object(exporting, "MOST_JOBS", 2):
             self.assertContains(self.export(jobs), "the first 2 jobs")

@@ -40,7 +40,7 @@ class FailingTests(TestCase):
         response = self.client.get(JOBS, {"state": state, **query})
         return {job.pk for job in response.context["cl"].result_list}
 
-    def test_grouped_by_error_with_what_the_newest_said(self):
+    def test_retries_are_grouped_by_error_with_the_newest_message(self):
         fail(3)
         fail(error=KeyError("x"))
         page = self.client.get(FAILING)
@@ -48,7 +48,7 @@ class FailingTests(TestCase):
         self.assertContains(page, "4 jobs are waiting to be retried.")
         self.assertContains(page, "the server is down")
 
-    def test_what_does_not_fail_is_left_out(self):
+    def test_jobs_that_have_not_failed_are_excluded(self):
         Queue("emails").enqueue({}, delay=60)
         Queue("emails").enqueue({})
         [letter] = dead()
@@ -56,17 +56,17 @@ class FailingTests(TestCase):
         self.assertEqual(self.groups(), [])
         self.assertEqual(self.listed(), set())
 
-    def test_one_that_is_due_again_and_that_nobody_takes(self):
+    def test_due_retry_is_listed(self):
         [job] = fail()
         bring_forward(job)
         self.assertEqual(self.listed(), {job.pk})
 
-    def test_one_whose_task_no_worker_knows(self):
+    def test_job_with_an_unknown_task_is_listed(self):
         job = Queue("emails").enqueue({}, delay=60)
         alter(job, error_class="UnknownTask", unknown_since="2026-01-01T00:00Z")
         self.assertEqual(self.listed(), {job.pk})
 
-    def test_found_behind_however_many_that_wait(self):
+    def test_retries_are_found_behind_a_large_backlog(self):
         jobs = fail(2)
         bring_forward(jobs[0])
         Queue("emails").enqueue_many(range(9))
@@ -74,7 +74,7 @@ class FailingTests(TestCase):
             self.assertEqual(self.listed(), {job.pk for job in jobs})
             self.assertNotContains(self.client.get(FAILING), "were searched")
 
-    def test_what_is_left_out_is_said(self):
+    def test_page_says_when_the_search_was_limited(self):
         fail(5)
         with mock.patch.object(filters, "LOOKED_THROUGH", 3):
             page = self.client.get(FAILING)
@@ -84,7 +84,7 @@ class FailingTests(TestCase):
             self.assertContains(self.client.get(JOBS, {"state": "failing"}), "Only the newest 3")
             self.assertEqual(len(self.listed(depth="all")), 5)
 
-    def test_a_group_leads_to_its_list_and_all_of_it_is_run_now(self):
+    def test_group_links_to_its_jobs_and_can_be_run_now(self):
         jobs = fail(2)
         fail(error=KeyError("x"))
         page = self.client.get(FAILING)
@@ -99,7 +99,7 @@ class FailingTests(TestCase):
         self.client.post(url, {**dict(question.context["fields"])})
         self.assertEqual(Queue("emails").jobs.due().count(), 2)
 
-    def test_the_list_of_jobs_shows_the_error_of_one_that_waits(self):
+    def test_job_list_shows_the_error_of_a_retrying_job(self):
         fail()
         later = Queue("emails").enqueue({}, delay=60)
         for query in ({}, {"state": "delayed"}):
@@ -107,12 +107,12 @@ class FailingTests(TestCase):
         self.assertEqual(len(self.listed("delayed")), 2)
         self.assertIn(later.pk, self.listed("delayed"))
 
-    def test_the_queues_lead_to_what_is_delayed(self):
+    def test_queue_list_links_to_delayed_jobs(self):
         fail()
         queues = self.client.get(reverse("admin:nobroker_queuecontrol_changelist"))
         self.assertContains(queues, f'href="{JOBS}?queue=emails&amp;state=delayed"')
 
-    def test_nothing_of_a_row_is_markup_or_a_secret(self):
+    def test_row_content_is_escaped_and_masked(self):
         fail(error=ValueError(f"{EVIL} hunter2"), payload={"password": "hunter2"})
         self.client.force_login(staff("view_job"))
         for url in (FAILING, JOBS):
@@ -122,11 +122,11 @@ class FailingTests(TestCase):
             self.assertNotContains(page, "hunter2")
             self.assertNotContains(page, "Run all")
 
-    def test_who_may_look(self):
+    def test_page_requires_the_view_permission(self):
         self.client.force_login(staff("retry_job"))
         self.assertEqual(self.client.get(FAILING).status_code, 403)
 
-    def test_as_many_statements_for_many_groups_as_for_one(self):
+    def test_query_count_does_not_grow_with_groups(self):
         fail()
         self.client.get(FAILING)
         for place in range(9):

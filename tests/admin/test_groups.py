@@ -23,7 +23,7 @@ class GroupTests(TestCase):
     def groups(self, **query):
         return self.client.get(URL, query).context["groups"]
 
-    def test_one_for_each_task_and_error_the_largest_first(self):
+    def test_groups_by_task_and_error_are_sorted_by_size(self):
         dead(task="shop.pay")
         first, *_, last = dead(3)
         dead(task="shop.pay", error_class="KeyError")
@@ -31,7 +31,7 @@ class GroupTests(TestCase):
         self.assertEqual([group.count for group in groups], [3, 1, 1])
         self.assertEqual((groups[0].first, groups[0].last), (first.finished_at, last.finished_at))
 
-    def test_the_chart_of_a_group_is_of_its_own_time(self):
+    def test_each_groups_chart_covers_its_own_period(self):
         """However much longer others go back."""
         [old] = dead(error_class="KeyError")
         for job, seconds in zip(dead(4), (0, 60, 60, 600), strict=True):
@@ -41,7 +41,7 @@ class GroupTests(TestCase):
         self.assertEqual((spread.bars[0], max(spread.bars), spread.bars[-1]), (1, 2, 1))
         self.assertEqual(single.bars, [1])
 
-    def test_each_opens_its_list(self):
+    def test_each_group_links_to_its_jobs(self):
         dead(2, task="shop.pay?&=")
         dead(3, error_class="")
         dead(4, queue="sync")
@@ -51,20 +51,20 @@ class GroupTests(TestCase):
                 opened = self.client.get(f"{listing}?{group.query}")
                 self.assertEqual(opened.context["cl"].result_count, group.count)
 
-    def test_each_shows_what_its_newest_said(self):
+    def test_each_group_shows_its_newest_message(self):
         dead(last_error="ValueError: old")
         dead(last_error="ValueError: no such order\nmore of it")
         response = self.client.get(URL)
         self.assertContains(response, '<span class="nobroker-sample">no such order</span>')
 
-    def test_a_sample_has_no_secret(self):
+    def test_sample_message_is_masked(self):
         dead(payload_text='{"password": "hunter2"}', last_error="hunter2 was refused")
         self.client.force_login(staff("view_job"))
         response = self.client.get(URL)
         self.assertContains(response, "was refused")
         self.assertNotContains(response, "hunter2")
 
-    def test_a_button_in_the_row_retries_its_group_alone(self):
+    def test_retry_button_applies_only_to_its_group(self):
         dead(2, error_class="KeyError")
         dead(3, queue="sync")
         [group] = [group for group in self.groups() if group.error_class == "KeyError"]
@@ -79,25 +79,25 @@ class GroupTests(TestCase):
         self.client.force_login(staff("view_job"))
         self.assertNotContains(self.client.get(URL), "Retry all…")
 
-    def test_nothing_there(self):
+    def test_no_dead_letters_give_no_groups(self):
         self.assertEqual(self.groups(), [])
 
-    def test_the_newest_and_how_many_there_are(self):
+    def test_page_groups_the_newest_and_shows_the_total(self):
         dead(5)
         with mock.patch.object(filters, "LOOKED_THROUGH", 3):
             self.assertContains(self.client.get(URL), "the newest 3 of 5 dead letters")
             self.assertEqual(self.groups()[0].count, 3)
             self.assertEqual(self.groups(depth="all")[0].count, 5)
 
-    def test_nothing_of_a_row_is_markup(self):
+    def test_row_content_is_escaped(self):
         dead(task=EVIL, error_class=EVIL)
         self.assertNotContains(self.client.get(URL), "<script>alert")
 
-    def test_who_may_look(self):
+    def test_page_requires_the_view_permission(self):
         self.client.force_login(staff("retry_job"))
         self.assertEqual(self.client.get(URL).status_code, 403)
 
-    def test_as_many_statements_for_many_groups_as_for_one(self):
+    def test_query_count_does_not_grow_with_groups(self):
         self.client.get(URL)
         for place in range(20):
             dead(error_class=f"Error{place}")

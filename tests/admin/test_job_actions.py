@@ -33,7 +33,7 @@ class JobActionTests(TestCase):
         fail(job, ValueError("hunter2"))
         return job
 
-    def test_retry(self):
+    def test_retry_requeues_the_job_and_logs_it(self):
         job = self.dead()
         self.assertContains(self.post(job, "retry"), "ready again")
         self.assertEqual((fresh(job).state, fresh(job).attempts), ("ready", 0))
@@ -44,12 +44,12 @@ class JobActionTests(TestCase):
         history = self.client.get(reverse("admin:nobroker_job_history", args=[job.pk]))
         self.assertContains(history, "Before: Dead")
 
-    def test_run_now(self):
+    def test_run_now_makes_the_job_due(self):
         job = self.queue.enqueue({}, delay=600)
         self.assertContains(self.post(job, "run-now"), "due now")
         self.assertEqual(self.queue.lease_one(), job)
 
-    def test_priority(self):
+    def test_priority_can_be_changed_within_its_range(self):
         job = self.queue.enqueue({})
         self.assertContains(self.post(job, "priority", priority="-7"), "priority was changed")
         self.assertEqual(fresh(job).priority, -7)
@@ -59,7 +59,7 @@ class JobActionTests(TestCase):
                 self.assertContains(self.post(job, "priority", priority=value), 'class="error"')
         self.assertEqual(fresh(job).priority, -7)
 
-    def test_what_loses_something_asks_first(self):
+    def test_destructive_actions_ask_for_confirmation(self):
         dead, waiting = self.dead(), self.queue.enqueue({})
         for action, job in (("cancel", waiting), ("discard", dead)):
             with self.subTest(action=action):
@@ -72,7 +72,7 @@ class JobActionTests(TestCase):
         self.assertEqual(Job.objects.get().state, "cancelled")
         self.assertEqual(LogEntry.objects.filter(action_flag=DELETION).count(), 1)
 
-    def test_a_job_that_changed_since_it_was_seen_is_left_alone(self):
+    def test_job_changed_since_the_page_loaded_is_left_alone(self):
         job = self.queue.enqueue({})
         self.queue.lease_one()
         answer = self.post(job, "cancel", state="ready", confirmed="yes")
@@ -85,7 +85,7 @@ class JobActionTests(TestCase):
         transitions.delete(Job.objects.all())
         self.assertRedirects(self.client.post(page(job, "act", "cancel")), reverse("admin:index"))
 
-    def test_only_by_post_and_only_what_there_is(self):
+    def test_actions_require_post_and_a_known_name(self):
         job = self.queue.enqueue({})
         # As after a login that came between.
         answer = self.client.get(page(job, "act", "cancel"), follow=True)
@@ -93,7 +93,7 @@ class JobActionTests(TestCase):
         self.assertEqual(fresh(job).state, "ready")
         self.assertEqual(self.client.post(page(job, "act", "save")).status_code, 404)
 
-    def test_each_needs_its_permission(self):
+    def test_each_action_requires_its_permission(self):
         waiting, dead = self.queue.enqueue({}, delay=60), self.dead()
         for action, needed in PERMISSIONS.items():
             others = {*PERMISSIONS.values()} - {needed}
@@ -106,11 +106,11 @@ class JobActionTests(TestCase):
                     self.assertEqual(self.client.post(address, values).status_code, 403)
         self.assertFalse(LogEntry.objects.exists())
 
-    def test_who_may_only_view_is_offered_nothing(self):
+    def test_view_only_user_is_offered_no_actions(self):
         self.client.force_login(staff("view_job", name="viewer"))
         self.assertNotContains(self.client.get(page(self.dead())), "nobroker-actions")
 
-    def test_what_is_offered_fits_the_state(self):
+    def test_offered_actions_depend_on_the_state(self):
         def offered(job):
             return {action.name for action, _ in self.client.get(page(job)).context["actions"]}
 

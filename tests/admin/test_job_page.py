@@ -41,7 +41,7 @@ class JobPageTests(TestCase):
         self.assertEqual(response.status_code, 200)
         return response.content.decode()
 
-    def test_a_dead_job_with_its_history(self):
+    def test_dead_job_page_shows_its_history(self):
         job = Queue("emails").enqueue({"to": "ann"}, max_attempts=2, job_id="mail-1", subject="x")
         fail(job, ValueError("the first"), delay=0)
         fail(job, KeyError("the second"))
@@ -51,7 +51,7 @@ class JobPageTests(TestCase):
         self.assertLess(text.index("Attempt 2 failed"), text.index("Attempt 1 failed"))
         self.assertLess(text.index("Attempt 1 failed"), text.index("Enqueued"))
 
-    def test_every_state_has_a_page_of_few_queries(self):
+    def test_page_of_every_state_takes_few_queries(self):
         queue = Queue("emails")
         done, leased, ready = queue.enqueue(1), queue.enqueue(2), queue.enqueue(3)
         queue.ack(queue.lease_one())
@@ -66,7 +66,7 @@ class JobPageTests(TestCase):
             self.assertLessEqual(len(queries), 15)
         self.assertIn("&quot;sent&quot;: 1", self.read(done))
 
-    def test_nothing_from_a_row_is_trusted(self):
+    def test_row_content_is_escaped(self):
         job = Queue("emails").enqueue({SCRIPT: SCRIPT}, job_id=SCRIPT, subject=SCRIPT)
         alter(
             job,
@@ -95,7 +95,7 @@ class JobPageTests(TestCase):
         self.assertNotIn("<script>alert(", text)
         self.assertNotIn("{{ 14", text)
 
-    def test_secrets_are_nowhere_for_those_who_may_not_see_them(self):
+    def test_secrets_are_hidden_without_the_unmask_permission(self):
         job = Queue("emails").enqueue({"password": CANARY, "to": "ann"}, max_attempts=1)
         fail(job, ValueError(f"{CANARY} refused, and {json.dumps(CANARY)}, and {CANARY!r}"))
         alter(job, progress_note=CANARY, result=json.dumps({"token": "other-canary", "a": CANARY}))
@@ -110,7 +110,7 @@ class JobPageTests(TestCase):
         self.client.force_login(staff("view_job", "unmask_job", name="root"))
         self.assertIn("canary-5f3c", self.read(job))
 
-    def test_rows_that_are_broken(self):
+    def test_page_opens_for_malformed_rows(self):
         deep = "[" * 5000 + "]" * 5000
         rows = {
             "not json": {"payload": "{not json"},
@@ -137,7 +137,7 @@ class JobPageTests(TestCase):
                 self.assertIn("Dead", self.read(job))
                 self.assertEqual(self.client.get(page(job, "text", "payload")).status_code, 200)
 
-    def test_megabytes_make_a_page_of_bounded_size(self):
+    def test_page_size_is_bounded_for_huge_texts(self):
         long = "long line\n" * 500_000
         job = Queue("emails").enqueue({"text": long, "password": "hunter2"})
         alter(job, last_error=long, result=json.dumps(long))
@@ -168,13 +168,13 @@ class JobPageTests(TestCase):
         self.assertIsNone(before)
         self.assertEqual(seen, [f"error {number}." for number in range(2 * ATTEMPTS + 1, 0, -1)])
 
-    def test_the_end_of_a_text_that_is_cut_shows_no_part_of_a_secret(self):
+    def test_truncated_text_shows_no_part_of_a_secret(self):
         job = Queue("emails").enqueue({"password": "x" * 100 + "canary"})
         traceback = "." * 39_950 + "x" * 100 + "canary" + "." * 100_000
         Attempt.objects.create(job=job, fence=1, number=1, traceback=traceback)
         self.assertNotIn("xxxx", self.read(job))
 
-    def test_what_is_not_there(self):
+    def test_missing_job_or_text_is_not_found(self):
         job = Queue("emails").enqueue({})
         gone = reverse("admin:nobroker_job_change", args=[job.pk + 1])
         self.assertRedirects(self.client.get(gone), reverse("admin:index"))
@@ -190,7 +190,7 @@ class JobPageTests(TestCase):
         ):
             self.assertEqual(self.client.get(page(job, "text", which)).status_code, 404)
 
-    def test_who_may_not_view_jobs_is_refused(self):
+    def test_page_requires_the_view_permission(self):
         job = Queue("emails").enqueue({})
         self.client.force_login(staff("retry_job", "edit_job_payload", name="other"))
         for address in (page(job), page(job, "text", "payload"), page(job, "payload")):

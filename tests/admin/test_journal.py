@@ -35,7 +35,7 @@ class CharacterSetTests(AskingMixin, TransactionTestCase):
         self.assertEqual(Job.objects.get(pk=job.pk).state, "ready")
         return LogEntry.objects.get(object_id=str(job.pk)).object_repr
 
-    def test_an_entry_has_what_the_table_can_hold(self):
+    def test_log_entry_escapes_characters_that_the_table_cannot_hold(self):
         for name, key in (
             ("utf8mb4", "pear-🍐-ł"),
             ("utf8mb3", "pear-\\U0001f350-ł"),

@@ -27,7 +27,7 @@ class LiveTests(TestCase):
         self.assertContains(page, ">Done<", count=20)
         self.assertNotContains(page, "live.js")
 
-    def test_deleted_jobs_and_invalid_ids(self):
+    def test_refresh_handles_deleted_jobs_and_invalid_ids(self):
         page = self.client.get(CELLS, {"ids": f"7,x,,-1,\0,{'9' * 30}"})
         self.assertContains(page, "Deleted", count=1)
 

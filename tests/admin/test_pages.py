@@ -22,7 +22,7 @@ class PageTests(TestCase):
     def setUp(self):
         self.job = Queue("emails").enqueue({"to": 1})
 
-    def test_who_may_view_jobs_sees_every_list_and_cannot_add_to_any(self):
+    def test_view_permission_opens_every_list_but_no_add_form(self):
         self.client.force_login(staff("view_job"))
         for name in NAMES:
             with self.subTest(page=name):
@@ -31,7 +31,7 @@ class PageTests(TestCase):
                 self.assertEqual(self.client.get(f"{url}add/").status_code, 403)
 
     @override_settings(USE_TZ=False, TIME_ZONE="Asia/Shanghai")
-    def test_every_page_of_a_project_without_time_zones(self):
+    def test_every_page_opens_without_use_tz(self):
         self.client.force_login(staff("view_job"))
         pages = [reverse(f"admin:nobroker_{name}_changelist") for name in NAMES]
         pages.append(reverse("admin:nobroker_job_change", args=[self.job.pk]))
@@ -40,14 +40,14 @@ class PageTests(TestCase):
             with self.subTest(url=url):
                 self.assertEqual(self.client.get(url).status_code, 200)
 
-    def test_who_may_not_is_refused(self):
+    def test_every_list_requires_the_view_permission(self):
         self.client.force_login(staff("retry_job"))
         for name in NAMES:
             with self.subTest(page=name):
                 url = reverse(f"admin:nobroker_{name}_changelist")
                 self.assertEqual(self.client.get(url).status_code, 403)
 
-    def test_no_job_is_saved_or_deleted_past_the_transitions(self):
+    def test_standard_change_and_delete_views_are_disabled(self):
         self.client.force_login(User.objects.create_superuser("root"))
         url = reverse("admin:nobroker_job_change", args=[self.job.pk])
         self.assertEqual(self.client.get(url).status_code, 200)
@@ -64,7 +64,7 @@ class AbsurdAddressTests(TestCase):
         self.job = Queue("emails").enqueue({"to": 1})
         self.client.force_login(User.objects.create_superuser("root"))
 
-    def test_what_no_row_can_have(self):
+    def test_invalid_values_in_urls_cause_no_server_error(self):
         job = reverse("admin:nobroker_job_change", args=[self.job.pk]).removesuffix("change/")
         lists = [reverse(f"admin:nobroker_{name}_changelist") for name in NAMES]
         odd = ("-1", "abc", str(2**63), "9" * 5000, "%00", "_00", "%E2%80%AE")
@@ -82,7 +82,7 @@ class AbsurdAddressTests(TestCase):
                     response = self.client.get(url.format(word))
                     self.assertIn(response.status_code, (200, 302, 400, 404))
 
-    def test_what_is_no_job_cannot_be_selected(self):
+    def test_selecting_an_invalid_id_is_a_bad_request(self):
         url = reverse("admin:nobroker_deadletter_changelist")
         for word in ("abc", "-1", str(2**63), "9" * 5000):
             with self.subTest(word=word[:20]):
@@ -91,7 +91,7 @@ class AbsurdAddressTests(TestCase):
 
 
 class StyleSheetTests(TestCase):
-    def test_style_sheets_has_only_our_css(self):
+    def test_style_sheets_contain_only_our_css(self):
         media = admin.site.get_model_admin(Job).style_sheets
         self.assertIn("nobroker/pages.css", str(media))
         self.assertNotIn("admin/", str(media))

@@ -28,7 +28,7 @@ class PayloadEditingTests(TestCase):
     def post(self, values, **more):
         return self.client.post(page(self.job, "payload"), {**values, **more}, follow=True)
 
-    def test_edit_look_and_retry(self):
+    def test_payload_is_edited_previewed_and_retried(self):
         values = self.form()
         self.assertNotIn("canary", values["payload"])
         values["payload"] = values["payload"].replace("ann", "bea")
@@ -61,11 +61,11 @@ class PayloadEditingTests(TestCase):
         note = LogEntry.objects.get().change_message
         self.assertEqual(note.count("new value, not shown"), 2)
 
-    def test_a_secret_that_is_replaced_does_not_come_to_light_in_the_errors(self):
+    def test_replaced_secret_stays_hidden_in_errors(self):
         self.post(self.form(), payload='{"password": "new"}', save="yes")
         self.assertNotContains(self.client.get(page(self.job)), "canary")
 
-    def test_who_may_see_secrets_leaves_none_in_the_log(self):
+    def test_edit_with_the_unmask_permission_logs_no_secrets(self):
         self.client.force_login(staff("view_job", "edit_job_payload", "unmask_job", name="root"))
         values = self.form()
         self.assertIn("canary", values["payload"])
@@ -77,7 +77,7 @@ class PayloadEditingTests(TestCase):
         self.assertIn("new value, not shown", note)
         self.assertNotIn("canary", note)
 
-    def test_what_is_wrong_is_said_and_no_text_is_lost(self):
+    def test_invalid_input_shows_an_error_and_keeps_the_text(self):
         values = self.form()
         for text in ('{"to": "ann"', "", "NaN", '{"to": "●●●●●● 1"}', SCRIPT, "[" * 2000):
             with self.subTest(text=text[:20]):
@@ -87,7 +87,7 @@ class PayloadEditingTests(TestCase):
                 self.assertNotContains(answer, "<script>alert(")
         self.assertEqual(fresh(self.job).payload["to"], "ann")
 
-    def test_what_others_did_meanwhile_is_not_overwritten(self):
+    def test_concurrent_changes_are_not_overwritten(self):
         changes = {
             "edited": lambda jobs: transitions.edit(jobs, payload_text='{"to": "eve"}'),
             "requeued": transitions.requeue,
@@ -104,32 +104,32 @@ class PayloadEditingTests(TestCase):
                 self.assertEqual(fresh(self.job).payload_text, before)
         self.assertFalse(LogEntry.objects.exists())
 
-    def test_a_change_at_the_last_moment(self):
+    def test_change_just_before_saving_is_not_overwritten(self):
         values = self.form()
         with mock.patch.object(payload_editing.transitions, "correct", return_value=False):
             answer = self.post(values, save="yes")
         self.assertContains(answer, "changed the job while you were editing")
 
-    def test_back_to_the_form_with_the_text_as_it_was(self):
+    def test_back_button_keeps_the_edited_text(self):
         answer = self.post(self.form(), payload='{"to": 5}', back="yes")
         self.assertEqual(answer.context["edit"].text, '{"to": 5}')
         self.assertTemplateUsed(answer, "admin/nobroker/payload_form.html")
 
-    def test_a_payload_that_is_not_json_can_be_mended(self):
+    def test_invalid_json_payload_can_be_corrected(self):
         insert(queue="emails", payload="{'to': 1}")
         self.job = Job.objects.latest("id")
         self.assertContains(self.post(self.form(), payload='{"to": 1}'), "Save")
         self.post(self.form(), payload='{"to": 1}', save="yes")
         self.assertEqual(fresh(self.job).payload, {"to": 1})
 
-    def test_what_cannot_be_edited(self):
+    def test_large_or_cancelled_job_cannot_be_edited(self):
         for change in ({"payload_text": '"%s"' % ("x" * 600_000)}, {"state": "cancelled"}):
             alter(self.job, **change)
             with self.subTest(change=[*change]):
                 answer = self.client.get(page(self.job, "payload"), follow=True)
                 self.assertContains(answer, 'class="warning"')
 
-    def test_permissions(self):
+    def test_editing_and_retrying_require_their_permissions(self):
         values = self.form()
         self.client.force_login(staff("view_job", "retry_job", name="retries"))
         self.assertNotContains(self.client.get(page(self.job)), page(self.job, "payload"))

@@ -36,7 +36,7 @@ class ListTests(TestCase):
     def setUp(self):
         self.client.force_login(staff("view_job"))
 
-    def test_the_figures_of_a_queue(self):
+    def test_list_shows_the_counts_of_a_queue(self):
         Queue("mail").enqueue_many(range(1200))
         Queue("mail").enqueue(1, delay=60)
         Queue("mail").lease(2)
@@ -44,7 +44,7 @@ class ListTests(TestCase):
         self.assertRegex(text(page), r" mail 1,198 1 0 2 0 ")
         self.assertContains(page, f'href="{address("mail")}"')
 
-    def test_no_more_statements_for_many_queues(self):
+    def test_query_count_does_not_grow_with_queues(self):
         for number in range(30):
             Queue(f"q{number}").enqueue(1)
             minute(f"q{number}", back=2, done=1)
@@ -72,12 +72,12 @@ class ListTests(TestCase):
         self.assertContains(page, "Periodic jobs are late: sync")
 
     @override_settings(NOBROKER={"ENVIRONMENT": "staging"})
-    def test_a_copy_of_another_environment(self):
+    def test_copy_of_another_environment_is_reported(self):
         Format.objects.create(key="env:production")
         for page in (reverse(LIST), address("mail")):
             self.assertContains(self.client.get(page), "belongs to production")
 
-    def test_what_keeps_jobs_from_running_is_said(self):
+    def test_list_explains_why_jobs_are_not_running(self):
         Queue("mail").enqueue(1)
         transitions.pause("default", "mail", by="<b>ada</b>")
         page = self.client.get(reverse(LIST))
@@ -86,13 +86,13 @@ class ListTests(TestCase):
         self.assertContains(page, "no HANDLER")
         self.assertNotContains(page, "The queue is paused.")
 
-    def test_a_queue_that_is_served_has_nothing_said_of_it(self):
+    def test_served_queue_has_no_notes(self):
         Queue("mail").enqueue(1)
         WorkerProcess.objects.create(identity="w", queues="*")
         with override_settings(NOBROKER={"QUEUES": {"mail": {"HANDLER": "a.b"}}}):
             self.assertNotContains(self.client.get(reverse(LIST)), "nobroker-notes")
 
-    def test_no_queues(self):
+    def test_empty_list_explains_itself(self):
         self.assertContains(self.client.get(reverse(LIST)), "There are no queues yet")
 
 
@@ -100,7 +100,7 @@ class QueuePageTests(TestCase):
     def setUp(self):
         self.client.force_login(staff("view_job"))
 
-    def test_the_table_has_the_numbers_of_the_charts_in_the_zone_of_the_user(self):
+    def test_table_shows_the_chart_values_in_the_users_time_zone(self):
         written = minute("mail", back=5, done=12, failed=3, dead=1, wait_seconds=30, run_seconds=3)
         with timezone.override("Asia/Kolkata"):
             page = self.client.get(address("mail"))
@@ -110,20 +110,20 @@ class QueuePageTests(TestCase):
         self.assertContains(page, f"<title>{at}: retried 2, dead 1</title>")
         self.assertEqual(page.content.count(b'<svg class="nobroker-chart"'), 6)
 
-    def test_statements(self):
+    def test_queue_page_takes_a_fixed_number_of_queries(self):
         Queue("mail").enqueue(1)
         minute("mail", done=1)
         with self.assertNumQueries(14):
             self.client.get(address("mail"))
 
-    def test_a_queue_that_nobody_knows(self):
+    def test_unknown_queue_has_a_note(self):
         self.assertContains(self.client.get(address("nosuch")), "not listed in the settings")
 
-    def test_what_is_no_name(self):
+    def test_invalid_queue_name_is_not_found(self):
         for name in ("<script>alert(1)</script>", "a b", "x" * 129):
             self.assertEqual(self.client.get(address(name)).status_code, 404)
 
-    def test_nothing_is_saved(self):
+    def test_post_to_the_queue_page_is_forbidden(self):
         self.assertEqual(self.client.post(address("mail"), {"queue": "x"}).status_code, 403)
 
 
@@ -133,7 +133,7 @@ class PauseTests(TestCase):
         self.user = staff("view_job", "pause_queue", name="ada")
         self.client.force_login(self.user)
 
-    def test_pause_and_resume(self):
+    def test_queue_can_be_paused_and_resumed(self):
         page = self.client.post(address("my_mail", "pause"), follow=True)
         self.assertRedirects(page, address("my_mail"))
         self.assertContains(page, "The queue my_mail is paused")
@@ -143,7 +143,7 @@ class PauseTests(TestCase):
         self.assertRedirects(page, reverse(LIST))
         self.assertFalse(QueueControl.objects.exists())
 
-    def test_both_are_in_its_history(self):
+    def test_pause_and_resume_appear_in_the_history(self):
         for button in ("pause", "resume"):
             self.client.post(address("my_mail", button))
         history = self.client.get(address("my_mail", "history"))
@@ -153,20 +153,20 @@ class PauseTests(TestCase):
         self.assertEqual((entry.user, entry.object_id), (self.user, "my_mail"))
         self.assertEqual(entry.get_admin_url(), address("my_mail"))
 
-    def test_the_second_to_pause_it_is_told_and_changes_nothing(self):
+    def test_pausing_a_paused_queue_changes_nothing(self):
         transitions.pause("default", "my_mail", by="grace")
         page = self.client.post(address("my_mail", "pause"), follow=True)
         self.assertContains(page, "already paused")
         self.assertEqual(QueueControl.objects.get().paused_by, "grace")
         self.assertFalse(LogEntry.objects.exists())
 
-    def test_a_look_at_the_address_changes_nothing(self):
+    def test_get_request_does_not_pause(self):
         page = self.client.get(address("my_mail", "pause"), follow=True)
         self.assertRedirects(page, address("my_mail"))
         self.assertContains(page, "Nothing was done. Please try again.")
         self.assertFalse(QueueControl.objects.exists())
 
-    def test_who_may_only_look_has_no_button_and_is_refused(self):
+    def test_view_only_user_cannot_pause(self):
         self.client.force_login(staff("view_job", name="eve"))
         for page in (reverse(LIST), address("my_mail")):
             self.assertNotContains(self.client.get(page), "/pause/")
@@ -174,7 +174,7 @@ class PauseTests(TestCase):
             self.assertEqual(self.client.post(address("my_mail", button)).status_code, 403)
         self.assertFalse(QueueControl.objects.exists())
 
-    def test_who_may_pause_but_not_look_is_refused(self):
+    def test_pause_permission_without_view_is_refused(self):
         self.client.force_login(staff("pause_queue", name="eve"))
         self.assertEqual(self.client.post(address("my_mail", "pause")).status_code, 403)
         for page in (reverse(LIST), address("my_mail")):

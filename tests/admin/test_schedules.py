@@ -51,7 +51,7 @@ class ListTests(TestCase):
         data = {"action": action, "_selected_action": names}
         return self.client.post(LIST, data, follow=True)
 
-    def test_next_and_last_runs_and_what_was_skipped(self):
+    def test_list_shows_next_last_and_skipped_runs(self):
         self.client.force_login(staff("view_job"))
         add("<b>late</b>")
         Schedule.objects.update(next_at=Ahead(-3600))
@@ -68,7 +68,7 @@ class ListTests(TestCase):
         self.assertEqual(periodic.take_slots([due]), [])
         self.assertContains(self.client.get(LIST), f"job {job.pk} was unfinished")
 
-    def test_pause_resume_and_run_now_also_those_of_the_settings(self):
+    def test_schedules_from_settings_can_be_paused_resumed_and_run(self):
         self.client.force_login(staff("view_job", "pause_schedule", "run_schedule", name="ann"))
         add(from_settings=True)
         self.assertContains(self.act("pause", "sync"), "Paused: sync.")
@@ -83,7 +83,7 @@ class ListTests(TestCase):
         said = LogEntry.objects.order_by("pk").values_list("change_message", flat=True)
         self.assertEqual([*said], ["Paused.", "Resumed.", "Enqueued."])
 
-    def test_each_needs_its_permission(self):
+    def test_each_action_requires_its_permission(self):
         self.client.force_login(staff("view_job", "add_schedule"))
         add()
         for action in ("pause", "resume", "run_now", "delete_selected"):
@@ -101,7 +101,7 @@ class FormTests(TestCase):
         self.assertEqual(response.status_code, 200, "it was saved")
         return response.context["adminform"].form.errors
 
-    def test_one_is_added_changed_and_deleted(self):
+    def test_schedule_is_added_changed_and_deleted(self):
         self.assertContains(self.client.get(ADD), "Payload as JSON")
         self.assertRedirects(self.client.post(ADD, filled()), LIST)
         schedule = Schedule.objects.get()
@@ -120,7 +120,7 @@ class FormTests(TestCase):
         self.assertRedirects(self.client.post(delete, {"post": "yes"}), LIST)
         self.assertFalse(Schedule.objects.exists())
 
-    def test_what_no_worker_could_run_is_said_at_its_field(self):
+    def test_invalid_values_are_reported_at_their_field(self):
         add("taken")
         for field, given, said in (
             ("name", {"name": "taken"}, "already exists"),
@@ -144,14 +144,14 @@ class FormTests(TestCase):
         self.assertEqual([*errors], ["name", "every"])
         self.assertIn("either an interval", errors["every"][0])
 
-    def test_a_name_is_looked_up_in_the_database_of_the_jobs(self):
+    def test_name_is_checked_in_the_job_database(self):
         add("taken")
         # Django finds nothing where its own check looks, as in a database without the jobs.
         with mock.patch.object(Schedule, "validate_unique"):
             self.assertIn("already exists", self.errors(name="taken")["name"][0])
 
     @unittest.skipUnless(SUPPORTED, "needs a tasks framework")
-    def test_a_task_and_its_arguments(self):
+    def test_task_arguments_are_validated(self):
         task = {"task": "tests.task_samples.add", "queue": ""}
         self.assertIn("missing a required", self.errors(**task, payload_text="{}")["task"][0])
         self.assertIn("not a Task", self.errors(**task | {"task": "tests.work.work"})["task"][0])
@@ -159,7 +159,7 @@ class FormTests(TestCase):
         self.assertEqual(Schedule.objects.get().queue, "default")
 
     @unittest.skipUnless(SUPPORTED, "needs a tasks framework")
-    def test_a_task_that_only_workers_can_import(self):
+    def test_unimportable_task_can_be_scheduled(self):
         task = {"task": "tests.broken.task", "payload_text": '{"args": [1]}', "queue": ""}
         shown = self.client.post(ADD, filled(**task), follow=True)
         self.assertContains(shown, "The task tests.broken.task cannot be imported")
@@ -169,14 +169,14 @@ class FormTests(TestCase):
         self.assertNotContains(shown, "cannot be imported")
         self.assertEqual(Schedule.objects.filter(every=600, **terms).count(), 1)
 
-    def test_those_of_the_settings_are_shown_and_not_changed(self):
+    def test_schedules_from_settings_are_read_only(self):
         add(from_settings=True)
         self.assertNotContains(self.client.get(page("sync")), "s3cret")
         self.assertEqual(self.client.post(page("sync"), filled()).status_code, 403)
         delete = reverse("admin:nobroker_schedule_delete", args=["sync"])
         self.assertEqual(self.client.post(delete, {"post": "yes"}).status_code, 403)
 
-    def test_secrets_are_kept_by_those_who_do_not_see_them(self):
+    def test_editing_keeps_masked_secrets(self):
         add()
         self.client.force_login(staff("view_job", "change_schedule"))
         shown = self.client.get(page("sync"))

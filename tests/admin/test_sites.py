@@ -38,7 +38,7 @@ class SiteTests(TestCase):
     def address(self, name, *args):
         return reverse(f"admin:nobroker_{name}", args=args, current_app=site.name)
 
-    def test_links(self):
+    def test_links_stay_on_a_custom_admin_site(self):
         pk = self.letter.pk
         for name, *args in (
             ("deadletter_changelist",),
@@ -60,7 +60,7 @@ class SiteTests(TestCase):
                 self.assertIn('="/operations/nobroker/', text)
                 self.assertEqual(re.findall(r'="/admin/[^"]*', text), [])
 
-    def test_ways_back(self):
+    def test_redirects_stay_on_a_custom_admin_site(self):
         pk = self.letter.pk
         for target, sent, data in (
             (("job_change", pk), ("job_act", pk, "retry"), {}),

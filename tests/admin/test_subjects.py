@@ -19,7 +19,7 @@ class JobsAboutItTests(TestCase):
         self.address = reverse("admin:shop_order_change", args=[self.order.pk])
         self.client.force_login(staff("view_job", "view_order", "change_order"))
 
-    def test_the_newest_first_with_links(self):
+    def test_related_jobs_are_listed_newest_first_with_links(self):
         first, second = (Queue(name).enqueue({}, subject=self.order) for name in ("a", "b"))
         other = Queue().enqueue({}, subject=f"shop.order:{self.order.pk}0")
         text = self.client.get(self.address).content.decode()
@@ -30,7 +30,7 @@ class JobsAboutItTests(TestCase):
     def test_the_table_has_its_style_sheet(self):
         self.assertContains(self.client.get(self.address), "nobroker/subjects.css")
 
-    def test_a_bounded_number_with_no_query_for_each(self):
+    def test_related_jobs_are_limited_and_take_constant_queries(self):
         Queue("a").enqueue({}, subject=self.order)
         self.client.get(self.address)
         with CaptureQueriesContext(connection) as few:
@@ -41,7 +41,7 @@ class JobsAboutItTests(TestCase):
         self.assertContains(answer, "Only the newest")
         self.assertEqual(answer.content.decode().count("/nobroker/job/"), 10 + 1)
 
-    def test_who_may_not_view_jobs_sees_nothing_of_them(self):
+    def test_related_jobs_are_hidden_without_the_view_permission(self):
         job = Queue("a").enqueue({}, subject=self.order)
         for permission in ("view_order", "change_order"):
             self.client.force_login(staff(permission, name=permission))
@@ -49,7 +49,7 @@ class JobsAboutItTests(TestCase):
             self.assertNotContains(answer, "Background jobs")
             self.assertNotContains(answer, page(job))
 
-    def test_the_page_for_a_new_object_has_none_and_saving_works(self):
+    def test_add_page_has_no_related_jobs_and_saving_works(self):
         self.client.force_login(User.objects.create_superuser("root"))
         self.assertNotContains(self.client.get(reverse("admin:shop_order_add")), "Related jobs")
         values = {
@@ -63,13 +63,13 @@ class JobsAboutItTests(TestCase):
         self.order.refresh_from_db()
         self.assertEqual(self.order.placed_at.year, 2030)
 
-    def test_a_job_leads_to_its_subject(self):
+    def test_job_page_links_to_its_subject(self):
         job = Queue("a").enqueue({}, subject=self.order)
         self.assertContains(self.client.get(page(job)), f'href="{self.address}"')
         self.client.force_login(staff("view_job", name="viewer"))
         self.assertNotContains(self.client.get(page(job)), self.address)
 
-    def test_subjects_that_lead_nowhere(self):
+    def test_job_page_opens_with_an_unresolvable_subject(self):
         subjects = ("x", "shop.order", "no.app:1", "a.b.c:1", ":", SCRIPT, "shop.orderline:1")
         for subject in (*subjects, "shop.order:", "shop.order:../../x"):
             job = Queue("a").enqueue({}, subject=subject)

@@ -30,7 +30,7 @@ class TaskPageTests(TestCase):
     def setUp(self):
         self.client.force_login(staff("view_job"))
 
-    def test_counts(self):
+    def test_task_pages_count_jobs_by_state(self):
         one_of_each(task=TASK)
         one_of_each(task="other.task")
         with self.assertNumQueries(12):
@@ -38,7 +38,7 @@ class TaskPageTests(TestCase):
         counts = "Ready 1 Scheduled 1 Retrying 1 Blocked 1 Running 1 Done 1 Dead 1 Cancelled 1"
         self.assertIn(counts, text(self.client.get(PAGE)))
 
-    def test_failure_rate_and_run_times(self):
+    def test_task_page_shows_failure_rate_and_run_times(self):
         for seconds in range(1, 20):
             finished(ran=seconds)
         finished(ran=50, attempts=3)
@@ -58,7 +58,7 @@ class TaskPageTests(TestCase):
             self.assertRegex(text(self.client.get(PAGE)), "newest 2 jobs.*rate 0.0%")
             self.assertIn("rate 20.0%", text(self.client.get(PAGE, {"depth": "all"})))
 
-    def test_unusual_names(self):
+    def test_unusual_task_names_are_escaped_and_linked(self):
         for name in (EVIL, "a/history", "a\nb"):
             finished(task=name)
         rows = self.client.get(LIST).context["rows"]

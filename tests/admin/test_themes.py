@@ -23,7 +23,7 @@ class TemplateTests(SimpleTestCase):
             with self.subTest(template=path.name):
                 yield path.read_text()
 
-    def test_no_template_reaches_into_those_of_django(self):
+    def test_no_template_includes_djangos_private_templates(self):
         for text in self.templates():
             included = re.findall(r'{% include "([^"]+)"', text)
             self.assertEqual([name for name in included if "/nobroker/" not in name], [])
@@ -32,7 +32,7 @@ class TemplateTests(SimpleTestCase):
             }
             self.assertLessEqual(loaded, LIBRARIES)
 
-    def test_only_documented_templates_are_extended_by_blocks_that_all_have(self):
+    def test_only_documented_templates_and_blocks_are_extended(self):
         for text in self.templates():
             for base in re.findall(r'{% extends "([^"]+)"', text):
                 if "/nobroker/" not in base:
@@ -43,7 +43,7 @@ class TemplateTests(SimpleTestCase):
 @alone
 @tag("any-database")
 class ThemeTests(SimpleTestCase):
-    def test_every_page_is_whole_under_each_theme_that_is_installed(self):
+    def test_every_page_renders_under_each_installed_theme(self):
         installed = [theme for theme in THEMES if find_spec(theme.partition(",")[0])]
         if not installed:
             self.skipTest("Needs django-unfold, django-jazzmin or django-admin-interface.")

@@ -28,7 +28,7 @@ class WayBackTests(TestCase):
     def back(self, response):
         return response.context["tools"][0][0]
 
-    def test_after_a_job_was_corrected_and_retried(self):
+    def test_back_link_keeps_filters_after_editing_and_retrying(self):
         [job] = dead(error_class="a&b")
         url = f"{LETTERS}?queue=emails&error=a%26b&task="
         shown = self.opened(url, job)
@@ -41,7 +41,7 @@ class WayBackTests(TestCase):
         self.assertContains(done, "Payload edited and job retried.")
         self.assertEqual(self.back(done), url)
 
-    def test_after_each_action(self):
+    def test_back_link_keeps_filters_after_each_action(self):
         job = Queue("emails").enqueue({}, delay=60)
         url = f"{JOBS}?state=delayed&queue=emails"
         shown = self.opened(url, job)
@@ -51,18 +51,18 @@ class WayBackTests(TestCase):
                 shown = self.client.post(addresses[name], {"confirmed": "yes"}, follow=True)
                 self.assertEqual(self.back(shown), url)
 
-    def test_what_is_discarded_leads_to_the_list_itself(self):
+    def test_discard_redirects_to_the_filtered_list(self):
         [job] = dead()
         url = f"{LETTERS}?queue=emails"
         actions = {act.name: url for act, url in self.opened(url, job).context["actions"]}
         gone = self.client.post(actions["discard"], {"confirmed": "yes"})
         self.assertRedirects(gone, url)
 
-    def test_a_job_from_elsewhere_has_the_list_of_jobs(self):
+    def test_back_link_defaults_to_the_job_list(self):
         [job] = dead()
         self.assertEqual(self.back(self.client.get(page(job))), JOBS)
 
-    def test_an_address_that_was_made_up_leads_nowhere_else(self):
+    def test_forged_filters_cannot_redirect_elsewhere(self):
         [job] = dead()
         for text in ("//example.org", "\r\nLocation: x", EVIL, "q=1#@example.org"):
             query = {"_changelist_filters": text, "_changelist": text}

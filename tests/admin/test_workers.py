@@ -29,7 +29,7 @@ class WorkerTests(TestCase):
         held = [job.pk for job in Queue().lease(count)]
         Job.objects.filter(pk__in=held).update(leased_by=identity)
 
-    def test_one_that_is_up(self):
+    def test_running_worker_is_listed_with_its_details(self):
         self.add(name="mailer", queues="*, !slow", versions="Django 6.1", running=99)
         self.hold(2)
         page = text(self.listed())
@@ -43,12 +43,12 @@ class WorkerTests(TestCase):
             self.assertIn(expected, page)
         self.assertIn("Last heartbeat", page)
 
-    def test_jobs_leased_ahead_do_not_run(self):
+    def test_prefetched_jobs_are_not_shown_as_running(self):
         self.add()
         self.hold(7)
         self.assertIn("4 of 4, 3 prefetched", text(self.listed()))
 
-    def test_one_that_is_gone(self):
+    def test_offline_worker_is_listed_with_its_leases(self):
         self.add(heartbeat_at=Ahead(-60))
         self.assertIn("Offline. No heartbeat for 1 min", text(self.listed()))
         self.assertIn("It has no unfinished jobs.", text(self.listed()))
@@ -57,15 +57,15 @@ class WorkerTests(TestCase):
         Job.objects.update(lease_expires_at=Ahead(-5))
         self.assertIn("2 jobs have expired leases", text(self.listed()))
 
-    def test_none(self):
+    def test_empty_list_says_no_workers_are_running(self):
         self.assertContains(self.listed(), "No workers are running")
 
-    def test_nothing_that_a_worker_says_is_markup(self):
+    def test_worker_fields_are_escaped(self):
         self.add(EVIL, name=EVIL, host=EVIL, queues=EVIL, versions=EVIL)
         self.add(f"{EVIL}2", name=EVIL, heartbeat_at=Ahead(-60))
         self.assertNotContains(self.listed(), EVIL)
 
-    def test_as_many_statements_for_many_as_for_one(self):
+    def test_query_count_does_not_grow_with_workers(self):
         for number in range(30):
             self.add(f"w{number}")
         with self.assertNumQueries(7):

@@ -23,17 +23,17 @@ class ManyTests(TestCase):
             )
             self.assertEqual({job.priority for job in found.values()}, {3})
 
-    def test_nothing_to_enqueue(self):
+    def test_empty_input_enqueues_nothing(self):
         self.assertEqual(queue.enqueue_many([]), [])
         self.assertEqual(queue.enqueue_many(iter(())), [])
 
-    def test_terms_are_checked_even_when_there_is_nothing_to_enqueue(self):
+    def test_options_are_checked_even_for_empty_input(self):
         with self.assertRaises(QueueError):
             queue.enqueue_many([], priority=101)
 
 
 class AbsurdTests(TestCase):
-    def test_refused_before_anything_is_written(self):
+    def test_absurd_options_are_refused_before_any_write(self):
         far = datetime(9999, 12, 31, 23, tzinfo=UTC)
         with transaction.atomic():
             for options in (
@@ -64,7 +64,7 @@ class AbsurdTests(TestCase):
             queue.enqueue(0)
         self.assertEqual(Job.objects.count(), 1)
 
-    def test_lease_of_ten_years_and_of_absurd_length(self):
+    def test_ten_year_lease_is_accepted_and_absurd_one_refused(self):
         queue.enqueue(0)
         job = queue.lease_one(visibility_timeout=timedelta(days=3653))
         self.assertEqual((job.lease_expires_at - job.leased_at).days, 3653)
@@ -78,7 +78,7 @@ class AbsurdTests(TestCase):
                 Queue("absurd", visibility_timeout=seconds)
         queue.ack(job)
 
-    def test_before_now_is_now(self):
+    def test_any_past_time_makes_the_job_due_now(self):
         for options in (
             {"delay": -1},
             {"delay": -(10**300)},

@@ -43,7 +43,7 @@ class ClaimCase(Fast, Quiet, TransactionTestCase):
 
 @skipUnless(connection.vendor != "sqlite", "SQLite has one writer at a time")
 class TwoClaimsTests(ClaimCase):
-    def test_the_second_waits_for_nothing_and_gets_the_next(self):
+    def test_concurrent_claim_takes_the_next_job_without_waiting(self):
         with transaction.atomic():
             first = DIALECT.lease(connection, self.claim("first"), LEASE)
             self.assert_few_locks()
@@ -94,7 +94,7 @@ class PlanTests(ClaimCase):
             self.assertNotIn("temporary", plan)
 
     @skipUnless(connection.vendor == "sqlite", "it compares row values by their first column")
-    def test_each_lane_is_one_step_from_the_one_before(self):
+    def test_each_lane_is_found_by_one_index_lookup(self):
         for queues in (None, ["work"]):
             with self.subTest(queues=queues):
                 with CaptureQueriesContext(connection) as queries:

@@ -32,7 +32,7 @@ def nothing(job):
 
 class MigrationTests(TestCase):
     @override_settings(NOBROKER={"MAX_ATTEMPTS": 9, "QUEUES": {"a": {}, "b": {"KEEP_DONE": 0}}})
-    def test_none_is_wanted_whatever_the_settings_say(self):
+    def test_no_migration_is_needed_for_any_language_or_time_zone(self):
         for language in ("de", "ar", "zh-hans"):
             for use in (True, False):
                 with (
@@ -44,7 +44,7 @@ class MigrationTests(TestCase):
 
 
 class ThereAndBackTests(Quiet, TransactionTestCase):
-    def test_to_zero_and_forward(self):
+    def test_migrating_to_zero_and_back_gives_working_tables(self):
         queue.enqueue_many(range(5))
         try:
             call_command("migrate", "nobroker", "zero", verbosity=0)
@@ -85,7 +85,7 @@ class NewerTablesTests(Quiet, TransactionTestCase):
                     for constraint in constraints:
                         editor.add_constraint(Job, constraint)
 
-    def test_a_job_in_a_state_of_the_future_is_left_alone(self):
+    def test_job_in_an_unknown_state_is_left_alone(self):
         with self.any_state():
             parked = queue.enqueue(1, job_id="parked")
             alter(parked, state="parked")
@@ -108,7 +108,7 @@ class NewerTablesTests(Quiet, TransactionTestCase):
             self.assertEqual([job.state for job in queue.list_jobs()], ["parked"])
             call_command("nobroker_stats", stdout=io.StringIO())
 
-    def test_a_column_that_this_release_does_not_know(self):
+    def test_unknown_column_does_not_break_the_worker(self):
         execute("ALTER TABLE nobroker_job ADD COLUMN later integer DEFAULT 7 NOT NULL")
         execute("ALTER TABLE nobroker_attempt ADD COLUMN later integer DEFAULT 7 NOT NULL")
         try:
@@ -149,7 +149,7 @@ class RowFormatTests(TransactionTestCase):
                     execute(f"ALTER TABLE {table} ROW_FORMAT={form}, FORCE")
             execute(f"ALTER TABLE {table} ROW_FORMAT=DEFAULT, FORCE")
 
-    def test_the_widest_index(self):
+    def test_widest_index_is_the_key_index(self):
         widths = execute(
             "SELECT s.index_name, CAST(SUM(c.character_octet_length) AS SIGNED),"
             " MAX(c.character_octet_length) FROM information_schema.statistics s"

@@ -25,7 +25,7 @@ class OddTextTests(TestCase):
         for pk, value in zip(ids, values * 2, strict=True):
             self.assertEqual(queue.get(id=pk).payload, value)
 
-    def test_what_means_something_to_drivers_and_statements(self):
+    def test_sql_metacharacters_round_trip(self):
         self.assertComesBack(
             "%s %(a)s %% ? $1 :a {0}",
             "'; DROP TABLE nobroker_job; --",
@@ -51,23 +51,23 @@ class RefusedTests(TestCase):
         self.assertEqual([job.id for job in queue.list_jobs()], [before.id, after.id])
         queue.purge()
 
-    def test_value_that_holds_itself(self):
+    def test_circular_value_is_refused(self):
         endless = []
         endless.append({"again": endless})
         self.assertRefused(endless)
 
-    def test_bad_value_deep_inside(self):
+    def test_deeply_nested_bad_value_is_refused(self):
         for levels in (100, 400, 499, 3_000):
             for bad in ({1}, float("nan"), (1,), {1: 1}):
                 with self.subTest(levels=levels, bad=bad):
                     self.assertRefused(nested(levels, bad))
 
-    def test_too_deep_and_too_large(self):
+    def test_too_deep_or_too_large_value_is_refused(self):
         self.assertRefused(nested(501))
         self.assertRefused(nested(200_000))
         self.assertRefused("\x00" * (2 * 1024 * 1024))
 
-    def test_iterable_that_fails_half_way(self):
+    def test_failing_iterable_enqueues_nothing(self):
         def orders():
             yield 1
             raise LookupError("no more orders")
@@ -78,7 +78,7 @@ class RefusedTests(TestCase):
 
 
 class SizeTests(TransactionTestCase):
-    def test_large_ones_come_back_whole_or_are_refused(self):
+    def test_large_payloads_round_trip_or_are_refused(self):
         # Quotes and backslashes double in the JSON, and again in a statement.
         for size in (70_000, 1_000_000, 4_000_000):
             for character in ("x", '"', "\\", "é"):
@@ -91,14 +91,14 @@ class SizeTests(TransactionTestCase):
                     else:
                         self.assertTrue(queue.get(id=job.id).payload == value)
 
-    def test_largest_payload(self):
+    def test_largest_payload_round_trips(self):
         value = "x" * (8 * 1024 * 1024 - 2)
         job = queue.enqueue(value)
         self.assertTrue(queue.get(id=job.id).payload == value)
         [leased] = queue.lease()
         self.assertTrue(leased.payload == value)
 
-    def test_many_large_ones_are_all_written_or_none(self):
+    def test_many_large_payloads_are_all_stored(self):
         values = [f"{number}" + '"' * 400_000 for number in range(12)]
         jobs = queue.enqueue_many(values)
         self.assertEqual(Job.objects.count(), 12)
@@ -107,7 +107,7 @@ class SizeTests(TransactionTestCase):
 
 
 class KeyTests(TestCase):
-    def test_queues_and_keys_do_not_run_together(self):
+    def test_queue_and_key_pairs_do_not_collide(self):
         for name, key in (("a", "bc"), ("ab", "c"), ("a", "b:c"), ("a", "b"), ("a", ":bc")):
             self.assertTrue(Queue(name).enqueue(0, job_id=key).created, (name, key))
 
@@ -126,14 +126,14 @@ class KeyTests(TestCase):
         for name in ("Mail", "mail", "mail.", "mail-", "mail_"):
             self.assertEqual([job.payload for job in Queue(name).lease(9)], [name])
 
-    def test_longest_names_and_keys(self):
+    def test_longest_names_and_keys_are_stored(self):
         name, key = "q" * 128, "\U0001f600" * 190
         job = Queue(name).enqueue(0, job_id=key, subject=key)
         self.assertEqual(Queue(name).get(key).id, job.id)
         self.assertEqual(Queue(name).get(key).subject, key)
         self.assertFalse(Queue(name).enqueue(0, job_id=key).created)
 
-    def test_refused_before_anything_is_written(self):
+    def test_invalid_keys_are_refused_before_any_write(self):
         with transaction.atomic():
             for options in (
                 {"job_id": "k" * 191},

@@ -37,7 +37,7 @@ class PreparedTests(Quiet, TransactionTestCase):
         self.assertEqual(states(job), [None])
         return job
 
-    def test_the_job_is_there_when_it_is_committed(self):
+    def test_job_runs_after_commit_prepared(self):
         for notify in (True, False):
             with self.subTest(NOTIFY=notify), self.settings(NOBROKER={"NOTIFY": notify}):
                 job = self.prepare()
@@ -46,7 +46,7 @@ class PreparedTests(Quiet, TransactionTestCase):
                 work(lambda job: None)
                 self.assertEqual(states(job), ["done"])
 
-    def test_and_never_if_it_is_rolled_back(self):
+    def test_job_never_runs_after_rollback_prepared(self):
         job = self.prepare()
         self.execute("ROLLBACK PREPARED 'nobroker_test'")
         self.assertEqual(work(lambda job: None).leased, 0)

@@ -52,12 +52,12 @@ class PruneTests(Fast, TestCase):
             cursor.execute(f"{EXPLAIN} {statement}", params)
             return "\n".join(" ".join(map(str, row)) for row in cursor.fetchall())
 
-    def test_the_oldest_are_found_by_the_index_of_what_is_settled(self):
+    def test_prune_finds_jobs_by_the_settled_index(self):
         (look, plan), *_ = self.plans()
         self.assertTrue(look.startswith("SELECT"))
         self.assertIn("nobroker_job_settled", plan)
 
-    def test_and_deleted_by_their_ids_alone(self):
+    def test_prune_deletes_by_id_only(self):
         _, *others = self.plans()
         self.assertTrue(others)
         for statement, plan in others:
@@ -65,7 +65,7 @@ class PruneTests(Fast, TestCase):
                 # By the other index every row that is done would be read for each batch.
                 self.assertIn(BY_ID, plan)
 
-    def test_the_oldest_first(self):
+    def test_prune_deletes_the_oldest_first(self):
         old = Job.objects.order_by("-pk")[:BATCH]
         ids = set(old.values_list("pk", flat=True))
         Job.objects.filter(pk__in=ids).update(finished_at=Ahead(-7200))
@@ -74,7 +74,7 @@ class PruneTests(Fast, TestCase):
 
 
 class ChosenTests(TestCase):
-    def test_a_condition_that_asks_for_other_jobs(self):
+    def test_bulk_change_supports_a_subquery_on_other_jobs(self):
         """They need not be in the batch that is changed."""
         dead = Queue("a").enqueue(1)
         Job.objects.filter(pk=dead.pk).update(state="dead", finished_at=Ahead(0))

@@ -93,7 +93,7 @@ class MeetingTests(TransactionTestCase):
         found = Job.objects.filter(pk=job.pk).first()
         return found and found.state
 
-    def test_second_meets_the_outcome_of_the_first(self):
+    def test_second_transition_sees_the_outcome_of_the_first(self):
         for first, second, committed, rolled_back in MEETINGS:
             with self.subTest(first=first.__name__, second=second.__name__):
                 self.assertEqual(self.meet(first, second, commits=True), committed)
@@ -116,7 +116,7 @@ class PassingTests(TransactionTestCase):
         self.held, self.free = queue.lease(2)
         self.assertEqual((self.held.id, self.free.id), (held.id, free.id))
 
-    def test_renewal_passes_by(self):
+    def test_renewal_skips_locked_rows(self):
         with transaction.atomic():
             queue.ack(self.held)
             both = [(self.held, 600.0), (self.free, 600.0)]
@@ -126,7 +126,7 @@ class PassingTests(TransactionTestCase):
             self.assertEqual(alive, {self.held.id, self.free.id})
         self.assertEqual(queue.get(id=self.held.id).state, State.DONE)
 
-    def test_reaper_passes_by(self):
+    def test_reap_skips_locked_rows(self):
         rows.expire(self.held, self.free)
         with transaction.atomic():
             queue.ack(self.held)
@@ -134,7 +134,7 @@ class PassingTests(TransactionTestCase):
             self.assertEqual(queue.get(id=self.free.id).state, State.READY)
         self.assertEqual(queue.get(id=self.held.id).state, State.DONE)
 
-    def test_pruner_passes_by(self):
+    def test_prune_skips_locked_rows(self):
         queue.ack(self.held)
         queue.ack(self.free)
         rows.age(self.held, self.free)
@@ -144,14 +144,14 @@ class PassingTests(TransactionTestCase):
             self.assertEqual(removed, 1)
         self.assertEqual([job.id for job in queue.list_jobs()], [self.held.id])
 
-    def test_lease_passes_by(self):
+    def test_lease_skips_locked_rows(self):
         queue.enqueue_many([2, 3])
         with transaction.atomic():
             third = queue.jobs.filter(state=State.READY).order_by("pk").select_for_update()[0]
             [job] = Elsewhere(queue.lease, 5).answer()
             self.assertNotEqual(job.id, third.id)
 
-    def test_batch_of_acks_waits_and_leaves_out_what_was_lost(self):
+    def test_batch_of_acks_waits_and_omits_lost_jobs(self):
         with transaction.atomic():
             queue.cancel(id=self.held.id)
             outcomes = [settle.acked(self.held), settle.acked(self.free)]
@@ -177,7 +177,7 @@ class OtherRowsTests(TransactionTestCase):
         transitions.cancel(queue.jobs)
         rows.age(*self.jobs)
 
-    def test_no_change_waits_for_the_row_of_another(self):
+    def test_no_change_waits_for_an_unrelated_row(self):
         changes = {
             "cancel": lambda: transitions.cancel(self.others),
             "requeue": lambda: transitions.requeue(self.others),
@@ -189,7 +189,7 @@ class OtherRowsTests(TransactionTestCase):
                 list(queue.jobs.filter(pk=self.held.pk).select_for_update())
                 self.assertEqual(Elsewhere(change).answer(), 39)
 
-    def test_nor_does_pruning_with_the_attempts(self):
+    def test_pruning_attempts_does_not_wait_for_an_unrelated_row(self):
         self.finished()
         for job in self.jobs:
             Attempt.objects.create(job_id=job.id, fence=1, number=1)
@@ -199,7 +199,7 @@ class OtherRowsTests(TransactionTestCase):
             self.assertEqual(removed, 39)
         self.assertEqual(Attempt.objects.get().job_id, self.held.id)
 
-    def test_nor_do_verdicts_of_several_kinds(self):
+    def test_mixed_batch_does_not_wait_for_an_unrelated_row(self):
         leased = queue.lease(20)
         outcomes = [settle.acked(job) for job in leased[::2]]
         outcomes += [settle.released(job) for job in leased[1::2]]
@@ -210,7 +210,7 @@ class OtherRowsTests(TransactionTestCase):
 
 
 class LostInTransactionTests(TransactionTestCase):
-    def test_late_ack_takes_the_effects_with_it(self):
+    def test_refused_ack_rolls_back_the_handlers_writes(self):
         """The manual form of exactly once: what the handler wrote beside it is rolled back."""
         for call in (acknowledge, fail, extend, lambda job: queue.progress(job, 0.5)):
             queue.purge()

@@ -46,24 +46,24 @@ class RecordTests(TestCase):
         ):
             insert(model, **columns)
 
-    def test_what_is_in_order(self):
+    def test_valid_rows_are_accepted(self):
         for model, columns, _ in self.rows:
             insert(model, **columns)
             self.assertEqual(model.objects.count(), 1)
 
-    def test_a_minute_in_which_a_million_jobs_were_taken_that_were_due_since_1970(self):
+    def test_minute_holds_very_large_wait_sums(self):
         tally = {"done": 1e6, "wait_seconds": 1e6 * 2e9}
         for _ in range(2):
             add_to_minute("default", "emails", datetime(2024, 1, 1, tzinfo=UTC), tally)
         self.assertEqual(Minute.objects.get().wait_seconds, 4e15)
 
-    def test_times_that_cannot_be_read(self):
+    def test_invalid_times_are_refused(self):
         for model, columns, times in self.rows:
             for name in times:
                 for value in NO_TIMES:
                     self.assertRefused(model, **{**columns, name: value})
 
-    def test_numbers_that_cannot_be_shown(self):
+    def test_invalid_numbers_are_refused(self):
         model, columns, _ = self.rows[-1]
         for value in NO_SECONDS:
             for name in ("wait_seconds", "run_seconds"):
@@ -72,6 +72,6 @@ class RecordTests(TestCase):
             self.assertRefused(model, **columns, **{name: -1})
         self.assertRefused(WorkerProcess, identity="a", queues="*", concurrency=-1)
 
-    def test_minutes_of_no_queue(self):
+    def test_minutes_with_invalid_queue_names_are_refused(self):
         for name in ("", "a/b", "ä"):
             self.assertRefused(Minute, queue=name, minute="2024-01-01 00:00:00")

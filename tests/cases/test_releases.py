@@ -77,12 +77,12 @@ class RenameTests(ReleaseMixin, TestCase):
             found = default_task_backend.get_result(result.id)
             self.assertEqual(found.return_value, number + 1000)
 
-    def test_with_an_alias(self):
+    def test_renamed_task_runs_through_an_alias(self):
         self.deploy(self.ALIAS)
         self.assertEqual(work(queues=None).succeeded, 10)
         self.assert_all_done()
 
-    def test_without_one_they_wait_then_are_dead_and_a_retry_works_once_it_is_added(self):
+    def test_renamed_task_without_an_alias_dies_and_can_be_retried(self):
         self.deploy(self.NEW)
         work(queues=None)
         self.assertEqual(self.unknown().filter(attempts=0).count(), 10)
@@ -99,7 +99,7 @@ class RenameTests(ReleaseMixin, TestCase):
         self.assertEqual(work(queues=None).succeeded, 10)
         self.assert_all_done()
 
-    def test_the_alias_may_come_while_they_wait(self):
+    def test_alias_added_while_jobs_wait_lets_them_run(self):
         self.deploy(self.NEW)
         work(queues=None)
         self.deploy(self.ALIAS)
@@ -135,7 +135,7 @@ class RunningWorkerTests(ReleaseMixin, TransactionTestCase):
 
         eventually(look)
 
-    def test_modules_that_are_broken_for_a_while(self):
+    def test_tasks_run_once_their_broken_module_is_fixed(self):
         for name, text in self.BROKEN.items():
             if text is not None:
                 self.write(name, text)
@@ -162,7 +162,7 @@ class RunningWorkerTests(ReleaseMixin, TransactionTestCase):
         done = Job.objects.filter(task__startswith=PACKAGE).values_list("result", "attempts")
         self.assertEqual(set(done), {("5", 1)})
 
-    def test_the_directory_is_swapped(self):
+    def test_worker_survives_a_swapped_code_directory(self):
         part = "def value():\n    return {}\n"
         lazy = "@task\ndef {}():\n    from {}.part import value\n    return value()\n"
         self.write("jobs", HEAD + lazy.format("first", PACKAGE))
@@ -195,7 +195,7 @@ class RunningWorkerTests(ReleaseMixin, TransactionTestCase):
         self.assertFalse(Attempt.objects.exists())
         self.assertEqual(Job.objects.get(task=f"{PACKAGE}.jobs.second").result, "2")
 
-    def test_arguments_that_only_the_new_code_takes(self):
+    def test_tasks_with_new_arguments_wait_for_the_new_code(self):
         """The web servers have the new code already, this worker has the old."""
         self.write("jobs", f"{HEAD}@task\ndef send(number):\n    return number\n")
         send = self.task("jobs", "send")

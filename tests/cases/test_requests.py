@@ -73,7 +73,7 @@ class TransactionTests(TransactionTestCase):
             queue.enqueue("later", job_id="inner")
         self.assertEqual([job.payload for job in queue.list_jobs()], ["outer", "later"])
 
-    def test_failed_insert_takes_the_whole_transaction(self):
+    def test_failed_insert_rolls_back_the_whole_transaction(self):
         """Without its table, as without the right to it."""
         group = Group.objects.create(name="before")
         with connection.schema_editor() as editor:
@@ -94,7 +94,7 @@ class TransactionTests(TransactionTestCase):
         self.assertEqual(group.name, "before")
         queue.enqueue(0)
 
-    def test_loop_in_one_transaction(self):
+    def test_jobs_of_one_transaction_appear_together_in_order(self):
         with transaction.atomic():
             for number in range(50):
                 queue.enqueue({"id": number})
@@ -116,7 +116,7 @@ class TransactionTests(TransactionTestCase):
             raise LookupError
         self.assertTrue(queue.enqueue(0, job_id="k").created)
 
-    def test_without_autocommit(self):
+    def test_enqueue_without_autocommit_follows_the_transaction(self):
         transaction.set_autocommit(False)
         try:
             queue.enqueue(0)
@@ -133,7 +133,7 @@ class TransactionTests(TransactionTestCase):
 
 
 class AsyncTests(TransactionTestCase):
-    def test_async_variants(self):
+    def test_async_variants_enqueue_like_the_sync_ones(self):
         async def view():
             job = await queue.aenqueue({"n": 1}, job_id="k", priority=2)
             again = await queue.aenqueue({"n": 2}, job_id="k")
@@ -144,7 +144,7 @@ class AsyncTests(TransactionTestCase):
         self.assertEqual((again.id, again.created), (job.id, False))
         self.assertEqual([queue.get(id=job.id).payload for job in many], [1, 2, 3])
 
-    def test_sync_variants_name_the_async_ones(self):
+    def test_sync_call_in_async_code_names_the_async_variant(self):
         async def view():
             for call, name in ((queue.enqueue, "aenqueue"), (queue.enqueue_many, "aenqueue_many")):
                 with self.assertRaisesMessage(SynchronousOnlyOperation, name):
@@ -153,7 +153,7 @@ class AsyncTests(TransactionTestCase):
         async_to_sync(view)()
         self.assertEqual(count(), 0)
 
-    def test_transaction_around_both(self):
+    def test_async_enqueue_joins_the_surrounding_transaction(self):
         @sync_to_async
         def sign_up(fail):
             with transaction.atomic():

@@ -40,7 +40,7 @@ class NumbersTests(TestCase):
             rows.alter(job, **columns)
         return queue.lease_one()
 
-    def test_many_attempts_and_no_cap_in_reach(self):
+    def test_backoff_handles_many_attempts_with_a_huge_cap(self):
         policies = (
             BackoffPolicy(factor=5, max_delay=3600, jitter=0),
             BackoffPolicy(factor=1e6, max_delay=366 * 86400),
@@ -57,7 +57,7 @@ class NumbersTests(TestCase):
                     self.assertGreater(wait, timedelta(seconds=policy.max_delay / 2 - 60))
                     queue.purge()
 
-    def test_own_backoff_that_answers_nonsense_never_loses_the_job(self):
+    def test_invalid_custom_backoff_never_loses_the_job(self):
         for answer in (float("inf"), float("nan"), -5.0, None, 1e300, "soon"):
             with self.subTest(answer=answer):
                 policy = WildBackoff()
@@ -70,12 +70,12 @@ class NumbersTests(TestCase):
                 self.assertLess(failed.available_at, datetime.now(UTC) + timedelta(days=367))
                 queue.purge()
 
-    def test_last_attempt_that_a_row_can_count(self):
+    def test_job_dies_at_the_largest_attempt_count(self):
         job = self.leased(attempts=COUNT_LIMIT)
         self.assertEqual(job.attempts, COUNT_LIMIT)
         self.assertEqual(queue.nack(job).state, State.DEAD)
 
-    def test_fence_begins_again(self):
+    def test_fence_wraps_to_zero(self):
         job = self.leased(fence=FENCE_LIMIT - 1)
         self.assertEqual(job.fence, 0)
         queue.extend(job, 60)
@@ -99,7 +99,7 @@ class NumbersTests(TestCase):
 
 
 class LastAttemptTests(TestCase):
-    def test_one_attempt_one_run(self):
+    def test_job_with_one_attempt_runs_once(self):
         job = queue.enqueue(0, max_attempts=1)
         failed = queue.nack(queue.lease_one(), error=ValueError("no"))
         self.assertEqual((failed.state, failed.attempts), (State.DEAD, 1))
@@ -108,7 +108,7 @@ class LastAttemptTests(TestCase):
         [attempt] = Attempt.objects.all()
         self.assertEqual((attempt.number, attempt.message), (1, "ValueError: no"))
 
-    def test_lost_lease_says_so_and_its_late_ack_changes_nothing(self):
+    def test_lost_last_attempt_is_dead_and_refuses_a_manual_ack(self):
         queue.enqueue(0, max_attempts=1)
         job = queue.lease_one()
         rows.expire(job)
@@ -126,7 +126,7 @@ class LastAttemptTests(TestCase):
 
 
 class OutageTests(Quiet, TestCase):
-    def test_by_default_a_job_outlasts_a_mail_server_that_is_away_for_half_an_hour(self):
+    def test_default_policy_outlasts_a_half_hour_outage(self):
         mails = Queue().enqueue_many(range(10))
         # Seconds that each mail has waited since the server went away.
         waited = Counter()
@@ -147,7 +147,7 @@ class OutageTests(Quiet, TestCase):
 
 
 class ManyDeadTests(TestCase):
-    def test_requeue_takes_the_dead_only_and_says_how_many(self):
+    def test_requeue_takes_only_dead_jobs_and_counts_them(self):
         jobs = queue.enqueue_many(range(1_203), max_attempts=1)
         leased = queue.lease(1_202)
         settle.apply(queue.alias, [settle.acked(job) for job in leased[:2]])
@@ -160,7 +160,7 @@ class ManyDeadTests(TestCase):
         self.assertEqual(set(queue.jobs.values_list("attempts", flat=True)), {0, 1})
         self.assertEqual(Attempt.objects.count(), 1_200)
 
-    def test_spread(self):
+    def test_spread_distributes_requeued_jobs(self):
         queue.enqueue_many(range(50), max_attempts=1)
         for job in queue.lease(50):
             queue.nack(job)

@@ -43,7 +43,7 @@ class RowsMixin:
 
 @skipUnless(SQLITE, "only SQLite keeps whatever it is given")
 class SQLiteTests(RowsMixin, TestCase):
-    def test_days_and_hours_that_do_not_exist(self):
+    def test_nonexistent_days_and_hours_are_refused(self):
         for value in (
             "2024-02-30 00:00:00",
             "2023-02-29 00:00:00",
@@ -57,7 +57,7 @@ class SQLiteTests(RowsMixin, TestCase):
             for column in TIMES:
                 self.assertRefused(**{column: value})
 
-    def test_times_of_another_form(self):
+    def test_other_time_formats_are_refused(self):
         for value in (
             "garbage",
             "",
@@ -86,17 +86,17 @@ class SQLiteTests(RowsMixin, TestCase):
             rows.insert("1", queue="odd", available_at=f"2024-02-29 23:59:59{fraction}")
         self.assertListsOpen(len(values))
 
-    def test_queues_that_no_worker_could_name(self):
+    def test_invalid_queue_names_are_refused(self):
         for value in (["x'61'"], ["'a' || char(0) || 'b'"], ["'a' || char(0)"], [BROKEN_TEXT]):
             self.assertRefused(queue=value)
 
-    def test_fractions_where_numbers_are_whole(self):
+    def test_non_integers_in_integer_columns_are_refused(self):
         for column in ("priority", "attempts", "max_attempts", "fence", "lease_losses", "snoozes"):
             self.assertRefused(**{column: ["1.5"]})
             self.assertRefused(**{column: ["'many'"]})
             self.assertRefused(**{column: ["x'31'"]})
 
-    def test_bytes_that_are_no_text_break_no_list(self):
+    def test_invalid_utf8_breaks_no_list(self):
         rows.insert("1", queue="odd")
         for value in ([BROKEN_TEXT], ["x'41ff42'"]):
             for column in ("task", "job_id", "subject", "error_class", "last_error", "result"):
@@ -120,7 +120,7 @@ class LaxMySQLTests(RowsMixin, TestCase):
         with connection.cursor() as cursor:
             cursor.execute("SET SESSION sql_mode = %s", [mode])
 
-    def test_values_bent_out_of_range(self):
+    def test_values_coerced_out_of_range_are_refused(self):
         for columns in (
             {"available_at": "0000-00-00 00:00:00"},
             {"available_at": "2024-00-10 00:00:00"},
@@ -137,14 +137,14 @@ class LaxMySQLTests(RowsMixin, TestCase):
         ):
             self.assertRefused(**columns)
 
-    def test_dates_without_a_day(self):
+    def test_invalid_dates_are_refused(self):
         for column in TIMES:
             for value in ("2024-02-30 00:00:00", "2024-02-00 00:00:00", "nonsense"):
                 self.assertRefused(**{column: value})
 
 
 class AnyTests(RowsMixin, TestCase):
-    def test_what_no_row_may_be(self):
+    def test_constraints_refuse_invalid_rows(self):
         for columns in (
             {"queue": "a\n"},
             {"queue": "a/b"},

@@ -55,7 +55,7 @@ class TakenKeyTests(TransactionTestCase):
             with transaction_at(level):
                 yield
 
-    def test_key_committed_after_our_snapshot(self):
+    def test_key_committed_after_our_snapshot_is_a_duplicate(self):
         if connection.vendor == "sqlite":
             self.skipTest("SQLite has one writer: nothing can be newer than its snapshot")
         for level in self.levels():
@@ -74,7 +74,7 @@ class TakenKeyTests(TransactionTestCase):
                 self.assertEqual(set(Group.objects.values_list("name", flat=True)), {"x", "y"})
                 self.assertEqual([job.payload for job in queue.list_jobs()], ["theirs", "another"])
 
-    def test_key_that_existed_before(self):
+    def test_existing_key_is_a_duplicate_at_every_isolation_level(self):
         for level in self.levels():
             with self.subTest(level=level):
                 before = queue.enqueue("theirs", job_id="k")
@@ -104,7 +104,7 @@ class TakenKeyTests(TransactionTestCase):
             Group.objects.create(name="loser")
         return job
 
-    def test_winner_commits(self):
+    def test_racing_key_is_a_duplicate_if_the_first_commits(self):
         for level in self.levels():
             with self.subTest(level=level):
                 first, second = self.race(level, commits=True)
@@ -113,7 +113,7 @@ class TakenKeyTests(TransactionTestCase):
                 self.assertEqual([job.payload for job in queue.list_jobs()], ["first"])
                 self.assertEqual(Group.objects.count(), 1)
 
-    def test_winner_rolls_back(self):
+    def test_racing_key_is_created_if_the_first_rolls_back(self):
         for level in self.levels():
             with self.subTest(level=level):
                 _, second = self.race(level, commits=False)
@@ -121,7 +121,7 @@ class TakenKeyTests(TransactionTestCase):
                 self.assertEqual([job.payload for job in queue.list_jobs()], ["second"])
                 self.assertEqual(Group.objects.count(), 1)
 
-    def test_both_without_a_transaction(self):
+    def test_racing_keys_without_transactions_create_one_job(self):
         for _ in self.levels():
             both = [Elsewhere(queue.enqueue, number, job_id="k") for number in range(8)]
             jobs = [one.answer() for one in both]

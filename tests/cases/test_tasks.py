@@ -81,7 +81,7 @@ class TypeTests(Quiet, TestCase):
         with override_settings(TASKS=IMMEDIATE):
             return samples.echo.enqueue(*args, **kwargs)
 
-    def test_what_a_task_gets(self):
+    def test_task_receives_normalized_arguments(self):
         results = [samples.echo.enqueue(given, key=given) for given, _ in TAKEN]
         self.assertEqual(run_due().succeeded, len(TAKEN))
         for result, (given, wanted) in zip(results, TAKEN, strict=True):
@@ -92,7 +92,7 @@ class TypeTests(Quiet, TestCase):
                 self.assertEqual(repr(result.return_value), told)
                 self.assertEqual(repr(self.immediate(given, key=given).return_value), told)
 
-    def test_what_is_refused_before_anything_is_written(self):
+    def test_unserializable_arguments_are_refused_before_any_write(self):
         for index, value in enumerate(REFUSED):
             for nested in (value, [{"a": [value]}]):
                 with self.subTest(index=index, kind=type(value).__name__):
@@ -108,7 +108,7 @@ class TypeTests(Quiet, TestCase):
 
 @skipUnless(SUPPORTED, "needs a tasks framework")
 class SizeTests(Quiet, TransactionTestCase):
-    def test_whole_or_refused(self):
+    def test_large_arguments_are_stored_whole_or_refused(self):
         sizes = (70_000, 1_000_000, 4_000_000)
         results = [samples.echo.enqueue("x" * size) for size in sizes]
         self.assertEqual(work().succeeded, len(sizes))
@@ -138,7 +138,7 @@ class SizeTests(Quiet, TransactionTestCase):
 
 @skipUnless(SUPPORTED, "needs a tasks framework")
 class ErrorTests(Quiet, TestCase):
-    def test_an_exception_that_holds_anything(self):
+    def test_exception_with_unstorable_text_is_recorded(self):
         for text in (FILE_NAME, "\x00"):
             result = samples.fail_oddly.enqueue(text)
             self.assertEqual(run_due().dead, 1)
@@ -151,7 +151,7 @@ class ErrorTests(Quiet, TestCase):
             with self.assertRaisesMessage(ValueError, "Task failed"):
                 _ = result.return_value
 
-    def test_an_exception_whose_class_is_gone(self):
+    def test_error_is_readable_after_its_class_is_removed(self):
         result = samples.fail_oddly.enqueue("x")
         run_due()
         Job.objects.get().failed_attempts.update(error_class="tests.task_samples.Gone")
@@ -184,7 +184,7 @@ class RemovedTests(Quiet, TestCase):
                 with self.assertRaises(TaskResultMismatch):
                     samples.add.get_result(result.id)
 
-    def test_arguments_that_no_json_reader_follows(self):
+    def test_too_deeply_nested_arguments_fail_the_task(self):
         insert('{"args": [' + "[" * 90_000 + "]" * 90_000 + "]}", task="tests.task_samples.echo")
         job = Job.objects.get()
         self.assertEqual(default_task_backend.get_result(str(job.id)).args, [])

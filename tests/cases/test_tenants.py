@@ -44,7 +44,7 @@ class TenantTests(Quiet, TransactionTestCase):
             self.addCleanup(execute, f"DROP SCHEMA {tenant} CASCADE")
             execute(f"CREATE TABLE {tenant}.note (word text)")
 
-    def test_the_search_path_of_one_job_is_not_that_of_the_next(self):
+    def test_search_path_does_not_leak_into_the_next_job(self):
         paths = []
 
         def handler(job):
@@ -64,7 +64,7 @@ class TenantTests(Quiet, TransactionTestCase):
             words = execute(f"SELECT word FROM {tenant}.note ORDER BY word")
             self.assertEqual(words, [("local",), ("session",), ("session crash",)])
 
-    def test_an_enqueue_from_inside_of_a_tenant(self):
+    def test_job_can_be_enqueued_inside_a_tenant_schema(self):
         with transaction.atomic():
             execute(f"SET LOCAL search_path TO {TENANTS[0]}, public")
             job = queue.enqueue(NONE, job_id="key")

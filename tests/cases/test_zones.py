@@ -99,7 +99,7 @@ class ZoneMixin:
                     )
             self.assertEqual(len(queue.lease(9)), len(UTC_NOW[connection.vendor]))
 
-    def test_delays(self):
+    def test_delays_are_right_in_every_session_time_zone(self):
         for zone in self.sessions():
             with self.own_session(zone):
                 job = queue.enqueue(0, delay=1800)
@@ -111,7 +111,7 @@ class ZoneMixin:
                 self.assertNow(queue.get(id=many.id).available_at)
                 self.assertEqual([found.id for found in queue.lease(9)], [many.id])
 
-    def test_run_after(self):
+    def test_run_after_is_right_in_every_time_zone(self):
         soon = datetime.now(UTC) + 30 * MINUTE
         zones = (UTC, timezone.get_fixed_timezone(-600), timezone.get_fixed_timezone(600))
         for zone in self.sessions():
@@ -124,7 +124,7 @@ class ZoneMixin:
                 self.assertTrue(queue.enqueue(0, run_after=soon - 60 * MINUTE))
                 self.assertEqual(len(queue.lease(9)), 1)
 
-    def test_retries(self):
+    def test_retries_are_timed_right_in_every_session_time_zone(self):
         for zone in self.sessions():
             with self.own_session(zone):
                 queue.enqueue(0)
@@ -135,7 +135,7 @@ class ZoneMixin:
                 self.assertNow(attempt.started_at)
                 self.assertNow(attempt.ended_at)
 
-    def test_leases_expire_in_their_time(self):
+    def test_leases_expire_on_time_in_every_session_time_zone(self):
         options = QueueOptions(visibility_timeout=1800)
         for zone in self.sessions():
             with self.own_session(zone):
@@ -150,7 +150,7 @@ class ZoneMixin:
     def reap(self, options):
         return transitions.reap(queue.alias, lambda name: options, in_touch=1e9)
 
-    def test_pruned_in_their_time(self):
+    def test_jobs_are_pruned_on_time_in_every_session_time_zone(self):
         options = QueueOptions(keep_done=1800, keep_dead=1800)
         for zone in self.sessions():
             with self.own_session(zone):
@@ -181,7 +181,7 @@ class NaiveShanghaiTests(ZoneMixin, TestCase):
         queue.enqueue(1, run_after=local - 30 * MINUTE)
         self.assertEqual([job.payload for job in queue.lease(9)], [1])
 
-    def test_far_past_and_far_future(self):
+    def test_datetime_min_is_due_and_datetime_max_refused(self):
         self.assertNow(queue.enqueue(0, run_after=datetime.min).available_at)  # noqa: DTZ901
         with self.assertRaisesMessage(ValueError, "past the year 9999"):
             queue.enqueue(0, run_after=datetime.max)  # noqa: DTZ901
@@ -189,7 +189,7 @@ class NaiveShanghaiTests(ZoneMixin, TestCase):
 
 @override_settings(USE_TZ=False, TIME_ZONE="America/New_York")
 class NaiveNewYorkTests(ZoneMixin, TestCase):
-    def test_the_hour_that_comes_twice(self):
+    def test_repeated_local_hour_keeps_distinct_instants(self):
         """Two instants of one local hour stay two."""
         first = datetime(2030, 11, 3, 5, 30, tzinfo=UTC)
         for instant in (first, first + 60 * MINUTE):

@@ -34,25 +34,25 @@ class WorkTests(Quiet, TestCase):
             nobroker_work(*args, **options)
         return caught.exception
 
-    def test_works_and_says_what_it_did(self):
+    def test_worker_runs_jobs_and_prints_a_summary(self):
         jobs = Queue().enqueue_many(range(3))
         said = nobroker_work(f"{__name__}.nothing")
         self.assertEqual(states(*jobs), ["done"] * 3)
         self.assertIn("serves all queues", said)
         self.assertIn("leased 3, succeeded 3, failed 0, dead 0, lost leases 0", said)
 
-    def test_a_path_with_a_dot_for_a_colon(self):
+    def test_handler_path_may_use_a_dot(self):
         job = Queue().enqueue(1)
         nobroker_work(f"{__name__}.nothing")
         self.assertEqual(states(job), ["done"])
 
     @override_settings(NOBROKER={"QUEUES": {"a": {"HANDLER": f"{__name__}.nothing"}}})
-    def test_without_a_handler_of_its_own(self):
+    def test_worker_without_a_handler_uses_queue_settings(self):
         mine, other = Queue("a").enqueue(1), Queue("b").enqueue(1)
         nobroker_work()
         self.assertEqual(states(mine, other), ["done", "ready"])
 
-    def test_one_queue_several_and_all_but_some(self):
+    def test_queue_and_exclude_select_the_served_queues(self):
         for options, served, words in (
             ({"queue": "a"}, "a", "serves a,"),
             ({"queue": "b, a"}, "ab", "serves b, a,"),
@@ -68,10 +68,10 @@ class WorkTests(Quiet, TestCase):
                 self.assertIn(words, said)
                 transitions.delete(Queue("a").jobs | Queue("b").jobs | Queue("c").jobs)
 
-    def test_says_nothing_when_it_is_to_say_nothing(self):
+    def test_verbosity_zero_prints_nothing(self):
         self.assertEqual(nobroker_work(f"{__name__}.nothing", verbosity=0), "")
 
-    def test_limits(self):
+    def test_limit_options_stop_the_worker(self):
         Queue().enqueue_many(range(5))
         said = nobroker_work(f"{__name__}.nothing", burst=False, max_jobs=2)
         self.assertIn("leased 2,", said)
@@ -79,7 +79,7 @@ class WorkTests(Quiet, TestCase):
         nobroker_work(f"{__name__}.nothing", burst=False, idle_timeout=0)
         self.assertEqual(Queue().stats().ready, 0)
 
-    def test_bad_usage(self):
+    def test_bad_usage_exits_with_2(self):
         for options in (
             {"queue": ""},
             {"queue": " , "},
@@ -95,7 +95,7 @@ class WorkTests(Quiet, TestCase):
             with self.subTest(**options):
                 self.assertEqual(self.refused(f"{__name__}.nothing", **options).returncode, 2)
 
-    def test_a_handler_that_leads_nowhere(self):
+    def test_unimportable_handler_exits_with_2(self):
         for path in (
             "nowhere:at_all",
             f"{__name__}:nosuch",
@@ -108,18 +108,18 @@ class WorkTests(Quiet, TestCase):
                 self.assertEqual(self.refused(path).returncode, 2)
 
     @override_settings(NOBROKER={"VISIBILITY_TIMEOUT": "soon"})
-    def test_bad_settings(self):
+    def test_bad_settings_exit_with_2(self):
         error = self.refused(f"{__name__}.nothing")
         self.assertEqual(error.returncode, 2)
         self.assertIn("VISIBILITY_TIMEOUT", str(error))
 
-    def test_tables_of_a_format_that_it_does_not_know(self):
+    def test_unknown_table_format_exits_with_5(self):
         Format.objects.update(version=99)
         error = self.refused(f"{__name__}.nothing")
         self.assertEqual(error.returncode, 5)
         self.assertIn("99", str(error))
 
-    def test_a_queue_that_nobody_knows_is_warned_of(self):
+    def test_unknown_queue_logs_a_warning(self):
         Queue("known").enqueue(1)
         tasks = {
             "default": {"BACKEND": "django_nobroker.backend.NobrokerBackend", "QUEUES": ["reports"]}
@@ -132,7 +132,7 @@ class WorkTests(Quiet, TestCase):
         self.assertEqual(len(log.output), 1)
         self.assertIn("unknwon", log.output[0])
 
-    def test_a_database_that_goes_away_during_the_start(self):
+    def test_database_loss_at_startup_exits_with_3(self):
         with mock.patch.object(stats, "unknown_queues", side_effect=OperationalError("gone")):
             error = self.refused(f"{__name__}.nothing")
         self.assertEqual(error.returncode, 3)
@@ -148,11 +148,11 @@ class StatsTests(TestCase):
     def reports(self):
         return {report["queue"]: report for report in json.loads(self.said("--json"))}
 
-    def test_nothing(self):
+    def test_stats_without_jobs_says_so(self):
         self.assertIn("There are no jobs.", self.said())
         self.assertEqual(self.reports(), {})
 
-    def test_counts(self):
+    def test_stats_counts_jobs_by_state(self):
         queue = Queue("mail")
         queue.enqueue_many(range(3))
         queue.enqueue("later", delay=HOUR)
@@ -170,7 +170,7 @@ class StatsTests(TestCase):
         line = next(line for line in self.said().splitlines() if line.startswith("mail"))
         self.assertEqual(line.split()[1:10], list("110001014"))
 
-    def test_why_a_queue_waits(self):
+    def test_notes_explain_why_a_queue_waits(self):
         Queue("mail").enqueue(1)
         transitions.pause("default", "mail", by="ada")
         self.assertEqual(

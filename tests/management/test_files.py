@@ -36,7 +36,7 @@ def notes(content):
 
 
 class CsvTests(SimpleTestCase):
-    def test_the_same_jobs_as_from_a_clean_file(self):
+    def test_messy_files_give_the_same_jobs_as_a_clean_one(self):
         for name, content in {
             "clean": CLEAN,
             "byte-order mark": CLEAN.encode("utf-8-sig"),
@@ -78,7 +78,7 @@ class CsvTests(SimpleTestCase):
         )
         self.assertEqual(read("n,m\n1,2\n", is_text=True), [{"n": "1", "m": "2"}])
 
-    def test_thousands_and_fractions(self):
+    def test_thousands_and_decimal_separators_are_parsed(self):
         for rows, options, value in (
             ("id,n\n1,1.234\n", {}, 1.234),
             ('id,n\n1,"1,234"\n', {}, 1234),
@@ -93,7 +93,7 @@ class CsvTests(SimpleTestCase):
             with self.subTest(rows, **options):
                 self.assertEqual(read(rows, **options)[0]["n"], value)
 
-    def test_a_text_among_numbers_is_told(self):
+    def test_text_in_a_number_column_is_reported(self):
         rows = "id,zip,no\n1,01067,12a\n2,50667,x\nn/a,,3\n"
         [note] = Source(io.BytesIO(rows.encode())).notes
         for word in ("'id'", "line 4", "'n/a'"):
@@ -101,7 +101,7 @@ class CsvTests(SimpleTestCase):
 
         self.assertEqual(Source(io.BytesIO(rows.encode()), is_text=True).notes, [])
 
-    def test_what_is_refused_and_where(self):
+    def test_refusal_names_the_line_and_the_option(self):
         for content, *words in (
             ("id;n\n1;1.234\n", "Line 2", "'n'", "1.234", "--decimal"),
             ("id,n\n1,2\n3\n", "Line 3", "1 values"),
@@ -119,7 +119,7 @@ class CsvTests(SimpleTestCase):
         with self.assertRaisesMessage(NobrokerError, "Unknown encoding"):
             read(CLEAN, encoding="klingon")
 
-    def test_one_column_and_none(self):
+    def test_single_column_and_empty_files_are_handled(self):
         self.assertEqual(read("id\n1\n2\n"), [{"id": 1}, {"id": 2}])
         self.assertEqual(read("id,n\n"), [])
         with self.assertRaisesMessage(NobrokerError, "no header"):
@@ -127,7 +127,7 @@ class CsvTests(SimpleTestCase):
 
 
 class JsonLinesTests(SimpleTestCase):
-    def test_values(self):
+    def test_each_line_is_one_json_value(self):
         values = [{"a": "ö"}, [1, 2], "text", 5, None]
         lines = "".join(f"{json.dumps(value, ensure_ascii=False)}\n" for value in values)
         for name, content in {
@@ -141,7 +141,7 @@ class JsonLinesTests(SimpleTestCase):
                 self.assertEqual(read(content), values)
         self.assertEqual(read(""), [])
 
-    def test_under_the_name_of_a_csv_file(self):
+    def test_json_lines_are_recognized_in_a_csv_file_name(self):
         self.assertEqual(read('{"a": 1}\n', extension=".csv"), [{"a": 1}])
 
     def test_a_broken_line_is_named(self):
@@ -266,7 +266,7 @@ class AmbiguityTests(SimpleTestCase):
         with self.assertRaisesRegex(NobrokerError, f"^Line {line}\\b.*{option}"):
             read(content, extension=".csv")
 
-    def test_missing_header(self):
+    def test_missing_header_is_refused_until_columns_are_given(self):
         for rows in (
             ["ann@example.org", "bob@example.org"],
             ["ann@example.org"],
@@ -286,7 +286,7 @@ class AmbiguityTests(SimpleTestCase):
                 jobs = read("\n".join(rows), columns=["a", "b"][: rows[0].count(",") + 1])
                 self.assertEqual([",".join(job.values()) for job in jobs], rows)
 
-    def test_headers_that_are_recognized(self):
+    def test_common_headers_are_recognized(self):
         for header, row in {
             "Name,City": "Ann,Bonn",
             "Kunde,Stadt": "Ann,Bonn",
@@ -327,13 +327,13 @@ class AmbiguityTests(SimpleTestCase):
         self.assertEqual(read("Portfolio 2026\n" + content), read(content))
         self.assert_refused(content + "SAP,XETRA,DE\n", 4, "--columns")
 
-    def test_header_above_repeated_categories(self):
+    def test_header_above_repeated_categories_is_recognized(self):
         self.assertEqual(len(read("Species,Habitat\n" + "Fox,Forest\nCod,Sea\n" * 3)), 6)
 
-    def test_title_that_could_be_a_column_name(self):
+    def test_title_that_could_be_a_column_name_is_skipped(self):
         self.assertEqual(read("Customers\n" + CLEAN), JOBS)
 
-    def test_comma_in_a_name_and_in_its_values(self):
+    def test_comma_in_a_header_does_not_change_the_separator(self):
         self.assertEqual(read("id;name;price, EUR\n1;Ann;1,5\n")[0]["price, EUR"], 1.5)
 
     def test_quantities_are_numbers(self):
@@ -350,7 +350,7 @@ class AmbiguityTests(SimpleTestCase):
     def test_list_in_a_file_with_semicolons(self):
         self.assert_refused("name;orders\nAnn;12,15\n", 2, "--text-column")
 
-    def test_header_is_one_column_short(self):
+    def test_header_with_too_few_columns_is_refused(self):
         for header in ("name,city", "name", "name,,"):
             with self.subTest(header):
                 content = f"{header}\nAnn,Bonn,vip\nBob,Köln,new\n"
@@ -358,7 +358,7 @@ class AmbiguityTests(SimpleTestCase):
                 jobs = read(content, header=1, columns=["name", "city", "tier"])
                 self.assertEqual([job["tier"] for job in jobs], ["vip", "new"])
 
-    def test_single_column_with_commas(self):
+    def test_single_column_with_commas_needs_a_separator_option(self):
         names = ["Ann Lee", "Ray, Bob", "Doe, Cy"]
         content = "\n".join(["name", *names])
         self.assert_refused(content, 1, "--separator none")
@@ -367,15 +367,15 @@ class AmbiguityTests(SimpleTestCase):
     def test_column_name_is_not_skipped_as_a_title(self):
         self.assert_refused("Address\nMain St, Bonn\nElm St, Apt 5\n", 1, "--separator none")
 
-    def test_two_possible_separators(self):
+    def test_two_possible_separators_need_an_option(self):
         content = "name;price, EUR\nAnn;1,5\n"
         self.assert_refused(content, 1, "--separator")
         self.assertEqual(read(content, separator=";"), [{"name": "Ann", "price, EUR": 1.5}])
 
-    def test_concatenated_files(self):
+    def test_concatenated_files_are_refused(self):
         self.assert_refused(CLEAN + CLEAN, 4, "--header 1")
 
-    def test_numbers_that_may_be_something_else(self):
+    def test_ambiguous_numbers_need_an_option(self):
         for name, value, other, decimal, number in (
             ("orders", "12,15", "7", ",", 12.15),
             ("orders", "101,102", "7", ".", 101102),
@@ -404,7 +404,7 @@ class AmbiguityTests(SimpleTestCase):
             [{"name": " a ", "n": "9.000000000000001"}],
         )
 
-    def test_spreadsheet(self):
+    def test_spreadsheet_file_is_refused_with_advice(self):
         with self.assertRaisesMessage(NobrokerError, "save as CSV"):
             read(b"PK\x03\x04\x14\x00\xff", encoding="cp1252")
 
@@ -419,7 +419,7 @@ class AmbiguityTests(SimpleTestCase):
             finally:
                 tracemalloc.stop()
 
-    def test_endless_stream(self):
+    def test_endless_line_is_refused(self):
         with self.assertRaisesMessage(NobrokerError, "Line 1 exceeds"):
             copy(mock.Mock(read=bytes), mock.Mock(write=len))
 
@@ -478,7 +478,7 @@ class CommandTests(TestCase):
             call_command("nobroker", "enqueue", *args, stdout=out, stderr=err)
         return out.getvalue(), err.getvalue()
 
-    def test_dry_run(self):
+    def test_dry_run_previews_jobs_and_writes_nothing(self):
         rows = "".join(f"{number}\thunter2\n" for number in range(7))
         args = ("-", "--dry-run", "--separator", "tab", "--columns", "id,password")
         text, _ = self.enqueue(*args, stdin=rows)

@@ -62,26 +62,26 @@ class ProcessTests(TransactionTestCase):
         return spawn("-m", "django", "nobroker_work", *args, env=env)
 
     @tag("any-database")
-    def test_a_finished_burst_is_0(self):
+    def test_finished_burst_exits_with_0(self):
         Queue().enqueue(1)
         said = finish(self.start(f"{HERE}:leave_a_mark", "--burst"))
         self.assertIn("succeeded 1", said)
         self.assertTrue(Group.objects.filter(name="ran 1").exists())
 
     @tag("any-database")
-    def test_a_clean_end_runs_what_waits_for_the_end_of_the_process(self):
+    def test_clean_exit_runs_atexit_handlers(self):
         Queue().enqueue(1)
         said = finish(self.start(f"{HERE}:say_goodbye", "--burst"))
         self.assertEqual(said.strip().splitlines()[-1], "goodbye")
 
     @tag("any-database")
-    def test_a_handler_that_closes_the_log_harms_nobody(self):
+    def test_handler_closing_the_streams_does_not_break_logging(self):
         Queue(max_attempts=1).enqueue_many([1, 2])
         said = finish(self.start(f"{HERE}:close_streams", "--burst"))
         self.assertEqual(said.count("ended with ValueError"), 2)
         self.assertIn("dead 2", said)
 
-    def test_a_handler_that_was_given_up_does_not_hold_up_the_end(self):
+    def test_abandoned_handler_does_not_delay_the_exit(self):
         Queue().enqueue(1)
         process = self.start(f"{HERE}:outstay", "--shutdown-timeout", "0")
         try:
@@ -93,7 +93,7 @@ class ProcessTests(TransactionTestCase):
         self.assertEqual(Queue().stats().ready, 1)
 
     @tag("any-database")
-    def test_a_signal_is_0(self):
+    def test_stop_signal_exits_with_0(self):
         for number in (signal.SIGTERM, signal.SIGINT):
             with self.subTest(number=number):
                 process = self.start(f"{HERE}:nothing")
@@ -105,7 +105,7 @@ class ProcessTests(TransactionTestCase):
                 self.assertNotIn("Traceback", said)
 
     @tag("any-database")
-    def test_a_signal_is_0_before_there_is_a_worker_too(self):
+    def test_stop_signal_during_startup_exits_with_0(self):
         for number in (signal.SIGTERM, signal.SIGINT):
             with self.subTest(number=number):
                 process = self.start("tests.slow:handler")
@@ -118,24 +118,24 @@ class ProcessTests(TransactionTestCase):
         self.assertEqual(len(said.strip().splitlines()), 1, said)
 
     @tag("any-database")
-    def test_bad_usage_is_2(self):
+    def test_bad_usage_exits_with_2(self):
         self.one_line(finish(self.start(f"{HERE}:nosuch"), code=2))
         self.one_line(finish(self.start(f"{HERE}:nothing", "-q", "a b"), code=2))
         said = finish(self.start("--nosuch"), code=2)
         self.assertNotIn("Traceback", said)
 
-    def test_no_database_is_3(self):
+    def test_missing_database_exits_with_3(self):
         process = self.start(f"{HERE}:nothing", NOBROKER_TEST_DBNAME=NOWHERE[connection.vendor])
         self.assertNotIn("Traceback", finish(process, code=3))
 
-    def test_not_migrated_is_4(self):
+    def test_missing_tables_exit_with_4(self):
         process = self.start(f"{HERE}:nothing", NOBROKER_TEST_DBNAME=BARE[connection.vendor])
         said = finish(process, code=4)
         self.one_line(said)
         self.assertIn("migrate", said)
 
     @tag("any-database")
-    def test_an_unknown_format_is_5(self):
+    def test_unknown_table_format_exits_with_5(self):
         Format.objects.update_or_create(key="format", defaults={"version": 99})
         try:
             self.one_line(finish(self.start(f"{HERE}:nothing"), code=5))

@@ -60,7 +60,7 @@ class ReloadTests(TransactionTestCase):
     def starts(self):
         return self.log.read_text().count("Ctrl-C stops it")
 
-    def test_it_starts_again_after_each_change_whatever_ran_or_failed(self):
+    def test_worker_restarts_after_every_code_change(self):
         eventually(lambda: self.starts() == 1)
         long = Queue().enqueue("long")
         eventually(lambda: "runs long" in self.log.read_text())

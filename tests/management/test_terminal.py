@@ -19,7 +19,7 @@ def nobroker(*args, **options):
 @alone
 @tag("any-database")
 class ProgramTests(TransactionTestCase):
-    def test_a_pipe_through_two_verbs(self):
+    def test_enqueue_reads_a_pipe_and_list_prints_json(self):
         enqueue = nobroker("enqueue", "-", "--json", stdin=subprocess.PIPE)
         output, _ = enqueue.communicate('{"n": 1}\n{"n": 2}\n', timeout=60)
         self.assertEqual(json.loads(output), {"enqueued": 2})
@@ -28,12 +28,12 @@ class ProgramTests(TransactionTestCase):
             [row["id"] for row in listed], [*Job.objects.values_list("pk", flat=True)][::-1]
         )
 
-    def test_exit_codes(self):
+    def test_errors_exit_with_their_codes(self):
         self.assertIn("No job has", finish(nobroker("show", "5"), code=1))
         self.assertIn("not valid JSON", finish(nobroker("enqueue", "{"), code=2))
 
     @skipIf(os.name == "nt", "needs the pipes of Unix")
-    def test_a_reader_that_has_gone_is_no_error_and_is_told_what_was_changed(self):
+    def test_closed_output_pipe_is_not_an_error(self):
         job = Queue("a").enqueue(1)
         for args, told in (
             (("list",), ""),
@@ -47,7 +47,7 @@ class ProgramTests(TransactionTestCase):
             with self.subTest(args):
                 self.assertEqual((process.returncode, errors), (0, told))
 
-    def test_a_terminal_without_utf_8(self):
+    def test_non_utf8_terminal_gets_escapes(self):
         Queue("a").enqueue(1, job_id="Größe")
         env = {**environment(), "PYTHONIOENCODING": "ascii"}
         self.assertIn(r"Gr\xf6\xdfe", finish(nobroker("list", env=env)))

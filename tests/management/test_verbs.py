@@ -49,18 +49,18 @@ class VerbCase(Quiet, TestCase):
 
 
 class BaseTests(VerbCase):
-    def test_the_commands_of_their_own_are_verbs_too(self):
+    def test_stats_and_work_are_also_verbs(self):
         job = Queue().enqueue(1)
         self.assertIn("default", nobroker("stats"))
         self.assertEqual(as_json("stats")[0]["ready"], 1)
         self.assertIn("succeeded 1", nobroker("work", f"{__name__}.nothing", "--burst"))
         self.assertEqual(states(job), ["done"])
 
-    def test_the_options_of_django_stand_before_or_after_the_verb(self):
+    def test_django_options_work_before_or_after_the_verb(self):
         for args in (("-v", "0", "list"), ("list", "-v", "0")):
             self.assertIn("No jobs match.", nobroker(*args, "--no-color"))
 
-    def test_bad_usage(self):
+    def test_bad_usage_is_refused(self):
         self.refused("list", database="nosuch")
         self.refused("stats", database="nosuch")
         self.refused("list", "-q", "a b")
@@ -70,11 +70,11 @@ class BaseTests(VerbCase):
         with override_settings(NOBROKER={"NOTIFY": 5}):
             self.assertIn("NOTIFY", self.refused("list"))
 
-    def test_tables_of_a_format_that_it_does_not_know(self):
+    def test_unknown_table_format_exits_with_5(self):
         Format.objects.update(version=99)
         self.assertIn("99", self.refused("list", code=5))
 
-    def test_what_asks_needs_an_answer(self):
+    def test_destructive_verbs_require_confirmation(self):
         job = Queue("a").enqueue(1)
         self.assertIn("--yes", self.refused("purge", "a"))
         terminal = mock.patch("sys.stdin", mock.Mock(isatty=lambda: True))
@@ -88,7 +88,7 @@ class BaseTests(VerbCase):
             nobroker("purge", "a")
         self.assertEqual(states(job), [None])
 
-    def test_an_unknown_queue_is_warned_of(self):
+    def test_unknown_queue_prints_a_warning(self):
         errors = io.StringIO()
         nobroker("list", "-q", "unknwon", stderr=errors)
         self.assertIn("Queue unknwon", errors.getvalue())
@@ -101,7 +101,7 @@ class EnqueueTests(VerbCase):
             path.write_text(content)
             return nobroker("enqueue", "--file", str(path), *args)
 
-    def test_one(self):
+    def test_single_payload_is_enqueued_with_options(self):
         said = nobroker("enqueue", '{"resize": "photo.jpg"}', "--priority", "5")
         job = Job.objects.get()
         self.assertEqual(said, f"Enqueued job {job.id} in queue default.\n")
@@ -114,7 +114,7 @@ class EnqueueTests(VerbCase):
         self.assertEqual(as_json("enqueue", "1", "--job-id", "k"), {**first, "created": False})
         self.assertIn("has this key", nobroker("enqueue", "1", "--job-id", "k"))
 
-    def test_bad_input(self):
+    def test_bad_input_is_refused_and_enqueues_nothing(self):
         for args, *words in (
             (('{"a" 1}',), "column 6"),
             (("hello",), "must be quoted"),
@@ -133,7 +133,7 @@ class EnqueueTests(VerbCase):
                     self.assertIn(word, said)
         self.assertFalse(Job.objects.exists())
 
-    def test_a_file(self):
+    def test_file_enqueues_one_job_per_row(self):
         said = self.enqueue_file("Guests\nid;price\n1;12,5\n2;3\n;\n", "-q", "mail")
         self.assertEqual(said, "Enqueued 2 jobs.\n")
         jobs = Queue("mail").list_jobs()
@@ -162,13 +162,13 @@ class EnqueueTests(VerbCase):
             self.enqueue_file(lines, name="jobs.jsonl")
         self.assertFalse(Job.objects.exists())
 
-    def test_standard_input(self):
+    def test_standard_input_is_read_as_json_lines(self):
         with mock.patch("sys.stdin", io.TextIOWrapper(io.BytesIO(b'{"n": 1}\n[2]\n'))):
             self.assertEqual(as_json("enqueue", "-"), {"enqueued": 2})
         self.assertEqual([job.payload for job in Queue().list_jobs()], [{"n": 1}, [2]])
 
     @skipUnless(tasks.SUPPORTED, "needs django.tasks")
-    def test_tasks(self):
+    def test_tasks_are_enqueued_with_checked_arguments(self):
         add = "tests.task_samples.add"
         found = as_json("enqueue", "--task", add, "--args", "[1]", "--kwargs", '{"b": 2}')
         job = Job.objects.get(pk=found["id"])
@@ -191,7 +191,7 @@ class EnqueueTests(VerbCase):
 
 
 class ListTests(VerbCase):
-    def test_states_and_filters(self):
+    def test_list_filters_by_state_queue_and_error(self):
         failed = dead(ValueError("no luck"), queue="mail")
         ready, later = Queue().enqueue(1, job_id="k"), Queue().enqueue(2, delay=HOUR)
         for args, found in (
@@ -214,17 +214,17 @@ class ListTests(VerbCase):
         self.assertEqual(lines[3].split()[:3], [str(failed.id), "dead", "mail"])
         self.assertEqual(lines[3].split()[-1], "ValueError")
 
-    def test_nothing(self):
+    def test_empty_list_says_no_jobs_match(self):
         self.assertEqual(nobroker("list"), "No jobs match.\n")
         self.assertEqual(as_json("list"), [])
 
-    def test_a_key_cannot_steer_the_terminal(self):
+    def test_control_characters_in_a_key_are_escaped(self):
         Queue().enqueue(1, job_id="\x1b[2Jk\n")
         self.assertIn(r"\x1b[2Jk\n", nobroker("list"))
 
 
 class ShowTests(VerbCase):
-    def test_by_id_and_by_key(self):
+    def test_job_is_found_by_id_or_key(self):
         job = Queue().enqueue({"to": "ada"}, job_id="k")
         for name in (str(job.id), "k"):
             self.assertIn('{"to": "ada"}', nobroker("show", name))
@@ -235,14 +235,14 @@ class ShowTests(VerbCase):
         self.refused("show", "nobody", code=1)
         self.refused("show", "9" * 30, code=1)
 
-    def test_why_it_is_not_running(self):
+    def test_show_explains_why_a_job_waits(self):
         job = Queue().enqueue(1)
         transitions.pause("default", "default", by="ada")
         said = nobroker("show", str(job.id))
         self.assertIn("paused by ada", said)
         self.assertIn("No running worker", said)
 
-    def test_what_happened_without_secrets(self):
+    def test_show_prints_the_history_with_secrets_masked(self):
         queue = Queue()
         queue.enqueue({"password": "hunter22"}, max_attempts=1, job_id="k")
         try:
@@ -258,14 +258,14 @@ class ShowTests(VerbCase):
         )
         self.assertIn("hunter22", nobroker("show", "k", "--secrets"))
 
-    def test_a_payload_that_is_not_json(self):
+    def test_show_prints_an_invalid_payload_as_text(self):
         job = Queue().enqueue(1)
         Job.objects.update(payload_text='{"broken')
         self.assertIn("broken", nobroker("show", str(job.id)))
 
 
 class DeadLetterTests(VerbCase):
-    def test_list_and_groups(self):
+    def test_dlq_lists_and_groups_dead_letters(self):
         jobs = [dead(ValueError(n)) for n in range(2)] + [dead(KeyError(1), queue="mail")]
         self.assertEqual({row["id"] for row in as_json("dlq")}, {job.id for job in jobs})
         groups = as_json("dlq", "--by-error")
@@ -277,7 +277,7 @@ class DeadLetterTests(VerbCase):
             nobroker("dlq", "-q", "mail", "--error", "Value"), "There are no dead letters.\n"
         )
 
-    def test_requeue_and_discard(self):
+    def test_dlq_requeues_and_discards_dead_letters(self):
         jobs = [dead(), dead(job_id="k"), dead(KeyError(1)), dead()]
         self.assertIn("Requeue 4 dead letters?", self.refused("dlq", "--requeue"))
         said = nobroker("dlq", "--requeue", str(jobs[0].id), "k", "--yes")
@@ -290,12 +290,12 @@ class DeadLetterTests(VerbCase):
         self.assertEqual(Queue().stats().delayed, 1)
         self.assertIn("nothing was requeued", nobroker("dlq", "--requeue"))
 
-    def test_bad_input(self):
+    def test_dlq_refuses_bad_input(self):
         self.refused("dlq", "--requeue", "nobody", "--yes", code=1)
         self.refused("dlq", "--spread", "5")
         self.refused("dlq", "--requeue", "--spread", "-5", "--yes")
 
-    def test_ctrl_c_ends_it_after_a_batch_and_says_what_was_done(self):
+    def test_ctrl_c_stops_after_a_batch_and_reports_the_count(self):
         jobs = [dead() for _ in range(3)]
 
         def interrupt(alias, work):
@@ -314,7 +314,7 @@ class DeadLetterTests(VerbCase):
 
 
 class ChangeTests(VerbCase):
-    def test_cancel(self):
+    def test_cancel_selects_jobs_by_id_or_filter(self):
         jobs = Queue().enqueue_many(range(3))
         other = Queue("mail").enqueue(1)
         self.refused("cancel")
@@ -323,7 +323,7 @@ class ChangeTests(VerbCase):
         self.assertEqual(as_json("cancel", "-q", "default", "--yes"), {"cancelled": 2})
         self.assertEqual(states(other), ["ready"])
 
-    def test_purge(self):
+    def test_purge_deletes_the_jobs_of_one_queue(self):
         done = Queue("a").enqueue(1)
         Queue("a").ack(Queue("a").lease_one())
         ready, other = Queue("a").enqueue(1), Queue("b").enqueue(1)
@@ -332,14 +332,14 @@ class ChangeTests(VerbCase):
         self.assertEqual(nobroker("purge", "a", "--yes"), "1 job deleted.\n")
         self.assertEqual(states(ready, other), [None, "ready"])
 
-    def test_pause_and_resume(self):
+    def test_pause_and_resume_report_the_changed_queues(self):
         self.assertEqual(nobroker("pause", "a", "b"), "Paused a, b.\n")
         self.assertEqual(as_json("pause", "a", "c"), {"paused": ["c"], "paused_before": ["a"]})
         self.assertEqual(as_json("resume", "a", "x"), {"resumed": ["a"], "not_paused": ["x"]})
         self.refused("pause", "ok", "not ok")
         self.assertEqual(set(QueueControl.objects.values_list("queue", flat=True)), {"b", "c"})
 
-    def test_recover(self):
+    def test_recover_ends_expired_leases(self):
         self.assertEqual(nobroker("recover"), "There are no expired leases.\n")
         queue = Queue()
         queue.enqueue_many(range(2))
@@ -351,7 +351,7 @@ class ChangeTests(VerbCase):
         expire(jobs[0])
         self.assertEqual(nobroker("recover"), "1 job returned to the queue.\n")
 
-    def test_compact(self):
+    def test_compact_removes_finished_jobs_and_reports_sizes(self):
         queue = Queue()
         queue.enqueue_many(range(3))
         queue.ack(queue.lease_one())
@@ -367,7 +367,7 @@ class ChangeTests(VerbCase):
 
 
 class WatchTests(VerbCase):
-    def test_workers(self):
+    def test_workers_lists_workers_and_other_lease_holders(self):
         self.assertEqual(nobroker("workers"), "There are no workers.\n")
         WorkerProcess.objects.create(identity="w1", queues="*", name="main")
         Queue().enqueue(1)
@@ -377,7 +377,7 @@ class WatchTests(VerbCase):
         self.assertEqual((holder["worker"], holder["holds"]), (fresh(job).leased_by, 1))
         self.assertIn("main", nobroker("workers"))
 
-    def test_health(self):
+    def test_health_exits_with_1_only_for_problems(self):
         WorkerProcess.objects.create(identity="w", queues="default")
         self.assertTrue(as_json("health")["ok"])
         self.assertIn("w is online (queues: default), 0 of 1 slots in use", nobroker("health"))
@@ -386,14 +386,14 @@ class WatchTests(VerbCase):
         with self.settings(NOBROKER={"WORKER_GRACE": 0}):
             self.assertIn("No worker serves mail", self.refused("health", code=1))
 
-    def test_schedules(self):
+    def test_schedules_lists_periodic_jobs(self):
         self.assertEqual(nobroker("schedules"), "There are no periodic jobs.\n")
         Schedule.objects.create(name="sync", queue="sync", payload_text="1", every=300)
         [one] = as_json("schedules")
         self.assertEqual((one["name"], one["when"], one["skipped"]), ("sync", "every 300 s", 0))
         self.assertIn("every 300 s", nobroker("schedules"))
 
-    def test_inspect(self):
+    def test_inspect_prints_the_latest_events(self):
         self.assertEqual(nobroker("inspect"), "")
         job = dead(ValueError("no"))
         other = Queue("mail").enqueue(1)
@@ -405,7 +405,7 @@ class WatchTests(VerbCase):
         )
         self.assertIn(str(other.id), nobroker("inspect", "-q", "mail", "--limit", "1"))
 
-    def test_inspect_follows_what_comes(self):
+    def test_inspect_follow_prints_new_events(self):
         Queue().enqueue(1)
         looks = [lambda: Queue("mail").enqueue(2), lambda: None]
 
@@ -448,7 +448,7 @@ class AdoptTests(VerbCase):
         columns = {"queue": "sync", "payload_text": "1", "every": SELDOM}
         Schedule.objects.create(name="sync", next_at=Ahead(-HOUR), **columns)
 
-    def test_what_came_with_a_copy_is_cancelled(self):
+    def test_adopt_cancels_the_copied_jobs(self):
         self.assertIn("Cancel 1 job", self.refused("adopt"))
         self.assertEqual(states(self.job), ["ready"])
         found = as_json("adopt", "--yes")
@@ -460,7 +460,7 @@ class AdoptTests(VerbCase):
         self.assertEqual(Job.objects.count(), 1)
         self.assertIn("already", nobroker("adopt"))
 
-    def test_or_runs(self):
+    def test_adopt_with_keep_lets_the_copied_jobs_run(self):
         self.assertRegex(nobroker("adopt", "--keep", "--yes"), r"mail +1\n")
         nobroker("work", f"{__name__}.nothing", "--burst")
         self.assertEqual(Queue("sync").stats().done, 1)

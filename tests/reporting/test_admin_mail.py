@@ -35,19 +35,19 @@ class AdminMailTests(TransactionTestCase):
         self.assertEqual(work(fail).dead, 1)
         return mail.outbox
 
-    def test_a_dead_payload_job(self):
+    def test_dead_payload_job_sends_one_mail(self):
         [message] = self.mails_after_a_death()
         self.assertIn(f"{Job.objects.get()} is dead", message.subject)
         self.assertIn("out of paper", message.body)
 
     @skipUnless(SUPPORTED, "django.tasks came with Django 6.0")
-    def test_a_dead_task(self):
+    def test_dead_task_sends_one_mail(self):
         samples.fail.enqueue("no")
         Job.objects.update(max_attempts=1)
         work()
         self.assertEqual(len(mail.outbox), 1)
 
-    def test_a_job_that_died_with_its_worker(self):
+    def test_job_killed_by_a_lost_lease_sends_a_mail(self):
         Queue().enqueue(1, max_attempts=1)
         job = Queue().lease_one()
         expire(job)
@@ -56,27 +56,27 @@ class AdminMailTests(TransactionTestCase):
             [message] = eventually(lambda: mail.outbox)
         self.assertIn("lease expired", message.body)
 
-    def test_none_for_a_retry(self):
+    def test_retry_sends_no_mail(self):
         Queue().enqueue(1)
         self.assertEqual((work(fail, max_jobs=1).failed, mail.outbox), (1, []))
 
     @override_settings(DEBUG=True)
-    def test_none_with_debug(self):
+    def test_no_mail_is_sent_with_debug(self):
         self.assertEqual(self.mails_after_a_death(), [])
 
-    def test_none_if_our_log_does_not_propagate(self):
+    def test_no_mail_is_sent_if_our_log_does_not_propagate(self):
         with mock.patch.object(logger, "propagate", False):
             self.assertEqual(self.mails_after_a_death(), [])
 
-    def test_none_that_a_filter_drops(self):
+    def test_log_filter_can_suppress_the_mail(self):
         with mock.patch.object(logger, "filters", [lambda record: not record.exc_info]):
             self.assertEqual(self.mails_after_a_death(), [])
 
-    def test_no_second_one_if_our_log_is_mailed_already(self):
+    def test_no_second_mail_if_our_logger_has_a_mail_handler(self):
         with mock.patch.object(logger, "handlers", [AdminEmailHandler()]):
             self.assertEqual(len(self.mails_after_a_death()), 1)
 
-    def test_a_mail_server_that_hangs_delays_no_job(self):
+    def test_hung_mail_server_delays_no_job(self):
         free = threading.Event()
         hanging = mock.patch.object(
             AdminEmailHandler, "emit", side_effect=lambda record: free.wait(2 * DEADLINE)
@@ -93,4 +93,4 @@ class AdminMailTests(TransactionTestCase):
         handler = AdminEmailHandler()
         handler.setLevel(logging.ERROR)
         with mock.patch.object(logging.root, "handlers", [handler]):
-            self.test_a_mail_server_that_hangs_delays_no_job()
+            self.test_hung_mail_server_delays_no_job()

@@ -59,18 +59,18 @@ class DeathTests(TestCase):
             self.assertIn(text, report)
             self.assertNotRegex(report, f"{SECRET}|\x1b|\r")
 
-    def test_recover(self):
+    def test_death_by_recover_is_reported_once(self):
         expire(self.leased())
         call_command("nobroker", "recover", stdout=io.StringIO())
         self.assert_reported_once("lease expired")
 
-    def test_reaped_by_queue_lease(self):
+    def test_death_reaped_by_queue_lease_is_reported_once(self):
         expire(job := self.leased())
         seen_expired(job, seconds=HOUR)
         Queue().lease_one()
         self.assert_reported_once("lease expired")
 
-    def test_nack(self):
+    def test_death_by_nack_is_reported_once(self):
         Queue().nack(self.leased(), error="out of paper")
         self.assert_reported_once("out of paper")
 
@@ -85,7 +85,7 @@ class DeathTests(TestCase):
             self.assertEqual(self.signals, [])
         self.assert_reported_once("committed")
 
-    def test_nack_by_a_handler(self):
+    def test_death_by_nack_in_a_handler_is_reported_once(self):
         Queue().enqueue(1)
         work(lambda job: Queue().nack(job, error="out of paper"))
         self.assert_reported_once("out of paper")
@@ -114,7 +114,7 @@ class DeathTests(TestCase):
         text = f"Task id={result.id} path={leaking_task.module_path} state=FAILED"
         self.assertIn(text, self.output.getvalue())
 
-    def test_task_if_only_our_logger_has_handlers(self):
+    def test_dead_task_is_logged_once_if_only_our_logger_has_handlers(self):
         leaking_task.enqueue("ann", SECRET)
         handlers = [logging.root.handlers.pop(), AdminEmailHandler()]
         handlers[1].setLevel(logging.ERROR)

@@ -21,7 +21,7 @@ NOON = datetime(2026, 3, 1, 12, 0, tzinfo=UTC)
 
 
 class TotalsTests(Quiet, TestCase):
-    def test_each_outcome(self):
+    def test_each_outcome_is_counted_in_the_totals(self):
         for error, expected in (
             (None, (1, 1, 0, 0, 0)),
             (ValueError(), (1, 0, 1, 0, 0)),
@@ -38,7 +38,7 @@ class TotalsTests(Quiet, TestCase):
 class TakenTests(Quiet, TestCase):
     """How many jobs count against `max_jobs`: not those that were given back untried."""
 
-    def test_each_outcome(self):
+    def test_each_outcome_counts_towards_max_jobs(self):
         for error, expected in ((None, 1), (ValueError(), 1), (Reject(), 1), (Snooze(5), 1)):
             with self.subTest(error=repr(error)):
                 bench = Bench()
@@ -48,7 +48,7 @@ class TakenTests(Quiet, TestCase):
                 bench.finish(*held, error=error)
                 self.assertEqual(bench.counters.taken, expected)
 
-    def test_one_that_is_given_back(self):
+    def test_released_job_does_not_count_towards_max_jobs(self):
         Queue().enqueue(1)
         bench = Bench(max_jobs=1)
         bench.finish(*bench.claimer.claim(), seconds=None)
@@ -56,7 +56,7 @@ class TakenTests(Quiet, TestCase):
         bench.finish(*bench.claimer.claim())
         self.assertEqual((bench.counters.taken, bench.counters.stats.leased), (1, 2))
 
-    def test_one_whose_task_is_not_known_here(self):
+    def test_unknown_task_does_not_count_towards_max_jobs(self):
         Queue().enqueue(1)
         bench = Bench()
         [held] = bench.claimer.claim()
@@ -77,7 +77,7 @@ class MinuteTests(Quiet, TestCase):
     def total(self, name):
         return sum(Minute.objects.values_list(name, flat=True))
 
-    def test_written_once(self):
+    def test_counts_are_written_once(self):
         book = self.worked(None, None, ValueError(), Reject())
         book.write("default", "bench")
         book.write("default", "bench")
@@ -86,14 +86,14 @@ class MinuteTests(Quiet, TestCase):
         self.assertGreaterEqual(self.total("wait_seconds"), 0.0)
         self.assertEqual(set(Minute.objects.values_list("queue", flat=True)), {"default"})
 
-    def test_added_to_what_another_worker_wrote(self):
+    def test_counts_are_added_to_another_workers(self):
         for _ in range(2):
             counters.add_to_minute("default", "a", NOON, {"done": 2, "run_seconds": 0.5})
         counters.add_to_minute("default", "b", NOON, {"done": 1})
         row = Minute.objects.get(queue="a")
         self.assertEqual((row.done, row.failed, row.run_seconds, row.minute), (4, 0, 1.0, NOON))
 
-    def test_what_could_not_be_written_is_kept(self):
+    def test_counts_are_kept_after_a_failed_write(self):
         book = self.worked(None, ValueError())
         broken = mock.patch.object(counters, "add_to_minute", side_effect=OperationalError("away"))
         with broken, self.assertRaises(OperationalError):
@@ -102,11 +102,11 @@ class MinuteTests(Quiet, TestCase):
         book.write("default", "bench")
         self.assertEqual((self.total("done"), self.total("failed")), (1, 1))
 
-    def test_nothing_done_writes_nothing(self):
+    def test_idle_worker_writes_nothing(self):
         self.worked().write("default", "bench")
         self.assertFalse(Minute.objects.exists())
 
-    def test_what_was_given_back_or_put_off_does_not_count(self):
+    def test_released_and_snoozed_jobs_are_not_counted(self):
         self.worked(Snooze(5)).write("default", "bench")
         Queue().enqueue(1)
         bench = Bench()
@@ -147,7 +147,7 @@ class MeetingTests(Quiet, TransactionTestCase):
         return bench
 
     @skipUnlessDBFeature("has_select_for_update")
-    def test_one_that_stands_still_is_not_waited_for(self):
+    def test_write_does_not_wait_for_a_locked_row(self):
         self.finish_one().counters.write("default", "other")
         bench = self.finish_one()
         other = connections.create_connection("default")
@@ -160,14 +160,14 @@ class MeetingTests(Quiet, TransactionTestCase):
         self.assertTrue(bench.counters.write("default", "bench"))
         self.assertEqual(Total.objects.get().done, 2)
 
-    def test_a_row_that_its_snapshot_does_not_show(self):
+    def test_write_is_retried_after_a_duplicate_key(self):
         bench = self.finish_one()
         with mock.patch.object(counters, "add_all", side_effect=IntegrityError("duplicate key")):
             self.assertFalse(bench.counters.write("default", "bench"))
         self.assertTrue(bench.counters.write("default", "bench"))
         self.assertEqual((Minute.objects.get().done, Total.objects.get().done), (1, 1))
 
-    def test_what_came_after_a_write_that_failed_is_written_with_it(self):
+    def test_later_counts_are_written_with_a_failed_batch(self):
         bench = self.finish_one()
         with mock.patch.object(counters, "add_all", side_effect=IntegrityError("duplicate key")):
             self.assertFalse(bench.counters.write("default", "bench"))
@@ -177,7 +177,7 @@ class MeetingTests(Quiet, TransactionTestCase):
         self.assertEqual(Total.objects.get().done, 2)
 
     @skipUnless(connection.vendor == "postgresql", "a snapshot that an INSERT does not follow")
-    def test_the_first_row_of_a_minute_written_by_both(self):
+    def test_two_workers_can_create_the_same_minute(self):
         bench = self.finish_one()
         [(queue, minute)] = bench.counters._minutes
         add_to_minute = counters.add_to_minute
@@ -207,7 +207,7 @@ def write_minute(queue, minute):
 class ReapedTests(Quiet, TestCase):
     """Attempts that ended because their worker vanished are counted by the one that reaps."""
 
-    def test_failed_and_dead(self):
+    def test_reaped_jobs_count_as_failed_and_dead(self):
         jobs = Queue("mail").enqueue_many(range(3), max_attempts=1)[:1]
         jobs += Queue("mail").enqueue_many(range(2))
         alter(jobs[0], available_at=Ahead(-60))
@@ -221,7 +221,7 @@ class ReapedTests(Quiet, TestCase):
         self.assertGreaterEqual(row.wait_seconds, 60.0)
         self.assertEqual(tuple(book.stats), (0, 0, 0, 0, 0))
 
-    def test_a_keeper_counts_what_it_reaps(self):
+    def test_maintenance_counts_the_jobs_it_reaps(self):
         Queue().enqueue(1)
         expire(*Queue().lease(1))
         bench = Bench()

@@ -37,7 +37,7 @@ class SignalMixin(Quiet):
             self.addCleanup(signal.disconnect, receive)
         return heard
 
-    def test_a_result_is_made_only_where_somebody_hears_of_it(self):
+    def test_task_result_is_built_only_for_receivers_or_logs(self):
         log = logging.getLogger(FRAMEWORK)
         self.addCleanup(log.setLevel, log.level)
         log.setLevel(logging.ERROR)
@@ -56,7 +56,7 @@ class SignalMixin(Quiet):
             [line.split("state=")[1] for line in told.output], ["RUNNING", "SUCCESSFUL"]
         )
 
-    def test_of_a_success(self):
+    def test_success_sends_enqueued_started_and_finished(self):
         heard = self.heard("task_enqueued", "task_started", "task_finished")
         result = samples.add.enqueue(1)
         drain()
@@ -69,14 +69,14 @@ class SignalMixin(Quiet):
             ],
         )
 
-    def test_the_end_is_told_once_after_all_attempts(self):
+    def test_task_finished_is_sent_once_after_all_attempts(self):
         heard = self.heard("task_started", "task_finished")
         samples.fail_twice.enqueue()
         drain()
         drain()
         self.assertEqual([status for _, _, status in heard], ["RUNNING", "RUNNING", "FAILED"])
 
-    def test_the_end_is_told_after_the_database_knows(self):
+    def test_task_finished_is_sent_after_the_commit(self):
         states = []
 
         def receive(sender, task_result, **kwargs):
@@ -100,7 +100,7 @@ class SignalMixin(Quiet):
             samples.add.enqueue(1)
         self.assertEqual(drain().succeeded, 3)
 
-    def test_djangos_own_log(self):
+    def test_djangos_task_logger_gets_each_event(self):
         with self.assertLogs(FRAMEWORK, "DEBUG") as log:
             samples.fail.enqueue("to be seen")
             Job.objects.update(max_attempts=1)
@@ -116,7 +116,7 @@ class InlineSignalTests(SignalMixin, TestCase):
 
 @skipUnless(SUPPORTED, "needs a tasks framework")
 class ThreadedSignalTests(SignalMixin, TransactionTestCase):
-    def test_a_running_task_that_is_cancelled_has_ended(self):
+    def test_cancelled_running_task_sends_task_finished(self):
         heard = self.heard("task_started", "task_finished")
 
         def cancel(sender, task_result, **kwargs):
@@ -130,7 +130,7 @@ class ThreadedSignalTests(SignalMixin, TransactionTestCase):
             heard, [("task_started", result.id, "RUNNING"), ("task_finished", result.id, "FAILED")]
         )
 
-    def test_one_that_is_to_run_again_has_not(self):
+    def test_requeued_task_sends_no_task_finished(self):
         heard = self.heard("task_finished")
 
         def cancel_and_requeue(sender, task_result, **kwargs):
@@ -143,7 +143,7 @@ class ThreadedSignalTests(SignalMixin, TransactionTestCase):
         self.assertEqual(drain().lost_leases, 1)
         self.assertEqual(heard, [])
 
-    def test_what_a_receiver_leaves_behind_is_rolled_back(self):
+    def test_transaction_left_open_by_a_receiver_is_rolled_back(self):
         def receive(sender, **kwargs):
             from django.db import transaction
 
@@ -180,32 +180,32 @@ class DefaultLoggingTests(TestCase):
             self.assertEqual(drain().succeeded, 1)
         return [call.args[5][-1] for call in make.call_args_list]
 
-    def test_no_record_is_created_that_nobody_gets(self):
+    def test_no_record_is_created_without_a_handler(self):
         self.assertTrue(self.log.isEnabledFor(logging.INFO))
         self.assertEqual(self.records(), [])
 
-    def test_the_console_with_debug(self):
+    def test_records_reach_the_console_with_debug(self):
         with self.settings(DEBUG=True):
             self.assertEqual(self.records(), self.BOTH)
         self.assertEqual(len(self.console.buffer), 2)
 
-    def test_a_handler_of_the_root_logger(self):
+    def test_records_reach_a_root_handler(self):
         logging.root.addHandler(BufferingHandler(10))
         self.assertEqual(self.records(), self.BOTH)
         with mock.patch.object(self.log, "propagate", False):
             self.assertEqual(self.records(), [])
 
-    def test_a_filter_that_comes_first(self):
+    def test_records_are_created_for_a_custom_filter(self):
         for owner in (self.log, self.console):
             with self.subTest(owner), mock.patch.object(owner, "filters", [bool, *owner.filters]):
                 self.assertEqual(self.records(), self.BOTH)
 
-    def test_an_error_tracker_that_patches_logging(self):
+    def test_records_are_created_when_logging_is_patched(self):
         for name in ("callHandlers", "handle"):
             with self.subTest(name), mock.patch.object(logging.Logger, name, lambda *args: None):
                 self.assertEqual(self.records(), self.BOTH)
 
-    def test_a_patch_that_passes_for_the_original(self):
+    def test_records_are_created_when_a_patch_imitates_the_original(self):
         proxy = mock.Mock(spec=self.log.callHandlers)
         proxy.__func__, proxy.__globals__ = CALL_HANDLERS, vars(logging)
         with mock.patch.object(self.log, "callHandlers", proxy):
