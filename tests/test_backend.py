@@ -39,7 +39,7 @@ BACKEND = "django_nobroker.backend.NobrokerBackend"
 
 @skipUnless(SUPPORTED, "needs a tasks framework")
 class EnqueueTests(TestCase):
-    def test_writes_one_job(self):
+    def test_enqueue_writes_one_job(self):
         result = samples.add.using(priority=7, queue_name="sums").enqueue(1, b=2)
         job = Job.objects.get()
         self.assertEqual(result.id, str(job.id))
@@ -50,13 +50,13 @@ class EnqueueTests(TestCase):
         self.assertEqual(job.payload, {"args": [1], "kwargs": {"b": 2}})
         self.assertEqual((job.max_attempts, job.attempts), (21, 0))
 
-    def test_costs_one_statement(self):
+    def test_enqueue_costs_one_statement(self):
         samples.add.enqueue(1)
         # MySQL does not return the times of a new row: they take a second query.
         with self.assertNumQueries(1 if connection.features.can_return_columns_from_insert else 2):
             samples.add.enqueue(1)
 
-    def test_goes_with_the_callers_transaction(self):
+    def test_enqueue_is_rolled_back_with_the_transaction(self):
         try:
             with transaction.atomic():
                 samples.add.enqueue(1)
@@ -65,13 +65,13 @@ class EnqueueTests(TestCase):
             pass
         self.assertFalse(Job.objects.exists())
 
-    def test_attempts_of_the_policy_then_of_the_queue(self):
+    def test_max_attempts_comes_from_the_policy_then_the_queue(self):
         with override_settings(NOBROKER={"QUEUES": {"default": {"MAX_ATTEMPTS": 9}}}):
             samples.fail_twice.enqueue()
             samples.add.enqueue(1)
         self.assertEqual([job.max_attempts for job in Job.objects.order_by("id")], [2, 9])
 
-    def test_run_after(self):
+    def test_run_after_delays_the_job(self):
         later = timezone.now() + dt.timedelta(hours=1)
         result = samples.add.using(run_after=later).enqueue(1)
         self.assertEqual(Job.objects.get().available_at, later)
@@ -80,7 +80,7 @@ class EnqueueTests(TestCase):
         self.assertLessEqual(Job.objects.get(pk=past.id).available_at, timezone.now())
 
     @override_settings(USE_TZ=False)
-    def test_without_time_zones(self):
+    def test_result_times_are_naive_without_use_tz(self):
         later = dt.datetime.now() + dt.timedelta(hours=1)  # noqa: DTZ005
         result = samples.add.using(run_after=later).enqueue(1)
         self.assertIsNone(result.enqueued_at.tzinfo)
@@ -91,7 +91,7 @@ class EnqueueTests(TestCase):
         self.assertEqual((result.args, result.kwargs), ([[1, 2]], {"b": "text"}))
         self.assertEqual(Job.objects.get().payload["args"], [[1, 2]])
 
-    def test_what_is_no_json_is_refused_and_nothing_written(self):
+    def test_unserializable_arguments_are_refused_and_nothing_is_written(self):
         for value, error in (
             (timezone.now(), TypeError), ({1}, TypeError), (object(), TypeError),
             (samples.add, TypeError), (b"\xff", ValueError),
@@ -113,7 +113,7 @@ class EnqueueTests(TestCase):
             with self.subTest(advice), self.assertRaisesRegex((TypeError, ValueError), advice):
                 samples.add.enqueue(value)
 
-    def test_arguments_are_those_of_the_function_that_is_called(self):
+    def test_arguments_are_checked_against_the_outer_function(self):
         wrapped = samples.fetch.enqueue(7)
         samples.rename.enqueue(7, name="x", loud=True)
         for task, args, kwargs, named in (
@@ -130,12 +130,12 @@ class EnqueueTests(TestCase):
         wrapped.refresh()
         self.assertEqual(wrapped.return_value, "7 by a client")
 
-    def test_any_text_comes_through(self):
+    def test_any_text_argument_round_trips(self):
         for value in ("\x00", "\ud800", "😀", "\u2028"):
             result = samples.add.enqueue(value)
             self.assertEqual(default_task_backend.get_result(result.id).args, [value])
 
-    def test_queues_that_cannot_be(self):
+    def test_invalid_queue_names_are_refused(self):
         for name in ("a b", "", "x" * 129, "ü"):
             with self.subTest(name), self.assertRaises(InvalidTask):
                 samples.add.using(queue_name=name)
@@ -143,18 +143,18 @@ class EnqueueTests(TestCase):
 
 @skipUnless(SUPPORTED, "needs a tasks framework")
 class EnqueueManyTests(TestCase):
-    def test_in_order(self):
+    def test_results_are_in_input_order(self):
         calls = [((number,), {"b": number}) for number in range(50)]
         results = default_task_backend.enqueue_many(samples.add, calls)
         self.assertEqual([result.args for result in results], [[n] for n in range(50)])
         for result in results:
             self.assertEqual(Job.objects.get(pk=result.id).payload["args"], result.args)
 
-    def test_none(self):
+    def test_empty_input_sends_no_query(self):
         with self.assertNumQueries(0):
             self.assertEqual(default_task_backend.enqueue_many(samples.add, []), [])
 
-    def test_a_refusal_leaves_the_callers_transaction_as_it_was(self):
+    def test_refusal_leaves_the_callers_transaction_usable(self):
         late = samples.add.using(run_after=dt.datetime(9999, 12, 31, 12, tzinfo=dt.UTC))
         deep = holds_itself = []
         holds_itself.append(holds_itself)
@@ -184,22 +184,22 @@ class EnqueueManyTests(TestCase):
                 self.assertFalse(Job.objects.exists())
         self.assertFalse(Job.objects.exists())
 
-    def test_args_from_an_iterator(self):
+    def test_args_may_be_an_iterator(self):
         [result] = default_task_backend.enqueue_many(samples.add, [(iter([(1, 2), (3,)]), {})])
         self.assertEqual(samples.add.get_result(result.id).args, [[1, 2], [3]])
         with self.assertRaisesMessage(TypeError, "in args[0]; convert it to a list"):
             default_task_backend.enqueue_many(samples.add, [(iter([{1}]), {})])
 
-    def test_what_is_no_pair_of_args_and_kwargs(self):
+    def test_calls_must_be_pairs_of_args_and_kwargs(self):
         for given in (1, (1, 2), "ab", [(1,)], ((1,), {}, 3)):
             with self.subTest(given=given), self.assertRaisesRegex(TypeError, "takes a pair"):
                 default_task_backend.enqueue_many(samples.add, [given])
 
-    async def test_async(self):
+    async def test_aenqueue_many_returns_results(self):
         results = await default_task_backend.aenqueue_many(samples.add, [((1,), {}), ((2,), {})])
         self.assertEqual(len(results), 2)
 
-    def test_what_is_no_task_of_this_backend(self):
+    def test_task_of_another_backend_is_refused(self):
         backend = {"BACKEND": BACKEND}
         with override_settings(TASKS={"default": backend, "reports": backend}):
             report = samples.add.using(backend="reports")
@@ -215,7 +215,7 @@ class EnqueueManyTests(TestCase):
             result = report.get_backend().enqueue_many(report, [((1,), {})])[0]
             self.assertEqual(report.get_result(result.id), result)
 
-    def test_tasks_that_no_worker_could_find(self):
+    def test_tasks_that_workers_cannot_import_are_refused(self):
         program = {"__name__": "__main__", "task": samples.task}
         shell = {"task": samples.task}
         run = {"task": samples.task, "__name__": "<run_path>"}
@@ -259,7 +259,7 @@ class KeyTests(Quiet, TestCase):
         self.assertEqual(once.enqueue(3).return_value, 1)
         self.assertNotEqual(samples.add.enqueue(4).id, first.id)
 
-    def test_a_queue_named_by_an_enumeration(self):
+    def test_queue_name_can_be_an_enum_member(self):
         class Queues(str, Enum):  # noqa: UP042  # a StrEnum would have its value as text
             MAIL = "mail"
 
@@ -267,7 +267,7 @@ class KeyTests(Quiet, TestCase):
             samples.add.using(queue_name=name).enqueue(1)
         self.assertEqual(Job.objects.in_queue("mail").count(), 2)
 
-    def test_a_subject(self):
+    def test_subject_is_stored_and_kept_by_using(self):
         group = Group.objects.create(name="x")
         about = samples.add.using(subject=group, run_after=timezone.now()).using(priority=3)
         default_task_backend.enqueue_many(about, [((1,), {}), ((2,), {})])
@@ -275,7 +275,7 @@ class KeyTests(Quiet, TestCase):
         self.assertEqual([job.priority for job in jobs], [3, 3])
         self.assertEqual(about.enqueue(3).task.subject, f"auth.group:{group.pk}")
 
-    def test_signals_are_sent_for_what_is_written(self):
+    def test_task_enqueued_is_not_sent_for_duplicates(self):
         heard = []
         receiver = lambda task_result, **kwargs: heard.append(task_result.args)  # noqa: E731
         self.addCleanup(task_enqueued.disconnect, receiver)
@@ -284,7 +284,7 @@ class KeyTests(Quiet, TestCase):
             samples.add.using(job_id="sum-1").enqueue(number)
         self.assertEqual(heard, [[0]])
 
-    def test_a_signal_for_one_sender_alone(self):
+    def test_task_enqueued_reaches_a_receiver_for_one_sender(self):
         heard = []
         receiver = lambda task_result, **kwargs: heard.append(task_result.args)  # noqa: E731
         sender = type(samples.add.get_backend())
@@ -293,19 +293,19 @@ class KeyTests(Quiet, TestCase):
         samples.add.enqueue(1)
         self.assertEqual(heard, [[1]])
 
-    def test_django_logs_what_is_enqueued(self):
+    def test_enqueue_is_logged_by_django(self):
         with self.assertLogs(FRAMEWORK, "DEBUG") as log:
             result = samples.add.enqueue(1)
         self.assertIn(f"id={result.id} ", log.output[0])
 
-    def test_a_key_of_another_job_is_never_its_result(self):
+    def test_key_of_a_different_task_is_refused(self):
         Queue().enqueue("x", job_id="payload")
         samples.echo.using(job_id="echo").enqueue()
         for key in ("payload", "echo"):
             with self.assertRaisesRegex(QueueError, f"{key}.*Choose a job_id"):
                 samples.add.using(job_id=key).enqueue(1)
 
-    def test_what_cannot_be(self):
+    def test_invalid_keys_and_subjects_are_refused(self):
         for given in ({"job_id": 5}, {"job_id": ""}, {"subject": "x" * 191}, {"subject": Group()}):
             with self.subTest(given), self.assertRaises(QueueError):
                 samples.add.using(**given)
@@ -317,7 +317,7 @@ class KeyTests(Quiet, TestCase):
             samples.add.enqueue(1, job_id="x")
         self.assertFalse(Job.objects.exists())
 
-    def test_a_job_that_this_transaction_is_too_old_to_see(self):
+    def test_duplicate_invisible_to_the_transaction_has_no_id(self):
         known = {"id": None, "queue": "default", "job_id": "x", "created": False}
         unseen = instance("default", known)
         module = import_module("django_nobroker.transitions.enqueue")
@@ -326,20 +326,20 @@ class KeyTests(Quiet, TestCase):
         self.assertEqual((result.id, result.args, result.enqueued_at), ("", [1], None))
         self.assertRaises(TaskResultDoesNotExist, result.refresh)
 
-    def test_a_task_travels_with_its_choices(self):
+    def test_copied_or_pickled_task_keeps_its_options(self):
         chosen = samples.add.using(job_id="x", subject="y", priority=3)
         self.assertEqual(copy.deepcopy(chosen), chosen)
         if VERSION >= (6, 1):
             self.assertEqual(pickle.loads(pickle.dumps(chosen)), chosen)
 
     @skipUnless(VERSION >= (6, 1), "Django 6.0 refuses them itself")
-    def test_what_belongs_into_the_policy(self):
+    def test_policy_option_on_djangos_task_is_refused_with_advice(self):
         with self.assertRaisesRegex(TypeError, r"max_attempts\. Put @policy\(max_attempts=...\)"):
             samples.task(max_attempts=3)(samples.send)
         with self.assertRaisesRegex(TypeError, "does not accept colour. Valid options are"):
             samples.task(colour="red")(samples.send)
 
-    def test_what_other_queues_let_choose(self):
+    def test_options_of_other_queue_libraries_are_refused_with_advice(self):
         for name, advice in (
             ("timeout", "@policy(timeout=...)"),
             ("queue", "Use queue_name=..."),
@@ -358,11 +358,11 @@ class CheckTests(SimpleTestCase):
         with override_settings(TASKS={"default": {"BACKEND": BACKEND, **params}}):
             return [message.id for message in run_checks()]
 
-    def test_good_settings(self):
+    def test_valid_settings_pass(self):
         self.assertEqual(self.ids(), [])
         self.assertEqual(self.ids(QUEUES=["a", "b"], OPTIONS={"DATABASE": "default"}), [])
 
-    def test_each_fault(self):
+    def test_each_invalid_setting_has_its_own_error(self):
         self.assertEqual(self.ids(OPTIONS={"RETRIES": 3}), ["nobroker.E020"])
         self.assertEqual(self.ids(QUEUES=["a b"]), ["nobroker.E021"])
         self.assertEqual(self.ids(OPTIONS={"DATABASE": "nosuch"}), ["nobroker.E022"])

@@ -11,11 +11,11 @@ from django_nobroker.policies import MAX_DELAY
 
 
 class CeilingTests(SimpleTestCase):
-    def test_grows_by_the_factor_up_to_the_most(self):
+    def test_ceiling_grows_by_the_factor_up_to_max_delay(self):
         policy = BackoffPolicy()
         self.assertEqual([policy.ceiling(n) for n in (1, 2, 3, 9, 10)], [1, 2, 4, 256, 300])
 
-    def test_before_the_first_attempt_is_as_the_first(self):
+    def test_attempt_zero_has_the_first_attempts_ceiling(self):
         self.assertEqual([BackoffPolicy().ceiling(n) for n in (0, -5)], [1, 1])
 
     def test_the_power_cannot_overflow(self):
@@ -31,7 +31,7 @@ class CeilingTests(SimpleTestCase):
         self.assertEqual(policy.ceiling(1_000), 300)
         self.assertAlmostEqual(policy.ceiling(21), 1.048576)
 
-    def test_no_wait_at_all(self):
+    def test_zero_base_or_max_delay_gives_no_wait(self):
         self.assertEqual(BackoffPolicy(base=0).delay(32_767), 0)
         self.assertEqual(BackoffPolicy(max_delay=0).delay(3), 0)
         self.assertEqual(BackoffPolicy(factor=0, jitter=0).delay(2), 0)
@@ -45,24 +45,24 @@ class DelayTests(SimpleTestCase):
         jitter=st.floats(0, 1),
         attempt=st.integers(-1, 40_000),
     )
-    def test_is_finite_and_within_bounds(self, base, factor, most, jitter, attempt):
+    def test_delay_is_finite_and_within_bounds(self, base, factor, most, jitter, attempt):
         policy = BackoffPolicy(base, factor, most, jitter)
         delay = policy.delay(attempt)
         self.assertTrue(0 <= delay <= most)
         self.assertLessEqual(delay, policy.ceiling(attempt))
         self.assertGreaterEqual(delay, policy.ceiling(attempt) * (1 - jitter) * 0.999_999)
 
-    def test_half_is_fixed_and_half_is_random(self):
+    def test_default_jitter_randomizes_half_of_the_delay(self):
         delays = [BackoffPolicy().delay(1) for _ in range(500)]
         self.assertTrue(all(0.5 <= delay <= 1 for delay in delays))
         self.assertGreater(max(delays) - min(delays), 0.3)
 
-    def test_without_jitter_it_is_exact(self):
+    def test_delay_without_jitter_is_exact(self):
         self.assertEqual(BackoffPolicy(jitter=0).delay(3), 4)
 
 
 class ConstructionTests(SimpleTestCase):
-    def test_impossible_values(self):
+    def test_invalid_values_are_refused(self):
         for name in ("base", "factor", "max_delay", "jitter"):
             for value in (math.inf, -math.inf, math.nan, -1, -0.1, 1e300, None, "1", True, 1j):
                 with (
@@ -71,7 +71,7 @@ class ConstructionTests(SimpleTestCase):
                 ):
                     BackoffPolicy(**{name: value})
 
-    def test_is_frozen_and_comparable(self):
+    def test_policy_is_frozen_and_comparable(self):
         self.assertEqual(BackoffPolicy(base=2), BackoffPolicy(base=2))
         with self.assertRaises(AttributeError):
             BackoffPolicy().base = 5

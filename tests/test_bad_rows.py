@@ -48,7 +48,7 @@ ODD = {
 class BrokenPayloads(Quiet):
     """The cases; inline and on threads."""
 
-    def test_broken_ones_are_dead_with_the_reason_and_good_ones_run(self):
+    def test_invalid_json_dies_with_a_reason_and_other_jobs_run(self):
         good = Queue().enqueue_many(range(10))
         for text in BROKEN.values():
             insert(text)
@@ -66,7 +66,7 @@ class BrokenPayloads(Quiet):
             self.assertIn("is not valid JSON", job.last_error)
             self.assertIn("is not valid JSON", job.failed_attempts.get().message)
 
-    def test_odd_ones_are_handed_over_as_they_are(self):
+    def test_unusual_valid_json_reaches_the_handler(self):
         for text in ODD.values():
             insert(text)
         seen = []
@@ -74,7 +74,7 @@ class BrokenPayloads(Quiet):
         self.assertEqual(seen, [json.loads(text) for text in ODD.values()])
         self.assertEqual(stats.succeeded, len(ODD))
 
-    def test_an_async_handler_is_not_called_with_a_broken_one(self):
+    def test_async_handler_is_not_called_with_invalid_json(self):
         called = []
 
         async def handler(job):
@@ -85,7 +85,7 @@ class BrokenPayloads(Quiet):
         self.assertEqual(work(handler).dead, 1)
         self.assertEqual(called, [1])
 
-    def test_with_a_policy_that_retries_everything_it_is_dead_all_the_same(self):
+    def test_invalid_json_is_dead_even_if_the_policy_retries_everything(self):
         insert("NaN", max_attempts=9)
         work(policy(retry_on=BaseException)(lambda job: None))
         self.assertEqual(Job.objects.get().state, "dead")
@@ -111,7 +111,7 @@ class ListTests(Quiet, TestCase):
             insert(text)
         self.total = 2 * len(BROKEN) + len(ODD)
 
-    def test_of_the_queue(self):
+    def test_queue_can_list_and_count_broken_rows(self):
         queue = Queue()
         self.assertEqual(queue.stats().total, self.total)
         self.assertEqual(len(queue.list_jobs()), self.total)
@@ -121,7 +121,7 @@ class ListTests(Quiet, TestCase):
             self.assertTrue(repr(job))
             self.assertEqual(queue.get(id=job.id).payload_text, job.payload_text)
 
-    def test_the_text_is_there_though_the_value_is_not(self):
+    def test_broken_payload_keeps_its_text(self):
         insert("{broken", queue="other")
         [job] = Queue("other").list_jobs()
         self.assertEqual(job.payload_text, "{broken")
@@ -129,19 +129,19 @@ class ListTests(Quiet, TestCase):
             with self.assertRaisesMessage(SerializationError, f"job {job.pk}"):
                 job.payload  # noqa: B018
 
-    def test_of_the_command(self):
+    def test_stats_command_counts_broken_rows(self):
         out = io.StringIO()
         call_command("nobroker_stats", stdout=out)
         self.assertIn("default", out.getvalue())
 
-    def test_leased_by_hand_settled_by_hand(self):
+    def test_broken_rows_can_be_leased_and_settled_manually(self):
         queue = Queue()
         jobs = queue.lease(100)
         self.assertEqual(len(jobs), len(BROKEN))
         for job in jobs:
             queue.nack(job, error="cannot be read")
 
-    def test_requeued_edited_and_deleted(self):
+    def test_broken_rows_can_be_requeued_edited_and_deleted(self):
         self.assertEqual(Queue().requeue_dead(), len(BROKEN))
         jobs = Job.objects.filter(payload_text="")
         self.assertEqual(transitions.edit(jobs, payload_text="{}"), 2)
@@ -157,7 +157,7 @@ class WaitingTests(Quiet, TestCase):
         call_command("nobroker_stats", "--json", stdout=out)
         return {report["queue"]: report for report in json.loads(out.getvalue())}
 
-    def test_without_a_handler(self):
+    def test_job_without_a_handler_waits_and_is_reported(self):
         insert(queue="orphans")
         Queue("good").enqueue_many(range(20))
         handlers = {"good": {"HANDLER": "tests.test_bad_rows.nothing"}}
@@ -174,7 +174,7 @@ class WaitingTests(Quiet, TestCase):
         self.assertEqual(report["ready"], 1)
         self.assertIn("no HANDLER in settings", report["notes"])
 
-    def test_in_a_queue_that_nobody_serves(self):
+    def test_job_in_an_unserved_queue_waits_and_is_reported(self):
         insert(queue="nobodys")
         Queue("good").enqueue(1)
         work(nothing, ["good"])
@@ -182,7 +182,7 @@ class WaitingTests(Quiet, TestCase):
         self.assertIn("no worker serves it", self.stats()["nobodys"]["notes"])
 
     @mock.patch.object(tasks, "SUPPORTED", False)
-    def test_with_a_task_where_django_has_none(self):
+    def test_task_waits_without_the_tasks_framework(self):
         for task in ("shop.tasks.nosuch", "x" * 255, "a b", "os.system"):
             insert(task=task)
         good = Queue().enqueue_many(range(20))
@@ -202,7 +202,7 @@ class ReapTests(Quiet, TestCase):
         options = QueueOptions()
         return transitions.reap("default", lambda name: options, in_touch=HOUR)
 
-    def test_a_broken_payload_that_expired(self):
+    def test_expired_job_with_a_broken_payload_is_reaped(self):
         queue = Queue()
         queue.enqueue_many(range(20))
         jobs = queue.lease(20)
@@ -216,7 +216,7 @@ class ReapTests(Quiet, TestCase):
         self.assertIn("is not valid JSON", fresh(jobs[7]).last_error)
         self.assertEqual(fresh(jobs[7]).failed_attempts.count(), 2)
 
-    def test_numbers_at_their_limits(self):
+    def test_job_with_counters_at_their_limits_is_reaped(self):
         queue = Queue()
         queue.enqueue_many(range(3))
         jobs = queue.lease(3)

@@ -29,18 +29,18 @@ def setUpModule():
 
 class SettingsTests(TestCase):
     @override_settings(NOBROKER={"MAX_ATEMPTS": 5})
-    def test_manage_check_says_what_is_wrong(self):
+    def test_check_command_reports_invalid_settings(self):
         with self.assertRaisesMessage(CommandError, "nobroker.E002"):
             call_command("check", stdout=StringIO())
 
     @override_settings(NOBROKER={"MAX_ATEMPTS": 5})
-    def test_so_does_the_check_of_a_database(self):
+    def test_database_check_reports_invalid_settings(self):
         with self.assertRaisesMessage(CommandError, "nobroker.E002"):
             call_command("check", databases=["default"], stdout=StringIO())
 
 
 class HandlerTests(SimpleTestCase):
-    def test_paths_that_lead_nowhere(self):
+    def test_unimportable_handlers_warn(self):
         for path, problem in (
             ("tests.work.nosuch", "nosuch"),
             ("tests.work:nosuch", "nosuch"),
@@ -56,7 +56,7 @@ class HandlerTests(SimpleTestCase):
                 self.assertIn("['mail']['HANDLER']", warning.msg)
                 self.assertIn(problem, warning.msg)
 
-    def test_paths_that_lead_somewhere(self):
+    def test_importable_handlers_pass(self):
         options = {"a": {"HANDLER": "builtins.print"}, "b": {"HANDLER": "os.path:join"}, "c": {}}
         with override_settings(NOBROKER={"QUEUES": options}):
             self.assertEqual(run_checks(), [])
@@ -80,13 +80,13 @@ class UsersApart:
 
 class RouterTests(SimpleTestCase):
     @override_settings(DATABASE_ROUTERS=[f"{__name__}.UsersApart"])
-    def test_a_router_that_moves_the_data(self):
+    def test_router_that_moves_the_data_warns(self):
         [warning] = run_checks()
         self.assertEqual(warning.id, "nobroker.W008")
         self.assertIn("auth.User to the database 'users'", warning.msg)
 
     @override_settings(DATABASE_ROUTERS=[f"{__name__}.JobsApart"])
-    def test_a_router_that_splits_jobs_from_data(self):
+    def test_router_that_splits_jobs_from_data_warns(self):
         [warning] = run_checks()
         self.assertEqual(warning.id, "nobroker.W008")
         self.assertIn("on_commit()", warning.hint)
@@ -99,7 +99,7 @@ class DatabaseTests(TestCase):
         found = run_checks(tags=[Tags.database], databases=["default"])
         self.assertEqual([message for message in found if "nobroker" in message.id], [])
 
-    def test_nothing_is_asked_of_a_database_that_is_not_named(self):
+    def test_unnamed_databases_are_not_queried(self):
         with self.assertNumQueries(0):
             self.assertEqual(checks.check_databases(databases=None), [])
             self.assertEqual(checks.check_databases(databases=[]), [])
@@ -107,7 +107,7 @@ class DatabaseTests(TestCase):
     def test_migrations_are_complete(self):
         call_command("makemigrations", "nobroker", check=True, dry_run=True, verbosity=0)
 
-    def test_versions_that_are_too_old(self):
+    def test_too_old_database_version_is_an_error(self):
         floor = checks.FLOORS.get(connection.display_name)
         if floor is None:
             self.skipTest("Django's own floor holds here")
@@ -129,13 +129,13 @@ class ServerTests(TransactionTestCase):
             cursor.execute(statement)
 
     @skipUnless(connection.vendor == "postgresql", "for PostgreSQL")
-    def test_asynchronous_commit(self):
+    def test_asynchronous_commit_warns(self):
         self.run_sql("SET synchronous_commit = off")
         self.addCleanup(connection.close)
         self.assertEqual(self.warnings(), {"nobroker.W004"})
 
     @skipUnless(connection.vendor == "sqlite", "for SQLite")
-    def test_pragmas(self):
+    def test_unsafe_pragmas_warn(self):
         for statement, wanted in (
             ("PRAGMA synchronous = NORMAL", {"nobroker.W004"}),
             ("PRAGMA busy_timeout = 100", {"nobroker.W004", "nobroker.W003"}),
@@ -145,7 +145,7 @@ class ServerTests(TransactionTestCase):
             self.assertEqual(self.warnings(), wanted)
 
     @skipUnless(connection.vendor == "sqlite", "for SQLite")
-    def test_deferred_transactions(self):
+    def test_deferred_transactions_warn(self):
         options = connection.settings_dict["OPTIONS"]
         self.addCleanup(options.__setitem__, "transaction_mode", options.pop("transaction_mode"))
         self.assertEqual(self.warnings(), {"nobroker.W002"})

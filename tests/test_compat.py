@@ -24,7 +24,7 @@ class AtomicBlockTests(TestCase):
             self.assertTrue(compat.in_atomic_block(connection))
             self.assertEqual(compat.atomic_depth(connection), depth + 1)
 
-    def test_fallback(self):
+    def test_atomic_block_checks_work_without_private_attributes(self):
         for is_open in (True, False):
             plain = SimpleNamespace(in_atomic_block=is_open)
             self.assertIs(compat.in_atomic_block(plain), is_open)
@@ -41,29 +41,29 @@ class OnCommitTests(TestCase):
             transaction.set_rollback(True)
         self.assertFalse(compat.is_pending_on_commit(connection, print))
 
-    def test_fallback(self):
+    def test_pending_check_is_false_without_private_attributes(self):
         self.assertFalse(compat.is_pending_on_commit(object(), print))
 
 
 class DriverTests(SimpleTestCase):
     @skipUnless(connection.vendor == "postgresql", "Only PostgreSQL has pools.")
-    def test_detach_pools(self):
+    def test_detach_pools_empties_the_registry(self):
         with mock.patch.dict(connection._connection_pools, {"other": "pool"}, clear=True):
             self.assertEqual(compat.detach_pools(), ["pool"])
             self.assertEqual(connection._connection_pools, {})
 
-    def test_detach_pools_fallback(self):
+    def test_detach_pools_returns_nothing_without_the_registry(self):
         with mock.patch.dict("sys.modules", {"django.db.backends.postgresql.base": object()}):
             self.assertEqual(compat.detach_pools(), [])
 
-    def test_driver_socket(self):
+    def test_driver_socket_unwraps_pymysql(self):
         driver = object()
         self.assertIs(compat.driver_socket(driver), driver)
         self.assertIs(compat.driver_socket(SimpleNamespace(_sock=driver)), driver)
 
 
 class RunningLoopTests(SimpleTestCase):
-    def test_forget_running_loop(self):
+    def test_forget_running_loop_clears_the_loop(self):
         asyncio._set_running_loop(loop := object())
         self.addCleanup(asyncio._set_running_loop, None)
         with mock.patch.object(asyncio, "_set_running_loop", None):
@@ -77,11 +77,11 @@ class RawDeleteTests(TestCase):
     def setUp(self):
         Queue().enqueue_many([1, 2])
 
-    def test_one_statement(self):
+    def test_raw_delete_is_one_statement(self):
         with self.assertNumQueries(1):
             self.assertEqual(compat.raw_delete(Job.objects.all()), 2)
 
-    def test_fallback(self):
+    def test_raw_delete_works_without_the_private_method(self):
         jobs = Job.objects.all()
         with mock.patch.object(jobs, "_raw_delete", None):
             self.assertEqual(compat.raw_delete(jobs), 2)
@@ -105,14 +105,14 @@ class EventLoopTests(SimpleTestCase):
         self.assertIs(inside, loop)
         self.assertIsNot(after, loop)
 
-    async def test_fallback(self):
+    async def test_loop_is_not_shared_without_asgirefs_private_state(self):
         loop = asyncio.get_running_loop()
         with mock.patch.object(compat, "SyncToAsync", object):
             self.assertNotIn(loop, await asyncio.to_thread(self.loops, loop))
 
 
 class TaskTests(TestCase):
-    def test_receiver_ids(self):
+    def test_receiver_ids_lists_connected_receivers(self):
         signal, receiver = Signal(), lambda **kwargs: None
         signal.connect(receiver)
         self.assertEqual(compat.receiver_ids(signal), [id(receiver)])
@@ -122,12 +122,12 @@ class TaskTests(TestCase):
         self.assertTrue(callable(logging.root.callHandlers))
         self.assertTrue(compat.is_patched(object()))
 
-    def test_update_result(self):
+    def test_update_result_sets_the_return_value(self):
         for result in (add.enqueue(1), SimpleNamespace()):
             compat.update_result(result, status="SUCCESSFUL", return_value=7)
             self.assertEqual(result.return_value, 7)
 
-    def test_unvalidated(self):
+    def test_unvalidated_builds_a_task_without_checks(self):
         task = compat.unvalidated(type(add), func=add.func, priority=1000)
         self.assertEqual((task.name, task.priority, task.job_id), ("add", 1000, None))
 
@@ -142,12 +142,12 @@ class CommandLineTests(SimpleTestCase):
         compat.inherit_command_line(verb := BaseCommand(), command)
         self.assertTrue(verb.create_parser("manage.py", "verb").called_from_command_line)
 
-    def test_fallback(self):
+    def test_unknown_command_is_not_from_the_command_line(self):
         self.assertFalse(compat.is_from_command_line(object()))
 
 
 class LoggingRestorerTests(SimpleTestCase):
-    def test_restores_the_threshold(self):
+    def test_restorer_undoes_logging_disable(self):
         restore = compat.logging_restorer()
         self.addCleanup(logging.disable, logging.root.manager.disable)
         logging.disable()

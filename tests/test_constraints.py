@@ -29,15 +29,15 @@ class RefusalTests(TestCase):
     def tearDown(self):
         self.assertEqual(Job.objects.count(), 0)
 
-    def test_states(self):
+    def test_unknown_states_are_refused(self):
         for state in ("", "Ready", "READY", "ready ", "running", "x" * 11, None, 5):
             self.assertRefused(state=state)
 
-    def test_queues(self):
+    def test_invalid_queue_names_are_refused(self):
         for queue in ("", " ", "a b", "a,b", "é", "*", "a/b", "a\n", "x" * 129, "x" * 300, None):
             self.assertRefused(queue=queue)
 
-    def test_numbers(self):
+    def test_numbers_out_of_range_are_refused(self):
         for column, values in {
             "priority": (-101, 101, 40_000, None),
             "attempts": (-1, 32_768, 2**40, None),
@@ -50,22 +50,22 @@ class RefusalTests(TestCase):
             for value in values:
                 self.assertRefused(**{column: value})
 
-    def test_nulls(self):
+    def test_nulls_in_required_columns_are_refused(self):
         for column in ("task", "backend", "leased_by", "error_class", "progress_note", "payload"):
             self.assertRefused(**{column: None})
 
-    def test_a_lease_without_a_deadline_and_a_deadline_without_a_lease(self):
+    def test_lease_deadline_must_match_the_leased_state(self):
         self.assertRefused(state="leased")
         self.assertRefused(state="ready", lease_expires_at=NOW)
         self.assertRefused(state="done", finished_at=NOW, lease_expires_at=NOW)
 
-    def test_an_end_without_a_time_and_a_time_without_an_end(self):
+    def test_finished_at_must_match_a_finished_state(self):
         for state in ("done", "dead", "cancelled"):
             self.assertRefused(state=state)
         self.assertRefused(state="ready", finished_at=NOW)
         self.assertRefused(state="leased", lease_expires_at=NOW, finished_at=NOW)
 
-    def test_times(self):
+    def test_invalid_times_are_refused(self):
         poison = [
             "1969-12-31 23:59:59",
             "10000-01-01 00:00:00",
@@ -89,7 +89,7 @@ class RefusalTests(TestCase):
             self.assertRefused(state="leased", lease_expires_at=value)
             self.assertRefused(state="done", finished_at=value)
 
-    def test_a_key_that_is_taken(self):
+    def test_duplicate_key_in_a_queue_is_refused(self):
         Queue().enqueue({}, job_id="key")
         self.assertRefused(job_id="key")
         insert(job_id="Key")
@@ -98,7 +98,7 @@ class RefusalTests(TestCase):
 
 
 class AcceptanceTests(TestCase):
-    def test_the_bounds_themselves(self):
+    def test_boundary_values_are_accepted(self):
         for columns in (
             {"priority": -100}, {"priority": 100}, {"attempts": 32_767}, {"max_attempts": 1},
             {"fence": 2**62 - 1}, {"snoozes": 2_000_000_000}, {"progress": 0}, {"progress": 1},
@@ -118,14 +118,14 @@ class AcceptanceTests(TestCase):
         found = set(Job.objects.values_list("state", flat=True))
         self.assertEqual(found, set(State.values))
 
-    def test_a_row_cannot_be_made_bad_later(self):
+    def test_constraints_also_apply_to_updates(self):
         job = Queue().enqueue({})
         for columns in ({"priority": 101}, {"state": "odd"}, {"queue": "a b"}):
             with self.subTest(**columns), self.assertRaises(DatabaseError), transaction.atomic():
                 alter(job, **columns)
 
     @skipUnless(connection.vendor == "sqlite", "other databases know their types")
-    def test_text_in_a_column_of_numbers(self):
+    def test_text_in_a_number_column_is_refused(self):
         for column in ("priority", "attempts", "max_attempts", "fence", "lease_losses", "snoozes"):
             with (
                 self.subTest(column=column),

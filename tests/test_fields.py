@@ -46,7 +46,7 @@ class UTCDateTimeTests(TestCase):
         self.assertAlmostEqual(stored(job), wanted.timestamp(), delta=0.01)
         self.assertTrue(Job.objects.filter(pk=job.pk, available_at=value).exists())
 
-    def test_an_aware_instant(self):
+    def test_aware_datetime_round_trips(self):
         ahead = timezone(timedelta(hours=5, minutes=30))
         for given in self.settings_to_try:
             with self.subTest(**given), self.settings(**given):
@@ -54,12 +54,12 @@ class UTCDateTimeTests(TestCase):
                 self.assertRoundTrip(WHEN.astimezone(ahead), WHEN)
 
     @override_settings(USE_TZ=False, TIME_ZONE="Asia/Shanghai")
-    def test_a_naive_instant_is_of_the_projects_zone(self):
+    def test_naive_datetime_is_in_the_projects_time_zone(self):
         naive = datetime(2030, 6, 1, 20, 30)  # noqa: DTZ001
         self.assertRoundTrip(naive, datetime(2030, 6, 1, 12, 30, tzinfo=UTC))
 
     @override_settings(USE_TZ=False, TIME_ZONE="Europe/Berlin")
-    def test_both_hours_of_the_night_when_clocks_go_back(self):
+    def test_repeated_hour_at_the_end_of_dst_round_trips(self):
         for hour in (0, 1):
             when = datetime(2026, 10, 25, hour, 30, tzinfo=UTC)
             with self.subTest(hour=hour):
@@ -122,7 +122,7 @@ class UncheckedTimeTests(TestCase):
             if connection.vendor == "mysql":
                 cursor.execute("SET sql_mode = @strict")
 
-    def test_what_is_no_time_reads_as_none(self):
+    def test_invalid_stored_time_reads_as_none(self):
         job = Queue().enqueue({})
         WorkerProcess.objects.create(identity="odd", queues="*")
         for value in self.odd:
@@ -136,7 +136,7 @@ class UncheckedTimeTests(TestCase):
                     self.assertIsNone(WorkerProcess.objects.get().quiet_until)
         self.assertEqual(Queue().lease_one(), job)
 
-    def test_a_time_reads_as_it_is(self):
+    def test_valid_stored_time_reads_unchanged(self):
         job = Queue().enqueue({})
         alter(job, expired_seen_at=WHEN)
         latest = Max("expired_seen_at", filter=Q(queue="default"))
@@ -157,7 +157,7 @@ class SubqueryTests(TestCase):
         Queue("b").enqueue({})
         self.same = Job.objects.filter(pk=self.job.pk)
 
-    def test_jobs_chosen_by_a_subquery(self):
+    def test_jobs_can_be_filtered_by_a_subquery(self):
         for given in UTCDateTimeTests.settings_to_try:
             for name in ("queue", "job_id", "payload_text", "available_at"):
                 with self.subTest(name, **given), self.settings(**given):
@@ -166,7 +166,7 @@ class SubqueryTests(TestCase):
                     found = Job.objects.filter(**{name: self.same.values(name)[:1]})
                     self.assertIn(self.job, found)
 
-    def test_and_what_it_finds_is_read_like_a_column(self):
+    def test_subquery_values_are_converted_like_columns(self):
         for given in UTCDateTimeTests.settings_to_try:
             with self.subTest(**given), self.settings(**given):
                 found = Job.objects.annotate(
@@ -177,7 +177,7 @@ class SubqueryTests(TestCase):
 
 
 class SecondsBetweenTests(TestCase):
-    def test_of_what_was_read_and_of_what_was_set(self):
+    def test_seconds_between_handles_loaded_and_assigned_times(self):
         Queue().enqueue(1)
         [job] = Queue().lease()
         waited = seconds_between(job, "available_at", "leased_at")
@@ -194,7 +194,7 @@ class PreparationTests(SimpleTestCase):
 
 
 class BytewiseTests(TestCase):
-    def test_keys_that_collations_take_for_one(self):
+    def test_keys_equal_under_a_collation_stay_distinct(self):
         keys = ["key", "Key", "KEY", "kéy", "ke\u0301y", "key ", " key", "key\t", "ß", "ss", "𝐤ey"]
         jobs = [Queue().enqueue(key, job_id=key) for key in keys]
         self.assertEqual(len({job.id for job in jobs}), len(keys))
@@ -202,7 +202,7 @@ class BytewiseTests(TestCase):
             with self.subTest(key=key):
                 self.assertEqual(Queue().get(key).payload, key)
 
-    def test_they_sort_by_bytes(self):
+    def test_keys_sort_by_bytes(self):
         for key in ("b", "B", "a", "é", "_"):
             Queue().enqueue({}, job_id=key)
         found = Job.objects.order_by("job_id").values_list("job_id", flat=True)
@@ -212,12 +212,12 @@ class BytewiseTests(TestCase):
         Queue("emails").enqueue({})
         self.assertEqual(Queue("Emails").stats().total, 0)
 
-    def test_four_bytes_in_every_text(self):
+    def test_four_byte_characters_are_stored(self):
         WorkerProcess.objects.create(identity="\U0001f600", name="\U0001f600", queues="\U0001f600")
         self.assertEqual(WorkerProcess.objects.get().queues, "\U0001f600")
 
     @skipUnless(connection.vendor == "sqlite", "other databases refuse such bytes")
-    def test_bytes_that_are_no_text(self):
+    def test_invalid_utf8_is_read_escaped(self):
         job = Queue().enqueue({}, job_id="key")
         with connection.cursor() as cursor:
             cursor.execute("UPDATE nobroker_job SET payload = CAST(x'22ff22' AS TEXT)")

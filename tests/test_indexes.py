@@ -21,7 +21,7 @@ def collected(*calls):
 
 
 class DeconstructionTests(SimpleTestCase):
-    def test_a_migration_can_make_the_index_again(self):
+    def test_index_survives_deconstruction(self):
         path, args, kwargs = INDEX.deconstruct()
         again = PartialIndex(*args, **kwargs)
         self.assertEqual(path, "django_nobroker.indexes.PartialIndex")
@@ -30,7 +30,7 @@ class DeconstructionTests(SimpleTestCase):
         self.assertIn("instead=", text)
         self.assertIn("import django_nobroker.indexes", imports)
 
-    def test_so_with_the_constraint(self):
+    def test_constraint_survives_deconstruction(self):
         constraint = KeyConstraint(fields=["queue", "job_id"], name="x")
         path, args, kwargs = constraint.deconstruct()
         self.assertEqual(path, "django_nobroker.indexes.KeyConstraint")
@@ -38,21 +38,21 @@ class DeconstructionTests(SimpleTestCase):
 
 
 class SchemaTests(TransactionTestCase):
-    def test_an_index_covers_its_rows_where_it_can(self):
+    def test_index_is_partial_where_supported(self):
         [statement] = collected(("add_index", Job, INDEX))
         if connection.features.supports_partial_indexes:
             self.assertRegex(statement, r"\(.queue.\) WHERE .state. = 'ready'")
         else:
             self.assertRegex(statement, r"\(.state., .queue.\)")
 
-    def test_one_that_few_need_is_nowhere_else(self):
+    def test_index_without_a_fallback_is_skipped_where_unsupported(self):
         index = PartialIndex(fields=["queue"], name="x", where=models.Q(state="dead"), instead=[])
         statements = collected(("add_index", Job, index), ("remove_index", Job, index))
         is_made = connection.features.supports_partial_indexes
         self.assertEqual("INDEX" in statements[0], is_made)
         self.assertEqual("INDEX" in statements[1], is_made)
 
-    def test_the_key_can_be_dropped_and_made_again(self):
+    def test_key_constraint_can_be_dropped_and_recreated(self):
         [key] = [each for each in Job._meta.constraints if each.name == "nobroker_job_key"]
         statements = collected(("remove_constraint", Job, key), ("add_constraint", Job, key))
         made = [each for each in statements if "nobroker_job_key" in each][-1]
@@ -60,7 +60,7 @@ class SchemaTests(TransactionTestCase):
         if connection.features.supports_partial_indexes:
             self.assertRegex(made, "WHERE .job_id. IS NOT NULL")
 
-    def test_all_are_there_by_their_names(self):
+    def test_all_named_indexes_exist(self):
         with connection.cursor() as cursor:
             found = connection.introspection.get_constraints(cursor, Job._meta.db_table)
         partial = connection.features.supports_partial_indexes

@@ -32,10 +32,10 @@ class HolderTests(TestCase):
                 call()
         self.assertEqual(self.queue.get(id=job.id).state, "leased")
 
-    def test_one_that_was_only_read_does_not(self):
+    def test_job_from_get_does_not_hold_the_lease(self):
         self.assertRefusedAll(self.queue.get(id=self.job.id))
 
-    def test_nor_one_from_a_list(self):
+    def test_job_from_a_list_does_not_hold_the_lease(self):
         self.assertRefusedAll(self.queue.list_jobs("leased")[0])
 
     def take_away(self):
@@ -44,19 +44,19 @@ class HolderTests(TestCase):
         bring_forward(self.job)
         return self.queue.lease_one()
 
-    def test_nor_one_that_was_read_again_after_another_leased_it(self):
+    def test_refreshed_job_does_not_hold_anothers_lease(self):
         self.take_away()
         self.job.refresh_from_db()
         self.assertRefusedAll(self.job)
 
-    def test_nor_what_a_nack_returns(self):
+    def test_job_returned_by_nack_does_not_hold_the_lease(self):
         nacked = self.queue.nack(self.job, delay=0)
         other = self.queue.lease_one()
         nacked.refresh_from_db()
         self.assertRefusedAll(nacked)
         self.queue.ack(other)
 
-    def test_nor_one_of_another_database(self):
+    def test_job_of_another_database_is_refused(self):
         self.job._state.db = "other"
         for call in (
             self.queue.ack,
@@ -68,11 +68,11 @@ class HolderTests(TestCase):
                 call(self.job)
         self.assertEqual(self.queue.get(id=self.job.id).state, "leased")
 
-    def test_what_an_extension_returns_does(self):
+    def test_job_returned_by_extend_holds_the_lease(self):
         self.queue.ack(self.queue.extend(self.job, 60))
         self.assertEqual(self.queue.get(id=self.job.id).state, "done")
 
-    def test_unless_the_lease_was_lost_before_the_row_was_read(self):
+    def test_job_returned_by_extend_does_not_hold_a_lease_lost_meanwhile(self):
         """Between the two statements of extend()."""
 
         def get_after_loss(queue, *, id):
@@ -83,7 +83,7 @@ class HolderTests(TestCase):
             extended = self.queue.extend(self.job, 60)
         self.assertRefusedAll(extended)
 
-    def test_it_still_does_after_a_second_lease_was_refused(self):
+    def test_job_keeps_its_lease_after_an_empty_lease_call(self):
         self.assertIsNone(self.queue.lease_one())
         self.queue.ack(self.job)
 
@@ -109,12 +109,12 @@ class ErrorTests(TestCase):
         self.lease = transitions.lease
         return mock.patch.object(transitions, "lease", lease)
 
-    def test_what_was_leased_before_it_reaches_the_caller(self):
+    def test_jobs_leased_before_an_error_are_returned(self):
         with self.fail_at(2):
             self.assertEqual(self.queue.lease(2), [self.high])
         self.assertEqual(self.queue.lease(2), [self.low])
 
-    def test_with_nothing_leased_it_is_raised(self):
+    def test_error_is_raised_if_nothing_was_leased(self):
         with self.fail_at(1), self.assertRaises(OperationalError):
             self.queue.lease(2)
         self.assertEqual(self.queue.stats().ready, 2)
@@ -133,7 +133,7 @@ class ReapingByHandTests(TestCase):
         Queue().lease_one()
         return Queue().get(id=self.job.id)
 
-    def test_only_when_it_was_seen_expired_a_whole_timeout_ago(self):
+    def test_lease_reaps_only_jobs_noted_a_whole_timeout_ago(self):
         self.assertEqual(self.job_after_lease().state, "leased")
         seen_expired(self.job, seconds=29)
         self.assertEqual(self.job_after_lease().state, "leased")
@@ -141,7 +141,7 @@ class ReapingByHandTests(TestCase):
         job = self.job_after_lease()
         self.assertEqual((job.state, job.lease_losses), ("ready", 1))
 
-    def test_not_one_beside_it_that_was_seen_for_the_first_time(self):
+    def test_lease_does_not_reap_a_newly_noted_job(self):
         self.job_after_lease()
         Queue().enqueue({})
         other = Queue().lease_one()
@@ -150,13 +150,13 @@ class ReapingByHandTests(TestCase):
         self.assertEqual(self.job_after_lease().state, "ready")
         self.assertEqual(Queue().get(id=other.id).state, "leased")
 
-    def test_not_when_it_was_held_up(self):
+    def test_delayed_reap_is_skipped(self):
         seen_expired(self.job, seconds=31)
         with mock.patch.object(sweep, "PATIENCE", -1):
             self.assertEqual(self.job_after_lease().state, "leased")
         self.assertEqual(self.job_after_lease().state, "ready")
 
-    def test_one_object_scans_only_every_few_seconds(self):
+    def test_queue_object_scans_only_every_few_seconds(self):
         queue = Queue()
         queue.lease_one()
         seen_expired(self.job, seconds=31)
@@ -166,7 +166,7 @@ class ReapingByHandTests(TestCase):
         queue.lease_one()
         self.assertEqual(queue.get(id=self.job.id).state, "ready")
 
-    def test_not_one_that_was_renewed_meanwhile(self):
+    def test_renewed_lease_is_not_reaped(self):
         seen_expired(self.job, seconds=3600)
         alter(self.job, lease_expires_at=Ahead(-5))
         self.assertEqual(self.job_after_lease().state, "leased")

@@ -24,7 +24,7 @@ class UpgradeTests(TransactionTestCase):
             found = connection.introspection.get_constraints(cursor, Job._meta.db_table)
         return sorted(found)
 
-    def test_from_the_tables_before_recovery(self):
+    def test_upgrade_from_the_first_tables_keeps_all_jobs(self):
         constraints = self.constraints()
         queue = Queue("upgraded")
         kept, leased, deleted = queue.enqueue_many(["kept", "leased", "deleted"], max_attempts=5)
@@ -76,7 +76,7 @@ class ReleaseBeforeTests(TestCase):
         state = MigrationLoader(connection).project_state(("nobroker", "0002_admin"))
         return state.apps.get_model("nobroker", model)
 
-    def test_its_jobs_are_enqueued_leased_and_done(self):
+    def test_previous_release_can_enqueue_lease_and_finish_jobs(self):
         jobs = self.known("Job").objects
         queue = Queue("old")
         job = queue.get(id=jobs.create(queue="old", payload_text='"x"').pk)
@@ -88,6 +88,6 @@ class ReleaseBeforeTests(TestCase):
         )
         self.assertEqual(queue.get(id=job.pk).state, State.DONE)
 
-    def test_its_workers_are_shown(self):
+    def test_previous_releases_workers_are_listed(self):
         self.known("WorkerProcess").objects.create(identity="old", queues="*")
         self.assertTrue(WorkerProcess.objects.up().filter(pk="old").exists())

@@ -18,7 +18,7 @@ from .rows import alter, bring_forward, expire, insert
 
 
 class SchemaTests(SimpleTestCase):
-    def test_all_tables_carry_the_name(self):
+    def test_all_tables_have_the_app_prefix(self):
         tables = {model._meta.db_table for model in apps.get_app_config("nobroker").get_models()}
         names = "job attempt queue worker minute total meta schedule periodic"
         names += " gate_lock ticket step batch"
@@ -30,7 +30,7 @@ class SchemaTests(SimpleTestCase):
                 with self.subTest(field=field.name):
                     self.assertTrue(field.has_db_default() or field.null)
 
-    def test_no_attempt_holds_its_job_back(self):
+    def test_attempts_have_no_foreign_key_constraint(self):
         self.assertFalse(Attempt._meta.get_field("job").db_constraint)
 
 
@@ -49,7 +49,7 @@ class RawDefaultsTests(TestCase):
         with self.assertRaises(Exception), connection.cursor() as cursor:  # noqa: B017
             cursor.execute("INSERT INTO nobroker_job (queue) VALUES ('emails')")
 
-    def test_ids_are_never_used_again(self):
+    def test_ids_are_never_reused(self):
         first = Queue().enqueue({})
         Queue().purge()
         self.assertGreater(Queue().enqueue({}).id, first.id)
@@ -62,17 +62,17 @@ class JobTests(TestCase):
         job.payload_text = "[2]"
         self.assertEqual(job.payload, [2])
 
-    def test_a_payload_of_null_is_a_payload(self):
+    def test_null_is_a_valid_payload(self):
         self.assertIsNone(Queue().enqueue(None).payload)
 
-    def test_a_broken_payload_says_whose_it_is(self):
+    def test_broken_payload_error_names_the_job(self):
         insert("{", job_id="key")
         job = Queue().get("key")
         with self.assertRaisesMessage(SerializationError, str(job)):
             job.payload  # noqa: B018
         self.assertEqual(job.payload_text, "{")
 
-    def test_names(self):
+    def test_str_names_the_job_and_its_queue(self):
         job = Queue("emails").enqueue({}, job_id="key")
         self.assertEqual(str(job), f"job {job.id} (key) in queue emails")
         forged = Queue("emails").enqueue({}, job_id="1\nERROR \u202eall is lost")
@@ -80,7 +80,7 @@ class JobTests(TestCase):
         self.assertEqual(str(forged), named)
         self.assertEqual(str(QueueControl(queue="emails")), "queue emails")
 
-    def test_what_the_database_chose_is_there_to_read(self):
+    def test_database_defaults_are_readable_after_enqueue(self):
         job = Queue().enqueue({})
         for field in Job._meta.concrete_fields:
             with self.subTest(field=field.name):
@@ -111,7 +111,7 @@ class RoutedTests(TestCase):
     def routed_by(self, router):
         return self.settings(DATABASE_ROUTERS=[f"{__name__}.{router.__name__}"])
 
-    def test_what_was_not_loaded(self):
+    def test_deferred_fields_ignore_the_router(self):
         [held] = Queue().lease()
         for router in self.routers:
             job = Job.objects.only("id").get()
@@ -146,7 +146,7 @@ class RoutedTests(TestCase):
             self.assertEqual(transitions.requeue(Job.objects.all()), 1)
             self.assertEqual(transitions.delete(Job.objects.all()), 1)
 
-    def test_all_of_it(self):
+    def test_refresh_from_db_ignores_the_router(self):
         for priority, router in enumerate(self.routers, 1):
             alter(self.job, priority=priority)
             with self.subTest(router=router.__name__), self.routed_by(router):
@@ -155,13 +155,13 @@ class RoutedTests(TestCase):
                 self.job.refresh_from_db(fields=["state"])
                 async_to_sync(self.job.arefresh_from_db)()
 
-    def test_elsewhere_if_it_is_asked_to(self):
+    def test_refresh_from_db_respects_using(self):
         with self.assertRaises(ConnectionDoesNotExist):
             self.job.refresh_from_db(using="nowhere")
 
 
 class QuerySetTests(TestCase):
-    def test_each_finds_its_own(self):
+    def test_each_filter_returns_its_own_jobs(self):
         due, later = Queue().enqueue(1), Queue().enqueue(2, delay=3600)
         Queue().enqueue(3, priority=9)
         [held] = Queue().lease()
@@ -176,7 +176,7 @@ class QuerySetTests(TestCase):
         self.assertEqual(jobs.in_queue("default").count(), 4)
         self.assertEqual(State.LEASED, jobs.get(pk=held.pk).state)
 
-    def test_what_was_delayed_becomes_due(self):
+    def test_delayed_job_becomes_due(self):
         job = Queue().enqueue({}, delay=3600)
         bring_forward(job)
         self.assertEqual(list(Job.objects.due()), [job])

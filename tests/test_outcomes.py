@@ -9,12 +9,12 @@ from django_nobroker import QueueError, Reject, Retry, Snooze
 
 
 class OutcomeTests(SimpleTestCase):
-    def test_a_reason_is_the_text(self):
+    def test_reason_is_the_exception_text(self):
         self.assertEqual(str(Reject("no such user")), "no such user")
         self.assertEqual(str(Retry("busy", delay=5)), "busy")
         self.assertTrue(str(Reject()) and str(Retry()))
 
-    def test_durations(self):
+    def test_timedeltas_are_converted_to_seconds(self):
         self.assertEqual(Snooze(timedelta(minutes=1)).seconds, 60)
         self.assertEqual(Retry(delay=timedelta(seconds=2)).delay, 2)
         self.assertEqual(Retry().delay, 0)
@@ -25,7 +25,7 @@ class OutcomeTests(SimpleTestCase):
             with self.subTest(seconds=seconds), self.assertRaises(QueueError):
                 Snooze(seconds)
 
-    def test_an_impossible_delay(self):
+    def test_invalid_retry_delay_is_refused(self):
         for delay in (math.nan, math.inf, 10**12, "1"):
             with self.subTest(delay=delay), self.assertRaises(QueueError):
                 Retry(delay=delay)

@@ -38,17 +38,17 @@ django.setup()
 
 
 class NamesTests(SimpleTestCase):
-    def test_every_name_can_be_had(self):
+    def test_every_exported_name_can_be_imported(self):
         for name in django_nobroker.__all__:
             with self.subTest(name=name):
                 # In particular no module of the same name.
                 self.assertTrue(callable(getattr(django_nobroker, name)))
 
-    def test_no_other_name_can(self):
+    def test_unknown_name_raises_attribute_error(self):
         with self.assertRaisesMessage(AttributeError, "'Quue'"):
             django_nobroker.Quue  # noqa: B018
 
-    def test_settings_may_import_it(self):
+    def test_package_can_be_imported_from_settings(self):
         code = (
             "import sys; from django_nobroker import BackoffPolicy, Snooze, policy;"
             "assert not [m for m in sys.modules if m.endswith(('.models', '.worker', '.queue'))]"
@@ -59,14 +59,14 @@ class NamesTests(SimpleTestCase):
     def test_task_can_be_defined_before_django_is_set_up(self):
         finish(spawn("-c", EARLY_TASK))
 
-    def test_the_app(self):
+    def test_app_config_has_its_label_and_name(self):
         config = apps.get_app_config("nobroker")
         self.assertEqual(config.name, "django_nobroker")
         self.assertEqual(str(config.verbose_name), "Background jobs")
 
 
 class MigrationTests(TransactionTestCase):
-    def test_to_nothing_and_back(self):
+    def test_migrations_can_be_reversed_and_reapplied(self):
         Queue().enqueue({})
         self.addCleanup(call_command, "migrate", "nobroker", verbosity=0)
         call_command("migrate", "nobroker", "zero", verbosity=0)
@@ -77,7 +77,7 @@ class MigrationTests(TransactionTestCase):
         job = Queue().enqueue({"a": 1}, job_id="key")
         self.assertEqual(Queue().lease_one(), job)
 
-    def test_the_sql_can_be_shown(self):
+    def test_sqlmigrate_works_in_both_directions(self):
         for backwards in (False, True):
             out = StringIO()
             call_command("sqlmigrate", "nobroker", "0001", backwards=backwards, stdout=out)

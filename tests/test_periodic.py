@@ -128,7 +128,7 @@ class ClockChangeTests(SimpleTestCase):
         # 02:10 for the second time.
         self.assertEqual(times.after(utc("2026-10-25 01:10")), utc("2026-10-26 01:30"))
 
-    def test_every_quarter_of_an_hour_goes_by_the_time_that_passes(self):
+    def test_quarter_hour_slots_stay_even_across_dst(self):
         for start in ("2026-03-28", "2026-10-24"):
             found = slots(
                 Times(cron="*/15 * * * *", timezone="Europe/Berlin"),
@@ -138,7 +138,7 @@ class ClockChangeTests(SimpleTestCase):
             gaps = {later - slot for slot, later in pairwise(found)}
             self.assertEqual(gaps, {timedelta(minutes=15)})
 
-    def test_they_are_those_of_a_clock_that_is_watched(self):
+    def test_slots_match_a_simulated_clock(self):
         crons = ("30 2 * * *", "*/20 1-3 * * *", "0 */2 * * *", "15 * * * *", "5 0,3 1 * *")
         year = os.environ.get("PERIODIC_YEAR")
         for zone, changes in CHANGES.items():
@@ -158,7 +158,7 @@ class SlotTests(SimpleTestCase):
         self.assertEqual(times.after(utc("2026-10-25 00:59:59.9")), utc("2026-10-25 01:00"))
         self.assertEqual(times.after(utc("2026-10-25 01:00")), utc("2026-10-25 02:00"))
 
-    def test_leap_days(self):
+    def test_leap_day_slots_skip_other_years(self):
         leap = Times(cron="0 9 29 2 *")
         for now, expected in (
             ("2027-03-01", "2028"),
@@ -167,7 +167,7 @@ class SlotTests(SimpleTestCase):
         ):
             self.assertEqual(leap.after(utc(now)), utc(f"{expected}-02-29 09:00"))
 
-    def test_of_missed_slots_the_latest_is_found(self):
+    def test_latest_missed_slot_is_found(self):
         first = utc("2026-06-01 12:00")
         for now, latest, missed in (
             ("2026-06-01 12:00:30", "2026-06-01 12:00", 0),
@@ -178,7 +178,7 @@ class SlotTests(SimpleTestCase):
                 with self.subTest(now=now, times=times):
                     self.assertEqual(times.latest(first, utc(now)), (utc(latest), missed))
 
-    def test_the_latest_of_many_may_be_long_ago(self):
+    def test_latest_missed_slot_is_found_after_a_long_gap(self):
         times = Times(cron="* 9-17 * * 1-5")
         monday = utc("2026-06-01 09:00")
         self.assertEqual(
@@ -200,7 +200,7 @@ class CheckTests(SimpleTestCase):
                 check(value, "x")
             yield str(caught.exception)
 
-    def test_a_cron_expression(self):
+    def test_cron_expressions_are_validated(self):
         for text in ("0 7 * * 1-5", "*/5 * * * *", "0 0 L * *", "0 0 * * MON#1", "59 23 29 2 *"):
             self.assertEqual(checked_cron(text, "x"), text)
         bad = ("", None, 5, "@daily", "* * * *", "* * * * * *", "0 0 1 1 * 2026 x", "0 " * 200)
@@ -224,18 +224,18 @@ class CheckTests(SimpleTestCase):
             with self.subTest(given):
                 self.assertEqual(checked_cron(given, "x"), stored)
 
-    def test_without_cronsim_it_says_what_to_install(self):
+    def test_missing_cronsim_error_says_what_to_install(self):
         with mock.patch.dict("sys.modules", {"cronsim": None}):
             [said] = self.refused(checked_cron, "0 7 * * *")
         self.assertIn("pip install 'django-nobroker[cron]'", said)
 
-    def test_an_interval(self):
+    def test_intervals_are_validated(self):
         for value, seconds in ((1, 1), (60.0, 60), (timedelta(hours=1), 3600)):
             self.assertEqual(checked_every(value, "x"), seconds)
         bad = (0, -5, 0.5, 1.5, True, "60", None, float("nan"), 2**31, timedelta(milliseconds=10))
         self.assertEqual(len(list(self.refused(checked_every, *bad))), len(bad))
 
-    def test_a_time_zone(self):
+    def test_time_zones_are_validated(self):
         self.assertEqual(checked_timezone("Europe/Berlin", "x"), "Europe/Berlin")
         bad = (
             "Europe/Berln",
@@ -250,7 +250,7 @@ class CheckTests(SimpleTestCase):
         for said in self.refused(checked_timezone, *bad):
             self.assertIn("not a known time zone", said)
 
-    def test_a_name(self):
+    def test_names_are_validated(self):
         self.assertEqual(checked_name("Nightly report, für alle"), "Nightly report, für alle")
         bad = ("", " x", "a\nb", "\0", "\ud800", None, 5, "x" * 129)
         self.assertEqual(

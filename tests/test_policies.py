@@ -10,7 +10,7 @@ from django_nobroker.policies import Policy, policy_of
 
 
 class PolicyTests(SimpleTestCase):
-    def test_leaves_the_function_as_it_is(self):
+    def test_policy_returns_the_same_function(self):
         def send(job):
             return job
 
@@ -19,17 +19,17 @@ class PolicyTests(SimpleTestCase):
         self.assertEqual(decorated(5), 5)
         self.assertEqual(policy_of(send).max_attempts, 3)
 
-    def test_without_one_all_is_left_to_the_queue(self):
+    def test_undecorated_function_has_the_default_policy(self):
         self.assertEqual(policy_of(print), Policy())
         self.assertEqual(policy_of(functools.partial(print)), Policy())
 
-    def test_backoff_as_a_dictionary(self):
+    def test_backoff_may_be_a_dictionary(self):
         @policy(backoff={"base": 5.0})
         def send(job): ...
 
         self.assertEqual(policy_of(send).backoff, BackoffPolicy(base=5.0))
 
-    def test_above_task_it_says_where_to_go(self):
+    def test_policy_above_task_is_refused_with_advice(self):
         class Task:
             module_path = "app.tasks.send"
 
@@ -40,7 +40,7 @@ class PolicyTests(SimpleTestCase):
             with self.assertRaisesMessage(kind, "below @task"):
                 policy(max_attempts=3)(Task())
 
-    def test_impossible_values(self):
+    def test_invalid_values_are_refused(self):
         for given in (
             {"max_attempts": 0},
             {"max_attempts": 32_768},
@@ -56,7 +56,7 @@ class PolicyTests(SimpleTestCase):
             with self.subTest(given=given), self.assertRaises(QueueError):
                 policy(**given)
 
-    def test_a_backoff_that_is_none(self):
+    def test_invalid_backoff_is_refused(self):
         for backoff in (5, "slow", lambda attempt: 3, {"bse": 1.0}):
             with self.subTest(backoff=backoff), self.assertRaises(QueueError):
                 policy(backoff=backoff)
@@ -66,17 +66,17 @@ class RetriesTests(SimpleTestCase):
     def test_exceptions_are_retried(self):
         self.assertTrue(Policy().retries(ValueError()))
 
-    def test_outside_retry_on_they_are_not(self):
+    def test_errors_outside_retry_on_are_not_retried(self):
         chosen = Policy(retry_on=(OSError, ValueError))
         self.assertTrue(chosen.retries(ConnectionError()))
         self.assertFalse(chosen.retries(KeyError()))
 
-    def test_dead_on_beats_retry_on(self):
+    def test_dead_on_takes_precedence_over_retry_on(self):
         chosen = Policy(retry_on=OSError, dead_on=FileNotFoundError)
         self.assertTrue(chosen.retries(PermissionError()))
         self.assertFalse(chosen.retries(FileNotFoundError()))
 
-    def test_what_is_no_exception_is_a_failed_attempt(self):
+    def test_base_exceptions_are_retried_by_default(self):
         for error in (SystemExit(), KeyboardInterrupt(), GeneratorExit(), asyncio.CancelledError()):
             with self.subTest(error=error):
                 self.assertTrue(Policy().retries(error))

@@ -134,7 +134,7 @@ def texts_of(payload, task=""):
 
 class JobTextsTests(SimpleTestCase):
     @skipUnless(SUPPORTED, "Requires tasks.")
-    def test_positional_arguments(self):
+    def test_positional_arguments_are_masked_by_parameter_name(self):
         for name, visible in {
             "charge": ["a"],
             "revoke": ["a"],
@@ -149,13 +149,13 @@ class JobTextsTests(SimpleTestCase):
                 shown = [arg for arg in texts.payload_value["args"] if MASK not in arg]
                 self.assertEqual(shown, visible)
 
-    def test_secret_in_a_url_in_bytes_or_as_a_number(self):
+    def test_secret_is_masked_in_urls_bytes_and_numbers(self):
         texts = texts_of({"token": "a/b é+", "cardnumber": 4111111111111111})
         self.assertEqual(texts.text(urlencode({"t": "a/b é+"})), f"t={MASK}")
         self.assertEqual(texts.text(str("a/b é+".encode())), f"b'{MASK}'")
         self.assertEqual(texts.value("[4111111111111111, 1.5e-7, null]"), [MASK, 1.5e-7, None])
 
-    def test_secret_repeated_in_the_payload(self):
+    def test_secret_repeated_in_the_payload_is_masked(self):
         texts = texts_of({"token": CANARY, "url": f"/?t={CANARY}"})
         self.assertNotIn(CANARY, texts.payload + texts.arguments)
 
@@ -174,7 +174,7 @@ class JobTextsTests(SimpleTestCase):
             texts = JobTexts(Job(task="", payload_text=text))
             self.assertEqual(texts.text(f"bad {CANARY}"), f"bad {MASK}")
 
-    def test_deepest_valid_payload(self):
+    def test_secret_in_the_deepest_valid_payload_is_masked(self):
         text = "[" * 498 + json.dumps({"token": CANARY}) + "]" * 498
         self.assertIn(MASK, JobTexts(Job(task="", payload_text=text)).arguments)
 

@@ -44,7 +44,7 @@ def fail(job):
 
 
 class WorkerMixin(Quiet):
-    def test_what_became_of_each_job(self):
+    def test_each_outcome_sends_its_signal(self):
         Queue().enqueue_many(["good", "later", "bad", "worst"])
         with heard() as found:
             work(fail)
@@ -61,13 +61,13 @@ class WorkerMixin(Quiet):
         errors = {payload: type(error) for name, payload, error in found if name == "job_failed"}
         self.assertEqual(errors, {"bad": ValueError, "worst": Reject})
 
-    def test_a_job_that_was_cancelled_while_it_ran(self):
+    def test_job_cancelled_while_running_sends_lease_lost(self):
         Queue().enqueue("x")
         with heard() as found:
             work(lambda job: Queue().cancel(id=job.id))
         self.assertEqual([name for name, *_ in found], ["lease_lost"])
 
-    def test_an_error_of_a_receiver_changes_nothing(self):
+    def test_receiver_error_does_not_affect_the_job(self):
         def break_down(**kwargs):
             raise SystemExit(3) if kwargs["job"].payload else ValueError
 
@@ -79,7 +79,7 @@ class WorkerMixin(Quiet):
 
 
 class InlineTests(WorkerMixin, TestCase):
-    def test_a_job_whose_worker_vanished(self):
+    def test_expired_last_attempt_sends_failed_and_dead(self):
         Queue().enqueue("x", max_attempts=1)
         job = Queue().lease_one()
         expire(job)
@@ -91,7 +91,7 @@ class InlineTests(WorkerMixin, TestCase):
 
 
 class ThreadedTests(WorkerMixin, TransactionTestCase):
-    def test_the_end_is_committed_before_it_is_told(self):
+    def test_signal_is_sent_after_the_commit(self):
         seen = []
 
         def look(job, **kwargs):
@@ -104,7 +104,7 @@ class ThreadedTests(WorkerMixin, TransactionTestCase):
         work(lambda job: None)
         self.assertEqual(seen, ["done"])
 
-    def test_a_receiver_that_hangs_is_named(self):
+    def test_hung_receiver_is_logged(self):
         free = threading.Event()
         self.addCleanup(free.set)
 
@@ -123,7 +123,7 @@ class ThreadedTests(WorkerMixin, TransactionTestCase):
 
 
 class EnqueuedTests(Quiet, TransactionTestCase):
-    def test_after_the_commit_and_once_for_each_new_job(self):
+    def test_job_enqueued_is_sent_once_per_new_job_after_the_commit(self):
         with heard("job_enqueued") as found:
             with transaction.atomic():
                 Queue().enqueue("a", job_id="a")
@@ -132,13 +132,13 @@ class EnqueuedTests(Quiet, TransactionTestCase):
             Queue().enqueue("again", job_id="a")
         self.assertEqual([payload for _, payload, _ in found], ["a", "b", "c"])
 
-    def test_not_after_a_rollback(self):
+    def test_job_enqueued_is_not_sent_after_a_rollback(self):
         with heard("job_enqueued") as found, transaction.atomic():
             Queue().enqueue(1)
             transaction.set_rollback(True)
         self.assertEqual(found, [])
 
-    def test_an_error_of_a_receiver_does_not_reach_who_enqueues(self):
+    def test_receiver_error_does_not_reach_the_caller(self):
         def break_down(**kwargs):
             raise ValueError
 
@@ -148,7 +148,7 @@ class EnqueuedTests(Quiet, TransactionTestCase):
             job = Queue().enqueue(1)
         self.assertEqual(states(job), ["ready"])
 
-    def test_nothing_is_left_for_the_commit_when_nobody_listens(self):
+    def test_no_commit_hook_is_added_without_receivers(self):
         with transaction.atomic(), mock.patch("django_nobroker.transitions.enqueue.announce"):
             Queue().enqueue(1)
             self.assertEqual(connection.run_on_commit, [])

@@ -44,13 +44,13 @@ class Uses(Quiet):
     def work(self, handler):
         return run(Worker("mail", handler, idle_timeout=0, poll_interval=0.01))
 
-    def test_enqueued_it_is_there_to_be_asserted(self):
+    def test_enqueued_job_is_visible_to_the_test(self):
         user, job = sign_up("ada")
         self.assertEqual(Queue("mail").stats().ready, 1)
         self.assertEqual(Queue("mail").get(id=job.id).payload, {"name": "hello ada"})
         self.assertEqual(job.subject, f"auth.user:{user.pk}")
 
-    def test_worked(self):
+    def test_worker_runs_jobs_inside_a_test(self):
         for handler in (greet, greet_async):
             with self.subTest(handler=handler.__name__):
                 _, job = sign_up(handler.__name__)
@@ -58,7 +58,7 @@ class Uses(Quiet):
                 self.assertEqual(states(job), ["done"])
                 self.assertTrue(Group.objects.filter(name=f"hello {handler.__name__}").exists())
 
-    def test_failed_and_requeued(self):
+    def test_failed_job_can_be_requeued_inside_a_test(self):
         for handler, mended in ((fail, greet), (fail_async, greet_async)):
             with self.subTest(handler=handler.__name__):
                 job = Queue("mail", max_attempts=1).enqueue({"name": handler.__name__})
@@ -70,7 +70,7 @@ class Uses(Quiet):
                 self.assertEqual(self.work(mended).succeeded, 1)
                 self.assertEqual(states(job), ["done"])
 
-    def test_by_hand(self):
+    def test_jobs_can_be_leased_manually_inside_a_test(self):
         queue = Queue("mail")
         job = queue.enqueue(1)
         leased = queue.lease_one()
@@ -90,7 +90,7 @@ class Uses(Quiet):
         self.assertFalse(connection.needs_rollback)
         self.assertEqual(User.objects.count(), 1)
 
-    def test_a_broken_handler_spares_the_test(self):
+    def test_broken_handler_leaves_the_test_transaction_usable(self):
         def twice(job):
             Group.objects.create(name="one")
             Group.objects.create(name="one")
@@ -101,7 +101,7 @@ class Uses(Quiet):
         self.assertIn("IntegrityError", fresh(job).last_error)
         Group.objects.create(name="two")
 
-    def test_an_error_that_a_handler_swallows_spares_the_test(self):
+    def test_swallowed_database_error_leaves_the_test_transaction_usable(self):
         def swallow(job):
             Group.objects.create(name="one")
             try:
@@ -115,7 +115,7 @@ class Uses(Quiet):
         self.assertEqual(states(job), ["done"])
         self.assertTrue(Group.objects.filter(name="one").exists())
 
-    def test_inside_a_transaction_of_ones_own_it_is_refused(self):
+    def test_leasing_inside_the_tests_own_atomic_block_is_refused(self):
         with transaction.atomic():
             User.objects.create_user("ada")
             with self.assertRaises(LeaseInTransaction):
@@ -142,11 +142,11 @@ class SetUpOnceTests(TestCase):
     def setUpTestData(cls):
         cls.job = Queue("mail").enqueue({"name": "once"})
 
-    def test_a_job_from_the_class(self):
+    def test_job_from_set_up_test_data_can_run(self):
         stats = run(Worker("mail", greet, idle_timeout=0))
         self.assertEqual(stats.succeeded, 1)
 
-    def test_is_ready_again_for_the_next_test(self):
+    def test_job_from_set_up_test_data_is_ready_in_each_test(self):
         self.assertEqual(states(self.job), ["ready"])
 
 
@@ -164,12 +164,12 @@ class AfterFlushTests(Uses, TransactionTestCase):
 
 @override_settings(NOBROKER={"QUEUES": {"mail": {"HANDLER": "tests.test_testcase_use.greet"}}})
 class AsyncTestTests(TestCase):
-    async def test_enqueued_from_async_code(self):
+    async def test_async_test_can_enqueue(self):
         job = await Queue("mail").aenqueue({"name": "async"})
         many = await Queue("mail").aenqueue_many([{"name": "b"}, {"name": "c"}])
         self.assertEqual(len({job.id, *(one.id for one in many)}), 3)
 
-    def test_worked_after_async_code(self):
+    def test_worker_runs_a_job_enqueued_from_async_code(self):
         async_to_sync(Queue("mail").aenqueue)({"name": "async"})
         self.assertEqual(run(Worker("mail", idle_timeout=0)).succeeded, 1)
         self.assertTrue(Group.objects.filter(name="async").exists())

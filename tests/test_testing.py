@@ -39,7 +39,7 @@ def make_group(job):
 
 
 class RunDueMixin(Quiet):
-    def test_runs_what_is_due_on_the_tests_own_connection(self):
+    def test_run_due_runs_due_jobs_on_the_tests_connection(self):
         Queue().enqueue("a")
         later = Queue().enqueue("b", delay=60)
         other = Queue("other").enqueue("c")
@@ -50,7 +50,7 @@ class RunDueMixin(Quiet):
         self.assertEqual(run_due(Queue("other"), make_group).succeeded, 1)
         self.assertTrue(connection.is_usable())
 
-    def test_the_language_of_the_request_before_is_not_that_of_the_job(self):
+    def test_job_does_not_inherit_the_tests_language(self):
         async def handler(job):
             see(job)
 
@@ -65,14 +65,14 @@ class RunDueMixin(Quiet):
             self.assertEqual(get_language(), "de")
         self.assertEqual(seen, [("en-us", "America/Chicago")] * 2)
 
-    def test_all_queues_with_their_own_handlers(self):
+    def test_run_due_serves_all_queues_with_their_handlers(self):
         options = {"HANDLER": "tests.test_testing.make_group"}
         with override_settings(NOBROKER={"QUEUES": {"a": options, "b": options}}):
             Queue("a").enqueue("a")
             Queue("b").enqueue("b")
             self.assertEqual(run_due().succeeded, 2)
 
-    def test_inside_a_block_of_the_tests_own_nothing_is_broken(self):
+    def test_run_due_works_inside_an_atomic_block(self):
         Queue().enqueue("a")
         with transaction.atomic():
             Group.objects.create(name="before")
@@ -99,7 +99,7 @@ class RunDueWithCommitsTests(RunDueMixin, TransactionTestCase):
 
 
 class AssertionTests(JobAssertions, TestCase):
-    def test_payloads(self):
+    def test_assertions_match_payloads(self):
         Queue("emails").enqueue({"to": 1})
         [job] = self.assertEnqueued("emails", {"to": 1})
         self.assertEqual(job.payload, {"to": 1})
@@ -118,13 +118,13 @@ class AssertionTests(JobAssertions, TestCase):
                 call()
             self.assertTrue(str(caught.exception))
 
-    def test_none_is_a_payload_like_any(self):
+    def test_none_is_matched_like_any_other_payload(self):
         Queue().enqueue(0)
         with self.assertRaises(AssertionError):
             self.assertEnqueued("default", None, count=2)
 
     @skipUnless(SUPPORTED, "needs a tasks framework")
-    def test_tasks(self):
+    def test_assertions_match_tasks_and_arguments(self):
         samples.add.enqueue((1,), b=[2])
         samples.add.enqueue(3)
         self.assertEnqueued(samples.add, count=2)
@@ -141,7 +141,7 @@ class AssertionTests(JobAssertions, TestCase):
 class ImmediateTests(Quiet, SimpleTestCase):
     """Without a database at all."""
 
-    def test_runs_at_once(self):
+    def test_immediate_backend_runs_the_task_at_once(self):
         result = samples.add.enqueue((1,), b=[2])
         self.assertEqual(result.status, TaskResultStatus.SUCCESSFUL)
         # Through JSON, as the real backend.
@@ -150,13 +150,13 @@ class ImmediateTests(Quiet, SimpleTestCase):
         with self.assertRaises(TaskResultDoesNotExist):
             default_task_backend.get_result("999")
 
-    async def test_async(self):
+    async def test_immediate_backend_runs_async_tasks(self):
         result = await samples.add_async.aenqueue(1, b=2)
         self.assertEqual(result.return_value, 3)
         results = await default_task_backend.aenqueue_many(samples.add, [((1,), {}), ((2,), {})])
         self.assertEqual([result.return_value for result in results], [1, 2])
 
-    def test_refuses_what_the_real_one_refuses(self):
+    def test_immediate_backend_refuses_what_the_real_one_refuses(self):
         for value, error in (
             (object(), TypeError), (float("nan"), SerializationError), ({1: 2}, SerializationError),
         ):  # fmt: skip
@@ -169,12 +169,12 @@ class ImmediateTests(Quiet, SimpleTestCase):
             self.assertEqual(result.status, TaskResultStatus.FAILED)
             self.assertIn("the return value", result.errors[0].traceback)
 
-    def test_a_failure(self):
+    def test_failing_task_gives_a_failed_result(self):
         result = samples.fail.enqueue()
         self.assertEqual(result.status, TaskResultStatus.FAILED)
         self.assertEqual(result.errors[0].exception_class, ValueError)
 
-    def test_the_context(self):
+    def test_task_receives_a_context(self):
         result = samples.tell.enqueue()
         known, job_id, attempt, workers, status = result.return_value
         self.assertEqual((known, job_id), (result.id, int(result.id)))
@@ -184,7 +184,7 @@ class ImmediateTests(Quiet, SimpleTestCase):
         later = timezone.now() + dt.timedelta(days=1)
         self.assertEqual(samples.add.using(run_after=later).enqueue(1).return_value, 1)
 
-    def test_what_a_task_enqueues_for_later_is_not_run_inside_it(self):
+    def test_delayed_task_enqueued_by_a_task_is_not_run(self):
         later, done_at_once = samples.every_hour.enqueue(5).return_value
         waiting = default_task_backend.get_result(later)
         self.assertEqual((waiting.status, waiting.args), (TaskResultStatus.READY, [6]))
@@ -192,7 +192,7 @@ class ImmediateTests(Quiet, SimpleTestCase):
         later = samples.every_hour_async.enqueue(5).return_value
         self.assertEqual(default_task_backend.get_result(later).status, TaskResultStatus.READY)
 
-    async def test_nor_inside_a_coroutine(self):
+    async def test_delayed_task_enqueued_by_a_coroutine_is_not_run(self):
         result = await samples.every_hour_async.aenqueue(5)
         self.assertEqual(result.status, TaskResultStatus.SUCCESSFUL)
 
@@ -201,7 +201,7 @@ class ImmediateTests(Quiet, SimpleTestCase):
 class SameAsTheRealOneTests(Quiet, TestCase):
     """The same calls end in the same values."""
 
-    def test_values(self):
+    def test_results_match_the_real_backend(self):
         calls = [
             ((), {"a": "\x00\ud800"}),
             ((2**80,), {"b": 0}),
@@ -225,7 +225,7 @@ class SameAsTheRealOneTests(Quiet, TestCase):
 
 @mock.patch("django_nobroker.testing.running._RecursionGuard.UNTRACKED", 2)
 class RecursionTests(Quiet, TestCase):
-    def test_cycle_that_grows(self):
+    def test_growing_cycle_of_jobs_raises(self):
         def handler(job):
             Queue("pong" if job.queue == "ping" else "ping").enqueue_many([1, 2])
 

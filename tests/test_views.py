@@ -28,21 +28,21 @@ class AccessTests(ViewCase):
     def statuses(self, token=None):
         return {self.get(page, token).status_code for page in PAGES}
 
-    def test_with_the_token(self):
+    def test_token_grants_access(self):
         self.assertEqual(self.statuses(TOKEN), {200})
 
-    def test_not_with_another_or_none(self):
+    def test_wrong_or_missing_token_is_refused(self):
         for token in (None, "", "wrong", TOKEN[:-1], TOKEN + "x", "naïve"):
             with self.subTest(token=token):
                 self.assertEqual(self.statuses(token), {401})
 
-    def test_without_a_token_in_the_settings_none_opens(self):
+    def test_no_token_is_accepted_if_none_is_configured(self):
         for setting in ({}, {"METRICS_TOKEN": None}, {"METRICS_TOKEN": ""}):
             with self.subTest(setting=setting), override_settings(NOBROKER=setting):
                 for token in (None, "", "None"):
                     self.assertEqual(self.statuses(token), {401})
 
-    def test_users_who_may_see_jobs(self):
+    def test_view_permission_grants_access(self):
         ann = User.objects.create_user("ann")
         self.client.force_login(ann)
         self.assertEqual(self.statuses(), {401})
@@ -60,18 +60,18 @@ class AccessTests(ViewCase):
         self.assertEqual(self.statuses(TOKEN), {200})
 
     @override_settings(MIDDLEWARE=[])
-    def test_a_project_without_users(self):
+    def test_token_works_without_the_auth_app(self):
         self.assertEqual(self.statuses(), {401})
         self.assertEqual(self.statuses(TOKEN), {200})
 
-    def test_nothing_is_changed_or_cached(self):
+    def test_endpoints_are_read_only_and_uncached(self):
         token = {"Authorization": f"Bearer {TOKEN}"}
         self.assertEqual(self.client.post("/nobroker/metrics", headers=token).status_code, 405)
         self.assertIn("no-store", self.get("metrics")["Cache-Control"])
 
 
 class AnswerTests(ViewCase):
-    def test_metrics(self):
+    def test_metrics_are_served_in_prometheus_format(self):
         Queue("mail").enqueue(1)
         response = self.get("metrics")
         self.assertIn("version=0.0.4", response["Content-Type"])
@@ -85,7 +85,7 @@ class AnswerTests(ViewCase):
         response = self.get("health/ready")
         self.assertEqual((response.status_code, response.json()["ok"]), (200, False))
 
-    def test_without_the_database(self):
+    def test_only_the_liveness_probe_passes_without_the_database(self):
         away = OperationalError("away")
         with (
             mock.patch("django_nobroker.sql.formats.version", side_effect=away),

@@ -38,7 +38,7 @@ class RightsTests(APIMixin, TestCase):
         routes = {(method, path) for path, methods in router.paths.items() for method in methods}
         self.assertEqual(routes - listed, {("GET", "v1/health"), ("GET", "v1/openapi.json")})
 
-    def test_every_route_against_every_client(self):
+    def test_every_route_enforces_each_clients_rights(self):
         for method, path, body, right, allowed, foreign in ROUTES:
             with self.subTest(method=method, path=path):
                 pk = self.dead_letter()
@@ -58,10 +58,10 @@ class RightsTests(APIMixin, TestCase):
     @modify_settings(
         MIDDLEWARE={"append": "django.contrib.auth.middleware.LoginRequiredMiddleware"}
     )
-    def test_behind_csrf_login_and_atomic_requests(self):
+    def test_api_works_behind_csrf_login_and_atomic_requests(self):
         self.client = Client(enforce_csrf_checks=True)
         with mock.patch.dict(connection.settings_dict, ATOMIC_REQUESTS=True):
-            self.test_every_route_against_every_client()
+            self.test_every_route_enforces_each_clients_rights()
             self.get("health", client=None)
 
     def assert_sees_nothing(self, client):
@@ -90,7 +90,7 @@ class RightsTests(APIMixin, TestCase):
     def test_cannot_take_key_of_periodic_job(self):
         self.enqueue(400, job_id=f"{periodic.SUBJECT}nightly 2999-01-01T00:00:00Z")
 
-    def test_closed_by_default(self):
+    def test_api_is_closed_by_default(self):
         with self.settings(NOBROKER={}):
             self.get("stats", status=401)
 
@@ -102,7 +102,7 @@ class RightsTests(APIMixin, TestCase):
         self.client.force_login(User.objects.create_superuser("ann"))
         self.get("stats", client=None, status=401)
 
-    def test_cross_origin_requests(self):
+    def test_cross_origin_requests_are_refused(self):
         self.post("jobs", QUEUE, status=403, HTTP_SEC_FETCH_SITE="cross-site")
         self.post("jobs", QUEUE, status=403, HTTP_ORIGIN="https://example.org")
         self.post("jobs", QUEUE, status=201, HTTP_ORIGIN="http://testserver")
@@ -120,22 +120,22 @@ class LeaseTokenTests(APIMixin, TestCase):
             self.settle(action, self.job | {"token": token}, 409, client)
         self.assertEqual(all_rows(), before)
 
-    def test_invalid(self):
+    def test_invalid_token_is_refused(self):
         for token in ("1", "1:", "é:\ud800", self.job["token"][:-1]):
             self.assert_refused(token)
 
-    def test_of_another_job(self):
+    def test_token_of_another_job_is_refused(self):
         self.assert_refused(self.claim()["token"])
 
-    def test_of_another_client(self):
+    def test_token_of_another_client_is_refused(self):
         self.assert_refused(self.job["token"], client="work")
 
-    def test_of_earlier_lease(self):
+    def test_token_of_an_earlier_lease_is_refused(self):
         self.settle("release", self.job)
         self.assertEqual(self.claim()["id"], self.job["id"])
         self.assert_refused(self.job["token"])
 
-    def test_secret_key_rotation(self):
+    def test_token_survives_secret_key_rotation_with_fallbacks(self):
         old = settings.SECRET_KEY
         with self.settings(SECRET_KEY="new"):
             self.assert_refused(self.job["token"])
@@ -144,7 +144,7 @@ class LeaseTokenTests(APIMixin, TestCase):
 
 
 class SettingsTests(SimpleTestCase):
-    def test_invalid_clients(self):
+    def test_invalid_clients_are_reported_without_their_token(self):
         valid = {"TOKEN": "s3cret", "QUEUES": ["images"], "ALLOW": ["work"]}
         changes = [{"TOKEN": "s3cret\n"}, {"QUEUES": "images"}, {"QUEUES": ["*"]}]
         changes += [{"ALLOW": ["admin"]}, {"ALLOW": [[]]}, {"RIGHTS": []}]
@@ -161,6 +161,6 @@ class SettingsTests(SimpleTestCase):
                 self.assertEqual(problem.id, "nobroker.E060")
                 self.assertNotIn("s3cret", problem.message)
 
-    def test_invalid_body_limit(self):
+    def test_invalid_body_limit_is_reported(self):
         with self.settings(NOBROKER={"API_MAX_BODY": "1MB"}):
             self.assertEqual([problem.id for problem in conf.problems()], ["nobroker.E061"])

@@ -63,19 +63,19 @@ class GuideTests(ServerTestCase):
         self.assertIn("missing.jpg", self.queue.dlq()[0].last_error)
 
     @skipUnless(shutil.which("curl") and shutil.which("jq"), "Requires curl and jq.")
-    def test_shell(self):
+    def test_shell_worker_from_the_guide_runs_jobs(self):
         self.run_worker("worker.sh", "sh")
 
-    def test_python(self):
+    def test_python_worker_from_the_guide_runs_jobs(self):
         self.run_worker("worker.py", sys.executable)
 
     @skipUnless(shutil.which("node"), "Requires Node.js.")
-    def test_node(self):
+    def test_node_worker_from_the_guide_runs_jobs(self):
         self.run_worker("worker.mjs", "node")
 
 
 class FaultTests(ServerTestCase):
-    def test_disconnect_during_long_poll(self):
+    def test_disconnect_during_a_long_poll_releases_the_job(self):
         self.serve()
         client = http.client.HTTPConnection("127.0.0.1", self.port)
         body = '{"queue": "images", "wait": 30}'
@@ -91,7 +91,7 @@ class FaultTests(ServerTestCase):
     def django_worker(self):
         return self.worker(None, "tests.api.programs:handle", "-q", "images", "--concurrency", 1)
 
-    def test_kills(self):
+    def test_killed_programs_never_lease_a_job_twice(self):
         starters = [self.serve, self.django_worker, *[self.http_worker] * 3]
         programs = [start() for start in starters]
         self.wait_for(lambda: WorkerProcess.objects.count() == 2, "both kinds of worker")

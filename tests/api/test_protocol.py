@@ -14,7 +14,7 @@ from .base import APIMixin, all_rows
 
 
 class WorkTests(APIMixin, TestCase):
-    def test_enqueue_claim_ack(self):
+    def test_job_is_enqueued_claimed_and_acked(self):
         pk = self.enqueue(payload={"to": "ann"}, priority=2, max_attempts=3)
         job = self.claim(lease="1m30s")
         expected = {"id": pk, "queue": "images", "payload": '{"to":"ann"}', "attempt": 1}
@@ -30,7 +30,7 @@ class WorkTests(APIMixin, TestCase):
         self.assertEqual(self.get(f"jobs/{pk}")["state"], "done")
 
     @override_settings(USE_TZ=False, TIME_ZONE="Asia/Tokyo")
-    def test_without_time_zone_support(self):
+    def test_times_are_utc_without_use_tz(self):
         pk = self.enqueue(run_at="2999-01-01T09:00:00Z")
         self.assertEqual(self.get(f"jobs/{pk}")["run_at"], "2999-01-01T09:00:00.000Z")
         self.enqueue()
@@ -42,11 +42,11 @@ class WorkTests(APIMixin, TestCase):
         self.settle("ack", self.claim())
         self.get(f"jobs/{pk}", status=404)
 
-    def test_priority_order(self):
+    def test_higher_priority_is_claimed_first(self):
         low, high = self.enqueue(), self.enqueue(priority=1)
         self.assertEqual([self.claim()["id"], self.claim()["id"]], [high, low])
 
-    def test_fail_until_dead(self):
+    def test_job_dies_after_its_last_failure(self):
         self.enqueue(max_attempts=2)
         answer = self.settle("fail", self.claim(), error="smtp down", retry_in=0)
         self.assertEqual(answer, {"state": "ready", "run_at": mock.ANY})
@@ -62,7 +62,7 @@ class WorkTests(APIMixin, TestCase):
         job = self.get(f"jobs/{pk}")
         self.assertEqual((job["state"], job["last_error"]), ("delayed", "failed"))
 
-    def test_extend(self):
+    def test_extend_moves_the_lease_deadline(self):
         self.enqueue()
         job = self.claim()
         answer = self.settle("extend", job, lease="2h")
@@ -84,7 +84,7 @@ class WorkTests(APIMixin, TestCase):
 
 
 class EnqueueTests(APIMixin, TestCase):
-    def test_payloads(self):
+    def test_payloads_reach_handlers_and_clients(self):
         for sent, for_handler, for_client in [
             ('"payload": "Zoë 🍐\\u0000"', "Zoë 🍐\0", "Zoë 🍐\0"),
             ('"payload": "[1]"', "[1]", "[1]"),
@@ -104,29 +104,29 @@ class EnqueueTests(APIMixin, TestCase):
                 self.assertEqual(self.queue.get(id=answer["id"]).payload, for_handler)
                 self.assertEqual(self.claim()["payload"], for_client)
 
-    def test_binary_payload(self):
+    def test_binary_payload_round_trips_as_base64(self):
         self.enqueue(payload_base64="AP8Q")
         job = self.claim()
         self.assertEqual((job["payload_base64"], job.get("payload")), ("AP8Q", None))
 
-    def test_delay(self):
+    def test_delay_accepts_seconds_and_duration_strings(self):
         for delay, seconds in [(0.5, 0.5), ("1h30m", 5400), ("1.5s", 1.5), ("+20ms", 0.02)]:
             with self.subTest(delay):
                 job = self.queue.get(id=self.enqueue(delay=delay))
                 waits = (job.available_at - job.created_at).total_seconds()
                 self.assertAlmostEqual(waits, seconds, places=2)
 
-    def test_run_at(self):
+    def test_run_at_sets_the_due_time(self):
         job = self.queue.get(id=self.enqueue(run_at="2999-01-01T02:00:00.000000000+02:00"))
         self.assertEqual(job.available_at, datetime(2999, 1, 1, tzinfo=UTC))
         self.claim(204)
         self.assertEqual(self.enqueue(run_at="0001-01-01T00:00:00+23:00"), self.claim()["id"])
 
-    def test_default_max_attempts(self):
+    def test_max_attempts_defaults_to_the_queues(self):
         self.configure(QUEUES={"images": {"MAX_ATTEMPTS": 7}})
         self.assertEqual(self.queue.get(id=self.enqueue(max_attempts=0)).max_attempts, 7)
 
-    def test_job_id(self):
+    def test_duplicate_job_id_returns_the_existing_job(self):
         self.assertEqual(self.enqueue(job_id="a", payload=1), self.enqueue(200, job_id="a"))
         self.assertEqual(Job.objects.get().payload, 1)
 
@@ -135,7 +135,7 @@ class ManageTests(APIMixin, TestCase):
     def ids(self, query):
         return [job["id"] for job in self.get(f"jobs?{query}")["jobs"]]
 
-    def test_list_and_stats(self):
+    def test_list_and_stats_show_every_state(self):
         ids = {"dead": self.dead_letter(), "done": self.enqueue()}
         self.settle("ack", self.claim())
         ids |= {"running": self.enqueue(), "ready": self.enqueue()}
@@ -153,17 +153,17 @@ class ManageTests(APIMixin, TestCase):
         expire(Job(pk=ids["running"]))
         self.assertEqual(self.get("stats")["queues"], [row | {"expired": 1, "running": 0}])
 
-    def test_page_size(self):
+    def test_page_size_has_a_default_and_a_maximum(self):
         self.queue.enqueue_many(range(1001))
         self.assertEqual([len(self.ids("")), len(self.ids("limit=5000"))], [100, 1000])
 
-    def test_retry_one(self):
+    def test_retry_requeues_one_dead_job(self):
         pk = self.dead_letter()
         self.post(f"jobs/{pk}/retry")
         self.post(f"jobs/{pk}/retry", status=404)
         self.assertEqual(self.claim()["attempt"], 1)
 
-    def test_retry_and_purge(self):
+    def test_retry_and_purge_apply_to_whole_queues(self):
         for queue in ("images", "images", "videos"):
             self.dead_letter(queue)
         self.assertEqual(self.post("purge", {"state": "done"}), {"deleted": 0})
@@ -171,14 +171,14 @@ class ManageTests(APIMixin, TestCase):
         self.assertEqual(self.post("retry", {"queue": "videos"}), {"retried": 0})
         self.assertEqual(self.post("retry"), {"retried": 2})
 
-    def test_delete_running_job(self):
+    def test_deleting_a_running_job_revokes_its_lease(self):
         pk = self.enqueue()
         job = self.claim()
         self.request("DELETE", f"jobs/{pk}")
         self.request("DELETE", f"jobs/{pk}", status=404)
         self.settle("ack", job, 409)
 
-    def test_health(self):
+    def test_health_needs_no_token(self):
         answer = self.get("health", client=None)
         self.assertEqual(answer, {"ok": True, "version": mock.ANY, "format_version": 1})
 
@@ -202,14 +202,14 @@ class BadInputTests(APIMixin, TestCase):
     def tearDown(self):
         self.assertEqual(all_rows(), self.before)
 
-    def test_invalid_bodies(self):
+    def test_invalid_bodies_are_bad_requests(self):
         payloads = ["NaN", "9" * 5000, "[" * 501 + "]" * 501, "[" * 200_000 + "]" * 200_000]
         bodies = ["", "{not json", "[]", "null", b"\xff", '{"queue": "images"} trailing']
         for body in bodies + [f'{{"queue": "images", "payload": {one}}}' for one in payloads]:
             with self.subTest(body[:50]):
                 self.post("jobs", body, status=400)
 
-    def test_invalid_fields(self):
+    def test_invalid_fields_are_named_in_the_error(self):
         for name, values in {
             "queue": ["", None, 1, "a b", "images\n", "x" * 129, ["images"]],
             "task": ["os.system"],
@@ -226,16 +226,16 @@ class BadInputTests(APIMixin, TestCase):
                     answer = self.post("jobs", {"queue": "images", name: value}, status=400)
                     self.assertIn(name, answer["error"])
 
-    def test_payload_does_not_fit_gate(self):
+    def test_payload_that_does_not_fit_a_gate_key_is_refused(self):
         self.configure(QUEUES={"images": {"GATES": {"limit": Limit(1, key="{size:.0f}")}}})
         for payload in ("text", {}, {"size": "large"}, {"size": 10**400}):
             self.enqueue(400, payload=payload)
 
-    def test_conflicting_fields(self):
+    def test_conflicting_fields_are_refused(self):
         self.enqueue(400, payload="", payload_base64="")
         self.enqueue(400, delay=1, run_at="2999-01-01T00:00:00Z")
 
-    def test_other_routes(self):
+    def test_invalid_parameters_of_other_routes_are_refused(self):
         self.claim(400, lease=0)
         self.post("purge", {"state": "ready"}, status=400)
         self.post("retry", {"state": "done"}, status=400)
@@ -243,13 +243,13 @@ class BadInputTests(APIMixin, TestCase):
         for path in ["/abc", "/0", f"/{2**63}", "?state=waiting", "?limit=0", "?queue=%00"]:
             self.get(f"jobs{path}", status=400)
 
-    def test_unknown_route_and_method(self):
+    def test_unknown_route_and_method_return_json_errors(self):
         self.post("nothing", status=404)
         self.assertIn("error", self.client.get("/jobs/v2/jobs").json())
         self.request("PUT", "jobs", status=405)
         self.assertEqual(self.client.put("/jobs/v1/jobs")["Allow"], "POST, GET")
 
-    def test_body_limit(self):
+    def test_body_over_the_limit_is_refused(self):
         self.enqueue(413, payload="x" * 2**20)
         self.configure(API_MAX_BODY=20)
         self.post("retry", '{"queue": "videos"}'.ljust(20))
@@ -261,6 +261,6 @@ class BadInputTests(APIMixin, TestCase):
         server = {"wsgi.input": io.BytesIO(b'{"queue": "videos"}'), "wsgi.input_terminated": True}
         self.post("retry", HTTP_TRANSFER_ENCODING="chunked", **server)
 
-    def test_database_error(self):
+    def test_database_error_is_a_503_without_details(self):
         with mock.patch.object(transitions, "lease", side_effect=OperationalError("host db1")):
             self.assertNotIn("db1", self.claim(503)["error"])

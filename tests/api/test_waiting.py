@@ -21,7 +21,7 @@ DEADLINE = 60
 
 
 class WSGITests(APIMixin, TestCase):
-    def test_job_arrives(self):
+    def test_long_poll_returns_a_job_that_arrives(self):
         with mock.patch.object(waiting, "time", sleep=lambda seconds: self.queue.enqueue("new")):
             self.assertEqual(self.claim(wait="20s")["payload"], "new")
 
@@ -29,7 +29,7 @@ class WSGITests(APIMixin, TestCase):
         with mock.patch.object(waiting, "MAX_WAIT", 0.01):
             self.claim(204, wait="1000h")
 
-    def test_disconnect_under_gunicorn(self):
+    def test_disconnect_under_gunicorn_costs_no_attempt(self):
         server, client = socket.socketpair()
 
         def sleep(seconds):
@@ -41,7 +41,7 @@ class WSGITests(APIMixin, TestCase):
             self.post("claim", body, status=204, **{"gunicorn.socket": server})
         self.assertEqual(self.claim()["attempt"], 1)
 
-    def test_disconnect_while_queued_in_gunicorn(self):
+    def test_disconnect_while_queued_in_gunicorn_costs_no_attempt(self):
         self.enqueue(max_attempts=1)
         server, client = socket.socketpair()
         client.close()
@@ -91,10 +91,10 @@ class ASGITests(APIMixin, TransactionTestCase):
             while not condition():  # noqa: ASYNC110
                 await asyncio.sleep(0.01)
 
-    async def test_wrong_token(self):
+    async def test_wrong_token_is_refused(self):
         await self.answer(await self.start_claim(b"wrong"), 401)
 
-    async def test_timeout(self):
+    async def test_long_poll_times_out_with_204(self):
         await self.answer(await self.start_claim(wait=0.05), 204)
 
     async def test_200_claims_share_five_connections(self):
@@ -116,7 +116,7 @@ class ASGITests(APIMixin, TransactionTestCase):
         self.assertLessEqual(max(counts), 5)
         await self.until(lambda: all(one.connection is None for one in opened))
 
-    async def test_disconnect_while_waiting(self):
+    async def test_disconnect_while_waiting_leases_nothing(self):
         claim = await self.start_claim()
         await self.until(lambda: waiting._waiting)
         await claim.send_input({"type": "http.disconnect"})
@@ -124,7 +124,7 @@ class ASGITests(APIMixin, TransactionTestCase):
         await self.queue.aenqueue("new")
         self.assertEqual((await self.answer(await self.start_claim()))["attempt"], 1)
 
-    async def test_disconnect_while_leasing(self):
+    async def test_disconnect_while_leasing_releases_the_job(self):
         leased, proceed, lease = threading.Event(), threading.Event(), transitions.lease
 
         def slow_lease(*args):

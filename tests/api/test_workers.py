@@ -39,7 +39,7 @@ class WorkerTestCase(APIMixin, TestCase):
 
 
 class HousekeepingTests(JobAssertions, WorkerTestCase):
-    def test_pause(self):
+    def test_paused_queue_hands_out_no_jobs(self):
         self.claim(204)
         self.enqueue()
         transitions.pause("default", "images")
@@ -47,7 +47,7 @@ class HousekeepingTests(JobAssertions, WorkerTestCase):
         transitions.resume("default", "images")
         self.claim()
 
-    def test_environment(self):
+    def test_other_environments_database_hands_out_no_jobs(self):
         self.configure(ENVIRONMENT="production")
         jobs = self.queue.enqueue_many([1, 2])
         self.claim()
@@ -88,7 +88,7 @@ class HousekeepingTests(JobAssertions, WorkerTestCase):
         self.claim_elsewhere(204)
         self.assertFalse(Job.objects.exists())
 
-    def test_gates(self):
+    def test_claims_respect_gates(self):
         self.claim(204)
         _, second = self.queue.enqueue_many([1, 2], limit=Limit(1, key="gpu"))
         job = self.claim()
@@ -99,23 +99,23 @@ class HousekeepingTests(JobAssertions, WorkerTestCase):
         self.settle("ack", job)
         self.assertEqual(self.claim()["id"], second.id)
 
-    def test_expiry(self):
+    def test_claim_cancels_expired_jobs(self):
         alter(self.queue.enqueue({}), expires_at=Ahead(-60))
         self.claim(204)
         self.assertEqual(Job.objects.get().state, "cancelled")
 
-    def test_expiry_in_paused_queue(self):
+    def test_claim_cancels_expired_jobs_in_a_paused_queue(self):
         alter(self.queue.enqueue({}), expires_at=Ahead(-60))
         transitions.pause("default", "images")
         self.claim(204)
         self.assertEqual(Job.objects.get().state, "cancelled")
 
-    def test_on_dead(self):
+    def test_dead_job_enqueues_its_hook(self):
         self.configure(QUEUES={"images": {"HANDLER": f"{__name__}.resize"}})
         pk = self.dead_letter()
         self.assertEnqueued(clean_up, args=[pk], count=1)
 
-    def test_on_dead_after_lost_lease(self):
+    def test_lost_lease_enqueues_the_hook(self):
         self.configure(QUEUES={"images": {"HANDLER": f"{__name__}.resize"}})
         job = self.queue.enqueue({}, max_attempts=1)
         self.claim()
@@ -149,14 +149,14 @@ class ReportingTests(WorkerTestCase):
         self.settle("ack", job, 409)
         self.assertEqual((heard, self.totals()), ([("job_done", None)], (1, 0, 0)))
 
-    def test_dead(self):
+    def test_dead_job_is_logged_signalled_and_counted(self):
         heard = self.listen()
         with self.assertLogs("django_nobroker", "ERROR"):
             self.dead_letter()
         self.assertEqual(heard, [("job_failed", RemoteError), ("job_dead", RemoteError)])
         self.assertEqual(self.totals(), (0, 1, 1))
 
-    def test_lost_lease(self):
+    def test_lost_lease_is_signalled_and_counted(self):
         heard = self.listen()
         self.enqueue(max_attempts=1)
         job = self.claim()
@@ -177,7 +177,7 @@ class ReportingTests(WorkerTestCase):
         with mock.patch.object(workers.Counters, "write", side_effect=OperationalError):
             self.settle("ack", self.claim())
 
-    def test_admin(self):
+    def test_admin_shows_http_jobs_and_clients(self):
         self.dead_letter()
         self.client.force_login(User.objects.create_superuser("ann"))
         for model, text in {"deadletter": "broken", "workerprocess": "HTTP client"}.items():
@@ -186,7 +186,7 @@ class ReportingTests(WorkerTestCase):
 
 
 class HealthTests(WorkerTestCase):
-    def test_served_while_clients_claim(self):
+    def test_queue_is_served_while_clients_claim(self):
         self.claim(204)
         self.enqueue()
         self.assertEqual(health.check("default").problems, [])
@@ -195,7 +195,7 @@ class HealthTests(WorkerTestCase):
         [problem] = health.check("default").problems
         self.assertIn("No HTTP worker", problem)
 
-    def test_blocked_jobs_during_long_lease(self):
+    def test_blocked_jobs_are_healthy_during_a_long_lease(self):
         self.configure(QUEUES={"images": {"GATES": {"limit": Limit(1, key="gpu")}}})
         first = self.queue.enqueue(1)
         self.claim(lease="1h")
@@ -205,7 +205,7 @@ class HealthTests(WorkerTestCase):
         expire(first)
         self.assertEqual(health.check("default").unadmitted, ["images"])
 
-    def test_up_during_long_lease(self):
+    def test_client_counts_as_up_during_a_long_lease(self):
         self.claim(204)
         self.enqueue()
         self.settle("extend", self.claim(), lease="1h")

@@ -150,7 +150,7 @@ class ChainTests(Quiet, TestCase):
             self.assertIn(f"metadata of {job}", fresh(job).last_error)
 
     @LOCALE
-    def test_language_and_time_zone(self):
+    def test_language_and_time_zone_follow_the_job(self):
         for language, zone in (("de", "Asia/Tokyo"), ("fr", timezone.get_fixed_timezone(-90))):
             with translation.override(language), timezone.override(zone):
                 Queue().enqueue(1)

@@ -104,7 +104,7 @@ class TracingTests(TransactionTestCase):
                     self.above(span), ["request", *enqueued, "further 1", *enqueued, "good 1"]
                 )
 
-    def test_a_handler_that_is_cancelled_at_its_time_limit(self):
+    def test_timed_out_handler_is_a_failed_span(self):
         Queue("mail", max_attempts=1).enqueue(1)
         work(hang, ["mail"])
         [span] = self.spans("process mail")
@@ -145,7 +145,7 @@ class TracingTests(TransactionTestCase):
         events.flush()
         self.assertEqual(len(self.spans("send mail")), 1)
 
-    def test_jobs_of_other_programs(self):
+    def test_traceparent_from_other_programs_is_validated(self):
         known = f"00-{'1' * 32}-{'2' * 16}-01"
         for text in (None, "", "x" * 55, known.replace("1", "0"), "ff" + known[2:], known):
             insert('"good"', queue="mail", traceparent=text)
@@ -153,7 +153,7 @@ class TracingTests(TransactionTestCase):
         parents = [span.parent and span.parent.span_id for span in self.spans("process mail")]
         self.assertCountEqual(parents, [None] * 5 + [int("2" * 16, 16)])
 
-    def test_the_polls_of_a_worker_are_no_traces(self):
+    def test_worker_polls_create_no_traces(self):
         found = []
 
         def claim(claimer):

@@ -105,7 +105,7 @@ async def afail(job):
 
 
 class SentryTests(TransactionTestCase):
-    def test_each_attempt_is_a_transaction_and_a_death_an_event_of_the_same_trace(self):
+    def test_attempts_and_the_death_event_share_one_trace(self):
         for handler in (fail, afail):
             with self.subTest(handler=handler.__name__):
                 jobs = Queue("mail").enqueue_many(["good", "bad", "later"], max_attempts=1)
@@ -188,14 +188,14 @@ class SentryTests(TransactionTestCase):
             pass
         self.assertEqual(attempts(items), [])
 
-    def test_a_release_that_is_too_old_is_left_out(self):
+    def test_too_old_sdk_is_ignored(self):
         with mock.patch.dict(sys.modules, sentry_sdk=SimpleNamespace(init=None)):
             job = Queue("mail").enqueue("good")
             work(fail, ["mail"])
         self.assertEqual(states(job), ["done"])
 
     @skipUnless(SUPPORTED, "django.tasks came with Django 6.0")
-    def test_a_task_that_dies(self):
+    def test_dead_task_sends_one_tagged_event(self):
         result = samples.choose.enqueue("reject")
         with server() as items:
             drain()

@@ -14,7 +14,7 @@ PROJECT = "tests.middleware.tenants"
 
 @skipUnless(connection.vendor == "postgresql", "django-tenants needs PostgreSQL")
 class TenantTests(TransactionTestCase):
-    def test_recipe(self):
+    def test_tenant_recipe_runs_each_job_in_its_schema(self):
         env = {**environment(), "DJANGO_SETTINGS_MODULE": f"{PROJECT}.settings"}
         code = f"import django; django.setup(); from {PROJECT}.jobs import main; main()"
         seen = json.loads(finish(spawn("-c", code, env=env)).splitlines()[-1])

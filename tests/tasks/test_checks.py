@@ -68,17 +68,17 @@ class PolicyCheckTests(SimpleTestCase):
                 sys.modules.pop("checked.tasks", None)
                 del sys.modules["checked"]
 
-    def test_valid(self):
+    def test_valid_policies_pass(self):
         self.assertEqual(self.check("typed=True, on_dead=takes_one", "key: list['UUID']"), "")
         with self.settings(NOBROKER={"QUEUES": {"failures": {}}}):
             self.assertEqual(self.check("on_dead='failures'"), "")
 
-    def test_unusable_annotation(self):
+    def test_unusable_annotation_is_an_error(self):
         for annotation in ("'Missing'", "UUID | str", "tuple[UUID, int]", "dict[UUID, int]"):
             found = self.check("typed=True", f"key: {annotation}")
             self.assertRegex(found, "E050.*checked.tasks.sample.*parameter 'key'")
 
-    def test_unusable_hook(self):
+    def test_unusable_hook_is_reported(self):
         self.assertRegex(self.check("on_dead=takes_two"), "E051.*'error'")
         self.assertRegex(self.check("on_dead=print"), "E052.*Decorate the function with @task")
         self.assertIn("W050", self.check("on_dead='checked.tasks.takes_one'"))
@@ -99,8 +99,8 @@ class WithoutBackportTests(TransactionTestCase):
         self.assertNotIn("Traceback", output)
         self.assertEqual(states(abandoned, waiting, job), ["dead", "ready", "done"])
 
-    def test_not_installed(self):
+    def test_package_works_without_the_backport(self):
         self.run_with("None")
 
-    def test_too_old(self):
+    def test_package_works_with_a_too_old_backport(self):
         self.run_with("types.SimpleNamespace(__version__='0.7.0')")

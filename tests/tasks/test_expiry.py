@@ -114,11 +114,11 @@ class ExpiryTests(TestCase):
         self.assertIs(late.errors[0].exception_class, JobExpired)
 
     @override_settings(TASKS={"default": {"BACKEND": "django_nobroker.testing.ImmediateBackend"}})
-    def test_immediate_backend(self):
+    def test_immediate_backend_honors_expiry(self):
         self.assertEqual(remind.enqueue().status, "SUCCESSFUL")
         self.assertIs(remind.using(expires=PAST).enqueue().errors[0].exception_class, JobExpired)
 
-    def test_policy_of_a_handler(self):
+    def test_handler_policy_sets_the_expiry(self):
         for expires in (60, PAST):
             handler = policy(expires=expires)(lambda job: None)
             late, own = queue.enqueue_many(range(30)), queue.enqueue(0, expires=HOUR)
@@ -156,7 +156,7 @@ class ExpiryTests(TestCase):
             )
             self.assertIs(held.begin(), begins)
 
-    def test_crash_between_lease_and_cancellation(self):
+    def test_expired_job_is_cancelled_after_a_crash_during_its_lease(self):
         job = queue.enqueue(0, expires=PAST)
         with mock.patch.object(expiry, "cancel_leased", side_effect=SystemExit):
             self.assertRaises(SystemExit, queue.lease)
@@ -186,7 +186,7 @@ class ExpiryTests(TestCase):
             Schedule.objects.update(last_job=None)
             return fresh(periodic.run_now("default", "tick"))
 
-    def test_periodic_entry(self):
+    def test_periodic_entry_sets_the_expiry(self):
         self.assertEqual(lifetime(self.periodic_job(payload=1, expires=timedelta(minutes=1))), 60)
         self.assertEqual(self.periodic_job(payload=1, expires=FUTURE).expires_at, FUTURE)
         self.assertIsNone(self.periodic_job(payload=1).expires_at)
@@ -196,7 +196,7 @@ class ExpiryTests(TestCase):
         self.assertEqual((lifetime(job), job.payload["args"]), (HOUR, [PAST.isoformat()]))
         self.assertEqual(lifetime(self.periodic_job(task=remind.module_path, expires=60)), 60)
 
-    def test_invalid_values(self):
+    def test_invalid_expiry_is_refused(self):
         for value in ("60", True, -1, float("nan"), 1e30, PAST.date(), PAST.replace(tzinfo=None)):
             for call in (policy, remind.using, lambda **given: queue.enqueue(0, **given)):
                 with self.subTest(value), self.assertRaisesMessage(QueueError, "expires"):

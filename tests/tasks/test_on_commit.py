@@ -41,18 +41,18 @@ class OnCommitTests(TransactionTestCase):
         found = [job.payload for job in Job.objects.order_by("id")]
         self.assertEqual(found, [value, {"args": [value], "kwargs": {}}])
 
-    def test_commit(self):
+    def test_jobs_are_written_at_the_commit(self):
         with transaction.atomic("data"), self.assertNumQueries(0):
             self.assertEqual(enqueue_both(1), (None, None))
         self.assert_written(1)
 
-    def test_rollback(self):
+    def test_rollback_writes_no_jobs(self):
         with suppress(KeyError), transaction.atomic("data"):
             enqueue_both(1)
             raise KeyError
         self.assertFalse(Job.objects.exists())
 
-    def test_rollback_of_a_savepoint(self):
+    def test_savepoint_rollback_drops_only_its_own_jobs(self):
         with transaction.atomic("data"):
             enqueue_both(1)
             with suppress(KeyError), transaction.atomic("data"):
@@ -60,11 +60,11 @@ class OnCommitTests(TransactionTestCase):
                 raise KeyError
         self.assert_written(1)
 
-    def test_outside_a_transaction(self):
+    def test_jobs_are_written_at_once_outside_a_transaction(self):
         enqueue_both(1)
         self.assert_written(1)
 
-    async def test_async(self):
+    async def test_async_variants_write_jobs(self):
         await Queue().aenqueue_on_commit(1)
         await add.aenqueue_on_commit(1)
         self.assertEqual(await Job.objects.acount(), 2)
@@ -94,6 +94,6 @@ class OnCommitTests(TransactionTestCase):
                 self.assertEqual(add.enqueue(0).id, "1")
             self.assertEqual(language.get_result(2).return_value, "de")
 
-    def test_unknown_alias(self):
+    def test_unknown_commit_database_is_a_problem(self):
         with self.settings(NOBROKER={"COMMIT_DATABASE": "nowhere"}):
             self.assertIn("COMMIT_DATABASE", conf.problems()[0].message)

@@ -66,19 +66,19 @@ class OnDeadTests(JobAssertions, TestCase):
         self.assertEqual(dead["on_dead"], clean_up.module_path)
         self.assertEqual(hook["dead_job"], str(jobs[0].id))
 
-    def test_each_death_counts(self):
+    def test_hook_runs_for_each_death(self):
         dead_id = int(charge.enqueue().id)
         run_due()
         Queue().requeue_dead()
         run_due()
         self.assertEqual(received, [dead_id, dead_id])
 
-    def test_queue_gets_the_id(self):
+    def test_hook_queue_gets_the_job_id(self):
         job = Queue().enqueue({}, max_attempts=1)
         run_due("default", handler)
         self.assertEnqueued("failures", {"id": job.id}, count=1)
 
-    def test_any_error_of_a_handler_that_is_given_to_the_worker(self):
+    def test_hook_runs_for_any_error_of_an_explicit_handler(self):
         for error in (Reject, Retry, StepError, Interrupted, SystemExit):
             with self.subTest(error):
 
@@ -91,7 +91,7 @@ class OnDeadTests(JobAssertions, TestCase):
                 self.assertEnqueued("failures", {"id": job.id}, count=1)
 
     @override_settings(NOBROKER={"UNKNOWN_GRACE": 0})
-    def test_task_that_cannot_be_called(self):
+    def test_hook_runs_for_a_task_that_cannot_be_called(self):
         for change in ({"task": "gone.task"}, {"task": "os.getcwd"}, {"payload_text": "1"}):
             with self.subTest(change):
                 pk = int(charge.enqueue().id)
@@ -118,7 +118,7 @@ class OnDeadTests(JobAssertions, TestCase):
         self.assertRaises(LeaseLost, queue.nack, job)
         self.assertEnqueued("failures", {"id": job.id}, count=1)
 
-    def test_reaper_needs_none_of_the_code(self):
+    def test_reaper_enqueues_the_hook_without_importing_the_task(self):
         result = refund.enqueue()
         job = Queue().enqueue({}, max_attempts=1)
         with self.settings(NOBROKER=HANDLED):
@@ -131,7 +131,7 @@ class OnDeadTests(JobAssertions, TestCase):
         self.assertEqual(hook.max_attempts, 2)
         self.assertEnqueued("failures", {"id": job.id}, count=1)
 
-    def test_row_from_another_program(self):
+    def test_hook_runs_for_a_row_from_another_program(self):
         insert(task=charge.module_path, max_attempts=1)
         run_due()
         self.assertEqual(received, [Job.objects.get(state="dead").id])
@@ -154,7 +154,7 @@ class OnDeadTests(JobAssertions, TestCase):
                 self.assertEqual(Queue().nack(Queue().lease_one()).state, "dead")
         self.assertNothingEnqueued()
 
-    def test_immediate_backend(self):
+    def test_immediate_backend_runs_the_hook(self):
         backend = {"BACKEND": "django_nobroker.testing.ImmediateBackend", "QUEUES": []}
         with self.settings(TASKS={"default": backend}):
             result = charge.enqueue()

@@ -23,7 +23,7 @@ class PeriodicSettingTests(SimpleTestCase):
             self.assertIsNotNone(wanted().schedules["good"])
             return [(message.id, message.msg) for message in check_periodic()]
 
-    def test_entries_that_are_good(self):
+    def test_valid_entries_pass(self):
         for entry in (
             GOOD,
             {"queue": "sync", "cron": "*/60 */24 * * *"},
@@ -33,7 +33,7 @@ class PeriodicSettingTests(SimpleTestCase):
             with self.subTest(entry=entry):
                 self.assertEqual(self.check(entry), [])
 
-    def test_what_is_wrong_is_named_with_what_to_write(self):
+    def test_invalid_entry_is_reported_with_advice(self):
         for change, said in (
             ({"every": 0}, "['x']['every'] must be an integer from 1 to"),
             ({"cron": "0 7 * * *"}, "must have either 'every' or 'cron', but not both"),
@@ -61,7 +61,7 @@ class PeriodicSettingTests(SimpleTestCase):
                 self.assertEqual(number, "nobroker.E031")
                 self.assertIn(said, message)
 
-    def test_names_and_entries_of_other_types(self):
+    def test_names_and_entries_of_other_types_are_errors(self):
         for entry, name in ((5, "x"), (GOOD, ""), (GOOD, 7), (GOOD, "a\0b")):
             with self.subTest(entry=entry, name=name):
                 self.assertEqual(
@@ -75,7 +75,7 @@ class PeriodicSettingTests(SimpleTestCase):
                 self.assertEqual(number, "nobroker.W040")
                 self.assertIn("use 'every'", message)
 
-    def test_it_is_a_dictionary(self):
+    def test_setting_must_be_a_dictionary(self):
         with setting([GOOD]):
             self.assertEqual([message.id for message in check_settings()], ["nobroker.E030"])
             self.assertEqual(check_periodic(), [])
@@ -89,7 +89,7 @@ class PeriodicSettingTests(SimpleTestCase):
             self.assertNotEqual(wanted().fingerprint, first)
 
     @unittest.skipUnless(SUPPORTED, "needs a tasks framework")
-    def test_tasks(self):
+    def test_task_entries_are_checked(self):
         for entry, found in (
             ({"task": "tests.task_samples.add", "args": [1]}, None),
             ({"task": "tests.task_samples.add"}, ("E031", "missing a required argument: 'a'")),

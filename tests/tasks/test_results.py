@@ -26,7 +26,7 @@ BACKEND = "django_nobroker.backend.NobrokerBackend"
 
 @skipUnless(SUPPORTED, "needs a tasks framework")
 class ResultTests(TestCase):
-    def test_it_is_what_djangos_constructor_makes(self):
+    def test_result_is_a_plain_frozen_task_result(self):
         new = samples.add.enqueue(1)
         for result in (new, samples.add.get_result(new.id)):
             self.assertIs(type(result), TaskResult)
@@ -34,7 +34,7 @@ class ResultTests(TestCase):
             with self.assertRaises(dataclasses.FrozenInstanceError):
                 result.id = "7"
 
-    def test_ids_that_are_none(self):
+    def test_invalid_ids_raise_does_not_exist(self):
         payload_job = Queue().enqueue(1)
         result = samples.add.enqueue(1)
         for wanted in (
@@ -49,7 +49,7 @@ class ResultTests(TestCase):
         connection.vendor == "sqlite" and type(sql.dialect(connection)) is sql.Dialect,
         "the plain path leaves ids to the database",
     )
-    def test_the_id_of_a_task_that_was_rolled_back_is_never_that_of_another(self):
+    def test_id_of_a_rolled_back_task_is_never_reused(self):
         samples.add.enqueue(0)
         calls = [((number,), {}) for number in range(300)]
         gone = []
@@ -65,13 +65,13 @@ class ResultTests(TestCase):
         for result in gone[:300:50]:
             self.assertRaises(TaskResultDoesNotExist, result.refresh)
 
-    def test_of_another_backend(self):
+    def test_result_of_another_backend_does_not_exist(self):
         result = samples.add.enqueue(1)
         Job.objects.update(backend="other")
         with self.assertRaises(TaskResultDoesNotExist):
             default_task_backend.get_result(result.id)
 
-    def test_each_state(self):
+    def test_status_follows_the_job_state(self):
         result = samples.add.enqueue(1)
         jobs = Job.objects.all()
         result.refresh()
@@ -91,7 +91,7 @@ class ResultTests(TestCase):
         result.refresh()
         self.assertEqual((result.status, result.attempts), (TaskResultStatus.READY, 0))
 
-    def test_workers_since_the_last_requeue_and_all_errors(self):
+    def test_requeue_resets_worker_ids_but_keeps_errors(self):
         result = samples.add.enqueue(1)
         with self.assertNumQueries(1):
             result.refresh()
@@ -109,7 +109,7 @@ class ResultTests(TestCase):
         self.assertEqual(result.errors[0].exception_class, ValueError)
         self.assertIn("first", result.errors[0].traceback)
 
-    def test_of_a_task_that_is_gone(self):
+    def test_result_of_a_removed_task_is_readable(self):
         insert('{"args": [1], "kwargs": {}}', task="tests.task_samples.nosuch")
         result = default_task_backend.get_result(str(Job.objects.get().id))
         self.assertEqual(result.task.module_path, "tests.task_samples.nosuch")
@@ -117,19 +117,19 @@ class ResultTests(TestCase):
         with self.assertRaisesMessage(Exception, "nosuch"):
             result.task.call()
 
-    def test_of_a_queue_that_left_the_settings(self):
+    def test_result_of_a_removed_queue_is_readable(self):
         result = samples.add.using(queue_name="old").enqueue(1)
         settings = {"default": {"BACKEND": BACKEND, "QUEUES": ["new"]}}
         with override_settings(TASKS=settings):
             self.assertEqual(task_backends["default"].get_result(result.id).task.queue_name, "old")
 
-    def test_of_rows_that_others_wrote(self):
+    def test_result_of_a_malformed_row_is_readable(self):
         for payload in ("{broken", "[]", "5", '{"args": 5}', '{"kwargs": []}', "null"):
             insert(payload, task="tests.task_samples.add", result="{broken")
         for job in Job.objects.all():
             self.assertEqual(default_task_backend.get_result(str(job.id)).id, str(job.id))
 
-    def test_classes_of_errors(self):
+    def test_exception_class_is_resolved_or_raises(self):
         result = samples.add.enqueue(1)
         Queue().nack(Queue().lease_one(), error=Job.DoesNotExist("inside of a class"))
         result.refresh()

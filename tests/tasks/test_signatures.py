@@ -73,7 +73,7 @@ def fits(call, *args, **kwargs):
 
 
 class SignatureTests(TestCase):
-    def test_refused_is_what_python_refuses(self):
+    def test_argument_check_agrees_with_python(self):
         names = ("a", "b", "c", "context")
         given = [set(n) for size in range(4) for n in itertools.combinations(names, size)]
         for function in FUNCTIONS:
@@ -86,11 +86,11 @@ class SignatureTests(TestCase):
                         fits(function, *context, *args, **kwargs),
                     )
 
-    def test_an_object_that_passes_for_its_function_takes_what_its_call_takes(self):
+    def test_function_proxy_is_checked_by_its_call_signature(self):
         check_arguments(task_of(Proxy(two)), [], {})
         check_arguments(task_of(Proxy(two)), [1, 2, 3], {"c": 1})
 
-    def test_annotations_that_only_type_checkers_can_import(self):
+    def test_unresolvable_annotations_are_ignored(self):
         def update(order: "nowhere.Order"): ...  # noqa: F821
 
         check_arguments(task_of(update), [1], {})
@@ -99,7 +99,7 @@ class SignatureTests(TestCase):
         with self.assertRaisesRegex(TypeError, "unexpected keyword argument 'aa'"):
             check_arguments(task_of(two), [], {"aa": 1})
 
-    def test_the_error_names_the_argument_and_what_is_taken(self):
+    def test_error_names_the_argument_and_the_signature(self):
         with self.assertRaisesRegex(TypeError, r"shop.tasks.sample: .*'c'.* takes \(b=0\)"):
             check_arguments(task_of(two, takes_context=True), [], {"c": 1})
         with self.assertRaisesRegex(TypeError, r"sample.using\(priority=...\)"):

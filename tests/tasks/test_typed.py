@@ -110,7 +110,7 @@ class TypedTests(JobAssertions, TestCase):
     def setUp(self):
         received.clear()
 
-    def test_round_trip(self):
+    def test_typed_arguments_round_trip(self):
         sent = []
 
         @seed(1)
@@ -143,18 +143,18 @@ class TypedTests(JobAssertions, TestCase):
         run_due()
         self.assertEqual(received[0]["moment"], moment.astimezone(UTC))
 
-    def test_every_kind_of_parameter_below_a_decorator(self):
+    def test_every_kind_of_parameter_is_converted_below_a_decorator(self):
         variadic.enqueue(str(KEY), "2030-01-02", DAY, DAY, price=3, key=timedelta(1))
         run_due()
         self.assertEqual(received, [(KEY, "2030-01-02", (DAY, DAY), 3, {"key": timedelta(1)})])
 
-    def test_async_task_with_context(self):
+    def test_async_task_with_context_gets_typed_arguments(self):
         with_context.enqueue(KEY)
         run_due()
         self.assertEqual(received, [([str(KEY)], KEY)])
 
     @override_settings(TASKS={"default": {"BACKEND": "django_nobroker.testing.ImmediateBackend"}})
-    def test_immediate_backend(self):
+    def test_immediate_backend_converts_typed_arguments(self):
         with_context.enqueue(KEY)
         self.assertEqual(received, [([str(KEY)], KEY)])
 

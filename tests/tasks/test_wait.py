@@ -16,7 +16,7 @@ BOTH = (wait, async_to_sync(async_wait))
 
 
 class WorkerTests(TransactionTestCase):
-    def test_returns_the_ended_job_or_result(self):
+    def test_wait_returns_the_finished_job_or_result(self):
         with Background(worker(lambda job: None, burst=False)):
             for call in BOTH:
                 self.assertEqual(call(add.enqueue(1, 2), DEADLINE).return_value, 3)
@@ -26,7 +26,7 @@ class WorkerTests(TransactionTestCase):
 
 
 class WaitTests(TestCase):
-    def test_timeout(self):
+    def test_timeout_error_names_the_job(self):
         for call in BOTH:
             for waiting in (add.enqueue(1), Queue().enqueue(1)):
                 with self.assertRaisesMessage(TimeoutError, f"job {waiting.id} in queue default"):
@@ -37,18 +37,18 @@ class WaitTests(TestCase):
         run_due("default", mock.Mock())
         self.assertEqual(wait(job, 0).get_deferred_fields(), set())
 
-    def test_refused_in_a_transaction(self):
+    def test_wait_in_a_transaction_is_refused(self):
         for call in BOTH:
             for waiting in (add.enqueue(1), Queue().enqueue(1)):
                 with transaction.atomic(), self.assertRaisesMessage(QueueError, "transaction"):
                     call(waiting, DEADLINE)
 
-    def test_deleted_job(self):
+    def test_deleted_job_raises_job_not_found(self):
         job = Queue().enqueue(1)
         Queue().purge()
         self.assertRaises(JobNotFound, wait, job, DEADLINE)
 
-    def test_invalid_arguments(self):
+    def test_invalid_arguments_are_refused(self):
         self.assertRaisesMessage(TypeError, "a Job or a TaskResult", wait, None, 1)
         for timeout in (None, -1, "1", float("inf")):
             self.assertRaisesMessage(QueueError, "timeout", wait, Queue().enqueue(1), timeout)

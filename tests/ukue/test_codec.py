@@ -14,12 +14,12 @@ class CodecTests(SimpleTestCase):
     @example(b'"quoted"')
     @example(b"[NaN]")
     @example(b"[" * 9999 + b"]" * 9999)
-    def test_round_trip(self, data):
+    def test_any_bytes_round_trip(self, data):
         text = codec.from_bytes(data)
         payloads.decode(text)
         self.assertEqual(codec.to_bytes(text), data)
 
-    def test_what_a_handler_receives(self):
+    def test_bytes_become_json_text_or_base64(self):
         for data, payload in [
             (b'{"to": 1}\n', {"to": 1}),
             (b"[1]", [1]),
@@ -31,5 +31,5 @@ class CodecTests(SimpleTestCase):
             with self.subTest(data):
                 self.assertEqual(payloads.decode(codec.from_bytes(data)), payload)
 
-    def test_row_that_is_not_json(self):
+    def test_invalid_json_is_exported_unchanged(self):
         self.assertEqual(codec.to_bytes("{broken"), b"{broken")

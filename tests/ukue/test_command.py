@@ -65,7 +65,7 @@ class FileMixin:
 
 
 class ImportTests(FileMixin, TestCase):
-    def test_keeps_fields(self):
+    def test_import_keeps_the_job_fields(self):
         self.add(payload='{"to": "Zoë"}', priority=7, attempts=2, max_attempts=4, run_at=1500)
         self.add(state="dead", last_error="bounced", updated_at=2000)
         self.assertEqual(self.ukue("import"), "2 jobs imported.\n")
@@ -88,7 +88,7 @@ class ImportTests(FileMixin, TestCase):
         self.assertEqual(self.in_file("token"), [None, "theirs"])
         self.assertEqual([job.state for job in self.queue.list_jobs()], ["dead", "ready"])
 
-    def test_locked_file(self):
+    def test_import_waits_for_a_locked_file(self):
         self.add()
         writer = self.enterContext(closing(sqlite3.connect(self.path)))
         writer.execute("BEGIN IMMEDIATE")
@@ -97,7 +97,7 @@ class ImportTests(FileMixin, TestCase):
         with mock.patch("django_nobroker.ukue.file.time", sleep=lambda seconds: writer.commit()):
             self.assertEqual(self.ukue("import"), "1 job imported.\n")
 
-    def test_selected_queue(self):
+    def test_import_can_be_limited_to_a_queue(self):
         self.add()
         self.add(queue="other")
         self.ukue("import", "-q", "mail")
@@ -115,12 +115,12 @@ class ImportTests(FileMixin, TestCase):
             self.assertIn(text, output)
         self.assertEqual(self.sql("SELECT * FROM ukue_jobs"), before)
 
-    def test_extreme_values(self):
+    def test_extreme_values_are_clamped(self):
         self.add(payload=5, max_attempts=2**62, run_at=2**62, created_at=-1, last_error=b"\0\xff")
         self.ukue("import")
         self.assertEqual((Job.objects.get().payload, self.queue.stats().delayed), ("5", 1))
 
-    def test_gates_of_queue(self):
+    def test_import_applies_the_queues_gates(self):
         self.add(payload='{"shop": 1}', state="dead")
         self.add(payload='{"shop": 1}', run_at=4_000_000_000_000)
         for payload in ('{"shop": 1}', '{"shop": 1}', "no shop"):
@@ -134,7 +134,7 @@ class ImportTests(FileMixin, TestCase):
                 self.queue.ack(job)
             self.assertEqual(self.queue.lease(5), [])
 
-    def test_signal(self):
+    def test_import_sends_job_enqueued(self):
         jobs = []
 
         def receiver(job, **kwargs):
@@ -148,14 +148,14 @@ class ImportTests(FileMixin, TestCase):
             self.ukue("import")
         self.assertEqual(jobs, self.queue.list_jobs("ready"))
 
-    def test_kill_before_insert(self):
+    def test_import_killed_before_the_insert_loses_nothing(self):
         self.add(state="dead")
         with mock.patch.object(UkueFile, "reserved", side_effect=Killed), self.assertRaises(Killed):
             self.ukue("import")
         self.ukue("import")
         self.assertEqual((Job.objects.get().state, self.in_file()), ("dead", []))
 
-    def test_kill_after_insert(self):
+    def test_import_killed_after_the_insert_repeats_nothing(self):
         self.add()
         kill = mock.patch.object(UkueFile, "delete_reserved", side_effect=Killed)
         with kill, self.assertRaises(Killed):
@@ -166,7 +166,7 @@ class ImportTests(FileMixin, TestCase):
         self.ukue("import")
         self.assertEqual((Job.objects.count(), self.in_file()), (0, []))
 
-    def test_overtaken_by_another_importer(self):
+    def test_concurrent_importers_move_a_job_once(self):
         def move_late(token):
             self.ukue("import")
             return Import._move_batch(slow, token)
@@ -180,7 +180,7 @@ class ImportTests(FileMixin, TestCase):
 
 
 class ExportTests(FileMixin, TestCase):
-    def test_creates_file(self):
+    def test_export_creates_the_file(self):
         self.path.unlink()
         self.queue.enqueue_many([{"to": 1}, "text"])
         self.assertEqual(self.ukue("export", "-q", "mail"), "2 jobs exported.\n")
@@ -189,7 +189,7 @@ class ExportTests(FileMixin, TestCase):
         self.assertEqual(self.sql("PRAGMA application_id"), [(1969976677,)])
         self.assertFalse(Job.objects.exists())
 
-    def test_round_trip(self):
+    def test_import_and_export_round_trip(self):
         self.add(payload=' {"a": "🍐"}\n'.encode(), state="dead", last_error="bounced")
         self.add(payload=b"\x00\xff", priority=-3, attempts=1, run_at=4_000_000_000_123)
         before = [row[1:] for row in self.sql("SELECT * FROM ukue_jobs")]
@@ -212,7 +212,7 @@ class ExportTests(FileMixin, TestCase):
         self.assertIn("cannot enforce", self.ukue("export", "-q", "mail", code=1))
         self.assertEqual((Job.objects.count(), self.in_file()), (4, []))
 
-    def test_paused_queue(self):
+    def test_export_from_a_paused_queue_is_refused(self):
         self.queue.enqueue(1)
         transitions.pause("default", "mail")
         self.assertIn("paused", self.ukue("export", "-q", "mail", code=1))
@@ -234,7 +234,7 @@ class ExportTests(FileMixin, TestCase):
                 self.path = folder / name
                 self.assertEqual(self.in_file("payload"), [b"1"])
 
-    def test_follow_after_file_is_moved(self):
+    def test_follow_creates_a_new_file_after_a_move(self):
         shipped = self.path.with_name("shipped.ukue")
 
         def sleep(seconds):
@@ -251,7 +251,7 @@ class ExportTests(FileMixin, TestCase):
         self.path = shipped
         self.assertEqual(self.in_file("payload"), [b"1"])
 
-    def test_requires_queue(self):
+    def test_export_requires_a_queue(self):
         self.assertIn("-q NAME", self.ukue("export", code=2))
 
 
@@ -265,32 +265,32 @@ class RefusalTests(FileMixin, TestCase):
         self.assertEqual(list(self.path.parent.iterdir()), [self.path])
         self.assertEqual(Job.objects.count(), 1)
 
-    def test_newer_format(self):
+    def test_newer_format_is_refused(self):
         self.add()
         self.sql("UPDATE ukue_meta SET value = 2 WHERE key = 'format_version'")
         self.assert_refused("format version '2'")
 
-    def test_foreign_database(self):
+    def test_foreign_database_is_refused(self):
         self.path.unlink()
         self.sql("CREATE TABLE orders (id)")
         self.assert_refused("not a ukue file")
 
-    def test_not_a_database(self):
+    def test_text_file_is_refused(self):
         self.path.write_text("id,name\n")
         self.assert_refused("not a database")
 
-    def test_one_byte(self):
+    def test_one_byte_file_is_refused(self):
         # SQLite itself treats this as an empty database.
         self.path.write_text("1")
         self.assert_refused("not a ukue file")
 
-    def test_other_environment(self):
+    def test_other_environment_is_refused(self):
         with self.settings(NOBROKER={"ENVIRONMENT": "production"}):
             formats.claim("default")
         with self.settings(NOBROKER={"ENVIRONMENT": "staging"}):
             self.assert_refused("production")
 
-    def test_missing_file(self):
+    def test_missing_file_is_refused(self):
         self.path.unlink()
         self.assertIn("does not exist", self.ukue("import", code=2))
         self.assertFalse(self.path.exists())
@@ -324,7 +324,7 @@ file.close()
         self.assertEqual(self.sql("PRAGMA integrity_check"), [("ok",)])
         self.assert_calm()
 
-    def test_import(self):
+    def test_repeatedly_killed_import_moves_each_job_once(self):
         writer = self.enterContext(spawn("-c", self.WRITER, self.path, JOBS))
         self.follow_with_kills("import", Job.objects.count)
         finish(writer)
@@ -340,7 +340,7 @@ file.close()
         self.assertIn("jobs exported", program.wait(130))
         self.assertEqual(len(self.in_file()) + Job.objects.count(), 2000)
 
-    def test_export(self):
+    def test_repeatedly_killed_export_loses_no_job(self):
         self.queue.enqueue_many(range(JOBS))
         self.follow_with_kills("export", lambda: JOBS - Job.objects.count())
         self.wait_for_states()
