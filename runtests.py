@@ -56,11 +56,6 @@ def parse():
         "which has no INSERT ... RETURNING",
     )
     parser.add_argument(
-        "--no-speedups",
-        action="store_true",
-        help="run workers without what only makes them faster: prefetch, notices and the like",
-    )
-    parser.add_argument(
         "--parallel", type=int, metavar="N", help="processes; default: one per core"
     )
     half = parser.add_mutually_exclusive_group()
@@ -119,7 +114,6 @@ def run_here(options, directory):
     """Run the suite on one database, in this process; return the three counts."""
     choose(options.database, directory, options.sql)
     os.environ["NOBROKER_TEST_DRIVER"] = options.driver or ""
-    os.environ["NOBROKER_TEST_SPEEDUPS"] = "off" if options.no_speedups else ""
     os.environ["NOBROKER_TEST_BROWSER"] = "1" if options.browser else ""
     os.environ["NOBROKER_TEST_SCREENSHOTS"] = "1" if options.screenshots else ""
     import django
@@ -154,7 +148,7 @@ def excluded(options):
     """Return the tags of the tests to leave out."""
     tags = ["alone"] if options.quick else []
     # Only of the whole suite: whoever names a test wants it to run.
-    is_other = options.database != "sqlite" or options.sql or options.no_speedups
+    is_other = options.database != "sqlite" or options.sql
     if not options.labels and is_other:
         tags.append("any-database")
     return tags
@@ -175,7 +169,6 @@ def describe(options, parallel):
     import django
 
     sql = f", {options.sql} SQL" if options.sql else ""
-    sql += ", no speed-ups" if options.no_speedups else ""
     sql += f", {options.driver}" if options.driver else ""
     number = f"{parallel} process{'es' if parallel > 1 else ''}"
     python = sys.version.split()[0]
@@ -202,7 +195,6 @@ def run_leg(options, database, sql):
     command += ["--parallel", str(options.parallel)] if options.parallel else []
     command += ["--quick"] if options.quick else []
     command += ["--slow"] if options.slow else []
-    command += ["--no-speedups"] if options.no_speedups else []
     command += ["--durations", str(options.durations)] if options.durations else []
     command += ["--failfast"] if options.failfast else []
     command += ["--no-bootstrap"] if options.no_bootstrap else []

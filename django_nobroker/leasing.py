@@ -13,6 +13,7 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import suppress
 from functools import lru_cache
 from itertools import takewhile
+from typing import NamedTuple
 
 from django.db import Error, connections
 
@@ -21,7 +22,7 @@ from .clock import monotonic
 from .conf import QueueOptions
 from .events import report_and_count
 from .models import Job, QueueControl, Ticket
-from .models.tickets import HAS_GATES
+from .models.tickets import split_marker
 from .sql import Lane, formats
 from .transitions.gates.gatekeeper import Gatekeeper
 from .transitions.settle import Outcome
@@ -39,7 +40,7 @@ def lease_lanes(
 ) -> Iterator[Job]:
     """Yield up to `count` jobs, calling `lease(lane, wanted)` for one lane after the other.
 
-    A job from a solo lane may have crashed its last worker, so nothing is leased after it.
+    A job from an isolated lane may have crashed its last worker, so nothing is leased after it.
     """
     for lane in lanes:
         jobs = lease(lane, 1 if lane.isolated else count)
@@ -49,12 +50,23 @@ def lease_lanes(
             return
 
 
-@lru_cache
-def paused_and_owners(alias: str) -> sql.Repeated:
-    """Return the query for the paused queues, the environments of a database, and HAS_GATES.
+class Controls(NamedTuple):
+    """What must be known before a claim."""
 
-    A UNION, so that the last two cost no extra query.
-    """
+    paused: frozenset[str] = frozenset()
+    # The environments that the database belongs to; see `formats`.
+    owners: Sequence[str] = ()
+    has_gates: bool = False
+
+
+def read_controls(alias: str) -> Controls:
+    """Read all controls with one query."""
+    names, has_gates = split_marker(_controls(alias).texts())
+    return Controls(frozenset(names), formats.names_in(names), has_gates)
+
+
+@lru_cache
+def _controls(alias: str) -> sql.Repeated:
     paused = QueueControl.objects.using(alias).values_list("queue", flat=True)
     owners = formats.owner_rows(alias).values_list("key", flat=True)
     gates = Ticket.objects.using(alias).marker()
@@ -81,13 +93,13 @@ class Leaser:
     ) -> list[Job]:
         """Lease up to `count` due jobs for `seconds`, highest priority first."""
         transitions.refuse_transaction(connections[alias])
-        controls = paused_and_owners(alias).texts()
-        if not self.runs_in(alias, formats.names_in(controls)):
+        controls = read_controls(alias)
+        if not self.runs_in(alias, controls.owners):
             return []
         self.maintain(alias, options)
-        if HAS_GATES in controls:
+        if controls.has_gates:
             shared_gatekeeper(alias).catch_up(GATES_BUDGET)
-        if self.queue in controls:
+        if self.queue in controls.paused:
             return []
         jobs: list[Job] = []
 
@@ -102,7 +114,7 @@ class Leaser:
             )
             return transitions.lease(alias, claim)
 
-        # The caller may run its jobs together, so one from a solo lane must come alone.
+        # The caller may run its jobs together, so one from an isolated lane must come alone.
         lanes = takewhile(lambda lane: not (lane.isolated and jobs), self._due_lanes(alias))
         try:
             for job in lease_lanes(lanes, count, lease):
@@ -113,7 +125,7 @@ class Leaser:
                 raise
         return jobs
 
-    def runs_in(self, alias: str, environments: list[str]) -> bool:
+    def runs_in(self, alias: str, environments: Sequence[str]) -> bool:
         """Return whether to touch a database that belongs to these environments."""
         return True
 

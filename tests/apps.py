@@ -1,4 +1,4 @@
-"""The test app: chooses the SQL and the speed-ups before any test or worker uses them."""
+"""The test app: chooses the SQL before any test or worker uses it."""
 
 import os
 
@@ -20,7 +20,3 @@ class TestsConfig(AppConfig):
 
             DatabaseFeatures.can_return_columns_from_insert = False
             DatabaseFeatures.can_return_rows_from_bulk_insert = False
-        if os.environ.get("NOBROKER_TEST_SPEEDUPS") == "off":
-            from django_nobroker.worker import speedups
-
-            speedups.disable()

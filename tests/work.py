@@ -6,17 +6,14 @@ In a TestCase they work on the test's own connection, in a TransactionTestCase o
 import logging
 import threading
 import time
-from unittest import mock
 
 from django.db import connections
 
 from django_nobroker.models import Job
-from django_nobroker.worker import Worker, WorkerOptions, speedups
+from django_nobroker.worker import Worker, WorkerOptions
 
 # Seconds after which whatever is waited for will not come. Nothing is measured by it.
 DEADLINE = 60.0
-# Decorates tests of the speed-ups, which are on for them also where the suite runs without.
-with_speedups = mock.patch.object(speedups, "_disabled", False)
 
 
 class Quiet:

@@ -37,9 +37,9 @@ class Bench:
         self.claimed_jobs = self.context.claimed_jobs
         self.lanes = self.context.lanes
         self.counters = self.context.counters
-        self.peers = self.context.speedups.peers
-        self.prefetch = self.context.speedups.prefetch
-        # What was settled, in place of an announcer that tells Django's receivers.
+        self.peers = self.context.peers
+        self.prefetch = self.context.claimed_jobs.prefetch
+        # What was settled, in place of a dispatcher that tells Django's receivers.
         self.finished = []
         dispatcher = SimpleNamespace(
             is_behind=False,
@@ -51,7 +51,7 @@ class Bench:
         self.completer = Completer(self.context, dispatcher)
         self.maintenance = Maintenance(self.context, dispatcher)
         self.db = WorkerConnection(ALIAS, "bench")
-        # How often the feeder was to poll again, and how often it was woken.
+        # How often the claimer was to poll again, and how often it was woken.
         self.returns = self.wakes = 0
         self._count_calls()
 
@@ -67,12 +67,12 @@ class Bench:
         self.finished += [one for one in events if not (one.is_lost or one.is_expiry)]
 
     def make_due(self):
-        """Have the keeper do all its chores at the next beat."""
+        """Have the maintenance thread do all its maintenance tasks at the next tick."""
         for task in self.maintenance.tasks:
             task.due_at = 0.0
 
     def be_in_touch(self, seconds=HOUR):
-        """Let the keeper have been in touch with the database, and noted leases, for so long."""
+        """Pretend that the worker has watched the database and its leases for this long."""
         self.maintenance.tick()
         self.maintenance.reap.first_answer_at -= seconds
         seen_expired(*Job.objects.exclude(expired_seen_at=None), seconds=seconds)

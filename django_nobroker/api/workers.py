@@ -8,7 +8,7 @@ from __future__ import annotations
 import logging
 import math
 import threading
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, suppress
 from datetime import UTC, datetime
 from functools import cache
@@ -164,7 +164,7 @@ class RemoteWorker(Leaser):
 
     # Housekeeping
 
-    def runs_in(self, alias: str, environments: list[str]) -> bool:
+    def runs_in(self, alias: str, environments: Sequence[str]) -> bool:
         refusal = formats.refusal(alias, environments)
         if refusal not in (None, self._refusal):
             logger.warning("%s", refusal)

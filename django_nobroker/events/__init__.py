@@ -30,7 +30,7 @@ def report(events: Iterable[Event]) -> None:
 
 
 def report_and_count(outcomes: Sequence[Outcome], error: BaseException | None = None) -> None:
-    """Report committed verdicts, and add them to the charts, in a process without a `Counters`."""
+    """Report committed outcomes, and add them to the charts, in a process without a `Counters`."""
     events = [Event(outcome.job, outcome, error) for outcome in outcomes]
     report(events)
     count_now(events)

@@ -16,15 +16,15 @@ from ..transitions.settle import Outcome
 
 @dataclass(slots=True)
 class Event:
-    """A committed verdict, or one that came too late."""
+    """A committed outcome, or one that came too late."""
 
     job: Job
     outcome: Outcome
-    # What the handler raised. For other failures it is made from the verdict.
+    # What the handler raised. For other failures it is made from the outcome.
     error: BaseException | None = None
     # How long the attempt ran, if that is known.
     seconds: float = 0.0
-    # The job was cancelled or leased again meanwhile, so the verdict was not written.
+    # The job was cancelled or leased again meanwhile, so the outcome was not written.
     is_lost: bool = False
     # The task was forwarded to another backend, which reports its result.
     is_forwarded: bool = False

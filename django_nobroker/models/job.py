@@ -288,7 +288,7 @@ class Job(ResumableMixin, PinnedModel):
     _state = LateState()
     # The hash of a payload that was freed, to detect edits.
     _payload_hash: int | None = None
-    # The verdict by which a handler settled its own job, with Queue.ack() or Queue.nack().
+    # The outcome by which a handler settled its own job, with Queue.ack() or Queue.nack().
     manual_outcome: Any = None
 
     class Meta:

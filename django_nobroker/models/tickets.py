@@ -159,3 +159,8 @@ class GateLock(PinnedModel):
 
     def __str__(self) -> str:
         return "gate lock"
+
+
+def split_marker(names: list[str]) -> tuple[list[str], bool]:
+    """Return the rows of a UNION with `marker()` without the marker, and whether it was there."""
+    return [name for name in names if name != HAS_GATES], HAS_GATES in names

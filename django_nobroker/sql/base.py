@@ -397,7 +397,7 @@ class Dialect:
         return False
 
     def listen(self, connection: BaseDatabaseWrapper) -> Any:
-        """Open a session that listens; its `wait(seconds)` returns the notices received."""
+        """Open a session that listens; its `wait(seconds)` returns the notifications received."""
         raise NotImplementedError
 
     def data_version(self, connection: BaseDatabaseWrapper) -> int:

@@ -1,4 +1,4 @@
-"""How a worker hears notices on PostgreSQL."""
+"""How a worker hears notifications on PostgreSQL."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ CHANNEL = "nobroker"
 class ListeningSession:
     """A session that listens, by psycopg 3. Raises Django's database errors when it breaks."""
 
-    # Seconds without a notice after which the server is checked.
+    # Seconds without a notification after which the server is checked.
     SILENCE = 30.0
     # Milliseconds that sent data may stay unacknowledged before the connection is closed.
     UNACKNOWLEDGED = 10_000
@@ -77,7 +77,8 @@ class ListeningSession:
     def _is_shared(self, other: Any) -> bool:
         """Return whether a pooler passes the server's session on after each transaction.
 
-        It would go on to listen, and the notices would pile up in the memory of other clients.
+        It would go on to listen, and the notifications would pile up in the memory of other
+        clients.
         """
         if self._ask_server("SELECT 1") == self.connection.info.backend_pid:
             return False

@@ -337,7 +337,7 @@ SELECT job.queue, job.priority, job.lease_losses, {self.due_in}, {self.begins_at
             cursor.execute("; ".join(sql))
 
     def can_listen(self, connection: Any) -> bool:
-        # Only psycopg 3: psycopg 2 has another interface for notices.
+        # Only psycopg 3: psycopg 2 has another interface for notifications.
         return hasattr(connection.Database, "pq")
 
     def listen(self, connection: BaseDatabaseWrapper) -> ListeningSession:

@@ -52,7 +52,8 @@ def lease(alias: str, claim: sql.Claim) -> list[Job]:
             if monotonic() - began > (claim.seconds / 10 if jobs else EXPIRY_BUDGET):
                 break
     except Error as error:
-        # After a lost connection a worker releases its strays; after a conflict it would not.
+        # After a lost connection a worker releases its orphaned leases; after a conflict it would
+        # not.
         if not (jobs and sql.dialect(connections[alias]).is_conflict(error)):
             raise
     return jobs

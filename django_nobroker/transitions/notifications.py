@@ -1,10 +1,11 @@
 """Wake-ups: workers are notified of queues with new jobs once these are committed.
 
-A notice may be lost, late or superfluous without harm, since workers also poll. It is sent after
-the commit: inside transactions PostgreSQL would let those that notify commit only one at a time.
+A notification may be lost, late or superfluous without harm, since workers also poll. It is sent
+after the commit: inside transactions PostgreSQL would let those that notify commit only one at a
+time.
 
-A notice names a queue, `mail`, or a lane of it, `mail:0`, and has a random number, which decides
-which worker polls first: `mail:0 4711`.
+A notification names a queue, `mail`, or a lane of it, `mail:0`, and has a random number, which
+decides which worker polls first: `mail:0 4711`.
 """
 
 from __future__ import annotations
@@ -49,7 +50,7 @@ class JobNotification(NamedTuple):
 
     @classmethod
     def parse(cls, text: str) -> JobNotification | None:
-        """Parse a notice; return None for any other text."""
+        """Parse a notification; return None for any other text."""
         name, _, number = text.partition(" ")
         try:
             return cls(name, int(number))
@@ -68,7 +69,7 @@ def lane_name(queue: str, priority: int) -> str:
 
 
 def lane_of(name: str) -> sql.Lane | None:
-    """Return the lane that a notice names, or None if it names a queue as a whole."""
+    """Return the lane that a notification names, or None if it names a queue as a whole."""
     queue, _, priority = name.partition(":")
     try:
         return sql.Lane(queue, int(priority), 0)

@@ -48,7 +48,7 @@ ATTEMPTS = 50
 INTERRUPTED = Failure.of(Interrupted()).error_class
 
 
-# Each of these returns a verdict; `apply` writes it.
+# Each of these returns an outcome; `apply` writes it.
 
 
 def acked(
@@ -96,7 +96,7 @@ def _failed(job: Job, move: Transition, failure: Failure, **values: Any) -> Outc
 
 
 def apply(alias: str, outcomes: Iterable[Outcome], *, skip_locked: bool = False) -> set[int]:
-    """Apply the verdicts in one transaction; return the ids of the jobs that they changed.
+    """Apply the outcomes in one transaction; return the ids of the jobs that they changed.
 
     The others were no longer held, and nothing was written for them. With `skip_locked` they may
     also have been locked by another transaction; `still_held` tells which.
@@ -162,7 +162,7 @@ def _attempt(outcome: Outcome) -> Attempt:
 
 
 def apply_one(alias: str, outcome: Outcome) -> None:
-    """Apply one verdict, in the caller's transaction if there is one.
+    """Apply one outcome, in the caller's transaction if there is one.
 
     Raises LeaseLost if the job is no longer held, and marks the caller's block for rollback.
     """
@@ -206,10 +206,10 @@ def lock(alias: str, job: Job) -> bool:
 
 
 def was_applied(alias: str, outcome: Outcome) -> bool:
-    """Return whether a verdict was applied whose commit got no response.
+    """Return whether an outcome was applied whose commit got no response.
 
     Call this only once the job is no longer held. A failure is proved by its Attempt, an ack by the
-    row of the job. A released job may have been leased and settled by others since; the verdict was
+    row of the job. A released job may have been leased and settled by others since; the outcome was
     applied if the lease neither expired nor was ended by a person.
     """
     job = outcome.job

@@ -20,6 +20,7 @@ from ..clock import Ahead, Now, monotonic
 from ..conf import QueueOptions, current
 from ..logs import about
 from ..models import Job, JobQuerySet, State, Ticket
+from ..models.tickets import split_marker
 from ..policies import wait_after
 from ..values.failures import Failure
 from . import settle
@@ -78,7 +79,7 @@ def reap(
 
     Raises HeldUp, and has then changed nothing in that queue, if it waited too long for a lock:
     renewals may have waited as long. `asked` is when the caller began, by the monotonic clock, if
-    that was before this call. `report` is called with the verdicts of each queue.
+    that was before this call. `report` is called with the outcomes of each queue.
     """
     if queues is None:
         # Read first: otherwise an idle worker would take the write lock of SQLite.
@@ -121,14 +122,14 @@ def recover(
         reaped.clear()
 
 
-def queues_with_expired(
-    alias: str, queues: Sequence[str] | None, *, detect_gates: bool = False
-) -> list[str]:
-    """Return the queues, of these or of all, that have expired leases.
+def queues_with_expired(alias: str, queues: Sequence[str] | None) -> list[str]:
+    """Return the queues, of these or of all, that have expired leases."""
+    return _with_expired(alias, None if queues is None else tuple(queues), False).texts()
 
-    With `detect_gates`, the list also contains HAS_GATES if any job has gates.
-    """
-    return _with_expired(alias, None if queues is None else tuple(queues), detect_gates).texts()
+
+def expired_and_gates(alias: str, queues: tuple[str, ...] | None) -> tuple[list[str], bool]:
+    """Return `queues_with_expired`, and whether any job has gates, with one query."""
+    return split_marker(_with_expired(alias, queues, True).texts())
 
 
 @lru_cache
@@ -189,7 +190,7 @@ def _expiry(job: Job, options: Callable[[str], QueueOptions]) -> settle.Outcome:
 
 
 def _applied(alias: str, outcomes: list[settle.Outcome]) -> list[settle.Outcome]:
-    """Apply the verdicts in a transaction; return those whose job was still held."""
+    """Apply the outcomes in a transaction; return those whose job was still held."""
     with transaction.atomic(using=alias):
         ended = settle.apply(alias, outcomes)
     return [outcome for outcome in outcomes if outcome.job.id in ended]

@@ -2,17 +2,15 @@
 
 Read it in this order:
 
-- `held` is one leased job, as a state machine. `holdings` has all of them, and counts the slots.
-- `crew` starts the threads, watches them, and ends them. They share a `context`.
-- Claim: `feeder` is the polling loop, and `claimer` leases jobs, lane by lane (`lanes`).
-- Run: `execution.pipeline` is the one path of every attempt. `execution.runner` drives it on
-  threads, and `execution.inline` on the caller's thread.
-- Settle: `settler` batches what has ended, `verdicts` decides what becomes of each job, and
-  `settlements` writes that. `announcer` passes the outcome to `django_nobroker.events`.
-- Renew: `keeper` renews leases and does the `chores`, such as ending expired leases.
+- `Worker`, below, starts the threads, watches them, and ends them. They share a `context`.
+- `claimed` has the jobs that the worker holds, each a state machine, and counts the slots.
+- Claim: `claimer` is the polling loop. It leases jobs lane by lane (`lanes`).
+- Run: `execution.pipeline` is the one path of every attempt. `execution.runner` drives it.
+- Settle: `completer` decides what becomes of each job and writes that, in batches. `dispatcher`
+  passes the outcome to `django_nobroker.events`.
+- Renew: `maintenance` renews leases and runs recurring tasks, such as ending expired leases.
 
 `runtime` has what all this runs on: connections, threads, the watchdog and the supervisor.
-`speedups` only makes workers faster, and can be skipped.
 
 Terms:
 
@@ -20,40 +18,66 @@ Terms:
 - release: put an unstarted job back, without using up an attempt.
 - slot: room for one running job. A worker has `concurrency` slots.
 - lane: the ready jobs of one queue with the same priority and number of lost leases.
-- solo job: one that has lost a lease, so may have crashed a worker. It stops prefetching while it
-  is held, but other jobs still run beside it.
-- notice: a PostgreSQL NOTIFY that tells workers of new jobs.
+- isolated job: one that has lost a lease, so may have crashed a worker. It stops prefetching while
+  it is held, but other jobs still run beside it.
 """
 
 from __future__ import annotations
 
+import logging
 import os
 import platform
 import socket
 import uuid
 from collections.abc import Callable
 from datetime import timedelta
+from functools import partial
 from typing import Any
 
 import django
 from django.db import connections
 
 from .. import __version__, conf, sql
+from ..clock import monotonic
 from ..events.counters import WorkerStats
+from ..exceptions import Interrupted
 from ..integrations import adapters
+from ..logs import about
 from ..middleware import chain
 from ..models import WorkerProcess
 from ..queue import Queue
 from ..transitions import refuse_transaction
 from ..values.failures import clean
+from .claimed import AttemptResult, Phase
+from .claimer import Claimer
+from .completer import Completer, named
 from .context import Context
-from .crew import Crew
+from .dispatcher import SignalDispatcher
 from .execution.handlers import Handlers
+from .execution.inline import Inline
+from .execution.runner import Runner
+from .listener import choose_listener
+from .maintenance import Maintenance, visibility_timeouts
 from .options import WorkerOptions
 from .runtime import process
+from .runtime.connection import cut_overdue
 from .runtime.sessions import log_connection_needs
+from .runtime.threads import WorkerThread
+from .runtime.watchdog import Watchdog
 
 __all__ = ["Worker", "WorkerOptions", "WorkerStats"]
+
+logger = logging.getLogger("django_nobroker")
+
+# Seconds to wait for all threads to exit, on a normal and on an immediate shutdown.
+THREAD_GRACE = 5.0
+HARD_GRACE = 1.0
+# Seconds that the maintenance thread always gets, to flush the chart counts and remove the worker's
+# row.
+SIGN_OFF_GRACE = 1.0
+# Seconds between two checks of the main thread: usually, and of a worker that holds no job.
+CHECK_INTERVAL = 0.1
+IDLE_CHECK_INTERVAL = 0.3
 
 
 class Worker:
@@ -121,7 +145,7 @@ class Worker:
         self.on_standstill: Callable[[], None] = lambda: None
         self._handlers = Handlers(handler)
         self._queue = queue
-        self._crew: Crew | None = None
+        self._is_running = False
         self._stop_asked = False
 
     def run(self, *, inline: bool = False) -> WorkerStats:
@@ -143,8 +167,8 @@ class Worker:
         context = Context(
             self.alias, self._process(), self.options, self._handlers, self._queue_options
         )
-        context.on_beat = self.on_beat
-        crew = self._crew = Crew(context, self.on_standstill)
+        self._assemble(context)
+        self._is_running = True
         if self._stop_asked:
             context.stop()
         try:
@@ -153,29 +177,29 @@ class Worker:
                     self.on_start()
                 dialect = sql.dialect(connection)
                 if inline or connection.in_atomic_block or dialect.is_private(connection):
-                    return crew.work_inline()
+                    Inline(
+                        context, self._claimer, self._completer, self._dispatcher, self._maintenance
+                    ).run()
+                    return context.counters.stats
                 log_connection_needs(connection, self.options.concurrency)
                 serving = adapters.serving(self.alias, context.process, burst=self.options.burst)
                 with serving as context.adapter_tasks:
                     # This thread only watches the others, and needs no connection.
                     connections[self.alias].close()
-                    return crew.work()
+                    return self._work()
         finally:
-            self.gave_up = crew.gave_up
-            self.limit_was_ignored = crew.limit_was_ignored
-            self._crew = None
-            self._stop_asked = False
+            self._is_running = self._stop_asked = False
 
     def stop(self, *, at_once: bool = False) -> None:
         """Stop the worker, after running jobs finish or immediately. Thread-safe."""
         self._stop_asked = True
-        if self._crew is not None:
-            self._crew.context.stop(at_once=at_once)
+        if self._is_running:
+            self._context.stop(at_once=at_once)
 
     @property
     def is_running(self) -> bool:
         """Whether the worker is running."""
-        return self._crew is not None
+        return self._is_running
 
     def _queue_options(self, name: str) -> conf.QueueOptions:
         if self._queue is not None and name == self._queue.name:
@@ -196,6 +220,168 @@ class Worker:
                 f"Python {platform.python_version()}, {sql.driver(connections[self.alias])}"
             ),
         )
+
+    def _assemble(self, context: Context) -> None:
+        """Create the parts of one run."""
+        self._context = context
+        context.on_beat = self.on_beat
+        self._dispatcher = SignalDispatcher(context)
+        self._completer = Completer(context, self._dispatcher)
+        self._listener = choose_listener(context)
+        self._claimer = Claimer(context, self._dispatcher, self._listener)
+        self._maintenance = Maintenance(context, self._dispatcher)
+        self._runner = Runner(context, self._completer.put)
+        own = (context.crash, context.alias)
+        claim = partial(self._claimer.run, self._runner.submit)
+        self._claiming = WorkerThread("nobroker-claimer", claim, *own)
+        self._completing = WorkerThread("nobroker-completer", self._completer.run, *own)
+        self._maintaining = WorkerThread("nobroker-maintenance", self._maintenance.run, *own)
+        listening = WorkerThread("nobroker-listener", self._listener.run, *own)
+        self._threads = (self._claiming, self._completing, self._maintaining, listening)
+        self._watchdog = Watchdog(self._threads)
+        self.gave_up = self.limit_was_ignored = False
+        # When --shutdown-timeout is over, by the monotonic clock; None: no limit, or not stopping.
+        self._shutdown_deadline: float | None = None
+
+    def _work(self) -> WorkerStats:
+        """Start the threads, watch them until the worker stops, and end them."""
+        context = self._context
+        try:
+            for thread in self._threads:
+                thread.start()
+            while not context.is_stopping:
+                self._watch(CHECK_INTERVAL if len(context.claimed_jobs) else IDLE_CHECK_INTERVAL)
+            self._drain()
+        finally:
+            self._end()
+        if context.crashed_by is not None:
+            raise context.crashed_by
+        return context.counters.stats
+
+    def _watch(self, seconds: float = CHECK_INTERVAL) -> None:
+        """Wait a moment, and do what other threads cannot do while they are blocked."""
+        self._context.stop_event.wait(seconds)
+        standstill = self._watchdog.check(cut_overdue())
+        if standstill is not None:
+            # Before crash(), which logs: logging may be what hangs.
+            self.on_standstill()
+            self._context.crash(standstill)
+        self._dispatcher.warn_if_stuck()
+        self._release_waiting()
+        self._runner.timeouts.check(max(visibility_timeouts(self._context)))
+        for claimed in self._context.claimed_jobs.mark_lapsed():
+            logger.warning(
+                "%s: lease lost because it expired before it could be renewed. Another worker may "
+                "have taken the job.",
+                claimed.job,
+                extra=about(claimed.job),
+            )
+
+    def _release_waiting(self) -> None:
+        """Release all unstarted jobs, if the worker stops or one of them has waited for long."""
+        jobs = self._context.claimed_jobs
+        for claimed in jobs.withdraw() if self._context.is_stopping else jobs.withdraw_overdue():
+            self._completer.put(AttemptResult(claimed))
+
+    def _drain(self) -> None:
+        """Wait until all handlers have ended and are settled, up to --shutdown-timeout."""
+        timeout = self._context.options.shutdown_timeout
+        until = self._shutdown_deadline = None if timeout is None else monotonic() + timeout
+        # A claim may be under way. What it leases has to be released again.
+        self._wait_while(self._claiming.is_alive, until)
+        self._release_waiting()
+        if running := self._context.claimed_jobs.running:
+            logger.info("Waiting for %s running job(s).", running)
+        self._wait_while(self._runner.timeouts.is_draining, until)
+        # Wait for the completer. Jobs with locked rows count only if a timeout bounds the wait.
+        self._wait_while(
+            lambda: (
+                len(self._context.claimed_jobs.all() if until else self._context.claimed_jobs)
+                > self._context.claimed_jobs.unfinished
+            ),
+            until,
+        )
+
+    def _wait_while(self, condition: Callable[[], bool], until: float | None) -> None:
+        while condition() and not self._context.is_aborting:
+            if until is not None and monotonic() > until:
+                return
+            self._watch()
+
+    def _end(self) -> None:
+        """End all threads. Jobs whose handlers still run are interrupted: no result counts."""
+        all_finished = not self._context.claimed_jobs.unfinished
+        self.limit_was_ignored = bool(self._runner.timeouts.abandoned)
+        self.gave_up = self.limit_was_ignored or not all_finished
+        is_late = self._shutdown_deadline is not None and monotonic() > self._shutdown_deadline
+        # If only settling is left when --shutdown-timeout is over, it gets no more than a moment.
+        grace = (
+            HARD_GRACE if self._context.is_aborting or (is_late and all_finished) else THREAD_GRACE
+        )
+        until = monotonic() + grace
+
+        def left() -> float:
+            return max(0.0, until - monotonic())
+
+        self._run_all(
+            self._context.stop,
+            self._listener.stop,
+            # The completer must outlive a claim that is under way: it releases what that leases. So
+            # the claim gets half of the time.
+            lambda: self._claiming.join(grace / 2),
+            self._release_waiting,
+            lambda: self._runner.stop(0.0 if self.gave_up else left()),
+            self._release_waiting,
+            self._interrupt_running,
+            self._completer.stop,
+            lambda: self._completing.join(max(left(), HARD_GRACE)),
+            self._completer.abandon,
+            self._dispatcher.stop,
+            lambda: self._wait_while(
+                lambda: all_finished and self._dispatcher.is_busy, self._shutdown_deadline
+            ),
+            lambda: self._dispatcher.join(left()),
+            self._maintenance.stop,
+            lambda: self._maintaining.join(max(left(), SIGN_OFF_GRACE)),
+            lambda: self._claiming.join(left()),
+            # After the claimer, whose last jobs may have come too late to be released.
+            self._log_abandoned,
+        )
+
+    def _run_all(self, *steps: Callable[[], object]) -> None:
+        for step in steps:
+            # If one step fails the next ones still run: what has finished must be settled.
+            try:
+                step()
+            except Exception as error:
+                self._context.crash(error)
+
+    def _interrupt_running(self) -> None:
+        """Settle jobs as interrupted whose handlers still run. Those on threads cannot be ended."""
+        running = [
+            claimed
+            for claimed in self._context.claimed_jobs.all()
+            if claimed.phase is not Phase.ENDED
+        ]
+        if running:
+            logger.warning("Interrupting %s running job(s): %s", len(running), named(running))
+        for claimed in running:
+            ended = AttemptResult(
+                claimed, claimed.aborted_by or Interrupted("the worker stopped"), claimed.elapsed
+            )
+            self._context.claimed_jobs.finish(ended, self._completer.put)
+
+    def _log_abandoned(self) -> None:
+        """Log which jobs ended and could not be settled."""
+        left = self._context.claimed_jobs.all()
+        if left:
+            logger.error(
+                "Worker stopped before the outcome of %s job(s) could be written. When their "
+                "leases expire, they will be retried, or marked dead if this was the last "
+                "attempt: %s",
+                len(left),
+                named(left),
+            )
 
 
 def new_identity() -> str:

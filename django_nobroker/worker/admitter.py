@@ -31,12 +31,21 @@ class Admitter:
         self._wake = wake
         self._gatekeeper = Gatekeeper(alias)
         self._retry_at = 0.0
+        self._gates_seen_at = -math.inf
+
+    @property
+    def has_gates(self) -> bool:
+        """Whether any job has gates, by the latest reading of the controls or anything newer."""
+        return self._paused.controls.has_gates or self._gates_seen_at > self._paused.read_at
+
+    def note_gates(self) -> None:
+        """Record that some job has gates. From any thread."""
+        self._gates_seen_at = monotonic()
 
     @property
     def is_active(self) -> bool:
         """Whether any job has gates, and this worker may run rounds."""
-        paused = self._paused
-        return paused.has_gates and paused.refusal is None and monotonic() >= self._retry_at
+        return self.has_gates and self._paused.refusal is None and monotonic() >= self._retry_at
 
     def admit(self) -> None:
         """Run one round, if it is needed."""
@@ -54,10 +63,9 @@ class Admitter:
             logger.error("Blocked jobs could not be admitted: %s. Retrying.", type(error).__name__)
 
     def note_settled(self, jobs: Sequence[Job]) -> None:
-        """Have the successors of these jobs admitted at once. Called on the settler's thread."""
-        paused = self._paused
-        if paused.has_gates or any(job.gated for job in jobs):
-            paused.has_gates = True
+        """Have the successors of these jobs admitted at once. Called on the completer's thread."""
+        if self.has_gates or any(job.gated for job in jobs):
+            self.note_gates()
             self._gatekeeper.note_settled(jobs)
             self._wake()
 

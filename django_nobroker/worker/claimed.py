@@ -1,18 +1,13 @@
-"""A job that this worker has leased, as a state machine.
+"""The jobs that a worker has leased and not yet settled, and how many more it has room for.
+
+The claimer adds a job, a runner begins it, maintenance renews its lease, and the completer removes
+it. Each job is a state machine:
 
     WAITING ──begin──> RUNNING ──stop──> CLEANUP ──end──> ENDED
     AWAITING_LOCK <──pause──┘
 
 Several threads race for a job: its runner, the time limit, the shutdown. Each transition returns
 whether it happened, so exactly one of them ends the job and reports it.
-
-The jobs that a worker has leased and not yet settled.
-
-The claimer adds a job, a runner begins it, the keeper renews its lease, and the settler removes it.
-
-How many jobs to prefetch: many for quick handlers, none for slow ones.
-
-A job that waits behind another one in this worker could be running in another worker.
 """
 
 from __future__ import annotations
@@ -49,6 +44,16 @@ GROWTH = 8
 WEIGHT = 0.1
 # A run that took less may have been slow only because another thread had the interpreter.
 LONG_RUN_TIME = 0.01
+
+# When a leased job has waited this many seconds for its start, all unstarted jobs are released to
+# other workers. The first limit is for when all slots are busy. The second is for when some are
+# free: then a handler blocks the event loop, or an import takes long.
+WAIT_FOR_SLOT = 0.2
+WAIT_FOR_START = 1.0
+# Seconds without leasing after jobs have waited here although slots were free. Doubled each time,
+# up to LONGEST_BACKOFF.
+FIRST_BACKOFF = 0.1
+LONGEST_BACKOFF = 1.0
 
 
 class Phase(Enum):
@@ -243,7 +248,7 @@ class ClaimedJob:
 
 
 class AttemptResult(NamedTuple):
-    """How a job ended on this worker. The settler decides what becomes of it."""
+    """How a job ended on this worker. The completer decides what becomes of it."""
 
     claimed: ClaimedJob
     error: BaseException | None = None
@@ -254,7 +259,11 @@ class AttemptResult(NamedTuple):
 class ClaimedJobs:
     """The jobs held, counted so that the claimer knows how many more it can start soon."""
 
-    def __init__(self, wake: Callable[[], None]) -> None:
+    def __init__(self, slots: int, wake: Callable[[], None]) -> None:
+        self._slots = slots
+        self.prefetch = Prefetch(slots)
+        self._backoff = FIRST_BACKOFF
+        self._backs_off_until = 0.0
         self._lock = threading.Lock()
         self._jobs: dict[tuple[int, int], ClaimedJob] = {}
         # The newest lease of each job, by the id of the job.
@@ -270,13 +279,13 @@ class ClaimedJobs:
         self._isolated: set[ClaimedJob] = set()
         self._moved_at = monotonic()
         self._wake = wake
-        # The feeder is woken when at most this many jobs are unfinished.
-        self.wake_at = 0
+        # The claimer is woken when at most this many jobs are unfinished.
+        self._wake_at = 0
         # Whether it is also woken whenever a job is settled.
-        self.wake_when_settled = False
-        # Whether a solo job waits for a slot. It gets one only when another job is settled, so
-        # the end of a handler does not wake the feeder meanwhile.
-        self.isolated_waits = False
+        self._wake_when_settled = False
+        # Whether an isolated job waits for a slot. It gets one only when another job is settled, so
+        # the end of a handler does not wake the claimer meanwhile.
+        self._isolated_waits = False
 
     def add(self, claimed: Sequence[ClaimedJob], *, isolated: bool = False) -> None:
         """Take in jobs that were just leased. An earlier lease of the same job is lost."""
@@ -290,6 +299,51 @@ class ClaimedJobs:
             self._new += claimed
             self._unfinished += len(claimed)
             self._isolated.update(claimed if isolated else ())
+
+    def room(self) -> int:
+        """Return how many more jobs fit. If none does, the claimer is woken when that changes."""
+        if self.is_behind or monotonic() < self._backs_off_until:
+            return 0
+        if self._isolated:
+            # No prefetch, and finished jobs count until they are settled: in a crash they would run
+            # again.
+            return self._slots - len(self._jobs)
+        # Nothing is prefetched behind jobs that run long.
+        ahead = 0 if self.is_stalled(PREFETCH_SECONDS) else self.prefetch.count()
+        # Lease again when half of what was prefetched is used up: claims are few and large, and the
+        # other half keeps the runners busy until the answer is there.
+        self._wake_at, self._isolated_waits = max(self._slots - 1, ahead // 2), False
+        unfinished = self._unfinished
+        return 0 if unfinished > self._wake_at else self._slots + ahead - unfinished
+
+    def reserve_isolated(self) -> bool:
+        """Return whether an isolated job fits. If not, the claimer is woken when one is settled."""
+        self._isolated_waits |= (is_full := len(self._jobs) >= self._slots)
+        return not is_full
+
+    def begin_poll(self) -> None:
+        """Have a job that is settled during the poll wake the claimer afterwards."""
+        self._wake_when_settled = True
+
+    def end_poll(self) -> None:
+        """Record that the poll found no job that waits for another one to be settled."""
+        self._wake_when_settled = bool(self._isolated)
+
+    def withdraw_overdue(self) -> list[ClaimedJob]:
+        """Withdraw all unstarted jobs if one has waited too long, and lease fewer for a while."""
+        if (waited := self.longest_wait()) < WAIT_FOR_SLOT:
+            return []
+        if self.running >= self._slots:
+            self.prefetch.reset()
+        elif waited < WAIT_FOR_START:
+            return []
+        else:
+            now = monotonic()
+            # Longer each time, unless the last time is long ago.
+            is_first = now - self._backs_off_until > 2 * LONGEST_BACKOFF
+            self._backoff = FIRST_BACKOFF if is_first else min(2 * self._backoff, LONGEST_BACKOFF)
+            self._backs_off_until = now + self._backoff
+        return self.withdraw(at_lock=False)
 
     def take_new(self) -> list[ClaimedJob]:
         """Return the jobs that no runner has been given yet; each is returned once."""
@@ -323,7 +377,7 @@ class ClaimedJobs:
             self._unfinished -= 1
             self._moved_at = monotonic()
             settle(ended)
-        if self._unfinished <= self.wake_at and not self.isolated_waits:
+        if self._unfinished <= self._wake_at and not self._isolated_waits:
             self._wake()
         return True
 
@@ -342,7 +396,7 @@ class ClaimedJobs:
                 self._isolated.discard(one)
                 if self._latest.get(one.job.id) is one:
                     del self._latest[one.job.id]
-        if self.wake_when_settled or was_behind:
+        if self._wake_when_settled or was_behind:
             self._wake()
 
     def set_aside(self, claimed: ClaimedJob) -> bool:
@@ -425,7 +479,7 @@ class ClaimedJobs:
     @property
     def needs_settling(self) -> bool:
         """Whether the next job can be leased only when a finished one is settled."""
-        return self.has_isolated or self.isolated_waits
+        return self.has_isolated or self._isolated_waits
 
     def __len__(self) -> int:
         """How many jobs are held, without those set aside."""
@@ -452,7 +506,7 @@ class Prefetch:
         else:
             self._mean += WEIGHT * (seconds - self._mean)
 
-    def prefetch(self) -> int:
+    def count(self) -> int:
         """Return how many jobs may be held unstarted."""
         if self._mean is None or self._mean > PREFETCH_SECONDS:
             return 0
@@ -466,10 +520,3 @@ class Prefetch:
     def reset(self) -> None:
         """Prefetch nothing until the next claim: prefetched jobs waited for too long."""
         self._limit = 0
-
-
-class NoPrefetch(Prefetch):
-    """Disabled: only what can be started now is leased."""
-
-    def prefetch(self) -> int:
-        return 0

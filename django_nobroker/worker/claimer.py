@@ -1,11 +1,7 @@
-"""Leases jobs, lane by lane: for the free slots, and a few to prefetch.
+"""The polling loop: leases jobs lane by lane, hands them to the runners, and waits for more.
 
-Each job is added to the holdings as soon as its lease is known, so an error later in the same poll
+Each job is recorded as claimed as soon as its lease is known, so an error later in the same poll
 loses none.
-
-The worker's main loop: lease jobs, pass them to the runners, wait and repeat.
-
-Conditions that stop a worker: job count, elapsed time, memory use or lack of work.
 """
 
 from __future__ import annotations
@@ -13,7 +9,7 @@ from __future__ import annotations
 import logging
 import math
 import time
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 
 from django.db import connections
 from django.db.models import Q
@@ -25,16 +21,16 @@ from ..integrations import telemetry
 from ..leasing import lease_lanes
 from ..models import Job, State
 from ..sql import Lane
-from .claimed import PREFETCH_SECONDS, ClaimedJob
+from .claimed import ClaimedJob
 from .context import Context
 from .dispatcher import SignalDispatcher
-from .execution.handlers import NoHandler, Tasks
-from .execution.runner import Runner
+from .execution.handlers import NoHandler
 from .listener import BaseListener
 from .options import WorkerOptions
 from .runtime.connection import STATEMENT_ERRORS, Unreachable, WorkerConnection
 from .runtime.system import resident_bytes
 from .runtime.watchdog import waiting
+from .scans import TaskScans
 
 logger = logging.getLogger("django_nobroker")
 
@@ -42,16 +38,12 @@ logger = logging.getLogger("django_nobroker")
 MOMENT = 0.01
 # Scan at most this many delayed jobs per lane for a pending retry.
 RETRY_SCAN_LIMIT = 1000
-# Strays are jobs that are leased in this worker's name without its knowledge: the lease was
-# committed, but the connection broke before the answer came. After a break, check for them
-# 60 times, at least a second apart: a claim that waits for a table lock may commit much later.
+# Orphaned leases are jobs that are leased in this worker's name without its knowledge: the lease
+# was committed, but the connection broke before the answer came. After a break, check for them 60
+# times, at least a second apart: a claim that waits for a table lock may commit much later.
 ORPHAN_CHECKS = 60
 ORPHANS_EVERY = 1.0
-# Seconds without leasing after jobs have waited here although slots were free. Doubled each time,
-# up to LONGEST_BACKOFF.
-FIRST_BACKOFF = 0.1
-LONGEST_BACKOFF = 1.0
-# The handler of a task's job until the feeder has looked the task up.
+# The handler of a task's job until the claimer has looked the task up.
 UNASSIGNED = NoHandler("", UnknownTask("The task was not looked up."))
 
 # Seconds between two polls of an idle worker, alone and beside others, unless --poll-interval is
@@ -67,9 +59,11 @@ MEBIBYTE = 1024 * 1024
 # Seconds between two measurements of the memory.
 MEMORY_EVERY = 1.0
 
+Submit = Callable[[ClaimedJob], None]
+
 
 class NeedsFreeSlot(Exception):
-    """The next job is never prefetched: it is in a solo lane, or on its last attempt.
+    """The next job is never prefetched: it is in an isolated lane, or on its last attempt.
 
     A crash while it waits for its last attempt would make it a dead letter that never ran.
     """
@@ -78,7 +72,9 @@ class NeedsFreeSlot(Exception):
 class Claimer:
     """Turns free slots into leased jobs. All its methods use the caller's connection."""
 
-    def __init__(self, context: Context, dispatcher: SignalDispatcher) -> None:
+    def __init__(
+        self, context: Context, dispatcher: SignalDispatcher, listener: BaseListener | None = None
+    ) -> None:
         self.alias = context.alias
         self.lanes = context.lanes
         self._context = context
@@ -86,14 +82,84 @@ class Claimer:
         self._handlers = context.handlers
         self._claimed_jobs = context.claimed_jobs
         self._dispatcher = dispatcher
-        self._speedups = context.speedups
+        self._listener = listener or BaseListener()
+        self._scans = TaskScans(context.alias)
+        self._stop_conditions = StopConditions(context.options, self)
+        self._interval = self._poll_interval
         # Whether the last poll has not scanned a lane to its end.
         self.has_more_to_scan = False
-        # How many searches for strays are left, and when the next one is due.
+        # How many searches for orphaned leases are left, and when the next one is due.
         self._orphan_checks = 0
         self._orphan_check_at = 0.0
-        self._backoff = FIRST_BACKOFF
-        self._backs_off_until = 0.0
+
+    def run(self, submit: Submit) -> None:
+        """Poll until the worker stops, and pass each leased job to `submit`."""
+        db = WorkerConnection(self._context.alias, "claimer")
+        while not self._context.is_stopping:
+            self._poll(db, submit)
+        db.close()
+
+    def stop_if_due(self, busy: bool) -> None:
+        """Stop the worker if it has reached one of its limits."""
+        if self._context.options.burst and not self._context.has_ticked:
+            # The maintenance thread may be about to enqueue periodic jobs. Until then only the
+            # limits of time and memory count.
+            busy = True
+        reason = self._stop_conditions.reached(busy=busy, leased=self._context.counters.taken)
+        if reason is not None and not self._context.is_stopping:
+            logger.info("Worker stopping: %s.", reason)
+            self._context.stop()
+
+    def seconds_to_next_poll(self) -> float:
+        """Return the seconds until the next poll: the poll interval, or until a job is due."""
+        next_due = self._context.lanes.next_due()
+        interval = min(self._interval, self._context.admitter.seconds_to_next())
+        # Soon after there was work there may be more, without a notification of it.
+        self._interval = min(2 * self._interval, self._longest_interval())
+        return interval if next_due is None else min(interval, next_due)
+
+    def _poll(self, db: WorkerConnection, submit: Submit) -> None:
+        """Lease jobs and give them to the runners; then wait, unless there may be more."""
+        try:
+            batch = db.run(self.claim)
+            self.hand_out(batch, submit)
+            has_new_handler = self._context.handlers.import_missing()
+            busy = bool(batch) or has_new_handler or len(self._context.claimed_jobs) > 0
+            db.run(lambda: self.stop_if_due(busy))
+        except Unreachable:
+            self.connection_lost()
+            # These were leased before the connection broke.
+            self.hand_out(self._context.claimed_jobs.take_new(), submit)
+            # Check only the time and memory limits, which need no database.
+            self.stop_if_due(busy=True)
+            self._context.work_event.wait(db.retry_delay)
+            return
+        except STATEMENT_ERRORS as error:
+            logger.error("Polling for jobs failed: %s. Retrying.", type(error).__name__)
+            self.hand_out(self._context.claimed_jobs.take_new(), submit)
+            self.stop_if_due(busy=True)
+            time.sleep(REFUSED_PAUSE)
+            return
+        if batch or self.has_more_to_scan:
+            self._interval = min(FIRST_INTERVAL, self._poll_interval)
+        if has_new_handler:
+            self._context.lanes.retry_empty()
+        elif not batch and not self._context.is_stopping:
+            seconds = self.seconds_to_next_poll()
+            with waiting():
+                self._context.work_event.wait(seconds)
+            self._context.lanes.expire_after_wait()
+
+    def hand_out(self, batch: Sequence[ClaimedJob], submit: Submit) -> None:
+        """Look up the handler of each job and submit it. Once stopping, leave them for release."""
+        for claimed in batch:
+            if self._context.is_stopping:
+                return
+            self._handlers.tasks.assign(claimed)
+            submit(claimed)
+        if batch:
+            # Release the GIL, so that a runner starts immediately.
+            time.sleep(0)
 
     def claim(self) -> list[ClaimedJob]:
         """Lease up to `room()` jobs, from the first lanes that have any.
@@ -101,53 +167,26 @@ class Claimer:
         Return all jobs that no runner was given yet, also those of a poll that failed half-way.
         """
         self.has_more_to_scan = False
-        # Set before the poll, or a job that is settled during it would wake nobody.
-        self._claimed_jobs.wake_when_settled = True
+        self._claimed_jobs.begin_poll()
         self._release_orphans()
         self._context.admitter.admit()
         room = self.room()
         lanes = self._context.paused.leave_out(self.lanes.due()) if room else []
         if self._lease_from(lanes, room):
-            self._claimed_jobs.wake_when_settled = self._claimed_jobs.has_isolated
+            self._claimed_jobs.end_poll()
         return self._claimed_jobs.take_new()
 
     def room(self) -> int:
-        """Return how many jobs to lease now: for the free slots, and some to prefetch.
-
-        If there is no room, the holdings wake the feeder when there is.
-        """
-        is_behind = self._dispatcher.is_behind or self._claimed_jobs.is_behind
-        if is_behind or monotonic() < self._backs_off_until:
+        """Return how many jobs to lease now: for the free slots, and some to prefetch."""
+        if self._dispatcher.is_behind:
             return 0
-        concurrency = self._options.concurrency
-        if self._claimed_jobs.has_isolated:
-            # No prefetch, and finished jobs count until they are settled: in a crash they would run
-            # again.
-            return max(0, min(concurrency - len(self._claimed_jobs), self._jobs_left()))
-        # Nothing is prefetched behind jobs that run long.
-        is_stalled = self._claimed_jobs.is_stalled(PREFETCH_SECONDS)
-        ahead = 0 if is_stalled else self._speedups.prefetch.prefetch()
-        # Lease again when half of what was prefetched is used up: claims are few and large, and the
-        # other half keeps the runners busy until the answer is there.
-        self._claimed_jobs.wake_at = max(concurrency - 1, ahead // 2)
-        self._claimed_jobs.isolated_waits = False
-        unfinished = self._claimed_jobs.unfinished
-        if unfinished > self._claimed_jobs.wake_at:
-            return 0
-        return max(0, min(concurrency + ahead - unfinished, self._jobs_left()))
+        room, most = self._claimed_jobs.room(), self._options.max_jobs
+        return max(0, room if most is None else min(room, most - self._context.counters.taken))
 
     def connection_lost(self) -> None:
-        """Begin to search for strays: a lease may have been committed without an answer."""
+        """Search for orphaned leases: a claim may have been committed without an answer."""
         self._orphan_checks = ORPHAN_CHECKS
         self._orphan_check_at = monotonic()
-
-    def back_off(self) -> None:
-        """Leave due jobs to other workers for a while: here they wait although slots are free."""
-        now = monotonic()
-        # Longer each time, unless the last time is long ago.
-        is_first = now - self._backs_off_until > 2 * LONGEST_BACKOFF
-        self._backoff = FIRST_BACKOFF if is_first else min(2 * self._backoff, LONGEST_BACKOFF)
-        self._backs_off_until = now + self._backoff
 
     def has_due(self) -> bool:
         """Return whether there is a job to lease now or in a moment.
@@ -192,7 +231,7 @@ class Claimer:
         def lease(lane: Lane, wanted: int) -> list[Job]:
             jobs = self._lease(lane, wanted)
             # A queue without a handler is scanned for tasks, which may take several polls.
-            if not jobs and self._speedups.scans.is_unfinished(lane):
+            if not jobs and self._scans.is_unfinished(lane):
                 self.has_more_to_scan = True
             elif not jobs:
                 self.lanes.mark_empty(lane)
@@ -208,20 +247,19 @@ class Claimer:
         return True
 
     def _lease(self, lane: Lane, count: int) -> list[Job]:
-        """Lease up to `count` jobs of a lane into the holdings.
+        """Lease up to `count` jobs of a lane into the claimed jobs.
 
         Raises NeedsFreeSlot if the first job may not be prefetched.
         """
-        if lane.isolated and len(self._claimed_jobs) >= self._options.concurrency:
-            self._claimed_jobs.isolated_waits = True
+        if lane.isolated and not self._claimed_jobs.reserve_isolated():
             raise NeedsFreeSlot
         handler = self._handlers.of_queue(lane.queue)
         if handler is None and not tasks.can_run():
             return []
-        since, until = self._speedups.watermarks[lane], None
+        since, until = self._context.watermarks[lane], None
         if handler is None:
             # Only tasks can run, which may be far apart: they are searched for piece by piece.
-            since, until = self._speedups.scans.window(lane, since)
+            since, until = self._scans.window(lane, since)
         options = self._context.queue_options(lane.queue)
         deadline = monotonic() + options.visibility_timeout
         free = max(0, self._options.concurrency - self._claimed_jobs.unfinished)
@@ -245,10 +283,10 @@ class Claimer:
         if jobs:
             self._record(lane, jobs)
         elif not free and self._is_last_attempt(claim):
-            self._speedups.prefetch.reset()
+            self._claimed_jobs.prefetch.reset()
             raise NeedsFreeSlot
         elif handler is None:
-            self._speedups.scans.found_none(lane, until)
+            self._scans.found_none(lane, until)
         return jobs
 
     def _is_last_attempt(self, claim: sql.Claim) -> bool:
@@ -260,10 +298,10 @@ class Claimer:
         self._context.counters.leased(len(jobs))
         if any(job.attempts >= job.max_attempts for job in jobs):
             # Such jobs are leased into free slots only.
-            self._speedups.prefetch.reset()
+            self._claimed_jobs.prefetch.reset()
         else:
-            self._speedups.prefetch.claimed(len(jobs))
-        self._speedups.watermarks.taken(lane, jobs[-1])
+            self._claimed_jobs.prefetch.claimed(len(jobs))
+        self._context.watermarks.taken(lane, jobs[-1])
         self.lanes.mark_served(lane)
         logger.debug("Leased %s job(s) from queue %s.", len(jobs), lane.queue)
 
@@ -283,111 +321,6 @@ class Claimer:
             if first.values_list("task", flat=True).first() == "":
                 self._handlers.log_missing(lane.queue)
 
-    def _has_retry(self, lane: Lane) -> bool:
-        """Return whether a job that this worker could run waits for a retry, of the next 1,000."""
-        delayed = (
-            lane.jobs(self.alias).filter(available_at__gt=Now()).values_list("attempts", "task")
-        )
-        return any(
-            attempts > 0 and (tasks.can_run() if task else self._handlers.is_served(lane.queue))
-            for attempts, task in delayed[:RETRY_SCAN_LIMIT]
-        )
-
-    def _jobs_left(self) -> int:
-        most = self._options.max_jobs
-        return 2**31 if most is None else most - self._context.counters.taken
-
-
-class Feeder:
-    """Polls for work on a thread of its own.
-
-    Not on the main thread: a driver that blocks on the network would delay signal handlers.
-    """
-
-    def __init__(
-        self,
-        context: Context,
-        claimer: Claimer,
-        runner: Runner,
-        listener: BaseListener,
-    ) -> None:
-        self._context = context
-        self._claimer = claimer
-        self._runner = runner
-        self._listener = listener
-        self._stop_conditions = StopConditions(context.options, claimer)
-        self._tasks = Tasks()
-        self._interval = self._poll_interval
-
-    def run(self) -> None:
-        """Poll until the worker is to stop."""
-        db = WorkerConnection(self._context.alias, "claimer")
-        while not self._context.is_stopping:
-            self._poll(db)
-        db.close()
-
-    def stop_if_due(self, busy: bool) -> None:
-        """Stop the worker if it has reached one of its limits."""
-        if self._context.options.burst and not self._context.has_ticked:
-            # The keeper may be about to enqueue periodic jobs. Until then only the limits of time
-            # and memory count.
-            busy = True
-        reason = self._stop_conditions.reached(busy=busy, leased=self._context.counters.taken)
-        if reason is not None and not self._context.is_stopping:
-            logger.info("Worker stopping: %s.", reason)
-            self._context.stop()
-
-    def seconds_to_next_poll(self) -> float:
-        """Return the seconds until the next poll: the poll interval, or until a job is due."""
-        next_due = self._context.lanes.next_due()
-        interval = min(self._interval, self._context.admitter.seconds_to_next())
-        # Soon after there was work there may be more, without a notice of it.
-        self._interval = min(2 * self._interval, self._longest_interval())
-        return interval if next_due is None else min(interval, next_due)
-
-    def _poll(self, db: WorkerConnection) -> None:
-        """Lease jobs and give them to the runners; then wait, unless there may be more."""
-        try:
-            batch = db.run(self._claimer.claim)
-            self._hand_out(batch)
-            has_new_handler = self._context.handlers.import_missing()
-            busy = bool(batch) or has_new_handler or len(self._context.claimed_jobs) > 0
-            db.run(lambda: self.stop_if_due(busy))
-        except Unreachable:
-            self._claimer.connection_lost()
-            # These were leased before the connection broke.
-            self._hand_out(self._context.claimed_jobs.take_new())
-            # Check only the time and memory limits, which need no database.
-            self.stop_if_due(busy=True)
-            self._context.work_event.wait(db.retry_delay)
-            return
-        except STATEMENT_ERRORS as error:
-            logger.error("Polling for jobs failed: %s. Retrying.", type(error).__name__)
-            self._hand_out(self._context.claimed_jobs.take_new())
-            self.stop_if_due(busy=True)
-            time.sleep(REFUSED_PAUSE)
-            return
-        if batch or self._claimer.has_more_to_scan:
-            self._interval = min(FIRST_INTERVAL, self._poll_interval)
-        if has_new_handler:
-            self._context.lanes.retry_empty()
-        elif not batch and not self._context.is_stopping:
-            seconds = self.seconds_to_next_poll()
-            with waiting():
-                self._context.work_event.wait(seconds)
-            self._context.lanes.expire_after_wait()
-
-    def _hand_out(self, batch: Sequence[ClaimedJob]) -> None:
-        """Pass jobs to the runners, unless stopping. Unstarted jobs are released."""
-        for claimed in batch:
-            if self._context.is_stopping:
-                return
-            self._tasks.assign(claimed)
-            self._runner.submit(claimed)
-        if batch:
-            # Release the GIL, so that a runner starts immediately.
-            time.sleep(0)
-
     def _longest_interval(self) -> float:
         dialect = sql.dialect(connections[self._context.alias])
         if dialect.active_interval is None or not self._context.claimed_jobs.is_recently_active:
@@ -399,7 +332,17 @@ class Feeder:
         if self._context.options.poll_interval is not None:
             return self._context.options.poll_interval
         intervals = NOTIFIED_INTERVALS if self._listener.is_listening else POLL_INTERVALS
-        return intervals[self._context.speedups.peers.has_others]
+        return intervals[self._context.peers.has_others]
+
+    def _has_retry(self, lane: Lane) -> bool:
+        """Return whether a job that this worker could run waits for a retry, of the next 1,000."""
+        delayed = (
+            lane.jobs(self.alias).filter(available_at__gt=Now()).values_list("attempts", "task")
+        )
+        return any(
+            attempts > 0 and (tasks.can_run() if task else self._handlers.is_served(lane.queue))
+            for attempts, task in delayed[:RETRY_SCAN_LIMIT]
+        )
 
 
 class StopConditions:

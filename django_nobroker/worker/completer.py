@@ -1,16 +1,8 @@
-"""Settles jobs: decides what becomes of each whose handler has ended, and has it written.
+"""Decides what becomes of each job whose attempt has ended, and writes that in batches.
 
-What ends during one commit goes into the next. A job leaves the holdings only when its outcome is
-written, or when the database says that it belongs to somebody else.
-
-Writes the outcomes of jobs in batches.
-
-An outcome is written once, however often the connection breaks. After a commit without an answer
-the rows show whether it was done.
-
-Decides a job's next state from its handler's outcome.
-
-Expired leases do not pass through here: see `transitions.reap`.
+What ends during one commit goes into the next. A job stays claimed until its outcome is written, or
+the database says that it belongs to somebody else. An outcome is written once, however often the
+connection breaks. Expired leases do not pass through here: see `transitions.reap`.
 """
 
 from __future__ import annotations
@@ -101,7 +93,7 @@ class Completer:
         self._alias = context.alias
         self._claimed_jobs = context.claimed_jobs
         self._dispatcher = dispatcher
-        self._prefetch = context.speedups.prefetch
+        self._prefetch = context.claimed_jobs.prefetch
         self._outbox: queue.SimpleQueue[AttemptResult | None] = queue.SimpleQueue()
         self._abandoned = threading.Event()
         self._writer = CompletionWriter(context.alias, self._abandoned)
@@ -122,13 +114,13 @@ class Completer:
         self._outbox.put(None)
 
     def abandon(self) -> None:
-        """Stop immediately. Unsettled jobs remain in the holdings."""
+        """Stop immediately. Unsettled jobs remain in the claimed jobs."""
         self._abandoned.set()
         self._outbox.put(None)
 
     def run(self) -> None:
         """Settle one group after the other."""
-        db = WorkerConnection(self._alias, "settler")
+        db = WorkerConnection(self._alias, "completer")
         self._writer.skips_locked = True
         while not self._abandoned.is_set() and (self._locked or not self._stopping):
             if group := self._group():
@@ -218,7 +210,7 @@ class Completer:
                 self._write_batch(batch, db)
 
     def _write_batch(self, batch: Sequence[Completion], db: WorkerConnection) -> None:
-        """Write outcomes; remove the jobs from the holdings, count and announce them."""
+        """Write outcomes; remove the jobs from the claimed jobs, count and announce them."""
         self._writer.write(batch, db)
         settled = [one for one in batch if one.status is WriteStatus.SETTLED]
         # Usually empty. A status is still OPEN only if `abandon` was called.
@@ -291,7 +283,7 @@ class WriteStatus(Enum):
 
     # Still to be written. If the worker ends first, it never is.
     OPEN = auto()
-    # Another transaction has locked the row. The settler tries again.
+    # Another transaction has locked the row. The completer tries again.
     LOCKED = auto()
     SETTLED = auto()
     # The job was no longer held by this worker, so nothing was written.
@@ -417,7 +409,7 @@ class CompletionWriter:
             return settle.apply(self._alias, outcomes), False
         except Error as error:
             if dialect.is_conflict(error):
-                # The link retries, skipping locked rows.
+                # The connection retries, skipping locked rows.
                 self._skip_until = monotonic() + SKIP_FOR
             raise
 
@@ -448,7 +440,7 @@ class CompletionWriter:
         return WriteStatus.LOST
 
     def _written_before(self, one: Completion) -> settle.Outcome | None:
-        """Return the verdict already written, by the handler or by an unanswered commit, if any."""
+        """Return the outcome already written, by the handler or by an unanswered commit, if any."""
         job = one.claimed.job
         is_broken = one.in_doubt or isinstance(one.error, InterfaceError | OperationalError)
         # Check whether the handler settled the job itself. With KEEP_DONE 0, a missing row counts

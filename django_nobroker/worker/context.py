@@ -12,10 +12,10 @@ from ..sql import Lane
 from .admitter import Admitter
 from .claimed import ClaimedJobs
 from .execution.handlers import Handlers
-from .lanes import LaneReader, Lanes, PausedQueues
+from .lanes import LaneCache, LaneReader, Lanes, PausedQueues, Watermarks
 from .options import WorkerOptions
+from .peers import Peers
 from .runtime.threads import Waker
-from .speedups import Speedups
 
 logger = logging.getLogger("django_nobroker")
 
@@ -36,20 +36,20 @@ class Context:
         self.options = options
         self.handlers = handlers
         self.queue_options = queue_options
-        # Ends the feeder's wait for work, and the main thread's wait for a stop.
+        # Ends the claimer's wait for work, and the main thread's wait for a stop.
         self.work_event = Waker()
         self.stop_event = Waker()
-        self.claimed_jobs = ClaimedJobs(self.work_event.wake)
+        self.claimed_jobs = ClaimedJobs(options.concurrency, self.work_event.wake)
         self.counters = Counters()
-        self.speedups = Speedups(alias, options.concurrency)
+        self.peers = Peers()
+        self.watermarks = Watermarks()
         self.paused = PausedQueues(alias)
-        reader = LaneReader(alias, options.queues, self.paused, self.speedups.watermarks)
-        cache = self.speedups.cache(reader.read_all, reader.read_some)
-        self.lanes = Lanes(options, cache, self.speedups.peers)
-        self.admitter = Admitter(
-            alias, self.paused, self.lanes, self.speedups.peers, self.work_event.wake
-        )
-        # Whether the keeper has finished its first beat, in which it enqueues due periodic jobs.
+        reader = LaneReader(alias, options.queues, self.paused, self.watermarks)
+        cache = LaneCache(reader.read_all, reader.read_some)
+        self.lanes = Lanes(options, cache, self.peers)
+        self.admitter = Admitter(alias, self.paused, self.lanes, self.peers, self.work_event.wake)
+        # Whether the maintenance thread has finished its first tick, in which it enqueues due
+        # periodic jobs.
         self.has_ticked = False
         # The maintenance of other frameworks; see `Adapter.serving`.
         self.adapter_tasks: Sequence[Callable[[], None]] = ()
@@ -60,7 +60,7 @@ class Context:
         self.crashed_by: BaseException | None = None
 
     def poll_now(self, lanes: Sequence[Lane] = ()) -> None:
-        """Have the feeder poll at once: jobs are ready, in the given lanes or in any."""
+        """Have the claimer poll at once: jobs are ready, in the given lanes or in any."""
         self.lanes.expire()
         self.lanes.notify(lanes)
         self.work_event.wake()

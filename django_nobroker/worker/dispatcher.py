@@ -39,7 +39,7 @@ logger = logging.getLogger("django_nobroker")
 
 # While more than N jobs wait to be announced, nothing is leased.
 BEHIND = 1000
-# After N seconds without progress the worker no longer waits for the announcer.
+# After N seconds without progress the worker no longer waits for the dispatcher.
 STUCK_AFTER = 30.0
 # How often the row of a task is read if the database does not answer.
 TRIES = 5
@@ -48,11 +48,11 @@ Batch = list[tuple[Job, Iterable[Notification]]]
 
 
 class SignalDispatcher:
-    """Takes events from the settler and the keeper."""
+    """Takes events from the completer and the maintenance thread."""
 
     def __init__(self, context: Context) -> None:
         self._counters = context.counters
-        self._db = WorkerConnection(context.alias, "announcer")
+        self._db = WorkerConnection(context.alias, "dispatcher")
         # In batches: a thread that wakes up for each job takes time from those that run them.
         self._inbox: queue.SimpleQueue[Batch | None] = queue.SimpleQueue()
         self._lock = threading.Lock()
@@ -61,7 +61,7 @@ class SignalDispatcher:
         self._trying_since: float | None = None
         # What is being sent, for which job, and since when.
         self._sending: tuple[str, Job, float] | None = None
-        self._thread = WorkerThread("nobroker-announcer", self._run, context.crash)
+        self._thread = WorkerThread("nobroker-dispatcher", self._run, context.crash)
         # False in a worker without threads, which calls `drain` instead.
         self.threaded = True
 

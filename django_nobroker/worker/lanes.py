@@ -1,20 +1,8 @@
-"""Which lanes to lease from, and in which order.
+"""Which lanes to lease from, in which order, and where in each lane to start.
 
 A lane is the ready jobs of one queue and one priority. Jobs that have ever lost a lease have
-lanes of their own, called solo. They may have crashed a worker, so each is leased only into a free
+isolated lanes of their own. They may have crashed a worker, so each is leased only into a free
 slot, and while one is held nothing is prefetched.
-
-Caches the list of lanes, and decides when to refresh it.
-
-A reading of all lanes is cheap where there are few. Where it is slow, it is done less often, and in
-between only the lanes seen last are read.
-
-Where in its lane a claim starts: after the jobs leased since the lane was last read.
-
-PostgreSQL and MySQL keep the index entries of leased jobs for as long as an open snapshot can see
-them, that of a dump or a long report. A claim from the start of a lane would read them all. A job
-that appears before the mark, because it was released or committed late, is found by the next
-reading of the lanes, which starts from the beginning.
 """
 
 from __future__ import annotations
@@ -28,9 +16,8 @@ from django.db import connections
 
 from .. import sql
 from ..clock import monotonic
-from ..leasing import paused_and_owners
+from ..leasing import Controls, read_controls
 from ..models import BLOCKED_TIME, Job
-from ..models.tickets import HAS_GATES
 from ..sql import Lane, formats
 from .options import WorkerOptions
 from .peers import Peers
@@ -56,16 +43,21 @@ PAUSED_MAX_AGE = 0.5
 # A due lane that gave no job is skipped for this many seconds, doubled each time up to a limit.
 FIRST_SKIP = 0.01
 MAX_SKIP = 1.0
-# If the lanes were read less than this many seconds ago and nothing was due, a lane that a notice
-# names is leased from without reading them again. Longer than the poll interval of an idle worker
-# that hears notices.
+# If the lanes were read less than this many seconds ago and nothing was due, a lane that a
+# notification names is leased from without reading them again. Longer than the poll interval of an
+# idle worker that hears notifications.
 NOTHING_DUE_FOR = 0.5
 # A worker polls for a delayed job this many seconds after its time, as times are rounded.
 MARGIN = 0.002
 
 
 class Watermarks:
-    """The marks of one worker's lanes."""
+    """Where in each lane a claim starts: after the jobs leased since the lane was last read.
+
+    PostgreSQL and MySQL keep the index entries of leased jobs while an open snapshot can see them,
+    and a claim from the start of a lane would read them all. A job that was released or committed
+    late lies before the mark. The next reading of the lanes finds it.
+    """
 
     def __init__(self) -> None:
         self._marks: dict[sql.Lane, sql.Mark] = {}
@@ -99,15 +91,12 @@ class Watermarks:
             del self._marks[next(iter(self._marks))]
 
 
-class NoWatermarks(Watermarks):
-    """Disabled: every claim starts at the beginning of its lane."""
-
-    def __getitem__(self, lane: sql.Lane) -> None:
-        return None
-
-
 class LaneCache:
-    """Reads the lanes, all or some, as seldom as the order of jobs allows."""
+    """Caches the list of lanes, and decides when to refresh it.
+
+    Reading all lanes is cheap when there are few. When it is slow it is done less often, and in
+    between only the lanes seen last are read.
+    """
 
     def __init__(
         self,
@@ -179,15 +168,6 @@ class LaneCache:
             del self._known[lane]
 
 
-class ReadEveryTime(LaneCache):
-    """Disabled: all lanes are read at every call."""
-
-    def renew(self) -> list[Lane]:
-        return self._read_all()
-
-    renew_all = renew
-
-
 class PausedQueues:
     """The names of the paused queues, at most half a second old.
 
@@ -197,20 +177,18 @@ class PausedQueues:
 
     def __init__(self, alias: str) -> None:
         self._alias = alias
-        self._names: frozenset[str] = frozenset()
-        self._read_at = -math.inf
+        self.controls = Controls()
+        self.read_at = -math.inf
         # The message to log if the database does not belong to this ENVIRONMENT, else None.
         self.refusal: str | None = None
-        # Whether any job has gates, which the same query tells.
-        self.has_gates = False
 
     def __contains__(self, queue: str) -> bool:
-        return self.refusal is not None or queue in self._names
+        return self.refusal is not None or queue in self.controls.paused
 
     @property
     def is_known(self) -> bool:
         """Whether they were read at all."""
-        return self._read_at > -math.inf
+        return self.read_at > -math.inf
 
     def renew(self, max_age: float = PAUSED_MAX_AGE) -> None:
         """Read the names again if they are too old."""
@@ -221,7 +199,7 @@ class PausedQueues:
         if not lanes:
             return lanes
         has_blocked = any(lane.begins_at and lane.begins_at >= BLOCKED_TIME for lane in lanes)
-        self.renew(0.0 if has_blocked and not self.has_gates else PAUSED_MAX_AGE)
+        self.renew(0.0 if has_blocked and not self.controls.has_gates else PAUSED_MAX_AGE)
         if any(lane.queue in self for lane in lanes):
             # It may have been resumed, which sends no notification.
             self._read(older_than=0.0)
@@ -229,13 +207,12 @@ class PausedQueues:
 
     def _read(self, older_than: float) -> None:
         now = monotonic()
-        if now - self._read_at >= older_than:
+        if now - self.read_at >= older_than:
             if not self.is_known:
                 formats.claim(self._alias)
-            self._names = frozenset(paused_and_owners(self._alias).texts())
-            self.refusal = formats.refusal(self._alias, formats.names_in(self._names))
-            self.has_gates = HAS_GATES in self._names
-            self._read_at = now
+            self.controls = read_controls(self._alias)
+            self.refusal = formats.refusal(self._alias, self.controls.owners)
+            self.read_at = now
 
 
 class LaneReader:
@@ -283,7 +260,7 @@ class Lanes:
         self._clock = monotonic
         self._lanes: list[Lane] = []
         self._read_at = 0.0
-        # Lanes named by notices since the last call of `due`.
+        # Lanes named by notifications since the last call of `due`.
         self._notified: dict[Lane, None] = {}
         # Due lanes that gave no job: the first job there, when the lane is polled again, and after
         # how many seconds that is.

@@ -1,7 +1,7 @@
 """Wakes a worker when it is notified of new jobs, or when its database file has changed.
 
-It only makes the next poll come sooner: a notice may be lost without harm, and a lost session is
-replaced.
+It only makes the next poll come sooner: a notification may be lost without harm, and a lost session
+is replaced.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ logger = logging.getLogger("django_nobroker")
 CHECK_INTERVAL = 0.5
 FIRST_PAUSE = 0.1
 LONGEST_PAUSE = 5.0
-# Seconds that a test notice is given to arrive, and until the next test.
+# Seconds that a test notification is given to arrive, and until the next test.
 PROBE_TIMEOUT = 2.0
 PROBE_INTERVAL = 60.0
 # Seconds between two checks of whether the database file has changed: while there has been work in
@@ -105,7 +105,7 @@ class Listener(BaseListener):
             self._stopped.wait(PROBE_INTERVAL)
 
     def _receive(self, session: Any) -> None:
-        """Wake the worker for each notice, until stopped."""
+        """Wake the worker for each notification, until stopped."""
         self.is_listening = True
         self._found()
         while not self._stopped.is_set():
@@ -116,7 +116,7 @@ class Listener(BaseListener):
                 self._woken([lane for lane in map(lane_of, names) if lane is not None])
 
     def _probe(self, session: Any) -> bool:
-        """Return whether a test notice arrives, sent on a connection like any other."""
+        """Return whether a test notification arrives, sent on a connection like any other."""
         # No queue has such a name.
         token = f"?{secrets.token_hex(8)}"
         connection = connections[self._alias]
@@ -194,16 +194,14 @@ class Watcher(BaseListener):
 
 
 def choose_listener(context: Context) -> BaseListener:
-    """Return what wakes the feeder before its poll interval is over, if the database can."""
+    """Return what wakes the claimer before its poll interval is over, if the database can."""
     connection = connections[context.alias]
     dialect = sql.dialect(connection)
-    if not context.speedups.may_listen:
-        return BaseListener()
     if dialect.can_listen(connection) and conf.current().notify:
-        pending = PendingNotifications(context.options.serves, context.speedups.peers)
+        pending = PendingNotifications(context.options.serves, context.peers)
         return Listener(context.alias, pending, context.poll_now)
     if dialect.has_data_version:
-        claimed_jobs, peers = context.claimed_jobs, context.speedups.peers
+        claimed_jobs, peers = context.claimed_jobs, context.peers
         return Watcher(
             context.alias, peers, lambda: claimed_jobs.is_recently_active, context.work_event.wake
         )

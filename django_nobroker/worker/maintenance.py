@@ -1,12 +1,8 @@
-"""Renews the leases of this worker, and does its chores.
+"""Renews the leases of this worker, and runs its recurring maintenance tasks.
 
-It has a thread and a connection of its own, so no handler or commit holds it up, except through
-SQLite's write lock. Each turn of its loop, a beat, renews leases and then runs the due chores, so
-a chore's statements must be short.
-
-The keeper's recurring maintenance, apart from renewing leases.
-
-A chore uses `self.link.run` for its queries, and keeps each of them short.
+It has a thread of its own, so no handler holds it up, except through SQLite's write lock. Each tick
+renews leases and then runs the tasks that are due. So a task must keep its statements short, and
+run them with `self.db.run`.
 """
 
 from __future__ import annotations
@@ -26,7 +22,6 @@ from ..events import Event
 from ..events.counters import forget_minutes
 from ..logs import about
 from ..models import GONE_AFTER, HEARTBEAT_EVERY, Schedule, WorkerProcess
-from ..models.tickets import HAS_GATES
 from ..reports.reasons import LONG_RUN
 from ..sql import formats
 from ..tasks.databases import is_same_database, job_databases
@@ -42,8 +37,8 @@ logger = logging.getLogger("django_nobroker")
 
 # A lease is renewed when less than two thirds of it are left.
 RENEW_BELOW = 2 / 3
-# The keeper checks all leases 4 times within the shortest visibility timeout, and at least once a
-# second.
+# The maintenance thread checks all leases 4 times within the shortest visibility timeout, and at
+# least once a second.
 TICKS_PER_TIMEOUT = 4
 LONGEST_TICK = 1.0
 # Seconds for which it tries to sign off, less than the main thread waits for it, and the pause
@@ -51,14 +46,14 @@ LONGEST_TICK = 1.0
 SIGN_OFF_FOR = 4.0
 SIGN_OFF_PAUSE = 0.2
 
-# A chore that takes longer than this many seconds stops, and goes on at the next beat.
+# A maintenance task that takes longer than this many seconds stops, and goes on at the next tick.
 BUDGET = 0.5
 # Seconds without a heartbeat after which a worker is removed from the list.
 FORGOTTEN_AFTER = 60 * HEARTBEAT_EVERY
 
 
 class Maintenance:
-    """Renews leases, and then does the chores that are due. What fails is tried again."""
+    """Renews leases, and then runs the tasks that are due. What fails is tried again."""
 
     def __init__(self, context: Context, dispatcher: SignalDispatcher) -> None:
         self._context = context
@@ -67,7 +62,7 @@ class Maintenance:
         # The last value of `PausedQueues.refusal`, so that only changes are logged.
         self._refusal: str | None = None
         self._long_running: set[ClaimedJob] = set()
-        self.db = WorkerConnection(context.alias, "keeper")
+        self.db = WorkerConnection(context.alias, "maintenance")
         self.reap = Reap(context, self.db, dispatcher)
         self.schedules = RunSchedules(context, self.db, dispatcher)
         self.tasks = (
@@ -97,7 +92,7 @@ class Maintenance:
         self.db.close()
 
     def stop(self) -> None:
-        """End after the beat that is under way."""
+        """End after the tick that is under way."""
         self._stopped.set()
 
     def _is_stopped_within(self, seconds: float) -> bool:
@@ -105,7 +100,7 @@ class Maintenance:
             return self._stopped.wait(seconds)
 
     def tick(self) -> float:
-        """Renew leases and do the chores that are due; return the seconds until the next beat."""
+        """Renew leases and run the due tasks; return the seconds until the next tick."""
         pause = min(LONGEST_TICK, min(visibility_timeouts(self._context)) / TICKS_PER_TIMEOUT)
         try:
             self._attempt(lambda: self.db.run(self.renew))
@@ -119,7 +114,7 @@ class Maintenance:
         if not self._context.has_ticked:
             self._context.has_ticked = True
             if self._context.options.burst:
-                # The feeder waits for this before it ends.
+                # The claimer waits for this before it ends.
                 self._context.work_event.wake()
         return pause
 
@@ -178,7 +173,7 @@ class Maintenance:
         self._warn_of_long_runs(due)
 
     def sign_off(self) -> bool:
-        """Release strays, flush the chart counts, and remove this worker's row.
+        """Release orphaned leases, flush the chart counts, and remove this worker's row.
 
         Return False if it has to be called again for that.
         """
@@ -264,7 +259,7 @@ class Reap(MaintenanceTask):
     watched the database for at least that long, or some worker marked the lease as expired at least
     that long ago.
 
-    `transitions.reap` chooses between retry and dead letter. Neither `verdicts` nor the handler's
+    `transitions.reap` chooses between retry and dead letter. Neither `outcomes` nor the handler's
     policy is consulted: the backoff is the queue's.
     """
 
@@ -286,13 +281,10 @@ class Reap(MaintenanceTask):
     def run(self) -> None:
         alias = self.context.alias
         queues = self.context.options.queues
-        expired = self.db.run(
-            lambda: transitions.queues_with_expired(alias, queues, detect_gates=True)
-        )
-        if HAS_GATES in expired:
+        expired, has_gates = self.db.run(lambda: transitions.expired_and_gates(alias, queues))
+        if has_gates:
             # The claimer doesn't find out while its slots are busy or its queues are empty.
-            expired.remove(HAS_GATES)
-            self.context.paused.has_gates = True
+            self.context.admitter.note_gates()
         now = monotonic()
         if self.first_answer_at is None:
             self.first_answer_at = now
@@ -326,7 +318,7 @@ class Reap(MaintenanceTask):
                 return
 
     def _reap_batch(self, queue: str, timeout: float) -> int:
-        # Taken before the first try: the link may repeat it after a conflict.
+        # Taken before the first try: the connection may repeat it after a conflict.
         asked = monotonic()
         try:
             return self.db.run(
@@ -388,7 +380,7 @@ class Prune(MaintenanceTask):
             lambda: transitions.prune(alias, settings.defaults, dict(settings.queues))
         ):
             if monotonic() > until:
-                # There may be more: go on at the next beat.
+                # There may be more: go on at the next tick.
                 self.due_at = 0.0
                 return
 
@@ -446,13 +438,13 @@ class Heartbeat(MaintenanceTask):
             "queues": process.queues,
         }
         if not workers.filter(pk=process.pk).update(**values):
-            # Another worker has removed the row, or this is the first beat. The new row needs new
+            # Another worker has removed the row, or this is the first tick. The new row needs new
             # times, or it would be removed again at once.
             for name, value in values.items():
                 setattr(process, name, value)
             process.save(using=context.alias, force_insert=True)
         others = _up(context.alias, process.queues).texts()
-        context.speedups.peers.update(len(others), sum(one < process.pk for one in others))
+        context.peers.update(len(others), sum(one < process.pk for one in others))
 
 
 @lru_cache
@@ -482,7 +474,7 @@ class PruneSteps(MaintenanceTask):
 
     def run(self) -> None:
         if self.db.run(lambda: transitions.steps.delete_orphans(self.context.alias)):
-            # There may be more: go on at the next beat.
+            # There may be more: go on at the next tick.
             self.due_at = 0.0
 
 
@@ -600,7 +592,7 @@ class RunSchedules(MaintenanceTask):
             if due := self.db.run(lambda: periodic.due_schedules(alias, self.refused)):
                 load_tasks(due)
                 self._take(due)
-        # There may be more: go on at the next beat.
+        # There may be more: go on at the next tick.
         self.due_at = 0.0
 
     def _take(self, schedules: list[Schedule]) -> None:

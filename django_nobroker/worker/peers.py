@@ -1,7 +1,8 @@
 """Keeps many idle workers from polling for a new job at the same moment.
 
-All workers hear the same notices. A notice's random number puts them in an order: the first polls
-at once, the others later, in growing groups. Notices that arrive meanwhile share that one poll.
+All workers hear the same notifications. A notification's random number puts them in an order: the
+first polls at once, the others later, in growing groups. Notices that arrive meanwhile share that
+one poll.
 """
 
 from __future__ import annotations
@@ -41,20 +42,11 @@ class Peers:
         return self._place[0] > 1
 
     def delay(self, number: int) -> float:
-        """Return the seconds that this worker waits before it follows the notice of that number."""
+        """Return the seconds that this worker waits before it follows a notification."""
         count, rank = self._place
         # The groups are of one, one, two, four, eight…
         group = ((rank - number) % count).bit_length()
         return group * min(GROUP_DELAY + DELAY_PER_WORKER * count, MAX_GROUP_DELAY)
-
-
-class NoPeers(Peers):
-    """Disabled: every worker polls at once."""
-
-    has_others = False
-
-    def delay(self, number: int) -> float:
-        return 0.0
 
 
 class PendingNotifications:

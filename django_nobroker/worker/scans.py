@@ -71,10 +71,3 @@ class TaskScans:
         """Return whether a lane has not been scanned to its end."""
         scan = self._scans.get(lane)
         return scan is not None and scan.again_at is None
-
-
-class NoWindows(TaskScans):
-    """Disabled: every claim searches its lane from the start to the end."""
-
-    def window(self, lane: sql.Lane, start: sql.Mark | None) -> tuple[None, None]:
-        return None, None

@@ -35,7 +35,7 @@ class StalledTests(NetworkCase):
         # Sessions that are set up: until then MySQL's driver waits for up to a minute.
         self.wait_for(lambda: self.are_polling(2), "a claimer and a keeper that poll")
         self.proxy.stall()
-        # The claimer and the keeper; the settler has nothing to ask.
+        # The claimer and the maintenance thread; the completer has nothing to ask.
         self.wait_for(lambda: len(self.proxy.waiting) > 1, "a worker that waits for answers")
         worker.stop()
         self.assertNotIn("Traceback", worker.said)
@@ -72,7 +72,7 @@ class StalledTests(NetworkCase):
         self.wait_for_states(done=1)
 
     def test_a_handler_learns_that_its_lease_can_no_longer_be_renewed(self):
-        """Only the keeper's statement is held up: those of the claimer still come through."""
+        """Only the renewal is held up: the claimer's statements still come through."""
         self.queue.enqueue("job")
         worker = self.worker("notice_loss_first", database=self.through)
         self.wait_for_mark("started")
@@ -83,7 +83,7 @@ class StalledTests(NetworkCase):
         other = self.worker("notice_loss_first")
         self.wait_for_states(done=1)
         other.stop()
-        # The settler may have to say the same word.
+        # The completer may have to say the same word.
         self.proxy.mend()
         self.mark("go")
         self.wait_until_said(worker, "came too late")

@@ -73,7 +73,8 @@ class TakenAwayTests(ProcessTestCase):
         most = 0
         while self.states().keys() != {"done"}:
             most = max(most, len(other_sessions()) - before)
-        # The claimer, the settler and the keeper; a runner each, and its four threads.
+        # The claimer, the completer and the maintenance thread; a runner each, and its four
+        # threads.
         self.assertLessEqual(most, 3 + 4 + 4 * 4)
         self.wait_for(lambda: len(other_sessions()) - before <= 3 + 4, "the end of the others")
 

@@ -85,7 +85,7 @@ class ReapTests(Quiet, TestCase):
         seen_expired(job, seconds=60)
         bench = Bench()
         down = mock.patch.object(
-            transitions, "queues_with_expired", side_effect=OperationalError("gone")
+            transitions, "expired_and_gates", side_effect=OperationalError("gone")
         )
         with down, mock.patch.object(bench.maintenance.db, "run", self.unreachable()):
             bench.maintenance.tick()

@@ -9,11 +9,10 @@ from django_nobroker import Queue, sql, tasks, transitions
 from django_nobroker.models import Job
 from django_nobroker.worker import claimer, scans
 from tests.rows import alter, insert
-from tests.work import Quiet, fresh, states, with_speedups
+from tests.work import Quiet, fresh, states
 from tests.workbench import Bench, end_attempt
 
 
-@with_speedups
 class RoomTests(Quiet, TestCase):
     def fill(self, count, **columns):
         jobs = Queue().enqueue_many(range(count))
@@ -104,7 +103,6 @@ class RoomTests(Quiet, TestCase):
         self.assertEqual([one.job.payload for one in claimed], [3, 3, 2, 2, 1])
 
 
-@with_speedups
 class BusyTests(Quiet, TestCase):
     """All slots are taken, by jobs so quick that some are leased ahead."""
 
@@ -127,7 +125,7 @@ class BusyTests(Quiet, TestCase):
         Queue("orphans").enqueue_many(range(3))
         bench.claimer.lanes.expire()
         self.assertGreater(len(bench.claimer.claim()), 1)
-        self.assertGreater(bench.prefetch.prefetch(), 0)
+        self.assertGreater(bench.prefetch.count(), 0)
 
     def test_nothing_takes_the_slot_of_a_job_on_its_last_attempt(self):
         bench = self.bench()

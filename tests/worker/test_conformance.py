@@ -63,7 +63,7 @@ class ConformanceTests(TransactionTestCase):
         def overrun(handler):
             with Background(worker(handler)) as up:
                 self.assertTrue(jobs.started.wait(DEADLINE))
-                [claimed] = up.worker._crew.claimed_jobs.all()
+                [claimed] = up.worker._context.claimed_jobs.all()
                 claimed.since -= HOUR - 0.2
                 up.wait()
             self.assertFalse(up.worker.limit_was_ignored)

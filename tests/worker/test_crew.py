@@ -12,10 +12,11 @@ from django.db import OperationalError, connection, transaction
 from django.test import TransactionTestCase
 
 from django_nobroker import Queue, transitions
+from django_nobroker import worker as worker_module
 from django_nobroker.clock import Ahead
 from django_nobroker.models import Job, WorkerProcess
 from django_nobroker.transitions import settle
-from django_nobroker.worker import completer, crew
+from django_nobroker.worker import completer
 from django_nobroker.worker.claimer import Claimer
 from django_nobroker.worker.completer import Completer
 from django_nobroker.worker.maintenance import Maintenance
@@ -131,7 +132,7 @@ class DeathTests(CrewCase):
         def start(part):
             if part.name == "nobroker-runner-1":
                 needed.set()
-                eventually(lambda: up.worker._crew.claimed_jobs.unfinished < 2)
+                eventually(lambda: up.worker._context.claimed_jobs.unfinished < 2)
                 raise error
             real(part)
 
@@ -149,7 +150,7 @@ class DeathTests(CrewCase):
         error, real = RuntimeError("can't start new thread"), WorkerThread.start
 
         def start(part):
-            if part.name == "nobroker-settler":
+            if part.name == "nobroker-completer":
                 raise error
             real(part)
 
@@ -233,7 +234,7 @@ class EndTests(CrewCase):
             is_away.set()
             up.worker.stop()
             free.set()
-            eventually(lambda: up.worker._crew.claimed_jobs.unfinished == 0)
+            eventually(lambda: up.worker._context.claimed_jobs.unfinished == 0)
             self.assertEqual(states(job), ["leased"])
             is_away.clear()
             up.wait()
@@ -247,7 +248,7 @@ class EndTests(CrewCase):
             self.assertLogs("django_nobroker", "ERROR") as log,
             Background(worker(lambda job: None, burst=False, shutdown_timeout=0)) as up,
         ):
-            eventually(lambda: up.worker._crew and up.worker._crew.counters.stats.leased)
+            eventually(lambda: up.worker.is_running and up.worker._context.counters.stats.leased)
         self.assertIn("in queue default", log.output[-1])
 
     @skipIf(connection.vendor == "sqlite", "it has no row locks")
@@ -264,7 +265,7 @@ class EndTests(CrewCase):
             with (
                 self.subTest(burst=is_burst),
                 mock.patch.object(completer, "STUCK_AFTER", 0.0),
-                mock.patch.object(crew, "THREAD_GRACE", 1.0),
+                mock.patch.object(worker_module, "THREAD_GRACE", 1.0),
                 self.assertLogs("django_nobroker", "WARNING") as log,
                 Background(worker(handler, burst=is_burst)) as up,
             ):
@@ -295,14 +296,14 @@ class EndTests(CrewCase):
             abandoned.set()
 
         with (
-            mock.patch.object(crew, "HARD_GRACE", 4.0),
+            mock.patch.object(worker_module, "HARD_GRACE", 4.0),
             mock.patch.object(Claimer, "claim", claim_late),
             mock.patch.object(Completer, "abandon", abandon_and_tell),
             self.assertLogs("django_nobroker", "ERROR") as log,
             Background(worker(lambda job: None, burst=False)) as up,
         ):
             self.assertTrue(asked.wait(DEADLINE))
-            up.worker._crew.context.stop(at_once=True)
+            up.worker._context.stop(at_once=True)
             up.wait()
         self.assertIn("in queue default", log.output[-1])
 
@@ -315,7 +316,7 @@ class EndTests(CrewCase):
 
         Queue().enqueue(1)
         with (
-            mock.patch.object(crew, "THREAD_GRACE", 0.0),
+            mock.patch.object(worker_module, "THREAD_GRACE", 0.0),
             mock.patch.object(Maintenance, "sign_off", sign_off_slowly),
         ):
             work(lambda job: eventually(WorkerProcess.objects.exists))

@@ -72,7 +72,7 @@ class CopyTests(Quiet, TestCase):
             formats.owner_rows("default").delete()
             Format.objects.bulk_create(Format(key=key) for key in keys)
             Queue().enqueue(1)
-            bench.context.paused._read_at -= HOUR
+            bench.context.paused.read_at -= HOUR
             bench.lanes.expire()
             with self.subTest(keys):
                 claimed = bench.claimer.claim()

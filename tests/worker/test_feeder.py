@@ -9,9 +9,8 @@ from django.test import TestCase, TransactionTestCase
 
 from django_nobroker import Queue, tasks
 from django_nobroker.models import Job
-from django_nobroker.worker import claimer, crew
+from django_nobroker.worker import claimed, claimer
 from django_nobroker.worker.claimer import Claimer
-from django_nobroker.worker.listener import BaseListener
 from django_nobroker.worker.peers import Peers
 from django_nobroker.worker.runtime.connection import Unreachable
 from tests.rows import insert
@@ -22,14 +21,12 @@ from tests.work import (
     eventually,
     fresh,
     states,
-    with_speedups,
     work,
     worker,
 )
 from tests.workbench import Bench
 
 
-@with_speedups
 class GiveBackTests(Quiet, TransactionTestCase):
     QUICK, SLOW = 200, 30
 
@@ -48,7 +45,7 @@ class GiveBackTests(Quiet, TransactionTestCase):
                 time.sleep(0.02)
 
         self.fill()
-        with mock.patch.object(crew, "WAIT_FOR_SLOT", 0.05):
+        with mock.patch.object(claimed, "WAIT_FOR_SLOT", 0.05):
             self.assert_given_back(work(handler))
 
     def test_while_some_slots_are_taken_by_what_does_not_end(self):
@@ -67,13 +64,13 @@ class GiveBackTests(Quiet, TransactionTestCase):
         slow = []
         Queue().enqueue_many(["endless"] * 3, priority=1)
         self.fill()
-        with mock.patch.object(crew, "WAIT_FOR_SLOT", 0.05):
+        with mock.patch.object(claimed, "WAIT_FOR_SLOT", 0.05):
             stats = work(handler, concurrency=4)
         self.assertGreater(stats.leased, stats.succeeded, "none was given back")
         self.assertEqual(stats.succeeded, self.QUICK + self.SLOW + 3)
 
 
-@mock.patch.object(crew, "WAIT_FOR_START", 0.05)
+@mock.patch.object(claimed, "WAIT_FOR_START", 0.05)
 class BlockedTests(Quiet, TransactionTestCase):
     """Slots are free, and yet nothing is begun."""
 
@@ -84,7 +81,9 @@ class BlockedTests(Quiet, TransactionTestCase):
 
     def assert_given_back(self, up, jobs):
         self.assertTrue(self.started.wait(DEADLINE))
-        eventually(lambda: up.worker._crew.counters.stats.leased >= len(jobs))
+        eventually(
+            lambda: up.worker.is_running and up.worker._context.counters.stats.leased >= len(jobs)
+        )
         eventually(lambda: states(*jobs[1:]) == ["ready"] * len(jobs[1:]))
         self.free.set()
         eventually(lambda: states(*jobs) == ["done"] * len(jobs))
@@ -157,8 +156,7 @@ class OutageTests(Quiet, TransactionTestCase):
         for max_time, is_over in ((None, False), (0.0, True)):
             with self.subTest(max_time=max_time):
                 bench = Bench(burst=True, max_time=max_time)
-                parts = (bench.context, bench.claimer, None)
-                claimer.Feeder(*parts, BaseListener()).stop_if_due(busy=False)
+                bench.claimer.stop_if_due(busy=False)
                 self.assertEqual(bench.context.is_stopping, is_over)
 
 
@@ -167,11 +165,9 @@ class PauseTests(TestCase):
 
     def pause(self, *, is_notified=False, workers=1, **options):
         bench = Bench(**options)
-        bench.context.speedups.peers = Peers(workers)
-        listener = BaseListener()
-        listener.is_listening = is_notified
-        parts = (bench.context, bench.claimer, None)
-        lazy = claimer.Feeder(*parts, listener)
+        bench.context.peers = Peers(workers)
+        lazy = bench.claimer
+        lazy._listener.is_listening = is_notified
         bench.claimed_jobs._moved_at -= 3600
         return [lazy.seconds_to_next_poll() for _ in range(20)][-1]
 

@@ -47,7 +47,7 @@ class HeldTests(SimpleTestCase):
 class HoldingsTests(SimpleTestCase):
     def setUp(self):
         self.wakes = 0
-        self.claimed_jobs = ClaimedJobs(self.wake)
+        self.claimed_jobs = ClaimedJobs(1, self.wake)
 
     def wake(self):
         self.wakes += 1
@@ -116,7 +116,7 @@ class HoldingsTests(SimpleTestCase):
     def test_wakes_the_claimer_at_its_mark(self):
         jobs = [claimed(pk) for pk in range(4)]
         self.claimed_jobs.add(jobs)
-        self.claimed_jobs.wake_at = 2
+        self.claimed_jobs._wake_at = 2
         end_attempt(self.claimed_jobs, jobs[0])
         self.assertEqual(self.wakes, 0)
         end_attempt(self.claimed_jobs, jobs[1])
@@ -127,7 +127,7 @@ class HoldingsTests(SimpleTestCase):
         self.claimed_jobs.add(jobs)
         self.claimed_jobs.remove(jobs[:1])
         self.assertEqual(self.wakes, 0)
-        self.claimed_jobs.wake_when_settled = True
+        self.claimed_jobs._wake_when_settled = True
         self.claimed_jobs.remove(jobs[1:])
         self.assertEqual(self.wakes, 1)
 

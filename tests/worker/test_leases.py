@@ -8,10 +8,10 @@ from django.db import OperationalError
 from django.test import TestCase, TransactionTestCase
 
 from django_nobroker import LeaseLost, Queue, Reject, Snooze, transitions
+from django_nobroker import worker as worker_module
 from django_nobroker.clock import Ahead
 from django_nobroker.models import Job
 from django_nobroker.transitions import settle, sweep
-from django_nobroker.worker import crew
 from django_nobroker.worker.claimed import Lease
 from django_nobroker.worker.runtime.threads import WorkerThread
 from tests.rows import alter, bring_forward, expire, snapshot
@@ -250,9 +250,9 @@ class LateAnswerTests(Quiet, TransactionTestCase):
         self.assertEqual((fresh(job).state, fresh(job).attempts), ("ready", 0))
 
     def test_without_a_limit(self):
-        with mock.patch.multiple(crew, THREAD_GRACE=0.0):
+        with mock.patch.multiple(worker_module, THREAD_GRACE=0.0):
             self.end()
 
     def test_after_the_shutdown_timeout(self):
-        with mock.patch.multiple(crew, THREAD_GRACE=DEADLINE, HARD_GRACE=DEADLINE):
+        with mock.patch.multiple(worker_module, THREAD_GRACE=DEADLINE, HARD_GRACE=DEADLINE):
             self.end(shutdown_timeout=0)

@@ -15,7 +15,7 @@ from django_nobroker.transitions import notifications
 from django_nobroker.worker import listener
 from django_nobroker.worker.peers import Peers, PendingNotifications
 from tests.concurrency.stage import other_sessions
-from tests.work import DEADLINE, Quiet, eventually, states, with_speedups, worker
+from tests.work import DEADLINE, Quiet, eventually, states, worker
 
 DIALECT = sql.dialect(connection)
 HEARS = DIALECT.can_listen(connection)
@@ -180,7 +180,6 @@ class WatcherTests(Quiet, TransactionTestCase):
         eventually(lambda: ears.wakes == 1)
 
 
-@with_speedups
 @skipUnless(HEARS or DIALECT.has_data_version, "nothing wakes a worker on this database")
 class WorkerTests(Quiet, TransactionTestCase):
     """A worker that would look by itself once in an hour."""

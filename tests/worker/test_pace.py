@@ -12,60 +12,60 @@ class PaceTests(SimpleTestCase):
         return prefetch
 
     def test_nothing_ahead_before_anything_is_known(self):
-        self.assertEqual(self.prefetch().prefetch(), 0)
+        self.assertEqual(self.prefetch().count(), 0)
 
     def test_quick_handlers_are_leased_far_ahead(self):
         prefetch = self.prefetch()
         prefetch.ran(0.00001)
-        self.assertEqual(prefetch.prefetch(), MAX_PREFETCH)
+        self.assertEqual(prefetch.count(), MAX_PREFETCH)
 
     def test_no_more_than_a_tenth_of_a_second_of_work(self):
         prefetch = self.prefetch(concurrency=4)
         prefetch.ran(0.01)
-        self.assertEqual(prefetch.prefetch(), round(4 * PREFETCH_SECONDS / 0.01))
+        self.assertEqual(prefetch.count(), round(4 * PREFETCH_SECONDS / 0.01))
 
     def test_slow_handlers_have_nothing_ahead(self):
         prefetch = self.prefetch()
         prefetch.ran(0.5)
-        self.assertEqual(prefetch.prefetch(), 0)
+        self.assertEqual(prefetch.count(), 0)
 
     def test_one_slow_job_is_believed_at_once(self):
         prefetch = self.prefetch()
         for _ in range(100):
             prefetch.ran(0.0001)
         prefetch.ran(1.0)
-        self.assertEqual(prefetch.prefetch(), 0)
+        self.assertEqual(prefetch.count(), 0)
 
     def test_quick_jobs_are_believed_by_and_by(self):
         prefetch = self.prefetch()
         prefetch.ran(1.0)
         prefetch.ran(0.0001)
-        self.assertEqual(prefetch.prefetch(), 0)
+        self.assertEqual(prefetch.count(), 0)
         for _ in range(100):
             prefetch.ran(0.0001)
-        self.assertGreater(prefetch.prefetch(), 100)
+        self.assertGreater(prefetch.count(), 100)
 
     def test_a_claim_grows_step_by_step(self):
         prefetch = self.prefetch(claimed=1)
         prefetch.ran(0.00001)
-        self.assertEqual(prefetch.prefetch(), GROWTH)
+        self.assertEqual(prefetch.count(), GROWTH)
         prefetch.claimed(GROWTH)
-        self.assertEqual(prefetch.prefetch(), GROWTH * GROWTH)
+        self.assertEqual(prefetch.count(), GROWTH * GROWTH)
 
     def test_slots_are_no_reason_to_have_slow_ones_wait(self):
         prefetch = self.prefetch(concurrency=64)
         prefetch.ran(PREFETCH_SECONDS * 1.5)
-        self.assertEqual(prefetch.prefetch(), 0)
+        self.assertEqual(prefetch.count(), 0)
 
     def test_from_few_again_when_some_waited_longer_than_was_thought(self):
         prefetch = self.prefetch()
         prefetch.ran(0.00001)
         prefetch.reset()
-        self.assertEqual(prefetch.prefetch(), 0)
+        self.assertEqual(prefetch.count(), 0)
         prefetch.claimed(1)
-        self.assertEqual(prefetch.prefetch(), GROWTH)
+        self.assertEqual(prefetch.count(), GROWTH)
 
     def test_a_handler_that_takes_no_time_at_all(self):
         prefetch = self.prefetch()
         prefetch.ran(0.0)
-        self.assertEqual(prefetch.prefetch(), MAX_PREFETCH)
+        self.assertEqual(prefetch.count(), MAX_PREFETCH)

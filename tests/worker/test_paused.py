@@ -21,7 +21,7 @@ class ClaimTests(Quiet, TestCase):
         bench.claimer.claim()
         bench.claimer.lanes._cache._fresh_until = time.monotonic() + 3600
         transitions.pause("default", "default")
-        bench.context.paused._read_at = -math.inf
+        bench.context.paused.read_at = -math.inf
         bench.finish(*bench.claimed_jobs.all())
         claimed = bench.claimer.claim() + bench.claimer.claim()
         self.assertEqual({one.job.queue for one in claimed}, {"other"})

@@ -9,7 +9,7 @@ from django_nobroker import Queue, sql
 from django_nobroker.tasks import SUPPORTED
 from django_nobroker.worker import scans
 from tests.rows import insert
-from tests.work import Quiet, with_speedups
+from tests.work import Quiet
 from tests.workbench import Bench
 
 LANE = sql.Lane("default", 0, 0)
@@ -17,7 +17,6 @@ LANE = sql.Lane("default", 0, 0)
 
 @skipUnless(SUPPORTED, "django.tasks came with Django 6.0")
 class WindowTests(Quiet, TestCase):
-    @with_speedups
     def test_a_queue_of_tasks_is_claimed_from_past_what_was_taken(self):
         insert(task="shop.tasks.send")
         bench = Bench(None)

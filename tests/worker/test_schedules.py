@@ -174,7 +174,7 @@ class TogetherTests(Quiet, TransactionTestCase):
         job_enqueued.connect(receive)
         self.addCleanup(job_enqueued.disconnect, receive)
         work(lambda job: None, ["sync"])
-        self.assertEqual(threads, ["nobroker-announcer"])
+        self.assertEqual(threads, ["nobroker-dispatcher"])
 
     def beat_together(self, benches):
         start = threading.Barrier(len(benches))

@@ -103,7 +103,7 @@ class LockedAttemptsTests(Quiet, TransactionTestCase):
 
 
 class RunningCompleter(Quiet, TransactionTestCase):
-    """A settler on a thread of its own, and jobs that it is to settle."""
+    """A completer on a thread of its own, and jobs that it is to settle."""
 
     def setUp(self):
         super().setUp()
@@ -136,7 +136,7 @@ class PauseTests(RunningCompleter):
         self.completer._writer.write = counted
 
     def end_and_wait(self, claimed):
-        """End a job, and let the settler look for others several times."""
+        """End a job, and let the completer look for others several times."""
         look = self.completer._take_more
         with mock.patch.object(self.completer, "_take_more", side_effect=look) as looks:
             self.end(claimed)
@@ -184,7 +184,7 @@ class PauseTests(RunningCompleter):
 
     def test_none_waits_when_a_solo_job_needs_a_slot(self):
         first, second, *_ = self.claimed
-        self.bench.claimed_jobs.isolated_waits = True
+        self.bench.claimed_jobs._isolated_waits = True
         self.end(first)
         self.settled(first)
         self.end(second)

@@ -4,7 +4,7 @@ from django.test import TestCase
 
 from django_nobroker import Queue, transitions
 from tests.rows import alter
-from tests.work import Quiet, fresh, with_speedups
+from tests.work import Quiet, fresh
 from tests.workbench import Bench, end_attempt
 
 
@@ -34,7 +34,6 @@ class SuspectTests(Quiet, TestCase):
             bench.finish(claimed)
         self.assertEqual(bench.claimer.claim(), [])
 
-    @with_speedups
     def test_no_innocents_with_it_or_after_it(self):
         self.suspects(1)
         Queue().enqueue_many(range(50))
@@ -49,7 +48,6 @@ class SuspectTests(Quiet, TestCase):
         self.assertGreater(len(innocents), 1)
         self.assertFalse(any(claimed.job.lease_losses > 0 for claimed in innocents))
 
-    @with_speedups
     def test_not_while_innocents_are_unsettled(self):
         Queue().enqueue_many(range(2), priority=5)
         self.suspects(1)

@@ -15,7 +15,7 @@ from django_nobroker.worker.lanes import CHEAP, KNOWN, READINGS, LaneCache, Lane
 from django_nobroker.worker.options import WorkerOptions
 from django_nobroker.worker.peers import Peers
 from tests.rows import alter
-from tests.work import Quiet, with_speedups
+from tests.work import Quiet
 from tests.workbench import Bench
 
 NOON = datetime(2026, 1, 1, 12, tzinfo=UTC)
@@ -142,7 +142,6 @@ class DearLanesTests(SimpleTestCase):
         self.assertEqual(self.reads, ["all"] * 3)
 
 
-@with_speedups
 class ClaimTests(Quiet, TestCase):
     def payloads(self, bench):
         bench.claimer.lanes.expire()
@@ -167,7 +166,7 @@ class ClaimTests(Quiet, TestCase):
         old, new = Queue().enqueue_many(["old", "new"])
         alter(old, available_at="2020-01-01 00:00:00+00:00")
         bench = Bench(concurrency=100)
-        marks = bench.context.speedups.watermarks
+        marks = bench.context.watermarks
         [read] = bench.lanes.due()
         self.assertEqual(marks[read], (datetime(2020, 1, 1, tzinfo=UTC), 0))
         self.assertEqual(self.payloads(bench), ["old", "new"])

@@ -32,7 +32,7 @@ class WorkerCheckpoints(Checkpoints):
 
     def __init__(self, claimed: ClaimedJob) -> None:
         super().__init__(claimed.job, claimed.options.visibility_timeout)
-        self._jobs = claimed
+        self._claimed = claimed
 
     def finish(self, error: BaseException | None) -> BaseException | None:
         """Return the attempt's error, given what the handler raised (None if it returned)."""
@@ -47,17 +47,17 @@ class WorkerCheckpoints(Checkpoints):
             return self._suspension
         if isinstance(error, MessageTimeout):
             # Another attempt would raise it again at once.
-            self._jobs.fault = Fault.PERMANENT
+            self._claimed.fault = Fault.PERMANENT
             with suppress(Error, Suspend):
                 self.reopen(error)
         # A step may have outside effects, which max_attempts=1 forbids repeating.
         if error is not None and error is self._conflict and self.job.max_attempts > 1:
-            self._jobs.fault = Fault.CONFLICT
+            self._claimed.fault = Fault.CONFLICT
         return error
 
     @contextmanager
     def atomic(self) -> Iterator[None]:
-        claimed, connection = self._jobs, connections[self.alias]
+        claimed, connection = self._claimed, connections[self.alias]
         try:
             with write_turn(self.alias), transaction.atomic(using=self.alias):
                 self._suspend_if_over()
@@ -78,7 +78,7 @@ class WorkerCheckpoints(Checkpoints):
         requested_at = monotonic()
         with self._suspend_if_lost():
             super().save(step)
-        transaction.on_commit(lambda: self._jobs.renew(requested_at), using=self.alias)
+        transaction.on_commit(lambda: self._claimed.renew(requested_at), using=self.alias)
 
     def lock_message(self, step: Step) -> datetime:
         with self._suspend_if_lost():
@@ -94,7 +94,7 @@ class WorkerCheckpoints(Checkpoints):
         raise self._suspension
 
     def _suspend_if_over(self) -> None:
-        claimed = self._jobs
+        claimed = self._claimed
         if self._suspension is not None:
             raise self._suspension
         if claimed.aborted_by or claimed.lease is Lease.LOST or claimed.phase is not Phase.RUNNING:
@@ -106,7 +106,7 @@ class WorkerCheckpoints(Checkpoints):
         try:
             yield
         except LeaseLost:
-            self._jobs.lose()
+            self._claimed.lose()
             self.suspend(0)
 
 

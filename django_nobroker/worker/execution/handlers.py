@@ -1,8 +1,6 @@
-"""Which function runs a payload job: the worker's own handler, or the HANDLER of its queue.
+"""Which function runs a job, and what it is called with.
 
-A payload job is one that names no task.
-
-Which function runs a job whose row names a task, and what it is called with.
+A payload job names no task. It runs the worker's own handler, or the HANDLER of its queue.
 
 A task that this worker does not know may belong to another release: its jobs are postponed,
 without using up attempts, until UNKNOWN_GRACE is over. Anything but a Task is never called.
@@ -62,7 +60,7 @@ MAX_UNKNOWN = 1000
 
 @dataclass(eq=False)
 class Handler:
-    """A function that takes a job, and its policy. The subclasses in `tasks` run tasks."""
+    """A function that takes a job, and its policy. Subclasses run tasks."""
 
     function: Callable[..., Any]
     name: str
@@ -117,6 +115,7 @@ class Handlers:
         self._missing: dict[str, float] = {}
         self._wanted: set[str] = set()
         self._logged: set[str] = set()
+        self.tasks = Tasks()
 
     def of_queue(self, queue: str) -> Handler | None:
         """Return what runs the payload jobs of a queue, or None: then they are not leased."""

@@ -23,12 +23,11 @@ from ..context import Context
 from ..dispatcher import SignalDispatcher
 from ..maintenance import Maintenance
 from ..runtime.connection import WorkerConnection
-from .handlers import Tasks
 from .pipeline import run_attempt
 
 
 class Inline:
-    """Calls the claimer, the handlers and the settler one after the other."""
+    """Calls the claimer, the handlers and the completer one after the other."""
 
     def __init__(
         self,
@@ -37,7 +36,6 @@ class Inline:
         completer: Completer,
         dispatcher: SignalDispatcher,
         maintenance: Maintenance,
-        db: WorkerConnection,
     ) -> None:
         self._context = context
         self._claimed_jobs = context.claimed_jobs
@@ -46,8 +44,18 @@ class Inline:
         self._dispatcher = dispatcher
         dispatcher.threaded = False
         self._maintenance = maintenance
-        self._db = db
-        self._tasks = Tasks()
+        self._db = WorkerConnection(context.alias, "worker")
+
+    def run(self) -> None:
+        """Work until stopped."""
+        context, claimer = self._context, self._claimer
+        while not context.is_stopping:
+            busy = self.work_once()
+            claimer.stop_if_due(busy)
+            if not busy and not context.is_stopping:
+                context.work_event.wait(claimer.seconds_to_next_poll())
+                context.lanes.expire_after_wait()
+        self._maintenance.sign_off()
 
     def work_once(self) -> bool:
         """Lease, run and settle due jobs; return whether there were any."""
@@ -57,15 +65,12 @@ class Inline:
         if self._context.handlers.import_missing():
             self._context.lanes.retry_empty()
             batch += self._claimer.claim()
-        for claimed in batch:
-            if not self._context.is_stopping:
-                self._run(claimed)
+        self._claimer.hand_out(batch, self._run)
         if left := self._claimed_jobs.withdraw():
             self._completer.settle_group([AttemptResult(claimed) for claimed in left], self._db)
         return bool(batch)
 
     def _run(self, claimed: ClaimedJob) -> None:
-        self._tasks.assign(claimed)
         if not claimed.begin():
             return
         # As on the threads of a worker, which know nothing of the request that a test has made.

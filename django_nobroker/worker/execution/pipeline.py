@@ -91,7 +91,7 @@ def _read_payload(job: Job) -> None:
     try:
         _ = job.payload_text
     except Job.DoesNotExist:
-        # The settler finds out that the row is gone, and counts the job as lost.
+        # The completer finds out that the row is gone, and counts the job as lost.
         raise Snooze(UNREAD_PAUSE) from None
     except Error as error:
         connection = connections[job._state.db or ""]

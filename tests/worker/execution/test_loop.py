@@ -26,7 +26,7 @@ class LoopTests(SimpleTestCase):
     def setUp(self):
         self.ended = queue.SimpleQueue()
         self.crashes = []
-        self.claimed_jobs = ClaimedJobs(lambda: None)
+        self.claimed_jobs = ClaimedJobs(1, lambda: None)
         self.started = queue.SimpleQueue()
 
     def loop(self, concurrency=2):

@@ -24,7 +24,7 @@ class RunnerMixin:
         self.ended = queue.SimpleQueue()
         self.crashes = []
         self.numbers = iter(range(1, 1000))
-        self.claimed_jobs = ClaimedJobs(lambda: None)
+        self.claimed_jobs = ClaimedJobs(1, lambda: None)
 
     def runner(self, concurrency=1):
         runner = Runner(runner_context(self, concurrency), self.ended.put)

@@ -134,7 +134,7 @@ class TimeoutTests(Quiet, TransactionTestCase):
         async def handler(job):
             if job.queue == "hangs":
                 await hang()
-            await asyncio.to_thread(eventually, lambda: up.worker._crew.context.is_stopping)
+            await asyncio.to_thread(eventually, lambda: up.worker._context.is_stopping)
             # Long enough to be cut off, if the worker did not wait.
             await asyncio.sleep(LIMIT)
             free.set()
@@ -226,7 +226,7 @@ class WriteLockTests(Quiet, TransactionTestCase):
         handler = policy(atomic=True)(lambda job: self.hang_first(job))
         with Background(worker(handler, burst=False, concurrency=3)) as up:
             self.assertTrue(self.hangs.wait(DEADLINE))
-            claimed_jobs = up.worker._crew.claimed_jobs
+            claimed_jobs = up.worker._context.claimed_jobs
             eventually(
                 lambda: (
                     sum(claimed.phase is Phase.AWAITING_LOCK for claimed in claimed_jobs.all()) == 2
@@ -244,7 +244,7 @@ class WriteLockTests(Quiet, TransactionTestCase):
         Queue().enqueue(1)
         handler = Handler.of(policy(atomic=True, timeout=LIMIT)(lambda job: None))
         claimed = ClaimedJob(Queue().lease_one(), handler, QueueOptions(), deadline=float("inf"))
-        ClaimedJobs(lambda: None).add([claimed])
+        ClaimedJobs(1, lambda: None).add([claimed])
         claimed.aborted_by = JobTimeout("late")
         self.assertIsNone(attempt(claimed))
         self.assertEqual(states(claimed.job), ["done"])
@@ -266,7 +266,7 @@ class WriteLockTests(Quiet, TransactionTestCase):
         Queue().enqueue(1)
         handler = Handler.of(policy(atomic=True)(lambda job: self.hang_first(job)))
         claimed = ClaimedJob(Queue().lease_one(), handler, QueueOptions(), deadline=float("inf"))
-        ClaimedJobs(lambda: None).add([claimed])
+        ClaimedJobs(1, lambda: None).add([claimed])
         other = connection.copy()
         self.addCleanup(other.close)
         self.addCleanup(connection.close)

@@ -15,7 +15,7 @@ from django_nobroker.worker.listener import Listener, Watcher
 from django_nobroker.worker.maintenance import Maintenance
 from django_nobroker.worker.runtime import watchdog
 from django_nobroker.worker.runtime.watchdog import LIMIT, Watchdog
-from tests.work import DEADLINE, Background, Quiet, eventually, states, with_speedups, worker
+from tests.work import DEADLINE, Background, Quiet, eventually, states, worker
 
 
 @tag("any-database")
@@ -45,9 +45,9 @@ class StandstillTests(Quiet, TransactionTestCase):
 
         No part needs to stand still for long: its watch is told that it is late.
         """
-        crew = eventually(lambda: up.worker._crew)
-        eventually(lambda: all(part.steps for part in crew._parts))
-        watches = [Watchdog([part]) for part in crew._parts]
+        eventually(lambda: up.worker.is_running)
+        eventually(lambda: all(part.steps for part in up.worker._threads))
+        watches = [Watchdog([part]) for part in up.worker._threads]
         for watch in watches:
             watch.check(0.0)
 
@@ -57,13 +57,12 @@ class StandstillTests(Quiet, TransactionTestCase):
         eventually(lambda: len(left()) == but)
         return [str(error) for error in left()]
 
-    @with_speedups
     def test_each_part_is_noticed_and_named(self):
         listener = Watcher if connection.vendor == "sqlite" else Listener
         parts = {
             "claimer": (Claimer, "claim"),
-            "settler": (Completer, "_settle"),
-            "keeper": (Maintenance, "renew"),
+            "completer": (Completer, "_settle"),
+            "maintenance": (Maintenance, "renew"),
         }
         dialect = sql.dialect(connection)
         if dialect.has_data_version or dialect.can_listen(connection):
