@@ -11,9 +11,11 @@ import time
 from collections import Counter
 
 from django.db import transaction
+from django.db.models import Q
 
 from django_nobroker import Job, Limit, Rate, send
-from django_nobroker.models import Step
+from django_nobroker.clock import Ahead
+from django_nobroker.models import BLOCKED_OFFSET, BLOCKED_TIME, Step
 from tests.elsewhere import Elsewhere
 from tests.steps.tables import Row, Tables
 from tests.work import Quiet
@@ -41,19 +43,20 @@ class MessageTests(Quiet, Tables, ProcessTestCase):
         chance, kills, self.moments, self.sent = random.Random(SEED), 0, Counter(), {}
         senders = [Elsewhere(self.send_all, number) for number in range(SENDERS)]
         while any(sender.is_running for sender in senders):
-            time.sleep(chance.uniform(0.2, 1.5))
-            self.workers.pop(chance.randrange(2)).kill()
+            victim = self.workers.pop(chance.randrange(2))
+            self.wait_until_said(victim, "Ctrl-C")
+            time.sleep(chance.uniform(0.2, 1 if JOBS < 1000 else 5))
+            victim.kill()
             self.workers.append(self.start("worker", "-m", "django", *WORK))
             kills += 1
         for sender in senders:
             sender.answer()
 
         committed = {number: value for number, value in self.sent.items() if value > 0}
-        waiting = Job.objects.delayed().filter(attempts=0, steps__in=Step.objects.awaited())
-        waiting |= Job.objects.blocked().filter(attempts=0, steps__in=Step.objects.awaited())
+        self.wait_until_idle()
         done = Job.objects.filter(state="done")
-        self.wait_for(lambda: done.count() >= len(committed), "the jobs with a message")
-        self.wait_for(lambda: waiting.count() == JOBS - len(committed), "the others to wait")
+        self.assertEqual({job.payload for job in done}, set(committed))
+        self.assertEqual(Step.objects.awaited().count(), JOBS - len(committed))
         self.assertEqual(dict(Row.objects.exclude(count=0).values_list("pk", "count")), committed)
         self.assertEqual(set(self.marks("seen")), set(map(str, committed.values())))
         self.assertTrue(self.marks("previous") or not PREVIOUS)
@@ -62,6 +65,16 @@ class MessageTests(Quiet, Tables, ProcessTestCase):
                 f"\n{len(committed)} of {JOBS} committed, {kills} kills, "
                 f"{len(self.marks('previous'))} runs by the previous release; {self.moments}\n"
             )
+
+    def wait_until_idle(self):
+        """Wait, as long as there is progress, until every job is done or suspended for good."""
+        tomorrow = Ahead(86400)
+        suspended = Q(available_at__gt=tomorrow, available_at__lt=BLOCKED_TIME) | Q(
+            available_at__gt=Ahead(BLOCKED_OFFSET.total_seconds() + 86400)
+        )
+        busy = Job.objects.exclude(state="done").exclude(suspended)
+        while left := busy.count():
+            self.wait_for(lambda: busy.count() < left, f"one of {left} jobs to end or to wait")
 
     def send_all(self, sender):
         """Enqueue a share of the jobs, and send to each before, around or after its wait."""
@@ -77,6 +90,7 @@ class MessageTests(Quiet, Tables, ProcessTestCase):
                 time.sleep(0.003)
             self.send_one(job, chance)
         for job in late:
+            self.wait_for(job.steps.exists, f"{job} to start")
             self.send_one(job, chance)
 
     def send_one(self, job, chance):
