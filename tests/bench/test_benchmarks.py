@@ -50,32 +50,32 @@ REPORT = {
 
 
 class RoundsTests(SimpleTestCase):
-    def test_a_figure_is_the_median_with_the_least_and_the_most(self):
+    def test_figure_has_the_median_minimum_and_maximum(self):
         self.assertEqual(rounds.Figure.of([3.0, 9.0, 1.0]), rounds.Figure(3.0, 1.0, 9.0))
         self.assertEqual(rounds.Figure.of([None, 2.0]), rounds.Figure(2.0, 2.0, 2.0))
         self.assertIsNone(rounds.Figure.of([None]))
 
-    def test_each_round_begins_one_further_on(self):
+    def test_order_rotates_each_round(self):
         orders = [rounds.order("abc", number) for number in range(4)]
         self.assertEqual(["".join(one) for one in orders], ["abc", "bca", "cab", "abc"])
         self.assertEqual(rounds.order([], 3), [])
 
-    def test_a_ratio_is_of_one_round(self):
+    def test_ratios_are_computed_within_each_round(self):
         # That of the medians, 20 and 40, would be 0.5.
         found = rounds.ratio(REPORT["rounds"], PEER, OURS, "drain")
         self.assertEqual(found, rounds.Figure(0.9, 0.25, 2.0))
 
-    def test_a_round_in_which_one_failed_has_no_ratio(self):
+    def test_round_with_a_failure_has_no_ratio(self):
         found = rounds.ratio(REPORT["rounds"], OTHER, OURS, "drain")
         self.assertEqual(found, rounds.Figure(1.2, 0.4, 2.0))
         self.assertIsNone(rounds.ratio(REPORT["rounds"], PEER, OURS, "enqueue"))
         self.assertEqual(rounds.errors(REPORT["rounds"]), {OTHER: "No\nRedis"})
 
-    def test_numbers_have_three_digits_that_mean_something(self):
+    def test_numbers_have_three_significant_digits(self):
         written = [rounds.number(value) for value in (None, 0.126, 9.996, 12.34, 99.97, 45_678)]
         self.assertEqual(written, ["–", "0.13", "10.00", "12.3", "100.0", "45,700"])
 
-    def test_percentiles(self):
+    def test_percentiles_use_the_nearest_rank(self):
         values = list(range(1, 101))
         self.assertEqual(measuring.percentile(values[::-1], 0.95), 95)
         self.assertEqual(measuring.percentile([7], 0.95), 7)
@@ -83,7 +83,7 @@ class RoundsTests(SimpleTestCase):
 
 
 class SummaryTests(SimpleTestCase):
-    def test_the_table_has_a_row_for_each(self):
+    def test_table_has_a_row_per_contestant(self):
         block = summary.markdown(REPORT, Path("some.json"))
         rows = [line for line in block.split("\n") if line.startswith("| ") and "1.2.3" in line]
         ours, peer, other = (line.split(" | ")[3:-1] for line in rows)
@@ -91,14 +91,14 @@ class SummaryTests(SimpleTestCase):
         self.assertEqual(peer, ["20.0 (10.0–90.0), × 0.90", "2.00 (2.00–2.00), × 2.00", "–"])
         self.assertEqual(other, ["30.0 (20.0–40.0), × 1.20", "–", "–"])
 
-    def test_what_is_not_durable_and_what_failed_is_said(self):
+    def test_summary_marks_non_durable_and_failed_contestants(self):
         said = summary.markdown(REPORT, Path("some.json"))
         self.assertIn("## Redis 7.0, not durable", said)
         self.assertIn("(../../some.json). A note.\n", said)
         self.assertIn(f"Failed in at least one round: `{OTHER}`", said)
         self.assertTrue(summary.text(REPORT).endswith(f"{OTHER} failed:\nNo\nRedis"))
 
-    def test_it_compares_with_whom_one_names(self):
+    def test_summary_compares_with_the_named_contestant(self):
         [ours] = [line for line in summary.text(REPORT, PEER).split("\n") if OURS in line]
         self.assertIn("40.0 (10.0–100), × 1.11", ours)
 
@@ -110,7 +110,7 @@ class SummaryTests(SimpleTestCase):
         with self.assertRaises(ValueError):
             summary.rewritten("no markers", "new")
 
-    def test_the_page_and_the_chart_are_those_of_the_results(self):
+    def test_published_page_and_chart_match_the_results(self):
         page = summary.PAGE.read_text()
         [source] = re.findall(r"\((?:\.\./){2}(benchmarks/results/[^)]+)\)", page)
         report = json.loads((ROOT / source).read_text())
@@ -127,7 +127,7 @@ class ChartTests(SimpleTestCase):
     def texts(self, kind):
         return [e.text for e in self.root.iter() if e.get("class") == kind]
 
-    def test_it_has_a_bar_for_each_figure_in_order(self):
+    def test_chart_has_a_bar_per_figure_in_order(self):
         labels = [f"{name} (PostgreSQL)" for name in ("django-nobroker", "pgqueuer")]
         redis = "Celery (Redis, not durable)"
         # The third panel is of times: the shortest first. None was enqueued.
@@ -142,7 +142,7 @@ class ChartTests(SimpleTestCase):
         longest = max(float(rect.get("x")) + float(rect.get("width")) for rect in rects)
         self.assertLessEqual(longest + 60, chart.WIDTH)
 
-    def test_it_needs_nothing_else_and_suits_a_dark_screen(self):
+    def test_chart_is_self_contained_and_supports_dark_mode(self):
         self.assertNotRegex(self.drawn.replace('xmlns="http://www.w3.org/2000/svg"', ""), "https?:")
         self.assertNotRegex(self.drawn, "<script|@import|@font-face|url\\(")
         self.assertIn("prefers-color-scheme: dark", self.drawn)
@@ -162,7 +162,7 @@ class ContestantsTests(SimpleTestCase):
         for line in self.pins():
             self.assertRegex(line, r"^[\w-]+(\[[\w,]+\])?==\d+(\.\d+)+$")
 
-    def test_every_contestant_is_pinned_but_we(self):
+    def test_every_other_contestant_is_pinned(self):
         pinned = {re.split(r"[\[=]", line)[0] for line in self.pins()}
         packages = {entry.package for entry in contestants.ENTRIES}
         self.assertEqual(packages - pinned, {"django-nobroker"})
@@ -179,13 +179,13 @@ class ContestantsTests(SimpleTestCase):
             self.assertRegex(name, r"^[\w-]+@(postgresql|mysql|sqlite|redis)$")
             self.assertIn(summary.base_of(name), names)
 
-    def test_what_is_not_durable_is_on_redis(self):
+    def test_only_redis_contestants_are_not_durable(self):
         for entry in contestants.ENTRIES:
             self.assertEqual(entry.durable, entry.database != servers.REDIS)
 
 
 class ServersTests(SimpleTestCase):
-    def test_the_variables_are_those_of_the_tests(self):
+    def test_server_variables_match_those_of_the_tests(self):
         for kind, prefix in ((servers.POSTGRESQL, "POSTGRES"), (servers.MYSQL, "MYSQL")):
             keys = ("HOST", "PORT", "USER", "PASSWORD")
             given = {f"{prefix}_{key}": f"some {key}" for key in keys}
@@ -196,7 +196,7 @@ class ServersTests(SimpleTestCase):
                 self.assertEqual(ours[key], f"some {key}")
                 self.assertEqual(theirs[key], f"some {key}")
 
-    def test_a_file_is_made_and_removed(self):
+    def test_sqlite_file_is_created_and_removed(self):
         with servers.fresh(servers.SQLITE) as name:
             self.assertEqual(servers.django_settings(servers.SQLITE, name)["NAME"], name)
             parent = (FOLDER / name).parent
@@ -220,6 +220,6 @@ class ReadmeTests(SimpleTestCase):
         # Started by the programs, not by people.
         self.assertEqual(programs, has_main - {"counting_worker"})
 
-    def test_links_lead_somewhere(self):
+    def test_links_resolve(self):
         for link in self.page.links:
             self.assertTrue((FOLDER / link).exists(), link)

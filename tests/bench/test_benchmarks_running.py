@@ -61,7 +61,7 @@ class MarksTests(SimpleTestCase):
         self.assertLess(self.noted.first, self.noted.stamped(1))
         self.assertLess(self.noted.stamped(1), time.monotonic())
 
-    def test_a_process_finds_the_notes_it_is_to_write(self):
+    def test_marks_file_is_passed_in_the_environment(self):
         self.assertTrue(Path(os.environ[VARIABLE]).exists())
 
 
@@ -69,7 +69,7 @@ class WorkersTests(SimpleTestCase):
     def python(self, code, **options):
         return Workers([[sys.executable, "-c", code]] * 2, **options)
 
-    def test_they_are_ended_with_all_that_they_started(self):
+    def test_workers_are_stopped_with_their_children(self):
         file = self.enterContext(tempfile.NamedTemporaryFile())
 
         def is_locked():
@@ -88,17 +88,17 @@ class WorkersTests(SimpleTestCase):
             time.sleep(0.01)
         self.assertFalse(is_locked())
 
-    def test_one_that_ends_too_soon_is_heard(self):
+    def test_early_worker_exit_is_reported(self):
         self.heard("no such queue", "raise SystemExit('no such queue')")
 
-    def test_variables_reach_them(self):
+    def test_environment_variables_reach_the_workers(self):
         self.heard("a word", "import os; raise SystemExit(os.environ['WORD'])", WORD="a word")
 
     def heard(self, text, code, **options):
         with self.python(code, **options) as both, self.assertRaisesMessage(Ended, text):
             both.until(lambda: False, 30)
 
-    def test_one_that_is_not_done_in_time_has_failed(self):
+    def test_worker_not_done_in_time_fails(self):
         with self.python("import time; time.sleep(60)") as both:
             with self.assertRaisesMessage(Ended, "not done after 0 s"):
                 both.until(lambda: False, 0.2)
@@ -113,7 +113,7 @@ class CountsTests(TransactionTestCase):
         self.counts = Counts()
         self.enterContext(connection.execute_wrapper(self.counts))
 
-    def test_claims_and_those_of_nothing(self):
+    def test_claims_and_empty_claims_are_counted(self):
         Queue().enqueue_many(range(5))
         self.assertEqual(len(Queue().lease(3)), 3)
         self.assertEqual(self.counts.found["claim"], [1, 0, 3, 3])
@@ -122,7 +122,7 @@ class CountsTests(TransactionTestCase):
         self.assertGreater(self.counts.found["look"][0], 0)
 
     @override_settings(NOBROKER={"KEEP_DONE": 0.001})
-    def test_what_is_pruned(self):
+    def test_pruned_jobs_are_counted(self):
         Queue().enqueue_many(range(7))
         Worker("default", lambda job: None, idle_timeout=0.1).run(inline=True)
         time.sleep(0.01)

@@ -48,18 +48,18 @@ class ChildTests(TransactionTestCase):
     def setUp(self):
         self.enterContext(mock.patch.dict(os.environ, of_the_tests()))
 
-    def test_what_went_wrong_is_told(self):
+    def test_child_error_is_reported(self):
         with self.assertRaises(MeasurementFailed) as caught:
             Child(task("no_such_work")).answer()
         self.assertIn("KeyError: 'no_such_work'", str(caught.exception))
 
-    def test_is_killed_when_the_end_is_asked_for(self):
+    def test_child_is_killed_on_request(self):
         child = Child(task("produce", **ENDLESS), leads=True)
         with self.assertRaises(Interrupted):
             child.answer(mock.Mock(side_effect=[None, Interrupted(signal.SIGTERM)]))
         self.assertFalse(child.is_running())
 
-    def test_ends_with_whoever_started_it(self):
+    def test_child_exits_with_its_parent(self):
         with spawn("-c", PARENT, json.dumps(task("produce", **ENDLESS))) as parent:
             pid = int(parent.stdout.readline())
             self.assertTrue(is_alive(pid))
@@ -69,6 +69,6 @@ class ChildTests(TransactionTestCase):
 
 
 class EnvironmentTests(SimpleTestCase):
-    def test_finds_what_this_process_finds(self):
+    def test_child_inherits_the_python_path(self):
         with mock.patch("sys.path", ["", "/srv/shop"]):
             self.assertEqual(environment()["PYTHONPATH"], f"{os.getcwd()}{os.pathsep}/srv/shop")

@@ -79,7 +79,7 @@ class WholeTests(TransactionTestCase):
         self.assertEqual(set(told), DOCUMENT)
         self.assertIn(connection.display_name, told["versions"]["server"])
 
-    def test_a_table_with_its_progress_beside_it(self):
+    def test_command_prints_progress_and_a_table(self):
         # On every database those that need a second process; the others are tested in-process.
         process = start("--only", "latency", "kill", *TINY)
         said = finish(process, timeout=300)
@@ -91,7 +91,7 @@ class WholeTests(TransactionTestCase):
         self.assert_nothing_is_left(process)
 
     @tag("any-database")
-    def test_nothing_of_the_projects_settings_is_in_the_way(self):
+    def test_project_settings_do_not_affect_the_benchmark(self):
         env = environment() | {"DJANGO_SETTINGS_MODULE": "tests.workbench_settings"}
         process = start("--only", "drain", "--rounds", "1", "--jobs", "20", env=env)
         said = finish(process)
@@ -149,23 +149,23 @@ class UsageTests(SimpleTestCase):
         self.assertEqual(caught.exception.returncode, code)
         return str(caught.exception)
 
-    def test_an_alias_that_is_not_there(self):
+    def test_unknown_alias_is_refused(self):
         self.assertIn("nosuch", self.refused("--database", "nosuch"))
 
-    def test_sizes_that_measure_nothing(self):
+    def test_zero_sizes_are_refused(self):
         for option in ("--rounds", "--jobs", "--rows", "--snapshot-jobs", "--memory-jobs"):
             with self.subTest(option=option):
                 self.refused(option, "0")
 
-    def test_a_system_without_fork(self):
+    def test_system_without_fork_is_refused(self):
         with mock.patch.object(os, "fork"):
             del os.fork
             self.assertIn("Windows", self.refused("--quick"))
 
-    def test_what_cannot_be_measured(self):
+    def test_unknown_measurement_is_refused(self):
         with self.assertRaisesMessage(CommandError, "'nosuch'"):
             call_command("nobroker_bench", "--only", "nosuch")
 
     @override_settings(NOBROKER={"NOTIFY": "often"})
-    def test_settings_that_cannot_be_used(self):
+    def test_invalid_settings_are_refused(self):
         self.assertIn("NOTIFY", self.refused("--only", "memory"))

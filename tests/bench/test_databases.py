@@ -34,7 +34,7 @@ def exists(name):
 
 
 class PlaceTests(TransactionTestCase):
-    def test_is_made_beside_the_projects_and_dropped(self):
+    def test_scratch_database_is_created_and_dropped(self):
         place = ScratchDatabase("default")
         with place.created() as name:
             self.assertIn(suffix(), name)
@@ -45,13 +45,13 @@ class PlaceTests(TransactionTestCase):
             self.assertEqual(again, name)
         self.assertFalse(exists(name))
 
-    def test_is_dropped_after_an_error(self):
+    def test_scratch_database_is_dropped_after_an_error(self):
         place = ScratchDatabase("default")
         with self.assertRaises(ZeroDivisionError), place.created():
             raise ZeroDivisionError
         self.assertFalse(exists(place.name))
 
-    def test_is_dropped_with_others_in_it(self):
+    def test_scratch_database_is_dropped_despite_open_connections(self):
         place = ScratchDatabase("default")
         with place.created() as name:
             other = connection.copy()
@@ -61,14 +61,14 @@ class PlaceTests(TransactionTestCase):
                 cursor.execute("CREATE TABLE anything (id INTEGER)")
         self.assertFalse(exists(name))
 
-    def test_one_that_is_there_is_not_taken(self):
+    def test_existing_database_is_not_reused(self):
         with ScratchDatabase("default").created() as name:
             with self.assertRaises(Refused), ScratchDatabase("default").created():
                 self.fail("It was made over another one.")
             self.assertTrue(exists(name))
 
     @skipUnless(IN_FILES, "only SQLite keeps a database in files of its own")
-    def test_nothing_of_a_file_is_left(self):
+    def test_no_sqlite_files_are_left(self):
         with ScratchDatabase("default").created() as name:
             for part in ("-wal", "-shm"):
                 Path(name + part).touch()
@@ -78,7 +78,7 @@ class PlaceTests(TransactionTestCase):
 class RefusalTests(SimpleTestCase):
     databases = {"default"}
 
-    def test_who_may_not_make_one_is_told_what_would_help(self):
+    def test_missing_create_permission_is_explained(self):
         denied = mock.Mock(side_effect=OperationalError("permission denied"))
         place = ScratchDatabase("default")
         with (
@@ -95,7 +95,7 @@ class RefusalTests(SimpleTestCase):
         user = connection.settings_dict["USER"] or "this process"
         self.assertIn(user, said)
 
-    def test_what_could_not_be_dropped_is_named(self):
+    def test_failed_drop_names_the_database(self):
         place = ScratchDatabase("default")
         with (
             mock.patch.object(place._databases, "create"),
@@ -106,7 +106,7 @@ class RefusalTests(SimpleTestCase):
             pass
 
     @skipUnless(not IN_FILES, "a file needs no server")
-    def test_a_server_out_of_reach(self):
+    def test_unreachable_server_is_reported(self):
         place = ScratchDatabase("default")
         gone = OperationalError("connection refused")
         with (
@@ -116,14 +116,14 @@ class RefusalTests(SimpleTestCase):
         ):
             self.fail("It was made.")
 
-    def test_another_kind_of_database(self):
+    def test_unsupported_database_is_refused(self):
         with (
             mock.patch.dict(databases._DATABASES, clear=True),
             self.assertRaisesMessage(Refused, "PostgreSQL, MySQL, MariaDB or SQLite"),
         ):
             ScratchDatabase("default")
 
-    def test_settings_that_no_other_process_could_find(self):
+    def test_missing_settings_module_is_refused(self):
         with (
             mock.patch.dict(os.environ, DJANGO_SETTINGS_MODULE=""),
             self.assertRaisesMessage(Refused, "DJANGO_SETTINGS_MODULE"),
@@ -139,7 +139,7 @@ class NameTests(SimpleTestCase):
         other.settings_dict["NAME"] = name
         return maker.name_beside(other, suffix)
 
-    def test_a_long_name_is_cut_to_what_the_server_takes(self):
+    def test_long_name_is_cut_to_the_servers_limit(self):
         for maker in (databases.PostgreSQLDatabases(), databases.MySQLDatabases()):
             for name in ("x" * 63, "é" * 40):
                 found = self.named(maker, name)
@@ -147,17 +147,17 @@ class NameTests(SimpleTestCase):
                 self.assertLessEqual(len(found.encode()), 63)
                 self.assertEqual(found[0], name[0])
 
-    def test_a_service_names_no_database(self):
+    def test_service_without_a_database_name_uses_the_alias(self):
         found = self.named(databases.PostgreSQLDatabases(), "")
         self.assertEqual(found, "default_nobroker_bench_1")
 
     @skipUnless(IN_FILES, "only SQLite has files")
-    def test_a_file_is_in_the_directory_of_the_projects(self):
+    def test_sqlite_file_is_beside_the_projects_database(self):
         found = self.named(databases.SQLiteDatabases(), Path("/srv/shop/db.sqlite3"))
         self.assertEqual(found, "/srv/shop/db_nobroker_bench_1.sqlite3")
 
     @skipUnless(IN_FILES, "only SQLite has files")
-    def test_one_in_memory_is_among_the_temporary_files(self):
+    def test_in_memory_project_uses_a_temporary_file(self):
         for name in (":memory:", "file:memory?mode=memory&cache=shared"):
             found = self.named(databases.SQLiteDatabases(), name)
             self.assertEqual(Path(found).parent, Path(tempfile.gettempdir()))

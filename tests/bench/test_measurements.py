@@ -21,19 +21,19 @@ class Here:
 
 
 class FillingTests(TestCase):
-    def test_so_many_of_each_kind(self):
+    def test_workload_adds_the_requested_number_of_jobs(self):
         for count in (1, 999, 1000, 2001):
             with self.subTest(count=count):
                 Job.objects.all().delete()
                 workload.add(connection, "plain", count)
                 self.assertEqual(Job.objects.count(), count)
 
-    def test_more_than_go_into_a_statement(self):
+    def test_workload_spans_several_statements(self):
         with mock.patch.object(workload, "AT_ONCE", 1000), self.assertNumQueries(3):
             workload.add(connection, "plain", 2500)
         self.assertEqual(Job.objects.count(), 2500)
 
-    def test_each_kind_is_what_it_is_called(self):
+    def test_each_kind_has_the_right_state(self):
         for kind in workload.KINDS:
             workload.add(connection, kind, 2)
         now = timezone.now()
@@ -50,7 +50,7 @@ class BareTests(TransactionTestCase):
     def setUp(self):
         self.limit = bare(connection, workload.QUEUE)
 
-    def test_the_whole_way_of_a_job(self):
+    def test_bare_sql_enqueues_claims_and_finishes_a_job(self):
         self.assertIsNone(self.limit.look())
         self.limit.insert('{"to": 1}')
         self.limit.insert_many(["2", "3"])
@@ -65,7 +65,7 @@ class BareTests(TransactionTestCase):
         self.assertEqual(len(self.limit.claim(5)), 1)
         self.assertEqual(self.limit.claim(5), [])
 
-    def test_takes_only_what_is_measured(self):
+    def test_bare_claim_takes_only_measured_jobs(self):
         for kind in ("future", "done", "dead", "beneath"):
             workload.add(connection, kind, 3)
         self.assertEqual(self.limit.claim(10), [])
@@ -89,7 +89,7 @@ class EffectsTests(TransactionTestCase):
     def setUp(self):
         self.addCleanup(drop, workload.TABLE)
 
-    def test_runs_jobs_and_repeats(self):
+    def test_runs_jobs_and_repeats_are_counted(self):
         workload.create_run_table(connection)
         self.assertEqual(workload.count_runs(connection), (0, 0, 0))
         for job in (1, 2, 2, 3, 3, 3):
@@ -100,7 +100,7 @@ class EffectsTests(TransactionTestCase):
 class DrainTests(TransactionTestCase):
     """Few jobs: that the figures are of what was done, not how good they are."""
 
-    def test_every_handler(self):
+    def test_drain_works_with_every_handler(self):
         for handler in ("plain", "atomic"):
             with self.subTest(handler=handler):
                 Job.objects.all().delete()
@@ -108,22 +108,22 @@ class DrainTests(TransactionTestCase):
                 self.assertEqual(found["jobs"], 5)
                 self.assertAlmostEqual(found["rate"], 5 / found["seconds"], delta=found["rate"] / 5)
 
-    def test_beside_other_jobs(self):
+    def test_drain_leaves_other_jobs_alone(self):
         measurements.drain(Here(), part="mine", jobs=5, beside="beneath", rows=7, snapshot=True)
         self.assertEqual(Job.objects.filter(state=State.DONE).count(), 5)
         self.assertEqual(Job.objects.filter(state=State.READY).count(), 7)
 
-    def test_the_bare_way(self):
+    def test_bare_drain_finishes_all_jobs(self):
         self.assertEqual(measurements.drain_bare(Here(), jobs=205)["bare"]["jobs"], 205)
         self.assertEqual(Job.objects.filter(state=State.DONE).count(), 205)
 
-    def test_memory_is_weighed_twice(self):
+    def test_memory_is_measured_twice(self):
         found = measurements.memory(Here(), jobs=20)
         self.assertEqual((found["tenth"]["jobs"], found["end"]["jobs"]), (2, 20))
         self.assertGreater(found["tenth"]["mib"], 1)
         self.assertGreater(found["end"]["mib"], 1)
 
-    def test_jobs_that_were_not_done_are_no_figure(self):
+    def test_unfinished_jobs_fail_the_measurement(self):
         workload.add(connection, "plain", 2)
         measurements.work(2, workload.nothing)
         with self.assertRaisesMessage(MeasurementFailed, "Only 2 of 3 jobs finished."):
@@ -145,7 +145,7 @@ class EnqueueTests(TransactionTestCase):
 
 
 class PercentileTests(SimpleTestCase):
-    def test_the_least_value_that_so_many_do_not_exceed(self):
+    def test_percentile_uses_the_nearest_rank(self):
         values = [float(value) for value in range(20, 0, -1)]
         self.assertEqual(measurements.percentile(values, 0.50), 10)
         self.assertEqual(measurements.percentile(values, 0.95), 19)

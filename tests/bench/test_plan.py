@@ -19,7 +19,7 @@ def labels(sizes, *names):
 
 
 class ScheduleTests(SimpleTestCase):
-    def test_every_step_can_be_done(self):
+    def test_every_step_has_valid_arguments(self):
         for _, name, step in schedule(FULL, list(MEASUREMENTS)):
             with self.subTest(measurement=name, step=step.label):
                 inspect.signature(WORK[step.work]).bind("scene", **step.given)
@@ -33,30 +33,30 @@ class ScheduleTests(SimpleTestCase):
             [(1, "no snapshot"), (1, "held snapshot"), (2, "held snapshot"), (2, "no snapshot")],
         )
 
-    def test_rounds_come_one_after_the_other(self):
+    def test_rounds_run_in_order(self):
         found = [number for number, _, _ in schedule(FULL, list(MEASUREMENTS))]
         self.assertEqual(found, sorted(found))
         self.assertEqual(set(found), {1, 2, 3})
 
-    def test_quick_is_one_round_of_all_but_the_drains(self):
+    def test_quick_runs_one_round_except_for_drains(self):
         rounds = Counter({name: number for number, name, _ in schedule(QUICK, list(MEASUREMENTS))})
         self.assertEqual(rounds.pop("drain"), 2)
         self.assertEqual(set(rounds.values()), {1})
 
-    def test_only_what_is_named(self):
+    def test_only_named_measurements_are_scheduled(self):
         self.assertEqual(labels(QUICK, "memory", "kill"), [(1, "memory"), (1, "kill -9")])
 
-    def test_tasks_only_where_django_has_them(self):
+    def test_tasks_are_measured_only_if_supported(self):
         self.assertEqual((1, "drain, task") in labels(QUICK, "drain"), SUPPORTED)
         with mock.patch.object(plan, "SUPPORTED", False):
             self.assertNotIn((1, "drain, task"), labels(QUICK, "drain"))
 
 
 class SizesTests(SimpleTestCase):
-    def test_small_ones_are_measured_all_the_same(self):
+    def test_small_sizes_have_a_minimum(self):
         sizes = replace(QUICK, jobs=1)
         self.assertEqual((sizes.single_jobs, sizes.latency_jobs, sizes.kill_jobs), (10, 20, 40))
 
-    def test_what_takes_long_is_bounded(self):
+    def test_slow_measurements_have_a_maximum_size(self):
         sizes = replace(FULL, jobs=10**7)
         self.assertEqual((sizes.latency_jobs, sizes.kill_jobs), (200, 5000))

@@ -49,7 +49,7 @@ class TableTests(SimpleTestCase):
     def says(self, start, words):
         self.assertEqual(" ".join(self.line(start).split()), words)
 
-    def test_says_what_was_measured(self):
+    def test_header_names_the_versions_and_hardware(self):
         self.assertRegex(
             self.lines()[0],
             r"^django-nobroker 0\.1\.0 on PostgreSQL 15\.1, Django 6\.1, psycopg 3\.2, "
@@ -67,10 +67,10 @@ class TableTests(SimpleTestCase):
             "commit to start, p95", "commit to start, p95 12.3 0.50 ms 24.68 bare SQL, busy poll"
         )
 
-    def test_no_ratio_to_nothing(self):
+    def test_zero_baseline_has_no_ratio(self):
         self.says("commit to start, p50", "commit to start, p50 1.23 0.00 ms bare SQL, busy poll")
 
-    def test_the_slowest_round(self):
+    def test_table_has_the_slowest_round(self):
         self.assertIn("0.89", self.line("drain, slowest round"))
 
     def test_columns_are_aligned(self):
@@ -82,16 +82,16 @@ class TableTests(SimpleTestCase):
                     self.assertEqual(row[place - 1], " ")
                     self.assertNotEqual(row[place], " ")
 
-    def test_kills_and_warnings_are_said_in_words(self):
+    def test_kills_and_warnings_are_described(self):
         self.line("kill -9, 600 jobs, 3 workers killed: 600 done, 0 lost, 12 run more than once")
         self.line("Note: nobroker.W004: synchronous_commit is off.")
 
-    def test_what_is_left_out_is_said(self):
+    def test_skipped_tasks_are_mentioned(self):
         self.assertNotIn("@task", "".join(self.lines()[2:8]))
         with mock.patch.object(report, "SUPPORTED", False):
             self.line("Skipped @task")
 
-    def test_tasks_left_out_of_enqueue_are_said_too(self):
+    def test_skipped_task_enqueues_are_mentioned(self):
         found = Results(rounds={"enqueue": [{}]}, about=ABOUT)
         with mock.patch.object(report, "SUPPORTED", False):
             self.assertIn(
@@ -101,7 +101,7 @@ class TableTests(SimpleTestCase):
 
 
 class NumberTests(SimpleTestCase):
-    def test_three_digits_and_no_more_than_are_true(self):
+    def test_numbers_have_three_significant_digits(self):
         for value, told in (
             (1234567.8, "1,234,568"),
             (123.4, "123"),
@@ -113,7 +113,7 @@ class NumberTests(SimpleTestCase):
 
 
 class DocumentTests(SimpleTestCase):
-    def test_holds_every_round_and_what_was_made_of_them(self):
+    def test_document_holds_every_round_and_the_summary(self):
         told = json.loads(json.dumps(report.document(results(), QUICK, {"quick": True})))
         self.assertEqual(told["format"], 1)
         self.assertEqual(told["rounds"], results().rounds)
@@ -135,10 +135,10 @@ class ProgressTests(SimpleTestCase):
         progress.end()
         return said
 
-    def test_lines_where_nobody_watches(self):
+    def test_progress_prints_lines_without_a_terminal(self):
         self.assertEqual(self.said(is_terminal=False), ["1/2 enqueue\n", "2/2 drain\n"])
 
-    def test_a_bar_that_is_taken_away(self):
+    def test_progress_bar_is_erased_at_the_end(self):
         first, second, last = self.said(is_terminal=True)
         self.assertIn("[........................] 1/2 enqueue", first)
         self.assertIn("[############............] 2/2 drain", second)

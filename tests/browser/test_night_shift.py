@@ -22,7 +22,7 @@ class NightShiftTests(BrowserTestCase):
         """Press the button that begins so."""
         page.get_by_role("button", name=name).first.click()
 
-    def test_a_letter_is_corrected_and_a_worker_finishes_it(self):
+    def test_dead_letter_is_corrected_and_finished_by_a_worker(self):
         root()
         good, wrong = ({"to": to, "mail": "welcome"} for to in ("kim@example.org", "kim@example"))
         Queue("emails", max_attempts=1).enqueue_many([good, wrong])
@@ -52,7 +52,7 @@ class NightShiftTests(BrowserTestCase):
         page.reload()
         self.see(page.get_by_label("State", exact=True)).to_contain_text("Done")
 
-    def test_all_that_match_are_retried_and_no_others(self):
+    def test_only_matching_dead_letters_are_retried(self):
         dead = {"state": State.DEAD, "payload_text": "{}", "finished_at": "2026-01-31T03:00Z"}
         Job.objects.bulk_create(
             Job(queue=queue, **dead)
@@ -88,7 +88,7 @@ class NightShiftTests(BrowserTestCase):
         self.see(page.get_by_text("The queue emails was resumed.")).to_be_visible()
         self.wait_for(lambda: set(self.states()) == {State.DONE}, "the end of all jobs")
 
-    def test_who_may_only_look_sees_no_button_and_is_refused(self):
+    def test_view_only_user_sees_no_buttons_and_is_refused(self):
         Queue("emails").enqueue({"to": "kim@example", "password": "pears"})
         job = Job.objects.get()
         Job.objects.update(state=State.DEAD, finished_at="2026-01-31T03:00Z")

@@ -50,7 +50,7 @@ class ChaosTests(ProcessTestCase):
     def note(self, text):
         self.faults.append((time.time(), text))
 
-    def test_no_job_suffers(self):
+    def test_no_job_is_lost_or_repeated_under_random_faults(self):
         kinds = []
         if connection.vendor != "sqlite":
             kinds.append(SessionFaults(self, random.Random(f"{SEED} sessions")))

@@ -46,10 +46,10 @@ class MixedLoadTests(ProcessTestCase):
     jobs = 50
     workers = 3
 
-    def test_with_the_settings_of_django(self):
+    def test_mixed_load_runs_cleanly_with_default_settings(self):
         self.run_mixed_load()
 
-    def test_with_repeatable_read(self):
+    def test_mixed_load_runs_cleanly_under_repeatable_read(self):
         if connection.vendor != "mysql":
             self.skipTest("a project on PostgreSQL would repeat its transactions itself")
         self.database = {"OPTIONS": {"isolation_level": "repeatable read"}}
@@ -88,7 +88,7 @@ class CancelUnderLoadTests(ProcessTestCase):
     # No lease may expire on a slow machine: a handler that runs twice leaves one effect too many.
     nobroker = QUICK | {"VISIBILITY_TIMEOUT": 30.0}
 
-    def test_cancelling_many_jobs_beside_busy_workers(self):
+    def test_many_jobs_can_be_cancelled_beside_busy_workers(self):
         payloads = [{"effect": f"job {n}"} for n in range(self.jobs)]
         self.queue.enqueue_many(payloads[::2])
         self.queue.enqueue_many(payloads[1::2], priority=-5)
@@ -110,7 +110,7 @@ class CancelUnderLoadTests(ProcessTestCase):
 class StrictIsolationTests(ProcessTestCase):
     jobs = 300
 
-    def test_workers_under_stricter_isolation(self):
+    def test_jobs_run_once_under_stricter_isolation(self):
         if connection.vendor != "postgresql":
             self.skipTest("PostgreSQL answers conflicts with an error of its own")
         # The numbers that psycopg has for them.

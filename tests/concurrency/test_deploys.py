@@ -42,13 +42,13 @@ class ToolTests(ProcessTestCase):
             result.refresh()
             self.assertEqual((result.return_value, result.attempts), (result.args[0] + 1, 1))
 
-    def test_development_mode(self):
+    def test_worker_runs_cleanly_in_development_mode(self):
         self.run_with("-X", "dev", "-W", "error")
 
-    def test_development_mode_with_asyncios_own(self):
+    def test_worker_runs_cleanly_in_asyncio_debug_mode(self):
         self.run_with("-X", "dev", "-W", "error", PYTHONASYNCIODEBUG="1")
 
-    def test_coverage(self):
+    def test_coverage_measures_handler_code(self):
         try:
             import coverage
         except ImportError:
@@ -74,7 +74,7 @@ class BareProjectTests(ProcessTestCase):
         env = environment() | {"DJANGO_SETTINGS_MODULE": "tests.bare"}
         return finish(spawn(*args, env=env), code=code)
 
-    def test_it_needs_no_other_app(self):
+    def test_package_needs_no_other_app(self):
         said = self.run_bare("-m", "django", "makemigrations", "--check", "--dry-run")
         self.assertIn("No changes", said)
         self.run_bare("-m", "django", "migrate", "--check")
@@ -132,7 +132,7 @@ class SwapTests(ProcessTestCase):
         found = list(Job.objects.filter(state="done").values_list("result", flat=True))
         return {text.strip('"'): found.count(text) for text in set(found)}
 
-    def test_a_directory_that_is_swapped_under_running_workers(self):
+    def test_workers_survive_a_swapped_code_directory(self):
         workers = [self.worker(), self.worker()]
         self.enqueue("kept", 20)
         self.wait_for_states(done=20)
@@ -159,7 +159,7 @@ class SwapTests(ProcessTestCase):
 
 @tag("any-database")
 class EndlessTests(ProcessTestCase):
-    def test_one_that_never_ends_holds_one_slot_only(self):
+    def test_endless_job_holds_only_one_slot(self):
         self.queue.enqueue("slow")
         worker = self.worker("hang_if_told", "-c", 4)
         self.wait_for_mark("started")

@@ -60,7 +60,7 @@ class ExactlyOnceTests(ProcessTestCase):
         found = list(OrderLine.objects.values_list("quantity", flat=True))
         return {times: found.count(times) for times in sorted(set(found))}
 
-    def test_every_counter_is_exactly_1(self):
+    def test_every_effect_happens_exactly_once_despite_kills(self):
         self.assertGreater(self.kill_and_finish(), 0)
         self.assertEqual(self.counters(), {1: self.jobs})
         self.assertEqual(Group.objects.count(), self.jobs)

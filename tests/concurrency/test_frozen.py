@@ -71,7 +71,7 @@ class FrozenTests(ProcessTestCase):
         self.assertEqual(other.totals["succeeded"], 1)
         self.assertEqual(Attempt.objects.count(), 1)
 
-    def test_a_job_that_died_with_its_lease_is_done_if_it_finishes_after_all(self):
+    def test_late_success_revives_a_job_that_died_with_its_lease(self):
         frozen = self.freeze(attempts=1)
         self.worker("hang_first")
         self.wait_for_states(dead=1)
@@ -86,7 +86,7 @@ class FrozenTests(ProcessTestCase):
         connection.vendor == "sqlite" and not sql.dialect(connection).has_single_writer,
         "on the plain path the parts of a worker take no turns: one is stopped in mid-write",
     )
-    def test_a_handler_that_holds_the_interpreter_loses_its_job(self):
+    def test_handler_that_holds_the_gil_loses_its_job(self):
         self.queue.enqueue("job")
         stuck = self.worker("hold_interpreter_first")
         self.wait_for_mark("started")

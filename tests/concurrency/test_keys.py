@@ -100,7 +100,7 @@ class KeyRaceTests(TransactionTestCase):
         self.assertEqual((job.id, job.payload), (second.id, "second"))
         self.assertTrue(second.created)
 
-    def test_a_snapshot_that_cannot_see_the_winner(self):
+    def test_old_snapshot_still_detects_the_duplicate(self):
         if connection.vendor == "sqlite":
             self.skipTest("one transaction at a time")
         for level in ("REPEATABLE READ", "SERIALIZABLE"):
@@ -114,7 +114,7 @@ class KeyRaceTests(TransactionTestCase):
                 Job.objects.all().delete()
                 Group.objects.all().delete()
 
-    def test_a_strict_second_wins_when_the_first_rolls_back(self):
+    def test_second_wins_after_a_rollback_under_strict_isolation(self):
         if connection.vendor == "sqlite":
             self.skipTest("one transaction at a time")
         _, second, job = self.race(Rival("REPEATABLE READ", snapshot=True), commit=False)

@@ -54,7 +54,7 @@ class RescueTests(ProcessTestCase):
         self.assertEqual(Job.objects.get(state="dead").id, broken.id)
         self.assertIn("payload", Job.objects.get(id=broken.id).last_error)
 
-    def test_a_lease_whose_answer_was_lost_costs_no_attempt(self):
+    def test_unanswered_lease_costs_no_attempt(self):
         self.queue.enqueue("job")
         worker = self.start("worker", "-m", "tests.concurrency.sabotage", "lose_first_claim",
                             f"{HANDLERS}:note")  # fmt: skip
@@ -63,7 +63,7 @@ class RescueTests(ProcessTestCase):
         self.assertEqual(Job.objects.get().attempts, 1)
         self.assertEqual(self.marks("done"), ["job"])
 
-    def test_a_settling_that_failed_is_repeated(self):
+    def test_failed_completion_is_retried(self):
         self.queue.enqueue("job")
         worker = self.start("worker", "-m", "tests.concurrency.sabotage", "lose_settling",
                             f"{HANDLERS}:note")  # fmt: skip

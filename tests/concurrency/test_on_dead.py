@@ -17,7 +17,7 @@ class OnDeadTests(ProcessTestCase):
         command = ("nobroker_work", "tests.concurrency.dying:handler", "-q", "work", "-c", 100)
         return self.start("worker", "-m", "django", *command, nobroker=settings)
 
-    def test_exception_time_limit_and_kill(self):
+    def test_hook_runs_once_after_exceptions_timeouts_and_kills(self):
         self.enqueue("raise")
         worker = self.work()
         self.wait_for_states(dead=100, ready=100)

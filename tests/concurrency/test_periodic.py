@@ -37,7 +37,7 @@ class PeriodicTests(ProcessTestCase):
         self.assertEqual(len(slots) + skipped, (schedule.last_at - before.last_at) // SECOND)
         return skipped
 
-    def test_four_workers_of_which_one_is_killed_every_three_seconds(self):
+    def test_slots_are_taken_once_while_workers_are_killed(self):
         workers = [self.worker("do_nothing") for _ in range(4)]
         self.wait_until_up(workers)
         before = Schedule.objects.get()
@@ -59,7 +59,7 @@ class PeriodicTests(ProcessTestCase):
             self.wait_until_said(worker, "Ctrl-C stops it")
         self.wait_for(self.slots, "the first slot")
 
-    def test_after_standing_still_the_latest_slot_runs_and_no_older_one(self):
+    def test_suspended_worker_runs_only_the_latest_slot(self):
         worker = self.worker("do_nothing")
         self.wait_until_up([worker])
         worker.send(signal.SIGSTOP)

@@ -31,7 +31,7 @@ class QuickstartTests(ProcessTestCase):
         self.assertEqual(queue.stats().done, 2)
         self.assert_calm()
 
-    def test_what_always_fails_is_retried_and_seen_to_its_end(self):
+    def test_failing_job_is_retried_until_dead_and_can_be_requeued(self):
         queue = Queue(max_attempts=3)
         job = queue.enqueue({"to": "ann"})
         self.worker("fail", "--idle-timeout", 1).wait()
@@ -72,7 +72,7 @@ class PollingTests(ProcessTestCase):
         self.worker("note", "--poll-interval", 600)
         self.wait_for_states(done=1)
 
-    def test_a_worker_polls_for_what_comes_later(self):
+    def test_worker_polls_for_new_and_requeued_jobs(self):
         worker = self.worker("note")
         self.wait_until_said(worker, "serves")
         self.queue.enqueue("new")

@@ -17,7 +17,7 @@ class SharingTests(ProcessTestCase):
             self.wait_until_said(worker, "Ctrl-C stops it")
         return workers
 
-    def test_jobs_that_turn_slow_after_many_quick_ones(self):
+    def test_slow_jobs_after_many_quick_ones_are_shared_between_workers(self):
         workers = self.two_workers("nap")
         # Each ends before the next look, so that neither worker ever seems to stand still.
         self.queue.enqueue_many([0] * 1000 + [0.15] * 20)
@@ -27,7 +27,7 @@ class SharingTests(ProcessTestCase):
         self.assertGreaterEqual(min(shares.values()), 5, shares)
         self.stop_all(workers)
 
-    def test_nothing_waits_behind_jobs_that_do_not_end(self):
+    def test_no_job_waits_behind_endless_jobs(self):
         """Whichever worker they come to, and although each has slots that go on."""
         for concurrency, slow in ((1, 1), (4, 6)):
             with self.subTest(concurrency=concurrency):

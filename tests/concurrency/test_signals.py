@@ -43,7 +43,7 @@ class SignalTests(ProcessTestCase):
             (self.scene / "started").unlink()
             (self.scene / "go").unlink()
 
-    def test_the_second_signal_leaves_at_once(self):
+    def test_second_signal_exits_at_once(self):
         for first, second in ((TERM, TERM), (INT, INT), (TERM, INT)):
             with self.subTest(first=first.name, second=second.name):
                 worker = self.busy_worker()
@@ -58,7 +58,7 @@ class SignalTests(ProcessTestCase):
             self.queue.purge()
             (self.scene / "started").unlink()
 
-    def test_a_child_process_does_not_keep_its_worker(self):
+    def test_subprocess_of_a_handler_does_not_delay_the_exit(self):
         self.queue.enqueue("job")
         handler = "tests.concurrency.harmful:start_child"
         worker = self.start("worker", "-m", "django", "nobroker_work", handler)
@@ -70,7 +70,7 @@ class SignalTests(ProcessTestCase):
         self.wait_for(lambda: not system.is_alive(child), "the end of the subprocess")
         self.assertEqual(self.states(), {"ready": 1})
 
-    def test_a_coroutine_that_refuses_to_end_is_left_behind(self):
+    def test_coroutine_that_ignores_cancellation_is_abandoned(self):
         worker = self.busy_worker("refuse_to_end", "--shutdown-timeout", 0.5)
         worker.send(TERM)
         worker.wait()
@@ -81,7 +81,7 @@ class SignalTests(ProcessTestCase):
 
 @tag("any-database")
 class UnstartedTests(ProcessTestCase):
-    def test_what_was_not_started_is_given_back_unharmed(self):
+    def test_unstarted_jobs_are_released_without_using_an_attempt(self):
         self.queue.enqueue_many(["quick"] * 300 + ["slow"] + ["quick"] * 50)
         worker = self.worker("hang_if_told")
         self.wait_for_mark("started")
@@ -107,7 +107,7 @@ class RestartTests(ProcessTestCase):
     def test_restarts_lose_no_job_and_no_attempt(self):
         self.restart_until_done()
 
-    def test_restarts_with_slow_commits(self):
+    def test_restarts_with_slow_commits_lose_no_job(self):
         if connection.vendor != "postgresql":
             self.skipTest("needs a deferred trigger")
         with connection.cursor() as cursor:
@@ -147,7 +147,7 @@ class RestartTests(ProcessTestCase):
 class BrokenStartTests(ProcessTestCase):
     forks = False
 
-    def test_a_database_out_of_reach_has_its_own_exit_code(self):
+    def test_unreachable_database_exits_with_3(self):
         if connection.vendor == "sqlite":
             database = {"NAME": "/nowhere/at/all.sqlite3"}
         else:

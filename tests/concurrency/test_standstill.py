@@ -16,13 +16,13 @@ class StandstillTests(ProcessTestCase):
         self.queue.enqueue({"effect": "one", "fail_first": True})
         return self.start("worker", "-m", module, fault, path)
 
-    def test_it_ends_with_an_exit_code_of_its_own_and_says_where_it_stood(self):
+    def test_hung_worker_exits_with_7_and_shows_where(self):
         said = self.sabotaged("stand_still", "do_nothing").wait(7)
         self.assertIn("nobroker-claimer has made no progress", said)
         self.assertIn("time.sleep(600)", said)
         self.assertNotIn("Traceback", said)
 
-    def test_it_ends_even_if_it_is_the_log_that_hangs(self):
+    def test_worker_exits_even_if_logging_hangs(self):
         said = self.sabotaged("hang_in_the_log", "effect_in_the_end").wait(7)
         self.assertIn("in emit", said)
         self.assertEqual(Job.objects.get().state, "leased")

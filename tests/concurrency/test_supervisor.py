@@ -50,7 +50,7 @@ class SupervisorTests(SupervisorCase):
         parent.stop()
         self.assertFalse(any(map(process_is_there, pids)))
 
-    def test_children_end_with_their_parent_and_give_back_what_they_ran(self):
+    def test_children_exit_with_their_parent_and_release_their_jobs(self):
         self.queue.enqueue("long")
         parent = self.supervisor("tests.concurrency.handlers:hang")
         self.wait_for_mark("started")
@@ -59,7 +59,7 @@ class SupervisorTests(SupervisorCase):
         self.wait_for(lambda: not any(map(process_is_there, pids)), "the end of the children")
         self.assertEqual(Job.objects.get().state, "ready")
 
-    def test_what_no_new_start_mends_ends_the_parent_with_the_same_code(self):
+    def test_supervisor_exits_with_fatal_child_code(self):
         parent = self.supervisor("tests.nosuch:handler")
         self.assertEqual(parent.wait(2).count("Could not find the module"), 1)
 
@@ -80,7 +80,7 @@ class HangingTests(SupervisorCase):
         self.wait_for(lambda: sorted(self.marks("done")) == sorted(names), "all jobs done")
         self.wait_for_states(done=len(names))
 
-    def test_on_threads(self):
+    def test_hung_threads_fail_only_their_own_jobs(self):
         # Only this one differs between databases: SQLite has the others.
         kinds = set(KINDS) if connection.vendor == "sqlite" else {"wait_for_database"}
         names = [*kinds, *map(str, range(20))]
@@ -101,7 +101,7 @@ class HangingTests(SupervisorCase):
         self.start("worker", "-m", "django", "nobroker_work", path).wait(code=6)
 
     @tag("any-database")
-    def test_on_the_event_loop(self):
+    def test_hung_coroutine_fails_only_its_own_job(self):
         names = ["swallow", *map(str, range(20))]
         self.queue.enqueue_many(names)
         parent = self.supervisor("tests.concurrency.hanging:hang_on_loop_first", "-c", "3")

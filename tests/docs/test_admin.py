@@ -19,7 +19,7 @@ class AdminPageTests(SimpleTestCase):
         }
         self.assertEqual(set(page(PAGE).first_cells), {*own, "nobroker.view_job"})
 
-    def test_it_tells_how_far_a_list_looks_back(self):
+    def test_page_states_the_scan_limit(self):
         self.assertIn(f"the newest {filters.LOOKED_THROUGH:,} jobs", page(PAGE).text)
 
     def test_every_screenshot_is_shown(self):

@@ -96,7 +96,7 @@ class TestingGuideTests(TestCase):
             module.sent.clear()
 
     @unittest.skipUnless(SUPPORTED, "django.tasks came with Django 6.0")
-    def test_those_of_its_tasks_pass(self):
+    def test_guides_task_tests_pass(self):
         module = sys.modules["shop.test_tasks"]
         # The page ends with another backend.
         with override_settings(TASKS=TASKS):

@@ -29,7 +29,7 @@ class LinkTests(SimpleTestCase):
             if path != index.path:
                 self.assertIn(path, linked)
 
-    def test_pages_are_of_a_size_to_read(self):
+    def test_pages_stay_below_the_size_limit(self):
         for one in pages():
             # Reference pages are searched, not read from the top.
             limit = 400 if one.path.parent.name == "reference" else 250

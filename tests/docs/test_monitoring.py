@@ -77,7 +77,7 @@ EXPECTED = {
 
 
 class MetricTests(TestCase):
-    def test_every_metric_is_there(self):
+    def test_alerts_and_dashboard_use_only_existing_metrics(self):
         known = set(re.findall(r"^# TYPE (\w+)", metrics.text("default"), re.MULTILINE))
         dashboard = json.loads((FOLDER / "dashboard.json").read_text())
         asked = [one["expr"] for panel in dashboard["panels"] for one in panel["targets"]]
@@ -147,7 +147,7 @@ def normal(text):
 
 @skipUnless(shutil.which("promtool"), "needs promtool, of Debian's package prometheus")
 class AlertTests(SimpleTestCase):
-    def test_each_fires_for_its_own_trouble_and_no_other(self):
+    def test_each_alert_fires_only_for_its_own_condition(self):
         series = [
             {
                 "series": name.replace("%s", queue).replace(

@@ -32,7 +32,7 @@ class QuickstartTests(TestCase):
         run_due()
         self.assertEqual([message.to for message in mail.outbox], [["bob@example.org"]])
 
-    def test_a_request_that_fails_leaves_neither(self):
+    def test_failed_request_leaves_no_user_or_job(self):
         before = User.objects.count(), Job.objects.count()
         request = RequestFactory().post("/", {"name": "bob", "email": "bob@example.org"})
         views = sys.modules["mysite.views"]
@@ -41,13 +41,13 @@ class QuickstartTests(TestCase):
             views.sign_up(request)
         self.assertEqual((User.objects.count(), Job.objects.count()), before)
 
-    def test_its_use_is_said_in_three_sentences(self):
+    def test_introduction_has_three_sentences(self):
         first = page("README.md").text.split("\n\n")[1]
         self.assertEqual(first.count(". ") + first.count(".\n") + first.endswith("."), 3)
 
 
 class FiguresTests(SimpleTestCase):
-    def test_jobs_a_second_are_those_of_the_page_with_the_method(self):
+    def test_readme_rates_match_the_benchmarks_page(self):
         peers = page("docs/explanation/benchmarks.md")
         readme = " ".join(page("README.md").prose.split())
         for database in ("PostgreSQL", "MariaDB", "SQLite"):

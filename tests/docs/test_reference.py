@@ -75,7 +75,7 @@ class SignatureTests(SimpleTestCase):
             with self.subTest(page=name, call=key):
                 self.assertEqual(written(found[key]), written(parameters_of(function)))
 
-    def test_queue(self):
+    def test_queue_signatures_match_the_code(self):
         twins = {"aenqueue", "aenqueue_many", "aenqueue_on_commit"}
         functions = {n: getattr(Queue, n) for n in public(Queue) - twins - PROPERTIES}
         self.compare("docs/reference/queue.md", {"Queue": Queue, **functions})
@@ -83,11 +83,11 @@ class SignatureTests(SimpleTestCase):
         for name in twins | PROPERTIES:
             self.assertIn(f"`{name}", text)
 
-    def test_worker(self):
+    def test_worker_signatures_match_the_code(self):
         functions = {"Worker": Worker, "run": Worker.run, "stop": Worker.stop}
         self.compare("docs/reference/worker.md", functions)
 
-    def test_policy(self):
+    def test_policy_signatures_match_the_code(self):
         described = page("docs/reference/policy.md").section("Options")
         for name in policies.OPTIONS:
             self.assertIn(f"`{name}`", described)
@@ -95,7 +95,7 @@ class SignatureTests(SimpleTestCase):
         functions |= {name: getattr(outcomes, name) for name in ("Reject", "Snooze", "Retry")}
         self.compare("docs/reference/policy.md", functions)
 
-    def test_backend(self):
+    def test_backend_signatures_match_the_code(self):
         names = ("using", "enqueue", "enqueue_many", "enqueue_on_commit", "get_result")
         functions = {name: getattr(JobTask, name) for name in names}
         self.compare("docs/reference/backend.md", functions)
@@ -103,7 +103,7 @@ class SignatureTests(SimpleTestCase):
             set(backend.OPTIONS), set(page("docs/reference/backend.md").first_cells)
         )
 
-    def test_testing(self):
+    def test_testing_signatures_match_the_code(self):
         functions = {
             name: getattr(testing, name) for name in ("run_due", "run_interrupted", "enqueued")
         }
@@ -122,7 +122,7 @@ class NameTests(SimpleTestCase):
         for name in django_nobroker.__all__:
             self.assertIn(f"`{name}", text)
 
-    def test_results(self):
+    def test_result_tuples_are_documented_with_their_fields(self):
         for cls, name in {
             QueueStats: "docs/reference/queue.md",
             CompactionResult: "docs/reference/queue.md",
@@ -130,21 +130,21 @@ class NameTests(SimpleTestCase):
         }.items():
             self.assertIn(f"`{cls.__name__}({', '.join(cls._fields)})`", page(name).text)
 
-    def test_job_fields(self):
+    def test_every_job_field_is_documented(self):
         columns = {field.attname for field in Job._meta.concrete_fields} - {"payload_text"}
         extras = {"payload", "payload_text", "created", "metadata", "lease_lost", "failed_attempts"}
         extras |= {"scheduled_for", "stopping"}
         self.assertEqual(set(page("docs/reference/job.md").first_cells), columns | extras)
 
-    def test_errors(self):
+    def test_every_error_is_documented(self):
         described = set(page("docs/reference/errors.md").first_cells)
         self.assertEqual(described, errors_in(exceptions))
 
-    def test_settings(self):
+    def test_every_setting_is_documented(self):
         cells = set(page("docs/reference/settings.md").first_cells)
         self.assertEqual(cells, {*conf.QUEUE_KEYS, *conf.PROJECT_KEYS})
 
-    def test_checks(self):
+    def test_every_system_check_is_documented(self):
         source = "".join(path.read_text() for path in PACKAGE.rglob("*.py"))
         existing = set(re.findall(r"nobroker\.[EIW]\d{3}", source))
         self.assertEqual(set(page("docs/reference/checks.md").first_cells), existing)

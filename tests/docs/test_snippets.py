@@ -38,7 +38,7 @@ for _page in pages():
 
 
 class TypingTests(SimpleTestCase):
-    def test_what_is_typed_as_printed_is_understood(self):
+    def test_shell_examples_compile_as_typed(self):
         """Python's shell wants an empty line after a block, before the next statement."""
         for page in pages():
             for block in page.of("pycon"):
@@ -62,7 +62,7 @@ class FenceTests(SimpleTestCase):
         "mermaid",
     }
 
-    def test_every_block_says_what_it_is(self):
+    def test_every_code_block_names_its_language(self):
         for page in pages():
             for block in page.blocks:
                 self.assertIn(block.language, self.LANGUAGES, f"{page}, line {block.line}")

@@ -85,19 +85,19 @@ class SQLTests(TransactionTestCase):
         return Job.objects.get(id=self.values["id"])
 
     @skipUnless(DIALECT.can_listen(connection), "only psycopg 3 lets a worker listen")
-    def test_a_worker_can_be_woken(self):
+    def test_wake_statement_notifies_workers(self):
         session = DIALECT.listen(connection)
         self.addCleanup(session.close)
         self.step("wake")
         [notice] = map(transitions.JobNotification.parse, session.wait(10.0))
         self.assertEqual(notice.queue, "emails")
 
-    def test_an_insert_is_a_job_that_is_due(self):
+    def test_enqueue_statement_creates_a_due_job(self):
         self.step("enqueue")
         stats = Worker("emails", lambda job: self.assertEqual(job.payload, {"to": 1}), max_jobs=1)
         self.assertEqual(stats.run().succeeded, 1)
 
-    def test_a_time_of_ones_own(self):
+    def test_insert_can_set_a_due_time(self):
         insert = "INSERT INTO nobroker_job (payload, available_at) VALUES ('1', {later})"
         run(for_database(insert, connection.vendor), {"seconds": 3600})
         job = Job.objects.get()
@@ -109,7 +109,7 @@ class SQLTests(TransactionTestCase):
         self.assertEqual(Job.objects.get().job_id, "welcome-3")
         self.assertFalse(Queue("emails").enqueue("x", job_id="welcome-3").created)
 
-    def test_version(self):
+    def test_version_statement_reads_the_format(self):
         Format.objects.update_or_create(key="format", defaults={"version": 1})
         self.step("version")
         self.assertEqual(self.values["version"], 1)
@@ -148,25 +148,25 @@ class SQLTests(TransactionTestCase):
         jobs = Queue("ours").lease(visibility_timeout=30)
         return [Job.objects.get(id=job.id) for job in jobs]
 
-    def test_claim_skips_what_is_not_due(self):
+    def test_claim_skips_jobs_that_are_not_due(self):
         Queue("emails").enqueue("later", delay=60)
         self.step("claim")
         self.assertEqual(len(self.values["rows"]), 0)
 
-    def test_renew(self):
+    def test_renew_extends_the_lease(self):
         before = self.claimed()
         self.values["seconds"] = 300.0
         self.assertEqual(self.step("renew"), [1])
         self.assertGreater(self.job().lease_expires_at, before.lease_expires_at)
 
-    def test_finish(self):
+    def test_finish_marks_the_job_done_once(self):
         self.claimed()
         self.assertEqual(self.step("finish"), [1])
         job = self.job()
         self.assertEqual((job.state, job.fence), ("done", 2))
         self.assertEqual(self.step("finish"), [0])
 
-    def test_retry(self):
+    def test_retry_makes_the_job_ready_and_records_the_attempt(self):
         self.claimed()
         self.assertEqual(self.step("retry") + self.step("attempt"), [1, 1])
         job = self.job()
@@ -176,7 +176,7 @@ class SQLTests(TransactionTestCase):
         self.assertEqual((attempt.job_id, attempt.number), (job.id, 1))
         self.assertEqual((attempt.fence, attempt.message), (1, "Timeout: no answer"))
 
-    def test_bury_and_requeue(self):
+    def test_buried_job_can_be_requeued(self):
         self.claimed()
         self.assertEqual(self.step("bury") + self.step("attempt"), [1, 1])
         self.assertEqual(Queue("emails").requeue_dead(), 1)
@@ -194,7 +194,7 @@ class SQLTests(TransactionTestCase):
             self.assertEqual(self.step(name), [0], name)
         self.assertEqual(self.job().state, "cancelled")
 
-    def test_reap(self):
+    def test_reap_statements_recover_an_expired_lease(self):
         self.values["seconds"] = -1.0
         self.claimed()
         with transaction.atomic():

@@ -79,7 +79,7 @@ class LockTests(Quiet, TransactionTestCase):
             if connection.vendor == "mysql":
                 self.assertLessEqual(rows_locked(), 5 * len(ids))
 
-    def test_two_claims_share_a_lane(self):
+    def test_two_claims_on_one_lane_take_different_jobs(self):
         for count in (1, 10, 200):
             with self.subTest(count=count), transaction.atomic():
                 mine = {job.id for job in claim(self.lane, count)}
@@ -93,12 +93,12 @@ class LockTests(Quiet, TransactionTestCase):
             self.queue.purge()
             self.setUp()
 
-    def test_claim(self):
+    def test_claim_locks_only_its_own_rows(self):
         wanted = Job.objects.filter(priority=self.lane.priority).order_by("pk")[:10]
         ids = [job.id for job in wanted]
         self.assert_takes(partial(claim, self.lane, 10), ids)
 
-    def test_settlement(self):
+    def test_completion_locks_only_its_own_rows(self):
         for name, ending in (*ENDINGS.items(), ("any", any_ending)):
             jobs = self.lease(20)
             mine, theirs = jobs[::2], jobs[1::2]
@@ -108,7 +108,7 @@ class LockTests(Quiet, TransactionTestCase):
                 self.assertEqual(len(settle.apply(ALIAS, [*map(ending, theirs)])), len(theirs))
             self.ids = set(Job.objects.values_list("pk", flat=True))
 
-    def test_renewal(self):
+    def test_renewal_locks_only_its_own_rows(self):
         jobs = self.lease(20)
         for wait in (True, False):
             wanted = [(job, 60.0) for job in jobs[::2]]
@@ -117,7 +117,7 @@ class LockTests(Quiet, TransactionTestCase):
                 self.assert_takes(work, {job.id for job in jobs[::2]})
             self.ids = set(Job.objects.values_list("pk", flat=True))
 
-    def test_reaping(self):
+    def test_reap_locks_only_its_own_batch(self):
         jobs = self.lease(transitions.REAP_BATCH + 50)
         Queue("other").enqueue_many(range(50))
         [lane] = [lane for lane in lanes() if lane.queue == "other"]
@@ -128,7 +128,7 @@ class LockTests(Quiet, TransactionTestCase):
             self.assertEqual(len(elsewhere(free)), count - transitions.REAP_BATCH)
             self.assertEqual(elsewhere(reap, ["locks", "other"]), 100)
 
-    def test_pruning(self):
+    def test_prune_locks_only_its_own_batch(self):
         jobs = self.lease(50)
         settle.apply(ALIAS, map(settle.acked, jobs))
         rows.age(*jobs)
@@ -138,7 +138,7 @@ class LockTests(Quiet, TransactionTestCase):
             self.assertEqual(len(elsewhere(free)), len(self.ids) - 50 + 40)
             self.assertEqual(elsewhere(prune), 40)
 
-    def test_what_people_do(self):
+    def test_operator_actions_lock_only_the_chosen_rows(self):
         for act in (transitions.cancel, transitions.requeue, transitions.delete):
             chosen = set(sorted(self.ids)[:30:3])
             with self.subTest(act=act.__name__):

@@ -52,13 +52,13 @@ class PreparedTests(OnTables, TestCase):
                 self.assertIn(access.kind, ("search", "walk"), plan)
                 self.assertIn(access.index, indexes, plan)
 
-    def test_which_lanes_have_jobs(self):
+    def test_lane_query_uses_the_lane_index(self):
         for queues in (None, ["mail"], ["mail", "reports"]):
             with self.subTest(queues=queues), explained(explain_prepared) as plans:
                 sql.dialect(connection).lanes(connection, queues)
             self.assert_by(plans, LANE)
 
-    def test_claim(self):
+    def test_claim_uses_the_lane_index(self):
         lane = lanes()[0]
         for kinds in ({}, {"tasks": False}, {"payloads": False}):
             with self.subTest(**kinds), explained(explain_prepared) as plans:
@@ -67,7 +67,7 @@ class PreparedTests(OnTables, TestCase):
             [columns] = [a.columns for plan in plans for a in plan.accesses if a.index == LANE]
             self.assertEqual(columns, ("queue", "priority", "lease_losses", "available_at"))
 
-    def test_settlement(self):
+    def test_completion_uses_the_primary_key(self):
         for name in ("ack", "release", "snooze"):
             for size in SIZES:
                 jobs = held(size)
@@ -75,13 +75,13 @@ class PreparedTests(OnTables, TestCase):
                     settle.apply(ALIAS, map(ENDINGS[name], jobs))
                     self.assert_by(plans, PRIMARY)
 
-    def test_renewal(self):
+    def test_renewal_uses_the_primary_key(self):
         jobs = held(100)
         with explained(explain_prepared) as plans:
             settle.extend(ALIAS, [(job, 60.0) for job in jobs], wait=False)
         self.assert_by(plans, PRIMARY)
 
-    def test_enqueue(self):
+    def test_enqueue_scans_no_table(self):
         with explained(explain_prepared) as plans:
             Queue("mail").enqueue({"to": 1}, delay=5)
             Queue("mail").enqueue_many(range(100))

@@ -21,26 +21,26 @@ class ReadingTests(OnTables, TestCase):
         [access] = found.accesses
         return access, found
 
-    def test_a_scan(self):
+    def test_table_scan_is_recognized(self):
         access, found = self.read("WHERE last_error = %s", ["x"])
         self.assertEqual((access.table, access.kind, access.index), ("nobroker_job", "scan", None))
         self.assertFalse(found.sorts)
         self.assertFalse(found.locks)
 
-    def test_a_scan_by_an_alias(self):
+    def test_table_scan_under_an_alias_is_recognized(self):
         found = explain(connection, "SELECT j.id FROM nobroker_job AS j WHERE j.fence = 5", ())
         self.assertEqual([access.kind for access in found.accesses], ["scan"])
 
-    def test_a_sort(self):
+    def test_sort_is_recognized(self):
         _, found = self.read("WHERE last_error = 'x' ORDER BY payload, id")
         self.assertTrue(found.sorts)
 
-    def test_a_search(self):
+    def test_primary_key_search_is_recognized(self):
         access, found = self.read("WHERE id = %s", [Job.objects.last().pk])
         self.assertEqual((access.kind, access.index), ("search", PRIMARY))
         self.assertFalse(found.sorts)
 
-    def test_a_search_of_the_lane(self):
+    def test_lane_index_search_is_recognized(self):
         access, found = self.read(
             "WHERE state = 'ready' AND queue = 'mail' AND priority = 0 AND lease_losses = 0"
             " ORDER BY available_at, id LIMIT 5"
@@ -50,7 +50,7 @@ class ReadingTests(OnTables, TestCase):
         self.assertEqual(columns, ["queue", "priority", "lease_losses"])
         self.assertFalse(found.sorts)
 
-    def test_a_walk(self):
+    def test_index_walk_is_recognized(self):
         access, _ = self.read("ORDER BY id LIMIT 5")
         if connection.vendor == "sqlite":
             # In the order of the table itself.
@@ -58,11 +58,11 @@ class ReadingTests(OnTables, TestCase):
         else:
             self.assertEqual((access.kind, access.index), ("walk", PRIMARY))
 
-    def test_locks(self):
+    def test_locking_statement_is_recognized(self):
         update = "UPDATE nobroker_job SET fence = 1 WHERE id = 5"
         self.assertTrue(explain(connection, update, ()).locks)
 
-    def test_tables_are_made_as_the_migration_makes_them(self):
+    def test_plan_tables_match_the_migrations(self):
         with connection.cursor() as cursor:
             made = connection.introspection.get_constraints(cursor, Job._meta.db_table)
         partial = connection.features.supports_partial_indexes

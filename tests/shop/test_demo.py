@@ -20,7 +20,7 @@ from tests.work import Quiet
 
 
 class TallyTests(Quiet, TestCase):
-    def test_counts_by_queue(self):
+    def test_tally_counts_jobs_by_queue(self):
         emails = Queue("emails", max_attempts=1)
         emails.enqueue_many(range(4))
         emails.ack(emails.lease_one())
@@ -36,7 +36,7 @@ class TallyTests(Quiet, TestCase):
             },
         )
 
-    def test_nothing(self):
+    def test_tally_is_empty_without_jobs(self):
         self.assertEqual(tally.count(), {})
 
     def test_the_table_adds_up(self):
@@ -70,7 +70,7 @@ class WarehouseTests(SimpleTestCase):
             with error:
                 return error.code
 
-    def test_which_orders_fail(self):
+    def test_warehouse_fails_the_expected_orders(self):
         with Warehouse() as warehouse:
             answers = [
                 [self.post(warehouse, b'{"order": %d}' % order) for order in (1, 2, 3, 4)]
@@ -81,7 +81,7 @@ class WarehouseTests(SimpleTestCase):
             self.assertEqual(self.post(warehouse, b'{"order": 4}'), 200)
             self.assertEqual(warehouse.known, {1, 2, 3, 4})
 
-    def test_what_is_no_order(self):
+    def test_warehouse_refuses_invalid_orders(self):
         with Warehouse() as warehouse:
             for body in (b"", b"[]", b"{", b'{"order": "1"}', b'{"order": true}', b"null", b"\xff"):
                 with self.subTest(body=body):
@@ -95,7 +95,7 @@ class ProgressTests(SimpleTestCase):
         def isatty(self):
             return True
 
-    def test_plain_lines_where_there_is_no_terminal(self):
+    def test_progress_prints_lines_without_a_terminal(self):
         out = io.StringIO()
         with Progress(OutputWrapper(out), "working", 3) as progress:
             for done in (0, 1, 2, 3, 3):
@@ -105,14 +105,14 @@ class ProgressTests(SimpleTestCase):
         self.assertEqual(sum("3 of 3" in line for line in lines), 1)
         self.assertNotIn("\r", out.getvalue())
 
-    def test_a_bar_on_a_terminal_that_is_gone_at_the_end(self):
+    def test_progress_bar_is_erased_at_the_end(self):
         out = self.Terminal()
         with Progress(OutputWrapper(out), "working", 2) as progress:
             progress.show(1, "1 dead")
         self.assertIn("[############............] 1 of 2, 1 dead", out.getvalue())
         self.assertTrue(out.getvalue().endswith("\r\x1b[K"))
 
-    def test_nothing_to_do(self):
+    def test_progress_handles_zero_jobs(self):
         out = self.Terminal()
         with Progress(OutputWrapper(out), "working", 0) as progress:
             progress.show(0)
@@ -122,7 +122,7 @@ class ProgressTests(SimpleTestCase):
 @alone
 @tag("any-database")
 class DemoTests(SimpleTestCase):
-    def test_the_whole_way(self):
+    def test_demo_runs_to_the_end(self):
         if connection.vendor != "sqlite":
             self.skipTest("it makes a database of its own, in a file")
         with tempfile.TemporaryDirectory() as directory:

@@ -13,7 +13,7 @@ from tests.work import fresh, states
 
 
 class MailTests(Shop, TestCase):
-    def test_a_confirmation_names_what_was_ordered(self):
+    def test_confirmation_lists_the_order_lines(self):
         order, _ = self.order(7)
         order.lines.create(product=self.product(), quantity=3, price="2.40")
         Queue("emails").enqueue(
@@ -25,7 +25,7 @@ class MailTests(Shop, TestCase):
         self.assertIn("3 kg Apples, 7.20 EUR", sent.body)
         self.assertIn("Together: 7.20 EUR", sent.body)
 
-    def test_what_cannot_be_sent_is_dead_at_once(self):
+    def test_unsendable_mail_is_dead_at_once(self):
         user = self.customer()
         jobs = [
             Queue("emails").enqueue({"mail": "no such mail", "user": user.pk}),
@@ -37,7 +37,7 @@ class MailTests(Shop, TestCase):
         self.assertIn("has left", fresh(jobs[1]).last_error)
         self.assertEqual(mail.outbox, [])
 
-    def test_a_payload_that_is_not_as_agreed_fails_and_hurts_nobody(self):
+    def test_malformed_payload_fails_only_its_own_job(self):
         bad = Queue("emails", max_attempts=1).enqueue(["not", "as", "agreed"])
         good = Queue("emails").enqueue({"mail": "welcome", "user": self.customer().pk})
         self.work()
@@ -45,7 +45,7 @@ class MailTests(Shop, TestCase):
 
 
 class ThumbnailTests(Shop, TestCase):
-    def test_a_real_picture_at_both_widths(self):
+    def test_picture_gets_thumbnails_at_both_widths(self):
         product = self.product()
         self.assertEqual(self.work().succeeded, 2)
         for thumbnail in Thumbnail.objects.filter(product=product):
@@ -53,7 +53,7 @@ class ThumbnailTests(Shop, TestCase):
                 self.assertEqual((picture.format, picture.width), ("JPEG", thumbnail.width))
                 self.assertLessEqual(picture.height, thumbnail.width)
 
-    def test_twice_is_once(self):
+    def test_repeated_job_creates_no_second_thumbnail(self):
         product = self.product()
         self.work()
         names = set(Thumbnail.objects.values_list("image", flat=True))
@@ -62,7 +62,7 @@ class ThumbnailTests(Shop, TestCase):
         self.assertEqual(self.work().succeeded, 2)
         self.assertEqual(set(Thumbnail.objects.values_list("image", flat=True)), names)
 
-    def test_an_error_page_for_a_picture_is_dead_at_once_and_runs_once_it_is_mended(self):
+    def test_invalid_picture_is_dead_and_runs_once_it_is_replaced(self):
         product = self.product()
         product.picture.save("apple.jpg", ContentFile(b"<html>502 Bad Gateway</html>"))
         self.assertEqual(self.work().dead, 2)
@@ -75,14 +75,14 @@ class ThumbnailTests(Shop, TestCase):
         self.assertEqual(self.work().succeeded, 2)
         self.assertEqual(product.thumbnails.count(), 2)
 
-    def test_a_product_that_is_gone(self):
+    def test_deleted_product_kills_its_jobs(self):
         self.product()
         Product.objects.all().delete()
         self.assertEqual(self.work().dead, 2)
 
 
 class WebhookTests(Shop, TestCase):
-    def test_the_warehouse_is_told_once(self):
+    def test_warehouse_is_notified_once(self):
         order, job = self.order(1)
         with self.warehouse() as warehouse:
             self.work()
@@ -93,7 +93,7 @@ class WebhookTests(Shop, TestCase):
         order.refresh_from_db()
         self.assertIsNotNone(order.announced_at)
 
-    def test_a_warehouse_that_fails_once_is_told_at_the_second_try(self):
+    def test_webhook_succeeds_on_the_second_attempt(self):
         _, job = self.order(2)
         with self.warehouse() as warehouse:
             self.work()
@@ -104,7 +104,7 @@ class WebhookTests(Shop, TestCase):
         self.assertEqual((fresh(job).state, fresh(job).attempts), ("done", 2))
         self.assertEqual(warehouse.known, {2})
 
-    def test_one_that_always_fails_ends_in_a_dead_letter_until_it_is_repaired(self):
+    def test_failing_webhook_dies_and_runs_after_a_repair(self):
         _, job = self.order(4)
         with self.warehouse() as warehouse:
             for _ in range(3):
@@ -119,7 +119,7 @@ class WebhookTests(Shop, TestCase):
         self.assertEqual(states(job), ["done"])
         self.assertEqual(warehouse.known, {4})
 
-    def test_a_warehouse_that_is_not_there(self):
+    def test_unreachable_warehouse_is_retried(self):
         _, job = self.order(1)
         with self.warehouse():
             pass
@@ -128,7 +128,7 @@ class WebhookTests(Shop, TestCase):
         self.assertEqual(states(job), ["ready"])
         self.assertIn("cannot be reached", fresh(job).last_error)
 
-    def test_an_order_that_was_withdrawn(self):
+    def test_deleted_order_kills_its_webhook(self):
         _, job = self.order(1)
         Order.objects.all().delete()
         with self.warehouse() as warehouse:

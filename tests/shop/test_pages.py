@@ -23,7 +23,7 @@ FORM = {
 class SignUp(Shop):
     """The cases; inside a test's transaction, and with commits of their own."""
 
-    def test_writes_the_user_and_enqueues_the_mail(self):
+    def test_sign_up_writes_the_user_and_enqueues_the_mail(self):
         answer = self.client.post("/signup/", FORM)
         self.assertRedirects(answer, "/", fetch_redirect_response=False)
         user = User.objects.get()
@@ -40,12 +40,12 @@ class SignUp(Shop):
         self.assertEqual(sent.to, ["ada@customers.example"])
         self.assertIn("Welcome to The Orchard, ada", sent.subject)
 
-    def test_a_request_that_fails_later_leaves_neither(self):
+    def test_failed_request_leaves_no_user_or_job(self):
         self.assertEqual(visitors.fail_to_sign_up(), 500)
         self.assertFalse(User.objects.exists())
         self.assertFalse(Job.objects.exists())
 
-    def test_a_form_with_errors_leaves_neither(self):
+    def test_invalid_form_leaves_no_user_or_job(self):
         answer = self.client.post("/signup/", FORM | {"password2": "something else"})
         self.assertEqual(answer.status_code, 200)
         self.assertFalse(User.objects.exists())
@@ -70,7 +70,7 @@ class OrderTests(Shop, TestCase):
     def buy(self, quantity=2):
         return self.client.post("/", {f"product-{self.apples.pk}": quantity})
 
-    def test_writes_the_order_and_enqueues_what_is_to_be_done(self):
+    def test_purchase_writes_the_order_and_enqueues_its_jobs(self):
         answer = self.buy()
         order = Order.objects.get()
         self.assertRedirects(answer, f"/orders/{order.pk}/")
@@ -81,19 +81,19 @@ class OrderTests(Shop, TestCase):
             self.assertEqual(job.subject, f"shop.order:{order.pk}")
             self.assertEqual(job.payload["order"], order.pk)
 
-    def test_nothing_chosen_is_no_order(self):
+    def test_invalid_quantity_creates_no_order(self):
         for quantity in ("", 0, -1, 100, "many"):
             with self.subTest(quantity=quantity):
                 self.assertEqual(self.buy(quantity).status_code, 200)
         self.assertFalse(Order.objects.exists())
         self.assertFalse(Job.objects.exists())
 
-    def test_whoever_is_not_logged_in_is_asked_to(self):
+    def test_anonymous_user_is_asked_to_log_in(self):
         self.client.logout()
         self.assertRedirects(self.buy(), "/login/?next=/")
         self.assertFalse(Order.objects.exists())
 
-    def test_the_page_tells_of_the_jobs_behind_it(self):
+    def test_order_page_lists_its_jobs(self):
         self.buy()
         order = Order.objects.get()
         page = self.client.get(f"/orders/{order.pk}/")
@@ -116,7 +116,7 @@ class OrderTests(Shop, TestCase):
 
 
 class CatalogueTests(Shop, TestCase):
-    def test_a_product_is_put_up_with_the_jobs_for_its_thumbnails(self):
+    def test_new_product_enqueues_its_thumbnails(self):
         product = self.product()
         jobs = list(Job.objects.order_by("id"))
         self.assertEqual(
@@ -127,6 +127,6 @@ class CatalogueTests(Shop, TestCase):
         self.work()
         self.assertContains(self.client.get("/"), f"thumbnails/{product.pk}-360")
 
-    def test_the_whole_assortment(self):
+    def test_stocking_enqueues_all_thumbnails(self):
         visitors.stock()
         self.assertEqual(Queue("thumbnails").stats().ready, 16)

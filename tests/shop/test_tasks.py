@@ -35,20 +35,20 @@ MAIL = {
 
 @skipUnless(SUPPORTED, "needs a tasks framework")
 class PageTests(JobAssertions, Shop, TestCase):
-    def test_retrieving_backends(self):
+    def test_default_backend_is_retrieved_by_alias(self):
         self.assertEqual(task_backends["default"], default_task_backend)
 
-    def test_defining_tasks(self):
+    def test_task_decorator_sets_priority_and_queue(self):
         self.assertIsInstance(email_users, Task)
         self.assertEqual((email_users.priority, email_users.queue_name), (2, "newsletter"))
 
-    def test_modifying_tasks(self):
+    def test_using_returns_a_modified_copy(self):
         self.assertEqual(email_users.using(priority=10).priority, 10)
         self.assertEqual(email_users.priority, 2)
         email_users.using(priority=10).enqueue(**MAIL)
         self.assertEqual(Job.objects.get().priority, 10)
 
-    def test_enqueueing_tasks_and_their_results(self):
+    def test_enqueued_task_runs_and_has_a_result(self):
         result = email_users.enqueue(**MAIL)
         self.assertEnqueued(email_users, kwargs=MAIL, count=1)
         self.assertEqual(mail.outbox, [])
@@ -65,7 +65,7 @@ class PageTests(JobAssertions, Shop, TestCase):
         self.assertEqual(email_users.get_result(result.id), result)
         self.assertEqual(default_task_backend.get_result(result.id), result)
 
-    async def test_the_same_in_async_code(self):
+    async def test_async_enqueue_and_result_lookup_work(self):
         result = await email_users.aenqueue(**MAIL)
         found = await email_users.aget_result(result.id)
         await found.arefresh()
@@ -86,7 +86,7 @@ class PageTests(JobAssertions, Shop, TestCase):
         self.assertIn("TypeError: ", result.errors[0].traceback)
         self.assertIn("unhashable type: 'list'", result.errors[0].traceback)
 
-    def test_errors(self):
+    def test_failed_task_exposes_its_errors(self):
         result = my_task.enqueue(order=0)
         Job.objects.update(max_attempts=1)
         run_due()
@@ -96,7 +96,7 @@ class PageTests(JobAssertions, Shop, TestCase):
         self.assertEqual(result.errors[0].exception_class.__name__, "DoesNotExist")
         self.assertIn("Traceback (most recent call last)", result.errors[0].traceback)
 
-    def test_exactly_once(self):
+    def test_atomic_task_has_its_effect_once(self):
         order, _ = self.order(7)
         line = order.lines.create(product=self.product(), quantity=3, price="2.40")
         result = add_to_order.enqueue(line.pk, 2)
@@ -110,7 +110,7 @@ class PageTests(JobAssertions, Shop, TestCase):
 class TransactionTests(Shop, TransactionTestCase):
     """No on_commit() is needed, and none does harm."""
 
-    def test_in_the_same_transaction(self):
+    def test_task_sees_data_from_its_own_transaction(self):
         with transaction.atomic():
             order, _ = self.order(8)
             result = my_task.enqueue(order=order.pk)
@@ -118,14 +118,14 @@ class TransactionTests(Shop, TransactionTestCase):
         result.refresh()
         self.assertEqual(result.return_value, order.pk)
 
-    def test_rolled_back_with_it(self):
+    def test_task_is_rolled_back_with_its_transaction(self):
         with self.assertRaises(ZeroDivisionError), transaction.atomic():
             order, _ = self.order(8)
             my_task.enqueue(order=order.pk)
             _ = 1 / 0
         self.assertFalse(Job.objects.filter(task__endswith="my_task").exists())
 
-    def test_as_the_page_has_it(self):
+    def test_task_can_be_enqueued_with_on_commit(self):
         with transaction.atomic():
             order, _ = self.order(8)
             transaction.on_commit(partial(my_task.enqueue, order=order.pk))
