@@ -9,6 +9,7 @@ The templates depend only on `admin/base_site.html` and `admin/change_list.html`
 replace any other template.
 """
 
+from .batches import BatchAdmin
 from .dead_letters import DeadLetterAdmin
 from .jobs import JobAdmin
 from .queues import QueueControlAdmin
@@ -25,6 +26,7 @@ SchedulePages = ScheduleAdmin
 WorkerPages = WorkerAdmin
 
 __all__ = [
+    "BatchAdmin",
     "DeadLetterAdmin",
     "DeadLetterPages",
     "JobAdmin",

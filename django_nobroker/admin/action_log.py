@@ -19,14 +19,14 @@ from django.core.exceptions import ValidationError
 from django.http import HttpRequest, HttpResponse
 from django.utils.translation import gettext as _
 
-from ..models import Job, QueueControl, Schedule
+from ..models import BatchRecord, Job, QueueControl, Schedule
 from ..reports.figures import number
 from .changelist.filters import whole_number_in
 
 if TYPE_CHECKING:
     from .detail.job_page import JobPage
 
-LOGGED = (Job, QueueControl, Schedule)
+LOGGED = (Job, BatchRecord, QueueControl, Schedule)
 # Maximum entries read, and lines shown, per page.
 MOST_READ = 10_000
 LINES = 100
@@ -91,7 +91,7 @@ class Line:
 def log_view(pages: JobPage, request: HttpRequest) -> HttpResponse:
     """Show who did what, the latest first."""
     pages.check_access(request)
-    # A custom AdminSite may not have Schedule registered.
+    # A custom AdminSite may not have all of them registered.
     models = [one for one in LOGGED if pages.admin_site.is_registered(one)]
     types = ContentType.objects.get_for_models(*models)
     entries = LogEntry.objects.filter(content_type__in=types.values()).order_by("-pk")

@@ -16,7 +16,7 @@ from ..models import DeadLetter, State
 from ..reports.states import stored_as
 from .changelist import actions
 from .changelist.exporting import export
-from .changelist.filters import ByDay, ByError, ByQueue, ByTask
+from .changelist.filters import RELATED, ByDay, ByError, ByQueue, ByTask
 from .changelist.groups import dead_view
 from .changelist.lists import JobListAdmin
 from .detail import base
@@ -30,9 +30,9 @@ class DeadLetterAdmin(JobListAdmin):
     """The list of jobs that are out of attempts, or were rejected; the newest first."""
 
     list_display = ("job", "error", "work", "tries", "died")
-    list_filter = (ByDay, ByQueue, ByTask, ByError)
+    list_filter = (ByDay, ByQueue, ByTask, ByError, *RELATED)
     ordering = ("-finished_at", "-id")
-    actions = (actions.retry, actions.discard, export)
+    actions = (actions.retry, actions.skip, actions.discard, export)
     counts_all = True
     searches_texts = True
 

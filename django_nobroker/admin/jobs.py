@@ -20,7 +20,15 @@ from . import gates
 from .action_log import log_view
 from .changelist import actions
 from .changelist.exporting import export
-from .changelist.filters import ByAnyQueue, ByError, ByState, ByTask, ByWorker, whole_number_in
+from .changelist.filters import (
+    RELATED,
+    ByAnyQueue,
+    ByError,
+    ByState,
+    ByTask,
+    ByWorker,
+    whole_number_in,
+)
 from .changelist.groups import failing_view
 from .changelist.lists import JobListAdmin
 from .detail.job_page import JobPage
@@ -33,11 +41,19 @@ from .tasks import tasks_view
 class JobAdmin(JobListAdmin, JobPage):
     """All jobs, newest first; ordered by finish time when filtered by a final state."""
 
-    styles = ("lists", "job")
+    styles = ("lists", "job", "batches")
     list_display = ("job", "work", "shown_state", "priority", "tries", "when")
-    list_filter = (ByState, ByAnyQueue, ByTask, ByError, ByWorker)
+    list_filter = (ByState, ByAnyQueue, ByTask, ByError, ByWorker, *RELATED)
     ordering = ("-id",)
-    actions = (actions.retry, actions.run_now, actions.cancel, actions.discard, export)
+    actions = (
+        actions.retry,
+        actions.run_now,
+        actions.rerun,
+        actions.skip,
+        actions.cancel,
+        actions.discard,
+        export,
+    )
 
     def get_urls(self) -> list[URLPattern]:
         wrap = self.admin_site.admin_view

@@ -3,13 +3,12 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from datetime import UTC, datetime
 from typing import Any
 
 from django import forms
 from django.contrib.admin.models import CHANGE, DELETION
-from django.db.models import Q
 from django.http import HttpRequest
 from django.utils.translation import gettext, ngettext_lazy
 from django.utils.translation import gettext_lazy as _
@@ -76,11 +75,15 @@ class Operation:
     loses: bool = False
     flag: int = CHANGE
     # Narrows the jobs in `states` to those that it would change.
-    among: Q = field(default_factory=Q)
+    among: Callable[[JobQuerySet], JobQuerySet] = JobQuerySet.all
+    # Runs it on many jobs for some seconds, in the order that their gates require.
+    stepper: Callable[..., transitions.Round] = transitions.change_for
     # Whether workers run the jobs next, unless their queue is paused.
     starts: bool = False
     # A hint for jobs that it does not apply to.
     instead: Any = ""
+    # Why it may leave a job alone even though the job hasn't changed.
+    refusal: Any = ""
 
     @property
     def action(self) -> str:
@@ -92,14 +95,14 @@ class Operation:
     ) -> transitions.Round:
         """Run the operation for about STEP seconds at most, and log each changed job."""
 
-        def change(batch: JobQuerySet) -> None:
-            self.run(batch, **chosen)
+        def change(batch: JobQuerySet) -> Any:
+            return self.run(batch, **chosen)
 
         def log(before: Sequence[Job]) -> None:
             done = [(job, self._log_message(job, chosen)) for job in before]
             journal.record(request, done, flag=self.flag)
 
-        return transitions.change_for(STEP, jobs, change, log, after=after)
+        return self.stepper(STEP, jobs, change, log, after=after)
 
     def asked(self, count: int) -> dict[str, Any]:
         """Return the context of the confirmation page."""
@@ -133,6 +136,7 @@ RETRY = Operation(
     permission="retry_job",
     states=(State.DEAD, State.CANCELLED),
     run=transitions.requeue,
+    stepper=transitions.requeue_for,
     label=_("Retry"),
     became=_("ready, attempts reset"),
     done=ngettext_lazy("The job is ready again.", "%(count)s jobs are ready again.", "number"),
@@ -141,6 +145,10 @@ RETRY = Operation(
         "Retrying resets a job's attempt count. Earlier failures remain in its timeline."
     ),
     form=Times,
+    refusal=_(
+        "A job cannot be retried while a job that it waits for is cancelled. Retry or skip that "
+        "job first."
+    ),
     starts=True,
     instead=_("To start scheduled or retrying jobs, use “Run now”."),
 )
@@ -160,6 +168,39 @@ RESTART = Operation(
     loses=True,
     starts=True,
 )
+RERUN = Operation(
+    name="rerun",
+    permission="retry_job",
+    states=(State.DONE,),
+    run=transitions.rerun,
+    label=_("Run again"),
+    became=_("ready, result and checkpoints deleted"),
+    done=RETRY.done,
+    question=ngettext_lazy("Run the job again?", "Run %(count)s jobs again?", "number"),
+    explanation=_(
+        "A finished job repeats all its work, and its result is replaced. It waits for the "
+        "limits of its task or queue, but not for any that were passed when it was enqueued."
+    ),
+    loses=True,
+    starts=True,
+    instead=_("To run dead or cancelled jobs again, use “Retry”."),
+)
+SKIP = Operation(
+    name="skip",
+    permission="cancel_job",
+    states=RETRY.states,
+    run=transitions.skip,
+    label=_("Skip"),
+    became=_("cancelled and skipped"),
+    done=ngettext_lazy("The job was skipped.", "%(count)s jobs were skipped.", "number"),
+    question=ngettext_lazy("Go on without the job?", "Go on without %(count)s jobs?", "number"),
+    explanation=_(
+        "A skipped job counts as cancelled, but the jobs that wait for it run without its result."
+    ),
+    loses=True,
+    among=lambda jobs: jobs.filter(gated=True).skippable(),
+    instead=_("Only dead or cancelled jobs that others may wait for can be skipped."),
+)
 RUN_NOW = Operation(
     name="run-now",
     permission="retry_job",
@@ -172,7 +213,7 @@ RUN_NOW = Operation(
     explanation=_(
         "Scheduled and retrying jobs become due immediately. Their attempt counts are not reset."
     ),
-    among=NOT_DUE,
+    among=lambda jobs: jobs.filter(NOT_DUE),
     starts=True,
     instead=_("To run dead or cancelled jobs again, use “Retry”."),
 )
@@ -191,6 +232,7 @@ CANCEL = Operation(
     permission="cancel_job",
     states=(State.READY, State.LEASED),
     run=transitions.cancel,
+    stepper=transitions.cancel_for,
     label=_("Cancel"),
     became=_("cancelled"),
     done=ngettext_lazy("The job was cancelled.", "%(count)s jobs were cancelled.", "number"),

@@ -119,6 +119,12 @@ class BaseAdmin(_Base):
         ):
             raise PermissionDenied
 
+    def missing(self, request: HttpRequest, object_id: Any) -> HttpResponse:
+        """Redirect with Django's standard "doesn't exist" message."""
+        redirect_missing = self._get_obj_does_not_exist_redirect  # type: ignore[attr-defined]
+        response: HttpResponse = redirect_missing(request, self.opts, str(object_id))
+        return response
+
     def address(self, page: str, *args: Any, model: str = "") -> str:
         """Reverse an admin URL, such as `changelist`, for this model or for `model`."""
         name = f"admin:nobroker_{model or self.opts.model_name}_{page}"

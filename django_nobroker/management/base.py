@@ -21,7 +21,7 @@ from django.db import InterfaceError, OperationalError
 from django.utils import timezone
 
 from django_nobroker import compat, sql
-from django_nobroker.exceptions import JobNotFound, NobrokerError
+from django_nobroker.exceptions import BatchNotFound, JobNotFound, NobrokerError
 from django_nobroker.models import JobQuerySet
 from django_nobroker.values.failures import in_a_line
 
@@ -78,7 +78,7 @@ class Verb(BaseCommand):
             raise CommandError(f"Interrupted. {self.done}", returncode=INTERRUPTED) from None
         except BrokenPipeError:
             self._end_quietly()
-        except JobNotFound as error:
+        except (BatchNotFound, JobNotFound) as error:
             raise CommandError(in_a_line(str(error)), returncode=NOT_DONE) from error
         except (NobrokerError, ImproperlyConfigured) as error:
             raise CommandError(in_a_line(str(error)), returncode=BAD_USAGE) from error

@@ -3,16 +3,22 @@
 from __future__ import annotations
 
 from argparse import ArgumentParser, ArgumentTypeError
+from collections.abc import Callable
 from typing import Any
 
-from django_nobroker.models import JobQuerySet
-from django_nobroker.reports import selection, states, stats
+from django.core.management.base import CommandError
 
-from .base import Verb
+from django_nobroker.models import Batch, JobQuerySet
+from django_nobroker.reports import batches, selection, states, stats
+
+from .base import Verb, counted
+from .database import BAD_USAGE
+
+FILTERS = ("queue", "task", "error", "batch", "subject")
 
 
 def add_filters(parser: ArgumentParser) -> None:
-    """Add --queue, --task and --error."""
+    """Add the options in FILTERS."""
     parser.add_argument("-q", "--queue", help="Only jobs in this queue.")
     parser.add_argument("--task", metavar="PATH", help="Only jobs for this task.")
     parser.add_argument(
@@ -20,6 +26,8 @@ def add_filters(parser: ArgumentParser) -> None:
         metavar="CLASS",
         help="Filter by the class name of the last error (substring match).",
     )
+    parser.add_argument("--batch", metavar="ID", help="Only members of this batch.")
+    parser.add_argument("--subject", help="Only jobs with this subject, such as shop.order:7.")
 
 
 def add_yes(parser: ArgumentParser) -> None:
@@ -29,8 +37,42 @@ def add_yes(parser: ArgumentParser) -> None:
 
 def select(alias: str, options: dict[str, Any], *, state: str | None = None) -> JobQuerySet:
     """Return the jobs that the options choose."""
-    chosen = {name: options[name] for name in ("queue", "task", "error")}
+    chosen = {name: options[name] for name in FILTERS}
     return selection.select(alias, state=state, **chosen)
+
+
+def chosen_jobs(
+    verb: Verb, alias: str, options: dict[str, Any], *, state: str | None = None
+) -> JobQuerySet:
+    """Return the jobs that a verb is to change. They must be named or filtered."""
+    if not _given(options):
+        raise CommandError("Specify job IDs, keys or filters.", returncode=BAD_USAGE)
+    warn_of_unknown(verb, alias, options["queue"])
+    jobs = select(alias, options, state=state)
+    if names := options["jobs"]:
+        jobs = jobs.filter(pk__in=selection.named(alias, names, options["queue"]))
+    return jobs
+
+
+def whole_batch(alias: str, options: dict[str, Any]) -> Batch | None:
+    """Return the batch if --batch is the only option that chooses jobs."""
+    return selection.find_batch(alias, options["batch"]) if _given(options) == {"batch"} else None
+
+
+def change_batch(
+    verb: Verb, batch: Batch, change: Callable[[Batch], int], question: str, became: str
+) -> None:
+    """Confirm, change a whole batch, and print the count."""
+    [summary] = batches.summarize(batch.alias, [batch.record])
+    verb.ask(question.format(f"{summary.title!r} ({batches.describe(summary.counts)})"))
+    verb.done = f"Some jobs may have been {became}. Run the command again."
+    count = change(batch)
+    verb.say(f"{counted(count)} {became}.", **{became: count})
+
+
+def _given(options: dict[str, Any]) -> set[str]:
+    names = ("jobs", "state", *FILTERS)
+    return {name for name in names if options.get(name) not in (None, [], ())}
 
 
 def warn_of_unknown(verb: Verb, alias: str, *queues: str | None) -> None:

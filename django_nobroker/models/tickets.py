@@ -94,6 +94,7 @@ class Ticket(PinnedModel):
         ASSUME_DONE = "assume_done"
 
     MEMBER_STATES = (State.DONE, State.DEAD, State.CANCELLED, State.SKIPPED, State.PENDING)
+    DEPENDANT_STATES = (State.WAITING, State.IDLE, State.PASSED)
     DEPENDENT = (Kind.AFTER, Kind.AFTER_ENDED)
     # The kinds whose slots are taken for each attempt, rather than once.
     PER_ATTEMPT = (Kind.LIMIT, Kind.RATE)

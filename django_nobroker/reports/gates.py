@@ -97,6 +97,8 @@ def tickets_of(job: Job) -> list[Ticket]:
     """Return the tickets of a job's gates, in the order in which it passes them."""
     if not job.gated:
         return []
+    if (prefetched := vars(job).get("prefetched_tickets")) is not None:
+        return list(prefetched)
     tickets = Ticket.objects.using(job._state.db).filter(job=job.pk).exclude(kind=Kind.EVENT)
     return list(tickets.defer("result").order_by("pk")[:MOST_CHECKED])
 

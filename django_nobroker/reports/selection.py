@@ -11,7 +11,8 @@ from django.db.models.functions import Lower
 from .. import sql
 from ..conf import checked_queue_name
 from ..exceptions import JobNotFound, QueueError
-from ..models import SETTLED, Job, JobQuerySet
+from ..models import SETTLED, Batch, Job, JobQuerySet
+from ..models.batches import is_batch_id
 from ..values.keys import checked_key
 from .states import matching
 from .summaries import crash_note, summarized
@@ -41,6 +42,8 @@ def select(
     queue: str | None = None,
     task: str | None = None,
     error: str | None = None,
+    batch: str | None = None,
+    subject: str | None = None,
 ) -> JobQuerySet:
     """Return the jobs that match, the newest first; settled ones by when they ended.
 
@@ -51,11 +54,26 @@ def select(
         jobs = jobs.filter(queue=checked_queue_name(queue))
     if task is not None:
         jobs = jobs.filter(task=checked_key(task, "task"))
+    if batch is not None:
+        jobs = jobs.in_batch(find_batch(alias, batch))
+    if subject is not None:
+        # A range, as in JobQuerySet.about().
+        subject = checked_key(subject, "subject")
+        jobs = jobs.filter(subject__gte=subject, subject__lte=subject)
     if error is not None:
         # Not icontains: MySQL compares these columns byte for byte.
         part = (checked_key(error, "error") or "").lower()
         jobs = jobs.alias(error=Lower("error_class")).filter(error__contains=part)
     return jobs
+
+
+def find_batch(alias: str, pk: str) -> Batch:
+    """Return the batch with this ID, or raise QueueError."""
+    if not is_batch_id(pk):
+        raise QueueError(f"{pk!r:.80} is not a batch ID. `nobroker batches` lists them.")
+    batch = Batch(pk, using=alias)
+    batch.check_exists()
+    return batch
 
 
 def _in_state(alias: str, state: str | None) -> JobQuerySet:

@@ -25,7 +25,7 @@ from .operate import (
     run_now,
 )
 from .reruns import rerun
-from .rounds import Round, change_for
+from .rounds import Round, cancel_for, change_for, requeue_for
 from .sweep import (
     PATIENCE,
     REAP_BATCH,
@@ -53,6 +53,7 @@ __all__ = [
     "batches",
     "call",
     "cancel",
+    "cancel_for",
     "change_for",
     "compact",
     "correct",
@@ -79,6 +80,7 @@ __all__ = [
     "refuse_transaction",
     "release_orphans",
     "requeue",
+    "requeue_for",
     "rerun",
     "restart",
     "resume",

@@ -17,9 +17,6 @@ from . import endings, operate
 from .gates import members
 from .repeats import repeated
 
-# The states of a dependant's ticket.
-AT_GATE = (Ticket.State.IDLE, Ticket.State.WAITING, Ticket.State.PASSED)
-
 
 def gates_of(batch: Batch) -> set[str]:
     """Return the gates at which jobs wait for a batch, or for any of its members."""
@@ -40,7 +37,9 @@ def downstream(alias: str, gates: Collection[str]) -> Iterator[list[int]]:
     seen, todo = set(gates), sorted(gates)
     while todo:
         some, todo = todo[: operate.BATCH], todo[operate.BATCH :]
-        tickets = Ticket.objects.using(alias).filter(gate__in=some, state__in=AT_GATE)
+        tickets = Ticket.objects.using(alias).filter(
+            gate__in=some, state__in=Ticket.DEPENDANT_STATES
+        )
         waiting, last = tickets.order_by("job").values_list("job", flat=True).distinct(), 0
         while ids := list(waiting.filter(job__gt=last)[: operate.READ_AHEAD]):
             last = ids[-1]

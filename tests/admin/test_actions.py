@@ -143,8 +143,7 @@ class RetryTests(Asking):
         self.assertEqual(self.told(page), ["5 jobs are ready again."])
         self.assertEqual(Queue("emails").stats().delayed, 5)
 
-    def test_what_a_search_found_and_no_other(self):
-        """Once the first are done, looking again would find the next."""
+    def test_retry_of_a_search_covers_all_its_matches(self):
         dead(4, last_error="Timeout")
         url = f"{LETTERS}?q=Timeout"
         with (
@@ -154,7 +153,7 @@ class RetryTests(Asking):
         ):
             page = self.answer(self.ask("retry", dead(), url, across=True))
             page = self.answer(page)
-        self.assertEqual(self.told(page), ["3 jobs are ready again."])
+        self.assertEqual(self.told(page), ["4 jobs are ready again."])
 
     def test_the_log_has_each_job_as_it_was(self):
         jobs = dead(2)
@@ -307,7 +306,7 @@ class RequestInATransactionTests(AskingMixin, TransactionTestCase):
 
         with (
             mock.patch.dict(connection.settings_dict, ATOMIC_REQUESTS=True),
-            mock.patch.object(operations.transitions, "change_for", look),
+            mock.patch.object(rounds, "change_for", look),
         ):
             self.answer(self.ask("retry", jobs))
         self.assertEqual(seen, [False])

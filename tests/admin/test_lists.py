@@ -126,13 +126,6 @@ class SearchTests(ListCase):
         self.assertEqual(len(self.listed(f"{LETTERS}?q=pear%26")), 1)
         self.assertNotContains(self.client.get(LETTERS, {"q": "pear&"}), "not searched here")
 
-    def test_what_is_left_out_is_said(self):
-        dead(4, last_error="Timeout")
-        with mock.patch.object(filters, "MOST_FOUND", 3):
-            response = self.client.get(LETTERS, {"q": "Timeout"})
-        self.assertContains(response, "Only the newest 3 matches are shown.")
-        self.assertNotContains(self.client.get(LETTERS, {"q": "Timeout"}), "matches are shown")
-
     def test_who_may_not_see_secrets_cannot_guess_them(self):
         [job] = dead(payload_text='{"password": "hunter2"}', last_error="hunter2 refused")
         self.client.force_login(staff("view_job"))

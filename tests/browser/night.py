@@ -12,10 +12,13 @@ from datetime import timedelta
 
 from django.contrib.admin.models import CHANGE, LogEntry
 from django.contrib.contenttypes.models import ContentType
+from django.core.management.color import no_style
+from django.db import connection
 from django.utils import timezone
 
-from django_nobroker import transitions
+from django_nobroker import Batch, Queue, transitions
 from django_nobroker.models import Attempt, Job, Minute, QueueControl, Schedule, WorkerProcess
+from tests.gates.base import admit
 
 from .troubles import TROUBLES, WORKERS, attempts_of, letters
 
@@ -55,6 +58,34 @@ def fall():
     transitions.pause("default", "newsletter", by="ann")
     QueueControl.objects.update(paused_at=now - timedelta(minutes=168))
     return Job.objects.dead().filter(error_class="smtplib.SMTPServerDisconnected").first()
+
+
+def import_customers(size=60):
+    """Add an import that is under way, and two older batches; return it and its report."""
+    with connection.cursor() as cursor:
+        for statement in connection.ops.sequence_reset_sql(no_style(), [Job]):
+            cursor.execute(statement)
+    queue, now = Queue("imports"), timezone.now()
+    with Batch(name="Resize product photos", subject="shop.catalogue:3") as photos:
+        queue.enqueue_many(range(12), batch=photos)
+    with Batch(name="Import suppliers", subject="shop.upload:41") as suppliers:
+        queue.enqueue_many(range(9), batch=suppliers)
+    with Batch(name="Import customers", subject="shop.upload:42") as batch:
+        split = queue.enqueue({"upload": 42})
+        rows = queue.enqueue_many(range(size), batch=batch)
+        report = queue.enqueue({"upload": 42}, after=batch)
+        cleanup = queue.enqueue({"upload": 42}, after_ended=batch)
+        approval = queue.enqueue({"upload": 42}, after=[report, split])
+    tasks = {"check_file": [split], "enrich_row": rows, "mail_report": [report]}
+    for name, jobs in (tasks | {"delete_file": [cleanup], "await_approval": [approval]}).items():
+        queue.jobs.filter(pk__range=(jobs[0].pk, jobs[-1].pk)).update(task=f"shop.tasks.{name}")
+    done = {"state": "done", "finished_at": now}
+    photos.jobs.update(**done)
+    suppliers.cancel()
+    queue.jobs.filter(pk__range=(split.pk, rows[size * 2 // 3].pk)).update(**done)
+    queue.jobs.filter(pk=rows[7].pk).update(state="dead", error_class="builtins.ValueError")
+    admit()
+    return batch, report
 
 
 def schedules(now):

@@ -20,6 +20,7 @@ ADDRESSES = {
     "action-log": ("job_log",),
     "dead-letters": ("deadletter_changelist",),
     "jobs": ("job_changelist",),
+    "batches": ("batchrecord_changelist",),
     "tasks": ("job_tasks",),
     "task": ("job_task", night.TASK),
     "queues": ("queuecontrol_changelist",),
@@ -29,12 +30,20 @@ ADDRESSES = {
     "new-schedule": ("schedule_add",),
 }
 
+# The texts of the cells and buttons that can only be reached by scrolling a table sideways.
+OFF_SCREEN = """
+[...document.querySelectorAll("#content td, #content button")]
+    .filter(element => element.getBoundingClientRect().right > innerWidth)
+    .map(element => element.textContent.trim())
+"""
+
 
 @override_settings(NOBROKER=night.NOBROKER, TIME_ZONE="UTC")
 class ScreenTests(BrowserTestCase):
     def setUp(self):
         super().setUp()
         self.letter = night.fall()
+        self.batch, self.report = night.import_customers()
         ann = root()
         night.note_actions(ann, timezone.now())
         self.page = self.open(user=ann, scripts=[axe.script()])
@@ -44,6 +53,8 @@ class ScreenTests(BrowserTestCase):
         return {
             **{name: partial(self.go, *address) for name, address in ADDRESSES.items()},
             "job": partial(self.go, "job_change", self.letter.pk),
+            "batch": partial(self.go, "batchrecord_change", self.batch.id),
+            "graph": partial(self.go, "job_graph", self.report.pk),
             "payload": self.change_payload,
             "retry": self.ask_to_retry,
         }
@@ -90,3 +101,6 @@ class ScreenTests(BrowserTestCase):
                 show()
                 width = self.page.evaluate("document.documentElement.scrollWidth")
                 self.assertLessEqual(width, PHONE["width"])
+                # These are Django's own tables, which scroll.
+                if name not in ("workers", "schedules"):
+                    self.assertEqual(self.page.evaluate(OFF_SCREEN), [])

@@ -3,12 +3,8 @@
 A step is one request, short enough to avoid web server timeouts. The progress page submits the next
 step, automatically with JavaScript. Each step is committed and logged even if a later one fails.
 
-The state of a bulk action: its jobs, their count, and its progress.
-
-It is passed between requests in a signed form field. Ranges of ids and finish times exclude jobs
-that only began to match after the confirmation page was shown.
-
-The summary on a confirmation page: the jobs' queues and errors, and paused queues.
+An action's `Plan` is passed between requests in a signed form field. Its ranges of ids and finish
+times exclude jobs that only began to match after the confirmation page was shown.
 """
 
 from __future__ import annotations
@@ -28,15 +24,16 @@ from django.shortcuts import redirect
 from django.utils.translation import gettext as _
 from django.utils.translation import gettext_lazy, ngettext_lazy
 
+from ...exceptions import NobrokerError
 from ...models import QueueControl
 from ...reports import figures
 from ...reports.figures import counted, number
 from ...reports.states import stored_as
-from ..operations import CANCEL, DISCARD, RETRY, RUN_NOW, Operation
+from ..operations import CANCEL, DISCARD, RERUN, RETRY, RUN_NOW, SKIP, Operation
 
 FIELD = "plan"
 SALT = "django_nobroker.admin.plans"
-# Large enough for any search result: repeating a text search could find other jobs.
+# Up to this many jobs are listed in a plan; a larger one repeats its search at each step.
 MOST_IDS = 5000
 
 # Only the N largest groups are listed.
@@ -126,6 +123,18 @@ def cancel(pages: Any, request: HttpRequest, jobs: Any) -> HttpResponse | None:
     return act(pages, request, jobs, CANCEL)
 
 
+@admin.action(description=gettext_lazy("Skip selected jobs"), permissions=["cancel"])
+def skip(pages: Any, request: HttpRequest, jobs: Any) -> HttpResponse | None:
+    """Let the jobs that wait for dead or cancelled ones continue."""
+    return act(pages, request, jobs, SKIP)
+
+
+@admin.action(description=gettext_lazy("Run selected jobs again"), permissions=["retry"])
+def rerun(pages: Any, request: HttpRequest, jobs: Any) -> HttpResponse | None:
+    """Done -> ready."""
+    return act(pages, request, jobs, RERUN)
+
+
 @admin.action(description=gettext_lazy("Discard selected jobs"), permissions=["discard"])
 def discard(pages: Any, request: HttpRequest, jobs: Any) -> HttpResponse | None:
     """Delete jobs that have ended."""
@@ -134,7 +143,7 @@ def discard(pages: Any, request: HttpRequest, jobs: Any) -> HttpResponse | None:
 
 def act(pages: Any, request: HttpRequest, jobs: Any, operation: Operation) -> HttpResponse | None:
     """Ask for confirmation, run a step, or report the result, depending on the POST data."""
-    jobs = jobs.filter(stored_as(operation.states), operation.among)
+    jobs = operation.among(jobs.filter(stored_as(operation.states)))
     if FIELD not in request.POST:
         return _ask(pages, request, jobs, operation)
     plan = plan_in(request)
@@ -148,11 +157,15 @@ def act(pages: Any, request: HttpRequest, jobs: Any, operation: Operation) -> Ht
         if not form.is_valid():
             return _question(pages, request, jobs, operation, plan, form)
         plan = replace(plan, chosen=form.cleaned_data)
-    step = operation.do(request, plan.narrowed(jobs), plan.chosen or {}, after=plan.after)
+    try:
+        step = operation.do(request, plan.narrowed(jobs), plan.chosen or {}, after=plan.after)
+    except NobrokerError as error:
+        messages.error(request, str(error))
+        return redirect(request.get_full_path())
     plan = replace(plan, after=step.after, done=plan.done + step.changed)
     if not step.is_over:
         return _progress(pages, request, operation, plan)
-    _report(request, operation, plan)
+    _report(request, operation, plan, plan.narrowed(jobs))
     return redirect(request.get_full_path())
 
 
@@ -219,16 +232,22 @@ def _progress(pages: Any, request: HttpRequest, operation: Operation, plan: Plan
     return shown
 
 
-def _report(request: HttpRequest, operation: Operation, plan: Plan) -> None:
+def _report(request: HttpRequest, operation: Operation, plan: Plan, left: Any) -> None:
     if plan.done:
         messages.success(request, counted(operation.done, plan.done))
-    if plan.skipped:
+    refused = left.count() if plan.skipped and operation.refusal else 0
+    if refused:
+        text = ngettext_lazy(
+            "%(count)s job was left out.", "%(count)s jobs were left out.", "number"
+        )
+        messages.warning(request, f"{counted(text, refused)} {operation.refusal}")
+    if plan.skipped > refused:
         text = ngettext_lazy(
             "%(count)s job was skipped because it changed in the meantime.",
             "%(count)s jobs were skipped because they changed in the meantime.",
             "number",
         )
-        messages.warning(request, counted(text, plan.skipped))
+        messages.warning(request, counted(text, plan.skipped - refused))
 
 
 @dataclass(frozen=True, slots=True)

@@ -1,15 +1,13 @@
-"""Changelist filters. None of them scans the whole table to build its choices.
+"""Changelist filters and search. No page reads a million rows to find a few.
 
-Job search: by id, key or subject in all jobs, and by text within the scan window.
-
-The scan window of a list: no page reads a million rows to find a few.
-
-Indexed lookups cover the whole table. All others scan only the newest rows, and the page says so.
+Indexed lookups cover the whole table. All others scan only the newest rows, the scan window, and
+the page says so.
 """
 
 from __future__ import annotations
 
 import json
+from collections import Counter
 from collections.abc import Iterable
 from datetime import date, datetime, timedelta
 from typing import Any
@@ -26,8 +24,10 @@ from django.utils.translation import gettext as _
 from django.utils.translation import gettext_lazy
 
 from ... import conf, sql
-from ...models import Job, JobQuerySet
-from ...reports import states
+from ...models import Batch, BatchRecord, Job, JobQuerySet, Ticket
+from ...models.batches import is_batch_id
+from ...models.tickets import BATCH_PREFIX
+from ...reports import batches, states
 from ...reports.states import Match
 from ..display.cells import breakable
 
@@ -35,6 +35,7 @@ from ..display.cells import breakable
 SAMPLE_SIZE = 2000
 MOST_CHOICES = 50
 DAYS = 7
+BATCHES = 5
 
 Sample = set[tuple[str, str, str]]
 
@@ -43,7 +44,7 @@ LOOKED_THROUGH = 10_000
 # The query parameter that lifts the limit.
 DEPTH = "depth"
 
-# Maximum matches per subject, key or text.
+# A search that has fewer matches than this goes on with their ids.
 MOST_FOUND = 1000
 # Longer payloads and errors are skipped: a few of them would dominate the search time.
 MOST_BYTES = 64 * 1024
@@ -148,6 +149,92 @@ class ByWorker(OneOf):
         return [] if chosen is None else [(chosen, self.label(chosen))]
 
 
+class BySubject(JobFilter):
+    """By subject. Like its subclasses, it selects all matches, however old they are."""
+
+    title = gettext_lazy("subject")
+    parameter_name = "subject"
+    by_index = True
+
+    def lookups(self, request: HttpRequest, model_admin: Any) -> list[tuple[str, str]]:
+        """Offer only the current value, which comes from a link."""
+        chosen = self.value()
+        return [] if chosen is None else [(chosen, breakable(chosen))]
+
+    def queryset(self, request: HttpRequest, queryset: Any) -> Any:
+        chosen = self.value()
+        return queryset if chosen is None else self.narrow(queryset, chosen)
+
+    def narrow(self, jobs: JobQuerySet, chosen: str) -> JobQuerySet:
+        """Return the jobs that match the chosen value."""
+        return jobs.filter(_about(chosen))
+
+
+class ByBatch(BySubject):
+    """By batch. It offers the newest ones."""
+
+    title = gettext_lazy("batch")
+    parameter_name = "batch"
+
+    def lookups(self, request: HttpRequest, model_admin: Any) -> list[tuple[str, str]]:
+        alias, chosen = sql.database(), self.value()
+        if request.method == "POST":
+            # An action shows no choices.
+            return super().lookups(request, model_admin)
+        records = [*BatchRecord.objects.using(alias).order_by("-created_at", "-pk")[:BATCHES]]
+        if chosen is not None and chosen not in {record.pk for record in records}:
+            records += batches.records_of(alias, [chosen])
+        return [(one.pk, batches.summary(one, Counter()).title) for one in records]
+
+    def narrow(self, jobs: JobQuerySet, chosen: str) -> JobQuerySet:
+        if not is_batch_id(chosen):
+            raise IncorrectLookupParameters
+        return jobs.in_batch(Batch(chosen, using=jobs.db))
+
+
+class ByAwaited(BySubject):
+    """The dependants of a job or a batch."""
+
+    title = gettext_lazy("dependency")
+    parameter_name = "after"
+
+    def narrow(self, jobs: JobQuerySet, chosen: str) -> JobQuerySet:
+        if is_batch_id(chosen):
+            gates: Any = [Batch(chosen, using=jobs.db).gate]
+        else:
+            own = Ticket.objects.filter(job=_job_id(chosen), kind=Ticket.Kind.MEMBER)
+            gates = own.exclude(gate__startswith=BATCH_PREFIX).values("gate")
+        waiting = Ticket.objects.filter(gate__in=gates, state__in=Ticket.DEPENDANT_STATES)
+        return jobs.filter(pk__in=waiting.values("job"))
+
+
+class ByDependant(BySubject):
+    """The parents of a job."""
+
+    title = gettext_lazy("dependant")
+    parameter_name = "parent_of"
+
+    def narrow(self, jobs: JobQuerySet, chosen: str) -> JobQuerySet:
+        own = Ticket.objects.filter(job=_job_id(chosen), kind__in=Ticket.DEPENDENT)
+        gates = own.exclude(gate__startswith=BATCH_PREFIX).values("gate")
+        parents = Ticket.objects.filter(gate__in=gates, state__in=Ticket.MEMBER_STATES)
+        return jobs.filter(pk__in=parents.values("job"))
+
+
+RELATED = (ByBatch, BySubject, ByAwaited, ByDependant)
+
+
+def _job_id(text: str) -> int:
+    if (pk := whole_number_in(text)) is None:
+        raise IncorrectLookupParameters
+    return pk
+
+
+def _about(subject: str) -> Q:
+    # A range, as in JobQuerySet.about().
+    return Q(subject__gte=subject, subject__lte=subject)
+
+
 class ByState(JobFilter):
     """By state, using that state's index."""
 
@@ -243,19 +330,17 @@ def newest(jobs: JobQuerySet, most: int) -> Q | None:
     return Q(finished_at__gte=value) & (Q(finished_at__gt=value) | Q(pk__gt=pk))
 
 
-def named(alias: str, word: str) -> list[int]:
-    """Return the ids of the jobs with this number, key or subject, each found by an index."""
-    jobs = Job.objects.using(alias)
-    found = list(jobs.about(word).values_list("pk", flat=True)[:MOST_FOUND])
-    keyed = sql.with_key_anywhere(connections[alias], word).order_by("-pk")
-    found += keyed.values_list("pk", flat=True)[:MOST_FOUND]
+def named(alias: str, word: str) -> Q:
+    """Return the condition for jobs with this number, key or subject, each found by an index."""
+    about = list(Job.objects.using(alias).about(word).values_list("pk", flat=True)[:MOST_FOUND])
+    ids = list(sql.with_key_anywhere(connections[alias], word).values_list("pk", flat=True))
     if (pk := whole_number_in(word)) is not None:
-        found.append(pk)
-    return found
+        ids.append(pk)
+    return Q(pk__in=ids + about) if len(about) < MOST_FOUND else Q(pk__in=ids) | _about(word)
 
 
-def with_text(jobs: JobQuerySet, word: str, *, sees_secrets: bool) -> list[int]:
-    """Return the ids of jobs whose error class, error or payload contains `word`.
+def with_text(jobs: JobQuerySet, word: str, *, sees_secrets: bool) -> Q:
+    """Return the condition for those jobs whose error class, error or payload contains `word`.
 
     Errors and payloads require `sees_secrets`: other users could guess secrets letter by letter.
     """
@@ -266,7 +351,9 @@ def with_text(jobs: JobQuerySet, word: str, *, sees_secrets: bool) -> list[int]:
         for form in {word, json.dumps(word)[1:-1]}:
             found |= _short("payload_text") & Q(payload_text__icontains=form)
     sizes = {f"{name}_bytes": sql.Bytes(name) for name in ("last_error", "payload_text")}
-    return list(jobs.alias(**sizes).filter(found).values_list("pk", flat=True)[:MOST_FOUND])
+    matches = jobs.alias(**sizes).filter(found).values_list("pk", flat=True)
+    ids = list(matches[:MOST_FOUND])
+    return Q(pk__in=ids if len(ids) < MOST_FOUND else matches.order_by())
 
 
 def _short(name: str) -> Q:

@@ -157,9 +157,8 @@ class JobList(ChangeList):
 
     model_admin: JobListAdmin
 
-    # Whether the scan limit, or the limit on search results, was reached.
+    # Whether the scan limit was reached.
     is_cut = False
-    is_full = False
 
     def get_queryset(self, request: HttpRequest, exclude_parameters: Any = None) -> Any:
         found = super().get_queryset(request, exclude_parameters)
@@ -206,12 +205,16 @@ class JobList(ChangeList):
 
     @property
     def in_digits(self) -> dict[str, str]:
-        """The result count, scan limit and search limit, formatted for display."""
+        """The result count and the scan limit, formatted for display."""
         return {
             "count": number(self.result_count),
             "looked_through": number(filters.LOOKED_THROUGH),
-            "listed": number(filters.MOST_FOUND),
         }
+
+    def _is_about_one_thing(self) -> bool:
+        """Return whether a filter selects the jobs of one subject, batch or dependency."""
+        related = (spec for spec in self._filters() if isinstance(spec, filters.BySubject))
+        return any(spec.value() is not None for spec in related)
 
     def _needs_scan(self) -> bool:
         """Return whether an active filter has no index and needs a scan."""
@@ -221,19 +224,18 @@ class JobList(ChangeList):
         """Search all jobs by id, key and subject, and the newest ones by text."""
         if (plan := plan_in(request)) and plan.ids:
             return found.filter(pk__in=plan.ids)
-        ids = filters.named(found.db, word)
+        matches = filters.named(found.db, word)
         if self.model_admin.searches_texts:
             near = self._in_scan_window(request, found)
-            ids += filters.with_text(near, word, sees_secrets=sees_secrets(request))
-        self.is_full = len(ids) >= filters.MOST_FOUND
-        return found.filter(pk__in=ids)
+            matches |= filters.with_text(near, word, sees_secrets=sees_secrets(request))
+        return found.filter(matches)
 
     def _in_scan_window(self, request: HttpRequest, found: Any) -> Any:
         """Restrict the queryset to the scan window."""
         if plan := plan_in(request):
             # The window may have moved since the user saw the list.
             return plan.narrowed(found)
-        if filters.is_full_scan(request):
+        if filters.is_full_scan(request) or self._is_about_one_thing():
             return found
         scope: Any = self.root_queryset
         for spec in self._filters():

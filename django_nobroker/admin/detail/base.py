@@ -34,12 +34,6 @@ class BaseJobPage(BaseAdmin):
         pk = whole_number_in(object_id)
         return self.get_queryset(request).annotate(now=Now()).filter(pk=pk).first()
 
-    def missing(self, request: HttpRequest, object_id: Any) -> HttpResponse:
-        """Redirect with Django's standard "doesn't exist" message."""
-        redirect_missing = self._get_obj_does_not_exist_redirect  # type: ignore[attr-defined]
-        response: HttpResponse = redirect_missing(request, self.opts, str(object_id))
-        return response
-
     def show(
         self, request: HttpRequest, job: Job, template: str, context: Mapping[str, Any]
     ) -> HttpResponse:

@@ -15,15 +15,18 @@ from django.shortcuts import redirect
 from django.utils.text import capfirst
 from django.utils.translation import gettext as _
 
-from ...models import Job
+from ...exceptions import NobrokerError
+from ...models import Job, State
 from ...reports.access import may
 from ...reports.figures import counted
 from ...reports.states import status_of
-from ..operations import CANCEL, DISCARD, PRIORITY, RESTART, RETRY, RUN_NOW, Operation
+from ..operations import CANCEL, DISCARD, PRIORITY, RERUN, RESTART, RETRY, RUN_NOW, SKIP, Operation
 from ..pages import choose_again
 from .base import BaseJobPage
 
-OPERATIONS = {each.name: each for each in (RETRY, RESTART, RUN_NOW, PRIORITY, CANCEL, DISCARD)}
+OPERATIONS = {
+    each.name: each for each in (RETRY, RESTART, RERUN, RUN_NOW, PRIORITY, SKIP, CANCEL, DISCARD)
+}
 
 
 def offered(request: HttpRequest, job: Any) -> list[Operation]:
@@ -36,7 +39,14 @@ def offered(request: HttpRequest, job: Any) -> list[Operation]:
         and may(request, operation.permission)
         and not (is_due and operation is RUN_NOW)
         and (operation is not RESTART or job.steps.db_manager(job._state.db).exists())
+        and (operation is not SKIP or _is_skippable(job))
     ]
+
+
+def _is_skippable(job: Job) -> bool:
+    if not job.gated or job.state == State.DEAD:
+        return bool(job.gated)
+    return Job.objects.using(job._state.db).filter(pk=job.pk).skippable().exists()
 
 
 def act(page: BaseJobPage, request: HttpRequest, pk: int, name: str) -> HttpResponse:
@@ -52,7 +62,7 @@ def act(page: BaseJobPage, request: HttpRequest, pk: int, name: str) -> HttpResp
         return page.missing(request, pk)
     seen = request.POST.get("state", job.state)
     if job.state != seen or seen not in operation.states:
-        return _refused(page, request, job)
+        return _refused(page, request, job, operation)
     if operation.loses and "confirmed" not in request.POST:
         return _question(page, request, job, operation)
     form = operation.form(request.POST)
@@ -61,8 +71,12 @@ def act(page: BaseJobPage, request: HttpRequest, pk: int, name: str) -> HttpResp
             messages.error(request, " ".join(map(str, errors)))
         return redirect(page.address_of(request, "change", pk))
     jobs = Job.objects.using(job._state.db).filter(pk=pk, state=seen)
-    if not operation.do(request, jobs, form.cleaned_data).changed:
-        return _refused(page, request, job)
+    try:
+        if not operation.do(request, jobs, form.cleaned_data).changed:
+            return _refused(page, request, job, operation)
+    except NobrokerError as error:
+        messages.error(request, str(error))
+        return redirect(page.address_of(request, "change", pk))
     messages.success(request, counted(operation.done, 1))
     is_gone = operation.flag == DELETION
     return redirect(
@@ -82,12 +96,16 @@ def _question(
     return page.show(request, job, "question", context)
 
 
-def _refused(page: BaseJobPage, request: HttpRequest, job: Job) -> HttpResponse:
+def _refused(
+    page: BaseJobPage, request: HttpRequest, job: Job, operation: Operation
+) -> HttpResponse:
     now = page.find(request, str(job.pk))
     if now is None:
         return page.missing(request, job.pk)
     text = _(
         "Nothing was done because %(job)s changed in the meantime. Its state is now “%(state)s”."
     )
-    messages.warning(request, text % {"job": job, "state": status_of(now, now.now).label})
+    text %= {"job": job, "state": status_of(now, now.now).label}
+    is_same = now.state == request.POST.get("state", job.state) == State.CANCELLED
+    messages.warning(request, operation.refusal if is_same and operation.refusal else text)
     return redirect(page.address_of(request, "change", job.pk))

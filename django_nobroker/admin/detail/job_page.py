@@ -13,15 +13,17 @@ from django.http import Http404, HttpRequest, HttpResponse
 from django.urls import NoReverseMatch, URLPattern, path
 
 from ... import transitions
+from ...reports import gates
 from ...reports.access import may
 from ...reports.facts import facts
 from ...reports.figures import moment
+from ...reports.graph import Graph
 from ...reports.reasons import reasons, runs_long
 from ...reports.states import status_of
 from ...reports.summaries import crash_note
 from ...texts import JobTexts
 from ..changelist.filters import whole_number_in
-from ..display import cells
+from ..display import cells, graphs
 from ..pages import sees_secrets
 from ..subjects import subject_url
 from . import job_actions, payload_editing, sending
@@ -29,17 +31,21 @@ from .base import BaseJobPage
 from .excerpts import excerpt, whole_text
 from .timeline import timeline
 
+# Steps from the job, on the page that shows only its graph.
+GRAPH_DEPTH = 3
+
 
 class JobPage(BaseJobPage):
     """The views for a single job."""
 
-    styles: Sequence[str] = ("job",)
+    styles: Sequence[str] = ("job", "batches")
 
     def get_urls(self) -> list[URLPattern]:
         """Add the per-job URLs before Django's, which end in a catch-all."""
         name, wrap = f"nobroker_{self.opts.model_name}", self.admin_site.admin_view
         return [
             path("<int:pk>/do/<slug:action>/", wrap(self.act_view), name=f"{name}_act"),
+            path("<int:pk>/graph/", wrap(self.graph_view), name=f"{name}_graph"),
             path("<int:pk>/payload/", wrap(self.payload_view), name=f"{name}_payload"),
             path("<int:pk>/send/", wrap(self.send_view), name=f"{name}_send"),
             path("<int:pk>/text/<slug:which>/", wrap(self.text_view), name=f"{name}_text"),
@@ -66,6 +72,14 @@ class JobPage(BaseJobPage):
     def act_view(self, request: HttpRequest, pk: int, action: str) -> HttpResponse:
         """Run an operation on the job; destructive ones ask for confirmation."""
         return job_actions.act(self, request, pk, action)
+
+    def graph_view(self, request: HttpRequest, pk: int) -> HttpResponse:
+        """Show more of the job's workflow than its page does."""
+        self.check_access(request)
+        if (job := self.find(request, str(pk))) is None:
+            return self.missing(request, pk)
+        graph = Graph(job._state.db, job, GRAPH_DEPTH, with_secrets=sees_secrets(request))
+        return self.show(request, job, "job_graph", {"graph": graphs.drawing(self, graph)})
 
     def payload_view(self, request: HttpRequest, pk: int) -> HttpResponse:
         """Edit the payload."""
@@ -99,7 +113,10 @@ class JobPage(BaseJobPage):
         def text_url(which: str) -> str:
             return self.address("text", job.pk, which)
 
+        # The graph, the reasons and the details all need them.
+        job.prefetched_tickets = gates.tickets_of(job)
         return {
+            **self._graph(request, job),
             "status": status_of(job, now),
             "badge": cells.badge(status_of(job, now)),
             "reasons": reasons(job, now),
@@ -118,6 +135,12 @@ class JobPage(BaseJobPage):
             "progress": cells.progress(job.progress, texts.text(job.progress_note)),
             "timeline": timeline(job, now, texts, text_url, before),
         }
+
+    def _graph(self, request: HttpRequest, job: Any) -> dict[str, Any]:
+        """Return the context for the job's own parents and dependants."""
+        graph = Graph(job._state.db, job, 1, with_secrets=sees_secrets(request))
+        url = self.address_of(request, "graph", job.pk) if graph.is_cut else ""
+        return {"graph": graphs.drawing(self, graph), "graph_url": url}
 
     def _facts(
         self, request: HttpRequest, job: Any, texts: JobTexts

@@ -6,14 +6,16 @@ from argparse import ArgumentParser
 from collections.abc import Callable
 from typing import Any
 
-from django.core.management.base import CommandError
-
 from django_nobroker import transitions
-from django_nobroker.management.base import Verb
-from django_nobroker.management.database import BAD_USAGE
-from django_nobroker.management.selecting import add_filters, add_yes, select, warn_of_unknown
-from django_nobroker.models import NOT_DUE, JobQuerySet, State
-from django_nobroker.reports import selection
+from django_nobroker.management.base import Verb, counted
+from django_nobroker.management.selecting import (
+    add_filters,
+    add_yes,
+    change_batch,
+    chosen_jobs,
+    whole_batch,
+)
+from django_nobroker.models import NOT_DUE, Batch, JobQuerySet, State
 from django_nobroker.reports.states import Status
 
 STATES = (Status.RETRYING, Status.SCHEDULED, Status.DEAD, Status.CANCELLED)
@@ -24,7 +26,8 @@ class Command(Verb):
 
     help = (
         "Runs scheduled or retrying jobs now, and requeues dead or cancelled ones. Requeuing "
-        "resets a job's attempt count."
+        "resets a job's attempt count. With --batch alone, retries the batch's dead members and "
+        "the dependants that were cancelled because of a member."
     )
 
     def add_options(self, parser: ArgumentParser) -> None:
@@ -34,7 +37,13 @@ class Command(Verb):
             choices=[state.value for state in STATES],
             help="Only jobs in this state. Defaults to retrying unless IDs are given.",
         )
-        parser.add_argument(
+        how = parser.add_mutually_exclusive_group()
+        how.add_argument(
+            "--again",
+            action="store_true",
+            help="Run done jobs again, from the beginning. Changes the default state to done.",
+        )
+        how.add_argument(
             "--restart",
             action="store_true",
             help="Requeue dead or cancelled jobs without their checkpoints, so that they start "
@@ -44,14 +53,18 @@ class Command(Verb):
         add_yes(parser)
 
     def run(self, alias: str, options: dict[str, Any]) -> None:
-        names = options["jobs"]
-        if not names and all(options[name] is None for name in ("state", "queue", "task", "error")):
-            raise CommandError("Specify job IDs, keys or filters.", returncode=BAD_USAGE)
-        warn_of_unknown(self, alias, options["queue"])
-        default = Status.DEAD if options["restart"] else Status.RETRYING
-        jobs = select(alias, options, state=options["state"] or (None if names else default))
-        if names:
-            jobs = jobs.filter(pk__in=selection.named(alias, names, options["queue"]))
+        is_special = options["restart"] or options["again"]
+        if not is_special and (batch := whole_batch(alias, options)):
+            question = "Retry the dead members of the batch {}, and its cancelled dependants?"
+            change_batch(self, batch, Batch.retry, question, "retried")
+            return
+        state = options["state"] or (None if options["jobs"] else _default_state(options))
+        jobs = chosen_jobs(self, alias, options, state=state)
+        if options["again"]:
+            question = "Run {} again, from the beginning?"
+            done = jobs.filter(state=State.DONE)
+            self.change_all(done, transitions.rerun, question, "retried", "done job")
+            return
         if options["restart"]:
             ended = jobs.filter(state__in=[State.DEAD, State.CANCELLED])
             question = "Restart {} from the beginning, repeating all finished steps?"
@@ -63,6 +76,17 @@ class Command(Verb):
             ~NOT_DUE, state=State.READY
         )
         self.change_all(eligible, retry, "Run {} now?", "retried", "job")
+        if left := eligible.filter(state=State.CANCELLED, gated=True).count():
+            self.warn(
+                f"Left out {counted(left)} waiting for a cancelled job. Retry or skip that job "
+                "first."
+            )
+
+
+def _default_state(options: dict[str, Any]) -> str:
+    if options["again"]:
+        return Status.DONE
+    return Status.DEAD if options["restart"] else Status.RETRYING
 
 
 def retry(jobs: JobQuerySet, *, tell: Callable[[int], None]) -> int:

@@ -1,0 +1,257 @@
+"""The batch pages: progress, the graph, and the actions on a whole batch."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass
+from datetime import UTC, datetime
+from typing import Any
+from urllib.parse import urlencode
+
+from django.contrib import admin, messages
+from django.core.exceptions import PermissionDenied
+from django.db import connections, transaction
+from django.http import Http404, HttpRequest, HttpResponse
+from django.shortcuts import redirect
+from django.urls import URLPattern, path
+from django.utils.translation import gettext
+from django.utils.translation import gettext_lazy as _
+
+from .. import sql
+from ..models import Batch, BatchRecord, State
+from ..models.batches import is_batch_id
+from ..reports import batches, figures
+from ..reports.access import may
+from ..reports.batches import BatchSummary
+from ..reports.graph import Graph, JobNode, Rest
+from . import journal
+from .display import graphs
+from .operations import CANCEL, RETRY, SKIP, Operation
+from .pages import BaseAdmin, choose_again, sees_secrets
+from .subjects import subject_url
+
+PAGE_SIZE = 25
+GRAPH_DEPTH = 3
+# The job list's filter for each state of a member.
+FILTERS = {"leased": "running", "skipped": "cancelled"}
+
+
+@dataclass(frozen=True, slots=True)
+class BatchAction:
+    """Something to do to a whole batch. It has the permission and the result of `like`."""
+
+    name: str
+    like: Operation
+    run: Callable[[Batch], int]
+    label: Any
+    question: Any
+    explanation: Any
+    # It is offered if a member has one of these states.
+    for_members: Sequence[str]
+    # The batch's own page also offers it if a dependant has one of these states.
+    for_dependants: Sequence[str] = ()
+    is_in_list: bool = True
+
+
+ACTIONS = (
+    BatchAction(
+        "retry",
+        RETRY,
+        Batch.retry,
+        _("Retry"),
+        _("Retry the dead jobs of this batch?"),
+        _(
+            "Dependants that were cancelled because of a member are retried too, unless that "
+            "member remains cancelled. They go on without members that were discarded."
+        ),
+        for_members=(State.DEAD,),
+        for_dependants=(State.CANCELLED,),
+    ),
+    BatchAction(
+        "resume",
+        RETRY,
+        lambda batch: batch.retry(cancelled=True),
+        _("Resume"),
+        _("Retry the cancelled and dead jobs of this batch?"),
+        _("Its cancelled dependants wait for it again. Skipped members are not retried."),
+        for_members=(State.CANCELLED,),
+        is_in_list=False,
+    ),
+    BatchAction(
+        "skip",
+        SKIP,
+        Batch.skip,
+        _("Skip dead jobs"),
+        _("Go on without the dead jobs of this batch?"),
+        SKIP.explanation,
+        for_members=(State.DEAD,),
+    ),
+    BatchAction(
+        "cancel",
+        CANCEL,
+        Batch.cancel,
+        _("Cancel"),
+        _("Cancel this batch and all jobs that wait for it?"),
+        CANCEL.explanation,
+        for_members=CANCEL.states,
+        for_dependants=CANCEL.states,
+    ),
+)
+
+
+@admin.register(BatchRecord)
+class BatchAdmin(BaseAdmin):
+    """A list of batches, newest first, and a page for each."""
+
+    styles = ("job", "batches")
+
+    def get_urls(self) -> list[URLPattern]:
+        """Add the URL of the actions, which commit in steps even with ATOMIC_REQUESTS."""
+        view = self.admin_site.admin_view(self.act_view)
+        for alias in connections:
+            transaction.non_atomic_requests(alias)(view)
+        act = path("<slug:object_id>/do/<slug:action>/", view, name="nobroker_batchrecord_act")
+        return [act, *super().get_urls()]
+
+    def get_object(
+        self, request: HttpRequest, object_id: str, from_field: str | None = None
+    ) -> BatchRecord | None:
+        """Return the record, or a blank one for a batch that has only tickets."""
+        if not is_batch_id(object_id):
+            return None
+        if record := self.get_queryset(request).filter(pk=object_id).first():
+            return record  # type: ignore[no-any-return]
+        return BatchRecord(id=object_id) if self._batch(object_id).exists() else None
+
+    def changelist_view(
+        self, request: HttpRequest, extra_context: dict[str, Any] | None = None
+    ) -> HttpResponse:
+        """Show a page of batches."""
+        self.check_access(request)
+        search, before = (request.GET.get(name, "").replace("\0", "") for name in ("q", "before"))
+        search, alias = search.strip()[:200], sql.database()
+        records = batches.newest(alias, PAGE_SIZE + 1, search=search, before=before)
+        shown = batches.summarize(alias, records[:PAGE_SIZE], with_secrets=sees_secrets(request))
+        older = {"q": search, "before": shown[-1].id} if len(records) > PAGE_SIZE else {}
+        # A search must not reveal the masked part of a name.
+        shown = [batch for batch in shown if batch.matches(search)]
+        context = {
+            "title": gettext("Batches"),
+            "rows": [self._row(request, batch) for batch in shown],
+            "search": search,
+            "older": urlencode(older),
+            "tools": [
+                (self.address("changelist", model="job"), gettext("Jobs")),
+                (self.address("log", model="job"), gettext("Activity log")),
+            ],
+        }
+        return self.render(request, "batches", context | (extra_context or {}))
+
+    def change_view(
+        self,
+        request: HttpRequest,
+        object_id: str,
+        form_url: str = "",
+        extra_context: dict[str, Any] | None = None,
+    ) -> HttpResponse:
+        """Show one batch, with its graph."""
+        self.check_access(request)
+        if request.method not in {"GET", "HEAD"}:
+            raise PermissionDenied
+        if (record := self.get_object(request, object_id)) is None:
+            return self.missing(request, object_id)
+        gate = self._batch(object_id).gate
+        graph = Graph(sql.database(), gate, GRAPH_DEPTH, with_secrets=sees_secrets(request))
+        batch = graph.batches[gate].summary
+        context = {
+            "title": batch.title,
+            "original": record,
+            "row": self._row(request, batch, _dependants_states(graph)),
+            "graph": graphs.drawing(self, graph),
+        }
+        return self.render(request, "batch", context | (extra_context or {}))
+
+    def act_view(self, request: HttpRequest, object_id: str, action: str) -> HttpResponse:
+        """Ask for confirmation, then run an action and log it."""
+        if (chosen := next((one for one in ACTIONS if one.name == action), None)) is None:
+            raise Http404
+        self.check_access(request, chosen.like.permission)
+        from_list = "from_list" in request.POST
+        back = self.address("changelist") if from_list else self.address("change", object_id)
+        if request.method != "POST":
+            return choose_again(request, back)
+        if (record := self.get_object(request, object_id)) is None:
+            return self.missing(request, object_id)
+        if "confirmed" not in request.POST:
+            return self._ask(request, record, chosen, back)
+        if count := chosen.run(self._batch(object_id)):
+            done = figures.counted(chosen.like.done, count)
+            journal.record(request, [(record, f"{chosen.label}. {done}")])
+            messages.success(request, done)
+        else:
+            text = gettext("“%(what)s” does not apply to any job of this batch.")
+            messages.warning(request, text % {"what": chosen.label})
+        return redirect(back)
+
+    def _ask(
+        self, request: HttpRequest, record: BatchRecord, action: BatchAction, back: str
+    ) -> HttpResponse:
+        [batch] = batches.summarize(sql.database(), [record], with_secrets=sees_secrets(request))
+        context = {
+            "title": batch.title,
+            "question": action.question,
+            "summary": batches.describe(batch.counts),
+            "explanation": action.explanation,
+            "loses": action.like.loses,
+            "fields": [(name, "yes") for name in ("confirmed", *{"from_list"} & {*request.POST})],
+            "back": back,
+        }
+        return self.render(request, "question", context)
+
+    def _batch(self, pk: str) -> Batch:
+        return Batch(pk, using=sql.database())
+
+    def _row(
+        self, request: HttpRequest, batch: BatchSummary, dependants: set[str] | None = None
+    ) -> dict[str, Any]:
+        """Return what the templates show of a batch. Only its own page knows its dependants."""
+        jobs = f"{self.address('changelist', model='job')}?batch={batch.id}"
+        return {
+            "batch": batch,
+            "url": self.address("change", batch.id),
+            "jobs_url": jobs,
+            "subject_url": subject_url(request, self.admin_site, batch.subject),
+            "created": figures.moment(batch.created_at, datetime.now(UTC)),
+            "total": figures.number(batch.progress.total),
+            "bar": graphs.bar(batch.counts),
+            "counts": [
+                (
+                    graphs.COLOURS.get(state, state),
+                    label % figures.number(batch.counts[state]),
+                    f"{jobs}&state={FILTERS.get(state, state)}",
+                )
+                for state, label in batches.LABELS.items()
+                if batch.counts[state]
+            ],
+            "actions": [
+                (action, self.address("act", batch.id, action.name))
+                for action in ACTIONS
+                if may(request, action.like.permission) and _applies(action, batch, dependants)
+            ],
+        }
+
+
+def _applies(action: BatchAction, batch: BatchSummary, dependants: set[str] | None) -> bool:
+    if dependants is None and not action.is_in_list:
+        return False
+    return any(batch.counts[state] for state in action.for_members) or any(
+        state in (dependants or ()) for state in action.for_dependants
+    )
+
+
+def _dependants_states(graph: Graph) -> set[str]:
+    """Return the states that the jobs below the centre have, or may have if some are not shown."""
+    below = [node for node in graph.nodes if node.level > graph.centre.level]
+    if any(isinstance(node, Rest) for node in below):
+        return set(State.values)
+    return {node.job.state for node in below if isinstance(node, JobNode) and node.job}

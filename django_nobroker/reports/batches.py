@@ -1,0 +1,121 @@
+"""Batches with their progress, for the admin and `nobroker batches`."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Collection, Iterable
+from dataclasses import dataclass
+from datetime import datetime
+
+from django.db.models import Q, QuerySet
+from django.db.models.functions import Lower
+from django.utils.translation import gettext, gettext_lazy
+
+from ..models import BatchProgress, BatchRecord, Job, State, Ticket
+from ..models.batches import count_members
+from ..models.tickets import BATCH_PREFIX
+from ..texts import JobTexts
+from .figures import number
+
+# The states that `count_members` reports, in the order of a progress bar.
+LABELS = {
+    State.DONE.value: gettext_lazy("%s done"),
+    State.DEAD.value: gettext_lazy("%s dead"),
+    Ticket.State.SKIPPED.value: gettext_lazy("%s skipped"),
+    State.CANCELLED.value: gettext_lazy("%s cancelled"),
+    State.LEASED.value: gettext_lazy("%s running"),
+    State.READY.value: gettext_lazy("%s waiting"),
+}
+# Batches that have no record are looked for among this many of the newest tickets.
+RECENT_TICKETS = 10_000
+
+
+@dataclass(frozen=True, slots=True)
+class BatchSummary:
+    """A batch for display. Its name and subject are masked."""
+
+    id: str
+    name: str
+    subject: str | None
+    # None if it has no record.
+    created_at: datetime | None
+    # The number of members in each of the states in LABELS.
+    counts: Counter[str]
+
+    @property
+    def title(self) -> str:
+        """Its name, or the beginning of its ID."""
+        return self.name or gettext("Batch %s") % self.id[:8]
+
+    def matches(self, search: str) -> bool:
+        """Return whether the text that is shown matches a search, as in `newest`."""
+        is_named = search.lower() in self.name.lower()
+        return is_named or search == self.subject or self.id.startswith(search)
+
+    @property
+    def progress(self) -> BatchProgress:
+        """The counts as `Batch.progress()` returns them."""
+        return BatchProgress.from_counts(self.counts)
+
+
+def describe(counts: Counter[str]) -> str:
+    """Return member counts as text, such as "7 done, 1 dead"."""
+    parts = [label % number(counts[state]) for state, label in LABELS.items() if counts[state]]
+    return ", ".join(parts) or gettext("No members")
+
+
+def summarize(
+    alias: str, records: Iterable[BatchRecord], *, with_secrets: bool = False
+) -> list[BatchSummary]:
+    """Count the members of these batches, with one query."""
+    by_gate = {f"{BATCH_PREFIX}{record.pk}": record for record in records}
+    counts = count_members(Ticket.objects.using(alias).filter(gate__in=by_gate))
+    return [summary(one, counts[gate], with_secrets=with_secrets) for gate, one in by_gate.items()]
+
+
+def summary(
+    record: BatchRecord, counts: Counter[str], *, with_secrets: bool = False
+) -> BatchSummary:
+    """Return a batch whose members have been counted."""
+    texts = JobTexts(Job(task="", backend="", payload_text="null"), with_secrets=with_secrets)
+    subject = record.subject and texts.text(record.subject)
+    created_at = record.created_at if isinstance(record.created_at, datetime) else None
+    return BatchSummary(record.pk, texts.text(record.name), subject, created_at, counts)
+
+
+def records_of(alias: str, ids: Collection[str]) -> list[BatchRecord]:
+    """Return the records of these batches, with a blank one for each that has none."""
+    found = BatchRecord.objects.using(alias).in_bulk(ids)
+    return [found.get(pk) or BatchRecord(id=pk) for pk in ids]
+
+
+def newest(
+    alias: str, most: int, *, search: str = "", subject: str | None = None, before: str = ""
+) -> list[BatchRecord]:
+    """Return up to `most` batches, newest first, that are older than the one with the ID `before`.
+
+    `search` is an ID, a subject or a part of a name.
+    """
+    every = BatchRecord.objects.using(alias)
+    records: QuerySet[BatchRecord] = every.order_by("-created_at", "-pk")
+    if subject is not None:
+        records = records.filter(subject=subject)
+    if search:
+        # Not icontains: MySQL compares these columns byte for byte.
+        named = Q(lower_name__contains=search.lower()) | Q(name__contains=search)
+        records = records.alias(lower_name=Lower("name"))
+        records = records.filter(named | Q(subject=search) | Q(pk__startswith=search))
+    if before:
+        time = every.filter(pk=before).values("created_at")
+        older = Q(created_at__lt=time) | Q(pk__lt=before)
+        return list(records.filter(older, created_at__lte=time)[:most])
+    unrecorded = [] if search or subject is not None else _unrecorded(alias, most // 2)
+    return [*unrecorded, *records[: most - len(unrecorded)]]
+
+
+def _unrecorded(alias: str, most: int) -> list[BatchRecord]:
+    """Return recent batches that an earlier release has created since the last migration."""
+    tickets = Ticket.objects.using(alias).order_by("-pk").values_list("gate", flat=True)
+    gates = dict.fromkeys(tickets[:RECENT_TICKETS])
+    ids = [gate.removeprefix(BATCH_PREFIX) for gate in gates if gate.startswith(BATCH_PREFIX)]
+    return [one for one in records_of(alias, ids[:500]) if one._state.adding][:most]
