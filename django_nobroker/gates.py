@@ -6,8 +6,8 @@ This module only validates them. `transitions.gates` enforces them.
 from __future__ import annotations
 
 import re
-from collections.abc import Callable, Iterable, Mapping
-from dataclasses import KW_ONLY, dataclass, replace
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from dataclasses import KW_ONLY, asdict, dataclass, replace
 from datetime import timedelta
 from string import Formatter
 from typing import Any, Literal, TypedDict
@@ -84,13 +84,18 @@ class Unique:
             )
 
 
+# False turns off the gate of a policy or a queue.
+Limits = Limit | Sequence[Limit] | Literal[False] | None
+Rates = Rate | Sequence[Rate] | Literal[False] | None
+
+
 class GateOptions(TypedDict, total=False):
     """The gates that Queue.enqueue() and Task.using() accept."""
 
-    limit: Limit | None
-    rate: Rate | None
-    unique: Unique | None
-    ordered: str | None
+    limit: Limits
+    rate: Rates
+    unique: Unique | Literal[False] | None
+    ordered: str | Literal[False] | None
     after: Any
     after_ended: Any
     batch: Any
@@ -116,10 +121,11 @@ _CONFLICTS = (
 class Gates:
     """A valid combination of GateOptions."""
 
-    limit: Limit | None = None
-    rate: Rate | None = None
-    unique: Unique | None = None
-    ordered: str | None = None
+    # None leaves an option to the policy or the queue, and False turns it off.
+    limit: Limits = None
+    rate: Rates = None
+    unique: Unique | Literal[False] | None = None
+    ordered: str | Literal[False] | None = None
     # Jobs, task results and batches, which are validated at enqueue.
     after: tuple[Any, ...] = ()
     after_ended: tuple[Any, ...] = ()
@@ -128,20 +134,70 @@ class Gates:
     def __post_init__(self) -> None:
         for name, (kind, example) in POLICY_OPTIONS.items():
             value = getattr(self, name)
-            if value is not None and not isinstance(value, kind):
+            if value is None or value is False:
+                continue
+            is_list = kind in (Limit, Rate) and isinstance(value, list | tuple)
+            if not all(isinstance(item, kind) for item in (value if is_list else [value])):
                 raise QueueError(f"{name} must be a value such as {example}, not {value!r:.80}.")
-        key_fields(self.ordered)
+            if is_list:
+                check_distinct(name, [item.key for item in value])
+                object.__setattr__(self, name, tuple(value))
+        if self.ordered is not False:
+            key_fields(self.ordered)
         for first, second, reason in _CONFLICTS:
             if getattr(self, first) and getattr(self, second):
                 raise QueueError(f"{first} cannot be combined with {second}: {reason}.")
+
+    def __bool__(self) -> bool:
+        return any(vars(self).values())
+
+    @property
+    def limits(self) -> tuple[Limit, ...]:
+        """`limit` as a list."""
+        return (self.limit,) if isinstance(self.limit, Limit) else tuple(self.limit or ())
+
+    @property
+    def rates(self) -> tuple[Rate, ...]:
+        """`rate` as a list."""
+        return (self.rate,) if isinstance(self.rate, Rate) else tuple(self.rate or ())
+
+    def as_json(self) -> dict[str, Any]:
+        """Return the options that have keys, for a process that cannot import their task."""
+
+        def plain(option: Any) -> Any:
+            if isinstance(option, tuple):
+                return [*map(plain, option)]
+            if isinstance(option, str | bool):
+                return option
+            return {
+                name: value.total_seconds() if isinstance(value, timedelta) else value
+                for name, value in asdict(option).items()
+            }
+
+        options = {name: getattr(self, name) for name in POLICY_OPTIONS}
+        return {name: plain(value) for name, value in options.items() if value is not None}
+
+    @classmethod
+    def from_json(cls, stored: Any) -> Gates:
+        """Return the gates that `as_json` has described; raise QueueError for anything else."""
+
+        def option(kind: type, value: Any) -> Any:
+            if isinstance(value, list):
+                return [kind(**item) for item in value]
+            return kind(**value) if isinstance(value, dict) else value
+
+        try:
+            return cls(**{name: option(POLICY_OPTIONS[name][0], stored[name]) for name in stored})
+        except (LookupError, TypeError):
+            raise QueueError(f"{stored!r:.200} does not describe gates.") from None
 
     def check_keys(self, function: Callable[..., Any]) -> None:
         """Raise QueueError if a key names an argument that the function doesn't take."""
         parameters = plain_signature(function).parameters
         if any(each.kind is each.VAR_KEYWORD for each in parameters.values()):
             return
-        keys = [option.key for option in (self.limit, self.rate, self.unique) if option]
-        for key in (*keys, self.ordered):
+        keys = [option.key for option in (*self.limits, *self.rates, self.unique) if option]
+        for key in (*keys, self.ordered or None):
             if missing := key_fields(key) - parameters.keys():
                 raise QueueError(
                     f"The key {key!r} refers to {min(missing)!r}, which is not an argument of "
@@ -167,7 +223,20 @@ def combine(base: Gates | None, options: Mapping[str, Any]) -> Gates | None:
 
 def override(base: Gates | None, gates: Gates | None) -> Gates | None:
     """Return `base` overridden by the options that `gates` sets."""
-    return combine(base, vars(gates)) if base and gates else base or gates
+    if base is None or gates is None:
+        return gates if base is None else base
+    return combine(base, vars(gates))
+
+
+def check_distinct(option: str, keys: Sequence[str | None]) -> None:
+    """Raise QueueError if a list of limits or rates names a key twice."""
+    for index, key in enumerate(keys):
+        if key in keys[:index]:
+            named = "the default key" if key is None else f"the key {key!r:.200}"
+            raise QueueError(
+                f"{option} names {named} twice. A key has one count, so give each "
+                f"{option.title()} in the list its own key."
+            )
 
 
 def key_fields(key: Any) -> set[str]:

@@ -123,6 +123,9 @@ class Leaser:
             # Jobs that are leased must reach the caller; the next call raises the error.
             if not jobs:
                 raise
+        for job in jobs:
+            if job.gated:
+                shared_gatekeeper(alias).note_started(job)
         return jobs
 
     def runs_in(self, alias: str, environments: Sequence[str]) -> bool:

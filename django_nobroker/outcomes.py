@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from datetime import timedelta
 
-from .exceptions import Interrupted
+from .exceptions import Interrupted, QueueError
 from .values.arguments import seconds_of
 
 
@@ -23,16 +23,21 @@ class Reject(HandlerOutcome):
 
 
 class Snooze(HandlerOutcome):
-    """Run again in `seconds` (at least 1), without using up an attempt.
+    """Run again in `seconds`, without using up an attempt.
 
-    Raises QueueError for a time below one second or past the year 9999.
+    Until then, no job starts that has the limit or rate whose key is `pause`. True pauses all the
+    job's rates. Raises QueueError for a time that is negative or past the year 9999.
     """
 
     # For a subclass that does not call this constructor.
     seconds = 1.0
+    pause: bool | str = False
 
-    def __init__(self, seconds: float | timedelta) -> None:
-        self.seconds = seconds_of(seconds, "Snooze", at_least=1.0)
+    def __init__(self, seconds: float | timedelta, *, pause: bool | str = False) -> None:
+        self.seconds = seconds_of(seconds, "Snooze", at_least=0.0)
+        if not isinstance(pause, bool | str) or pause == "":
+            raise QueueError(f'pause must be True or a key such as "erp", not {pause!r:.80}.')
+        self.pause = pause
         super().__init__(f"snoozed for {self.seconds:g} s")
 
 

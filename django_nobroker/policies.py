@@ -16,10 +16,10 @@ import random
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, fields
 from datetime import datetime, timedelta
-from typing import TYPE_CHECKING, Any, TypedDict, TypeVar, Unpack
+from typing import TYPE_CHECKING, Any, Literal, TypedDict, TypeVar, Unpack
 
 from .exceptions import QueueError
-from .gates import Gates, Limit, Rate, Unique, combine
+from .gates import Gates, Limits, Rates, Unique, combine, override
 from .values.arguments import QUEUE_NAME, Expires, checked_expires, seconds_of, whole_number
 
 logger = logging.getLogger("django_nobroker")
@@ -130,10 +130,10 @@ class PolicyOptions(TypedDict, total=False):
     on_dead: Task[..., Any] | str | None
     typed: bool
     expires: Expires | None
-    limit: Limit | None
-    rate: Rate | None
-    unique: Unique | None
-    ordered: str | None
+    limit: Limits
+    rate: Rates
+    unique: Unique | Literal[False] | None
+    ordered: str | Literal[False] | None
 
 
 OPTIONS = tuple(PolicyOptions.__annotations__)
@@ -190,11 +190,14 @@ class Policy:
             return None
         if isinstance(target, str):
             return {"queue": target}
+        policy = policy_of(target.func)
+        gates = override(policy.gates, getattr(target, "gates", None))
         return {
             "task": target.module_path,
             "queue": target.queue_name,
             "priority": target.priority,
-            "max_attempts": policy_of(target.func).max_attempts,
+            "max_attempts": policy.max_attempts,
+            **({} if gates is None else {"gates": gates.as_json()}),
         }
 
     def retries(self, error: BaseException) -> bool:

@@ -158,7 +158,9 @@ def _tally(minutes: Counts, group: Sequence[Event]) -> None:
 
 
 def waited(job: Job) -> float:
-    """Return the seconds from when a job was due until it was leased."""
+    """Return the seconds from when a job was due until it was leased, blocked or not."""
+    if job.slot_tickets and (due := job.slot_tickets[0].blocked_since(job.available_at)):
+        return max(0.0, float((job.leased_at - due).total_seconds()))
     return max(0.0, seconds_between(job, "available_at", "leased_at"))
 
 

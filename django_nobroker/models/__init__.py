@@ -33,7 +33,7 @@ from .records import (
 )
 from .schedules import PeriodicSetting, Schedule
 from .steps import Step
-from .tickets import GateLock, Ticket
+from .tickets import GateLock, KeyControl, Ticket
 
 __all__ = [
     "BLOCKED_OFFSET",
@@ -60,6 +60,7 @@ __all__ = [
     "GateLock",
     "Job",
     "JobQuerySet",
+    "KeyControl",
     "Minute",
     "PeriodicSetting",
     "QueueControl",

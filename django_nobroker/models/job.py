@@ -133,8 +133,8 @@ class JobQuerySet(models.QuerySet["Job"]):
         return self.filter(state=State.READY, available_at__lte=Now())
 
     def delayed(self) -> JobQuerySet:
-        """Return the ready jobs that are not due yet, except the blocked ones."""
-        return self.filter(~_BLOCKED, state=State.READY, available_at__gt=Now())
+        """Return the ready jobs that are not due yet, whether or not they have gates."""
+        return self.filter(NOT_DUE, state=State.READY)
 
     def blocked(self) -> JobQuerySet:
         """Return the jobs that wait for a limit, a rate, their turn or other jobs."""
@@ -281,6 +281,8 @@ class Job(ResumableMixin, PinnedModel):
     stopping = False
     # Set by the worker for each attempt: the dotted path of the task or handler.
     handler_name = ""
+    # The tickets of its limits and rates, once a worker has loaded them.
+    slot_tickets: Sequence[Ticket] | None = None
     # The fence of the lease that returned this instance; None if it was only read.
     held_fence: int | None = None
     # Columns that are not converted yet: their positions, and the row. See fields.ReadLate.
@@ -467,10 +469,26 @@ class Job(ResumableMixin, PinnedModel):
     def survivor(self) -> Job:
         """Return the job that runs in place of this one if it was merged, else this job."""
         job, seen = self, {self.pk}
+        jobs = Job.objects.using(self._state.db)
         while job.state == State.CANCELLED and job.merged_into and job.merged_into not in seen:
-            seen.add(job.merged_into)
-            job = Job.objects.using(self._state.db).filter(pk=job.merged_into).first() or job
+            # Each debounced job is merged into the next, so a chain can be long.
+            later = job._later_merges() if len(seen) > 1 else {}
+            pk = job.merged_into
+            # Up to the last duplicate, which is the answer if its survivor has been deleted.
+            while later.get(later.get(pk, 0)) and later[pk] not in seen:
+                seen.add(pk)
+                pk = later[pk]
+            seen.add(pk)
+            job = jobs.filter(pk=pk).first() or job
         return job
+
+    def _later_merges(self) -> dict[int, int]:
+        """Return what the next 1,000 cancelled jobs with its unique key were merged into."""
+        tickets = Ticket.objects.using(self._state.db)
+        gate = tickets.filter(job=self.pk, kind=Ticket.Kind.UNIQUE).values("gate")[:1]
+        later = tickets.filter(gate=gate, state=Ticket.State.IDLE, job__gt=self.pk).order_by("job")
+        merged = Job.objects.filter(pk=models.OuterRef("job"), state=State.CANCELLED)
+        return dict(later.values_list("job", models.Subquery(merged.values("merged_into")))[:1000])
 
     @property
     def lease_fence(self) -> int:

@@ -3,18 +3,29 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
+from datetime import datetime, timedelta
 from typing import Any, NamedTuple
 
 from django.db import models
-from django.db.models import Q, Value
+from django.db.models import Case, OuterRef, Q, Subquery, Value, When
+from django.db.models.functions import Coalesce
+from django.utils.translation import gettext_lazy as _
 
 from ..fields import AsciiField, KeyField, RawTextField, UTCDateTimeField
 from ..indexes import PartialIndex
 from ..values import payloads
+from ..values.arguments import EARLIEST
 from .base import PinnedModel
 
 GATE_LENGTH = 190
 BATCH_PREFIX = "batch:"
+SLOT_PREFIXES = ("limit:", "rate:")
+# Two gates of the kind "limit" that no user names: see `transitions.gates.slots`. Jobs with several
+# keys take turns at the first, and those of a paused queue wait at the second.
+TURN_PREFIX = "turn:"
+QUEUE_PREFIX = "queue:"
+# The `reached_at` of a ticket that hasn't been in line, or that an earlier release has written.
+NOT_REACHED = EARLIEST
 # Among queue names, it signals that some job has gates. It is not a valid queue name.
 HAS_GATES = "?gates"
 
@@ -40,12 +51,13 @@ class TicketQuerySet(models.QuerySet["Ticket"]):
     def dependencies(self, job: int) -> Iterator[Dependency]:
         """Yield the parents of a job and the members of the batches that it waits for."""
         for ticket in self.filter(job=job, kind__in=Ticket.DEPENDENT).order_by("pk"):
-            members = self.filter(gate=ticket.gate, kind=Ticket.Kind.MEMBER)
+            members: Any = self.filter(gate=ticket.gate, kind=Ticket.Kind.MEMBER)
+            members = members.defer("result").annotate(text=_any_result())
             for member in members._in_chunks() if ticket.is_for_batch else members.order_by("pk"):
                 state = "cancelled" if member.state == Ticket.State.SKIPPED else member.state
-                yield Dependency(member.job, state, payloads.decode(member.result or "null"))
+                yield Dependency(member.job, state, payloads.decode(member.text or "null"))
 
-    def _in_chunks(self, size: int = 500) -> Iterator[Ticket]:
+    def _in_chunks(self, size: int = 500) -> Iterator[Any]:
         # Not iterator(), which loads all rows at once on MySQL and behind a pooler.
         for state in Ticket.MEMBER_STATES:
             last = 0
@@ -54,11 +66,19 @@ class TicketQuerySet(models.QuerySet["Ticket"]):
                 last = chunk[-1].job
 
 
+def _any_result() -> Coalesce:
+    """Return the result of a member. A large one is stored on only one of its job's tickets."""
+    stored = Ticket.objects.filter(job=OuterRef("job"), state=Ticket.State.DONE)
+    other = stored.filter(result__isnull=False).values("result")[:1]
+    shared = Case(When(state=Ticket.State.DONE, then=Subquery(other)))
+    return Coalesce("result", shared, output_field=RawTextField())
+
+
 class Ticket(PinnedModel):
     """The place of a job at a gate. A gate is only a name, shared by its tickets."""
 
     class Kind(models.TextChoices):
-        # A job passes its gates in this order, which rules out circular waits for slots.
+        # A job passes its gates in this order, but all its limits and rates at once.
         AFTER = "after"
         AFTER_ENDED = "after_ended"
         UNIQUE = "unique"
@@ -92,13 +112,16 @@ class Ticket(PinnedModel):
         DEBOUNCE = "debounce"
         # A member that counts as done if its job disappears without an event.
         ASSUME_DONE = "assume_done"
+        # A limit or rate whose slot went to another job while this one waited for a later gate.
+        OVERTAKEN = "overtaken"
 
     MEMBER_STATES = (State.DONE, State.DEAD, State.CANCELLED, State.SKIPPED, State.PENDING)
     DEPENDANT_STATES = (State.WAITING, State.IDLE, State.PASSED)
     DEPENDENT = (Kind.AFTER, Kind.AFTER_ENDED)
     # The kinds whose slots are taken for each attempt, rather than once.
     PER_ATTEMPT = (Kind.LIMIT, Kind.RATE)
-    STAGES = (*DEPENDENT, Kind.UNIQUE, Kind.ORDERED, *PER_ATTEMPT)
+    PER_JOB = (*DEPENDENT, Kind.UNIQUE, Kind.ORDERED)
+    STAGES = (*PER_JOB, *PER_ATTEMPT)
 
     id = models.BigAutoField(primary_key=True)
     # Not a foreign key: tickets outlive jobs, and other programs delete jobs without knowing of
@@ -108,16 +131,23 @@ class Ticket(PinnedModel):
     kind = AsciiField(max_length=12, choices=Kind.choices)
     state = AsciiField(max_length=10, choices=State.choices)
     mode = AsciiField(max_length=12, choices=Mode.choices, blank=True)
-    # The ticket passes while its gate has fewer holders than this.
+    # The count that its job was enqueued with. The one that applies is in KeyControl.
     slots = models.IntegerField(default=1)
     # The window of a rate, in seconds.
     period = models.FloatField(default=0)
-    # The end of a debounce's `at_most`. For an event, the end of a lease that was revoked.
+    # The end of a debounce's `at_most`. For an event, the end of a lease that was revoked. For a
+    # rate, when its running job has started.
     deadline = UTCDateTimeField(null=True, blank=True)
     # When a round has to look at this ticket.
     check_at = UTCDateTimeField(null=True, blank=True)
     # A copy of a member's result, since its job may be pruned before its dependants run.
     result = RawTextField(null=True, blank=True)
+    # The line of a limit or rate is ordered by these two: the job's priority, negated, and when it
+    # reached the gate. Once the job is admitted, `reached_at` is its new `available_at`.
+    rank = models.SmallIntegerField(default=0, db_default=0)
+    reached_at = UTCDateTimeField(default=NOT_REACHED, db_default=NOT_REACHED)
+    # When the job was due before it was admitted.
+    due_at = UTCDateTimeField(null=True, blank=True)
 
     objects = TicketQuerySet.as_manager()
 
@@ -133,6 +163,12 @@ class Ticket(PinnedModel):
                 fields=["check_at", "id"],
                 where=Q(check_at__isnull=False),
             ),
+            PartialIndex(
+                name="nobroker_ticket_line",
+                fields=["gate", "rank", "reached_at", "job"],
+                where=Q(state="waiting"),
+                instead=["gate", "state", "rank", "reached_at", "job"],
+            ),
         )
 
     def __str__(self) -> str:
@@ -147,6 +183,63 @@ class Ticket(PinnedModel):
     def is_for_batch(self) -> bool:
         """Whether the gate is that of a batch, whose id is then the key."""
         return bool(self.gate.startswith(BATCH_PREFIX))
+
+    @property
+    def is_slot(self) -> bool:
+        """Whether the gate is that of a Limit or a Rate."""
+        return bool(self.gate.startswith(SLOT_PREFIXES))
+
+    def blocked_since(self, available_at: datetime) -> datetime | None:
+        """Return when its job was due, if it was admitted with this `available_at`."""
+        # SQLite keeps milliseconds.
+        is_same = abs(available_at - self.reached_at) < timedelta(milliseconds=2)
+        return self.due_at if is_same else None
+
+
+class KeyControl(PinnedModel):
+    """The count of a limit or rate, and whether it is paused. Kept for a day after its last job."""
+
+    gate = KeyField(max_length=GATE_LENGTH, primary_key=True)
+    # Those of the newest job that a round has seen.
+    count = models.IntegerField(null=True, blank=True)
+    period = models.FloatField(null=True, blank=True)
+    newest_job = models.BigIntegerField(default=0)
+    used_at = UTCDateTimeField(null=True, blank=True)
+    # The count that an operator has set.
+    override = models.IntegerField(null=True, blank=True)
+    # In the year 9000 if the pause lasts until the key is resumed.
+    paused_until = UTCDateTimeField(null=True, blank=True)
+    paused_by = KeyField(max_length=190, default="", blank=True)
+
+    class Meta:
+        db_table = "nobroker_key"
+        verbose_name = _("key")
+        verbose_name_plural = _("keys")
+        default_permissions = ()
+        permissions = (
+            ("pause_key", "Can pause and resume keys"),
+            ("resize_key", "Can set the count of keys"),
+        )
+        indexes = (
+            models.Index(name="nobroker_key_used", fields=["used_at"]),
+            PartialIndex(
+                name="nobroker_key_paused",
+                fields=["paused_until"],
+                where=Q(paused_until__isnull=False),
+            ),
+        )
+
+    def __str__(self) -> str:
+        return f"key {self.gate}"
+
+    @property
+    def capacity(self) -> int | None:
+        """The count that applies, if it is known."""
+        return self.override or self.count
+
+    def is_paused(self, now: datetime) -> bool:
+        """Return whether no job with this key may start."""
+        return self.paused_until is not None and self.paused_until > now
 
 
 class GateLock(PinnedModel):

@@ -30,7 +30,7 @@ from .postgresql import PostgreSQL
 from .repeated import Repeated
 from .sessions import Session, call_all
 from .sqlite import SQLite
-from .tickets import Line, insert_events, read_lines
+from .tickets import Line, insert_events, read_lines, update_tickets
 
 __all__ = [
     "OWN",
@@ -71,6 +71,7 @@ __all__ = [
     "own_connection",
     "pool_size",
     "read_lines",
+    "update_tickets",
     "with_key_anywhere",
 ]
 

@@ -71,8 +71,8 @@ class PostgreSQL(BatchDialect):
     for_share = " FOR SHARE"
     ticket_lines = """SELECT position - 1, COALESCE(job, 0)
 FROM jsonb_array_elements(%s::jsonb) WITH ORDINALITY AS lines(line, position), LATERAL (
-  SELECT job FROM {} WHERE gate = line->>0 AND kind = line->>1 AND state = line->>2
-  ORDER BY job, id LIMIT (line->>3)::int
+  SELECT job FROM {} WHERE gate = line->>0 AND kind = line->>1 AND state = {}
+  ORDER BY {} LIMIT (line->>3)::int
 ) AS first"""
 
     # Enqueueing

@@ -1,10 +1,10 @@
-"""The two statements on tickets that the ORM cannot express, or would make too slow."""
+"""The statements on tickets that the ORM cannot express, or would make too slow."""
 
 from __future__ import annotations
 
 import json
-from collections.abc import Iterable, Iterator, Sequence
-from typing import NamedTuple
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from typing import Any, NamedTuple
 
 from django.db.backends.base.base import BaseDatabaseWrapper
 
@@ -15,15 +15,21 @@ from .moves import compile_expression
 
 # SQLite allows 500 terms in a compound SELECT.
 LINES_PER_UNION = 100
+# Older versions of SQLite allow 999 parameters.
+ROWS_PER_UPDATE = 200
 
 
 class Line(NamedTuple):
-    """The first `length` tickets of a gate that have this kind and state, ordered by job."""
+    """The first `length` tickets of a gate that have this kind and state, ordered by job.
+
+    With `by_rank`, they are waiting tickets, ordered by priority and arrival.
+    """
 
     gate: str
     kind: str
     state: str
     length: int = 1
+    by_rank: bool = False
 
 
 def read_lines(
@@ -31,34 +37,66 @@ def read_lines(
 ) -> dict[Line, list[int]]:
     """Return the job ids of each line that isn't empty; 0 stands for a ticket without a job.
 
-    The cost doesn't depend on how many more jobs wait.
+    All lines must have the same order. The cost doesn't depend on how many more jobs wait.
     """
-    table = connection.ops.quote_name(Ticket._meta.db_table)
-    table += dialect.index_hint.format("nobroker_ticket_gate")
-    queries: Iterable[tuple[str, list[str]]] = _unions(connection, table, lines)
-    if lines and dialect.ticket_lines:
-        queries = [(dialect.ticket_lines.format(table), [json.dumps(lines)])]
+    if not lines:
+        return {}
+    index, state, order = "nobroker_ticket_gate", "{}", "job, id"
+    if lines[0].by_rank:
+        # A literal, or the partial index wouldn't apply.
+        index, state = "nobroker_ticket_line", f"'{Ticket.State.WAITING}'"
+        order = f"{connection.ops.quote_name('rank')}, reached_at, job"
+    table = connection.ops.quote_name(Ticket._meta.db_table) + dialect.index_hint.format(index)
+    queries: Iterable[tuple[str, list[str]]] = _unions(connection, table, state, order, lines)
+    if dialect.ticket_lines:
+        query = dialect.ticket_lines.format(table, state.format("line->>2"), order)
+        queries = [(query, [json.dumps(lines)])]
     found: dict[Line, list[int]] = {}
     for query, params in queries:
         with connection.cursor() as cursor:
             cursor.execute(query, params)
-            for index, job in sorted(cursor.fetchall()):
-                found.setdefault(lines[index], []).append(job)
+            for position, job in sorted(cursor.fetchall()):
+                found.setdefault(lines[position], []).append(job)
     return found
 
 
 def _unions(
-    connection: BaseDatabaseWrapper, table: str, lines: Sequence[Line]
+    connection: BaseDatabaseWrapper, table: str, state: str, order: str, lines: Sequence[Line]
 ) -> Iterator[tuple[str, list[str]]]:
     for start in range(0, len(lines), LINES_PER_UNION):
         chunk = lines[start : start + LINES_PER_UNION]
         query = " UNION ALL ".join(
             f"SELECT {index}, COALESCE(job, 0) FROM (SELECT job FROM {table}"
-            " WHERE gate = %s AND kind = %s AND state = %s"
-            f" ORDER BY job, id {connection.ops.limit_offset_sql(0, line.length)}) line"
+            f" WHERE gate = %s AND kind = %s AND state = {state.format('%s')}"
+            f" ORDER BY {order} {connection.ops.limit_offset_sql(0, line.length)}) line"
             for index, line in enumerate(chunk, start)
         )
-        yield query, [str(value) for line in chunk for value in line[:3]]
+        yield query, [str(value) for line in chunk for value in line[: 3 - line.by_rank]]
+
+
+def update_tickets(connection: BaseDatabaseWrapper, changes: Mapping[int, dict[str, Any]]) -> None:
+    """Set different values on many tickets, by id, with one statement for each ROWS_PER_UPDATE."""
+    quote, ids = connection.ops.quote_name, sorted(changes)
+    for start in range(0, len(ids), ROWS_PER_UPDATE):
+        chunk = ids[start : start + ROWS_PER_UPDATE]
+        columns: dict[str, dict[Any, list[int]]] = {}
+        for pk in chunk:
+            for name, value in changes[pk].items():
+                columns.setdefault(name, {}).setdefault(value, []).append(pk)
+        sets, params = [], []
+        for name, groups in columns.items():
+            cases = " ".join(f"WHEN id IN ({_listed(pks)}) THEN %s" for pks in groups.values())
+            sets.append(f"{quote(name)} = CASE {cases} ELSE {quote(name)} END")
+            field: Any = Ticket._meta.get_field(name)
+            params += [field.get_db_prep_value(value, connection) for value in groups]
+        table = quote(Ticket._meta.db_table)
+        with connection.cursor() as cursor:
+            query = f"UPDATE {table} SET {', '.join(sets)} WHERE id IN ({_listed(chunk)})"
+            cursor.execute(query, params)
+
+
+def _listed(ids: Iterable[int]) -> str:
+    return ", ".join(f"{pk:d}" for pk in ids)
 
 
 def insert_events(connection: BaseDatabaseWrapper, ids: Sequence[int], state: Ticket.State) -> None:

@@ -16,7 +16,7 @@ from django.conf import settings
 from django.utils import timezone
 
 from .. import compat, tasks
-from ..exceptions import JobExpired, SerializationError, UnknownTask
+from ..exceptions import DependencyCancelled, JobExpired, SerializationError, UnknownTask
 from ..models import Attempt, Job, State
 from ..values import payloads
 from ..values.failures import Failure
@@ -25,7 +25,8 @@ from .calls import Call
 from .framework import Task, TaskError, TaskResult, TaskResultStatus
 from .job_task import JobTask
 
-EXPIRED = Failure.of(JobExpired()).error_class
+# The reasons for which a job is cancelled without anybody asking for it.
+REASONS = {Failure.of(kind()).error_class for kind in (JobExpired, DependencyCancelled)}
 STATUS = {
     State.READY.value: TaskResultStatus.READY,
     State.LEASED.value: TaskResultStatus.RUNNING,
@@ -142,7 +143,7 @@ def _read(job: Job, history: Sequence[Attempt]) -> TaskResult[..., Any]:
         compat.update_result(result, status=TaskResultStatus.READY, finished_at=None)
     elif job.state == State.DONE and job.result is not None:
         compat.update_result(result, return_value=_return_value(job))
-    elif job.state == State.CANCELLED and job.error_class == EXPIRED:
+    elif job.state == State.CANCELLED and job.error_class in REASONS:
         reason = AttemptError(exception_class_path=job.error_class, traceback=f"{job.last_error}\n")
         result.errors.append(reason)
     return result

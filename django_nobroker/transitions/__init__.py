@@ -9,6 +9,7 @@ from . import batches, periodic, settle, steps
 from .corrections import SEEN, correct
 from .dependants import skip
 from .enqueue import enqueue, enqueue_many, enqueue_text, enqueue_texts, load_times
+from .gates.controls import pause_key, resize_key, resume_key
 from .lease import lease, refuse_transaction, release_orphans
 from .notifications import EVERY_QUEUE, JobNotification, announce, call, lane_name, lane_of
 from .operate import (
@@ -72,6 +73,7 @@ __all__ = [
     "load_times",
     "note_expired",
     "pause",
+    "pause_key",
     "periodic",
     "prune",
     "queues_with_expired",
@@ -82,8 +84,10 @@ __all__ = [
     "requeue",
     "requeue_for",
     "rerun",
+    "resize_key",
     "restart",
     "resume",
+    "resume_key",
     "run_now",
     "settle",
     "skip",

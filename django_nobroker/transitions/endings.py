@@ -5,25 +5,58 @@ Whatever must follow from an ending is written by `ended`, in the same transacti
 
 from __future__ import annotations
 
-from collections.abc import Sequence
-from typing import Any
+import logging
+from collections import Counter
+from collections.abc import Mapping, Sequence
+from typing import Any, NamedTuple
 
 from django.db import connections, transaction
 
-from .. import sql
+from .. import compat, sql
+from ..exceptions import DependencyCancelled, JobExpired, JobMerged
 from ..integrations import adapters
 from ..models import Job, JobQuerySet, State
+from ..values.failures import Failure
 from . import on_dead
-from .moves import ending
+from .moves import DROP, ending
+
+logger = logging.getLogger("django_nobroker")
+
+# Numbers of cancelled jobs, by queue and the class of their error.
+Reasons = Mapping[tuple[str, type[Exception]], int]
+_LOGGED: dict[type[Exception], tuple[int, str]] = {
+    JobExpired: (logging.WARNING, "expired before they started"),
+    DependencyCancelled: (logging.WARNING, "depended on a cancelled or deleted job"),
+    JobMerged: (logging.DEBUG, "were merged into another job with the same unique key"),
+}
+
+
+class Dropped(NamedTuple):
+    """A blocked job that its gates cancel."""
+
+    id: int
+    fence: int
+    queue: str
+    reason: Exception
+    merged_into: int | None = None
 
 
 def cancel(jobs: JobQuerySet, ids: Sequence[int], **values: Any) -> int:
     """Cancel a batch that `Dialect.change_locked` has locked; return how many jobs."""
     count = sql.dialect(connections[jobs.db]).update(jobs, ids, ending(State.CANCELLED) | values)
-    ended(jobs.db, State.CANCELLED, ids)
-    if count and adapters.registry:
-        transaction.on_commit(lambda: _tell_adapters(jobs.db, ids), using=jobs.db, robust=True)
+    ended(jobs.db, State.CANCELLED, ids if count else [])
     return count
+
+
+def drop(alias: str, jobs: Sequence[Dropped]) -> None:
+    """Cancel jobs that a round has locked: duplicates, expired jobs and orphaned dependants."""
+    rows = []
+    for job in jobs:
+        failure = Failure.of(job.reason)
+        rows.append((job.id, job.fence, failure.error_class, failure.message, job.merged_into))
+    moved = sql.dialect(connections[alias]).move(connections[alias], DROP, rows)
+    reasons = Counter((job.queue, type(job.reason)) for job in jobs if job.id in moved)
+    ended(alias, State.CANCELLED, list(moved), reasons=reasons)
 
 
 def _tell_adapters(alias: str, ids: Sequence[int]) -> None:
@@ -39,10 +72,32 @@ def delete(jobs: JobQuerySet, ids: Sequence[int]) -> int:
     return count
 
 
-def ended(alias: str, state: State | None, ids: Sequence[int], held: Sequence[Job] = ()) -> None:
+def ended(
+    alias: str,
+    state: State | None,
+    ids: Sequence[int],
+    held: Sequence[Job] = (),
+    *,
+    reasons: Reasons | None = None,
+) -> None:
     """Write the consequences of jobs having reached `state`, or None if they were deleted.
 
-    `held` has the instances if the jobs were leased and are being settled.
+    `held` has the instances if the jobs were leased and are being settled: whoever held them
+    reports their outcome. `reasons` counts the jobs that were cancelled without anybody asking.
     """
     if state == State.DEAD:
         on_dead.enqueue_hooks(alias, held)
+    if state == State.CANCELLED and ids and not held and adapters.registry:
+        transaction.on_commit(lambda: _tell_adapters(alias, ids), using=alias, robust=True)
+    if reasons and compat.in_test_case(connections[alias]):
+        log_cancelled(reasons)
+    elif reasons:
+        transaction.on_commit(lambda: log_cancelled(reasons), using=alias, robust=True)
+
+
+def log_cancelled(reasons: Reasons) -> None:
+    """Log how many jobs of each queue were cancelled, and why."""
+    for (queue, reason), count in reasons.items():
+        level, why = _LOGGED[reason]
+        message = f"Cancelled %s job(s) in queue %s that {why}."
+        logger.log(level, message, count, queue, extra={"queue": queue})

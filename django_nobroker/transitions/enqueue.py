@@ -34,7 +34,7 @@ from ..tasks import forwarding
 from ..values import metadata, payloads
 from ..values.arguments import Expires, checked_expires, checked_time, seconds_of, whole_number
 from ..values.keys import checked_key, subject_of
-from .gates.issuing import Issuer
+from .gates.issuing import Issuer, resolve
 from .notifications import announce, lane_name
 from .repeats import repeated
 
@@ -196,7 +196,7 @@ def enqueue_texts(
     insert: Insert = _insert_keyed if is_keyed else _insert
     if with_times and not connection.features.can_return_columns_from_insert:
         insert = partial(_insert_and_load_times, insert)
-    if gates := _gates(terms):
+    if gates := resolve(terms.gates, new, texts):
         insert = partial(_insert_gated, insert, gates)
 
     if telemetry.is_on() and not adapters.is_traced("opentelemetry", terms.task, terms.backend):
@@ -257,15 +257,9 @@ def _insert_and_load_times(
     return jobs
 
 
-def _gates(terms: EnqueueOptions) -> Gates | None:
-    if terms.task:
-        return terms.gates
-    return override(conf.current().options(terms.queue).gates, terms.gates)
-
-
 def check_gates_on_commit(alias: str, terms: EnqueueOptions, texts: Sequence[str]) -> None:
     """Raise now the QueueError that `on_commit` would raise later because of gates."""
-    if gates := _gates(terms):
+    if gates := resolve(terms.gates, terms.new, texts):
         if gates.batch is not None:
             raise QueueError(
                 "enqueue_on_commit() cannot add to a batch, which may have finished by then. "
@@ -287,6 +281,7 @@ def _insert_gated(
 
     def write_both() -> list[Job]:
         with nullcontext() if connection.in_atomic_block else transaction.atomic(using=alias):
+            issuer.join()
             jobs = insert(connection, terms, issuer.rows(), texts)
             issuer.issue(jobs)
             return jobs

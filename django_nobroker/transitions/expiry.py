@@ -6,7 +6,6 @@ nobody is leasing: in a paused queue, or waiting for a busy worker.
 
 from __future__ import annotations
 
-import logging
 import math
 from collections.abc import Sequence
 from dataclasses import replace
@@ -19,15 +18,13 @@ from django.db.models.lookups import GreaterThanOrEqual
 
 from .. import sql
 from ..clock import Ahead
-from ..exceptions import UnknownTask
+from ..exceptions import JobExpired, UnknownTask
 from ..models import Job, State
 from ..values.failures import Failure
 from . import endings, settle
 from .gates import events
 from .moves import EXPIRE, EXPIRED
 from .repeats import repeated
-
-logger = logging.getLogger("django_nobroker")
 
 # No index has expires_at, so a sweep reads only this many jobs from the head of a lane.
 BATCH = 500
@@ -105,9 +102,4 @@ def _expired(default: float | datetime | None, within: float) -> Q:
 
 
 def _log(count: int, queue: str) -> None:
-    logger.warning(
-        "Cancelled %s job(s) in queue %s that expired before they started.",
-        count,
-        queue,
-        extra={"queue": queue},
-    )
+    endings.log_cancelled({(queue, JobExpired): count})

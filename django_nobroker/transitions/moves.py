@@ -10,7 +10,7 @@ from functools import lru_cache
 from typing import Any
 
 from django.db.models import F, TextField
-from django.db.models.functions import Coalesce, Greatest, Least
+from django.db.models.functions import Cast, Coalesce, Greatest, Least
 
 from ..clock import Ahead, Now
 from ..exceptions import JobExpired
@@ -30,6 +30,10 @@ _ERROR = {"error_class": "text", "last_error": "text", "losses": "integer"}
 def ending(state: State) -> dict[str, Any]:
     """Return the columns that every job gets when it ends."""
     return {**_LEAVE, "state": state.value, "finished_at": Now()}
+
+
+def _time(text: Any) -> Cast:
+    return Cast(text, UTCDateTimeField())
 
 
 def _error(given: Given) -> dict[str, Any]:
@@ -132,10 +136,24 @@ EXPIRED: dict[str, Any] = {
 EXPIRE = Transition(
     "expire", lambda given: {**_FREE, **_GIVE_BACK, **ending(State.CANCELLED), **EXPIRED}
 )
-# These two are for jobs at gates, which hold no lease. RESCHEDULE must leave the fence alone,
+# These four are for jobs at gates, which hold no lease. All but DROP must leave the fence alone,
 # because a late ack calculates with it.
 RESCHEDULE = Transition(
     "reschedule", lambda given: {"available_at": Ahead(given("delay"))}, {"delay": "float"}
+)
+# A job that keeps its place has been waiting for a worker only since `progress_at`.
+PLACE = Transition(
+    "place",
+    lambda given: {"available_at": _time(given("time")), "progress_at": Now()},
+    {"time": "text"},
+)
+AMEND = Transition(
+    "amend",
+    lambda given: {
+        "priority": given("priority"),
+        **{name: _time(given(name)) for name in ("expires_at", "created_at")},
+    },
+    {"priority": "integer", "expires_at": "text", "created_at": "text"},
 )
 DROP = Transition(
     "drop",

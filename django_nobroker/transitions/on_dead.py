@@ -16,6 +16,7 @@ from django.db import connections
 
 from .. import conf, sql, tasks
 from ..exceptions import NobrokerError, SerializationError
+from ..gates import Gates
 from ..logs import about
 from ..models import Job
 from ..policies import ON_DEAD, Policy, policy_of
@@ -87,6 +88,7 @@ def _enqueue(alias: str, job: Job, hook: dict[str, Any]) -> None:
         terms = task_terms(task, job_id=None, **options)
     else:
         attempts = hook.get("max_attempts") or conf.current().options(queue).max_attempts
-        terms = EnqueueOptions(task=path, max_attempts=attempts, **options)
+        gates = Gates.from_json(hook["gates"]) if "gates" in hook else None
+        terms = EnqueueOptions(task=path, max_attempts=attempts, gates=gates, **options)
     payload = calls.Call([job.id]).payload if path else {"id": job.id}
     enqueue_text(alias, payloads.encode(payload), terms)

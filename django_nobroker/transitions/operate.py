@@ -25,6 +25,7 @@ from ..values.arguments import seconds_of
 from . import endings, steps
 from .enqueue import EnqueueOptions
 from .gates import events, members
+from .gates.controls import queue_paused, queue_resumed
 from .notifications import EVERY_QUEUE, announce
 from .repeats import repeated
 
@@ -229,13 +230,16 @@ def pause(alias: str, queue: str, *, by: str = "") -> bool:
     Return False if it was paused already: then `paused_by` stays as it is.
     """
     controls = QueueControl.objects.using(alias)
-    return controls.get_or_create(queue=queue, defaults={"paused_by": by})[1]
+    _, is_new = controls.get_or_create(queue=queue, defaults={"paused_by": by})
+    queue_paused(alias, queue)
+    return is_new
 
 
 def resume(alias: str, queue: str) -> bool:
     """Let workers lease from a queue again; return whether it was paused."""
     resumed = bool(QueueControl.objects.using(alias).filter(queue=queue).delete()[0])
     if resumed:
+        queue_resumed(alias, queue)
         announce(connections[alias], [queue])
     return resumed
 

@@ -6,13 +6,12 @@ from functools import partial
 
 from django.db import connections
 
-from .. import conf, sql, tasks
-from ..integrations import adapters
+from .. import sql, tasks
 from ..models import Job, JobQuerySet, State, Step, Ticket
 from . import operate
 from .enqueue import EnqueueOptions, task_terms
 from .gates import members
-from .gates.issuing import keyed_tickets
+from .gates.issuing import keyed_tickets, resolve
 from .repeats import repeated
 
 # Jobs per transaction. Their payloads are read one at a time, to name their keys.
@@ -52,22 +51,18 @@ def _rerun(jobs: JobQuerySet, ids: list[int]) -> int:
 def _restore_keys(job: Job) -> None:
     """Give a job the keys of its task or queue: those that it had were deleted when it ended."""
     alias = job._state.db
-    if job.backend in adapters.registry:
-        # Its task is not Django's.
-        return
+    terms = EnqueueOptions(queue=job.queue, max_attempts=1, priority=job.priority)
     if job.task:
-        terms = task_terms(tasks.find(job.task), queue=job.queue, run_after=None)
-    else:
-        terms = EnqueueOptions(
-            queue=job.queue, max_attempts=1, gates=conf.current().options(job.queue).gates
-        )
+        task = tasks.find(job.task)
+        terms = task_terms(task, queue=job.queue, priority=job.priority, run_after=None)
+    new = terms.new.with_columns(metadata_text=job.metadata_text)
+    gates = resolve(terms.gates, new, [job.payload_text])
     tickets = Ticket.objects.using(alias)
     keyed = [kind for kind in Ticket.STAGES if kind not in Ticket.DEPENDENT]
-    if terms.gates is None or tickets.filter(job=job.pk, kind__in=keyed).exists():
+    if not gates or tickets.filter(job=job.pk, kind__in=keyed).exists():
         return
-    new = terms.new.with_columns(metadata_text=job.metadata_text)
     tickets.bulk_create(
         Ticket(job=job.pk, gate=gate, state=Ticket.State.IDLE, **values)
-        for values, [gate] in keyed_tickets(terms.gates, new, [job.payload_text])
+        for values, [gate] in keyed_tickets(gates, new, [job.payload_text])
     )
     Job.objects.using(alias).filter(pk=job.pk).update(gated=True)

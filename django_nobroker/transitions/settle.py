@@ -21,7 +21,7 @@ from ..models import FENCE_LIMIT, Attempt, Job, State, Step
 from ..sql import Transition
 from ..values.failures import Failure
 from . import endings, messages
-from .gates import events
+from .gates import controls, events
 from .moves import (
     ACK,
     ACK_WITH_METADATA,
@@ -80,9 +80,15 @@ def interrupted(job: Job, failure: Failure) -> Outcome:
     return _failed(job, INTERRUPT, failure)
 
 
-def snoozed(job: Job, seconds: float, message: str | None = None) -> Outcome:
-    """Leased -> ready after `seconds` or once `message` has arrived, without using an attempt."""
-    return Outcome(job, SNOOZE, values={"delay": seconds, "message": message})
+def snoozed(
+    job: Job, seconds: float, message: str | None = None, *, pause: bool | str = False
+) -> Outcome:
+    """Leased -> ready after `seconds` or once `message` has arrived, without using an attempt.
+
+    `pause` is that of Snooze. Raises QueueError if it names no key of the job.
+    """
+    gates = controls.gates_to_pause(job, pause) if pause else []
+    return Outcome(job, SNOOZE, values={"delay": seconds, "message": message, "pause": gates})
 
 
 def postponed(job: Job, failure: Failure, delay: float) -> Outcome:
@@ -129,6 +135,7 @@ def _apply(alias: str, outcomes: list[Outcome], skip_locked: bool) -> set[int]:
     if gated := [v for v in outcomes if v.job.gated and v.job.id in moved]:
         events.settled(alias, gated)
     if outcomes[0].move is SNOOZE:
+        controls.pause_for(alias, gated)
         messages.suspended(alias, [v for v in outcomes if v.job.id in moved])
     forgotten = [v.job.id for v in outcomes if v.forget and v.job.id in moved]
     if forgotten:

@@ -1,4 +1,7 @@
-"""Admits blocked jobs before each claim. Sends no query unless some job has gates."""
+"""A worker's part in gates: it admits blocked jobs, and starts no job whose key is paused.
+
+It sends no query unless some job has gates.
+"""
 
 from __future__ import annotations
 
@@ -7,8 +10,10 @@ import math
 from collections.abc import Callable, Sequence
 
 from ..clock import monotonic
-from ..models import Job
+from ..models import Job, Ticket
+from ..transitions.gates import controls, events
 from ..transitions.gates.gatekeeper import Gatekeeper
+from .claimed import ClaimedJob, Phase
 from .lanes import Lanes, PausedQueues
 from .peers import Peers
 from .runtime.connection import STATEMENT_ERRORS
@@ -17,6 +22,40 @@ logger = logging.getLogger("django_nobroker")
 
 # Seconds until the next round after the database has refused one.
 RETRY_AFTER = 5.0
+# Seconds between two checks for paused keys while claimed jobs wait for a runner.
+WATCH_EVERY = 0.02
+# Rounds are told of the start of a job that runs for longer than this. Otherwise its end will do.
+LONG_RUN = 0.05
+# Seconds for which a Snooze pauses its keys in this worker. By then it is in the database.
+UNTIL_WRITTEN = 1.0
+
+
+class PausedKeys:
+    """The paused keys as this worker knows them. Runners read it, so it never queries."""
+
+    def __init__(self) -> None:
+        self.stored: frozenset[str] = frozenset()
+        self._snoozed: dict[str, float] = {}
+
+    def stops(self, job: Job) -> bool:
+        """Return whether a job must not start."""
+        return any(
+            ticket.gate in self.stored or self._snoozed.get(ticket.gate, 0.0) > monotonic()
+            for ticket in job.slot_tickets or ()
+        )
+
+    def add(self, gates: Sequence[str], seconds: float) -> None:
+        """Apply the pause of a Snooze that hasn't been written yet."""
+        until = monotonic() + min(seconds, UNTIL_WRITTEN)
+        for gate in gates:
+            self._snoozed[gate] = max(until, self._snoozed.get(gate, until))
+
+    def read(self, alias: str) -> None:
+        """Read the paused keys from the database."""
+        self.stored = frozenset(controls.paused_gates(alias))
+        for gate, until in self._snoozed.copy().items():
+            if until < monotonic():
+                self._snoozed.pop(gate, None)
 
 
 class Admitter:
@@ -31,6 +70,10 @@ class Admitter:
         self._wake = wake
         self._gatekeeper = Gatekeeper(alias)
         self._retry_at = 0.0
+        self._alias = alias
+        self._keys = PausedKeys()
+        # Claimed jobs with limits or rates that have yet to start, and when each was asked for.
+        self._watched: dict[ClaimedJob, float] = {}
         self._gates_seen_at = -math.inf
 
     @property
@@ -49,6 +92,7 @@ class Admitter:
 
     def admit(self) -> None:
         """Run one round, if it is needed."""
+        self._note_starts()
         if self.is_active:
             self._paused.renew()
         if not self.is_active:
@@ -62,6 +106,29 @@ class Admitter:
             self._retry_at = monotonic() + RETRY_AFTER
             logger.error("Blocked jobs could not be admitted: %s. Retrying.", type(error).__name__)
 
+    def watch(self, claimed: Sequence[ClaimedJob]) -> None:
+        """Load the keys of jobs that were just claimed, and find out which keys are paused."""
+        if gated := [one for one in claimed if one.job.gated]:
+            events.load_slots(self._alias, [one.job for one in gated])
+        for one in gated:
+            if one.job.slot_tickets:
+                one.paused_keys = self._keys
+                self._watched[one] = one.deadline - one.options.visibility_timeout
+        if any(one.phase is Phase.WAITING for one in self._watched):
+            self._keys.read(self._alias)
+
+    def _note_starts(self) -> None:
+        """Tell the next round of long jobs with a rate: their slots are free before they end."""
+        for claimed, asked_at in [*self._watched.items()]:
+            phase, job = claimed.phase, claimed.job
+            is_rated = any(ticket.kind == Ticket.Kind.RATE for ticket in job.slot_tickets or ())
+            if phase is Phase.RUNNING and is_rated:
+                if claimed.elapsed < LONG_RUN:
+                    continue
+                self._gatekeeper.note_started(job, monotonic() - asked_at)
+            if phase not in (Phase.WAITING, Phase.AWAITING_LOCK):
+                del self._watched[claimed]
+
     def note_settled(self, jobs: Sequence[Job]) -> None:
         """Have the successors of these jobs admitted at once. Called on the completer's thread."""
         if self.has_gates or any(job.gated for job in jobs):
@@ -71,7 +138,10 @@ class Admitter:
 
     def seconds_to_next(self) -> float:
         """Return the seconds until `admit` should be called again at the latest."""
-        return max(self._gatekeeper.due_at - monotonic(), 0.0) if self.is_active else math.inf
+        most = WATCH_EVERY if self._watched else math.inf
+        return (
+            min(max(self._gatekeeper.due_at - monotonic(), 0.0), most) if self.is_active else most
+        )
 
     def has_work(self) -> bool:
         """Return whether a round might make a job due now. Call it after reading the lanes."""

@@ -18,7 +18,7 @@ from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
 from enum import Enum, auto
-from typing import Any, NamedTuple, Protocol
+from typing import TYPE_CHECKING, Any, NamedTuple, Protocol
 
 from ..clock import monotonic
 from ..conf import QueueOptions
@@ -27,6 +27,9 @@ from ..models import Job
 from ..policies import Policy
 from ..transitions.expiry import seconds_left
 from .runtime.scope import Scope
+
+if TYPE_CHECKING:
+    from .admitter import PausedKeys
 
 # With more finished jobs than this still to be settled, no more are leased. It is twice what one
 # commit settles. All of them run again if the worker is killed.
@@ -126,6 +129,8 @@ class ClaimedJob:
     scope: Scope | None = None
     task: asyncio.Task[Any] | None = None
     fault: Fault | None = None
+    # Set if the job has a limit or a rate. While one is paused, the job is released, not started.
+    paused_keys: PausedKeys | None = None
     # A task's return value as JSON, and the TaskResult that was sent with task_started.
     result: str | None = None
     task_result: Any = None
@@ -170,6 +175,8 @@ class ClaimedJob:
         with self._lock:
             # No lease can be renewed behind the write lock. The ack shows whether it was lost.
             is_late = self.lapsed or monotonic() > self.start_by
+            if self.paused_keys is not None and self.paused_keys.stops(self.job):
+                is_late = True
             if self.phase is Phase.ENDED or (self.phase is Phase.WAITING and is_late):
                 return False
             self.phase, self.since = Phase.RUNNING, monotonic()
@@ -344,6 +351,11 @@ class ClaimedJobs:
             self._backoff = FIRST_BACKOFF if is_first else min(2 * self._backoff, LONGEST_BACKOFF)
             self._backs_off_until = now + self._backoff
         return self.withdraw(at_lock=False)
+
+    @property
+    def new(self) -> Sequence[ClaimedJob]:
+        """The jobs that `take_new` would return."""
+        return self._new
 
     def take_new(self) -> list[ClaimedJob]:
         """Return the jobs that no runner has been given yet; each is returned once."""

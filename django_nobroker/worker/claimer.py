@@ -174,6 +174,7 @@ class Claimer:
         lanes = self._context.paused.leave_out(self.lanes.due()) if room else []
         if self._lease_from(lanes, room):
             self._claimed_jobs.end_poll()
+        self._context.admitter.watch(self._claimed_jobs.new)
         return self._claimed_jobs.take_new()
 
     def room(self) -> int:

@@ -498,7 +498,8 @@ def outcome_of(
     if isinstance(error, Skip):
         return settle.Outcome(job, moves.EXPIRE if error.expired else moves.CANCEL)
     if isinstance(error, Snooze):
-        return settle.snoozed(job, seconds_of(error.seconds, "Snooze", at_least=1.0))
+        seconds = seconds_of(error.seconds, "Snooze", at_least=0.0)
+        return settle.snoozed(job, seconds, pause=error.pause)
     return _failed(claimed, error)
 
 

@@ -5,7 +5,8 @@ from datetime import timedelta
 from django.db.models import F
 
 from django_nobroker import Job, Queue
-from django_nobroker.models import Ticket
+from django_nobroker.models import KeyControl, Ticket
+from django_nobroker.models.tickets import NOT_REACHED
 from django_nobroker.transitions.gates.gatekeeper import Gatekeeper
 
 HOUR = 3600
@@ -25,10 +26,13 @@ def elapse(seconds):
     """Move the times of all jobs and tickets into the past."""
     times = {
         Job: ("available_at", "created_at", "leased_at", "finished_at", "expires_at"),
-        Ticket: ("check_at", "deadline"),
+        Ticket: ("check_at", "deadline", "due_at"),
+        KeyControl: ("paused_until", "used_at"),
     }
     for model, names in times.items():
         model.objects.update(**{name: F(name) - timedelta(seconds=seconds) for name in names})
+    reached = Ticket.objects.exclude(reached_at=NOT_REACHED)
+    reached.update(reached_at=F("reached_at") - timedelta(seconds=seconds))
 
 
 def rows(*jobs):

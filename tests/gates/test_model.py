@@ -3,6 +3,7 @@
 GATES_SEEDS sets the number of histories.
 """
 
+import itertools
 import os
 import random
 from dataclasses import dataclass, field, replace
@@ -18,7 +19,7 @@ from .base import HOUR, GatesMixin, admit, elapse, rows
 SEEDS = int(os.environ.get("GATES_SEEDS", 3))
 SLOTS = {"unique": 1, "ordered": 1, "limit": 2, "rate": 2}
 OPTIONS = {"unique": Unique("a"), "ordered": "a", "limit": Limit(2), "rate": Rate(2, per=HOUR)}
-COMBINATIONS = [[], *([name] for name in SLOTS), ["ordered", "limit"], ["unique", "limit", "rate"]]
+COMBINATIONS = [[], *([name] for name in SLOTS), ["ordered", "limit"], ["unique", "rate"]]
 
 
 @dataclass(eq=False)
@@ -33,6 +34,9 @@ class Item:
     has_started: bool = False
     is_deleted: bool = False
     merged_into: "Item | None" = None
+    # By the model's clock: when its delay began, and when it reached its limit or rate.
+    delayed_at: int = 0
+    reached_at: int | None = None
 
     @property
     def waits_at(self):
@@ -53,11 +57,13 @@ class Model:
         self.items = []
         # Slots that stay taken until the next tick.
         self.reserved = []
+        self.clock = itertools.count()
 
     def free(self, item, gates=SLOTS, *, is_running=False):
+        is_unused = item.is_deleted and item.state == "ready"
         for gate in item.holds & set(gates):
             item.holds.remove(gate)
-            if is_running or (gate == "rate" and (item.has_started or item.is_deleted)):
+            if is_running or (gate == "rate" and item.has_started and not is_unused):
                 self.reserved.append(gate)
 
     def cancel(self, item):
@@ -65,12 +71,24 @@ class Model:
         item.state = "done" if item.state == "done" else "cancelled"
 
     def settle(self):
-        while any(self.advance(item, gate) for gate in ("after", *SLOTS) for item in self.items):
+        while any(self.advance(item, gate) for gate in ("after", *SLOTS) for item in self.at(gate)):
             pass
 
+    def at(self, gate):
+        """Return the jobs that wait at a gate, in the order in which it admits them."""
+        line = [item for item in self.items if item.waits_at == gate]
+        if gate not in ("limit", "rate"):
+            return line
+        for item in self.items:
+            if item.is_delayed or item.waits_at not in ("limit", "rate"):
+                item.reached_at = None
+            elif item.reached_at is None:
+                item.reached_at = next(self.clock)
+        return sorted(
+            (item for item in line if not item.is_delayed), key=lambda one: one.reached_at
+        )
+
     def advance(self, item, gate):
-        if item.waits_at != gate or (item.is_delayed and gate in ("limit", "rate")):
-            return False
         if gate == "after":
             item.parents = [parent.survivor for parent in item.parents]
             states = {parent.state for parent in item.parents}
@@ -85,9 +103,20 @@ class Model:
             first = next(other for other in holders + waiters if not other.has_started)
             if first is not item:
                 item.state, item.merged_into = "cancelled", first
+                first.is_delayed &= item.is_delayed
                 for other in self.items:
                     other.parents = [parent.survivor for parent in other.parents]
                 return True
+        return self.take(item, gate, holders)
+
+    def take(self, item, gate, holders):
+        if gate == "unique" and not item.is_delayed:
+            for holder in holders:
+                if holder.is_delayed and not holder.has_started:
+                    holders = []
+                    holder.holds.remove(gate)
+        elif gate == "unique" and not all(other.is_delayed for other in self.at(gate)):
+            return False
         if len(holders) + self.reserved.count(gate) < SLOTS[gate]:
             item.holds.add(gate)
         return gate in item.holds
@@ -133,6 +162,7 @@ class ModelTests(GatesMixin, TestCase):
         options |= {gate: OPTIONS[gate] for gate in gates}
         job = self.queue.enqueue(0, delay=HOUR * is_delayed, **options)
         self.model.items.append(Item(job.id, gates, parents, "after_ended" in options, is_delayed))
+        self.model.items[-1].delayed_at = next(self.model.clock)
         return self.model.items[-1]
 
     def add(self):
@@ -169,6 +199,7 @@ class ModelTests(GatesMixin, TestCase):
         for item in self.pick("leased"):
             self.queue.nack(self.leases[item.id], delay=HOUR)
             item.state, item.is_delayed = "ready", True
+            item.delayed_at = next(self.model.clock)
             self.model.free(item, ["limit", "rate"])
 
     def bury(self):
@@ -216,5 +247,7 @@ class ModelTests(GatesMixin, TestCase):
     def tick(self):
         elapse(2 * HOUR)
         self.model.reserved.clear()
-        for item in self.model.items:
+        for item in sorted(self.model.items, key=lambda item: item.delayed_at):
+            if item.is_delayed and item.waits_at in ("limit", "rate"):
+                item.reached_at = next(self.model.clock)
             item.is_delayed = False

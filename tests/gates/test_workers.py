@@ -20,7 +20,7 @@ if SUPPORTED:
 
 
 def gates():
-    return [*Ticket.objects.exclude(gate="").order_by("pk").values_list("gate", flat=True)]
+    return [ticket.gate for ticket in Ticket.objects.order_by("pk") if ticket.is_slot]
 
 
 @skipUnless(SUPPORTED, "needs a tasks framework")

@@ -86,6 +86,7 @@ class AfterTests(GatesMixin, TestCase):
         [child] = self.lease("c")
         self.assertEqual([*child.dependencies()], [(two.id, "done", 2), (one.id, "done", [1])])
         self.queue.ack(child)
+        self.queue.compact()
         elapse(25 * HOUR)
         admit()
         self.assertFalse(Ticket.objects.exists())

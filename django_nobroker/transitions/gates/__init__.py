@@ -1,6 +1,6 @@
 """Gates: limits, rates, order, uniqueness and dependencies, on one mechanism.
 
-A job has a ticket for each of its gates, and is parked until it has passed all of them. Producers
+A job has a ticket for each of its gates, and is blocked until it has passed all of them. Producers
 and workers only insert tickets, so they never wait for each other. Tickets are changed in rounds,
 one at a time. Job rows are the truth: a stale ticket delays other jobs but never lets one through.
 
@@ -9,8 +9,9 @@ In reading order:
 - `issuing` and `keys`: the tickets of new jobs.
 - `events`: how other transitions report that a job has changed.
 - `gatekeeper`: when a round runs, and the sweep for changes that nobody reported.
-- `admission`: a round, and the rule for each kind of gate.
+- `admission`: a round. Its rules are in `dependencies`, `merging` and `slots`.
 - `tracking`: keeps tickets in step with their jobs.
 - `members`: what operators change between rounds.
+- `capacities` and `controls`: the count of each key, and how it is paused or resized.
 - `changes`: the reads and writes of a round, in bulk.
 """

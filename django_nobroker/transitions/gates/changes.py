@@ -3,30 +3,34 @@
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Collection, Sequence
+from collections.abc import Collection, Iterable, Sequence
 from dataclasses import dataclass, field
-from datetime import datetime
+from datetime import datetime, timedelta
+from itertools import product
 from typing import Any
 
 from django.db import connections
-from django.db.models import OuterRef, Q, Subquery
+from django.db.models import Q
 
 from ... import sql
+from ...clock import monotonic
 from ...models import BLOCKED_OFFSET, BLOCKED_TIME, UNFINISHED, Job, State, Ticket
-from ...values.failures import Failure
 from .. import endings
-from ..moves import DROP, RESCHEDULE
+from ..moves import AMEND, PLACE
 from ..notifications import announce
-from .events import blocked_delay, blocked_time
+from .events import blocked_time
 
 COLUMNS = (
-    *("id", "queue", "state", "fence", "gated", "merged_into", "available_at"),
-    *("created_at", "expires_at", "started_at", "leased_at", "finished_at"),
+    *("id", "queue", "task", "priority", "state", "fence", "gated", "merged_into"),
+    *("available_at", "created_at", "expires_at", "started_at", "leased_at", "finished_at"),
 )
 # A round reads about this many member tickets at most.
 MAX_MEMBERS = 1000
-# The result of a ticket's job, copied without passing through Python.
-JOB_RESULT = Subquery(Job.objects.filter(pk=OuterRef("job")).values("result"))
+# When to return to a job that another transaction has locked.
+RETRY_AFTER = timedelta(seconds=0.05)
+# Seconds that the database may have taken to tell its time.
+CLOCK_MARGIN = 0.05
+_AVAILABLE_AT = Job._meta.get_field("available_at")
 
 
 @dataclass(slots=True, eq=False)
@@ -35,6 +39,8 @@ class Entry:
 
     id: int
     queue: str = ""
+    task: str = ""
+    priority: int = 0
     # None if the job has been deleted.
     state: str | None = None
     fence: int = 0
@@ -48,18 +54,18 @@ class Entry:
     finished_at: datetime | None = None
     # Whether another transaction has locked the row, so that this round must not change it.
     is_busy: bool = False
-    # In the order in which they were issued, which is the order in which the job passes them.
+    # In the order in which they were issued.
     tickets: list[Ticket] = field(default_factory=list)
 
     @property
-    def is_blocked_time(self) -> bool:
+    def is_blocked(self) -> bool:
         """Whether claims can't reach the job."""
         return self.available_at >= BLOCKED_TIME
 
     @property
     def due_at(self) -> datetime:
         """When the job is due, gates aside."""
-        return self.available_at - BLOCKED_OFFSET if self.is_blocked_time else self.available_at
+        return self.available_at - BLOCKED_OFFSET if self.is_blocked else self.available_at
 
     @property
     def member_state(self) -> str | None:
@@ -68,14 +74,23 @@ class Entry:
             return None
         return Ticket.State.PENDING if self.state in UNFINISHED else self.state
 
+    @property
+    def slots(self) -> list[Ticket]:
+        """The tickets of its limits and rates, the narrowest first."""
+        return [ticket for ticket in self.tickets if ticket.is_slot]
+
     def of_kind(self, *kinds: str) -> list[Ticket]:
         """Return its tickets of these kinds."""
         return [ticket for ticket in self.tickets if ticket.kind in kinds]
 
     def next_ticket(self) -> Ticket | None:
-        """Return the ticket for the first gate that the job hasn't passed."""
+        """Return the ticket for the first gate before its limits that the job hasn't passed."""
         passed = (Ticket.State.HOLDING, Ticket.State.PASSED)
-        return next((one for one in self.of_kind(*Ticket.STAGES) if one.state not in passed), None)
+        return next((one for one in self.of_kind(*Ticket.PER_JOB) if one.state not in passed), None)
+
+
+# A job that waits, and its ticket for the gate at which it waits.
+Waiter = tuple[Entry, Ticket]
 
 
 class Changes:
@@ -84,12 +99,15 @@ class Changes:
     def __init__(self, alias: str, now: datetime) -> None:
         self.alias = alias
         self.now = now
+        self._began = monotonic()
         self.connection = connections[alias]
         self.dialect = sql.dialect(self.connection)
         self.jobs = Job.objects.using(alias).all()
         self.tickets = Ticket.objects.using(alias).all()
         # The gates that may now let a job through, each with any one of its tickets.
         self.touched: dict[str, Ticket] = {}
+        # The gates at which a slot has come free in this round: their waiters pass only now.
+        self.vacated: set[str] = set()
         # Whether some member tickets were left for the next round.
         self.is_partial = False
         self._reset()
@@ -97,10 +115,12 @@ class Changes:
     def _reset(self) -> None:
         self._created: list[Ticket] = []
         self._updated: dict[int, dict[str, Any]] = defaultdict(dict)
+        self._results: dict[Any, list[int]] = defaultdict(list)
         self._deleted: set[int] = set()
         self._marked: list[int] = []
-        self._rescheduled: dict[Entry, float] = {}
-        self._dropped: list[sql.Row] = []
+        self._placed: set[Entry] = set()
+        self._amended: set[Entry] = set()
+        self._dropped: list[endings.Dropped] = []
 
     def read(self, ids: Collection[int]) -> dict[int, Entry]:
         """Lock and read jobs. Tickets come last, so that no event for these rows is missed."""
@@ -127,7 +147,8 @@ class Changes:
             by_state[entry.member_state].append(entry.id)
         stale = Q(check_at__lte=self.now)
         for state, ids in by_state.items():
-            stale |= Q(~Q(state=state) if state else Q(check_at=None), job__in=ids)
+            agreed = [state, Ticket.State.SKIPPED] if state == State.CANCELLED else [state]
+            stale |= Q(~Q(state__in=agreed) if state else Q(check_at=None), job__in=ids)
         members = list(tickets.filter(stale, kind=Ticket.Kind.MEMBER)[:MAX_MEMBERS])
         self.is_partial |= len(members) == MAX_MEMBERS
         return [*tickets.exclude(kind=Ticket.Kind.MEMBER), *members]
@@ -137,67 +158,134 @@ class Changes:
         self.flush()
         return sql.read_lines(self.dialect, self.connection, lines)
 
-    def touch(self, ticket: Ticket) -> None:
+    def first(
+        self, gates: Iterable[str], kinds: Iterable[str], states: Iterable[str]
+    ) -> dict[str, dict[str, int]]:
+        """Return the first job in each of these states, by gate and state."""
+        first: dict[str, dict[str, int]] = {}
+        lines = [sql.Line(*line) for line in product(gates, kinds, states)]
+        for line, [job] in self.read_lines(lines).items():
+            first.setdefault(line.gate, {})[line.state] = job
+        return first
+
+    def clock(self) -> datetime:
+        """Return the database's time. Jobs may have started and ended since the round began."""
+        return self.now + timedelta(seconds=monotonic() - self._began + CLOCK_MARGIN)
+
+    def is_due(self, ticket: Ticket) -> bool:
+        """Return whether the time has come to look at a ticket."""
+        return ticket.check_at is not None and ticket.check_at <= self.now
+
+    def touch(self, ticket: Ticket, *, vacated: bool = False) -> None:
         """Have this round look at the gate of a ticket."""
         self.touched[ticket.gate] = ticket
+        if vacated:
+            self.vacated.add(ticket.gate)
 
     def touch_at(self, ticket: Ticket, when: Any, *, hold: bool = False) -> None:
         """Have a later round look at the gate of a ticket; `hold` reserves a slot until then."""
         state = Ticket.State.HOLDING if hold else Ticket.State.IDLE
-        gate = {"gate": ticket.gate, "kind": ticket.kind, "slots": ticket.slots}
-        self._created.append(Ticket(state=state, check_at=when, **gate))
+        gate = {name: getattr(ticket, name) for name in ("gate", "kind", "slots", "period")}
+        self.create(Ticket(state=state, check_at=when, **gate))
+
+    def remind(self, ticket: Ticket, when: datetime) -> None:
+        """Have a round look at a ticket no later than `when`."""
+        self.update(ticket, check_at=min(when, ticket.check_at or when))
+
+    def create(self, ticket: Ticket) -> None:
+        """Insert a ticket."""
+        self._created.append(ticket)
 
     def update(self, ticket: Ticket, **values: Any) -> None:
         """Change a ticket."""
         for name, value in values.items():
-            if vars(ticket).get(name) != value:
+            if getattr(ticket, name) != value:
                 setattr(ticket, name, value)
-                self._updated[ticket.id][name] = value
+                if ticket.id is not None:
+                    self._updated[ticket.id][name] = value
+
+    def set_state(self, ticket: Ticket, state: str) -> None:
+        """Change the state of a ticket, and have this round look at its gate."""
+        if ticket.state != state:
+            self.touch(ticket, vacated=ticket.state in (Ticket.State.HOLDING, Ticket.State.DEAD))
+            self.update(ticket, state=state)
+
+    def set_result(self, ticket: Ticket, result: Any) -> None:
+        """Store a member's result, which is a text or an expression."""
+        self._results[result].append(ticket.id)
 
     def delete(self, ticket: Ticket) -> None:
         """Delete a ticket."""
-        self._deleted.add(ticket.id)
+        if not ticket.id:
+            self._created.remove(ticket)
+        else:
+            self._deleted.add(ticket.id)
 
     def mark_gated(self, entry: Entry) -> None:
         """Have changes to a job reported from now on."""
         entry.gated = True
         self._marked.append(entry.id)
 
-    def reschedule(self, entry: Entry, due: datetime, *, park: bool) -> None:
-        """Set when a job is due, and park or admit it."""
-        delay = max((due - self.now).total_seconds(), 0.0)
-        entry.available_at = blocked_time(due) if park else due
-        self._rescheduled[entry] = blocked_delay(delay) if park else delay
+    def reschedule(self, entry: Entry, due: datetime, *, block: bool) -> None:
+        """Set when a job is due, and block or admit it."""
+        available_at = blocked_time(due) if block else due
+        if available_at != entry.available_at:
+            entry.available_at = available_at
+            self._placed.add(entry)
+
+    def amend(self, entry: Entry, **values: Any) -> None:
+        """Change the `priority`, `expires_at` or `created_at` of a ready job."""
+        for name, value in values.items():
+            if getattr(entry, name) != value:
+                setattr(entry, name, value)
+                self._amended.add(entry)
 
     def drop(self, entry: Entry, reason: Exception, merged_into: int | None) -> None:
         """Cancel a blocked job."""
-        failure = Failure.of(reason)
         entry.state, entry.merged_into, entry.finished_at = State.CANCELLED, merged_into, self.now
         self._dropped.append(
-            (entry.id, entry.fence, failure.error_class, failure.message, merged_into)
+            endings.Dropped(entry.id, entry.fence, entry.queue, reason, merged_into)
         )
 
     def flush(self) -> None:
         """Write the changes."""
-        groups = defaultdict(list)
-        for pk, values in self._updated.items():
-            if pk not in self._deleted:
-                groups[frozenset(values.items())].append(pk)
-        for items, ids in groups.items():
-            self.tickets.filter(pk__in=ids).update(**dict(items))
+        self._flush_tickets()
+        self._flush_jobs()
+        self._reset()
+
+    def _flush_tickets(self) -> None:
+        updated = {pk: values for pk, values in self._updated.items() if pk not in self._deleted}
+        sql.update_tickets(self.connection, updated)
+        for result, ids in self._results.items():
+            self.tickets.filter(pk__in=ids).update(result=result)
         if self._deleted:
             self.dialect.delete_rows(self.connection, Ticket, self._deleted)
-        if self._created:
+        if not self._created:
+            return
+        if self.connection.features.can_return_rows_from_bulk_insert:
             self.tickets.bulk_create(self._created)
+            return
+        # The ticket of a job may be changed again in this round, so it needs its id.
+        self.tickets.bulk_create([ticket for ticket in self._created if ticket.job is None])
+        for ticket in self._created:
+            if ticket.job is not None:
+                ticket.save(using=self.alias, force_insert=True)
+
+    def _flush_jobs(self) -> None:
         if self._marked:
             self.dialect.update(self.jobs, self._marked, {"gated": True})
-        if self._rescheduled:
-            rows = [(entry.id, entry.fence, delay) for entry, delay in self._rescheduled.items()]
-            self.dialect.move(self.connection, RESCHEDULE, rows)
-            announce(
-                self.connection, {one.queue for one in self._rescheduled if not one.is_blocked_time}
-            )
+        rows: list[sql.Row] = [
+            (one.id, one.fence, one.priority, *map(self._text, (one.expires_at, one.created_at)))
+            for one in self._amended
+        ]
+        if rows:
+            self.dialect.move(self.connection, AMEND, rows)
+        if rows := [(one.id, one.fence, self._text(one.available_at)) for one in self._placed]:
+            self.dialect.move(self.connection, PLACE, rows)
+        if queues := {one.queue for one in self._placed | self._amended if not one.is_blocked}:
+            announce(self.connection, queues)
         if self._dropped:
-            dropped = self.dialect.move(self.connection, DROP, self._dropped)
-            endings.ended(self.alias, State.CANCELLED, list(dropped))
-        self._reset()
+            endings.drop(self.alias, self._dropped)
+
+    def _text(self, time: datetime | None) -> str | None:
+        return None if time is None else str(_AVAILABLE_AT.get_db_prep_value(time, self.connection))

@@ -6,7 +6,8 @@ of a cancelled job may still be running.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Sequence
+from collections import defaultdict
+from collections.abc import Callable, Collection, Iterable, Sequence
 from datetime import datetime, timedelta
 from typing import Any
 
@@ -16,42 +17,71 @@ from ... import sql
 from ...clock import Now
 from ...models import BLOCKED_OFFSET, FENCE_LIMIT, SETTLED, Job, State, Ticket
 from ...values.arguments import CENTURY, EARLIEST
-from ..moves import ENDINGS, INTERRUPT, RELEASE, RESCHEDULE, RETRY, SNOOZE, Outcome
+from ..moves import ENDINGS, RELEASE, RESCHEDULE, SNOOZE, Outcome
 from ..notifications import announce
 
 # The `gated` column of some jobs, by id.
 Gated = dict[int, bool | None]
-# Longer delays are shortened to this, so that a parked time stays before the year 10000.
+# Longer delays are shortened to this, so that a blocked time stays before the year 10000.
 MAX_DELAY = 5 * CENTURY
 
 
 def blocked_delay(seconds: float) -> float:
-    """Return the delay that parks a job which is due in `seconds`."""
+    """Return the delay that blocks a job which is due in `seconds`."""
     return min(seconds, MAX_DELAY) + BLOCKED_OFFSET.total_seconds()
 
 
 def blocked_time(due: datetime) -> datetime:
-    """Return the `available_at` that parks a job which is due at this time."""
+    """Return the `available_at` that blocks a job which is due at this time."""
     return EARLIEST + min(due - EARLIEST, timedelta(seconds=MAX_DELAY)) + BLOCKED_OFFSET
 
 
-def settled(alias: str, outcomes: Sequence[Outcome]) -> None:
-    """Report verdicts on gated jobs, all with the same move, that have just been applied."""
-    move, connection = outcomes[0].move, connections[alias]
-    if move is RELEASE:
+def load_slots(alias: str, jobs: Iterable[Job]) -> None:
+    """Set `slot_tickets` on the gated jobs that don't have it yet, with one query."""
+    if not (missing := [job for job in jobs if job.gated and job.slot_tickets is None]):
         return
-    if move in (RETRY, SNOOZE, INTERRUPT):
-        # The next attempt needs a new slot of its rate, so no claim may see the job before.
-        rated = _with_tickets(alias, [each.job.id for each in outcomes], [Ticket.Kind.RATE])
-        rows = [
-            (
-                job.id,
-                (job.lease_fence + 1) % FENCE_LIMIT,
-                blocked_delay(each.values.get("delay", 0)),
-            )
-            for each in outcomes
-            if (job := each.job).id in rated
-        ]
+    tickets = Ticket.objects.using(alias).filter(
+        job__in=[job.id for job in missing], kind__in=Ticket.PER_ATTEMPT
+    )
+    found = defaultdict(list)
+    for ticket in sorted(tickets.defer("result"), key=lambda ticket: ticket.id):
+        if ticket.is_slot:
+            found[ticket.job].append(ticket)
+    for job in missing:
+        job.slot_tickets = found[job.id]
+
+
+def _needing_slots(alias: str, outcomes: Sequence[Outcome]) -> list[Outcome]:
+    """Return the outcomes after which a job has to wait for its limits and rates again."""
+    move = outcomes[0].move
+    if move is RELEASE:
+        # It keeps the slot of its rate, unless a round has already counted that as used.
+        tickets = Ticket.objects.using(alias).filter(
+            job__in=[each.job.id for each in outcomes], kind=Ticket.Kind.RATE
+        )
+        spent = set(tickets.exclude(state=Ticket.State.HOLDING).values_list("job", flat=True))
+        return [each for each in outcomes if each.job.id in spent]
+    # Each attempt counts towards a rate. A job that snoozes also makes room at its limits.
+    kinds = Ticket.PER_ATTEMPT if move is SNOOZE else [Ticket.Kind.RATE]
+    return [
+        each
+        for each in outcomes
+        if move.name not in ENDINGS
+        and any(one.kind in kinds for one in each.job.slot_tickets or ())
+    ]
+
+
+def settled(alias: str, outcomes: Sequence[Outcome]) -> None:
+    """Report outcomes of gated jobs, all with the same move, that have just been applied."""
+    move, connection = outcomes[0].move, connections[alias]
+    load_slots(alias, [each.job for each in outcomes])
+    rows = [
+        (job.id, (job.lease_fence + 1) % FENCE_LIMIT, blocked_delay(each.values.get("delay", 0)))
+        for each in _needing_slots(alias, outcomes)
+        for job in [each.job]
+    ]
+    if rows:
+        # No claim may see these jobs before a round has.
         sql.dialect(connection).move(connection, RESCHEDULE, rows)
     state = Ticket.State(ENDINGS.get(move.name, Ticket.State.PENDING))
     sql.insert_events(connection, [each.job.id for each in outcomes], state)

@@ -9,43 +9,50 @@ from __future__ import annotations
 import math
 from collections import deque
 from collections.abc import Iterable
-from datetime import datetime
+from datetime import datetime, timedelta
 
-from django.db.models import Case, F, OuterRef, Subquery, Value, When
+from django.db.models import Case, Exists, F, OuterRef, Subquery, Value, When
 
 from ...clock import Ahead, Now, monotonic
 from ...fields import KeyField
-from ...models import BLOCKED_TIME, Job, State, Ticket
+from ...models import BLOCKED_TIME, Job, QueueControl, State, Ticket
+from ...models.tickets import QUEUE_PREFIX, SLOT_PREFIXES
 from ..repeats import repeated
 from .admission import ROUND_SIZE, run_round
-from .tracking import DUE_SOON
+from .controls import forget_keys
+from .slots import DUE_SOON
 
 # Seconds until the next try while another process runs a round.
 LOCKED_INTERVAL = 0.01
 # Seconds between two pages of each sweep. Holders and members are swept apart from all tickets
 # (None), so that a backlog doesn't delay them.
 SWEEPS = {Ticket.State.HOLDING: 0.25, Ticket.State.PENDING: 0.25, None: 1.0}
+# Seconds between two searches for keys to forget.
+FORGET_INTERVAL = 60.0
 # The tickets that keep other jobs waiting if they are stale.
 BLOCKING = (Ticket.State.HOLDING, Ticket.State.PENDING, Ticket.State.DEAD)
 
+_IS_PAUSED = Exists(QueueControl.objects.filter(queue=OuterRef("queue")))
 _STATUS = Case(
     When(state=State.READY, available_at__gte=BLOCKED_TIME, then=Value("parked")),
     When(state=State.READY, available_at__gt=Ahead(DUE_SOON.total_seconds()), then=Value("later")),
+    When(_IS_PAUSED, state=State.READY, then=Value("paused")),
     default=F("state"),
     output_field=KeyField(),
 )
 _JOB_STATUS = Subquery(Job.objects.filter(pk=OuterRef("job")).values_list(_STATUS))
-_UNFINISHED = {"parked", "later", State.READY, State.LEASED}
+_UNFINISHED = {"parked", "later", "paused", State.READY, State.LEASED}
 # The statuses of a job that agree with each state of its ticket.
 _EXPECTED: dict[str, set[str]] = {
     Ticket.State.IDLE: {"parked", State.DEAD, State.CANCELLED},
     Ticket.State.WAITING: {"parked"},
     Ticket.State.HOLDING: _UNFINISHED,
-    Ticket.State.PASSED: {*_UNFINISHED, State.DEAD, State.CANCELLED},
+    Ticket.State.PASSED: {*_UNFINISHED, State.DONE, State.DEAD, State.CANCELLED},
     Ticket.State.PENDING: _UNFINISHED,
     Ticket.State.DONE: {State.DONE},
     Ticket.State.DEAD: {State.DEAD},
     Ticket.State.CANCELLED: {State.CANCELLED},
+    Ticket.State.SKIPPED: {State.CANCELLED},
 }
 
 
@@ -60,6 +67,13 @@ class Gatekeeper:
         self._sweep_at = dict.fromkeys(SWEEPS, -math.inf)
         self._cursors = dict.fromkeys(SWEEPS, 0)
         self._stale: set[int] = set()
+        self._starts: dict[tuple[int, int], datetime] = {}
+        self._has_orphans = True
+        self._forget_at = -math.inf
+
+    def note_started(self, job: Job, seconds: float = 0.0) -> None:
+        """Remember that a job has started within `seconds` of its lease, for its rates."""
+        self._starts[job.id, job.lease_fence] = job.leased_at + timedelta(seconds=seconds)
 
     def note_settled(self, jobs: Iterable[Job]) -> None:
         """Remember the jobs without gates: one may have become a parent after it was leased."""
@@ -79,11 +93,14 @@ class Gatekeeper:
                 stale, self._cursors[state] = self._sweep(state, self._cursors[state])
                 has_backlog = len(stale) > ROUND_SIZE // 2
                 self._sweep_at[state] = monotonic() + (0 if has_backlog else interval * peers)
-                ids |= stale
-        if not ids and (seconds := self._seconds_to_next_check()) > 0:
+                ids |= stale | (self._tidy_up() if state is None else set())
+        starts = self._starts.copy()
+        if not (ids or starts) and (seconds := self._seconds_to_next_check()) > 0:
             self.due_at = monotonic() + seconds
             return False
-        has_run = run_round(self.alias, ids)
+        has_run = run_round(self.alias, ids, starts)
+        for key in starts if has_run else ():
+            self._starts.pop(key, None)
         self._stale = set() if has_run else ids
         self.due_at = monotonic() + (0 if has_run else LOCKED_INTERVAL)
         return True
@@ -92,13 +109,46 @@ class Gatekeeper:
         """Return whether a round is needed now, after sweeping all tickets in these states."""
         if self._stale or self._seconds_to_next_check() <= 0:
             return True
-        for state in states:
+        if self._has_orphans:
+            self._stale = self._orphans()
+        for state in () if self._stale else states:
             self._stale, cursor = self._sweep(state, 0)
             while cursor and not self._stale:
                 self._stale, cursor = self._sweep(state, cursor)
             if self._stale:
                 return True
-        return False
+        return bool(self._stale)
+
+    def _tidy_up(self) -> set[int]:
+        """Forget unused keys, and return jobs that the sweeps would take too long to reach."""
+        if monotonic() >= self._forget_at and forget_keys(self.alias, ROUND_SIZE) < ROUND_SIZE:
+            self._forget_at = monotonic() + FORGET_INTERVAL
+        return self._orphans() | self._resumed()
+
+    def _orphans(self) -> set[int]:
+        """Return pruned jobs that still have tickets, until none are left from before the start.
+
+        A worker that only runs briefly sweeps the same first page every time.
+        """
+        if not self._has_orphans:
+            return set()
+        tickets = Ticket.objects.using(self.alias).filter(job__isnull=False, check_at=None)
+        orphans = tickets.exclude(Exists(Job.objects.filter(pk=OuterRef("job"))))
+        found = list(orphans.values_list("job", flat=True)[:ROUND_SIZE])
+        self._has_orphans = len(found) == ROUND_SIZE
+        if self._has_orphans:
+            self._sweep_at[None] = -math.inf
+        return set(found)
+
+    def _resumed(self) -> set[int]:
+        """Return a job of each queue that was resumed without an event."""
+        tickets = Ticket.objects.using(self.alias).filter(gate__lt=f"{QUEUE_PREFIX[:-1]};")
+        rows = tickets.filter(job__isnull=False).order_by("gate").values_list("gate", "job")
+        first, gate = {}, QUEUE_PREFIX
+        while row := rows.filter(gate__gt=gate).first():
+            gate, first[row[0].removeprefix(QUEUE_PREFIX)] = row
+        paused = QueueControl.objects.using(self.alias).filter(queue__in=first)
+        return {first[queue] for queue in first.keys() - set(paused.values_list("pk", flat=True))}
 
     def _seconds_to_next_check(self) -> float:
         checks = Ticket.objects.using(self.alias).filter(check_at__isnull=False)
@@ -117,16 +167,29 @@ class Gatekeeper:
         tickets = Ticket.objects.using(self.alias).filter(pk__gt=cursor)
         if state is not None:
             tickets = tickets.filter(state=state)
-        columns = ("pk", "job", "kind", "state", "check_at", _JOB_STATUS)
+        columns = ("pk", "job", "gate", "kind", "state", "check_at", _JOB_STATUS)
         rows = list(tickets.order_by("pk").values_list(*columns)[:ROUND_SIZE])
         stale = {job for _, job, *rest in rows if job is not None and _is_stale(*rest)}
         return stale, rows[-1][0] if len(rows) == ROUND_SIZE else 0
 
 
-def _is_stale(kind: str, state: str, check_at: datetime | None, status: str | None) -> bool:
+def _is_stale(
+    gate: str, kind: str, state: str, check_at: datetime | None, status: str | None
+) -> bool:
     if check_at is not None and kind not in Ticket.STAGES:
         # An event, or a member that is new or has outlived its job.
         return False
-    if status == "later" and kind in Ticket.PER_ATTEMPT:
+    if kind in Ticket.PER_ATTEMPT and status in ("later", "paused"):
+        return True
+    if gate.startswith(SLOT_PREFIXES):
+        is_rate = kind == Ticket.Kind.RATE
+        if state == Ticket.State.IDLE and is_rate and status == State.LEASED:
+            # Its job has been running for longer than the period.
+            return False
+        is_temporary = status == "parked" or (is_rate and status == State.LEASED)
+        if state == Ticket.State.HOLDING and is_temporary:
+            return check_at is None
+    elif kind == Ticket.Kind.LIMIT and status != "parked":
+        # Only a blocked job needs a turn.
         return True
     return status not in _EXPECTED.get(state, ())

@@ -2,21 +2,28 @@
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Iterator, Sequence
 from dataclasses import replace
+from functools import lru_cache
 from itertools import islice
 from typing import Any
 
 from ... import conf, sql
 from ...clock import Ahead, Now
-from ...exceptions import QueueError
-from ...gates import Gates
+from ...exceptions import NobrokerError, QueueError
+from ...gates import POLICY_OPTIONS, Gates, Limit, Rate, check_distinct, key_fields, override
 from ...models import Batch, Job, State, Ticket
 from ...values.arguments import seconds_of
-from .events import blocked_delay, blocked_time
-from .keys import Keys
+from . import joining
+from .events import MAX_DELAY, blocked_delay, blocked_time
+from .keys import Keys, turn_gates
+
+logger = logging.getLogger("django_nobroker")
 
 Kind = Ticket.Kind
+# For each gate of some jobs: the values of its tickets, and its name for each job.
+Keyed = list[tuple[dict[str, Any], list[str]]]
 CHUNK_SIZE = 500
 # With a shorter KEEP_DONE, a job can succeed and be deleted before any round has seen it.
 SHORT_RETENTION = 60.0
@@ -45,12 +52,12 @@ class Issuer:
             if (jobs := [item for item in items if not isinstance(item, Batch)])
         }
         if gates.batch is not None:
-            self._check_open(self._checked_batch(gates.batch))
+            self._checked_batch(gates.batch)
             parents = {pk for found in self.parents.values() for pk, _ in found}
             self._check_cycle(gates.batch, parents)
 
     def rows(self) -> sql.NewJobs:
-        """Return the jobs to insert: parked, unless they are only members of a batch."""
+        """Return the jobs to insert: blocked, unless they are only members of a batch."""
         new = self.new.with_columns(gated=True)
         if not (self.keyed or self.parents or self.batches):
             return new
@@ -59,12 +66,23 @@ class Issuer:
         debounce = self.gates.unique and self.gates.unique.debounce
         return replace(new, delay=blocked_delay(seconds_of(debounce or max(new.delay, 0), "delay")))
 
+    def join(self) -> None:
+        """Check that the batch accepts the jobs, in the transaction that will insert them."""
+        if (batch := self.gates.batch) is not None and not (batch.is_open or joining.join(batch)):
+            raise self._error(
+                f"batch {batch.id} is closed. Add members inside its `with` block, or from a "
+                "running member with batch=job.batch"
+            )
+
     def issue(self, jobs: Sequence[Job]) -> None:
         """Insert the tickets, in the transaction that has inserted the jobs."""
         tickets = self._tickets(jobs) if jobs[0].created else self._tickets_for_existing(jobs[0])
         while chunk := list(islice(tickets, CHUNK_SIZE)):
             self.tickets.bulk_create(chunk)
+        if self.gates.batch is not None:
+            joining.save(self.gates.batch)
         for _, batch in self.batches:
+            joining.save(batch)
             batch.close()
 
     def _tickets(self, jobs: Sequence[Job]) -> Iterator[Ticket]:
@@ -74,21 +92,30 @@ class Issuer:
                 yield _member(parent, gate, assume_done, check_at=Now())
         waits += [(kind, batch.gate) for kind, batch in self.batches]
         waits.sort(key=lambda wait: Ticket.STAGES.index(wait[0]))
-        # One check per gate is enough, unless each job needs a timer.
-        needs_timer = _is_delayed(self.new) or "expires_at" in self.new.columns
-        checked = set()
+        checked: set[str] = set()
         for index, job in enumerate(jobs):
             if self.gates.batch is not None:
                 yield _member(job.id, self.gates.batch.gate, _is_short_lived(self.queue))
             stages = [{"kind": kind, "gate": gate} for kind, gate in waits]
             stages += [{**values, "gate": names[index]} for values, names in self.keyed]
-            for position, values in enumerate(stages):
-                ticket = Ticket(job=job.id, state=Ticket.State.IDLE, **values)
-                if position == 0:
-                    ticket.state = Ticket.State.WAITING
-                    ticket.check_at = Now() if needs_timer or ticket.gate not in checked else None
-                    checked.add(ticket.gate)
-                yield ticket
+            tickets = [Ticket(job=job.id, state=Ticket.State.IDLE, **values) for values in stages]
+            if tickets:
+                # One check per gate is enough: a round finds the other jobs in its line.
+                gates = {ticket.gate for ticket in tickets}
+                self._line_up(tickets[0], check=not gates <= checked)
+                checked |= gates
+            yield from tickets
+
+    def _line_up(self, ticket: Ticket, *, check: bool) -> None:
+        """Put a job in line at its first gate, or have a round do that when it is due."""
+        new = self.new
+        if ticket.kind in Ticket.PER_ATTEMPT and _is_delayed(new):
+            ticket.check_at = new.run_after or Ahead(min(new.delay, MAX_DELAY))
+        else:
+            ticket.state, ticket.check_at = Ticket.State.WAITING, new.columns.get("expires_at")
+            ticket.rank, ticket.reached_at = -new.columns.get("priority", 0), Now()
+        if check:
+            ticket.check_at = Now()
 
     def _tickets_for_existing(self, job: Job) -> Iterator[Ticket]:
         """A job found by its job_id keeps its gates, but the batch has to wait for it."""
@@ -130,8 +157,8 @@ class Issuer:
         elif hasattr(parent, "task") and hasattr(parent, "enqueued_at"):
             pk, queue = parent.id, parent.task.queue_name
             alias = getattr(parent.task.get_backend(), "database", None)
-        elif type(parent) is int:
-            pk, queue, alias = parent, None, self.alias
+        elif type(parent) is int or (isinstance(parent, str) and _is_id(parent)):
+            pk, queue, alias = int(parent), None, self.alias
         else:
             raise self._error(
                 f"'after' accepts jobs, job IDs, task results and batches, not {parent!r:.80}"
@@ -147,20 +174,9 @@ class Issuer:
             raise self._error(f"batch must be a Batch, not {batch!r:.80}")
         if batch.alias != self.alias:
             raise self._error(f"its batch is in another database. Use Batch(using={self.alias!r})")
-        if not batch.created and not batch.tickets.exists():
+        if not batch.created and not batch.exists():
             raise self._error(f"batch {batch.id} doesn't exist. It may have been rolled back")
         return batch
-
-    def _check_open(self, batch: Batch) -> None:
-        if batch.is_open:
-            return
-        running = Job.objects.using(self.alias).filter(state=State.LEASED).values("pk")
-        # In any state: a requeued member can start before a round has updated its ticket.
-        if not batch.tickets.filter(state__in=Ticket.MEMBER_STATES, job__in=running).exists():
-            raise self._error(
-                f"batch {batch.id} is closed. Add members inside its `with` block, or from a "
-                "running member with batch=job.batch"
-            )
 
     def _check_cycle(self, batch: Batch, parents: set[int]) -> None:
         """Refuse a member that waits for its own batch, directly or through other jobs."""
@@ -180,20 +196,18 @@ class Issuer:
         return QueueError(f"The job was not enqueued in queue {self.queue}: {problem}.")
 
 
-def keyed_tickets(
-    gates: Gates, new: sql.NewJobs, texts: Sequence[str]
-) -> list[tuple[dict[str, Any], list[str]]]:
+def keyed_tickets(gates: Gates, new: sql.NewJobs, texts: Sequence[str]) -> Keyed:
     """Return, for each option with a key, the columns of its tickets and each job's gate.
 
     Sends no query. Raises QueueError if the options don't fit the jobs.
     """
     keys = Keys(new.columns)
-    found = []
+    found: Keyed = []
 
     def add(kind: str, key: str | None, **values: Any) -> None:
         found.append(({"kind": kind, **values}, [keys.gate(kind, key, text) for text in texts]))
 
-    unique, limit, rate = gates.unique, gates.limit, gates.rate
+    unique = gates.unique
     if _is_delayed(new) and (gates.ordered or (unique and unique.debounce)):
         option = "ordered" if gates.ordered else "debounce"
         raise QueueError(f"{option} cannot be combined with delay or run_after ({keys.default}).")
@@ -203,17 +217,82 @@ def keyed_tickets(
         add(Kind.UNIQUE, unique.key, mode=mode, deadline=deadline)
     if gates.ordered:
         add(Kind.ORDERED, gates.ordered)
-    if limit:
-        add(Kind.LIMIT, limit.key, slots=limit.count)
-    if rate:
-        add(Kind.RATE, rate.key, slots=rate.count, period=seconds_of(rate.per, "per"))
-    return found
+    return found + _slot_tickets(gates, new, keys, texts)
+
+
+def _slot_tickets(gates: Gates, new: sql.NewJobs, keys: Keys, texts: Sequence[str]) -> Keyed:
+    """Return the tickets for limits and rates, the narrowest first, after those for their turns."""
+    options: list[Limit | Rate] = [*gates.limits, *gates.rates]
+    # A key that names more arguments is shared by fewer jobs.
+    options.sort(key=lambda one: (-len(key_fields(one.key)), isinstance(one, Rate), one.count))
+    slots: Keyed = []
+    for option in options:
+        values: dict[str, Any] = {"kind": Kind.LIMIT, "slots": option.count}
+        if isinstance(option, Rate):
+            values |= {"kind": Kind.RATE, "period": seconds_of(option.per, "per")}
+        slots.append((values, [keys.gate(values["kind"], option.key, text) for text in texts]))
+    if len(slots) < 2:
+        return slots
+    by_job = list(zip(*(names for _, names in slots), strict=True))
+    turns = {}
+    for names in set(by_job):
+        for kind in Ticket.PER_ATTEMPT:
+            named = [name.partition(":") for name in names]
+            check_distinct(kind, [key for prefix, _, key in named if prefix == kind])
+        turns[names] = turn_gates(new.columns["queue"], new.columns.get("priority", 0), names)
+    return [
+        (
+            {"kind": Kind.LIMIT, "slots": min(option.count for option in options[index:])},
+            [turns[names][index] for names in by_job],
+        )
+        for index in range(len(slots) - 1)
+    ] + slots
+
+
+def resolve(gates: Gates | None, new: sql.NewJobs, texts: Sequence[str]) -> Gates | None:
+    """Return the gates of new jobs: their own, and for each other option that of their queue."""
+    queue, task = new.columns["queue"], new.columns["task"]
+    defaults = conf.current().options(queue).gates
+    if defaults is None or not task:
+        return override(defaults, gates)
+    # The whole queue shares a limit or rate without a key.
+    default_key = f"queue {queue}"
+    options = vars(defaults) | {
+        "limit": [replace(one, key=one.key or default_key) for one in defaults.limits],
+        "rate": [replace(one, key=one.key or default_key) for one in defaults.rates],
+    }
+    for name in POLICY_OPTIONS:
+        if options[name] and getattr(gates, name, None) is None:
+            try:
+                merged = replace(gates or Gates(), **{name: options[name]})
+                keyed_tickets(Gates(**{name: options[name]}), new, texts)
+                gates = merged
+            except NobrokerError as error:
+                _warn_once(queue, task, name, str(error))
+    return gates
+
+
+@lru_cache(maxsize=1000)
+def _warn_once(queue: str, task: str, option: str, problem: str) -> None:
+    logger.warning(
+        "The %s in the GATES of queue %s doesn't apply to %s. %s Give the task its own %s, or "
+        "set it to False.",
+        *(option, queue, task, problem, option),
+        extra={"queue": queue},
+    )
 
 
 def _member(job: int, gate: str, assume_done: bool, **values: Any) -> Ticket:
     mode = Ticket.Mode.ASSUME_DONE if assume_done else ""
     state = Ticket.State.PENDING
-    return Ticket(job=job, gate=gate, kind=Kind.MEMBER, state=state, mode=mode, **values)
+    return Ticket(
+        job=job, gate=gate, kind=Kind.MEMBER, state=state, mode=mode, reached_at=Now(), **values
+    )
+
+
+def _is_id(text: str) -> bool:
+    """Return whether a string is a job's ID, as in `TaskResult.id`."""
+    return text.isascii() and text.isdecimal() and len(text) < 20
 
 
 def _is_delayed(new: sql.NewJobs) -> bool:

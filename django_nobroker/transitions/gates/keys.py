@@ -5,14 +5,14 @@ from __future__ import annotations
 import hashlib
 import inspect
 import json
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from functools import cached_property
 from string import Formatter
 from typing import Any
 
 from ... import conf, tasks
 from ...exceptions import QueueError
-from ...models.tickets import GATE_LENGTH
+from ...models.tickets import GATE_LENGTH, SLOT_PREFIXES, TURN_PREFIX, Ticket
 from ...tasks.calls import signature_of
 from ...values import masks, payloads
 from ...values.arguments import plain_signature
@@ -34,14 +34,10 @@ class Keys(Formatter):
             key = self.default
         elif "{" in key or "}" in key:
             key = self._fill(key, self._arguments(text))
-        name = f"{kind}:{key}"
         if kind == "unique" and self.tenant is not None:
             # The same arguments name different objects in another tenant's schema.
-            name += f" (tenant {self.tenant})"
-        if len(name) > GATE_LENGTH or not name.isprintable():
-            suffix = f"… {_digest(name)}"
-            name = "".join(filter(str.isprintable, name))[: GATE_LENGTH - len(suffix)] + suffix
-        return name
+            key += f" (tenant {self.tenant})"
+        return gate_name(kind, key)
 
     def get_field(self, field_name: str, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Any:
         value, used = super().get_field(field_name, args, kwargs)
@@ -86,6 +82,29 @@ class Keys(Formatter):
             inner = [*plain_signature(inspect.unwrap(task.func)).parameters.values()]
             return inspect.Signature(inner[task.takes_context :])
         return signature
+
+
+def gate_name(kind: str, key: str) -> str:
+    """Return the name of the gate for a formatted key."""
+    name = f"{kind}:{key}"
+    if len(name) > GATE_LENGTH or not name.isprintable():
+        suffix = f"… {_digest(name)}"
+        name = "".join(filter(str.isprintable, name))[: GATE_LENGTH - len(suffix)] + suffix
+    return name
+
+
+def slot_gates(key: str) -> Iterator[list[str]]:
+    """Yield the gates that a key may stand for: "rate:erp" is one, else a limit's and a rate's."""
+    if key.startswith(SLOT_PREFIXES):
+        yield [gate_name(*key.split(":", 1))]
+    yield [gate_name(kind, key) for kind in Ticket.PER_ATTEMPT]
+
+
+def turn_gates(queue: str, priority: int, gates: Sequence[str]) -> list[str]:
+    """Return the turns of a job with these limits and rates: one before each but the last."""
+    return [
+        TURN_PREFIX + _digest([queue, priority, *gates[start:]]) for start in range(len(gates) - 1)
+    ]
 
 
 def _canonical(value: Any) -> str:

@@ -1,4 +1,4 @@
-"""Keeps tickets in step with their jobs: takes and frees slots, and puts jobs in line.
+"""Keeps tickets in step with their jobs: takes and frees keys, and puts jobs in line.
 
 Every rule derives a ticket from the current row of its job. So it doesn't matter who changed the
 job, or how often since the last round.
@@ -6,43 +6,45 @@ job, or how often since the last round.
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
 from datetime import datetime, timedelta
+from itertools import chain
 
 from ... import conf
-from ...clock import Ahead
 from ...exceptions import JobExpired
 from ...models import UNFINISHED, State, Ticket
-from .changes import JOB_RESULT, Changes, Entry
+from ...sql import Line
+from .capacities import Capacities
+from .changes import RETRY_AFTER, Changes, Entry, Waiter
+from .dependencies import Members
+from .slots import DUE_SOON, HOLDING, IDLE, WAITING, Slots
 
 Kind = Ticket.Kind
-IDLE, WAITING, HOLDING = Ticket.State.IDLE, Ticket.State.WAITING, Ticket.State.HOLDING
-# A job that is due within this time may hold slots: giving them up for less isn't worth it.
-DUE_SOON = timedelta(seconds=0.5)
-# When to return to a job that another transaction has locked.
-RETRY_AFTER = timedelta(seconds=0.05)
-# A worker starts a job within this time of claiming it, or gives it back.
-START_DELAY = timedelta(seconds=1)
-# How long the ticket of a member outlives its job, at least.
-KEEP_MEMBERS = timedelta(days=1)
+# When running jobs have started at the latest, by the id and the fence of each.
+Starts = Mapping[tuple[int, int], datetime]
 
 
 class Tracker:
     """The jobs that a round has loaded. Their tickets are always up to date, unless `is_busy`."""
 
-    def __init__(self, changes: Changes) -> None:
+    def __init__(self, changes: Changes, size: int, starts: Starts) -> None:
         self.changes = changes
         self.now = changes.now
+        # About how many jobs the round handles in each of its steps.
+        self.size = size
+        self.starts = starts
+        self.capacities = Capacities(changes)
+        self.slots = Slots(changes, self.capacities)
+        self.members = Members(changes)
         self.entries: dict[int, Entry] = {}
         # The holders of Unique(until="finished") keys that this round found done, by gate.
         self.finished: dict[str, Entry] = {}
-        # Members that have been kept for KEEP_MEMBERS.
-        self.outdated: list[Ticket] = []
 
     def load(self, ids: Iterable[int]) -> None:
         """Read the jobs that aren't loaded yet, and correct their tickets."""
         entries = self.changes.read(set(ids) - self.entries.keys() - {0})
         self.entries |= entries
+        self.capacities.learn([ticket for entry in entries.values() for ticket in entry.slots])
         for entry in entries.values():
             if not entry.is_busy:
                 self._correct(entry)
@@ -51,21 +53,52 @@ class Tracker:
                 self.changes.update(ticket, check_at=self.now + RETRY_AFTER)
                 if ticket.kind == Kind.MEMBER and entry.state in UNFINISHED:
                     # It may have been requeued: its dependants must not act on the old outcome.
-                    self._set_state(ticket, Ticket.State.PENDING)
+                    self.changes.set_state(ticket, Ticket.State.PENDING)
+
+    def waiters(self, lines: list[Line]) -> dict[Line, list[Waiter]]:
+        """Return the jobs that still wait in each line. Nobody overtakes a locked job."""
+        found = self.changes.read_lines(lines)
+        self.load(chain(*found.values()))
+        waiters: dict[Line, list[Waiter]] = {}
+        for line, ids in found.items():
+            for entry in map(self.entries.__getitem__, ids):
+                if entry.is_busy:
+                    break
+                ticket = entry.next_ticket()
+                if ticket and (ticket.gate, ticket.kind, ticket.state) == line[:3]:
+                    waiters.setdefault(line, []).append((entry, ticket))
+        return waiters
 
     def let_pass(self, entry: Entry, ticket: Ticket) -> None:
         """Move a job through a gate, to its next gate or into its lane."""
         self._take(ticket)
-        self._advance(entry)
+        self.advance(entry)
 
     def cancel(self, entry: Entry, reason: Exception, merged_into: int | None = None) -> None:
         """Cancel a blocked job."""
         self.changes.drop(entry, reason, merged_into)
         self._correct(entry)
 
-    def remind(self, ticket: Ticket, when: datetime) -> None:
-        """Have a round look at a ticket no later than `when`."""
-        self.changes.update(ticket, check_at=min(when, ticket.check_at or when))
+    def advance(self, entry: Entry) -> None:
+        """Put a ready job in line at its next gate, or admit it if there is none."""
+        ticket = entry.next_ticket()
+        needed = ticket or next((one for one in entry.slots if one.state != HOLDING), None)
+        # A job that needs no slot keeps its place in its queue.
+        self.changes.reschedule(entry, entry.due_at, block=needed is not None)
+        if needed is None:
+            return
+        expires_at = entry.expires_at if entry.started_at is None else None
+        if expires_at is not None and expires_at <= self.now:
+            self.cancel(entry, JobExpired("the job expired before it started"))
+            return
+        if ticket is not None:
+            self.changes.set_state(ticket, WAITING)
+        elif entry.due_at > self.now + DUE_SOON:
+            self.changes.remind(needed, entry.due_at)
+        else:
+            self.slots.line_up(entry)
+        if expires_at is not None:
+            self.changes.remind(needed, expires_at)
 
     def _correct(self, entry: Entry) -> None:
         events = entry.of_kind(Kind.EVENT)
@@ -73,23 +106,33 @@ class Tracker:
         if entry.state in UNFINISHED or not self.changes.is_partial:
             for event in events:
                 self.changes.delete(event)
-        for ticket in entry.of_kind(Kind.MEMBER):
-            self._correct_member(entry, ticket, events)
-        stages = entry.of_kind(*Ticket.STAGES)
+        self.members.correct(entry, events)
+        if not (stages := entry.of_kind(*Ticket.STAGES)):
+            return
+        self._clear_checks(entry, stages, has_events=bool(events))
         running_until = self._running_until(entry, events)
-        for ticket in stages:
-            is_due = self._is_due(ticket)
-            if ticket.state == WAITING and (events or is_due or not entry.is_blocked_time):
-                self.changes.touch(ticket)
-            if is_due or entry.state != State.READY:
-                self.changes.update(ticket, check_at=None)
+        for ticket in entry.of_kind(*Ticket.PER_JOB):
             self._correct_stage(entry, ticket, running_until)
-        if entry.state == State.READY and stages:
-            has_returned = entry.is_blocked_time and entry.next_ticket() is None
-            if has_returned or entry.due_at > self.now + DUE_SOON:
-                for ticket in entry.of_kind(*Ticket.PER_ATTEMPT):
-                    self._release(entry, ticket)
-            self._advance(entry)
+        if entry.slots:
+            self._correct_slots(entry, running_until)
+        if entry.state == State.READY:
+            self.advance(entry)
+        elif entry.state in (State.DONE, None):
+            for ticket in entry.of_kind(*Ticket.STAGES):
+                # What a done job waited for is kept, for its graph and in case it runs again.
+                if entry.state is None or ticket.state != Ticket.State.PASSED:
+                    self.changes.delete(ticket)
+
+    def _clear_checks(self, entry: Entry, stages: list[Ticket], *, has_events: bool) -> None:
+        """Have this round look at the gates that a change to a job may concern."""
+        is_new = has_events or not entry.is_blocked or any(map(self.changes.is_due, stages))
+        for ticket in stages:
+            # The holder of a unique key may have to give way if it cannot run now.
+            may_yield = has_events and ticket.kind == Kind.UNIQUE and entry.state == State.READY
+            if may_yield or (is_new and ticket.state == WAITING):
+                self.changes.touch(ticket)
+            if self.changes.is_due(ticket) or entry.state != State.READY:
+                self.changes.update(ticket, check_at=None)
 
     def _correct_stage(self, entry: Entry, ticket: Ticket, running_until: datetime | None) -> None:
         is_head = ticket.kind == Kind.ORDERED and ticket.state in (HOLDING, Ticket.State.DEAD)
@@ -101,45 +144,24 @@ class Tracker:
         elif entry.state != State.READY or running_until:
             if entry.state == State.DONE and ticket.mode == Ticket.Mode.FINISHED:
                 self.finished[ticket.gate] = entry
-            self._release(entry, ticket, running_until)
-            if entry.state in (State.DONE, None):
-                self.changes.delete(ticket)
+            if ticket.state == HOLDING and running_until:
+                self.changes.touch_at(ticket, running_until, hold=True)
+            if ticket.state != Ticket.State.PASSED:
+                self.changes.set_state(ticket, IDLE)
         elif is_head:
             self._take(ticket)
 
-    def _advance(self, entry: Entry) -> None:
-        """Put a ready job in line at its next gate, or admit it if there is none."""
-        ticket = entry.next_ticket()
-        if entry.is_blocked_time != (ticket is not None):
-            self.changes.reschedule(entry, entry.due_at, park=ticket is not None)
-        if ticket is None:
-            return
-        if entry.expires_at is not None and entry.started_at is None:
-            if entry.expires_at <= self.now:
-                self.cancel(entry, JobExpired("the job expired before it started"))
-                return
-            self.remind(ticket, entry.expires_at)
-        if ticket.kind in Ticket.PER_ATTEMPT and entry.due_at > self.now + DUE_SOON:
-            self.remind(ticket, entry.due_at)
+    def _correct_slots(self, entry: Entry, running_until: datetime | None) -> None:
+        if entry.state == State.LEASED:
+            self.slots.correct_running(entry, self.starts.get((entry.id, entry.fence)))
+        elif entry.state != State.READY or running_until:
+            self.slots.release(entry, running_until)
         else:
-            self._set_state(ticket, WAITING)
+            self.slots.correct_ready(entry)
 
     def _take(self, ticket: Ticket) -> None:
         state = Ticket.State.PASSED if ticket.kind in Ticket.DEPENDENT else HOLDING
         self.changes.update(ticket, state=state, check_at=None)
-
-    def _release(self, entry: Entry, ticket: Ticket, running_until: datetime | None = None) -> None:
-        """Take a ticket out of line, and free its slot as soon as that is safe."""
-        if ticket.state == HOLDING and ticket.kind == Kind.RATE:
-            if entry.state == State.DONE and entry.leased_at and entry.finished_at:
-                start = min(entry.finished_at, entry.leased_at + START_DELAY)
-                self.changes.touch_at(ticket, start + timedelta(seconds=ticket.period), hold=True)
-            elif entry.started_at or entry.state is None:
-                self.changes.touch_at(ticket, Ahead(ticket.period), hold=True)
-        elif ticket.state == HOLDING and running_until:
-            self.changes.touch_at(ticket, running_until, hold=True)
-        if ticket.state != Ticket.State.PASSED:
-            self._set_state(ticket, IDLE)
 
     def _running_until(self, entry: Entry, events: list[Ticket]) -> datetime | None:
         """Return when the lease would have ended if the job was cancelled while it ran."""
@@ -148,38 +170,3 @@ class Tracker:
             timeout = conf.current().options(entry.queue).visibility_timeout
             ends = [entry.finished_at + timedelta(seconds=timeout)]
         return max(ends, default=None)
-
-    def _correct_member(self, entry: Entry, ticket: Ticket, events: list[Ticket]) -> None:
-        if entry.state is None:
-            self._correct_orphan(ticket, events)
-            return
-        if entry.member_state is None:
-            self.changes.update(ticket, job=entry.merged_into, check_at=self.now)
-            return
-        if entry.state == State.DONE:
-            self.changes.update(ticket, result=JOB_RESULT)
-        elif not entry.gated and not entry.is_blocked_time:
-            self.changes.mark_gated(entry)
-        self.changes.update(ticket, check_at=None)
-        self._set_state(ticket, entry.member_state)
-
-    def _correct_orphan(self, ticket: Ticket, events: list[Ticket]) -> None:
-        """Record how a member has ended whose job is deleted."""
-        last = events[-1] if events else ticket
-        if ticket.state != last.state == Ticket.State.DONE:
-            self.changes.update(ticket, result=last.result)
-            self._set_state(ticket, Ticket.State.DONE)
-        elif ticket.state in (Ticket.State.PENDING, Ticket.State.DEAD):
-            is_done = last.state == Ticket.State.PENDING and ticket.mode == Ticket.Mode.ASSUME_DONE
-            self._set_state(ticket, Ticket.State.DONE if is_done else Ticket.State.CANCELLED)
-        elif self._is_due(ticket):
-            self.outdated.append(ticket)
-        self.changes.update(ticket, check_at=self.now + KEEP_MEMBERS)
-
-    def _set_state(self, ticket: Ticket, state: str) -> None:
-        if ticket.state != state:
-            self.changes.update(ticket, state=state)
-            self.changes.touch(ticket)
-
-    def _is_due(self, ticket: Ticket) -> bool:
-        return ticket.check_at is not None and ticket.check_at <= self.now

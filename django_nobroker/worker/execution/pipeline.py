@@ -14,13 +14,15 @@ import threading
 from collections.abc import Callable
 from contextvars import copy_context
 from functools import partial
-from typing import Any, NoReturn
+from typing import Any, NoReturn, cast
 
 from django.db import DEFAULT_DB_ALIAS, Error, connections
 
+from ...exceptions import QueueError
 from ...middleware import chain
 from ...models import Job
 from ...outcomes import Snooze
+from ...transitions.gates.controls import gates_to_pause
 from ..claimed import AttemptResult, ClaimedJob
 from .atomic import run_atomic
 from .checkpoints import WorkerCheckpoints
@@ -47,6 +49,8 @@ def run_attempt(claimed: ClaimedJob, loop: EventLoop | None = None) -> AttemptRe
         claimed.scope.join()
     claimed.stop()
     job.checkpoints = None
+    if issubclass(type(error), Snooze):
+        error = _pause_keys(claimed, cast(Snooze, error))
     if is_large:
         job.unload_payload()
     return AttemptResult(claimed, claimed.final_error(error), claimed.elapsed)
@@ -98,6 +102,17 @@ def _read_payload(job: Job) -> None:
         if connection.connection is None or not connection.is_usable():
             raise Snooze(UNREAD_PAUSE) from error
         raise
+
+
+def _pause_keys(claimed: ClaimedJob, snooze: Snooze) -> BaseException:
+    """Apply a pause in this worker before it starts its next job; return the attempt's error."""
+    try:
+        gates = gates_to_pause(claimed.job, snooze.pause) if snooze.pause else []
+    except QueueError as error:
+        return error.with_traceback(snooze.__traceback__)
+    if claimed.paused_keys is not None:
+        claimed.paused_keys.add(gates, snooze.seconds)
+    return snooze
 
 
 def _exit_child(error: BaseException | None) -> NoReturn:

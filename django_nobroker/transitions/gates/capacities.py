@@ -1,0 +1,105 @@
+"""The count and period of each limit and rate, and what is paused, as one round sees them.
+
+A key has one count: that of its newest job, unless an operator has set another. The round stores
+it in a `KeyControl`, so that it outlasts that job.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterable
+from datetime import timedelta
+from functools import cached_property
+
+from ...models import KeyControl, QueueControl, Ticket
+from .changes import Changes
+
+# `used_at` is only written if it is older than this.
+USED_AT_PRECISION = timedelta(hours=1)
+_LEARNED = ("count", "period", "newest_job", "used_at")
+
+
+class Capacities:
+    """The keys of the tickets that a round has loaded."""
+
+    def __init__(self, changes: Changes) -> None:
+        self.changes = changes
+        self._rows = KeyControl.objects.using(changes.alias)
+        self._keys: dict[str, KeyControl | None] = {}
+
+    @cached_property
+    def paused_queues(self) -> Collection[str]:
+        """The queues whose jobs cannot start, and so get no slot."""
+        return set(QueueControl.objects.using(self.changes.alias).values_list("queue", flat=True))
+
+    def count(self, ticket: Ticket) -> int:
+        """Return the number of slots at the gate of a ticket."""
+        key = self._keys.get(ticket.gate)
+        return int((key and key.capacity) or ticket.slots)
+
+    def period(self, ticket: Ticket) -> timedelta:
+        """Return the window of the rate of a ticket."""
+        key = self._keys.get(ticket.gate)
+        return timedelta(seconds=(key and key.period) or ticket.period)
+
+    def is_paused(self, ticket: Ticket) -> bool:
+        """Return whether the key of a ticket is paused."""
+        key = self._keys.get(ticket.gate)
+        return key is not None and key.is_paused(self.changes.now)
+
+    def load(self, tickets: Iterable[Ticket]) -> None:
+        """Read the keys of these tickets."""
+        if gates := {one.gate for one in tickets if one.is_slot} - self._keys.keys():
+            self._keys |= dict.fromkeys(gates)
+            self._keys |= {key.gate: key for key in self._rows.filter(gate__in=gates)}
+
+    def learn(self, tickets: Collection[Ticket]) -> None:
+        """Read the keys of some jobs' tickets, and store the count of any newer job."""
+        self.load(tickets)
+        newest = {one.gate: one for one in sorted(tickets, key=lambda ticket: ticket.job)}
+        created: list[KeyControl] = []
+        updated: list[KeyControl] = []
+        retimed = []
+        for gate, ticket in newest.items():
+            key = self._keys[gate] or KeyControl(gate=gate)
+            period = key.period
+            if self._update(key, ticket):
+                (updated if self._keys[gate] else created).append(key)
+                self._keys[gate] = key
+            if key.period != period:
+                retimed.append(gate)
+        if created:
+            # If a pause has just created the row, the key's next job stores the count.
+            self._rows.bulk_create(created, ignore_conflicts=True)
+        if updated:
+            self._rows.bulk_update(updated, _LEARNED)
+        if retimed:
+            self._retime(retimed)
+
+    def _update(self, key: KeyControl, ticket: Ticket) -> bool:
+        """Apply what a ticket says to its key; return whether that is worth writing."""
+        now = self.changes.now
+        is_changed = key.used_at is None or key.used_at < now - USED_AT_PRECISION
+        if ticket.job > key.newest_job:
+            if (key.count, key.period) != (ticket.slots, ticket.period):
+                is_changed = True
+                self.changes.touch(ticket, vacated=key.count is not None)
+            key.count, key.period, key.newest_job = ticket.slots, ticket.period, ticket.job
+        if is_changed:
+            key.used_at = now
+        return is_changed
+
+    def _retime(self, gates: list[str]) -> None:
+        """Apply a new period to the slots that earlier starts have taken."""
+        changes = self.changes
+        changes.flush()
+        held = changes.tickets.filter(gate__in=gates, state=Ticket.State.HOLDING).defer("result")
+        for ticket in held.filter(check_at__isnull=False):
+            period = self.period(ticket)
+            if ticket.job is not None:
+                changes.update(ticket, check_at=changes.now)
+            elif not ticket.period:
+                # Reserved by an earlier release, which didn't store the period.
+                changes.remind(ticket, changes.now + period)
+            else:
+                start = ticket.check_at - timedelta(seconds=ticket.period)
+                changes.update(ticket, check_at=start + period, period=period.total_seconds())

@@ -1,0 +1,164 @@
+"""Pausing and resizing keys. A control takes effect in the next round, which it asks for."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from datetime import datetime, timedelta
+from functools import lru_cache
+from typing import Any
+
+from django.db import connections, transaction
+from django.db.models import Exists, OuterRef, Q
+
+from ... import sql
+from ...clock import Ahead, Now
+from ...exceptions import QueueError
+from ...gates import MAX_COUNT
+from ...models import BLOCKED_TIME, Job, KeyControl, State, Ticket
+from ...models.tickets import QUEUE_PREFIX
+from ...values.arguments import seconds_of, whole_number
+from ..moves import Outcome
+from ..notifications import EVERY_QUEUE, announce
+from .events import MAX_DELAY, load_slots
+from .keys import gate_name, slot_gates
+
+# Seconds for which a key is remembered after its last job, so that it can still be operated.
+KEEP_KEYS = 86400
+
+
+def find_keys(alias: str, key: str) -> list[str]:
+    """Return the gates that "erp", "limit:erp" or "rate:erp" names; raise QueueError if none."""
+    for names in slot_gates(key):
+        known = set(KeyControl.objects.using(alias).filter(pk__in=names).values_list("pk"))
+        tickets = Ticket.objects.using(alias)
+        if found := [one for one in names if (one,) in known or tickets.filter(gate=one).exists()]:
+            return found
+    raise QueueError(
+        f"No limit or rate has the key {key!r:.200}. Run `manage.py nobroker keys` to list the "
+        "keys in use."
+    )
+
+
+def pause_key(
+    alias: str, key: str, seconds: float | timedelta | None = None, *, by: str = ""
+) -> list[str]:
+    """Start no job with this key for some time, or until it is resumed; return its gates."""
+    until: Any = BLOCKED_TIME
+    if seconds is not None:
+        until = Ahead(min(seconds_of(seconds, "The length of a pause", at_least=0.001), MAX_DELAY))
+    gates = find_keys(alias, key)
+    _change(alias, gates, paused_until=until, paused_by=by)
+    return gates
+
+
+def resume_key(alias: str, key: str) -> list[str]:
+    """End the pause of a key; return those of its gates that were paused."""
+    paused = KeyControl.objects.using(alias).filter(paused_until__gt=Now())
+    gates = sorted(paused.filter(pk__in=find_keys(alias, key)).values_list("pk", flat=True))
+    if gates:
+        _change(alias, gates, paused_until=None, paused_by="")
+    return gates
+
+
+def resize_key(alias: str, key: str, count: int | None) -> list[str]:
+    """Override the count of a key, or with None use its newest job's again; return its gates."""
+    if count is not None:
+        whole_number(count, "The count of a key", least=1, most=MAX_COUNT)
+    gates = find_keys(alias, key)
+    _change(alias, gates, override=count)
+    return gates
+
+
+def gates_to_pause(job: Job, pause: bool | str) -> list[str]:
+    """Return the gates that Snooze(pause=...) names; raise QueueError if the job has none."""
+    load_slots(job._state.db or "", [job])
+    own = [ticket.gate for ticket in job.slot_tickets or ()]
+    if isinstance(pause, str):
+        found = next((names for names in slot_gates(pause) if {*names} & {*own}), [])
+    else:
+        found = [gate for gate in own if gate.startswith(gate_name(Ticket.Kind.RATE, ""))]
+    if not found:
+        what = f"limit or rate with the key {pause!r:.200}" if isinstance(pause, str) else "rate"
+        raise QueueError(
+            f"Snooze(pause={pause!r:.200}) cannot be applied: {job} has no {what}. "
+            + (f"Pass one of its keys: {', '.join(own)}." if own else "Give it a limit or a rate.")
+        )
+    return found
+
+
+def pause_for(alias: str, outcomes: Sequence[Outcome]) -> None:
+    """Pause the keys that snoozed jobs have named. A pause that lasts longer stays as it is."""
+    longest: dict[str, tuple[float, int]] = {}
+    for outcome in outcomes:
+        for gate in outcome.values.get("pause", ()):
+            pause = outcome.values["delay"], outcome.job.id
+            longest[gate] = max(pause, longest.get(gate, pause))
+    for gate, (seconds, job) in sorted(longest.items()):
+        until = Ahead(min(seconds, MAX_DELAY))
+        shorter = Q(paused_until=None) | Q(paused_until__lt=until)
+        _change(alias, [gate], shorter, paused_until=until, paused_by=f"job {job}")
+
+
+def paused_gates(alias: str) -> list[str]:
+    """Return the gates of all keys that are paused."""
+    return _paused(alias).texts()
+
+
+@lru_cache
+def _paused(alias: str) -> sql.Repeated:
+    paused = KeyControl.objects.using(alias).filter(paused_until__gt=Now())
+    return sql.Repeated.of(paused.values_list("gate", flat=True))
+
+
+def _change(alias: str, gates: Sequence[str], only: Q | None = None, **values: Any) -> None:
+    keys = KeyControl.objects.using(alias)
+    with transaction.atomic(using=alias):
+        # The write comes first: SQLite may refuse a transaction that reads before it writes.
+        changed = keys.filter(only or Q(), pk__in=gates)
+        if changed.update(**values) < len(gates):
+            rows = [KeyControl(gate=gate, used_at=Now()) for gate in gates]
+            keys.bulk_create(rows, ignore_conflicts=True)
+            changed.update(**values)
+        until = values.get("paused_until")
+        times = [Now()] if until is None or isinstance(until, datetime) else [Now(), until]
+        _wake(alias, [(gate, gate.partition(":")[0], time) for gate in gates for time in times])
+
+
+def _wake(alias: str, timers: list[tuple[str, str, Any]]) -> None:
+    """Have a round look at each gate, of some kind, at some time."""
+    Ticket.objects.using(alias).bulk_create(
+        Ticket(gate=gate, kind=kind, state=Ticket.State.IDLE, check_at=time)
+        for gate, kind, time in timers
+    )
+    announce(connections[alias], [EVERY_QUEUE])
+
+
+def queue_paused(alias: str, queue: str) -> None:
+    """Have the next round take back the slots of a queue's jobs that haven't started."""
+    admitted = Job.objects.filter(pk=OuterRef("job"), queue=queue, state=State.READY)
+    holders = Ticket.objects.using(alias).filter(
+        Exists(admitted), state=Ticket.State.HOLDING, kind__in=Ticket.PER_ATTEMPT
+    )
+    if ids := sorted(set(holders.values_list("job", flat=True))):
+        sql.insert_events(connections[alias], ids, Ticket.State.PENDING)
+
+
+def queue_resumed(alias: str, queue: str) -> None:
+    """Have the next round put a queue's jobs back in line at their limits and rates."""
+    gate = f"{QUEUE_PREFIX}{queue}"
+    if Ticket.objects.using(alias).filter(gate=gate).exists():
+        _wake(alias, [(gate, Ticket.Kind.LIMIT, Now())])
+
+
+def forget_keys(alias: str, most: int) -> int:
+    """Delete up to `most` keys that nothing uses or controls any more; return how many."""
+    keys = KeyControl.objects.using(alias).filter(
+        Q(paused_until=None) | Q(paused_until__lte=Now()),
+        used_at__lt=Ahead(-KEEP_KEYS),
+        override=None,
+    )
+    unused = keys.exclude(Exists(Ticket.objects.filter(gate=OuterRef("gate"))))
+    # Read first: a DELETE takes the write lock of SQLite even if there is nothing to delete.
+    if gates := list(unused.values_list("pk", flat=True)[:most]):
+        keys.filter(pk__in=gates).delete()
+    return len(gates)

@@ -1,0 +1,153 @@
+"""Parents and batches: records how members end, and lets their dependants pass or cancels them."""
+
+from __future__ import annotations
+
+from collections.abc import Collection
+from datetime import timedelta
+from itertools import product
+from typing import TYPE_CHECKING
+
+from django.db.models import OuterRef, Subquery
+from django.db.models.functions import Length
+
+from ...exceptions import DependencyCancelled
+from ...models import Job, State, Ticket
+from ...models.tickets import NOT_REACHED
+from ...sql import Line
+from . import joining
+from .changes import RETRY_AFTER, Changes, Entry
+
+if TYPE_CHECKING:
+    from .tracking import Tracker
+
+Kind = Ticket.Kind
+IDLE, WAITING, PASSED = Ticket.State.IDLE, Ticket.State.WAITING, Ticket.State.PASSED
+PENDING, DONE = Ticket.State.PENDING, Ticket.State.DONE
+DEAD, CANCELLED = Ticket.State.DEAD, Ticket.State.CANCELLED
+# How long the ticket of a member outlives its job, at least.
+KEEP_MEMBERS = timedelta(days=1)
+# A longer result is stored on only one of its job's tickets.
+SMALL = 1000
+# The result of a ticket's job, copied without passing through Python.
+_RESULT = Job.objects.filter(pk=OuterRef("job")).values("result")
+JOB_RESULT = Subquery(_RESULT)
+SMALL_JOB_RESULT = Subquery(_RESULT.alias(size=Length("result")).filter(size__lte=SMALL))
+
+
+class Members:
+    """Derives the member tickets of a job from its row."""
+
+    def __init__(self, changes: Changes) -> None:
+        self.changes = changes
+        # Members that have been kept for KEEP_MEMBERS.
+        self.outdated: list[Ticket] = []
+
+    def correct(self, entry: Entry, events: list[Ticket]) -> None:
+        """Record the state of a job, and its result once it is done."""
+        tickets = entry.of_kind(Kind.MEMBER)
+        unfinished = [ticket for ticket in tickets if ticket.state != DONE]
+        for ticket in tickets:
+            if entry.state is None:
+                self._correct_orphan(ticket, events)
+            elif entry.member_state is None:
+                self.changes.update(ticket, job=entry.merged_into, check_at=self.changes.now)
+            else:
+                if entry.state != State.DONE and not entry.gated and not entry.is_blocked:
+                    self.changes.mark_gated(entry)
+                self.changes.update(ticket, check_at=None)
+                if (ticket.state, entry.state) != (Ticket.State.SKIPPED, State.CANCELLED):
+                    self.changes.set_state(ticket, entry.member_state)
+        if done := [ticket for ticket in unfinished if ticket.state == DONE]:
+            self._copy_result(entry, events, done, is_stored=len(unfinished) < len(tickets))
+
+    def _copy_result(
+        self, entry: Entry, events: list[Ticket], tickets: list[Ticket], *, is_stored: bool
+    ) -> None:
+        whole: object = JOB_RESULT
+        small: object = SMALL_JOB_RESULT
+        if entry.state is None:
+            ids = [event.id for event in events if event.state == DONE][-1:]
+            results = self.changes.tickets.filter(pk__in=ids).values_list("result", flat=True)
+            if (text := next(iter(results), None)) is None:
+                return
+            whole, small = text, text if len(text) <= SMALL else None
+        for ticket in tickets:
+            # An earlier release reads only the ticket, and may run the jobs that it has enqueued.
+            needs_all = not is_stored or ticket.reached_at == NOT_REACHED
+            self.changes.set_result(ticket, whole if needs_all else small)
+            is_stored = True
+
+    def _correct_orphan(self, ticket: Ticket, events: list[Ticket]) -> None:
+        """Record how a member has ended whose job is deleted."""
+        last = events[-1] if events else ticket
+        if ticket.state != last.state == DONE:
+            self.changes.set_state(ticket, DONE)
+        elif ticket.state in (PENDING, DEAD):
+            is_done = last.state == PENDING and ticket.mode == Ticket.Mode.ASSUME_DONE
+            self.changes.set_state(ticket, DONE if is_done else CANCELLED)
+        elif self.changes.is_due(ticket):
+            self.outdated.append(ticket)
+        elif ticket.check_at is not None:
+            return
+        self.changes.update(ticket, check_at=self.changes.now + KEEP_MEMBERS)
+
+    def delete_outdated(self) -> None:
+        """Delete the tickets of pruned members, unless their batch or a dependant is unfinished."""
+        if not self.outdated:
+            return
+        gates = {ticket.gate for ticket in self.outdated}
+        needed = self.changes.first(gates, [Kind.MEMBER], [PENDING, DEAD])
+        needed |= self.changes.first(gates, Ticket.DEPENDENT, [IDLE, WAITING, PASSED])
+        unneeded = {ticket.id: ticket for ticket in self.outdated if ticket.gate not in needed}
+        # The one ticket that has a large result goes last.
+        members = self.changes.tickets.filter(kind=Kind.MEMBER, state=DONE)
+        sharing = members.filter(job__in={ticket.job for ticket in unneeded.values()}, result=None)
+        shared = set(sharing.exclude(pk__in=unneeded).values_list("job", flat=True).distinct())
+        stored = members.filter(job__in=shared, result__isnull=False).values_list("pk", flat=True)
+        for pk in unneeded.keys() - set(stored):
+            self.changes.delete(unneeded[pk])
+
+
+def open_dependencies(tracker: Tracker, gates: list[Ticket], share: int) -> None:
+    """Let dependants pass once their members have ended, or cancel them."""
+    changes = tracker.changes
+    # Waiters before members: a batch that commits in between must not appear to be empty.
+    lines = [Line(one.gate, kind, WAITING) for one, kind in product(gates, Ticket.DEPENDENT)]
+    decided = _decide(changes, changes.read_lines(lines))
+    joined = joining.lock_batches(changes.alias, {line.gate for line in decided})
+    for ticket in gates:
+        if ticket.gate in joined:
+            changes.touch_at(ticket, changes.now + RETRY_AFTER)
+    # The ticket of a cancelled member is stale if its job has been requeued since.
+    tracker.load(filter(None, decided.values()))
+    found = tracker.waiters(
+        [one._replace(length=share) for one in decided if one.gate not in joined]
+    )
+    for line, cancelled in _decide(changes, found).items():
+        if cancelled and cancelled not in tracker.entries:
+            # Its ticket may be stale too.
+            changes.touch(found[line][0][1])
+            continue
+        for entry, ticket in found[line]:
+            if cancelled:
+                reason = f"it depended on job {cancelled}, which was cancelled or deleted"
+                tracker.cancel(entry, DependencyCancelled(reason))
+            else:
+                # It reaches its limits only now.
+                changes.vacated.add(ticket.gate)
+                tracker.let_pass(entry, ticket)
+        if len(found[line]) == line.length:
+            changes.touch(ticket)
+
+
+def _decide(changes: Changes, lines: Collection[Line]) -> dict[Line, int | None]:
+    """Return the lines whose wait is over, with the cancelled member if that is why."""
+    first = changes.first({line.gate for line in lines}, [Kind.MEMBER], [PENDING, DEAD, CANCELLED])
+    decided: dict[Line, int | None] = {}
+    for line in lines:
+        members = first.get(line.gate, {})
+        if line.kind == Kind.AFTER and CANCELLED in members:
+            decided[line] = members[CANCELLED]
+        elif not members or (line.kind == Kind.AFTER_ENDED and PENDING not in members):
+            decided[line] = None
+    return decided

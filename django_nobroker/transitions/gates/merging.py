@@ -1,0 +1,151 @@
+"""Unique keys: merges duplicates, and lets one job with each key run at a time.
+
+Merging loses nothing. Only jobs that do the same work are merged, and the survivor runs as early,
+as urgently and for as long as any of them asked.
+"""
+
+from __future__ import annotations
+
+from ...exceptions import JobMerged
+from ...models import State, Ticket
+from ...sql import Line
+from .changes import RETRY_AFTER, Entry, Waiter
+from .slots import DUE_SOON, HOLDING, START_DELAY, WAITING
+from .tracking import Tracker
+
+Kind, Mode = Ticket.Kind, Ticket.Mode
+# Read at least this many waiters of a key: those of other tasks may be in front.
+MIN_WAITERS = 25
+
+
+def open_unique(tracker: Tracker, gates: list[Ticket], share: int) -> None:
+    """Merge duplicates, and let a survivor pass once the key is free."""
+    length = max(share, min(MIN_WAITERS, tracker.size))
+    found = tracker.waiters([Line(one.gate, one.kind, WAITING, length) for one in gates])
+    # Holders after waiters: one that hasn't started by now will see what they have committed.
+    holders = tracker.changes.first({line.gate for line in found}, [Kind.UNIQUE], [HOLDING])
+    tracker.load(first[HOLDING] for first in holders.values())
+    for line, waiters in found.items():
+        holder_id = holders.get(line.gate, {}).get(HOLDING)
+        # Without an entry, the key is reserved for a cancelled job that may still be running.
+        holder = tracker.entries.get(holder_id or 0)
+        _merge(tracker, waiters, holder)
+        left = [waiter for waiter in waiters if waiter[0].state == State.READY]
+        may_have_more = len(left) < len(waiters) == line.length
+        if not left or may_have_more:
+            continue
+        if holder is not None and holder.is_busy:
+            tracker.changes.touch_at(left[0][1], tracker.now + RETRY_AFTER)
+        elif holder is not None or holder_id is None:
+            _pass_next(tracker, left, holder)
+
+
+def _pass_next(tracker: Tracker, waiters: list[Waiter], holder: Entry | None) -> None:
+    """Give the key to a waiter if it is free, or if only that waiter can run now."""
+    candidates = []
+    for entry, ticket in waiters:
+        if entry.due_at > tracker.now:
+            tracker.changes.remind(ticket, entry.due_at)
+        is_debouncing = ticket.mode == Mode.DEBOUNCE and entry.due_at > tracker.now
+        if not is_debouncing and (holder is None or _may_displace(tracker, entry, holder)):
+            candidates.append((entry, ticket))
+    if not candidates:
+        return
+    if len(candidates) > 1:
+        candidates.sort(key=lambda one: (not _can_run(tracker, one[0]), -one[0].priority))
+    if holder is not None:
+        [held] = holder.of_kind(Kind.UNIQUE)
+        tracker.changes.set_state(held, WAITING)
+        if holder.slots:
+            tracker.slots.release(holder)
+        tracker.advance(holder)
+    tracker.let_pass(*candidates[0])
+
+
+def _may_displace(tracker: Tracker, entry: Entry, holder: Entry) -> bool:
+    # The successor of a job that has started waits for its retries too.
+    is_successor = holder.started_at is not None and _work(holder) == _work(entry)
+    if holder.state != State.READY or is_successor:
+        return False
+    return not _can_run(tracker, holder) and _can_run(tracker, entry)
+
+
+def _can_run(tracker: Tracker, entry: Entry) -> bool:
+    is_due = entry.due_at <= tracker.now + DUE_SOON
+    return is_due and entry.queue not in tracker.capacities.paused_queues
+
+
+def _work(entry: Entry) -> tuple[str, str]:
+    """Return what a job runs: its task, or the handler of its queue."""
+    return entry.task, "" if entry.task else entry.queue
+
+
+def _merge(tracker: Tracker, waiters: list[Waiter], holder: Entry | None) -> None:
+    """Cancel the waiters that another job makes redundant."""
+    survivors: dict[tuple[str, str], Waiter] = {}
+    duplicates = []
+    for entry, ticket in waiters:
+        if entry.started_at is not None:
+            # A requeued job may resume where it stopped, so it replaces no other job.
+            continue
+        survivor = survivors.get(_work(entry))
+        if cover := _cover(tracker, entry, ticket, holder):
+            _merge_into(tracker, entry, cover, is_debounce=False)
+        elif survivor is None:
+            survivors[_work(entry)] = entry, ticket
+        elif ticket.mode == Mode.DEBOUNCE:
+            duplicates.append(survivor[0])
+            _inherit_deadline(tracker, (entry, ticket), survivor[1])
+            survivors[_work(entry)] = entry, ticket
+        else:
+            duplicates.append(entry)
+    for entry in duplicates:
+        into, _ = survivors[_work(entry)]
+        _merge_into(tracker, entry, into, is_debounce=into.id > entry.id)
+
+
+def _cover(tracker: Tracker, entry: Entry, ticket: Ticket, holder: Entry | None) -> Entry | None:
+    """Return the job that has had the key and does the work of a waiter, if there is one."""
+    if holder and not holder.is_busy and _work(holder) == _work(entry):
+        if ticket.mode == Mode.FINISHED and _will_run(tracker, holder):
+            return holder
+        if ticket.mode == Mode.STARTED and holder.started_at is None and _will_run(tracker, holder):
+            return holder
+    last = tracker.finished.get(ticket.gate) if ticket.mode == Mode.FINISHED else None
+    if last and last.finished_at and _work(last) == _work(entry):
+        return last if entry.created_at < last.finished_at else None
+    return None
+
+
+def _will_run(tracker: Tracker, job: Entry) -> bool:
+    """Return whether a job runs, or waits and hasn't expired."""
+    if job.state not in (State.READY, State.LEASED):
+        return False
+    # A job that was claimed just before it expired may not have been started.
+    start = tracker.now if job.started_at is None else job.started_at + START_DELAY
+    return job.expires_at is None or job.expires_at > start
+
+
+def _merge_into(tracker: Tracker, duplicate: Entry, survivor: Entry, *, is_debounce: bool) -> None:
+    changes = tracker.changes
+    if survivor.state == State.READY:
+        changes.amend(survivor, priority=max(survivor.priority, duplicate.priority))
+        if survivor.started_at is None:
+            ends = survivor.expires_at, duplicate.expires_at
+            changes.amend(survivor, expires_at=ends[0] and ends[1] and max(ends[0], ends[1]))
+            if not survivor.task:
+                # The `expires` of a handler's policy counts from here.
+                changes.amend(survivor, created_at=max(survivor.created_at, duplicate.created_at))
+            if not is_debounce and survivor.due_at > max(duplicate.due_at, tracker.now):
+                changes.reschedule(survivor, duplicate.due_at, block=survivor.is_blocked)
+        tracker.advance(survivor)
+    reason = JobMerged(f"job {survivor.id} has the same unique key and runs in its place")
+    tracker.cancel(duplicate, reason, merged_into=survivor.id)
+
+
+def _inherit_deadline(tracker: Tracker, newer: Waiter, older: Ticket) -> None:
+    entry, ticket = newer
+    if older.deadline is not None:
+        tracker.changes.update(ticket, deadline=older.deadline)
+        if older.deadline < entry.due_at:
+            tracker.changes.reschedule(entry, older.deadline, block=True)
