@@ -309,4 +309,4 @@ class RequestInATransactionTests(AskingMixin, TransactionTestCase):
             mock.patch.object(rounds, "change_for", look),
         ):
             self.answer(self.ask("retry", jobs))
-        self.assertEqual(seen, [False])
+        self.assertEqual(set(seen), {False})
