@@ -82,9 +82,9 @@ def health(request: HttpRequest) -> HttpResponse:
 
 @for_monitors
 def ready(request: HttpRequest) -> HttpResponse:
-    """The same, but 503 only if this process cannot enqueue jobs.
+    """Return the health check, with status 503 only if this process cannot enqueue jobs.
 
-    A web server that is taken out of service because a worker is missing would help nobody.
+    A missing worker must not take a web server out of service.
     """
     found = check(sql.database())
     return answer(found, is_healthy=found.can_enqueue)
@@ -92,7 +92,7 @@ def ready(request: HttpRequest) -> HttpResponse:
 
 @for_monitors
 def live(request: HttpRequest) -> HttpResponse:
-    """Whether this process answers. With the token it asks no database."""
+    """Report that this process responds. With the token, no database is queried."""
     return JsonResponse({"ok": True})
 
 

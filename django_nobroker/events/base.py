@@ -1,4 +1,4 @@
-"""The outcome of one attempt, as everything that reports it gets it."""
+"""The outcome of one attempt, as it is passed to the log, signals, mail and counters."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ class Event:
 
     job: Job
     outcome: Outcome
-    # What the handler raised. For other failures it is made from the outcome.
+    # The exception that the handler raised. For other failures, one is built from the outcome.
     error: BaseException | None = None
     # How long the attempt ran, if that is known.
     seconds: float = 0.0
@@ -50,5 +50,6 @@ class Event:
     @property
     def texts(self) -> JobTexts:
         """Masks the job's secrets."""
-        # An expiry quotes nothing of the payload, whose size may be what killed the worker.
+        # The error of an expired lease quotes no secrets. Don't load the payload to mask it: its
+        # size may be what killed the worker.
         return JobTexts(self.job, with_secrets=self.is_expiry)

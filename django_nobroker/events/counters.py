@@ -33,7 +33,7 @@ TOTALS = {**COLUMNS, moves.ACK: ("succeeded",), None: ("lost_leases",)}
 KIND = attrgetter("move", "job.queue", "is_expiry")
 # Seconds for which the minutes of a queue are kept.
 KEEP_MINUTES = 7 * 86400
-# By queue and minute, what was counted in it.
+# The counts for each queue and minute.
 Counts = dict[tuple[str, datetime], dict[str, float]]
 
 
@@ -59,7 +59,7 @@ class Counters:
         self._totals = dict.fromkeys(WorkerStats._fields, 0)
         self._released = 0
         self._minutes: Counts = {}
-        # What is being written, and its number.
+        # The counts that are being written, and the sequence number of that batch.
         self._batch: Counts = {}
         self._batch_number = 0
 
@@ -92,10 +92,10 @@ class Counters:
             return WorkerStats(**self._totals)
 
     def write(self, alias: str, identity: str) -> bool:
-        """Add the counts to the minutes and totals in the database; return whether that is done.
+        """Add the counts to the minutes and totals in the database; return whether that succeeded.
 
-        If not, another worker is adding its own: call it again, as after an error. Counts are added
-        once, also after a commit without an answer: their number is in the worker's row.
+        It fails while another worker is adding its own. Call it again then, as after an error. The
+        batch number in the worker's row prevents double counting after an unanswered commit.
         """
         # First retry the write that failed earlier, using its original number.
         if not self._write_batch(alias, identity):
@@ -123,7 +123,7 @@ class Counters:
         return True
 
     def _add_batch(self, alias: str, identity: str) -> None:
-        """Add the counts that are being written, unless the worker's row has their number."""
+        """Add the current batch, unless the worker's row shows that it was already added."""
         worker = WorkerProcess.objects.using(alias).filter(pk=identity)
         is_new = worker.exclude(charted=self._batch_number).update(charted=self._batch_number)
         # Another worker may have deleted the row while this one was stalled.
@@ -132,7 +132,7 @@ class Counters:
 
 
 def count_now(events: Sequence[Event]) -> None:
-    """Add events of one database to its counters at once. An error costs only these counts."""
+    """Add events of one database to its counters at once. On an error, the counts are dropped."""
     counts: Counts = {}
     for event in events:
         _tally(counts, [event])
@@ -173,7 +173,7 @@ def forget_minutes(alias: str) -> None:
 
 
 def add_all(alias: str, counts: Counts) -> None:
-    """Add counts to the rows of their minutes and queues, in an order that excludes deadlocks."""
+    """Add counts to the minutes and totals, in sorted order to avoid deadlocks."""
     totals: dict[str, dict[str, float]] = defaultdict(lambda: defaultdict(float))
     for queue, minute in sorted(counts):
         add_to_minute(alias, queue, minute, counts[queue, minute])
@@ -189,7 +189,7 @@ def add_to_minute(alias: str, queue: str, minute: datetime, counts: Mapping[str,
 
 
 def add(rows: Any, key: dict[str, Any], counts: Mapping[str, float]) -> None:
-    """Add counts to the row with this key, which may be the first."""
+    """Add counts to the row with this key, creating it if necessary."""
     changes = {name: F(name) + amount for name, amount in counts.items()}
     if rows.filter(**key).update(**changes):
         return
@@ -197,7 +197,7 @@ def add(rows: Any, key: dict[str, Any], counts: Mapping[str, float]) -> None:
         with transaction.atomic(using=rows.db):
             rows.create(**key, **counts)
     except IntegrityError:
-        # Another worker was first.
+        # Another worker created the row first.
         if not rows.filter(**key).update(**changes):
-            # Its row is newer than the snapshot of this transaction.
+            # That row is newer than this transaction's snapshot.
             raise

@@ -37,7 +37,7 @@ def record(events: Iterable[Event]) -> None:
 
 @contextmanager
 def contained(job: Job, kind: type[BaseException] = BaseException) -> Iterator[None]:
-    """Log what the block raises: receivers, log handlers and exceptions are the project's code."""
+    """Log any exception from the block, which runs the project's receivers and log handlers."""
     try:
         yield
     except kind as error:
@@ -161,7 +161,7 @@ def _masked(error: BaseException, texts: JobTexts, depth: int) -> Exception:
 def _stand_in(error: BaseException, base: type[Exception], *args: object) -> Exception:
     """Return an exception with the name and traceback of `error`, but none of its code or data.
 
-    It passes isinstance() for the original class, so that log filters still recognise it.
+    It passes isinstance() for the original class, so that log filters still recognize it.
     """
     kind = type(error)
     names: dict[str, Any] = {"__module__": kind.__module__, "__qualname__": kind.__qualname__}

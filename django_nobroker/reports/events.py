@@ -28,7 +28,7 @@ _IN_ROW = (
 
 
 def label(event: str) -> str:
-    """Return the name of an event as people see it."""
+    """Return the display name of an event."""
     return "started" if event == "leased" else event
 
 

@@ -17,7 +17,7 @@ from . import figures
 from .figures import Moment
 
 Kind = Ticket.Kind
-# By the prefix of a gate's name.
+# The keys are the prefixes of gate names.
 LABELS = {
     "batch": gettext_lazy("Batch"),
     "limit": gettext_lazy("Limit"),

@@ -51,7 +51,7 @@ class Health:
     warnings: list[str] = field(default_factory=list)
     # The version of the tables; None if it is not known.
     format: int | None = None
-    # The environment that the database belongs to; None: to any.
+    # The environment that the database belongs to, or None if any may use it.
     environment: str | None = None
     workers: list[WorkerHealth] = field(default_factory=list)
     # The queue whose first due job has waited longest, and for how many seconds.
@@ -60,7 +60,7 @@ class Health:
     unserved: list[str] = field(default_factory=list)
     # Periodic jobs that are overdue.
     late: list[str] = field(default_factory=list)
-    # Queues with due jobs in which nothing has started or finished for MAX_WAIT.
+    # Queues with due jobs in which nothing has started, progressed or finished for MAX_WAIT.
     stalled: list[str] = field(default_factory=list)
     # Queues with expired leases that no worker has recovered.
     expired: list[str] = field(default_factory=list)
@@ -86,7 +86,7 @@ class Health:
         return self.format == FORMAT_VERSION
 
     def as_dict(self) -> dict[str, Any]:
-        """Return everything for JSON."""
+        """Return the result as a JSON-serializable dictionary."""
         return {"ok": self.ok, **asdict(self)}
 
 
@@ -348,7 +348,7 @@ def _check_periodic_setting(health: Health, presence: Presence) -> None:
 def _check_environment(health: Health) -> None:
     health.environment = " and ".join(formats.owners(health.database)) or None
     if guard := formats.guard(health.database):
-        # The cause of all other problems.
+        # This causes any other findings, so report it alone.
         health.problems, health.warnings = [guard], []
 
 

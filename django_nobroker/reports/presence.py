@@ -63,7 +63,7 @@ class Presence:
         return bool(self.count(queue)) or self.is_silenced
 
     def grace(self, queue: str) -> float:
-        """Return for how many seconds work that any worker does for a queue may be overdue."""
+        """Return how many seconds periodic jobs and admissions may be overdue without a worker."""
         if self.is_silenced:
             return math.inf
         return 0.0 if self.identities else current().options(queue).tolerated_absence

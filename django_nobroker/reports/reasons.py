@@ -68,7 +68,7 @@ def obstacles(job: Job, now: datetime) -> list[Wait]:
         return []
     found = _awaited(job, now) or [*_gate(job, now), *_delay(job, now)]
     found += [*_pause(job), *_lacking(job)]
-    # Without a HANDLER, a worker that was started with a function may still run it.
+    # Without a HANDLER setting, a worker started with an explicit handler may still run the job.
     if all(obstacle.why == WaitReason.NO_HANDLER for obstacle in found):
         found.append(_turn(job))
     return found

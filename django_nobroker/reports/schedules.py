@@ -39,7 +39,7 @@ class ScheduleReport:
     last_job: int | None
     # The state of that job; None if it was deleted since.
     last_state: str | None
-    # The same as people see it; see `states.Status`.
+    # The display status of that job; see `states.Status`.
     last_status: str | None
     # The number of skipped slots, the last one, and the unfinished job that caused the skip (None
     # if no worker was up).

@@ -91,7 +91,7 @@ def stalled(presence: Presence, heads: Mapping[str, Head], known: Progress = ())
             seconds = options.tolerated_absence
         max_wait = timedelta(seconds=seconds)
         cutoff = head.now - max_wait
-        # Jobs that expire never get old enough, so their predecessors count as well.
+        # Expiring jobs never wait for MAX_WAIT, so count the waits of those that have expired.
         if head.since <= cutoff or (
             head.can_expire and _has_expired_jobs(alias, queue, cutoff - max_wait, cutoff)
         ):

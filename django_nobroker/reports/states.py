@@ -1,11 +1,8 @@
 """The job states that people see, and the state filters of the admin and the commands.
 
 The stored state `ready` is shown as Ready, Scheduled, Retrying or Blocked, and `leased` as Running.
-
-Failing jobs: those that await a retry after an error.
-
-No index covers them. Candidates are the delayed jobs and the jobs of the latest failed attempts,
-which stay few however large the backlog is.
+No index covers retrying jobs. They are found among the delayed jobs and the jobs of the latest
+failed attempts, which stay few however large the backlog is.
 """
 
 from __future__ import annotations

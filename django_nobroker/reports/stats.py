@@ -240,7 +240,7 @@ class Holding:
 
 
 def queues(alias: str) -> list[QueueOverview]:
-    """Return every queue that has jobs which are not done, settings, or recent activity."""
+    """Return every queue that has settings, recent activity, or jobs that are not done."""
     ready = waiting(alias, MOST)
     leased = sql.by_queue(alias, State.LEASED)
     dead = sql.by_queue(alias, State.DEAD)

@@ -28,7 +28,7 @@ class TaskStats:
     """The figures of one task."""
 
     counts: Counter[str] = field(default_factory=Counter)
-    # Of done and dead jobs.
+    # The attempts of done and dead jobs.
     attempts: int = 0
     # Seconds from claim to ack, for each done job.
     run_times: list[float] = field(default_factory=list)

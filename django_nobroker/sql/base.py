@@ -1,7 +1,7 @@
-"""The plain ORM dialect: what the queue asks of any database, one row at a time.
+"""The generic dialect: every database operation of the queue, in the ORM and one row at a time.
 
-What must hold, here and in the dialects that override it: a job is changed only if its state or
-its fence still is what the caller saw, and the return value says which jobs were changed.
+In every dialect, a job is changed only if its state or fence is still what the caller saw, and the
+return value says which jobs were changed.
 """
 
 from __future__ import annotations
@@ -38,7 +38,7 @@ class NewJobs:
     """Values shared by the jobs to insert: everything except their payloads."""
 
     columns: dict[str, Any]
-    # At most one of the two: seconds from now, or an instant.
+    # The due time, as seconds from now or as a datetime. At most one of the two is set.
     delay: float = 0.0
     run_after: datetime | None = None
     # The INSERT of one such job, by alias. Cached, since a task is enqueued many times.
@@ -59,12 +59,13 @@ class NewJobs:
 
 @dataclass(slots=True)
 class RowInsert:
-    """The INSERT of one job, complete but for its payload."""
+    """A prepared INSERT for one job, which lacks only the payload."""
 
     sql: str
     # The parameters that follow the payload.
     params: list[Any]
-    # The columns that are known before the INSERT, and where the others are in the row it returns.
+    # The column values known before the INSERT, and the positions of the others in the returned
+    # row.
     known: dict[str, Any]
     returned: dict[str, int]
 
@@ -88,19 +89,19 @@ class Dialect:
     has_notices = False
     # Whether `data_version` shows that another connection has committed.
     has_data_version = False
-    # Whether a scan of a lane passes all jobs leased from it while any snapshot is open.
+    # Whether leased jobs stay in the lane index, and slow its scans, while any snapshot is open.
     index_keeps_leased = True
-    # Seconds between the polls of a worker that had work lately, where nothing notifies it.
+    # The poll interval in seconds of a recently busy worker, on databases without notifications.
     active_interval: float | None = None
     # Whether SKIP LOCKED makes a batch no slower.
     skips_locked_freely = False
     # Whether SET LOCAL and SET TRANSACTION end with the transaction.
     has_local_settings = False
-    # Whether the driver reports an open transaction, whoever began it.
+    # Whether the driver can tell that a transaction is open, even one begun with raw SQL.
     reports_transactions = False
     # Interrupts a session from another thread.
     session = Session
-    # Follows a table's name to keep a SELECT on the index {}.
+    # An index hint that follows the table name, with {} for the index.
     index_hint = ""
     # Replaces the UNION of `tickets.read_lines`. It takes the table as {} and the lines as JSON.
     ticket_lines = ""
@@ -117,7 +118,7 @@ class Dialect:
             return [self.insert_one(connection, new, text) for text in texts]
 
     def insert_one(self, connection: BaseDatabaseWrapper, new: NewJobs, text: str) -> Job:
-        """Insert one job. If it has a key, that must be free."""
+        """Insert one job. Its key, if any, must not be taken."""
         job = Job(payload_text=text, **new.columns)
         if new.available_at is not None:
             job.available_at = new.available_at
@@ -139,7 +140,7 @@ class Dialect:
             return None
 
     def is_taken(self, connection: BaseDatabaseWrapper, new: NewJobs) -> bool:
-        """Return whether this session sees a job with the key of a new one."""
+        """Return whether this session sees an existing job with the same key."""
         jobs = Job.objects.using(connection.alias)
         return jobs.with_key(new.columns["queue"], new.columns["job_id"]).exists()
 
@@ -164,7 +165,7 @@ class Dialect:
         ]
 
     def heads(self, connection: BaseDatabaseWrapper, starts: Sequence[Start]) -> list[Lane]:
-        """Return those of these lanes that have ready jobs from their marks on."""
+        """Return the lanes that have ready jobs at or after their watermarks."""
         return self.lanes(connection, sorted({lane.queue for lane, _ in starts}))
 
     def lease(self, connection: BaseDatabaseWrapper, claim: Claim, move: Transition) -> list[Job]:
@@ -248,10 +249,9 @@ class Dialect:
             )
         }
 
-    # Changing jobs by their ids. A statement that scans rows of other transactions waits for their
-    # locks, and may deadlock if it holds locks itself. So rows are locked by their ids first.
-    # SQLite's planner then goes by the primary key; the others prefer to scan a small table, or any
-    # table for many ids, and have statements of their own.
+    # Changing jobs by ID. A scan waits for the locks on other transactions' rows, and may deadlock
+    # if it holds locks itself, so rows are locked by ID first. SQLite then uses the primary key.
+    # The other planners prefer a scan for a small table or a long ID list, and need their own SQL.
 
     def with_ids(self, jobs: JobQuerySet, ids: Sequence[int]) -> JobQuerySet:
         """Filter the jobs by these IDs."""
@@ -264,12 +264,11 @@ class Dialect:
     def change_locked(
         self, jobs: JobQuerySet, ids: Sequence[int], change: Change, *, skip_locked: bool = False
     ) -> int:
-        """Lock the rows with these ids, and return `change(ids)` for those still in `jobs`.
+        """Lock the rows with these IDs, and return `change(ids)` for those still in `jobs`.
 
-        All of it is one transaction. `skip_locked` leaves out rows that others hold, where the
-        database can. Where it cannot lock rows, `change` gets all the ids. Its statement must then
-        filter by `jobs` itself, and be the first: SQLite refuses a write after a read if others
-        wrote in between.
+        This is one transaction. `skip_locked` omits rows that others have locked, where supported.
+        Without row locks, `change` gets all the IDs. Its statement must then filter by `jobs`
+        itself, and run first: SQLite refuses a write after a read if others wrote in between.
         """
         features = connections[jobs.db].features
         with transaction.atomic(using=jobs.db):
@@ -337,7 +336,7 @@ class Dialect:
     # Errors and sessions
 
     def is_conflict(self, error: Error) -> bool:
-        """Return whether the statement lost against another transaction, and may be repeated."""
+        """Return whether the statement conflicted with another transaction and can be retried."""
         return False
 
     def is_rollback(self, error: Error) -> bool:
@@ -349,11 +348,11 @@ class Dialect:
         return False
 
     def is_full(self, error: Error) -> bool:
-        """Return whether there was no room on the disk, which is no fault of the statement."""
+        """Return whether the error means that the disk is full."""
         return False
 
     def has_one_snapshot(self, connection: BaseDatabaseWrapper) -> bool:
-        """Return whether a transaction of this session sees only what its first statement saw."""
+        """Return whether this session's transactions use REPEATABLE READ or stricter isolation."""
         return False
 
     def session_is_idle(self, connection: BaseDatabaseWrapper) -> bool:
@@ -378,9 +377,9 @@ class Dialect:
         return savepoint
 
     def limit_lock_wait(self, connection: BaseDatabaseWrapper) -> None:
-        """Wait for any lock in this transaction for at most about a second, then fail.
+        """Make lock waits in this transaction fail as a conflict after about a second.
 
-        That is a conflict. Sessions of a worker that have such a limit anyway need no other.
+        Does nothing for worker sessions that already have such a timeout.
         """
 
     def is_private(self, connection: BaseDatabaseWrapper) -> bool:
@@ -411,7 +410,7 @@ class Dialect:
     # Storage and settings
 
     def tune(self, schema_editor: Any) -> None:
-        """Set the storage of the job table for many short-lived rows, where there is a choice."""
+        """Tune the job table's storage for many short-lived rows, where the database allows it."""
 
     def allow_wide_rows(self, schema_editor: Any) -> None:
         """Make room for more text columns in the job table, if its row format limits them."""
@@ -421,7 +420,7 @@ class Dialect:
         return None
 
     def reclaim(self, connection: BaseDatabaseWrapper) -> None:
-        """Return the space of deleted rows, as far as that needs no long lock."""
+        """Free the space of deleted rows, as far as that is possible without a long lock."""
 
     def server_problems(self, connection: BaseDatabaseWrapper) -> list[Problem]:
         """Return what is wrong with the settings of the server and of this connection."""

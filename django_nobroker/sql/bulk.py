@@ -61,8 +61,8 @@ SHARED_VALUES = itemgetter(*SHARED)
 OWN = ("job_id", "subject", "traceparent", "metadata_text", "expires_at", "gated")
 # Text that needs no escaping in SQL.
 PLAIN = re.compile(r"[A-Za-z0-9_.-]+")
-# Those that only the database knows. A job that is due at once has one time for both: its place in
-# the row is the same.
+# The columns that the INSERT returns. For a job that is due at once, `created_at` is also its due
+# time.
 RETURNED = ("id", "created_at")
 RETURNED_IF_DELAYED = (*RETURNED, "available_at")
 SAME_TIME = {"created_at": 1, "available_at": 1}
@@ -75,9 +75,9 @@ IN_LANE = itemgetter(LEASED.index("available_at"), LEASED.index("id"))
 
 @lru_cache
 def shared_columns(*values: Any) -> tuple[list[str], list[str], list[Any]]:
-    """Return names, SQL and parameters of the columns in SHARED that do not have their defaults.
+    """Return names, SQL and parameters of the SHARED columns that differ from their defaults.
 
-    Most are written out: a driver takes longer for a parameter than for a longer statement.
+    Most values are inlined, because drivers handle a longer statement faster than a parameter.
     """
     names, parts, params = [], [], []
     for name, value in zip(SHARED, values, strict=True):
@@ -87,7 +87,7 @@ def shared_columns(*values: Any) -> tuple[list[str], list[str], list[Any]]:
         if isinstance(value, int):
             parts.append(str(value))
         elif plain := PLAIN.fullmatch(value):
-            # What was matched: the value may be a member of an enumeration, with another text.
+            # Use the matched text, because an enum member's str() may differ from its value.
             parts.append(f"'{plain[0]}'")
         else:
             parts.append("%s")
@@ -127,7 +127,7 @@ class BatchDialect(Dialect):
     """One statement for many rows. Each database fills in the SQL that differs."""
 
     now = "?"
-    # What the INSERT of one row begins with: the columns and values that `row_params` is for.
+    # The first columns and values of a single-row INSERT. `row_params` supplies their parameters.
     row_columns = "payload"
     row_values = "%s"
     # How a time column is selected: in UTC and without a zone.
@@ -136,19 +136,20 @@ class BatchDialect(Dialect):
     small_payload = "CASE WHEN OCTET_LENGTH({0}) <= 32768 THEN {0} END"
     # Seconds from now until job.available_at.
     due_in = "?"
-    # What identifies the first job of a lane.
+    # The column that identifies the first job of a lane.
     head = "job.id"
     # An index hint that keeps a SELECT on the lane index.
     forced = ""
     # Selects jobs with a task (<>) or without one (=).
     kind = "task {} ''"
-    # How an UPDATE takes ids from a subquery: the operator, what closes it, and the row lock.
+    # SQL fragments for an UPDATE that selects IDs by subquery: the operator, its closing, and the
+    # row lock.
     among = "IN"
     close = ""
     lock = ""
     limit = "%s"
-    # As Claim.startable: the ids of the due jobs, up to the first that would wait on its last
-    # attempt. The parameter is the number of free slots.
+    # The SQL for Claim.startable: the IDs of the due jobs, up to the first that would be prefetched
+    # on its last attempt. The parameter is the number of free slots.
     startable = """SELECT id FROM (
   SELECT id, SUM(CASE WHEN place > %s AND attempts + 1 >= max_attempts THEN 1 ELSE 0 END)
     OVER (ROWS UNBOUNDED PRECEDING) AS stops
@@ -370,7 +371,7 @@ class BatchDialect(Dialect):
         return more, params
 
     def behind(self, connection: BaseDatabaseWrapper, mark: Mark) -> Condition:
-        """Return the condition for the jobs behind a mark, in a form that uses the lane index."""
+        """Return the condition for the jobs after a mark, in a form that uses the lane index."""
         raise NotImplementedError
 
     def up_to(self, connection: BaseDatabaseWrapper, mark: Mark) -> Condition:

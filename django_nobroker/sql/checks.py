@@ -34,7 +34,7 @@ def check_databases(databases: Sequence[str] | None = None, **kwargs: Any) -> li
     try:
         return [*_version(connection), *_server(connection), *_sessions(connection)]
     except DatabaseError:
-        # Out of reach. Django reports that where it matters.
+        # The database is unreachable. Django reports that itself when it matters.
         return []
 
 
@@ -69,7 +69,7 @@ def _server(connection: BaseDatabaseWrapper) -> list[CheckMessage]:
 
 
 def _sessions(connection: BaseDatabaseWrapper) -> list[CheckMessage]:
-    """Return how many sessions a worker needs, where there may be too few."""
+    """Return a note on the connections that a worker needs, if a pool may have too few."""
     found: list[CheckMessage] = []
     with_four = needed_sessions(4)
     if (size := pool_size(connection)) is not None:

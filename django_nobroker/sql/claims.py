@@ -30,7 +30,7 @@ class Lane:
 
     @property
     def isolated(self) -> bool:
-        """Whether its jobs are leased one at a time, since each has cost a worker its lease."""
+        """Whether its jobs are leased one at a time, because each has lost a lease before."""
         return self.lease_losses > 0
 
     def jobs(self, alias: str) -> JobQuerySet:
@@ -42,7 +42,7 @@ class Lane:
 
 
 class Mark(NamedTuple):
-    """A position in a lane: behind the job with this time and id."""
+    """A position in a lane, just after the job with this time and ID."""
 
     instant: datetime
     id: int = 0
@@ -74,8 +74,8 @@ class Claim:
     until: Mark | None = None
     # Leaves out the jobs with a lower id. Unlike a mark, this is exact on SQLite too.
     min_id: int | None = None
-    # How many of them can start at once; None: all. The rest waits for a slot, and is leased only
-    # up to the first job on its last attempt: a crash would make that dead, never started.
+    # The number of free slots, or None for no limit. Further jobs are prefetched, but only up to
+    # the first on its last attempt: a crash would kill that job although it never started.
     free: int | None = None
     # Whether to load payloads of over 32 KB as well. If not, each is loaded when it is first read,
     # so that prefetched jobs take little memory.

@@ -33,7 +33,7 @@ from .claims import Lane
 
 def by_state(jobs: JobQuerySet) -> Iterable[tuple[str, int, int]]:
     """Return state, number of jobs, and how many of them are ready but not yet due."""
-    # For one queue as well: grouped by queue too, MariaDB would sort the jobs.
+    # Don't group by queue for a single queue: MariaDB would sort the jobs.
     counted: Iterable[tuple[str, int, int]] = _counted(jobs)
     return counted
 
@@ -145,7 +145,7 @@ def _ready_in(alias: str, lane: Lane) -> JobQuerySet:
 
 
 def _of_lane(lane: Lane) -> dict[Any, Any]:
-    """Return the parameters of a lane by those of ANY_LANE."""
+    """Return the parameters for a lane, by substituting its values for those of ANY_LANE."""
     return {
         ANY_LANE.queue: lane.queue,
         ANY_LANE.priority: lane.priority,
@@ -155,7 +155,7 @@ def _of_lane(lane: Lane) -> dict[Any, Any]:
 
 def _compiled(jobs: Any) -> tuple[str, Sequence[Any]]:
     query = jobs.query.clone()
-    # Its columns are for the statement around it.
+    # Compile it as a subquery, so that its columns are not converted for Python.
     query.subquery = True
     compiled: tuple[str, Sequence[Any]] = query.get_compiler(jobs.db).as_sql()
     return compiled
@@ -299,7 +299,7 @@ def with_key_anywhere(connection: BaseDatabaseWrapper, key: str) -> JobQuerySet:
     return Job.objects.using(connection.alias).filter(queue__in=queues, job_id=key)
 
 
-# The queues that have keys, in one index step each: from the first job of one to that of the next.
+# Lists the queues that have keys, with one index lookup per queue.
 QUEUES = """WITH RECURSIVE named(queue) AS (
   SELECT (SELECT queue FROM {table} WHERE job_id IS NOT NULL ORDER BY queue LIMIT 1)
   UNION ALL
@@ -307,5 +307,5 @@ QUEUES = """WITH RECURSIVE named(queue) AS (
     WHERE ahead.job_id IS NOT NULL AND ahead.queue > named.queue ORDER BY ahead.queue LIMIT 1)
   FROM named WHERE named.queue IS NOT NULL
 ) SELECT queue FROM named WHERE queue IS NOT NULL"""
-# A database without partial indexes takes the same steps for this.
+# Databases without partial indexes plan this query the same way.
 DISTINCT = "SELECT queue FROM {table} GROUP BY queue"

@@ -1,8 +1,8 @@
 """Reads and writes the version of the tables, and the environment that they belong to.
 
-`migrate` writes the version, and each worker checks it when it starts. The first worker with an
-ENVIRONMENT writes that. A copy of the database still has it, so workers of another one run nothing
-there. Those without one run everywhere.
+`migrate` writes the version, and each worker checks it at startup. The first worker with an
+ENVIRONMENT records its name. A copy of the database keeps that name, so workers of another
+environment run nothing there. Workers without an ENVIRONMENT run on any database.
 """
 
 from __future__ import annotations
@@ -33,7 +33,7 @@ def write(alias: str) -> None:
     if Format._meta.db_table in connections[alias].introspection.table_names():
         stored = Format.objects.using(alias)
         stored.get_or_create(key=KEY, defaults={"version": FORMAT_VERSION})
-        # In all rows: other programs read any of them.
+        # Update every row, because other programs may read the version from any of them.
         stored.filter(version__lt=FORMAT_VERSION).update(version=FORMAT_VERSION)
 
 
@@ -98,19 +98,19 @@ def names_in(keys: Iterable[str]) -> list[str]:
 
 
 def own() -> list[str]:
-    """Return the owners of a database that belongs to this process's ENVIRONMENT."""
+    """Return what `owners` would return for a database of this process's ENVIRONMENT."""
     environment = current().environment
     return [] if environment is None else [environment]
 
 
 def claim(alias: str) -> None:
-    """Have a database belong to this process's ENVIRONMENT, if it belongs to none."""
+    """Assign a database to this process's ENVIRONMENT, unless it already has one."""
     if own() and not owners(alias):
         _write_owner(alias, replace=False)
 
 
 def adopt(alias: str) -> None:
-    """Have a database belong to this process's ENVIRONMENT, or to none, whatever it was before."""
+    """Assign a database to this process's ENVIRONMENT, or to none, replacing any owner."""
     _write_owner(alias, replace=True)
 
 
@@ -143,7 +143,7 @@ def refusal(alias: str, owners: Sequence[str]) -> str | None:
 def _write_owner(alias: str, *, replace: bool) -> None:
     write(alias)
     with transaction.atomic(using=alias):
-        # Others that write an owner wait here. It is a write, as SQLite has no other lock.
+        # This UPDATE serializes concurrent writers. SQLite has no lock other than a write.
         Format.objects.using(alias).filter(key=KEY).update(version=F("version"))
         before = owner_rows(alias)
         if replace:

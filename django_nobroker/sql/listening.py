@@ -1,4 +1,4 @@
-"""How a worker hears notifications on PostgreSQL."""
+"""Receives PostgreSQL notifications for a worker."""
 
 from __future__ import annotations
 
@@ -14,14 +14,14 @@ CHANNEL = "nobroker"
 
 
 class ListeningSession:
-    """A session that listens, by psycopg 3. Raises Django's database errors when it breaks."""
+    """A psycopg 3 session for LISTEN. Raises Django's database errors if it breaks."""
 
     # Seconds without a notification after which the server is checked.
     SILENCE = 30.0
     # Milliseconds that sent data may stay unacknowledged before the connection is closed.
     UNACKNOWLEDGED = 10_000
     UNLISTEN_TRIES = 40
-    # How often two clients are compared. Most poolers give the session that was used last.
+    # How many times to check whether two clients share a session. Most poolers reuse the last one.
     SHARED_TRIES = 20
 
     def __init__(self, connection: Any) -> None:
@@ -44,7 +44,7 @@ class ListeningSession:
         self._checked_at = monotonic()
 
     def wait(self, seconds: float) -> list[str]:
-        """Return notices as soon as there are any, and nothing after this many seconds."""
+        """Return the notifications as soon as any arrive, or none after `seconds`."""
         with self._errors:
             found = self._received()
             if not found and self._selector.select(seconds):
@@ -57,9 +57,10 @@ class ListeningSession:
         return found
 
     def unlisten(self) -> None:
-        """Stop listening, also where a pooler keeps the server's session for other clients.
+        """Stop listening, even if a pooler keeps the server session for other clients.
 
-        Such a pooler may pass each transaction to another session, so ask until it is the one.
+        Such a pooler may send each transaction to another session, so retry until it is the right
+        one.
         """
         if self.is_shared:
             return
@@ -75,10 +76,9 @@ class ListeningSession:
         self.connection.close()
 
     def _is_shared(self, other: Any) -> bool:
-        """Return whether a pooler passes the server's session on after each transaction.
+        """Return whether a pooler reassigns the server session after each transaction.
 
-        It would go on to listen, and the notifications would pile up in the memory of other
-        clients.
+        That session would keep listening, and notifications would pile up in other clients' memory.
         """
         if self._ask_server("SELECT 1") == self.connection.info.backend_pid:
             return False
@@ -88,8 +88,8 @@ class ListeningSession:
         )
 
     def _ask_server(self, statement: str) -> int:
-        """Execute a statement; return which of the server's sessions did it."""
-        # Sent together, the two are one transaction.
+        """Execute a statement, and return the process ID of the server session that ran it."""
+        # Sent together, the two statements share one transaction.
         cursor = self.connection.execute(f"{statement}; SELECT pg_backend_pid()")
         cursor.nextset()
         return int(cursor.fetchone()[0])

@@ -1,8 +1,8 @@
-"""A change to leased jobs, written once as Django expressions and compiled for each dialect.
+"""Changes to leased jobs, written once as Django expressions and compiled for each dialect.
 
-The caller says what the columns become; the dialect finds and locks the rows. A value that differs
-from row to row is named, and becomes a Value on the plain path, a column of the derived table
-`given` in a batch, or a parameter of the whole statement.
+The caller defines the new column values, and the dialect finds and locks the rows. A value that
+differs between rows has a name. It becomes a Value in the generic dialect, a column of the derived
+table `given` in a batch, or a parameter of the whole statement.
 """
 
 from __future__ import annotations
@@ -75,7 +75,7 @@ class Placeholder:
 
 
 def filled(params: Sequence[Any], values: Mapping[str, Any]) -> list[Any]:
-    """Return the parameters with these values in their slots."""
+    """Return the parameters with their placeholders replaced by these values."""
     return [values[item.name] if isinstance(item, Placeholder) else item for item in params]
 
 

@@ -31,9 +31,9 @@ from .sessions import MySQLSession
 NEWER_ROW = 1020
 DUPLICATE_KEY = 1062
 CONFLICTS = {NEWER_ROW, 1205, 1213}
-# The disk, and a table that cannot grow because of it.
+# The error codes for a full disk and a full table.
 DISK_FULL = {1021, 1114}
-# How clusters refuse GET_LOCK: Percona's with an unknown error, MariaDB's as not supported.
+# The errors with which Percona and MariaDB clusters refuse GET_LOCK.
 NO_LOCKS = {1105, 1235}
 
 # MySQL has only the second name, and older versions of MariaDB only the first.
@@ -42,7 +42,7 @@ READ_COMMITTED = "READ-COMMITTED"
 
 KINDS = {"float": "DOUBLE", "integer": "BIGINT", "text": "LONGTEXT CHARACTER SET utf8mb4"}
 UPDATE = "UPDATE {table} FORCE INDEX (PRIMARY) SET {sets} WHERE id IN ({ids})"
-# How many times more expired leases are read than are wanted: others may have locked the first.
+# Read N times as many expired leases as needed, because others may have locked the first ones.
 LOOK_AHEAD = 10
 
 
@@ -53,10 +53,10 @@ class MySQL(BatchDialect):
     session = MySQLSession
     active_interval = 0.02
     now = "UTC_TIMESTAMP(6)"
-    # As text: the driver takes longer to convert a datetime than for the rest of the row.
+    # Select times as text, because the driver's datetime conversion is slow.
     time = "CAST({} AS CHAR)"
     due_in = "TIMESTAMPDIFF(MICROSECOND, UTC_TIMESTAMP(6), job.available_at) / 1000000.0"
-    # As in `lanes_query`, where no id is at hand.
+    # The grouped query of `lanes_query` has no ID, so the due time identifies the head.
     head = "job.available_at"
     for_share = " LOCK IN SHARE MODE"
     index_hint = " FORCE INDEX ({})"
@@ -123,8 +123,8 @@ class MySQL(BatchDialect):
     def _make_room(self, connection: BaseDatabaseWrapper, new: NewJobs, text: str) -> None:
         """Raise SerializationError if a payload does not fit into a statement.
 
-        A session keeps the limit with which it began. So if the server's has been raised, the
-        session is replaced: at once, or after the transaction that it is in.
+        A session keeps the packet limit that it started with. If the server's limit has been
+        raised, the session is replaced: at once, or after its current transaction.
         """
         if (size := escaped_size(text)) <= SMALL:
             return
@@ -133,7 +133,7 @@ class MySQL(BatchDialect):
         if size > limit - OVERHEAD:
             refuse(text, what, asked(connection, f"SELECT @@GLOBAL.{PACKET}"))
             if connection.in_atomic_block or not connection.get_autocommit():
-                # Django closes it at the end of the request, and a worker at that of the job.
+                # Django closes the connection after the request, and a worker after the job.
                 connection.close_at, connection.errors_occurred = 0.0, True
                 raise SerializationError(
                     f"{what} of {size:,} bytes is too large for this connection, which was opened "
@@ -173,7 +173,7 @@ FROM {table} WHERE state IN ('ready', ''){named} GROUP BY state, queue, priority
             return jobs
 
     def behind(self, connection: BaseDatabaseWrapper, mark: Mark) -> Condition:
-        # Two ranges of the index: for a comparison of pairs the planner would read all of it.
+        # Use two index ranges: for a row comparison, the planner would read the whole index.
         instant = time_parameter(connection, mark.instant)
         behind = " AND (available_at = %s AND id > %s OR available_at > %s)"
         return behind, [instant, mark.id, instant]
@@ -188,7 +188,7 @@ FROM {table} WHERE state IN ('ready', ''){named} GROUP BY state, queue, priority
     def move(
         self, connection: BaseDatabaseWrapper, move: Transition, rows: Sequence[Any]
     ) -> set[int]:
-        # Results and errors may be of any size, and a statement may not.
+        # Split the batch, because results and errors could exceed the maximum statement size.
         moved: set[int] = set()
         for part in parts(rows, [row_size(row) for row in rows], SMALL):
             moved |= super().move(connection, move, part)
@@ -210,7 +210,8 @@ FROM {table} WHERE state IN ('ready', ''){named} GROUP BY state, queue, priority
                 return {rows[0][0]} if is_moved else set()
             with suppress(_SomeLost), self.read_committed(connection):
                 if self._update_batch(connection, move, rows, sets, params) < len(rows):
-                    # The count does not say which: undo it, and do it again for those still held.
+                    # The row count doesn't say which jobs were lost. Roll back, and retry with
+                    # those still held.
                     raise _SomeLost
                 return {pk for pk, *_ in rows}
         with self.read_committed(connection):
@@ -261,8 +262,8 @@ SET {sets}"""
             return change(list(locked.values_list("pk", flat=True)))
 
     def lock_expired(self, jobs: JobQuerySet, most: int) -> list[Job]:
-        # Read first: a locking scan of an index keeps the locks of all rows that it passes, and of
-        # all that it sorts.
+        # Read first, because a locking index scan keeps a lock on every row that it visits or
+        # sorts.
         connection = connections[jobs.db]
         found = list(jobs.values_list("pk", flat=True)[: most * LOOK_AHEAD])
         fences: dict[int, int] = {}
@@ -309,7 +310,7 @@ SET {sets}"""
     def _delete(self, connection: BaseDatabaseWrapper, table: str, ids: Iterable[int]) -> int:
         if not (among := listed(ids)):
             return 0
-        # Joined: a DELETE with the ids in a list scans a small table, FORCE INDEX or not.
+        # Use a join: a DELETE with an ID list scans a small table despite FORCE INDEX.
         with connection.cursor() as cursor:
             cursor.execute(
                 f"DELETE {table} FROM JSON_TABLE('[{among}]', '$[*]'"
@@ -445,9 +446,8 @@ KEY_LOCK_TIMEOUT = 10
 def key_lock(connection: BaseDatabaseWrapper, new: NewJobs) -> Iterator[None]:
     """Let only one connection at a time insert a key.
 
-    Two that insert one key just when it is deleted each get a lock on the gap, and then wait for
-    the other's. That deadlock would roll back the caller's transaction. A cluster that has no such
-    locks leaves it at that.
+    If two insert a key just as it is deleted, each gets a gap lock and waits for the other's. That
+    deadlock would roll back the caller's transaction. Does nothing on clusters without GET_LOCK.
     """
     name = f"{connection.settings_dict['NAME']}.{new.columns['queue']}.{new.columns['job_id']}"
     lock = f"nobroker.{hashlib.sha256(name.encode()).hexdigest()[:40]}"
@@ -468,7 +468,7 @@ def key_lock(connection: BaseDatabaseWrapper, new: NewJobs) -> Iterator[None]:
 
 # Bytes of a statement that every server accepts: the smallest usual max_allowed_packet is 1 MiB.
 SMALL = 960 * 1024
-# What else limits a statement, and how much of it is left to the SQL.
+# The variable that limits the size of a statement, and the bytes reserved for the SQL itself.
 PACKET = "max_allowed_packet"
 OVERHEAD = 16 * 1024
 

@@ -12,12 +12,12 @@ from django.db import connections
 
 from .. import compat
 
-# Seconds to open a connection, unless OPTIONS have fewer.
+# The connect timeout in seconds, unless OPTIONS sets a shorter one.
 CONNECTING = {"postgresql": {"connect_timeout": 5}, "mysql": {"connect_timeout": 5}}
 # Seconds to wait for any response. MySQL's driver sets up the session itself, before the worker
 # knows which socket to watch.
 READING = {"mysql": {"read_timeout": 60}}
-# Seconds or milliseconds to wait for locks. A statement that fails by it is repeated.
+# Lock timeouts, in seconds or milliseconds. A statement that times out is retried.
 SETTINGS = {
     "mysql": "SET SESSION innodb_lock_wait_timeout = 1, lock_wait_timeout = 5",
     "sqlite": "PRAGMA busy_timeout = 5000",
@@ -96,14 +96,14 @@ def descriptor(session: Any) -> int | None:
 
 
 def has_pending_input(session: Any) -> bool:
-    """Return whether the server has sent anything unasked: most likely that the session ended."""
+    """Return whether the server has sent unrequested data, usually because the session ended."""
     if (number := descriptor(session)) is None:
         return False
     if hasattr(select, "poll"):
         poll = select.poll()
         poll.register(number, select.POLLIN)
         return bool(poll.poll(0))
-    # On Windows, where it takes any number.
+    # Windows has no poll(), but its select() accepts any descriptor number.
     return bool(select.select([number], [], [], 0)[0])
 
 

@@ -55,8 +55,8 @@ class PostgreSQL(BatchDialect):
     now = "STATEMENT_TIMESTAMP()"
     time = "({} AT TIME ZONE 'UTC')"
     due_in = "EXTRACT(EPOCH FROM job.available_at - STATEMENT_TIMESTAMP())"
-    # Both keep the planner from an estimate. If it expects few jobs in the lane, for example by old
-    # statistics, it sorts all that are due instead of reading the lane in order.
+    # These hide the selectivity from the planner. If it expects few jobs in the lane, for example
+    # because of old statistics, it sorts all due jobs instead of reading the index in order.
     kind = "COALESCE(task {} '', FALSE)"
     limit = "(SELECT %s::bigint)"
     # A subquery behind IN may run again for each row under a cached plan, and then leases more than
@@ -124,8 +124,8 @@ FROM jsonb_array_elements(%s::jsonb) WITH ORDINALITY AS lines(line, position), L
   ORDER BY {columns} LIMIT 1)"""
             step = """(ahead.queue, ahead.priority, ahead.lease_losses)
   > (here.queue, here.priority, here.lease_losses)"""
-        # Without a join by the id: the planner expects a hundred rows from a recursion, and for
-        # those it would rather scan a table of some thousands.
+        # Avoid a join by ID: the planner expects a hundred rows from a recursion, and would scan a
+        # table of a few thousand rows to join them.
         return f"""
 WITH RECURSIVE job AS (
   {seeds}
@@ -154,7 +154,8 @@ SELECT job.queue, job.priority, job.lease_losses, {self.due_in}, {self.begins_at
     ) -> set[int]:
         if len({tuple(row[1:]) for row in rows}) != 1:
             return super().move(connection, move, rows)
-        # Mostly the rows differ in their ids alone, and the server needs two thirds of the time.
+        # Usually the rows differ only in their IDs. Shared values then save a third of the server's
+        # time.
         _, fence, *values = rows[0]
         ids = [row[0] for row in rows]
         table = self.table(connection)
@@ -189,9 +190,9 @@ SELECT job.queue, job.priority, job.lease_losses, {self.due_in}, {self.begins_at
         arrays = ", ".join(f"(SELECT %s::{ARRAYS[kind]})" for kind in kinds)
         names = ", ".join(f"given_{name}" for name in ("id", "fence", *move.columns))
         skip = " SKIP LOCKED" if move.skip_locked else ""
-        # Rows are locked in the order of their ids, so that two batches cannot deadlock: the UPDATE
-        # alone would take those of a small table as they lie. Ids are returned only if some jobs
-        # were not held.
+        # Lock the rows in ID order, so that two batches cannot deadlock: on a small table, the
+        # UPDATE alone would lock them in physical order. IDs are returned only if some jobs were
+        # not held.
         sql = f"""WITH given AS MATERIALIZED (
   SELECT batch.* FROM unnest({arrays}) AS batch({names})
   JOIN {table} AS held ON held.id = batch.given_id AND held.fence = batch.given_fence
@@ -219,12 +220,12 @@ SELECT job.queue, job.priority, job.lease_losses, {self.due_in}, {self.begins_at
         asked = jobs.order_by("pk").values_list("pk").query.get_compiler(using=jobs.db)
         query, params = asked.as_sql()
         if " JOIN " in query or query.count(f"FROM {table}") != 1:
-            # It reads other rows as well, which the statement below would hide.
+            # The query reads other rows too, which the CTE below would hide.
             return super().change_locked(jobs, ids, change, skip_locked=skip_locked)
         skip = " SKIP LOCKED" if skip_locked else ""
-        # Given both ids and a condition, the planner may go by the condition, and read all done
-        # jobs to delete 500. So lock the rows by their ids, and run the query on these alone: the
-        # CTE has the name of the table.
+        # Given both IDs and a condition, the planner may use the condition, and read all done jobs
+        # to delete 500. So lock the rows by ID, and run the query on those alone: the CTE shadows
+        # the table.
         sql = f"""WITH {table} AS MATERIALIZED (
   SELECT * FROM {table} WHERE id = ANY (ARRAY(SELECT unnest(%s::bigint[])))
   ORDER BY id FOR UPDATE{skip}
@@ -346,8 +347,8 @@ SELECT job.queue, job.priority, job.lease_losses, {self.due_in}, {self.begins_at
     # Storage and settings
 
     def tune(self, schema_editor: Any) -> None:
-        # A row changes its state about three times in a short life: vacuum by the thousand rows,
-        # not by a fifth of the table, and leave room on each page for renewed leases.
+        # A row changes state about three times in a short life. So vacuum after a fixed number of
+        # dead rows instead of a fifth of the table, and leave room on each page for lease renewals.
         schema_editor.execute(
             f"ALTER TABLE {self.table(schema_editor.connection)} SET ("
             "fillfactor = 80, autovacuum_vacuum_scale_factor = 0.01,"

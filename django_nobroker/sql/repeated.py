@@ -1,4 +1,4 @@
-"""Queries that workers repeat all the time, compiled once: that takes longer than to run them."""
+"""Precompiled queries for workers' polls. Compiling them takes longer than running them."""
 
 from __future__ import annotations
 
@@ -19,16 +19,16 @@ class Repeated(NamedTuple):
 
     @classmethod
     def of(cls, rows: QuerySet[Any, Any]) -> Repeated:
-        """Compile a query. It must not depend on anything that changes, such as the time here."""
+        """Compile a query. It must not contain changing values, such as Python's current time."""
         sql, params = rows.query.get_compiler(using=rows.db).as_sql()
         return cls(rows.db, sql, tuple(params))
 
     def texts(self) -> list[str]:
-        """Run it; return the texts."""
+        """Run the query, and return its values as strings."""
         return [BytewiseMixin.from_raw(value) or "" for value in self.column()]
 
     def column(self) -> list[Any]:
-        """Run it; return the values as the driver has them."""
+        """Run the query, and return its values unconverted."""
         with connections[self.alias].cursor() as cursor:
             cursor.execute(self.sql, self.params)
             return [value for (value,) in cursor.fetchall()]

@@ -102,9 +102,9 @@ def _selected(compiler: Any, field: Any, sql: str, time: str) -> str:
 def future_columns(
     alias: str, names: tuple[str, ...], time: str, payload: str, move: Transition
 ) -> tuple[str, tuple[Any, ...]]:
-    """Return columns for a SELECT, each as it will be after the move, and their parameters.
+    """Return SELECT columns with the values that they will have after the move, and parameters.
 
-    So the row need not be read again after the UPDATE.
+    This saves reading the row again after the UPDATE.
     """
     connection: Any = connections[alias]
     compiler = job_compiler(connection)

@@ -25,8 +25,8 @@ def session_value(connection: BaseDatabaseWrapper, query: str) -> Any:
 def asked(connection: BaseDatabaseWrapper, query: str, params: Any = None) -> Any:
     """Return the last column of the query's row, using the driver's cursor.
 
-    Django's would refuse it in a transaction that a deadlock has broken, and a worker would take
-    the query for a change that a handler left in its session.
+    Django's cursor refuses queries in a broken transaction. A worker would also mistake the query
+    for a session change made by a handler.
     """
     connection.ensure_connection()
     with connection.wrap_database_errors:

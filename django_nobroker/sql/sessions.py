@@ -65,7 +65,7 @@ class SQLiteSession(Session):
 
     def end(self) -> None:
         self.cancel()
-        # This fails while a result is half read. Closing then would keep the write lock for good.
+        # This fails while a cursor is open. Closing the connection then would keep the write lock.
         self.driver.rollback()
         self.driver.close()
 
@@ -100,7 +100,8 @@ class PostgreSQLSession(Session):
         self._cancel()
 
     def end(self) -> None:
-        # Hanging up works through any pooler, but a busy server would not notice it.
+        # Closing the socket works through any pooler, but a busy server would not notice, so cancel
+        # too.
         is_cancelled = call_all([self.cancel])
         if (number := descriptor(self.driver)) is not None:
             cut(number)

@@ -18,19 +18,19 @@ from .claims import Mark, time_parameter
 from .moves import Transition
 from .sessions import SQLiteSession
 
-# Times are compared as text, with or without digits after the third.
+# Times are compared as text, and may have three or six decimals.
 MARGIN = timedelta(milliseconds=1)
 # A probe of the write lock waits this long, so that it outlasts ordinary transactions.
 PROBE_MILLISECONDS = 100
-# A rollback takes back SQLite's own count of ids, and the next job would get the id of one that
-# never was: who kept it would be shown, or would cancel, somebody else's job. The clock is not
-# rolled back, and no database inserts a job in less than a microsecond.
+# A rollback also resets SQLite's ID sequence, so the next job would reuse the ID. A caller that
+# kept it would then see, or cancel, an unrelated job. IDs therefore come from the clock, in
+# microseconds: it is never rolled back, and no insert takes less than that.
 NEXT_ID = f"""MAX(%s, 1 + COALESCE(
   (SELECT seq FROM sqlite_sequence WHERE name = '{Job._meta.db_table}'), 0))"""
 
 
 def microseconds() -> int:
-    """Return the time since 1970, of which JavaScript still holds every digit."""
+    """Return the microseconds since 1970. JavaScript numbers can hold them exactly."""
     return time.time_ns() // 1000
 
 
@@ -70,8 +70,8 @@ class SQLite(BatchDialect):
             return list(cursor.fetchall())
 
     def lanes_query(self, table: str, count: int) -> str:
-        # SQLite searches an index for a row value by its first column alone, and would read a whole
-        # lane to get past it. So compare one column at a time, the nearest lane first.
+        # SQLite uses only the first column of a row value to search an index, so it would read a
+        # whole lane to skip it. Compare one column at a time instead, the nearest lane first.
         steps = [
             """ahead.queue = here.queue AND ahead.priority = here.priority
       AND ahead.lease_losses > here.lease_losses""",
@@ -104,7 +104,7 @@ FROM head JOIN {table} AS job ON job.id = head.id
 """
 
     def behind(self, connection: BaseDatabaseWrapper, mark: Mark) -> Condition:
-        # By the time alone: leased jobs leave nothing in the index.
+        # The time alone is enough, because SQLite keeps no leased jobs in the index.
         return " AND available_at >= %s", [time_parameter(connection, mark.instant - MARGIN)]
 
     def up_to(self, connection: BaseDatabaseWrapper, mark: Mark) -> Condition:

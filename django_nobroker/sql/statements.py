@@ -1,4 +1,4 @@
-"""Tells from the text of a statement whether it changes its session."""
+"""Detects from its text whether a statement changes the session."""
 
 from __future__ import annotations
 

@@ -21,7 +21,7 @@ Expires = float | timedelta | datetime
 QUEUE_NAME = re.compile(r"[A-Za-z0-9_.-]{1,128}\Z")
 EARLIEST = datetime(1970, 1, 1, tzinfo=UTC)
 LATEST = datetime(9999, 12, 31, tzinfo=UTC)
-# Shorter durations need no check against LATEST. Each job has some, so that saves time.
+# Shorter durations skip the check against LATEST, which saves time for every job.
 CENTURY = 100 * 365 * 86400.0
 
 
@@ -121,9 +121,9 @@ def find_function(path: str) -> Any:
 
 @lru_cache(maxsize=1024, typed=True)
 def plain_signature(function: Callable[..., Any]) -> inspect.Signature:
-    """Return the parameters that a function itself has."""
+    """Return a function's own signature, ignoring any function that it wraps."""
     if type(function) is not FunctionType:
-        # An object that passes for the function it wraps: only its call knows what it takes.
+        # A proxy object may accept anything, whatever function it wraps.
         return inspect.signature(lambda *args, **kwargs: None)
     # Without __wrapped__, __signature__ and annotations, which need not be importable.
     bare = FunctionType(

@@ -1,4 +1,4 @@
-"""Recognises secrets by their name, and by their place in a URL, a header or a connection string.
+"""Recognizes secrets by their name, and by their place in a URL, a header or a connection string.
 
 The patterns take linear time, because payloads and errors can hold anything.
 """

@@ -77,7 +77,7 @@ def decode(text: str, where: Callable[[], str] = lambda: "payload") -> Any:
         if end == len(text):
             return value
     except (StopIteration, ValueError, TypeError, RecursionError):
-        # Either blanks around the value, or an error: the slower decoder says where.
+        # The text has surrounding whitespace or is invalid. The slower decoder handles both.
         pass
     try:
         return _DECODER.decode(text)
@@ -91,7 +91,7 @@ def is_too_deep(text: str) -> bool:
 
 
 def instead_of(value: Any) -> str:
-    """Return what to use instead of a value that JSON cannot hold, by what it is."""
+    """Return advice on what to use instead of a value that JSON cannot hold."""
     for types, advice in _INSTEAD:
         if isinstance(value, types):
             return advice
@@ -107,7 +107,7 @@ def _refuse_constant(name: str) -> Never:
 # Created once: json.dumps() and json.loads() would create one for each payload.
 _ENCODER = json.JSONEncoder(allow_nan=False, separators=(",", ":"))
 _DECODER = json.JSONDecoder(parse_constant=_refuse_constant)
-# decode() without its search for blanks, which takes longer than reading a small payload.
+# Like decode(), but without the whitespace scan, which is slower than parsing a small payload.
 _SCAN: Callable[[str, int], tuple[Any, int]] = _DECODER.scan_once  # type: ignore[attr-defined]
 
 
