@@ -50,7 +50,7 @@ class Asking(AskingMixin, TestCase):
 
 
 class RetryTests(Asking):
-    def test_of_what_ended_at_a_whole_second(self):
+    def test_retry_includes_jobs_that_ended_on_a_whole_second(self):
         jobs = dead(3)
         with connection.cursor() as cursor:
             # With digits, as this package writes it.
@@ -59,14 +59,14 @@ class RetryTests(Asking):
             self.told(self.answer(self.ask("retry", jobs))), ["3 jobs are ready again."]
         )
 
-    def test_the_question_says_what_is_left_out(self):
+    def test_confirmation_counts_the_skipped_jobs(self):
         waiting = Queue().enqueue_many([1, 2], delay=60)
         question = self.ask("retry", [*dead(1), *waiting], JOBS)
         self.assertContains(question, "Retry the job?")
         self.assertContains(question, "2 selected jobs will be skipped")
         self.assertContains(question, "“Run now”")
 
-    def test_nothing_happens_before_the_answer(self):
+    def test_nothing_changes_before_the_confirmation(self):
         jobs = dead(3)
         question = self.ask("retry", jobs[:2])
         self.assertContains(question, "Retry 2 jobs?")
@@ -76,19 +76,19 @@ class RetryTests(Asking):
         self.assertEqual(self.told(response), ["2 jobs are ready again."])
         self.assertEqual(self.states(), ["dead", "ready", "ready"])
 
-    def test_later_and_spread(self):
+    def test_retry_can_be_delayed_and_spread(self):
         self.answer(self.ask("retry", dead(2)), delay=10, spread=5)
         now = Queue("emails").jobs.due().count()
         self.assertEqual((now, Queue("emails").stats().delayed), (0, 2))
 
-    def test_bad_times_are_asked_for_again(self):
+    def test_invalid_times_redisplay_the_form(self):
         question = self.ask("retry", dead())
         for times in ({"delay": -1}, {"spread": "x"}, {"delay": "nan"}, {"spread": 10**9}):
             with self.subTest(times=times):
                 self.assertTrue(self.answer(question, **times).context["form"].errors)
         self.assertEqual(self.states(), ["dead"])
 
-    def test_all_that_match_the_filter_and_not_only_the_page(self):
+    def test_select_across_retries_all_matching_jobs(self):
         shown = dead(120)[-1:]
         dead(queue="sync")
         question = self.ask("retry", shown, f"{LETTERS}?queue=emails", across=True)
@@ -98,7 +98,7 @@ class RetryTests(Asking):
         self.assertEqual(Queue("emails").stats().ready, 120)
         self.assertEqual(Queue("sync").stats().dead, 1)
 
-    def test_a_button_for_all_that_match(self):
+    def test_retry_all_button_requires_permission(self):
         dead(2)
         dead(queue="sync")
         page = self.client.get(f"{LETTERS}?queue=emails")
@@ -106,7 +106,7 @@ class RetryTests(Asking):
         self.client.force_login(staff("view_job"))
         self.assertNotContains(self.client.get(LETTERS), "Retry all")
 
-    def test_what_changed_since_the_question_is_left_alone(self):
+    def test_jobs_changed_since_the_confirmation_are_skipped(self):
         back, gone, again, kept = jobs = dead(4)
         question = self.ask("retry", jobs, across=True)
         Queue("emails").requeue_dead(id=back.pk)
@@ -124,7 +124,7 @@ class RetryTests(Asking):
         self.assertEqual(Job.objects.get(pk=kept.pk).state, "ready")
         self.assertEqual(self.states(), ["dead", "dead", "ready", "ready"])
 
-    def test_keys_are_no_hindrance(self):
+    def test_dead_job_with_a_key_can_be_retried(self):
         """A queue has one job with a key in whatever state, so a dead one has no live twin."""
         [job] = dead(job_id="order-7")
         with self.assertLogs("django_nobroker", "WARNING"):
@@ -132,7 +132,7 @@ class RetryTests(Asking):
         self.answer(self.ask("retry", [job]))
         self.assertEqual(Queue("emails").get("order-7").state, "ready")
 
-    def test_steps_that_end_before_the_work_does(self):
+    def test_long_action_continues_over_several_requests(self):
         jobs = dead(5)
         with mock.patch.object(operations, "STEP", 0), mock.patch.object(operate, "BATCH", 2):
             page = self.answer(self.ask("retry", jobs[:1], across=True), delay=10)
@@ -155,7 +155,7 @@ class RetryTests(Asking):
             page = self.answer(page)
         self.assertEqual(self.told(page), ["4 jobs are ready again."])
 
-    def test_the_log_has_each_job_as_it_was(self):
+    def test_log_records_each_jobs_previous_state(self):
         jobs = dead(2)
         self.answer(self.ask("retry", jobs))
         entries = LogEntry.objects.order_by("object_id")
@@ -163,7 +163,7 @@ class RetryTests(Asking):
         self.assertIn("Before: Dead, priority 0, attempts 5/5, due ", entries[0].change_message)
         self.assertIn("After: ready, attempts reset.", entries[0].change_message)
 
-    def test_a_form_that_was_tampered_with(self):
+    def test_tampered_form_changes_nothing(self):
         question = self.ask("retry", dead())
         response = self.answer(question, plan="x")
         self.assertEqual(
@@ -177,7 +177,7 @@ class RetryTests(Asking):
         )
         self.assertEqual(self.states(), ["dead"])
 
-    def test_nothing_of_a_row_is_markup(self):
+    def test_row_content_is_escaped(self):
         jobs = dead(task=EVIL, error_class=EVIL, last_error=EVIL, job_id=EVIL, payload_text=EVIL)
         question = self.ask("retry", jobs)
         self.assertNotContains(question, "<script>alert")
@@ -188,14 +188,14 @@ class RetryTests(Asking):
 
 
 class OtherTests(Asking):
-    def test_discard(self):
+    def test_discard_deletes_and_logs_the_job(self):
         jobs = dead(2)
         response = self.answer(self.ask("discard", jobs[:1]))
         self.assertEqual(self.told(response), ["The job was discarded."])
         self.assertEqual(Job.objects.get(), jobs[1])
         self.assertEqual(LogEntry.objects.get().action_flag, DELETION)
 
-    def test_cancel_what_has_not_ended(self):
+    def test_cancel_applies_to_unfinished_jobs(self):
         Queue().enqueue_many(range(3))
         Queue().lease_one()
         dead()
@@ -203,14 +203,14 @@ class OtherTests(Asking):
         self.assertEqual(self.told(response), ["3 jobs were cancelled."])
         self.assertEqual(self.states(), ["cancelled"] * 3 + ["dead"])
 
-    def test_discard_and_retry_leave_alone_what_has_not_ended(self):
+    def test_discard_and_retry_skip_unfinished_jobs(self):
         jobs = [Queue().enqueue({})]
         for action in ("discard", "retry"):
             response = self.ask(action, jobs, JOBS)
             self.assertIn("does not apply", self.told(response)[0])
         self.assertEqual(self.states(), ["ready"])
 
-    def test_a_job_cancelled_before_the_answer(self):
+    def test_job_cancelled_before_the_confirmation_is_skipped(self):
         jobs = Queue().enqueue_many(range(2))
         question = self.ask("cancel", jobs, JOBS)
         alter(jobs[0], state="done", finished_at="2020-01-01T00:00Z")
@@ -226,7 +226,7 @@ class RunNowTests(Asking):
         for job in self.queue.lease(3):
             self.queue.nack(job, error=ConnectionError("the mail server is down"), delay=3600)
 
-    def test_those_that_wait_for_a_retry_are_due(self):
+    def test_run_now_makes_waiting_retries_due(self):
         later = self.queue.enqueue({}, delay=60)
         due = self.queue.enqueue({})
         question = self.ask("run_now", Job.objects.all(), JOBS)
@@ -239,7 +239,7 @@ class RunNowTests(Asking):
         self.assertIn(str(later.pk), changed)
         self.assertNotIn(str(due.pk), changed)
 
-    def test_all_that_match_and_no_others(self):
+    def test_run_now_applies_only_to_matching_jobs(self):
         Queue("sync").enqueue({}, delay=60)
         [job] = Job.objects.filter(queue="emails")[:1]
         url = f"{JOBS}?queue=emails"
@@ -247,14 +247,14 @@ class RunNowTests(Asking):
         self.assertEqual(self.queue.stats().delayed, 0)
         self.assertEqual(Queue("sync").stats().delayed, 1)
 
-    def test_a_paused_queue_is_named(self):
+    def test_confirmation_mentions_a_paused_queue(self):
         transitions.pause("default", "emails", by="<b>ada</b>")
         question = self.ask("run_now", Job.objects.all(), JOBS)
         self.assertContains(question, "&lt;b&gt;ada&lt;/b&gt; has paused queue emails")
         question = self.ask("cancel", Job.objects.all(), JOBS)
         self.assertNotContains(question, "has paused")
 
-    def test_who_chose_the_wrong_one_is_told_the_right_one(self):
+    def test_inapplicable_action_suggests_the_right_one(self):
         told = self.told(self.ask("retry", Job.objects.all(), JOBS))
         self.assertIn("use “Run now”", told[0])
         told = self.told(self.ask("run_now", dead(), JOBS))
@@ -262,7 +262,7 @@ class RunNowTests(Asking):
 
 
 class PermissionTests(Asking):
-    def test_each_action_has_its_own(self):
+    def test_each_action_requires_its_own_permission(self):
         for permission, action in (
             ("retry_job", "retry"),
             ("discard_job", "discard"),
@@ -276,13 +276,13 @@ class PermissionTests(Asking):
                     response = self.ask(asked, [job], JOBS)
                     self.assertEqual(response.status_code, allowed if asked == action else 403)
 
-    def test_to_run_jobs_now_needs_that_to_retry_them(self):
+    def test_run_now_requires_the_retry_permission(self):
         job = Queue().enqueue({}, delay=60)
         for permission, code in (("retry_job", 200), ("cancel_job", 403)):
             self.client.force_login(staff("view_job", permission, name=f"only {permission}"))
             self.assertEqual(self.ask("run_now", [job], JOBS).status_code, code)
 
-    def test_a_view_only_user_has_no_button_and_no_address(self):
+    def test_view_only_user_cannot_run_actions(self):
         question = self.ask("retry", dead())
         self.client.force_login(staff("view_job"))
         page = self.client.get(LETTERS)
@@ -291,13 +291,13 @@ class PermissionTests(Asking):
         self.assertEqual(self.answer(question).status_code, 403)
         self.assertEqual(self.states(), ["dead"])
 
-    def test_who_may_act_but_not_look(self):
+    def test_action_permission_without_view_is_refused(self):
         self.client.force_login(staff("retry_job"))
         self.assertEqual(self.ask("retry", dead()).status_code, 403)
 
 
 class RequestInATransactionTests(AskingMixin, TransactionTestCase):
-    def test_each_batch_commits_by_itself_all_the_same(self):
+    def test_batches_commit_separately_under_atomic_requests(self):
         jobs, seen = dead(), []
 
         def look(*args, **kwargs):

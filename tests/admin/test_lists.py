@@ -34,12 +34,12 @@ class ListCase(TestCase):
 
 
 class DeadLetterTests(ListCase):
-    def test_the_newest_first_and_no_others(self):
+    def test_list_shows_only_dead_letters_newest_first(self):
         old, new = dead(2)
         Queue().enqueue({})
         self.assertEqual(self.listed(LETTERS), [new.pk, old.pk])
 
-    def test_a_row_tells_what_failed_and_leads_to_the_job(self):
+    def test_row_shows_the_error_and_links_to_the_job(self):
         [job] = dead(job_id="order-7", last_error="ValueError: first\nsecond", task="shop.pay")
         response = self.client.get(LETTERS)
         url = reverse("admin:nobroker_job_change", args=[job.pk])
@@ -54,20 +54,20 @@ class DeadLetterTests(ListCase):
             self.assertContains(response, text)
         self.assertNotContains(response, "second")
 
-    def test_its_own_addresses_lead_to_the_job(self):
+    def test_dead_letter_urls_redirect_to_the_job(self):
         [job] = dead()
         for page in ("change", "history"):
             response = self.client.get(reverse(f"admin:nobroker_deadletter_{page}", args=[job.pk]))
             target = reverse(f"admin:nobroker_job_{page}", args=[job.pk])
             self.assertRedirects(response, target, fetch_redirect_response=False)
 
-    def test_nothing_of_a_row_is_markup(self):
+    def test_row_content_is_escaped(self):
         dead(task=EVIL, error_class=EVIL, last_error=EVIL, job_id=EVIL, payload_text=EVIL)
         for query in ({}, {"task": EVIL}, {"error": EVIL}, {"q": EVIL}, {"queue": EVIL}):
             with self.subTest(query=query):
                 self.assertNotContains(self.client.get(LETTERS, query), "<script>alert")
 
-    def test_filters(self):
+    def test_list_filters_by_queue_task_and_error(self):
         first, second = dead(2)
         other = dead(queue="sync", task="shop.pay", error_class="KeyError")[0]
         for query in ({"queue": "sync"}, {"task": "shop.pay"}, {"error": "KeyError"}):
@@ -75,19 +75,19 @@ class DeadLetterTests(ListCase):
                 self.assertEqual(self.listed(LETTERS, **query), [other.pk])
         self.assertEqual(self.listed(LETTERS, task=""), [second.pk, first.pk])
 
-    def test_by_day(self):
+    def test_list_filters_by_day(self):
         dead()
         self.assertEqual(self.listed(LETTERS, day="2001-01-01"), [])
         response = self.client.get(LETTERS, {"day": "x"})
         self.assertRedirects(response, f"{LETTERS}?e=1")
 
-    def test_no_other_lookup_can_ask_for_what_is_masked(self):
+    def test_arbitrary_lookups_are_refused(self):
         dead()
         for name in ("payload_text__contains", "last_error__startswith", "id"):
             with self.subTest(name=name), self.assertLogs("django.security"):
                 self.assertEqual(self.client.get(LETTERS, {name: "1"}).status_code, 400)
 
-    def test_no_order_but_that_of_the_index(self):
+    def test_ordering_parameter_is_ignored(self):
         dead(2)
         with CaptureQueriesContext(
             connection,
@@ -97,7 +97,7 @@ class DeadLetterTests(ListCase):
 
 
 class SearchTests(ListCase):
-    def test_by_number_key_and_subject(self):
+    def test_search_finds_ids_keys_and_subjects(self):
         [job] = dead(job_id="order-7", subject="shop.order:7")
         dead(job_id="order-70", subject="shop.order:70")
         for url in (LETTERS, JOBS):
@@ -105,12 +105,12 @@ class SearchTests(ListCase):
                 with self.subTest(url=url, word=word):
                     self.assertEqual(self.listed(url, q=word), [job.pk])
 
-    def test_words_that_are_nothing(self):
+    def test_unusual_search_terms_match_nothing(self):
         for word in ("9" * 19, "9" * 5000, "\0", "x" * 5000, "%", "-1", "²"):
             with self.subTest(word=word):
                 self.assertEqual(self.listed(LETTERS, q=word), [])
 
-    def test_in_the_payloads_and_errors_of_dead_letters(self):
+    def test_search_covers_payloads_and_errors_of_dead_letters(self):
         [job] = dead(payload_text='{"name": "Zo\\u00eb"}', last_error="Timeout of the bank")
         dead()
         for word in ("Zoë", "of the bank"):
@@ -126,7 +126,7 @@ class SearchTests(ListCase):
         self.assertEqual(len(self.listed(f"{LETTERS}?q=pear%26")), 1)
         self.assertNotContains(self.client.get(LETTERS, {"q": "pear&"}), "not searched here")
 
-    def test_who_may_not_see_secrets_cannot_guess_them(self):
+    def test_search_does_not_reveal_secrets_without_permission(self):
         [job] = dead(payload_text='{"password": "hunter2"}', last_error="hunter2 refused")
         self.client.force_login(staff("view_job"))
         self.assertEqual(self.listed(LETTERS, q="hunter"), [])
@@ -137,7 +137,7 @@ class SecretTests(ListCase):
     def setUp(self):
         self.client.force_login(staff("view_job"))
 
-    def test_an_error_does_not_repeat_them(self):
+    def test_secrets_in_errors_are_masked(self):
         dead(payload_text='{"password": "hunter2"}', last_error="hunter2 was refused")
         response = self.client.get(LETTERS)
         self.assertContains(response, "was refused")
@@ -150,7 +150,7 @@ class SecretTests(ListCase):
 
 
 class DepthTests(ListCase):
-    def test_a_filter_looks_through_the_newest_and_says_so(self):
+    def test_filter_scans_only_the_newest_jobs_and_says_so(self):
         old, *_, new = dead(5)
         with mock.patch.object(filters, "LOOKED_THROUGH", 3):
             response = self.client.get(LETTERS, {"queue": "emails"})
@@ -162,7 +162,7 @@ class DepthTests(ListCase):
             # An index counts them.
             self.assertEqual(len(self.listed(LETTERS)), 5)
 
-    def test_one_that_ended_at_a_whole_second_is_no_newer_than_itself(self):
+    def test_scan_limit_includes_jobs_that_ended_on_a_whole_second(self):
         with connection.cursor() as cursor:
             for second, job in enumerate(dead(5)):
                 # In the words of the database itself, which SQLite keeps.
@@ -173,12 +173,12 @@ class DepthTests(ListCase):
         with mock.patch.object(filters, "LOOKED_THROUGH", 3):
             self.assertEqual(len(self.listed(LETTERS, queue="emails")), 3)
 
-    def test_nothing_is_said_where_nothing_is_left_out(self):
+    def test_no_note_is_shown_when_nothing_is_omitted(self):
         dead(3)
         with mock.patch.object(filters, "LOOKED_THROUGH", 3):
             self.assertNotContains(self.client.get(LETTERS, {"queue": "emails"}), "were searched")
 
-    def test_all_jobs_are_never_counted(self):
+    def test_list_never_counts_all_jobs(self):
         Queue().enqueue_many(range(9))
         with mock.patch.object(filters, "LOOKED_THROUGH", 4):
             for query in ({}, {"state": "ready"}, {"queue": "default"}):
@@ -187,7 +187,7 @@ class DepthTests(ListCase):
 
 
 class JobTests(ListCase):
-    def test_every_state_the_newest_first(self):
+    def test_job_list_filters_by_state_newest_first(self):
         Queue().enqueue_many(range(3))
         Queue().ack(Queue().lease_one())
         Queue().cancel(id=Queue().list_jobs("ready")[0].id)
@@ -201,13 +201,13 @@ class JobTests(ListCase):
                 self.assertEqual(Job.objects.get(pk=pk).state, state)
         self.assertRedirects(self.client.get(JOBS, {"state": "x"}), f"{JOBS}?e=1")
 
-    def test_queues_of_ready_jobs_are_offered(self):
+    def test_queue_filter_offers_queues_with_ready_jobs(self):
         Queue("rare").enqueue({})
         self.assertContains(self.client.get(JOBS), "?queue=rare")
 
 
 class CostTests(ListCase):
-    def test_as_many_statements_for_many_rows_as_for_one(self):
+    def test_query_count_does_not_grow_with_rows(self):
         for user in (self.root, staff("view_job", "retry_job")):
             self.client.force_login(user)
             for url in (LETTERS, JOBS):

@@ -81,7 +81,7 @@ class ScreenTests(BrowserTestCase):
         self.see(self.page.get_by_role("button", name="Yes, I’m sure")).to_be_visible()
 
     @skipIf(django.VERSION < (6, 0), "Django 5.2 itself does not underline links within text.")
-    def test_no_screen_has_a_serious_fault_in_either_theme(self):
+    def test_no_screen_has_a_serious_accessibility_fault(self):
         pictures = Pictures()
         for theme in ("light", "dark"):
             self.page.emulate_media(color_scheme=theme)

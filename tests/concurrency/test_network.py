@@ -28,7 +28,7 @@ class StalledTests(NetworkCase):
 
     nobroker = QUICK | {"VISIBILITY_TIMEOUT": 1.0}
 
-    def test_a_signal_ends_an_idle_worker(self):
+    def test_signal_stops_an_idle_worker(self):
         # It has never had a job: for the answer to what it settles it would wait.
         worker = self.worker("note", database=self.through)
         self.wait_until_said(worker, "Ctrl-C stops it")
@@ -44,7 +44,7 @@ class StalledTests(NetworkCase):
         """Return whether so many clients have said more than it takes to set up a session."""
         return sum(self.proxy.said[client] > 12 for client, _ in self.proxy.pairs) >= number
 
-    def test_a_failover_that_leaves_old_connections_without_an_answer(self):
+    def test_worker_recovers_from_a_failover_with_silent_connections(self):
         patient = self.nobroker | {"VISIBILITY_TIMEOUT": 60.0}
         self.queue.enqueue("job")
         worker = self.worker("hang", "-c", 2, database=self.through, nobroker=patient)
@@ -112,7 +112,7 @@ class CutOffTests(NetworkCase):
         self.assertEqual(self.marks("noticed"), ["True"])
         self.assertEqual(Job.objects.get().attempts, 2)
 
-    def test_a_worker_works_on_when_its_server_comes_back(self):
+    def test_worker_resumes_when_its_server_returns(self):
         worker = self.worker("note", database=self.through)
         self.queue.enqueue("before")
         self.wait_for_states(done=1)

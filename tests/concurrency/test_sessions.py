@@ -56,7 +56,7 @@ class TakenAwayTests(ProcessTestCase):
                 self.assertFalse(Attempt.objects.exists())
                 self.assertFalse(WorkerProcess.objects.exists())
 
-    def test_connections_that_end_while_jobs_run(self):
+    def test_connection_loss_during_jobs_loses_no_effect(self):
         self.queue.enqueue_many({"effect": f"job {n}"} for n in range(200))
         worker = self.worker("effect_again", "-c", 2)
         for share in (10, 50, 90):

@@ -39,14 +39,14 @@ class EndsCase(Quiet):
 
 @skipUnless(SUPPORTED, "needs a tasks framework")
 class ThreadedTests(EndsCase, TransactionTestCase):
-    def test_a_receiver_that_wants_to_end_the_process(self):
+    def test_system_exit_in_a_receiver_does_not_stop_the_worker(self):
         for error in (SystemExit(3), KeyboardInterrupt()):
             self.raises = error
             for _ in range(3):
                 samples.add.enqueue(1)
             self.assertEqual(drain().succeeded, 3)
 
-    def test_a_connection_that_breaks_while_a_row_is_read(self):
+    def test_signal_is_sent_after_a_connection_loss_while_reading_the_job(self):
         once = WorkerConnection._once
         broken = []
 
@@ -62,7 +62,7 @@ class ThreadedTests(EndsCase, TransactionTestCase):
         self.assertEqual((stats.dead, len(broken)), (1, 1))
         self.assertEqual([status for _, status, _ in self.ends], ["FAILED"])
 
-    def test_a_receiver_that_hangs_is_named_and_does_not_hold_up_the_worker(self):
+    def test_hung_receiver_is_logged_and_does_not_block_the_worker(self):
         free = threading.Event()
         self.addCleanup(free.set)
 
@@ -81,7 +81,7 @@ class ThreadedTests(EndsCase, TransactionTestCase):
         self.assertIn("A receiver of task_finished is stuck", log.output[0])
         self.assertIn("were not sent", log.output[-1])
 
-    def test_all_ends_are_told_before_the_worker_ends(self):
+    def test_all_finished_signals_are_sent_before_the_worker_exits(self):
         with mock.patch.object(dispatcher, "BEHIND", 1):
             for _ in range(30):
                 samples.add.enqueue(1)
@@ -91,7 +91,7 @@ class ThreadedTests(EndsCase, TransactionTestCase):
 
 @skipUnless(SUPPORTED, "needs a tasks framework")
 class InlineTests(EndsCase, TestCase):
-    def test_an_outcome_that_the_database_refuses(self):
+    def test_refused_ack_sends_task_finished_as_failed(self):
         result = samples.add.enqueue(1)
         apply = settle.apply
 
@@ -108,7 +108,7 @@ class InlineTests(EndsCase, TestCase):
         self.assertEqual(fresh(Job.objects.get()).state, "dead")
         self.assertEqual(self.ends, [(result.id, "FAILED", 1)])
 
-    def test_a_database_that_is_slow_is_no_receiver_that_hangs(self):
+    def test_slow_database_is_not_reported_as_a_hung_receiver(self):
         seen = []
         read = dispatcher.SignalDispatcher._result
 
@@ -130,7 +130,7 @@ class InlineTests(EndsCase, TestCase):
             drain()
         self.assertEqual(seen, [None, "received"])
 
-    def test_nobody_waits_for_long_while_rows_cannot_be_read(self):
+    def test_unreadable_rows_do_not_block_the_worker_for_long(self):
         seen = []
         read = dispatcher.SignalDispatcher._result
 
@@ -157,7 +157,7 @@ class InlineTests(EndsCase, TestCase):
             drain()
         self.assertEqual(seen, [True, True, True, False])
 
-    def test_a_commit_whose_answer_was_lost(self):
+    def test_task_finished_is_sent_after_an_unanswered_commit(self):
         samples.add.enqueue(1)
         apply = settle.apply
 
@@ -171,7 +171,7 @@ class InlineTests(EndsCase, TestCase):
         self.assertEqual((stats.succeeded, stats.lost_leases), (1, 0))
         self.assertEqual([status for _, status, _ in self.ends], ["SUCCESSFUL"])
 
-    def test_when_it_ended_though_the_lease_was_renewed(self):
+    def test_finish_time_is_right_after_a_lease_renewal(self):
         told = []
 
         def receive(sender, task_result, **kwargs):
@@ -192,7 +192,7 @@ class InlineTests(EndsCase, TestCase):
         self.assertGreaterEqual(told[0], 100)
         self.assertLess(told[0], 200)
 
-    def test_a_task_whose_worker_vanished(self):
+    def test_expired_lease_sends_task_finished_as_failed(self):
         result = samples.add.enqueue(1)
         claimed = Queue().lease_one()
         alter(claimed, max_attempts=1)
@@ -203,7 +203,7 @@ class InlineTests(EndsCase, TestCase):
         self.assertEqual(self.ends, [(result.id, "FAILED", 1)])
         self.assertIn("lease expired", logs.output[0])
 
-    def test_errors_from_before_a_requeue_are_in_the_context(self):
+    def test_context_includes_errors_from_before_a_requeue(self):
         result = samples.fail_once.enqueue()
         queue = Queue()
         queue.nack(queue.lease_one(), error=ValueError("before"))
@@ -219,7 +219,7 @@ class InlineTests(EndsCase, TestCase):
         drain()
         self.assertEqual(started[0], (1, 1))
 
-    def test_the_times_of_many_are_read_by_one_query(self):
+    def test_finish_times_of_a_batch_are_read_in_one_query(self):
         from django_nobroker.tasks.framework import default_task_backend
 
         with CaptureQueriesContext(connection) as queries:

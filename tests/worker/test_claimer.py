@@ -20,21 +20,21 @@ class RoomTests(Quiet, TestCase):
             alter(job, **columns)
         return jobs
 
-    def test_as_many_as_there_are_slots_at_first(self):
+    def test_first_claim_takes_one_job_per_slot(self):
         self.fill(10)
         for concurrency in (1, 4):
             with self.subTest(concurrency=concurrency):
                 bench = Bench(concurrency=concurrency)
                 self.assertEqual(len(bench.claimer.claim()), concurrency)
 
-    def test_none_while_all_slots_are_taken(self):
+    def test_nothing_is_claimed_while_all_slots_are_busy(self):
         self.fill(10)
         bench = Bench(concurrency=2)
         bench.claimer.claim()
         self.assertEqual(bench.claimer.claim(), [])
         self.assertEqual(Queue().stats().leased, 2)
 
-    def test_none_while_too_many_that_have_finished_are_unsettled(self):
+    def test_nothing_is_claimed_while_too_many_jobs_await_completion(self):
         self.fill(10)
         bench = Bench(concurrency=3)
         batch = bench.claimer.claim()
@@ -47,7 +47,7 @@ class RoomTests(Quiet, TestCase):
             self.assertEqual(bench.wakes, 1)
             self.assertTrue(bench.claimer.claim())
 
-    def test_more_ahead_as_quick_jobs_end(self):
+    def test_prefetch_grows_as_quick_jobs_finish(self):
         self.fill(300)
         bench = Bench()
         counts = []
@@ -59,7 +59,7 @@ class RoomTests(Quiet, TestCase):
         self.assertEqual(counts, sorted(counts))
         self.assertGreater(counts[-1], 50)
 
-    def test_none_ahead_once_they_are_slow(self):
+    def test_prefetch_stops_when_jobs_become_slow(self):
         self.fill(700)
         bench = Bench()
         for _ in range(3):
@@ -69,7 +69,7 @@ class RoomTests(Quiet, TestCase):
         bench.finish(*bench.claimer.claim(), seconds=1.0)
         self.assertEqual(len(bench.claimer.claim()), 1)
 
-    def test_none_ahead_of_a_job_that_goes_on_and_on(self):
+    def test_nothing_is_prefetched_behind_a_long_job(self):
         self.fill(2500)
         bench = Bench(concurrency=2)
         for _ in range(3):
@@ -79,7 +79,7 @@ class RoomTests(Quiet, TestCase):
         bench.claimed_jobs._moved_at -= 3600
         self.assertEqual(len(bench.claimer.claim()), 1)
 
-    def test_no_more_than_the_jobs_it_is_to_do(self):
+    def test_claims_do_not_exceed_max_jobs(self):
         self.fill(10)
         bench = Bench(concurrency=4, max_jobs=6)
         first = bench.claimer.claim()
@@ -87,7 +87,7 @@ class RoomTests(Quiet, TestCase):
         self.assertEqual((len(first), len(bench.claimer.claim())), (4, 2))
         self.assertEqual(bench.claimer.claim(), [])
 
-    def test_those_given_back_are_not_among_them(self):
+    def test_released_jobs_do_not_count_towards_max_jobs(self):
         self.fill(10)
         bench = Bench(concurrency=4, max_jobs=6)
         first = bench.claimer.claim()
@@ -96,7 +96,7 @@ class RoomTests(Quiet, TestCase):
         bench.claimer.lanes.expire()
         self.assertEqual(len(bench.claimer.claim()), 5)
 
-    def test_from_several_lanes_until_the_room_is_filled(self):
+    def test_claim_fills_the_slots_from_several_lanes(self):
         for priority in (3, 2, 1):
             Queue().enqueue_many([priority] * 2, priority=priority)
         claimed = Bench(concurrency=5).claimer.claim()
@@ -120,14 +120,14 @@ class BusyTests(Quiet, TestCase):
         return bench
 
     @override_settings(NOBROKER={"QUEUES": {"default": {"HANDLER": "builtins.print"}}})
-    def test_what_has_no_handler_keeps_no_other_queue_from_being_leased_ahead(self):
+    def test_queue_without_a_handler_does_not_disable_prefetch(self):
         bench = self.bench(handler=None)
         Queue("orphans").enqueue_many(range(3))
         bench.claimer.lanes.expire()
         self.assertGreater(len(bench.claimer.claim()), 1)
         self.assertGreater(bench.prefetch.count(), 0)
 
-    def test_nothing_takes_the_slot_of_a_job_on_its_last_attempt(self):
+    def test_slot_is_reserved_for_a_job_on_its_last_attempt(self):
         bench = self.bench()
         once = Queue().enqueue("once", max_attempts=1, priority=1)
         bench.claimer.lanes.expire()
@@ -149,7 +149,7 @@ class BusyTests(Quiet, TestCase):
 
 class WhatTests(Quiet, TestCase):
     @mock.patch.object(tasks, "SUPPORTED", False)
-    def test_never_a_job_with_a_task_before_django_6(self):
+    def test_tasks_are_not_claimed_without_the_tasks_framework(self):
         insert(task="shop.tasks.send")
         bench = Bench()
         self.assertEqual(bench.claimer.claim(), [])
@@ -157,7 +157,7 @@ class WhatTests(Quiet, TestCase):
         self.assertEqual(Job.objects.get().attempts, 0)
 
     @mock.patch.object(tasks, "SUPPORTED", False)
-    def test_a_good_job_behind_many_with_a_task_before_django_6(self):
+    def test_payload_job_is_claimed_behind_unsupported_tasks(self):
         for _ in range(30):
             insert(task="shop.tasks.send")
         good = Queue().enqueue("good")
@@ -178,14 +178,14 @@ class WhatTests(Quiet, TestCase):
             self.assertEqual(bench.claimer.claim(), [])
         self.assertFalse(bench.claimer.has_due())
 
-    def test_never_a_job_without_a_handler(self):
+    def test_job_without_a_handler_is_never_claimed(self):
         job = Queue("orphans").enqueue(1)
         bench = Bench(handler=None)
         self.assertEqual(bench.claimer.claim(), [])
         self.assertFalse(bench.claimer.has_due())
         self.assertEqual(fresh(job).attempts, 0)
 
-    def test_a_queue_without_a_handler_is_said_once(self):
+    def test_queue_without_a_handler_is_logged_once(self):
         Queue("orphans").enqueue(1)
         bench = Bench(handler=None)
         with self.assertLogs("django_nobroker", "WARNING") as log:
@@ -197,7 +197,7 @@ class WhatTests(Quiet, TestCase):
         self.assertEqual(log.records[0].queue, "orphans")
 
     @mock.patch.object(tasks, "SUPPORTED", True)
-    def test_a_queue_of_tasks_needs_none(self):
+    def test_queue_of_tasks_logs_no_missing_handler(self):
         insert(task="shop.tasks.send", queue="tasks")
         bench = Bench(handler=None)
         with self.assertNoLogs("django_nobroker", "WARNING"):
@@ -207,7 +207,7 @@ class WhatTests(Quiet, TestCase):
                 bench.claimer.lanes.retry_empty()
 
     @override_settings(NOBROKER={"QUEUES": {"slow": {"VISIBILITY_TIMEOUT": 7200}}})
-    def test_for_as_long_as_its_queue_says(self):
+    def test_lease_lasts_for_the_queues_visibility_timeout(self):
         Queue("slow").enqueue(1)
         [claimed] = Bench().claimer.claim()
         self.assertGreater(
@@ -215,7 +215,7 @@ class WhatTests(Quiet, TestCase):
         )
         self.assertEqual(claimed.options.visibility_timeout, 7200)
 
-    def test_what_is_leased_says_so_in_the_row(self):
+    def test_claimed_job_matches_its_row(self):
         job = Queue().enqueue({"to": 1})
         [claimed] = Bench().claimer.claim()
         row = fresh(job)
@@ -251,13 +251,13 @@ class BreakTests(Quiet, TransactionTestCase):
 
         return mock.patch.object(transitions, "lease", lease)
 
-    def test_what_was_leased_before_is_handed_out(self):
+    def test_jobs_leased_before_a_connection_loss_are_returned(self):
         with self.broken(at=2, after=False), self.assertRaises(OperationalError):
             self.bench.claimer.claim()
         claimed = self.bench.claimer.claim()
         self.assertEqual([one.job.payload for one in claimed], ["a", "b"])
 
-    def test_a_lease_whose_answer_was_lost_is_given_back_with_its_attempt(self):
+    def test_unanswered_lease_is_released_with_its_attempt(self):
         with self.broken(at=2, after=True), self.assertRaises(OperationalError):
             self.bench.claimer.claim()
         self.assertEqual(states(*self.jobs), ["leased", "leased"])
@@ -267,7 +267,7 @@ class BreakTests(Quiet, TransactionTestCase):
         self.assertEqual((first.job.id, second.job.id), tuple(job.id for job in self.jobs))
         self.assertEqual([fresh(job).attempts for job in self.jobs], [1, 1])
 
-    def test_one_that_waited_for_a_lock_is_given_back_although_it_is_committed_late(self):
+    def test_lease_committed_after_a_connection_loss_is_released(self):
         Job.objects.all().delete()
         self.bench.claimer.connection_lost()
         with mock.patch.object(claimer, "ORPHANS_EVERY", 0.0):
@@ -281,7 +281,7 @@ class BreakTests(Quiet, TransactionTestCase):
             [claimed] = self.bench.claimer.claim()
         self.assertEqual((claimed.job, fresh(job).attempts), (job, 1))
 
-    def test_what_others_hold_is_left_alone(self):
+    def test_leases_of_other_workers_are_not_released(self):
         claimed = Queue("a").lease_one()
         self.bench.claimer.connection_lost()
         self.bench.claimer.claim()

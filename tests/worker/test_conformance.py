@@ -42,24 +42,24 @@ def inline(handler):
 
 @override_settings(NOBROKER=SETTINGS, ADMINS=[ADMIN], MAILERS=MAILERS)
 class ConformanceTests(TransactionTestCase):
-    def test_success(self):
+    def test_success_ends_as_done(self):
         self.check("success", [work, inline], "done")
 
-    def test_error(self):
+    def test_error_on_the_last_attempt_ends_as_dead(self):
         self.check("error", [work, inline], "dead", "ValueError")
 
-    def test_error_with_attempts_left(self):
+    def test_error_with_attempts_left_is_retried(self):
         with (
             self.settings(NOBROKER={**SETTINGS, "MAX_ATTEMPTS": 2}),
             mock.patch("django_nobroker.worker.completer.wait_after", return_value=HOUR),
         ):
             self.check("error", [work, inline], "ready", "ValueError")
 
-    def test_cancel(self):
+    def test_cancellation_ends_as_cancelled(self):
         self.check("cancel", [work, inline], "cancelled")
 
     @skipIf(IS_PLAIN, WHY)
-    def test_time_limit(self):
+    def test_time_limit_ends_with_job_timeout(self):
         def overrun(handler):
             with Background(worker(handler)) as up:
                 self.assertTrue(jobs.started.wait(DEADLINE))
@@ -71,7 +71,7 @@ class ConformanceTests(TransactionTestCase):
         with self.settings(NOBROKER={**SETTINGS, "TIMEOUT": HOUR}):
             self.check("timeout", [overrun], "dead", "JobTimeout")
 
-    def test_graceful_shutdown(self):
+    def test_graceful_shutdown_lets_the_job_finish(self):
         def stop(handler):
             with Background(worker(handler, burst=False)) as up:
                 self.assertTrue(jobs.started.wait(DEADLINE))
@@ -80,7 +80,7 @@ class ConformanceTests(TransactionTestCase):
 
         self.check("shutdown", [stop], "done")
 
-    def test_forced_shutdown(self):
+    def test_forced_shutdown_interrupts_the_job(self):
         def stop(handler):
             with Background(worker(handler, burst=False, shutdown_timeout=0.01)):
                 self.assertTrue(jobs.started.wait(DEADLINE))
@@ -91,7 +91,7 @@ class ConformanceTests(TransactionTestCase):
         skipped = "atomic" if connection.vendor == "sqlite" else None
         self.check("interrupt", [stop], "dead", "Interrupted", skipped)
 
-    def test_crash(self):
+    def test_crash_ends_with_a_lost_lease(self):
         def crash(handler):
             finish(spawn("-m", "django", "nobroker_work", handler, "--burst"), code=jobs.CRASHED)
             WorkerProcess.objects.all().delete()

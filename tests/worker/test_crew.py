@@ -75,7 +75,7 @@ class DeathTests(CrewCase):
         eventually(self.none_left)
         return fresh(job)
 
-    def test_of_the_claimer(self):
+    def test_claimer_crash_stops_the_worker(self):
         for error in (Death(), KeyboardInterrupt(), SystemExit(3), ValueError()):
             with self.subTest(error=repr(error)), dying(Claimer, "claim", error=error, after=1):
                 self.free.clear()
@@ -84,18 +84,18 @@ class DeathTests(CrewCase):
                 self.assertIn(job.state, ("ready", "leased"))
                 Job.objects.all().delete()
 
-    def test_of_the_keeper(self):
+    def test_maintenance_crash_stops_the_worker(self):
         error = Death()
         with dying(Maintenance, "tick", error=error):
             self.ends_with(error, self.hang)
 
-    def test_of_the_settler(self):
+    def test_completer_crash_stops_the_worker(self):
         error = Death()
         with dying(Completer, "_settle", error=error):
             job = self.ends_with(error, lambda job: None)
         self.assertEqual(job.state, "leased")
 
-    def test_of_the_log(self):
+    def test_logging_failure_stops_the_worker(self):
         def handler(job):
             raise KeyError
 
@@ -108,7 +108,7 @@ class DeathTests(CrewCase):
         ):
             self.ends_with(error, handler)
 
-    def test_of_one_async_loop(self):
+    def test_event_loop_crash_stops_the_worker(self):
         async def nothing(job):
             pass
 
@@ -122,7 +122,7 @@ class DeathTests(CrewCase):
         self.assertIn(states(job), (["ready"], ["leased"]))
         eventually(self.none_left)
 
-    def test_for_want_of_a_thread(self):
+    def test_thread_limit_stops_the_worker_and_releases_unstarted_jobs(self):
         """What had finished is settled, and what could not begin is given back."""
         error, real = RuntimeError("can't start new thread"), WorkerThread.start
         # Named before it starts: its thread may be quicker than this one.
@@ -146,7 +146,7 @@ class DeathTests(CrewCase):
         # The thread that there is may have come to the second one too.
         self.assertIn(states(*jobs), (["done", "ready"], ["done", "done"]))
 
-    def test_for_want_of_a_thread_at_the_start(self):
+    def test_thread_limit_at_startup_stops_the_worker(self):
         error, real = RuntimeError("can't start new thread"), WorkerThread.start
 
         def start(part):
@@ -162,7 +162,7 @@ class DeathTests(CrewCase):
         self.assertIs(up.error, error)
         eventually(self.none_left)
 
-    def test_an_error_of_the_database_is_nobodys_death(self):
+    def test_database_error_does_not_stop_the_worker(self):
         job = Queue().enqueue(1)
         calls, real = [], Claimer.claim
 
@@ -176,7 +176,7 @@ class DeathTests(CrewCase):
             work(lambda job: None)
         self.assertEqual(states(job), ["done"])
 
-    def test_leases_are_renewed_no_more(self):
+    def test_crashed_worker_stops_renewing_leases(self):
         with dying(Claimer, "claim", error=Death(), after=1):
             job = Queue().enqueue(1)
             with Background(worker(self.hang, burst=False)) as up:
@@ -188,13 +188,13 @@ class DeathTests(CrewCase):
 
 
 class EndTests(CrewCase):
-    def test_nothing_is_left_running(self):
+    def test_exit_leaves_no_threads_or_worker_row(self):
         Queue().enqueue_many(range(20))
         work(lambda job: Group.objects.create(name=job.pk), concurrency=4)
         eventually(self.none_left)
         self.assertFalse(WorkerProcess.objects.exists())
 
-    def test_a_late_outcome_of_what_was_given_back_changes_nothing(self):
+    def test_late_outcome_of_a_released_job_changes_nothing(self):
         started, free, through = threading.Event(), threading.Event(), threading.Event()
 
         def handler(job):
@@ -211,7 +211,7 @@ class EndTests(CrewCase):
         eventually(self.none_left)
         self.assertEqual((fresh(job).state, fresh(job).attempts), ("ready", 0))
 
-    def test_it_waits_until_what_has_finished_is_settled(self):
+    def test_shutdown_waits_until_finished_jobs_are_settled(self):
         """Also where the database is away while the worker is told to stop."""
         started, free, is_away = threading.Event(), threading.Event(), threading.Event()
         real = settle.apply
@@ -240,7 +240,7 @@ class EndTests(CrewCase):
             up.wait()
         self.assertEqual(states(job), ["done"])
 
-    def test_it_says_what_it_leaves_unsettled(self):
+    def test_shutdown_logs_the_jobs_left_unsettled(self):
         logging.getLogger("django_nobroker").setLevel(logging.ERROR)
         Queue().enqueue(1)
         with (
@@ -252,7 +252,7 @@ class EndTests(CrewCase):
         self.assertIn("in queue default", log.output[-1])
 
     @skipIf(connection.vendor == "sqlite", "it has no row locks")
-    def test_it_does_not_wait_for_ever_for_a_row_that_another_session_has_locked(self):
+    def test_shutdown_does_not_wait_forever_for_a_locked_row(self):
         logging.getLogger("django_nobroker").setLevel(logging.WARNING)
         for is_burst in (True, False):
             started, free = threading.Event(), threading.Event()
@@ -280,7 +280,7 @@ class EndTests(CrewCase):
             self.assertEqual([line.split(":")[0] for line in told], ["WARNING", "ERROR"])
             self.assertEqual(states(job), ["leased"])
 
-    def test_it_names_what_a_late_claim_has_leased(self):
+    def test_shutdown_logs_jobs_leased_by_a_late_claim(self):
         logging.getLogger("django_nobroker").setLevel(logging.ERROR)
         Queue().enqueue(1)
         asked, abandoned = threading.Event(), threading.Event()
@@ -307,7 +307,7 @@ class EndTests(CrewCase):
             up.wait()
         self.assertIn("in queue default", log.output[-1])
 
-    def test_the_keeper_signs_off_although_the_others_took_all_the_time(self):
+    def test_worker_deregisters_after_the_shutdown_time_is_used_up(self):
         sign_off = Maintenance.sign_off
 
         def sign_off_slowly(maintenance):
@@ -322,7 +322,7 @@ class EndTests(CrewCase):
             work(lambda job: eventually(WorkerProcess.objects.exists))
         self.assertFalse(WorkerProcess.objects.exists())
 
-    def test_an_async_handler_is_cancelled_and_its_attempt_given_back(self):
+    def test_shutdown_cancels_an_async_handler_without_using_an_attempt(self):
         started = threading.Event()
 
         async def handler(job):
@@ -336,7 +336,7 @@ class EndTests(CrewCase):
         self.assertEqual((fresh(job).state, fresh(job).attempts), ("ready", 0))
         self.assertIn("Interrupted", fresh(job).failed_attempts.get().message)
 
-    def test_a_job_that_is_cancelled_while_it_runs(self):
+    def test_cancelling_a_running_job_cancels_its_coroutine(self):
         started, cancelled = threading.Event(), threading.Event()
 
         async def handler(job):
@@ -357,12 +357,12 @@ class EndTests(CrewCase):
         self.assertEqual(states(job), ["cancelled"])
         self.assertEqual(up.stats.lost_leases, 1)
 
-    def test_a_job_that_deletes_its_own_row(self):
+    def test_job_that_deletes_its_own_row_counts_as_a_lost_lease(self):
         Queue().enqueue(1)
         stats = work(lambda job: Job.objects.filter(pk=job.pk).delete())
         self.assertEqual((stats.succeeded, stats.lost_leases), (0, 1))
 
-    def test_a_plain_handler_can_see_that_its_lease_is_lost(self):
+    def test_sync_handler_can_see_that_its_lease_is_lost(self):
         seen = []
 
         def handler(job):
@@ -387,7 +387,7 @@ class EndTests(CrewCase):
         self.assertEqual((deadlines, stats.succeeded), ([True], 1))
         self.assertEqual(fresh(job).attempts, 1)
 
-    def test_its_log_is_quiet_when_all_is_well(self):
+    def test_successful_run_logs_no_warnings(self):
         Queue().enqueue_many(range(5))
         logging.getLogger("django_nobroker").setLevel(logging.DEBUG)
         with self.assertNoLogs("django_nobroker", "WARNING"):

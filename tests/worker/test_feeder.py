@@ -39,7 +39,7 @@ class GiveBackTests(Quiet, TransactionTestCase):
         self.assertGreater(stats.leased, stats.succeeded, "none was given back")
         self.assertEqual(Job.objects.filter(state="done", attempts=1).count(), stats.succeeded)
 
-    def test_although_one_job_after_the_other_ends(self):
+    def test_prefetched_jobs_are_released_behind_a_series_of_slow_jobs(self):
         def handler(job):
             if job.payload == "slow":
                 time.sleep(0.02)
@@ -48,7 +48,7 @@ class GiveBackTests(Quiet, TransactionTestCase):
         with mock.patch.object(claimed, "WAIT_FOR_SLOT", 0.05):
             self.assert_given_back(work(handler))
 
-    def test_while_some_slots_are_taken_by_what_does_not_end(self):
+    def test_prefetched_jobs_are_released_while_some_slots_hang(self):
         """The quick ones may be few, and the others in their way."""
         free = threading.Event()
 
@@ -89,7 +89,7 @@ class BlockedTests(Quiet, TransactionTestCase):
         eventually(lambda: states(*jobs) == ["done"] * len(jobs))
         self.assertEqual([fresh(job).attempts for job in jobs], [1] * len(jobs))
 
-    def test_behind_a_coroutine_that_blocks_the_loop(self):
+    def test_jobs_are_released_when_a_coroutine_blocks_the_loop(self):
         async def handler(job):
             if job.payload == 0:
                 self.started.set()
@@ -100,7 +100,7 @@ class BlockedTests(Quiet, TransactionTestCase):
             self.assert_given_back(up, jobs)
 
     @skipUnless(tasks.SUPPORTED, "Django 5.2 has no tasks")
-    def test_behind_a_slow_import(self):
+    def test_jobs_are_released_during_a_slow_import(self):
         real = tasks.find
 
         def find(path):
@@ -122,7 +122,7 @@ class BlockedTests(Quiet, TransactionTestCase):
 
 
 class RefusedClaimTests(Quiet, TransactionTestCase):
-    def test_a_claim_that_the_database_refuses_is_tried_again(self):
+    def test_refused_claim_is_retried(self):
         refusals, claim = [DataError("out of range")], Claimer.claim
 
         def claim_later(claimer):
@@ -142,7 +142,7 @@ class RefusedClaimTests(Quiet, TransactionTestCase):
 
 
 class OutageTests(Quiet, TransactionTestCase):
-    def test_a_worker_whose_time_is_over_ends_although_the_database_is_away(self):
+    def test_max_time_ends_the_worker_during_an_outage(self):
         for error in (Unreachable("away"), DataError("refused")):
             fails = mock.patch.object(Claimer, "claim", side_effect=error)
             with (
@@ -152,7 +152,7 @@ class OutageTests(Quiet, TransactionTestCase):
             ):
                 up.wait()
 
-    def test_a_burst_ends_in_time_although_the_keeper_waits_for_the_database(self):
+    def test_burst_worker_exits_while_maintenance_waits_for_the_database(self):
         for max_time, is_over in ((None, False), (0.0, True)):
             with self.subTest(max_time=max_time):
                 bench = Bench(burst=True, max_time=max_time)
@@ -171,16 +171,16 @@ class PauseTests(TestCase):
         bench.claimed_jobs._moved_at -= 3600
         return [lazy.seconds_to_next_poll() for _ in range(20)][-1]
 
-    def test_fewer_looks_where_notices_come_through(self):
+    def test_worker_polls_less_often_with_notifications(self):
         self.assertEqual(self.pause(), 0.1)
         self.assertEqual(self.pause(is_notified=True), 0.4)
 
-    def test_fewer_looks_of_each_if_there_are_others(self):
+    def test_worker_polls_less_often_with_peers(self):
         self.assertEqual(self.pause(workers=2), 0.4)
         self.assertEqual(self.pause(workers=50), 0.4)
         self.assertEqual(self.pause(workers=50, is_notified=True), 0.8)
 
-    def test_as_many_as_were_asked_for(self):
+    def test_explicit_poll_interval_is_respected(self):
         for is_notified in (False, True):
             paused = self.pause(is_notified=is_notified, workers=2, poll_interval=0.05)
             self.assertEqual(paused, 0.05)

@@ -19,11 +19,11 @@ def claimed(pk, *, fence=1, deadline=NEVER):
 
 
 class HeldTests(SimpleTestCase):
-    def test_lapses_with_its_deadline(self):
+    def test_lease_lapses_at_its_deadline(self):
         self.assertFalse(claimed(1).lapsed)
         self.assertTrue(claimed(1, deadline=LONG_AGO).lapsed)
 
-    def test_lapses_when_it_is_lost(self):
+    def test_lease_lapses_when_it_is_lost(self):
         one = claimed(1)
         one.lose()
         self.assertTrue(one.lapsed)
@@ -52,7 +52,7 @@ class HoldingsTests(SimpleTestCase):
     def wake(self):
         self.wakes += 1
 
-    def test_counts_what_is_held_and_what_is_unfinished(self):
+    def test_claimed_and_unfinished_jobs_are_counted(self):
         first, second = claimed(1), claimed(2)
         self.claimed_jobs.add([first, second])
         self.assertEqual((len(self.claimed_jobs), self.claimed_jobs.unfinished), (2, 2))
@@ -62,7 +62,7 @@ class HoldingsTests(SimpleTestCase):
         self.claimed_jobs.remove([first])
         self.assertEqual(self.claimed_jobs.all(), [second])
 
-    def test_a_job_that_is_set_aside_is_known_at_every_moment(self):
+    def test_job_is_always_found_while_being_set_aside(self):
         one = claimed(1)
         self.claimed_jobs.add([one])
         answers = []
@@ -81,7 +81,7 @@ class HoldingsTests(SimpleTestCase):
         ask.join()
         self.assertEqual(answers, [True])
 
-    def test_settling_twice_is_settling_once(self):
+    def test_removing_a_job_twice_is_harmless(self):
         isolated = claimed(1)
         self.claimed_jobs.add([isolated], isolated=True)
         self.claimed_jobs.remove([isolated])
@@ -90,7 +90,7 @@ class HoldingsTests(SimpleTestCase):
         self.claimed_jobs.add([claimed(2)], isolated=True)
         self.assertTrue(self.claimed_jobs.has_isolated)
 
-    def test_a_suspect_is_one_until_it_is_settled(self):
+    def test_isolated_job_counts_until_it_is_settled(self):
         isolated = claimed(1)
         self.claimed_jobs.add([isolated], isolated=True)
         end_attempt(self.claimed_jobs, isolated)
@@ -98,7 +98,7 @@ class HoldingsTests(SimpleTestCase):
         self.claimed_jobs.remove([isolated])
         self.assertFalse(self.claimed_jobs.has_isolated)
 
-    def test_nothing_waits_for_what_is_set_aside_and_it_is_still_held(self):
+    def test_job_set_aside_blocks_nothing_and_keeps_its_lease(self):
         stuck = claimed(1)
         self.claimed_jobs.add([stuck], isolated=True)
         end_attempt(self.claimed_jobs, stuck)
@@ -113,7 +113,7 @@ class HoldingsTests(SimpleTestCase):
             (self.claimed_jobs.all(), self.claimed_jobs.has_lease(stuck.job)), ([], False)
         )
 
-    def test_wakes_the_claimer_at_its_mark(self):
+    def test_claimer_is_woken_at_the_low_watermark(self):
         jobs = [claimed(pk) for pk in range(4)]
         self.claimed_jobs.add(jobs)
         self.claimed_jobs._wake_at = 2
@@ -122,7 +122,7 @@ class HoldingsTests(SimpleTestCase):
         end_attempt(self.claimed_jobs, jobs[1])
         self.assertEqual(self.wakes, 1)
 
-    def test_wakes_the_claimer_that_waits_for_a_settled_job(self):
+    def test_claimer_is_woken_when_an_awaited_job_is_settled(self):
         jobs = [claimed(1), claimed(2)]
         self.claimed_jobs.add(jobs)
         self.claimed_jobs.remove(jobs[:1])
@@ -131,7 +131,7 @@ class HoldingsTests(SimpleTestCase):
         self.claimed_jobs.remove(jobs[1:])
         self.assertEqual(self.wakes, 1)
 
-    def test_stalls_while_jobs_run_and_none_ends(self):
+    def test_is_stalled_while_jobs_run_and_none_ends(self):
         self.assertFalse(self.claimed_jobs.is_stalled(-1))
         one = claimed(1)
         self.claimed_jobs.add([one])
@@ -140,7 +140,7 @@ class HoldingsTests(SimpleTestCase):
         end_attempt(self.claimed_jobs, one)
         self.assertFalse(self.claimed_jobs.is_stalled(-1))
 
-    def test_one_that_is_given_back_unstarted_is_no_end_of_a_stall(self):
+    def test_releasing_an_unstarted_job_does_not_end_a_stall(self):
         slow, waiting, quick = claimed(1), claimed(2), claimed(3)
         self.claimed_jobs.add([slow, waiting, quick])
         slow.begin()
@@ -151,7 +151,7 @@ class HoldingsTests(SimpleTestCase):
         end_attempt(self.claimed_jobs, quick)
         self.assertFalse(self.claimed_jobs.is_stalled(60))
 
-    def test_the_longest_wait_is_that_of_the_first_that_is_still_to_be_started(self):
+    def test_longest_wait_is_that_of_the_oldest_unstarted_job(self):
         self.assertEqual(self.claimed_jobs.longest_wait(), 0.0)
         jobs = [claimed(pk) for pk in range(4)]
         for number, one in enumerate(jobs):
@@ -166,7 +166,7 @@ class HoldingsTests(SimpleTestCase):
         jobs[3].begin()
         self.assertEqual(self.claimed_jobs.longest_wait(), 0.0)
 
-    def test_two_leases_of_one_job_are_held_side_by_side(self):
+    def test_two_leases_of_one_job_are_tracked_separately(self):
         older, newer = claimed(1, fence=1), claimed(1, fence=3)
         for one in (older, newer):
             self.claimed_jobs.add([one])
@@ -175,7 +175,7 @@ class HoldingsTests(SimpleTestCase):
         self.claimed_jobs.remove([older])
         self.assertEqual(self.claimed_jobs.all(), [newer])
 
-    def test_names_once_what_has_run_out(self):
+    def test_mark_lapsed_returns_each_expired_lease_once(self):
         lapsed = claimed(1, deadline=LONG_AGO)
         self.claimed_jobs.add([lapsed, claimed(2)])
         self.assertEqual(self.claimed_jobs.mark_lapsed(), [lapsed])

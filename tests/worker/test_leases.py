@@ -46,24 +46,24 @@ class LeasedAgainTests(Quiet, TestCase):
         stats = self.bench.counters.stats
         return stats.succeeded, stats.failed, stats.lost_leases
 
-    def test_the_older_lease_is_lost_and_its_handler_told(self):
+    def test_older_lease_is_lost_and_its_handler_cancelled(self):
         self.assertEqual((self.older.lease, self.older.job.lease_lost), (Lease.LOST, True))
         self.assertEqual(self.cancels, [1])
         self.assertEqual((self.newer.lease, self.newer.job.lease_lost), (Lease.HELD, False))
 
-    def test_both_handlers_take_up_room(self):
+    def test_both_attempts_occupy_a_slot(self):
         self.assertEqual((len(self.bench.claimed_jobs), self.bench.claimed_jobs.unfinished), (2, 2))
         Queue().enqueue(2)
         self.bench.claimer.lanes.expire()
         self.assertEqual(self.bench.claimer.claim(), [])
 
-    def test_the_end_of_the_older_does_not_let_go_of_the_newer(self):
+    def test_end_of_the_older_attempt_keeps_the_newer_lease(self):
         self.bench.finish(self.older)
         self.assertEqual(self.bench.claimed_jobs.all(), [self.newer])
         self.assertEqual(fresh(self.newer.job).state, "leased")
         self.assertEqual(self.outcome(), (0, 0, 1))
 
-    def test_the_newer_is_renewed_before_and_after_that(self):
+    def test_newer_lease_is_renewed_before_and_after_the_older_ends(self):
         for end in (lambda: None, lambda: self.bench.finish(self.older)):
             end()
             alter(self.newer.job, lease_expires_at=Ahead(1))
@@ -74,20 +74,20 @@ class LeasedAgainTests(Quiet, TestCase):
             self.assertGreater(self.newer.deadline - time.monotonic(), 20)
             self.assertFalse(self.newer.lapsed)
 
-    def test_the_older_is_not_renewed_with_it(self):
+    def test_older_lease_is_not_renewed(self):
         near(self.older, self.newer)
         self.bench.maintenance.renew()
         self.assertLess(self.older.deadline - time.monotonic(), 2)
         self.assertTrue(self.older.lapsed)
 
-    def test_what_the_older_returns_counts_as_lost_though_the_newer_ended_first(self):
+    def test_older_attempt_counts_as_lost_if_the_newer_ended_first(self):
         self.bench.finish(self.newer)
         self.bench.finish(self.older, error=ValueError())
         self.assertEqual(fresh(self.newer.job).state, "done")
         self.assertEqual(self.outcome(), (1, 0, 1))
         self.assertEqual((len(self.bench.claimed_jobs), self.bench.claimed_jobs.unfinished), (0, 0))
 
-    def test_and_though_both_end_at_once(self):
+    def test_older_attempt_counts_as_lost_if_both_end_together(self):
         for one in (self.older, self.newer):
             end_attempt(self.bench.claimed_jobs, one)
         self.bench.completer.settle_group(
@@ -97,7 +97,7 @@ class LeasedAgainTests(Quiet, TestCase):
         settled = [event.job.lease_fence for event in self.bench.finished]
         self.assertEqual(settled, [self.newer.job.lease_fence])
 
-    def test_both_fail_in_one_group(self):
+    def test_two_failures_in_one_batch_record_one_attempt(self):
         self.bench.finish(self.older, self.newer, error=ValueError())
         self.assertEqual(self.outcome(), (0, 1, 1))
         self.assertEqual(self.newer.job.failed_attempts.count(), 1)
@@ -123,7 +123,7 @@ class ReadAgainTests(Quiet, TestCase):
         self.assertEqual(self.job.fence, theirs.fence)
         return theirs
 
-    def test_it_settles_nothing(self):
+    def test_refreshed_job_cannot_settle_a_lost_lease(self):
         self.take_away()
         before = snapshot(self.job)
         for error in (None, ValueError(), Snooze(60), Reject()):
@@ -134,7 +134,7 @@ class ReadAgainTests(Quiet, TestCase):
         self.assertEqual(snapshot(self.job), before)
         self.assertEqual(self.bench.counters.stats.lost_leases, 5)
 
-    def test_it_renews_nothing(self):
+    def test_refreshed_job_cannot_renew_a_lost_lease(self):
         self.take_away()
         before = snapshot(self.job)
         near(self.claimed)
@@ -142,20 +142,20 @@ class ReadAgainTests(Quiet, TestCase):
         self.assertEqual(snapshot(self.job), before)
         self.assertIs(self.claimed.lease, Lease.LOST)
 
-    def test_it_notes_no_progress(self):
+    def test_refreshed_job_cannot_report_progress_on_a_lost_lease(self):
         self.take_away()
         before = snapshot(self.job)
         with self.assertRaises(LeaseLost):
             settle.progress("default", self.job, 0.5)
         self.assertEqual(snapshot(self.job), before)
 
-    def test_who_holds_it_by_now_settles_it(self):
+    def test_new_holder_can_still_settle_the_job(self):
         theirs = self.take_away()
         self.bench.finish(self.claimed, error=ValueError())
         Queue().ack(theirs)
         self.assertEqual(fresh(self.job).state, "done")
 
-    def test_while_it_is_held_reading_it_changes_nothing(self):
+    def test_refreshing_a_held_job_keeps_its_lease(self):
         self.job.refresh_from_db()
         near(self.claimed)
         self.bench.maintenance.renew()
@@ -173,7 +173,7 @@ class HeldUpTests(Quiet, TestCase):
         expire(job)
         return job
 
-    def test_none_is_ended_nor_for_a_whole_lease_after_that(self):
+    def test_slow_reap_ends_no_lease_for_a_whole_timeout(self):
         job = self.expired()
         bench = Bench()
         bench.be_in_touch()
@@ -188,7 +188,7 @@ class HeldUpTests(Quiet, TestCase):
         bench.maintenance.tick()
         self.assertEqual(states(job), ["ready"])
 
-    def test_a_repeated_try_has_been_under_way_since_the_first(self):
+    def test_retried_reap_is_timed_from_its_first_try(self):
         self.expired()
         bench = Bench()
         bench.be_in_touch()
@@ -249,10 +249,10 @@ class LateAnswerTests(Quiet, TransactionTestCase):
         self.assertIsNone(up.error)
         self.assertEqual((fresh(job).state, fresh(job).attempts), ("ready", 0))
 
-    def test_without_a_limit(self):
+    def test_late_claim_is_released_without_a_shutdown_timeout(self):
         with mock.patch.multiple(worker_module, THREAD_GRACE=0.0):
             self.end()
 
-    def test_after_the_shutdown_timeout(self):
+    def test_late_claim_is_released_after_the_shutdown_timeout(self):
         with mock.patch.multiple(worker_module, THREAD_GRACE=DEADLINE, HARD_GRACE=DEADLINE):
             self.end(shutdown_timeout=0)

@@ -56,7 +56,7 @@ class ListenerTests(Quiet, TransactionTestCase):
         eventually(lambda: ears.wakes == 1)
         return ears
 
-    def test_hears_of_the_queues_that_are_served(self):
+    def test_listener_wakes_only_for_served_queues(self):
         ears = self.listen()
         Queue("b").enqueue(1)
         notifications._sent_at.clear()
@@ -68,12 +68,12 @@ class ListenerTests(Quiet, TransactionTestCase):
         eventually(lambda: ears.wakes == 3)
         self.assertEqual(ears.told, [])
 
-    def test_hears_of_all_of_them(self):
+    def test_listener_wakes_for_a_notification_to_all_queues(self):
         ears = self.listen(serves=lambda queue: False)
         notifications.send("default", {notifications.EVERY_QUEUE})
         eventually(lambda: ears.wakes == 2)
 
-    def test_a_session_that_was_ended_is_replaced_and_said(self):
+    def test_terminated_session_is_replaced_and_logged(self):
         with self.assertLogs("django_nobroker", "WARNING") as log:
             ears = self.listen()
             for number in other_sessions():
@@ -86,7 +86,7 @@ class ListenerTests(Quiet, TransactionTestCase):
         Queue("a").enqueue(1)
         eventually(lambda: ears.wakes == 3)
 
-    def test_is_never_in_a_transaction(self):
+    def test_listener_is_never_in_a_transaction(self):
         self.listen()
         with connection.cursor() as cursor:
             cursor.execute(
@@ -95,7 +95,7 @@ class ListenerTests(Quiet, TransactionTestCase):
             )
             self.assertEqual(cursor.fetchall(), [("idle", None)])
 
-    def test_where_notices_do_not_come_through_it_says_so_and_waits(self):
+    def test_listener_logs_when_notifications_do_not_arrive(self):
         """As behind PgBouncer in transaction mode."""
         sessions = []
 
@@ -120,7 +120,7 @@ class ListenerTests(Quiet, TransactionTestCase):
         # A pooler would keep the server's session.
         self.assertEqual((session.channels, session.connection.closed), ([], True))
 
-    def test_no_session_listens_that_a_pooler_passes_on(self):
+    def test_listener_never_listens_on_a_pooled_session(self):
         """PgBouncer in transaction mode gives two clients the same session in turn."""
         asked = set()
 
@@ -136,7 +136,7 @@ class ListenerTests(Quiet, TransactionTestCase):
         self.assertTrue(session.is_shared)
         self.assertEqual(asked, {"SELECT 1"})
 
-    def test_without_select_poll(self):
+    def test_listener_works_without_select_poll(self):
         """As on Windows."""
         with mock.patch.object(select, "poll"):
             del select.poll
@@ -144,7 +144,7 @@ class ListenerTests(Quiet, TransactionTestCase):
             Queue("a").enqueue(1)
             eventually(lambda: ears.wakes == 2)
 
-    def test_a_database_that_cannot_be_reached_is_tried_again(self):
+    def test_listener_retries_an_unreachable_database(self):
         with mock.patch.object(type(DIALECT), "listen", side_effect=OperationalError("gone")):
             ears = Ears(make_listener, self)
             eventually(lambda: ears.ears._pause > listener.FIRST_PAUSE)
@@ -153,21 +153,21 @@ class ListenerTests(Quiet, TransactionTestCase):
 
 @skipUnless(DIALECT.has_data_version, "only SQLite tells whether its file has changed")
 class WatcherTests(Quiet, TransactionTestCase):
-    def test_sees_commits_of_others(self):
+    def test_watcher_sees_commits_of_other_connections(self):
         ears = Ears(lambda woken: listener.Watcher("default", Peers(), lambda: True, woken), self)
         # Once when it begins to look: what was committed before may have been missed.
         eventually(lambda: ears.wakes == 1)
         Queue().enqueue(1)
         eventually(lambda: ears.wakes == 2)
 
-    def test_an_error_of_the_driver_is_one_that_is_caught(self):
+    def test_data_version_raises_a_django_error_on_a_closed_connection(self):
         connection.ensure_connection()
         self.addCleanup(connection.close)
         connection.connection.close()
         with self.assertRaises(Error):
             DIALECT.data_version(connection)
 
-    def test_a_look_that_fails_is_repeated(self):
+    def test_watcher_retries_a_failed_poll(self):
         with (
             mock.patch.object(listener, "LONGEST_PAUSE", 0.01),
             mock.patch.object(type(DIALECT), "data_version", side_effect=OperationalError("no")),
@@ -184,7 +184,7 @@ class WatcherTests(Quiet, TransactionTestCase):
 class WorkerTests(Quiet, TransactionTestCase):
     """A worker that would look by itself once in an hour."""
 
-    def test_starts_what_it_is_told_of(self):
+    def test_notification_starts_a_job_before_the_next_poll(self):
         notifications._sent_at.clear()
         lazy = worker(
             lambda job: Group.objects.create(name=str(job.id)), burst=False, poll_interval=3600

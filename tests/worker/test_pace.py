@@ -11,32 +11,32 @@ class PaceTests(SimpleTestCase):
         prefetch.claimed(claimed)
         return prefetch
 
-    def test_nothing_ahead_before_anything_is_known(self):
+    def test_nothing_is_prefetched_before_the_first_job_ends(self):
         self.assertEqual(self.prefetch().count(), 0)
 
-    def test_quick_handlers_are_leased_far_ahead(self):
+    def test_quick_handlers_get_a_large_prefetch(self):
         prefetch = self.prefetch()
         prefetch.ran(0.00001)
         self.assertEqual(prefetch.count(), MAX_PREFETCH)
 
-    def test_no_more_than_a_tenth_of_a_second_of_work(self):
+    def test_prefetch_is_at_most_a_tenth_of_a_second_of_work(self):
         prefetch = self.prefetch(concurrency=4)
         prefetch.ran(0.01)
         self.assertEqual(prefetch.count(), round(4 * PREFETCH_SECONDS / 0.01))
 
-    def test_slow_handlers_have_nothing_ahead(self):
+    def test_slow_handlers_get_no_prefetch(self):
         prefetch = self.prefetch()
         prefetch.ran(0.5)
         self.assertEqual(prefetch.count(), 0)
 
-    def test_one_slow_job_is_believed_at_once(self):
+    def test_one_slow_job_stops_prefetching(self):
         prefetch = self.prefetch()
         for _ in range(100):
             prefetch.ran(0.0001)
         prefetch.ran(1.0)
         self.assertEqual(prefetch.count(), 0)
 
-    def test_quick_jobs_are_believed_by_and_by(self):
+    def test_quick_jobs_raise_the_prefetch_gradually(self):
         prefetch = self.prefetch()
         prefetch.ran(1.0)
         prefetch.ran(0.0001)
@@ -52,12 +52,12 @@ class PaceTests(SimpleTestCase):
         prefetch.claimed(GROWTH)
         self.assertEqual(prefetch.count(), GROWTH * GROWTH)
 
-    def test_slots_are_no_reason_to_have_slow_ones_wait(self):
+    def test_high_concurrency_does_not_prefetch_slow_jobs(self):
         prefetch = self.prefetch(concurrency=64)
         prefetch.ran(PREFETCH_SECONDS * 1.5)
         self.assertEqual(prefetch.count(), 0)
 
-    def test_from_few_again_when_some_waited_longer_than_was_thought(self):
+    def test_prefetch_restarts_small_after_jobs_waited_too_long(self):
         prefetch = self.prefetch()
         prefetch.ran(0.00001)
         prefetch.reset()
@@ -65,7 +65,7 @@ class PaceTests(SimpleTestCase):
         prefetch.claimed(1)
         self.assertEqual(prefetch.count(), GROWTH)
 
-    def test_a_handler_that_takes_no_time_at_all(self):
+    def test_zero_duration_gives_the_maximum_prefetch(self):
         prefetch = self.prefetch()
         prefetch.ran(0.0)
         self.assertEqual(prefetch.count(), MAX_PREFETCH)

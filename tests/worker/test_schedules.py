@@ -30,7 +30,7 @@ class ScheduleTests(Quiet, TestCase):
         Schedule.objects.filter(pk__in=names).update(next_at=Ahead(-1))
 
     @setting(sync=SYNC)
-    def test_from_the_settings_to_the_handler(self):
+    def test_periodic_setting_enqueues_and_runs_a_job(self):
         bench = Bench()
         bench.maintenance.tick()
         self.make_due("sync")
@@ -42,7 +42,7 @@ class ScheduleTests(Quiet, TestCase):
         self.assertEqual(seen, [(1, Schedule.objects.get().last_at)])
 
     @override_settings(USE_TZ=False, TIME_ZONE="Asia/Shanghai")
-    def test_without_time_zones_it_is_due_at_the_local_hour(self):
+    def test_cron_uses_local_time_without_use_tz(self):
         with override_settings(
             NOBROKER={"PERIODIC": {"daily": {"queue": "sync", "payload": 1, "cron": "0 8 * * *"}}}
         ):
@@ -59,7 +59,7 @@ class ScheduleTests(Quiet, TestCase):
         self.assertEqual(Job.objects.get().scheduled_for, due)
         self.assertLess(abs((schedule.now - due).total_seconds()), 60)
 
-    def test_the_keeper_wakes_for_the_next_slot(self):
+    def test_maintenance_wakes_for_the_next_slot(self):
         with setting(sync={**SYNC, "every": 1}):
             bench = Bench()
             bench.maintenance.tick()
@@ -68,7 +68,7 @@ class ScheduleTests(Quiet, TestCase):
         bench.make_due()
         self.assertLessEqual(bench.maintenance.tick(), 0.5)
 
-    def test_one_that_cannot_be_enqueued_holds_no_other_up(self):
+    def test_broken_schedule_does_not_block_the_others(self):
         with setting(bad={**SYNC, "queue": "a"}, good=SYNC):
             bench = Bench()
         bench.maintenance.tick()
@@ -82,7 +82,7 @@ class ScheduleTests(Quiet, TestCase):
         self.assertEqual(len(logs.output), 1)
         self.assertEqual(Queue("sync").stats().ready, 1)
 
-    def test_one_that_was_refused_is_tried_again_once_it_is_changed(self):
+    def test_refused_schedule_is_retried_after_a_change(self):
         periodic.add_schedule("default", "sync", {"every": SELDOM, "payload_text": "1"})
         Schedule.objects.update(every=None, cron="0 7 * * *", timezone="No/Where")
         bench = Bench()
@@ -100,7 +100,7 @@ class ScheduleTests(Quiet, TestCase):
         bench.maintenance.tick()
         self.assertEqual(Job.objects.count(), 1)
 
-    def test_who_has_none_asks_once_in_ten_seconds_and_writes_nothing(self):
+    def test_worker_without_schedules_polls_once_in_ten_seconds(self):
         bench = Bench()
         bench.maintenance.tick()
         for task in bench.maintenance.tasks:
@@ -111,7 +111,7 @@ class ScheduleTests(Quiet, TestCase):
         with self.assertNumQueries(0):
             bench.maintenance.tick()
 
-    def test_settings_are_held_for_a_minute_however_seldom_the_worker_polls(self):
+    def test_setting_is_held_for_a_minute_despite_a_long_poll_interval(self):
         with setting(sync=SYNC):
             Bench(poll_interval=3600).maintenance.tick()
         self.assertFalse(PeriodicSetting.objects.filter(held_until__gt=Ahead(120)).exists())
@@ -121,7 +121,7 @@ class ScheduleTests(Quiet, TestCase):
             Bench().maintenance.tick()
         self.assertFalse(Schedule.objects.exists())
 
-    def test_a_worker_of_the_old_release_says_why_its_settings_wait(self):
+    def test_old_release_logs_why_its_setting_is_not_applied(self):
         with setting(old=SYNC):
             old = Bench()
         with setting(new=SYNC):
@@ -139,7 +139,7 @@ class ScheduleTests(Quiet, TestCase):
 
 
 class TogetherTests(Quiet, TransactionTestCase):
-    def test_ten_workers_that_start_together_at_a_slot(self):
+    def test_ten_workers_starting_together_enqueue_each_slot_once(self):
         names = [f"s{number}" for number in range(5)]
         with setting(**{name: {**SYNC, "overlap": True} for name in names}):
             benches = [Bench() for _ in range(10)]
@@ -156,14 +156,14 @@ class TogetherTests(Quiet, TransactionTestCase):
         self.assertTrue(all(bench.maintenance.tasks[-2].is_in_force for bench in benches))
 
     @setting(sync=SYNC)
-    def test_a_worker_that_cron_starts_runs_what_is_due_before_it_ends(self):
+    def test_burst_worker_runs_due_periodic_jobs_before_exiting(self):
         Bench().maintenance.tick()
         for _ in range(3):
             Schedule.objects.update(next_at=Ahead(-1))
             self.assertEqual(work(lambda job: None, ["sync"], poll_interval=30).succeeded, 1)
 
     @setting(sync=SYNC)
-    def test_receivers_of_job_enqueued_do_not_hold_up_the_keeper(self):
+    def test_job_enqueued_receivers_do_not_block_maintenance(self):
         threads = []
 
         def receive(job, **kwargs):
@@ -200,15 +200,15 @@ class TaskTests(Quiet, TestCase):
         [schedule] = periodic.due_schedules("default")
         return next(iter(periodic.take_slots([schedule])), None)
 
-    def test_a_task_decides_its_own_terms(self):
+    def test_periodic_task_uses_its_own_options(self):
         job = self.run_slot(task="tests.task_samples.fail_twice")
         self.assertEqual((job.queue, job.max_attempts), ("default", 2))
 
-    def test_it_runs_with_its_arguments(self):
+    def test_periodic_task_runs_with_its_arguments(self):
         job = self.run_slot(task="tests.task_samples.add", args=[1], kwargs={"b": 2}, queue="sums")
         work(queues=["sums"])
         self.assertEqual(Job.objects.get(pk=job.pk).result, "3")
 
-    def test_one_that_cannot_be_imported_is_enqueued_for_workers_that_can(self):
+    def test_unimportable_periodic_task_is_still_enqueued(self):
         job = self.run_slot(task="tests.broken.task")
         self.assertEqual((job.task, job.state), ("tests.broken.task", "ready"))

@@ -26,14 +26,14 @@ class GroupTests(Quiet, TestCase):
         bench = Bench(concurrency=count)
         return bench, bench.claimer.claim()
 
-    def test_all_that_ended_in_one_go(self):
+    def test_finished_jobs_are_completed_in_one_batch(self):
         bench, claimed = self.claimed(50)
         bench.finish(*claimed)
         self.assertEqual(set(states(*(one.job for one in claimed))), {"done"})
         self.assertEqual(bench.counters.stats.succeeded, 50)
         self.assertEqual(len(bench.claimed_jobs), 0)
 
-    def test_each_in_its_own_way(self):
+    def test_mixed_outcomes_are_completed_in_one_batch(self):
         bench, (good, bad, rejected, snoozed, unstarted) = self.claimed(5)
         for one in (good, bad, rejected, snoozed, unstarted):
             end_attempt(bench.claimed_jobs, one)
@@ -57,7 +57,7 @@ class GroupTests(Quiet, TestCase):
         # Those that failed are settled in a commit of their own.
         self.assertEqual(bench.returns, 2)
 
-    def test_what_is_no_longer_held_is_counted_as_lost(self):
+    def test_cancelled_job_counts_as_a_lost_lease(self):
         bench, (kept, lost) = self.claimed(2)
         transitions.cancel(Job.objects.filter(pk=lost.job.pk))
         with self.assertLogs("django_nobroker", "WARNING") as log:
@@ -66,14 +66,14 @@ class GroupTests(Quiet, TestCase):
         self.assertEqual(tuple(bench.counters.stats), (2, 1, 0, 0, 1))
         self.assertIn("too late", "\n".join(log.output))
 
-    def test_a_row_that_is_gone(self):
+    def test_deleted_job_counts_as_a_lost_lease(self):
         bench, (kept, gone) = self.claimed(2)
         Job.objects.filter(pk=gone.job.pk).delete()
         bench.finish(kept, gone, error=ValueError())
         self.assertEqual(bench.counters.stats.lost_leases, 1)
         self.assertEqual(Attempt.objects.count(), 1)
 
-    def test_nothing_of_a_payload_or_a_message_is_logged(self):
+    def test_payloads_and_error_messages_are_not_logged(self):
         Queue().enqueue({"card": "4111-canary"})
         bench = Bench()
         with self.assertLogs("django_nobroker", "DEBUG") as log:
@@ -85,7 +85,7 @@ class GroupTests(Quiet, TestCase):
 
 @skipUnless(connection.vendor == "postgresql", "only there can a table be locked in this way")
 class LockedAttemptsTests(Quiet, TransactionTestCase):
-    def test_what_succeeded_does_not_wait_for_the_table_of_attempts(self):
+    def test_successes_do_not_wait_for_a_locked_attempts_table(self):
         Queue().enqueue_many(range(3))
         bench = Bench(concurrency=3)
         failed, *others = bench.claimer.claim()
@@ -145,7 +145,7 @@ class PauseTests(RunningCompleter):
     def settled(self, *claimed):
         eventually(lambda: set(states(*(one.job for one in claimed))) == {"done"})
 
-    def test_they_are_settled_when_nothing_runs(self):
+    def test_batch_is_completed_as_soon_as_nothing_runs(self):
         first, *others = self.claimed
         self.end(first)
         self.settled(first)
@@ -154,7 +154,7 @@ class PauseTests(RunningCompleter):
         self.end(*others[1:])
         self.settled(*others)
 
-    def test_they_are_settled_after_the_pause(self):
+    def test_batch_is_completed_after_the_pause(self):
         first, second, *running = self.claimed
         with mock.patch.object(completer, "PAUSE", 0.01):
             self.end(first)
@@ -163,7 +163,7 @@ class PauseTests(RunningCompleter):
             self.settled(second)
         self.assertEqual(states(*(one.job for one in running)), ["leased"] * 2)
 
-    def test_enough_of_them_do_not_wait(self):
+    def test_full_batch_is_completed_without_a_pause(self):
         first, second, third, running = self.claimed
         self.end(first)
         self.settled(first)
@@ -174,7 +174,7 @@ class PauseTests(RunningCompleter):
         self.assertEqual(self.commits, [1, 2])
         self.assertEqual(states(running.job), ["leased"])
 
-    def test_beside_a_solo_job_none_waits(self):
+    def test_no_pause_while_an_isolated_job_runs(self):
         first, second, third, isolated = self.claimed
         self.bench.claimed_jobs._isolated.add(isolated)
         self.end(first)
@@ -182,7 +182,7 @@ class PauseTests(RunningCompleter):
         self.end(second, third)
         self.settled(second, third)
 
-    def test_none_waits_when_a_solo_job_needs_a_slot(self):
+    def test_no_pause_while_an_isolated_job_needs_a_slot(self):
         first, second, *_ = self.claimed
         self.bench.claimed_jobs._isolated_waits = True
         self.end(first)
@@ -206,7 +206,7 @@ class LockedTests(RunningCompleter):
         self.addCleanup(connection_created.disconnect, wait_briefly)
         super().setUp()
 
-    def test_the_others_are_settled_at_once(self):
+    def test_locked_row_does_not_delay_other_completions(self):
         locked, *others = self.claimed
         with transaction.atomic():
             Queue().cancel(id=locked.job.id)
@@ -223,7 +223,7 @@ class LockedTests(RunningCompleter):
         self.assertEqual((states(locked.job), len(self.bench.claimed_jobs)), (["cancelled"], 0))
         self.assertEqual(tuple(self.bench.counters.stats), (4, 2, 1, 0, 1))
 
-    def test_it_is_settled_once_the_other_lets_go(self):
+    def test_locked_row_is_completed_once_it_is_unlocked(self):
         with transaction.atomic():
             list(Job.objects.filter(pk=self.claimed[0].job.pk).select_for_update())
             self.end(*self.claimed)
@@ -233,7 +233,7 @@ class LockedTests(RunningCompleter):
         self.assertEqual(set(states(*self.jobs)), {"done"})
         self.assertEqual(tuple(self.bench.counters.stats), (4, 4, 0, 0, 0))
 
-    def test_a_late_ack_does_not_wait_either(self):
+    def test_late_ack_does_not_wait_for_a_locked_row(self):
         late, other = self.claimed[:2]
         expire(late.job)
         transitions.reap("default", lambda name: Queue().options, in_touch=HOUR)
@@ -243,7 +243,7 @@ class LockedTests(RunningCompleter):
             eventually(lambda: states(other.job) == ["done"])
         eventually(lambda: states(late.job) == ["done"])
 
-    def test_told_to_abandon_it_ends_at_once(self):
+    def test_abandon_stops_waiting_for_a_locked_row(self):
         with transaction.atomic():
             list(Job.objects.filter(pk=self.claimed[0].job.pk).select_for_update())
             self.end(*self.claimed)
@@ -254,7 +254,7 @@ class LockedTests(RunningCompleter):
 
 
 class InterruptedTests(RunningCompleter):
-    def test_what_ends_while_it_is_interrupted_has_one_outcome(self):
+    def test_job_that_ends_while_interrupted_has_one_outcome(self):
         first, second = self.claimed[:2]
         self.end(first, error=Interrupted())
         self.end(first)
@@ -268,7 +268,7 @@ class InterruptedTests(RunningCompleter):
 
 
 class AwayTests(RunningCompleter):
-    def test_it_waits_until_it_is_told_to_abandon(self):
+    def test_completer_retries_during_an_outage_until_abandoned(self):
         """What it could not settle it does not let go of."""
         tries = []
 

@@ -24,7 +24,7 @@ class SuspectTests(Quiet, TestCase):
         bench.prefetch._limit = 500
         return bench
 
-    def test_one_at_a_time(self):
+    def test_jobs_with_lost_leases_run_one_at_a_time(self):
         self.suspects(3)
         bench = self.quick()
         for _ in range(3):
@@ -34,7 +34,7 @@ class SuspectTests(Quiet, TestCase):
             bench.finish(claimed)
         self.assertEqual(bench.claimer.claim(), [])
 
-    def test_no_innocents_with_it_or_after_it(self):
+    def test_no_other_job_is_claimed_with_an_isolated_job(self):
         self.suspects(1)
         Queue().enqueue_many(range(50))
         bench = self.quick()
@@ -48,7 +48,7 @@ class SuspectTests(Quiet, TestCase):
         self.assertGreater(len(innocents), 1)
         self.assertFalse(any(claimed.job.lease_losses > 0 for claimed in innocents))
 
-    def test_not_while_innocents_are_unsettled(self):
+    def test_isolated_job_waits_until_other_jobs_are_settled(self):
         Queue().enqueue_many(range(2), priority=5)
         self.suspects(1)
         bench = self.quick()
@@ -62,7 +62,7 @@ class SuspectTests(Quiet, TestCase):
             [claimed.job.lease_losses > 0 for claimed in bench.claimer.claim()], [True]
         )
 
-    def test_beside_others_only_in_a_slot_that_is_free(self):
+    def test_no_job_is_prefetched_beside_an_isolated_job(self):
         self.suspects(1)
         Queue().enqueue_many(range(50))
         bench = self.quick(concurrency=3)
@@ -72,7 +72,7 @@ class SuspectTests(Quiet, TestCase):
         self.assertLessEqual(len(claimed), 3)
         self.assertLessEqual(len(bench.claimer.claim()), 3 - len(claimed))
 
-    def test_a_lease_that_expired_makes_a_suspect(self):
+    def test_expired_lease_counts_as_a_lease_loss(self):
         [job] = Queue().enqueue_many([1])
         bench = self.quick()
         bench.claimer.claim()

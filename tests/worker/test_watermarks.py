@@ -31,10 +31,10 @@ def lane(queue="a", begins_at=None, due_in=-1.0):
 
 
 class MarksTests(SimpleTestCase):
-    def test_a_lane_that_was_never_read_has_none(self):
+    def test_unread_lane_has_no_watermark(self):
         self.assertIsNone(Watermarks()[lane()])
 
-    def test_it_goes_on_with_what_is_taken_and_back_with_what_is_read(self):
+    def test_watermark_advances_with_claims_and_resets_with_scans(self):
         marks = Watermarks()
         marks.seen([lane(begins_at=NOON), lane("b", NOON - HOUR)])
         self.assertEqual(marks[lane()], (NOON, 0))
@@ -44,18 +44,18 @@ class MarksTests(SimpleTestCase):
         self.assertEqual(marks[lane()], (NOON - HOUR, 0))
         self.assertEqual(marks[lane("b")], (NOON - HOUR, 0))
 
-    def test_no_mark_is_ahead_of_the_clock(self):
+    def test_watermark_is_never_in_the_future(self):
         marks = Watermarks()
         marks.seen([lane(begins_at=NOON + HOUR, due_in=3600.0)])
         self.assertEqual(marks[lane()], (NOON, 0))
 
-    def test_a_lane_without_a_time_keeps_what_it_had(self):
+    def test_scan_without_a_time_keeps_the_watermark(self):
         marks = Watermarks()
         marks.taken(lane(), job(NOON))
         marks.seen([lane()])
         self.assertEqual(marks[lane()], (NOON, 7))
 
-    def test_only_so_many_are_remembered(self):
+    def test_number_of_watermarks_is_bounded(self):
         marks = Watermarks()
         for number in range(lanes.MAX_LANES + 1):
             marks.taken(lane("first"), job(NOON))
@@ -89,7 +89,7 @@ class DearLanesTests(SimpleTestCase):
         lanes.expire()
         return {lane.queue for lane in lanes.due()}
 
-    def test_heads_in_between(self):
+    def test_slow_full_scans_are_replaced_by_head_reads(self):
         lanes = self.lanes(lane("a"), lane("b"), took=4 * CHEAP)
         for _ in range(READINGS):
             self.assertEqual(self.due(lanes), {"a", "b"})
@@ -100,14 +100,14 @@ class DearLanesTests(SimpleTestCase):
         self.assertEqual(self.reads[:READINGS], ["all"] * READINGS)
         self.assertEqual([sorted(read) for read in self.reads[READINGS:]], [["a", "b"]] * 2)
 
-    def test_all_again_in_time(self):
+    def test_full_scan_still_runs_periodically(self):
         lanes = self.lanes(lane("a"), took=4 * CHEAP)
         for _ in range(1000):
             self.due(lanes)
         self.assertGreater(self.reads.count("all"), 1)
         self.assertLess(self.reads.count("all"), 100)
 
-    def test_all_every_time_where_few_readings_took_long(self):
+    def test_occasional_slow_scan_does_not_stop_full_scans(self):
         lanes = self.lanes(lane("a"), took=4 * CHEAP)
         for _ in range(READINGS - 1):
             self.due(lanes)
@@ -116,26 +116,26 @@ class DearLanesTests(SimpleTestCase):
             self.due(lanes)
         self.assertEqual(self.reads, ["all"] * (READINGS + 4))
 
-    def test_all_every_time_where_that_is_cheap(self):
+    def test_fast_full_scans_run_every_time(self):
         lanes = self.lanes(lane("a"), took=CHEAP / 100)
         for _ in range(5):
             self.due(lanes)
         self.assertEqual(self.reads, ["all"] * 5)
 
-    def test_all_every_time_where_lanes_are_many(self):
+    def test_full_scan_runs_every_time_with_many_lanes(self):
         many = [lane(f"queue{number}") for number in range(KNOWN + 1)]
         lanes = self.lanes(*many, took=4 * CHEAP)
         for _ in range(5):
             self.due(lanes)
         self.assertEqual(self.reads, ["all"] * 5)
 
-    def test_all_every_time_while_no_lane_is_known(self):
+    def test_full_scan_runs_every_time_while_no_lane_is_known(self):
         lanes = self.lanes(took=4 * CHEAP)
         for _ in range(5):
             self.due(lanes)
         self.assertEqual(self.reads, ["all"] * 5)
 
-    def test_all_where_it_must_be_known_that_nothing_is_due(self):
+    def test_idle_check_always_runs_a_full_scan(self):
         lanes = self.lanes(lane("a"), took=4 * CHEAP)
         for _ in range(3):
             lanes.due_within(0.0)
@@ -147,14 +147,14 @@ class ClaimTests(Quiet, TestCase):
         bench.claimer.lanes.expire()
         return [claimed.job.payload for claimed in bench.claimer.claim()]
 
-    def test_what_comes_before_the_mark_later_is_found(self):
+    def test_job_inserted_before_the_watermark_is_found(self):
         Queue().enqueue_many([1, 2, 3])
         bench = Bench(concurrency=100)
         self.assertEqual(self.payloads(bench), [1, 2, 3])
         alter(Queue().enqueue("late"), available_at="2020-01-01 00:00:00+00:00")
         self.assertEqual(self.payloads(bench), ["late"])
 
-    def test_one_that_is_given_back_is_found(self):
+    def test_released_job_is_found_again(self):
         Queue().enqueue_many([1, 2, 3])
         bench = Bench(concurrency=100)
         first, *_ = bench.claimer.claim()
@@ -162,7 +162,7 @@ class ClaimTests(Quiet, TestCase):
         bench.finish(first, seconds=None)
         self.assertEqual(self.payloads(bench), [1, 4])
 
-    def test_it_starts_at_the_first_job_that_was_seen(self):
+    def test_claim_starts_at_the_first_scanned_job(self):
         old, new = Queue().enqueue_many(["old", "new"])
         alter(old, available_at="2020-01-01 00:00:00+00:00")
         bench = Bench(concurrency=100)
@@ -173,7 +173,7 @@ class ClaimTests(Quiet, TestCase):
         new.refresh_from_db()
         self.assertEqual(marks[read], (new.available_at, new.id))
 
-    def test_one_that_comes_before_a_delayed_one_is_seen_at_the_head(self):
+    def test_job_due_before_a_delayed_head_becomes_the_head(self):
         Queue().enqueue("later", delay=3600)
         bench = Bench(concurrency=1)
         [read] = bench.lanes.due_within(math.inf)
@@ -181,7 +181,7 @@ class ClaimTests(Quiet, TestCase):
         [head] = bench.lanes._cache._read_some([read])
         self.assertLess(head.begins_at, read.begins_at)
 
-    def test_jobs_of_one_instant_are_all_taken(self):
+    def test_jobs_with_the_same_due_time_are_all_claimed(self):
         jobs = Queue().enqueue_many(range(6))
         for job in jobs:
             alter(job, available_at="2020-01-01 00:00:00.123+00:00")
@@ -193,7 +193,7 @@ class ClaimTests(Quiet, TestCase):
                 bench.finish(one, seconds=10.0)
         self.assertEqual(found, list(range(6)))
 
-    def test_a_claim_begins_behind_the_job_of_its_mark(self):
+    def test_claim_starts_after_the_watermark_job(self):
         jobs = Queue().enqueue_many(range(6))
         for one in jobs:
             alter(one, available_at="2020-01-01 00:00:00+00:00")
@@ -210,7 +210,7 @@ class HeadsTests(Quiet, TestCase):
         found = sql.dialect(connection).heads(connection, starts)
         return {lane.queue: lane for lane in found}
 
-    def test_the_first_from_a_time_on(self):
+    def test_head_is_the_first_job_from_the_watermark(self):
         early, late = Queue("a").enqueue("early"), Queue("a").enqueue("late")
         alter(early, available_at="2020-01-01 00:00:00+00:00")
         alter(late, available_at="2021-01-01 00:00:00+00:00")
@@ -223,7 +223,7 @@ class HeadsTests(Quiet, TestCase):
         found = self.heads((a, Mark(datetime(2020, 6, 1, tzinfo=UTC))))
         self.assertEqual(set(found), {"a"})
 
-    def test_they_are_those_that_a_reading_of_all_tells(self):
+    def test_heads_match_a_full_scan(self):
         Queue("a").enqueue(1, priority=3)
         Queue("b").enqueue(2, delay=3600)
         dialect = sql.dialect(connection)
@@ -234,7 +234,7 @@ class HeadsTests(Quiet, TestCase):
         key = {lane: (lane.head, lane.begins_at) for lane in read}
         self.assertEqual({lane: (lane.head, lane.begins_at) for lane in heads}, key)
 
-    def test_lanes_that_are_empty_are_left_out(self):
+    def test_empty_lanes_have_no_head(self):
         Queue("a").enqueue(1)
         self.assertEqual(set(self.heads((lane("a"), None), (lane("b"), None))), {"a"})
         self.assertEqual(self.heads(), {})

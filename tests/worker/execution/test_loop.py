@@ -49,7 +49,7 @@ class LoopTests(SimpleTestCase):
         self.started.put(job)
         await asyncio.sleep(DEADLINE)
 
-    def test_a_handler_has_no_decimal_precision_of_the_thread_that_submits_it(self):
+    def test_handler_does_not_inherit_the_decimal_context(self):
         found = queue.SimpleQueue()
 
         async def handler(job):
@@ -59,7 +59,7 @@ class LoopTests(SimpleTestCase):
             self.loop().submit(self.claimed(handler))
             self.assertEqual(found.get(timeout=DEADLINE), 28)
 
-    def test_what_a_handler_raises_is_handed_on_and_the_loop_lives(self):
+    def test_handler_exception_is_reported_and_the_loop_survives(self):
         loop = self.loop()
         errors = [SystemExit(3), KeyboardInterrupt(), GeneratorExit(), asyncio.CancelledError()]
         for error in [*errors, ValueError(), None]:
@@ -77,7 +77,7 @@ class LoopTests(SimpleTestCase):
         self.assertEqual(self.claimed_jobs.unfinished, 0)
         self.assertEqual(self.crashes, [])
 
-    def test_no_more_at_a_time_than_it_may(self):
+    def test_running_handlers_never_exceed_the_concurrency(self):
         running, most = 0, 0
 
         async def handler(job):
@@ -94,7 +94,7 @@ class LoopTests(SimpleTestCase):
             self.end()
         self.assertEqual(most, 3)
 
-    def test_what_has_not_started_can_be_taken_back(self):
+    def test_unstarted_jobs_can_be_withdrawn(self):
         loop = self.loop(1)
         jobs = [self.claimed(self.hang) for _ in range(3)]
         loop.submit(jobs[0])
@@ -104,7 +104,7 @@ class LoopTests(SimpleTestCase):
         self.assertEqual(self.claimed_jobs.withdraw(), jobs[1:])
         self.assertEqual(self.claimed_jobs.withdraw(), [])
 
-    def test_what_waits_behind_one_that_blocks_the_loop_can_be_taken_back(self):
+    def test_jobs_behind_a_blocked_loop_can_be_withdrawn(self):
         free = threading.Event()
 
         async def block(job):
@@ -138,7 +138,7 @@ class LoopTests(SimpleTestCase):
         one.handler = Prepared.of(function)
         return one
 
-    def test_a_task_cannot_be_taken_back_while_its_start_is_announced(self):
+    def test_task_cannot_be_withdrawn_during_task_started(self):
         taken = []
 
         async def nothing(job):
@@ -149,7 +149,7 @@ class LoopTests(SimpleTestCase):
         self.assertEqual(self.end()[:2], (one, None))
         self.assertEqual(taken, [])
 
-    def test_a_task_that_is_prepared_while_the_loop_is_blocked_can_be_taken_back(self):
+    def test_task_prepared_while_the_loop_is_blocked_can_be_withdrawn(self):
         free, blocked = threading.Event(), threading.Event()
 
         async def block(job):
@@ -171,7 +171,7 @@ class LoopTests(SimpleTestCase):
         loop.stop(DEADLINE)
         self.assertTrue(self.ended.empty(), "begun after it was taken back")
 
-    def test_a_handler_that_stops_the_loop_is_told_of_and_the_others_go_on(self):
+    def test_stopping_the_event_loop_is_logged_and_other_jobs_continue(self):
         async def stop(job):
             asyncio.get_running_loop().stop()
 
@@ -197,7 +197,7 @@ class LoopTests(SimpleTestCase):
         self.assertIsInstance(error, asyncio.CancelledError)
         self.assertIsNone(one.task)
 
-    def test_what_lapsed_unstarted_is_not_started(self):
+    def test_job_with_an_expired_lease_is_not_started(self):
         ran = []
 
         async def handler(job):
@@ -212,7 +212,7 @@ class LoopTests(SimpleTestCase):
         self.assertEqual(ran, [next_one.job])
         self.assertEqual(self.claimed_jobs.withdraw(), [one])
 
-    def test_stopping_cancels_what_goes_on_and_marks_it_as_interrupted(self):
+    def test_stop_cancels_running_handlers_as_interrupted(self):
         loop = self.loop()
         one = self.claimed(self.hang)
         loop.submit(one)
@@ -220,7 +220,7 @@ class LoopTests(SimpleTestCase):
         loop.stop(0)
         self.assertIsInstance(self.end().error, Interrupted)
 
-    def test_stopping_leaves_behind_what_does_not_let_itself_be_cancelled(self):
+    def test_stop_abandons_a_handler_that_ignores_cancellation(self):
         free = threading.Event()
 
         async def stubborn(job):
@@ -255,7 +255,7 @@ class LoopTests(SimpleTestCase):
         first.lose()
         self.assertIs(self.started.get(timeout=DEADLINE), second.job)
 
-    def test_stopping_what_never_started(self):
+    def test_stopping_an_unstarted_loop_does_not_crash(self):
         self.loop().stop(0)
         self.assertEqual(self.crashes, [])
 

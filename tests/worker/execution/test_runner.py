@@ -55,7 +55,7 @@ class RunnerMixin:
 
 
 class RunnerTests(RunnerMixin, SimpleTestCase):
-    def test_in_the_order_handed_over(self):
+    def test_jobs_run_in_submission_order(self):
         seen = []
         runner = self.runner()
         for payload in "123":
@@ -67,7 +67,7 @@ class RunnerTests(RunnerMixin, SimpleTestCase):
         self.assertEqual(seen, [1, 2, 3])
         self.assertEqual(self.claimed_jobs.unfinished, 0)
 
-    def test_a_large_payload_is_let_go_of_when_its_handler_is_through(self):
+    def test_large_payload_is_freed_when_its_handler_returns(self):
         runner = self.runner()
         small, large = self.claimed(lambda job: job.payload), self.unread(lambda: None)
         for claimed in (small, large):
@@ -77,7 +77,7 @@ class RunnerTests(RunnerMixin, SimpleTestCase):
         self.assertFalse(large.job.holds("payload_text"))
         self.assertEqual(large.job.payload_hash, small.job.payload_hash)
 
-    def test_the_payload_of_a_job_that_was_given_back_is_not_read(self):
+    def test_payload_of_a_withdrawn_job_is_not_read(self):
         runner = self.runner()
         read = mock.Mock()
         large = self.unread(read)
@@ -88,7 +88,7 @@ class RunnerTests(RunnerMixin, SimpleTestCase):
         self.assertIs(self.end()[0], small)
         read.assert_not_called()
 
-    def test_what_a_handler_raises_is_handed_on_and_the_thread_lives(self):
+    def test_handler_exception_is_reported_and_the_thread_survives(self):
         threads = []
         runner = self.runner()
         for error in (SystemExit(3), KeyboardInterrupt(), GeneratorExit(), ValueError()):
@@ -103,7 +103,7 @@ class RunnerTests(RunnerMixin, SimpleTestCase):
         self.assertEqual(len(set(threads)), 1)
         self.assertEqual(self.crashes, [])
 
-    def test_no_more_threads_than_it_may_and_none_before_they_are_needed(self):
+    def test_threads_start_on_demand_up_to_the_concurrency(self):
         before = threading.active_count()
         runner = self.runner(3)
         self.assertEqual(threading.active_count(), before)
@@ -114,14 +114,14 @@ class RunnerTests(RunnerMixin, SimpleTestCase):
             self.assertIsNone(self.end()[1])
         self.assertLessEqual(threading.active_count(), before + 3)
 
-    def test_a_job_cannot_be_taken_back_while_its_payload_is_read(self):
+    def test_job_cannot_be_withdrawn_while_its_payload_is_read(self):
         taken = []
         one = self.unread(lambda: taken.extend(self.claimed_jobs.withdraw()))
         self.runner().submit(one)
         self.assertEqual(self.end()[:2], (one, None))
         self.assertEqual(taken, [])
 
-    def test_a_payload_without_a_connection_to_read_it_costs_no_attempt(self):
+    def test_connection_error_while_reading_the_payload_costs_no_attempt(self):
         def fail():
             raise OperationalError("too many connections")
 
@@ -136,7 +136,7 @@ class RunnerTests(RunnerMixin, SimpleTestCase):
             self.assertIs(claimed, one)
             self.assertIsInstance(error, Snooze)
 
-    def test_what_has_not_started_can_be_taken_back(self):
+    def test_unstarted_jobs_can_be_withdrawn(self):
         runner = self.runner()
         started, free = threading.Event(), threading.Event()
         self.addCleanup(free.set)
@@ -157,7 +157,7 @@ class RunnerTests(RunnerMixin, SimpleTestCase):
         runner.stop(DEADLINE)
         self.assertTrue(self.ended.empty(), "begun after it was taken back")
 
-    def test_what_lapsed_unstarted_is_not_started(self):
+    def test_job_with_an_expired_lease_is_not_started(self):
         ran = []
         runner = self.runner()
         one = self.claimed(ran.append, deadline=0.0)
@@ -166,7 +166,7 @@ class RunnerTests(RunnerMixin, SimpleTestCase):
         self.assertEqual(ran, [])
         self.assertEqual(self.claimed_jobs.withdraw(), [one])
 
-    def test_a_payload_that_cannot_be_read(self):
+    def test_invalid_payload_fails_permanently_without_running(self):
         ran = []
         runner = self.runner()
         one = self.claimed(ran.append, payload="{broken")
@@ -186,14 +186,14 @@ class RunnerTests(RunnerMixin, SimpleTestCase):
         self.assertEqual(threads, {thread.ident for thread in runner._serial.threads})
         self.assertEqual(len(threads), 1)
 
-    def test_stopping(self):
+    def test_stop_ends_idle_threads(self):
         runner = self.runner(2)
         runner.submit(self.claimed(print_nothing))
         self.end()
         runner.stop(DEADLINE)
         self.assertEqual([thread.is_alive() for thread in runner._pool.threads], [False])
 
-    def test_stopping_does_not_wait_for_what_does_not_end(self):
+    def test_stop_does_not_wait_for_a_hung_handler(self):
         runner = self.runner()
         started, free = threading.Event(), threading.Event()
         self.addCleanup(free.set)
@@ -210,7 +210,7 @@ class RunnerTests(RunnerMixin, SimpleTestCase):
 
 @skipIf(connection.vendor == "sqlite", "its connections do not break")
 class BrokenConnectionTests(RunnerMixin, TransactionTestCase):
-    def test_one_that_broke_while_a_payload_was_read_is_not_kept_for_the_next_job(self):
+    def test_connection_broken_while_reading_a_payload_is_replaced(self):
         def lose_connection():
             connection.ensure_connection()
             connection.connection.close()

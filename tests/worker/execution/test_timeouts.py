@@ -52,7 +52,7 @@ class TimeoutTests(Quiet, TransactionTestCase):
         return Attempt.objects.get(job=job)
 
     @skipIf(IS_PLAIN, WHY)
-    def test_a_statement_is_cancelled_and_its_thread_goes_on(self):
+    def test_timeout_cancels_the_query_and_later_jobs_run(self):
         job, *others = Queue(max_attempts=1).enqueue_many(["hangs", 1, 2])
 
         def handler(job):
@@ -67,7 +67,7 @@ class TimeoutTests(Quiet, TransactionTestCase):
         self.assertIn("in wait_for_the_database", attempt.traceback)
 
     @skipIf(IS_PLAIN, WHY)
-    def test_an_atomic_handler_leaves_nothing_behind(self):
+    def test_timeout_rolls_back_an_atomic_handler(self):
         @policy(timeout=LIMIT, atomic=True)
         def handler(job):
             Group.objects.create(name="half")
@@ -78,12 +78,12 @@ class TimeoutTests(Quiet, TransactionTestCase):
         self.assertIn("exceeded its time limit", self.last_attempt(job).message)
         self.assertFalse(Group.objects.exists())
 
-    def test_a_coroutine_is_cancelled(self):
+    def test_timeout_cancels_an_async_handler(self):
         job = Queue(max_attempts=1).enqueue(1)
         work(wait_for_ever)
         self.assertIn("in wait_for_ever", self.last_attempt(job).traceback)
 
-    def test_it_is_an_error_like_any_other_to_the_policy(self):
+    def test_retry_policy_applies_to_timeouts(self):
         async def handler(job):
             await asyncio.sleep(0 if job.attempts > 1 else DEADLINE)
 
@@ -95,7 +95,7 @@ class TimeoutTests(Quiet, TransactionTestCase):
                 self.assertEqual(states(job), [state])
 
     @override_settings(NOBROKER={"TIMEOUT": 600, "QUEUES": {"default": {"TIMEOUT": LIMIT}}})
-    def test_the_limit_of_the_queue(self):
+    def test_queue_timeout_applies_without_a_policy(self):
         async def handler(job):
             await asyncio.sleep(DEADLINE)
 
@@ -104,7 +104,7 @@ class TimeoutTests(Quiet, TransactionTestCase):
         self.assertIn("JobTimeout", self.last_attempt(job).error_class)
 
     @mock.patch.object(runner, "GRACE", 0.2)
-    def test_a_handler_that_ignores_it_is_given_up_and_the_worker_stops(self):
+    def test_handler_that_ignores_the_timeout_stops_the_worker(self):
         free = threading.Event()
         self.addCleanup(free.set)
 
@@ -123,7 +123,7 @@ class TimeoutTests(Quiet, TransactionTestCase):
         self.assertIn("in handler", self.last_attempt(hangs).traceback)
 
     @mock.patch.object(runner, "GRACE", 0.2)
-    def test_a_coroutine_that_ignores_it_leaves_the_others_alone(self):
+    def test_coroutine_that_ignores_the_timeout_does_not_affect_others(self):
         free = asyncio.Event()
 
         async def hang():
@@ -190,7 +190,7 @@ class WriteLockTests(Quiet, TransactionTestCase):
             self.assertEqual(states(job), ["done" if job in others else "ready"])
 
     @mock.patch.object(runner, "GRACE", 0.2)
-    def test_the_limit_begins_when_they_have_it(self):
+    def test_timeout_starts_when_the_write_lock_is_acquired(self):
         @policy(timeout=LIMIT, atomic=True)
         def handler(job):
             self.hang_first(job)
@@ -198,7 +198,7 @@ class WriteLockTests(Quiet, TransactionTestCase):
         self.assert_only_one_failed(handler)
 
     @mock.patch.object(runner, "GRACE", 0.2)
-    def test_the_same_with_async_handlers(self):
+    def test_async_timeout_starts_when_the_write_lock_is_acquired(self):
         @policy(timeout=LIMIT, atomic=True)
         async def handler(job):
             self.hang_first(job)
@@ -206,7 +206,7 @@ class WriteLockTests(Quiet, TransactionTestCase):
         self.assert_only_one_failed(handler)
 
     @mock.patch.object(runner, "GRACE", 0.2)
-    def test_one_that_hangs_with_a_result_half_read(self):
+    def test_hung_handler_with_an_open_cursor_stops_the_worker(self):
         """The lock then stays until the process ends, so the worker does not wait for others."""
 
         @policy(timeout=LIMIT, atomic=True)
@@ -221,7 +221,7 @@ class WriteLockTests(Quiet, TransactionTestCase):
             up.wait()
         self.assertTrue(up.worker.limit_was_ignored)
 
-    def test_they_are_released_if_the_worker_stops(self):
+    def test_jobs_waiting_for_the_write_lock_are_released_on_stop(self):
         jobs = Queue().enqueue_many([1, 2, 3])
         handler = policy(atomic=True)(lambda job: self.hang_first(job))
         with Background(worker(handler, burst=False, concurrency=3)) as up:
@@ -240,7 +240,7 @@ class WriteLockTests(Quiet, TransactionTestCase):
         for job in set(jobs) - {hangs}:
             self.assertEqual((states(job), fresh(job).attempts), (["ready"], 0))
 
-    def test_a_limit_that_is_over_just_before_they_wait_for_it_does_not_count(self):
+    def test_timeout_just_before_waiting_for_the_lock_is_discarded(self):
         Queue().enqueue(1)
         handler = Handler.of(policy(atomic=True, timeout=LIMIT)(lambda job: None))
         claimed = ClaimedJob(Queue().lease_one(), handler, QueueOptions(), deadline=float("inf"))
@@ -250,7 +250,7 @@ class WriteLockTests(Quiet, TransactionTestCase):
         self.assertEqual(states(claimed.job), ["done"])
         self.assertIsNone(claimed.aborted_by)
 
-    def test_a_limit_that_begins_anew_while_it_is_checked_cancels_nothing(self):
+    def test_timeout_restarted_during_its_check_aborts_nothing(self):
         Queue().enqueue(1)
         handler = Handler.of(policy(atomic=True, timeout=DEADLINE)(lambda job: None))
         claimed = ClaimedJob(Queue().lease_one(), handler, QueueOptions(), deadline=float("inf"))
@@ -262,7 +262,7 @@ class WriteLockTests(Quiet, TransactionTestCase):
         self.assertFalse(claimed.abort(JobTimeout("late")))
         self.assertIsNone(claimed.aborted_by)
 
-    def test_another_process_that_keeps_it_is_a_conflict(self):
+    def test_write_lock_held_by_another_process_is_a_conflict(self):
         Queue().enqueue(1)
         handler = Handler.of(policy(atomic=True)(lambda job: self.hang_first(job)))
         claimed = ClaimedJob(Queue().lease_one(), handler, QueueOptions(), deadline=float("inf"))

@@ -57,7 +57,7 @@ class StandstillTests(Quiet, TransactionTestCase):
         eventually(lambda: len(left()) == but)
         return [str(error) for error in left()]
 
-    def test_each_part_is_noticed_and_named(self):
+    def test_watchdog_names_each_hung_component(self):
         listener = Watcher if connection.vendor == "sqlite" else Listener
         parts = {
             "claimer": (Claimer, "claim"),
@@ -83,7 +83,7 @@ class StandstillTests(Quiet, TransactionTestCase):
                 self.assertIn("in hang", said, "where it stands")
 
     @mock.patch.object(watchdog, "LIMIT", 0.1)
-    def test_it_ends_the_worker(self):
+    def test_hung_component_stops_the_worker(self):
         with (
             self.hang_before(Claimer, "claim"),
             Background(worker(lambda job: None, burst=False)) as up,
@@ -91,11 +91,11 @@ class StandstillTests(Quiet, TransactionTestCase):
             up.wait()
         self.assertIsInstance(up.error, Standstill)
 
-    def test_an_idle_worker_only_waits(self):
+    def test_idle_worker_is_not_a_standstill(self):
         with Background(worker(lambda job: None, burst=False, poll_interval=600)) as up:
             self.wait_for_steps(up)
 
-    def test_a_database_that_is_away_is_none(self):
+    def test_database_outage_is_not_a_standstill(self):
         is_away = threading.Event()
         is_away.set()
         apply = settle.apply
@@ -118,7 +118,7 @@ class StandstillTests(Quiet, TransactionTestCase):
             eventually(lambda: states(job) == ["done"])
 
     @skipUnless(sql.dialect(connection).has_single_writer, "others have more than one writer")
-    def test_a_handler_that_keeps_the_write_lock_is_none(self):
+    def test_handler_holding_the_write_lock_is_not_a_standstill(self):
         @policy(atomic=True)
         def handler(job):
             self.hang()
