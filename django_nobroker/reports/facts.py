@@ -18,6 +18,7 @@ from ..policies import ON_DEAD
 from ..tasks import forwarding
 from ..texts import JobTexts, pretty_json
 from ..transitions.on_dead import DEAD_JOB
+from ..values.arguments import CENTURY
 from . import gates, steps
 
 
@@ -124,7 +125,9 @@ def _steps(job: Job, texts: JobTexts) -> Fact:
 
 def _times(job: Job) -> Iterator[Fact]:
     yield Fact("created_at", _("Created at"), job.created_at)
-    yield Fact("available_at", _("Due at"), job.due_at)
+    # A wait without a timeout lasts for a century.
+    is_endless = job.snoozes and (job.due_at - job.created_at).total_seconds() > CENTURY / 2
+    yield Fact("available_at", _("Due at"), job.due_at, "" if is_endless else None)
     yield Fact("expires_at", _("Must start by"), job.expires_at)
     yield Fact("started_at", _("Started at"), job.started_at)
     yield Fact("finished_at", _("Finished at"), job.finished_at)

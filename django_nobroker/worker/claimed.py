@@ -136,6 +136,9 @@ class ClaimedJob:
     task_result: Any = None
     # Replaces the job's metadata when it is acknowledged.
     metadata_text: str | None = None
+    # Whether the handler is inside `job.each()`, and whether it is to leave after this chunk.
+    is_looping: bool = False
+    gives_way: bool = False
     _lock: threading.Lock = field(default_factory=threading.Lock)
     # Identifies the lease: a worker may hold a job again before it has settled a lost one.
     key: tuple[int, int] = field(init=False)

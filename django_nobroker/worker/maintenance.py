@@ -16,7 +16,7 @@ from functools import lru_cache, partial
 
 from django.db import connections
 
-from .. import conf, sql, transitions
+from .. import conf, sql, tasks, transitions
 from ..clock import Ahead, Now, monotonic
 from ..events import Event
 from ..events.counters import forget_minutes
@@ -68,6 +68,7 @@ class Maintenance:
         self.tasks = (
             self.reap,
             CancelExpired(context, self.db),
+            GiveWay(context, self.db),
             Prune(context, self.db),
             PruneSteps(context, self.db),
             Heartbeat(context, self.db),
@@ -409,6 +410,50 @@ class CancelExpired(MaintenanceTask):
         lanes = sql.dialect(connection).lanes(connection, self.context.options.queues)
         paused = self.context.paused
         return [lane for lane in lanes if lane.queue in paused or lane.due_in < -self.every]
+
+
+class GiveWay(MaintenanceTask):
+    """Has a loop of `job.each()` free its slot for a job that this worker would rather run.
+
+    That job must have waited for a second, so that an idle worker has had time to take it.
+    """
+
+    every = 1.0
+
+    def run(self) -> None:
+        options, claimed_jobs = self.context.options, self.context.claimed_jobs
+        loops = [one for one in claimed_jobs.all() if one.is_looping and one.phase is Phase.RUNNING]
+        may_lease = options.max_jobs is None or self.context.counters.taken < options.max_jobs
+        chosen = None
+        if loops and may_lease and claimed_jobs.running >= options.concurrency:
+            last = max(loops, key=lambda one: self._rank(one.job.queue, one.job.priority))
+            if self.db.run(partial(self._is_outranked, last)):
+                chosen = last
+        for one in loops:
+            one.gives_way = one is chosen
+
+    def _is_outranked(self, loop: ClaimedJob) -> bool:
+        context, connection = self.context, connections[self.context.alias]
+        context.paused.renew()
+        rank = self._rank(loop.job.queue, loop.job.priority)
+        return any(
+            lane.due_in <= -self.every
+            and self._rank(lane.queue, lane.priority) < rank
+            and self._can_run(lane)
+            for lane in sql.dialect(connection).lanes(connection, context.options.queues)
+        )
+
+    def _rank(self, queue: str, priority: int) -> tuple[int, int]:
+        """Return a key that sorts the most urgent first. Named queues are served in order."""
+        queues = self.context.options.queues
+        return 0 if queues is None else queues.index(queue), -priority
+
+    def _can_run(self, lane: sql.Lane) -> bool:
+        context = self.context
+        if lane.queue in context.paused or not context.options.serves(lane.queue):
+            return False
+        task = lane.jobs(context.alias).values_list("task", flat=True).first()
+        return tasks.can_run() if task else context.handlers.is_served(lane.queue)
 
 
 class Heartbeat(MaintenanceTask):

@@ -28,7 +28,7 @@ from django_nobroker import (
     send,
     transitions,
 )
-from django_nobroker.clock import Now
+from django_nobroker.clock import Ahead, Now
 from django_nobroker.exceptions import MessageTimeout, StepError
 from django_nobroker.models import Step
 from django_nobroker.tasks.framework import task
@@ -90,6 +90,15 @@ class ReceiveTests(MessageTestCase):
         job = self.waiting(max_attempts=1)
         self.assertEqual((job.state, job.attempts, job.leased_by), ("ready", 0, ""))
         self.assertGreater(job.available_at, timezone.now() + 100 * WEEK)
+
+    def test_waiting_job_and_the_jobs_behind_it_are_healthy(self):
+        job = self.waiting(ordered="key", limit=Limit(1))
+        self.waiting(ordered="key")
+        self.waiting(after=job)
+        Job.objects.update(created_at=Ahead(-86400), started_at=Ahead(-86400))
+        Step.objects.update(saved_at=Ahead(-86400))
+        report = json.loads(nobroker("health", "--json"))
+        self.assertEqual((report["problems"], report["warnings"]), ([], []))
 
     def test_message_wakes_a_waiting_job(self):
         job = self.waiting()
@@ -372,6 +381,11 @@ class AdminTests(MessageTestCase):
         self.assertContains(self.client.get(self.url), 'value="approval"')
         page = self.client.get(reverse("admin:nobroker_job_changelist"), {"state": "awaiting"})
         self.assertContains(page, "Waiting for “approval”")
+
+    def test_page_offers_no_due_time_and_no_run_now(self):
+        self.client.force_login(User.objects.create_superuser("root"))
+        for text in ("Due at", "Run now"):
+            self.assertNotContains(self.client.get(self.page), text)
 
     def test_send_is_logged_without_its_value(self):
         page = self.client.post(self.url, {"name": "approval", "value": '"<b>"'}, follow=True)

@@ -17,6 +17,7 @@ from django.utils.translation import gettext as _
 
 from ...exceptions import NobrokerError
 from ...models import Job, State
+from ...reports import steps
 from ...reports.access import may
 from ...reports.figures import counted
 from ...reports.states import status_of
@@ -31,7 +32,8 @@ OPERATIONS = {
 
 def offered(request: HttpRequest, job: Any) -> list[Operation]:
     """Return what this user may do to a job as it is now."""
-    is_due = job.due_at <= job.now
+    # A job that waits for a message would only wait again.
+    is_due = job.due_at <= job.now or steps.awaited(job) is not None
     return [
         operation
         for operation in OPERATIONS.values()

@@ -85,6 +85,9 @@ class WorkerCheckpoints(Checkpoints):
             return super().lock_message(step)
 
     def committed(self, *, is_early_exit: bool = False, has_more_rows: bool = False) -> None:
+        self._claimed.is_looping = has_more_rows
+        if has_more_rows and self._claimed.gives_way:
+            self.suspend(0)
         # After an early exit the handler may be returning a value that only this attempt knows.
         if self.job.stopping and not is_early_exit:
             self.suspend(0)

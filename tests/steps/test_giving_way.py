@@ -1,0 +1,64 @@
+"""A loop frees its slot between chunks for a more urgent job."""
+
+import time
+from itertools import count
+from unittest import mock
+
+from django.test import TransactionTestCase
+
+from django_nobroker import Queue, transitions
+from django_nobroker.worker import maintenance
+from tests.work import Background, Quiet, eventually, fresh, worker
+
+
+class GivingWayTests(Quiet, TransactionTestCase):
+    def setUp(self):
+        super().setUp()
+        self.enterContext(mock.patch.object(maintenance, "LONGEST_TICK", 0.02))
+        self.enterContext(mock.patch.object(maintenance.GiveWay, "every", 0.02))
+        self.runs, self.items = [], []
+
+    def handler(self, job):
+        self.runs.append(job.payload)
+        if job.payload == "loop":
+            with job.each(count(), 1, name="numbers") as numbers:
+                for number in numbers:
+                    self.items.append(number)
+                    time.sleep(0.005)
+
+    def looping(self, queues):
+        self.loop = Queue("b").enqueue("loop", max_attempts=1)
+        return Background(worker(self.handler, queues, burst=False))
+
+    def test_loop_resumes_after_each_urgent_job(self):
+        for queues, name, priority in [(["b"], "b", 1), (None, "c", 1), (["a", "b"], "a", -1)]:
+            self.runs, self.items = [], []
+            with self.subTest(queues), self.looping(queues):
+                eventually(lambda: self.items)
+                Queue(name).enqueue("urgent", priority=priority)
+                eventually(lambda: len(self.runs) == 3)
+            self.assertEqual(self.runs, ["loop", "urgent", "loop"])
+            self.assertEqual(self.items, list(range(len(self.items))))
+            self.assertEqual((fresh(self.loop).state, fresh(self.loop).attempts), ("ready", 0))
+            Queue("b").cancel(id=self.loop.id)
+
+    def test_loop_keeps_its_slot_from_jobs_that_would_not_take_it(self):
+        transitions.pause("default", "a")
+        outranked = self.enterContext(
+            mock.patch.object(
+                maintenance.GiveWay,
+                "_is_outranked",
+                autospec=True,
+                side_effect=maintenance.GiveWay._is_outranked,
+            )
+        )
+        with self.looping(["a", "b", "c"]):
+            eventually(lambda: self.items)
+            Queue("a").enqueue("paused", priority=100)
+            Queue("b").enqueue("equal")
+            Queue("b").enqueue("scheduled", priority=100, delay=3600)
+            Queue("c").enqueue("later queue", priority=100)
+            Queue("d").enqueue("not served", priority=100)
+            calls = outranked.call_count
+            eventually(lambda: outranked.call_count > calls + 5)
+        self.assertEqual(self.runs, ["loop"])
