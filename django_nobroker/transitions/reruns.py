@@ -7,6 +7,7 @@ from functools import partial
 from django.db import connections
 
 from .. import sql, tasks
+from ..integrations import adapters
 from ..models import Job, JobQuerySet, State, Step, Ticket
 from . import operate
 from .enqueue import EnqueueOptions, task_terms
@@ -51,6 +52,9 @@ def _rerun(jobs: JobQuerySet, ids: list[int]) -> int:
 def _restore_keys(job: Job) -> None:
     """Give a job the keys of its task or queue: those that it had were deleted when it ended."""
     alias = job._state.db
+    if job.backend in adapters.registry:
+        # Its task is not Django's.
+        return
     terms = EnqueueOptions(queue=job.queue, max_attempts=1, priority=job.priority)
     if job.task:
         task = tasks.find(job.task)
