@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
-from datetime import timedelta
+from datetime import datetime, timedelta
 
-from django.db.models import Exists, Max, OuterRef
+from django.db.models import Exists, Max, Min, OuterRef, Q
 
 from .. import transitions
+from ..clock import Now
 from ..exceptions import QueueError
-from ..models import BLOCKED_OFFSET, BLOCKED_TIME, NOT_DUE, Job, JobQuerySet, State, Step
+from ..models import BLOCKED_OFFSET, BLOCKED_TIME, NOT_DUE, Job, KeyControl, State, Step
 from ..worker import WorkerOptions
 
 # Jobs that are due within this time of each other become due together.
@@ -16,7 +17,7 @@ TOGETHER = timedelta(seconds=0.5)
 
 
 class Delays:
-    """Makes delayed jobs due, in the order of their due times."""
+    """Makes delayed jobs due and ends the timed pauses of keys, the earliest first."""
 
     def __init__(
         self, alias: str, options: WorkerOptions, limit: int, *, delays: bool, timeouts: bool
@@ -31,6 +32,10 @@ class Delays:
         self._jobs = jobs.filter(~Exists(waits)) if delays else jobs.none()
         if timeouts:
             self._jobs |= jobs.filter(Exists(waits.exclude(wake_at=None)))
+        pauses = KeyControl.objects.using(alias).filter(
+            paused_until__gt=Now(), paused_until__lt=BLOCKED_TIME
+        )
+        self._pauses = pauses if delays else pauses.none()
         # How many delays were skipped for each job, and for the jobs that led to it.
         self._skipped: dict[int, int] = {}
         self._latest = self._last_id = 0
@@ -40,9 +45,20 @@ class Delays:
         new = self._all.filter(pk__gt=self._last_id)
         self._skipped |= dict.fromkeys(new.values_list("pk", flat=True), self._latest)
         self._last_id = new.aggregate(pk=Max("pk"))["pk"] or self._last_id
-        ids = list(self._next().values_list("pk", flat=True)[:500])
-        if not ids:
+        until = self._next_time()
+        if until is None:
             return False
+        for gate in self._pauses.filter(paused_until__lte=until).values_list("pk", flat=True):
+            transitions.resume_key(self._all.db, gate)
+        is_next = Q(available_at__lte=until) | Q(
+            available_at__range=(BLOCKED_TIME, until + BLOCKED_OFFSET)
+        )
+        jobs = self._jobs.filter(is_next).order_by("available_at", "pk")
+        if ids := list(jobs.values_list("pk", flat=True)[:500]):
+            self._make_due(ids)
+        return True
+
+    def _make_due(self, ids: list[int]) -> None:
         for pk in ids:
             self._skipped[pk] = self._skipped.get(pk, 0) + 1
         self._latest, pk = max((self._skipped[pk], pk) for pk in ids)
@@ -55,18 +71,11 @@ class Delays:
         jobs = self._all.filter(pk__in=ids)
         transitions.steps.wake(jobs, Step.Kind.MESSAGE)
         transitions.edit(jobs, run_now=True)
-        return True
 
-    def _next(self) -> JobQuerySet:
-        jobs = self._jobs.order_by("available_at", "pk")
-        free, blocked = (
-            jobs.filter(available_at__lt=BLOCKED_TIME),
-            jobs.filter(available_at__gte=BLOCKED_TIME),
-        )
-        heads = [job for job in (free.first(), blocked.first()) if job is not None]
-        if not heads:
-            return jobs.none()
-        until = min(job.due_at for job in heads) + TOGETHER
-        return free.filter(available_at__lte=until) | blocked.filter(
-            available_at__lte=until + BLOCKED_OFFSET
-        )
+    def _next_time(self) -> datetime | None:
+        """Return the time to skip to, if anything is delayed."""
+        jobs = self._jobs.order_by("available_at")
+        heads = [jobs.first(), jobs.filter(available_at__gte=BLOCKED_TIME).first()]
+        times = [job.due_at for job in heads if job is not None]
+        times += filter(None, self._pauses.aggregate(Min("paused_until")).values())
+        return min(times) + TOGETHER if times else None

@@ -8,6 +8,7 @@ the send and the suspension sees the other, and wakes the job.
 from __future__ import annotations
 
 from collections.abc import Collection, Mapping, Sequence
+from contextlib import suppress
 from functools import partial
 from typing import Any
 
@@ -94,6 +95,20 @@ def suspended(alias: str, snoozes: Sequence[Outcome]) -> None:
     if awaited := {one.job.id: name for one in snoozes if (name := one.values.get("message"))}:
         arrived = [step for step in _steps(alias, awaited, {*awaited.values()}) if step.has_message]
         _wake(alias, [step.job_id for step in arrived if step.name == awaited[step.job_id]])
+
+
+def hand_over(alias: str, merged: Mapping[int, int]) -> None:
+    """Send the messages of duplicates that were just merged to the jobs that replace them."""
+    if not merged:
+        return
+    found = Step.objects.using(alias).filter(job__in=list(merged), kind=Step.Kind.MESSAGE)
+    for step in found.exclude(value=None).order_by("pk"):
+        pk = step.job_id
+        while pk in merged:
+            pk = merged[pk]
+        # A name that the survivor uses for a step must not keep the round from committing.
+        with suppress(QueueError):
+            send(alias, [pk], step.name, step.value or "")
 
 
 def _steps(alias: str, jobs: Collection[int], names: Collection[str]) -> list[Any]:

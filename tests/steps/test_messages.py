@@ -287,6 +287,18 @@ class SendTests(MessageTestCase):
         self.assertEqual((duplicate.state, send(duplicate, "approval")), ("cancelled", 1))
         self.assertEqual(self.run_due().succeeded, 1)
 
+    def test_message_sent_before_the_merge_wakes_the_survivor(self):
+        unique = Unique("key", until="finished")
+        self.waiting(unique=unique)
+        send(Queue().enqueue(None, unique=unique), "approval", 1)
+        self.assertEqual((self.run_due().succeeded, self.received), (1, [1]))
+
+    def test_message_follows_a_debounced_job(self):
+        jobs = [Queue().enqueue(None, unique=Unique("key", debounce=60)) for _ in range(3)]
+        self.assertEqual([send(job, "approval", job.pk) for job in jobs[:2]], [1, 1])
+        self.run_due(skip_delays=True)
+        self.assertEqual(self.received, [jobs[0].pk])
+
     def test_bad_input_writes_nothing(self):
         job = Queue().enqueue(None)
         for error, message, arguments in [

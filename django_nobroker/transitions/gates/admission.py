@@ -15,6 +15,7 @@ from ... import sql
 from ...clock import Now
 from ...models import GateLock, Ticket
 from ...sql import Line
+from .. import messages
 from .changes import Changes
 from .dependencies import open_dependencies
 from .merging import open_unique
@@ -77,6 +78,7 @@ class AdmissionRound:
         for ticket in changes.touched.values():
             changes.touch_at(ticket, changes.now)
         changes.flush()
+        messages.hand_over(changes.alias, changes.merged)
 
     def _due(self) -> list[tuple[int, int | None, str, str, int, float]]:
         """Return the oldest tickets that are due. In a backlog, other gates get a turn as well."""

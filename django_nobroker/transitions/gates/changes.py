@@ -110,6 +110,8 @@ class Changes:
         self.vacated: set[str] = set()
         # Whether some member tickets were left for the next round.
         self.is_partial = False
+        # The jobs that this round has merged, each with the job that runs in its place.
+        self.merged: dict[int, int] = {}
         self._reset()
 
     def _reset(self) -> None:
@@ -243,6 +245,8 @@ class Changes:
     def drop(self, entry: Entry, reason: Exception, merged_into: int | None) -> None:
         """Cancel a blocked job."""
         entry.state, entry.merged_into, entry.finished_at = State.CANCELLED, merged_into, self.now
+        if merged_into is not None:
+            self.merged[entry.id] = merged_into
         self._dropped.append(
             endings.Dropped(entry.id, entry.fence, entry.queue, reason, merged_into)
         )
