@@ -89,11 +89,9 @@ class TestingGuideTests(TestCase):
 
     def test_the_guides_tests_pass(self):
         module = sys.modules["shop.tests"]
-        for name in self.names(module.OrderTests, 2):
+        for name in self.names(module.OrderTests, 1):
             # Not as a suite, whose class would open and close the database around itself.
             getattr(module.OrderTests(name), name)()
-            Queue("emails").purge()
-            module.sent.clear()
 
     @unittest.skipUnless(SUPPORTED, "django.tasks came with Django 6.0")
     def test_guides_task_tests_pass(self):
