@@ -136,6 +136,9 @@ if django.VERSION >= (6, 1):
 else:
     EMAIL_BACKEND = "django.core.mail.backends.filebased.EmailBackend"
     EMAIL_FILE_PATH = MAIL_DIR
+MANAGERS = (
+    ["manager@orchard.example"] if django.VERSION >= (6, 0) else [("", "manager@orchard.example")]
+)
 DEFAULT_FROM_EMAIL = "The Orchard <hello@orchard.example>"
 
 AUTH_PASSWORD_VALIDATORS = [

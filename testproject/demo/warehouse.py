@@ -1,6 +1,7 @@
 """A warehouse that the shop announces orders to, and that fails until it is repaired.
 
-Which calls fail depends on the order's number alone, so that every run goes the same way.
+Which calls fail depends on the order's number alone, so that every run goes the same way. Its
+server is also the company directory for imports of contacts.
 """
 
 import json
@@ -9,8 +10,11 @@ from collections import Counter
 from http import HTTPStatus
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from typing import Any
+from urllib.parse import parse_qs, urlsplit
 
 LARGEST_BODY = 10_000
+# Every Nth request to the directory is told to come back later.
+REFUSE_EVERY = 25
 
 
 class Warehouse:
@@ -19,6 +23,7 @@ class Warehouse:
     def __init__(self, port: int = 0) -> None:
         self.calls: Counter[HTTPStatus] = Counter()
         self.known: set[int] = set()
+        self.lookups = 0
         self._tried: set[int] = set()
         self._repaired = False
         self._lock = threading.Lock()
@@ -56,6 +61,16 @@ class Warehouse:
                 self.known.add(order)
         return status
 
+    def look_up(self, email: str) -> tuple[HTTPStatus, str]:
+        """Return the status and the company. Text without an @ always fails."""
+        with self._lock:
+            self.lookups += 1
+            if self.lookups % REFUSE_EVERY == 0:
+                return HTTPStatus.TOO_MANY_REQUESTS, ""
+        if "@" not in email:
+            return HTTPStatus.INTERNAL_SERVER_ERROR, ""
+        return HTTPStatus.OK, email.rpartition("@")[2].partition(".")[0].title()
+
 
 class _Handler(BaseHTTPRequestHandler):
     timeout = 10
@@ -72,10 +87,18 @@ class _Handler(BaseHTTPRequestHandler):
             return self._answer(HTTPStatus.BAD_REQUEST)
         return self._answer(self.server.warehouse.announce(order))  # type: ignore[attr-defined]
 
-    def _answer(self, status: HTTPStatus) -> None:
+    def do_GET(self) -> None:
+        [email, *_] = parse_qs(urlsplit(self.path).query).get("email", [""])
+        status, company = self.server.warehouse.look_up(email)  # type: ignore[attr-defined]
+        self._answer(status, json.dumps({"company": company}).encode())
+
+    def _answer(self, status: HTTPStatus, body: bytes = b"") -> None:
         self.send_response(status)
-        self.send_header("Content-Length", "0")
+        self.send_header("Content-Length", str(len(body)))
+        if status == HTTPStatus.TOO_MANY_REQUESTS:
+            self.send_header("Retry-After", "2")
         self.end_headers()
+        self.wfile.write(body)
 
     def log_message(self, format: str, *args: Any) -> None:
         """Say nothing; the demonstration has its own words."""

@@ -9,6 +9,8 @@ from django.db import models
 from django.urls import reverse
 from django.utils import timezone
 
+from .imports.models import Contact, Upload  # noqa: F401 - registers them
+
 
 class Product(models.Model):
     """Something to buy, with the picture that its thumbnails are made from."""

@@ -7,36 +7,28 @@ from django.core.files.storage import FileSystemStorage
 from django.core.mail import send_mail
 from django.db.models import F
 
-from django_nobroker import Unique, policy
+from django_nobroker import TaskContext, Unique, task
 
 from .models import OrderLine, Product
-
-try:
-    from django.tasks import TaskContext, task
-except ImportError:  # Django 5.2
-    from django_tasks import TaskContext, task
 
 logger = logging.getLogger(__name__)
 
 
-@task(priority=2, queue_name="newsletter", takes_context=True)
-@policy(max_attempts=3, retry_on=OSError)
+@task(priority=2, queue_name="newsletter", takes_context=True, max_attempts=3, retry_on=OSError)
 def email_users(context: TaskContext, emails: list[str], subject: str, message: str) -> int:
     """Send one mail to many; return to how many."""
     logger.debug("Attempt %s, task result %s.", context.attempt, context.task_result.id)
     return send_mail(subject=subject, message=message, from_email=None, recipient_list=emails)
 
 
-@task
-@policy(unique=Unique(debounce=10, at_most=60))
+@task(unique=Unique(debounce=10, at_most=60))
 def publish_prices() -> None:
     """Write the price list: once for a whole series of edits."""
     lines = [f"{product.name}: {product.price} EUR\n" for product in Product.objects.all()]
     FileSystemStorage(allow_overwrite=True).save("prices.txt", ContentFile("".join(lines).encode()))
 
 
-@task
-@policy(atomic=True)
+@task(atomic=True)
 def add_to_order(line: int, quantity: int) -> int:
     """Add to what was ordered: exactly once, however often a worker dies over it."""
     lines = OrderLine.objects.filter(pk=line)

@@ -27,6 +27,8 @@ FLAGS = doctest.ELLIPSIS | doctest.NORMALIZE_WHITESPACE
 SHOWN_ONLY = "not-run"
 # Mark of one that runs only where Django has `django.tasks`.
 NEEDS_TASKS = "tasks"
+# Mark of a copy of a file in the test project, whose own tests run it.
+COPIED = "testproject"
 
 
 def for_this_django(source):
@@ -54,7 +56,9 @@ class Play(contextlib.ExitStack):
     def run(self):
         """Run every block of the page."""
         for block in self.page.of("python", "pycon"):
-            if SHOWN_ONLY in block.marks or (NEEDS_TASKS in block.marks and not SUPPORTED):
+            if {SHOWN_ONLY, COPIED} & {*block.marks} or (
+                NEEDS_TASKS in block.marks and not SUPPORTED
+            ):
                 continue
             if block.language == "pycon":
                 self._compare(block)
