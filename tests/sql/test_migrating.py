@@ -3,7 +3,7 @@
 import re
 import sys
 import tempfile
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from itertools import count
 from pathlib import Path
 from unittest import mock
@@ -81,29 +81,19 @@ class InterruptionTests(TransactionTestCase):
         executor, state = MigrationExecutor(connection), ProjectState()
         for migration in app_migrations():
             state.apps  # noqa: B018 - Render the models once, instead of in every clone.
-            after = executor.apply_migration(state.clone(), migration)
-            expected = schema()
-            interruptions = 0
-            for is_last in self.interruption_points(migration):
-                executor.unapply_migration(state.clone(), migration)
-                try:
-                    with interrupted_before(is_last):
-                        executor.apply_migration(state.clone(), migration)
-                except Interrupted:
-                    interruptions += 1
-                else:
+            # Each run repeats the statements of the one before, and gets one further.
+            for runs, is_last in enumerate(self.interruption_points(migration), 1):
+                with suppress(Interrupted), interrupted_before(is_last):
+                    state = executor.apply_migration(state.clone(), migration)
+                    self.assertGreater(runs, 1, migration)
                     break
-                executor.apply_migration(state.clone(), migration)
-                self.assertEqual(schema(), expected, f"{migration}, interruption {interruptions}")
-            self.assertGreater(interruptions, 0, migration)
-            state = after
         self.assertEqual(schema(), fresh)
 
     def interruption_points(self, migration):
         if migration.atomic and connection.features.can_rollback_ddl:
             # If the last write rolls everything back, so does any earlier one.
             yield lambda number, sql: "django_migrations" in sql
-            return
+            yield lambda number, sql: False
         for point in count():
             yield lambda number, sql, point=point: number == point
 
