@@ -40,7 +40,9 @@ def lines():
     for one in pages():
         for block in one.of("console", "ini"):
             for line in block.text.replace("\\\n", " ").split("\n"):
-                yield one, line
+                # In a console block, the other lines are output.
+                if block.language == "ini" or line.lstrip().startswith("$ "):
+                    yield one, line
 
 
 class CommandLineTests(SimpleTestCase):
