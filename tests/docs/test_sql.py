@@ -32,7 +32,7 @@ def for_database(text, vendor):
     rows = page("docs/reference/sql-format.md").section("Times").split("\n")
     [row] = [row for row in rows if row.lower().startswith(f"| {vendor}")]
     now, later = re.findall("`(.+?)`", row)
-    text = text.replace("{now}", now).replace("{later}", later)
+    text = text.replace("<now>", now).replace("<later>", later)
     return text.replace(" FOR UPDATE SKIP LOCKED", "") if vendor == "sqlite" else text
 
 
@@ -98,7 +98,7 @@ class SQLTests(TransactionTestCase):
         self.assertEqual(stats.run().succeeded, 1)
 
     def test_insert_can_set_a_due_time(self):
-        insert = "INSERT INTO nobroker_job (payload, available_at) VALUES ('1', {later})"
+        insert = "INSERT INTO nobroker_job (payload, available_at) VALUES ('1', <later>)"
         run(for_database(insert, connection.vendor), {"seconds": 3600})
         job = Job.objects.get()
         self.assertAlmostEqual((job.available_at - job.created_at).total_seconds(), 3600, delta=1)
