@@ -13,6 +13,8 @@ from django.conf import settings
 from ..logs import about
 from ..middleware import opentelemetry, sentry
 from ..models import Job
+from ..outcomes import is_failure
+from ..sql import is_crowded
 from ..tasks.signals import LOG_OF_TASKS, active_handlers
 from ..texts import JobTexts, printable
 from ..transitions import moves
@@ -58,8 +60,21 @@ def _record(event: Event) -> None:
         _log(logging.ERROR, event, message, type(error).__qualname__)
     elif error is not None and event.outcome.has_attempt:
         _record_failure(event, error)
+    elif error is not None and move is moves.SNOOZE and is_failure(error):
+        _record_rerun(event, error)
     else:
         _log(logging.DEBUG, event, "%s: %s (ran for %.3f s).", move.name, event.seconds)
+
+
+def _record_rerun(event: Event, error: BaseException) -> None:
+    """Log an error that costs no attempt. The row keeps no trace of it, but the handler repeats."""
+    if is_crowded(error):
+        level, cause = logging.WARNING, "the database had no free connection"
+    else:
+        level, cause = logging.INFO, "of a database conflict or outage"
+    message = "%s: %s will run again in %.1f s without using an attempt, because %s (%.200s)."
+    delay = event.outcome.values.get("delay", 0.0)
+    _log(level, event, message, _runner(event.job), delay, cause, type(error).__qualname__)
 
 
 def _record_failure(event: Event, error: BaseException) -> None:

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import logging
 import threading
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
 from contextvars import ContextVar
 from datetime import timedelta
@@ -32,6 +32,7 @@ from ..tasks.signals import (
     send_signal,
 )
 from ..transitions import moves, settle
+from ..values.failures import drop_tracebacks
 from .base import Event
 from .log import escape_traceback, exc_info, logger
 from .mail_loop import report_death
@@ -54,13 +55,33 @@ SIGNALS: dict[Transition | None, tuple[str, ...]] = {
 _unmailed: ContextVar[set[logging.LogRecord] | None] = ContextVar("unmailed", default=None)
 
 
-def with_listeners(events: list[Event]) -> list[Event]:
-    """Return the events that may have notifications. Most successes have none."""
-    events = [one for one in events if one.move in SIGNALS]
-    if signals.job_done.has_listeners(Job):
-        return events
-    tasks_too = SUPPORTED and (is_received(task_finished) or is_written(logging.INFO))
-    return [one for one in events if one.move is not moves.ACK or (tasks_too and one.is_task)]
+def worker_notifications(
+    events: list[Event], read: Callable[[Event], Any]
+) -> list[tuple[Job, Iterable[Notification]]]:
+    """Return the notifications of a worker's events, which were logged already.
+
+    Each error loses its traceback once nothing needs it any more. Most successes have no listeners.
+    """
+    all_acks = signals.job_done.has_listeners(Job)
+    task_acks = SUPPORTED and (is_received(task_finished) or is_written(logging.INFO))
+    found: list[tuple[Job, Iterable[Notification]]] = []
+    for event in events:
+        if event.move is moves.ACK:
+            has_listeners = all_acks or (task_acks and event.is_task)
+        else:
+            has_listeners = event.move in SIGNALS
+        if has_listeners:
+            found.append((event.job, _then_free(event, read)))
+        elif event.error is not None:
+            drop_tracebacks(event.error)
+    return found
+
+
+def _then_free(event: Event, read: Callable[[Event], Any]) -> Iterator[Notification]:
+    try:
+        yield from notifications(event, read)
+    finally:
+        drop_tracebacks(event.error)
 
 
 def read_result(event: Event) -> Any:

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import re
 import traceback
+from contextlib import suppress
 from dataclasses import dataclass
 
 MAX_CLASS = 200
@@ -44,6 +45,24 @@ class Failure:
     def remote(cls, message: str) -> Failure:
         """Return the failure that another program reported, without a prefix to its message."""
         return cls("django_nobroker.exceptions.RemoteError", clean(message, MAX_MESSAGE))
+
+
+def drop_tracebacks(error: BaseException | None) -> None:
+    """Free the local variables that an error, its causes and its members keep alive.
+
+    An error and its frames refer to each other, so otherwise only the cyclic collector frees them.
+    traceback.clear_frames() won't do: before Python 3.13 it closes any suspended coroutine that
+    the error passed through, such as a shared connection's reader.
+    """
+    stack, seen = [error], set()
+    while stack:
+        if (one := stack.pop()) is not None and id(one) not in seen:
+            seen.add(id(one))
+            # The exception's class may override attribute access.
+            with suppress(Exception):
+                BaseException.with_traceback(one, None)
+                stack += [one.__cause__, one.__context__]
+                stack += one.exceptions if isinstance(one, BaseExceptionGroup) else ()
 
 
 def clean(text: str, limit: int) -> str:

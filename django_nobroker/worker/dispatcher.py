@@ -23,9 +23,8 @@ from ..events.notify import (
     Notification,
     defer_mail,
     mail_record,
-    notifications,
     read_result,
-    with_listeners,
+    worker_notifications,
 )
 from ..logs import about
 from ..models import Job
@@ -72,7 +71,7 @@ class SignalDispatcher:
         for event in events:
             if event.error is not None:
                 self._log(event.job, partial(record, [event]))
-        self._queue([(one.job, notifications(one, self._result)) for one in with_listeners(events)])
+        self._queue(worker_notifications(events, self._result))
 
     def put_enqueued(self, jobs: Sequence[Job]) -> None:
         """Send `job_enqueued` for periodic jobs."""

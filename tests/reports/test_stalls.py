@@ -27,7 +27,7 @@ from django_nobroker.reports.metrics import text as metrics_text
 from django_nobroker.tasks import SUPPORTED
 from django_nobroker.transitions import periodic
 from tests.admin.test_pages import staff
-from tests.gates.base import admit
+from tests.gates.base import admit, elapse
 from tests.management.test_verbs import nobroker
 from tests.reports.test_metrics import scrape
 from tests.rows import HOUR, alter, expire, insert
@@ -172,6 +172,16 @@ class HealthyTests(HealthCase):
         self.assert_healthy()
         Job.objects.filter(pk=job.pk).update(progress_at=Ahead(-HOUR))
         self.assert_stalled(jobs[1])
+
+    def test_job_just_admitted_after_a_long_wait_is_healthy(self):
+        parent = Queue("other").enqueue(1)
+        child = Queue().enqueue(2, after=parent)
+        admit()
+        elapse(HOUR)
+        Queue("other").ack(Queue("other").lease_one())
+        admit()
+        self.assertEqual(list(Job.objects.due()), [child])
+        self.assert_healthy()
 
     def test_first_job_after_a_quiet_period_is_healthy(self):
         Queue().enqueue(1)
@@ -353,7 +363,7 @@ class BlockerTests(HealthCase):
         admit()
         jobs = Queue().lease(count)
         admit()
-        Job.objects.filter(state="leased").update(leased_at=Ahead(-HOUR))
+        Job.objects.filter(state="leased").update(leased_at=Ahead(-HOUR), progress_at=Ahead(-HOUR))
         for job in Job.objects.blocked():
             alter(job, available_at=job.available_at - timedelta(hours=1))
         return jobs

@@ -75,6 +75,15 @@ class CrowdedTests(Quiet, TransactionTestCase):
         found = [(fresh(job).state, fresh(job).attempts) for job in jobs]
         self.assertEqual(found, [("ready", 0), ("dead", 1)])
 
+    def test_rerun_after_a_full_pool_is_logged(self):
+        def handler(job):
+            raise OperationalError("couldn't get a connection after 30.00 sec")
+
+        job = Queue().enqueue(1)
+        with self.assertLogs("django_nobroker", "WARNING") as logs:
+            work(handler)
+        self.assertRegex(logs.output[0], f"{job}: .* will run again .* no free connection")
+
     def test_full_pool_does_not_count_against_an_atomic_handler(self):
         job = Queue().enqueue(1, max_attempts=1)
         errors = [OperationalError("gone away")]

@@ -6,7 +6,14 @@ from django.test import SimpleTestCase
 from hypothesis import given
 from hypothesis import strategies as st
 
-from django_nobroker.values.failures import MAX_CLASS, MAX_MESSAGE, MAX_TRACEBACK, Failure, clean
+from django_nobroker.values.failures import (
+    MAX_CLASS,
+    MAX_MESSAGE,
+    MAX_TRACEBACK,
+    Failure,
+    clean,
+    drop_tracebacks,
+)
 
 
 class Mute(Exception):
@@ -127,6 +134,27 @@ class FailureTests(SimpleTestCase):
 
     def test_exception_group_includes_its_members(self):
         self.assertIn("inner", Failure.of(ExceptionGroup("all", [ValueError("inner")])).traceback)
+
+
+class DropTracebacksTests(SimpleTestCase):
+    def test_causes_and_members_lose_their_tracebacks_despite_a_cycle(self):
+        member, cause, context = (raised(KeyError(number)) for number in range(3))
+        group = raised(ExceptionGroup("all", [member]))
+        member.__cause__, member.__context__, cause.__cause__ = cause, context, group
+        drop_tracebacks(group)
+        self.assertEqual({one.__traceback__ for one in (group, member, cause, context)}, {None})
+
+    def test_suspended_generator_in_the_traceback_keeps_running(self):
+        def reader():
+            try:
+                raise KeyError
+            except KeyError as error:
+                yield error
+            yield "still open"
+
+        running = reader()
+        drop_tracebacks(next(running))
+        self.assertEqual(next(running), "still open")
 
 
 class CleanTests(SimpleTestCase):

@@ -147,8 +147,12 @@ class AtomicMixin(Quiet):
 
         job = Queue().enqueue(1)
         dialect = type(settle.sql.dialect(connection))
-        with mock.patch.object(dialect, "is_rollback", lambda self, error: conflict(error)):
+        with (
+            mock.patch.object(dialect, "is_rollback", lambda self, error: conflict(error)),
+            self.assertLogs("django_nobroker", "INFO") as logs,
+        ):
             stats = work(handler, max_jobs=3, idle_timeout=None, burst=False)
+        self.assertEqual("".join(logs.output).count("will run again"), 2)
         job = fresh(job)
         self.assertEqual((job.state, job.attempts, job.snoozes), ("done", 1, 2))
         self.assertEqual((stats.succeeded, stats.failed, groups()), (1, 0, {"a"}))
