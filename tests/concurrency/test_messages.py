@@ -81,17 +81,22 @@ class MessageTests(Quiet, Tables, ProcessTestCase):
         chance, late = random.Random(f"{SEED} {sender}"), []
         for number in range(sender + 1, JOBS + 1, SENDERS):
             job = self.queue.enqueue(number, max_attempts=1000, **chance.choice(GATES))
-            moment = chance.choice(["before", "during", "during", "after"])
+            moment = chance.choice(["before", "during", "after"])
             if moment == "after":
                 late.append(job)
                 continue
-            until = time.monotonic() + 0.3
-            while moment == "during" and time.monotonic() < until and not job.steps.exists():
-                time.sleep(0.003)
+            if moment == "during":
+                self.pause_until(job.steps.all())
             self.send_one(job, chance)
         for job in late:
-            self.wait_for(job.steps.exists, f"{job} to start")
+            self.pause_until(job.steps.awaited())
             self.send_one(job, chance)
+
+    def pause_until(self, steps):
+        """Give a job a moment to save a step. A message must arrive whether or not it has."""
+        until = time.monotonic() + 0.5
+        while not steps.exists() and time.monotonic() < until:
+            time.sleep(0.02)
 
     def send_one(self, job, chance):
         """Send a job its number, or roll back the negative number."""
