@@ -24,6 +24,7 @@ from .events import report_and_count
 from .models import Job, QueueControl, Ticket
 from .models.tickets import split_marker
 from .sql import Lane, formats
+from .transitions.gates import attendance
 from .transitions.gates.gatekeeper import Gatekeeper
 from .transitions.settle import Outcome
 from .values.failures import clean
@@ -98,6 +99,7 @@ class Leaser:
             return []
         self.maintain(alias, options)
         if controls.has_gates:
+            attendance.attend(alias, lambda queue: queue == self.queue)
             shared_gatekeeper(alias).catch_up(GATES_BUDGET)
         if self.queue in controls.paused:
             return []

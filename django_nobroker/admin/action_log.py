@@ -19,9 +19,11 @@ from django.core.exceptions import ValidationError
 from django.http import HttpRequest, HttpResponse
 from django.utils.translation import gettext as _
 
-from ..models import BatchRecord, Job, QueueControl, Schedule
+from ..models import BatchRecord, Job, KeyControl, QueueControl, Schedule
 from ..reports.figures import number
+from ..reports.gates import Gate
 from .changelist.filters import whole_number_in
+from .journal import as_written
 
 if TYPE_CHECKING:
     from .detail.job_page import JobPage
@@ -92,7 +94,8 @@ def log_view(pages: JobPage, request: HttpRequest) -> HttpResponse:
     """Show who did what, the latest first."""
     pages.check_access(request)
     # A custom AdminSite may not have all of them registered.
-    models = [one for one in LOGGED if pages.admin_site.is_registered(one)]
+    models: list[Any] = [one for one in LOGGED if pages.admin_site.is_registered(one)]
+    models.append(KeyControl)
     types = ContentType.objects.get_for_models(*models)
     entries = LogEntry.objects.filter(content_type__in=types.values()).order_by("-pk")
     before = whole_number_in(request.GET.get("before", ""))
@@ -156,6 +159,8 @@ def _named(pages: JobPage, lines: list[Line], models: dict[Any, str]) -> list[di
         if entry.action_flag == DELETION:
             return ""
         model = models[entry.content_type_id]
+        if model == KeyControl._meta.model_name:
+            return pages.address("gate", Gate(as_written(entry.object_id or "")).slug, model="job")
         return pages.address("change", quote(entry.object_id or ""), model=model)
 
     return [

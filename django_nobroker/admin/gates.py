@@ -1,19 +1,27 @@
-"""The pages of keys and batches: who holds a key, who waits for it, and a batch's progress."""
+"""The pages of keys and batches: who holds a key, who waits for it, and its controls."""
 
 from __future__ import annotations
 
-from collections.abc import Collection
 from itertools import chain
 from typing import Any
 
+from django import forms
+from django.contrib import messages
+from django.core.exceptions import ValidationError
+from django.db import transaction
 from django.http import Http404, HttpRequest, HttpResponse
+from django.shortcuts import redirect
 from django.utils.translation import gettext as _
 
-from .. import sql
-from ..models import Ticket
+from .. import sql, transitions
+from ..exceptions import QueueError
+from ..models import KEY_LENGTH, KeyControl, Ticket
 from ..reports import figures, gates
+from ..reports.access import may
+from . import journal
 from .changelist.lists import JobListAdmin
 from .display import cells
+from .subjects import subject_url
 
 # Gates of each kind in the list, and jobs in each table of a gate.
 PAGE_SIZE = 50
@@ -26,10 +34,10 @@ def list_view(pages: JobListAdmin, request: HttpRequest) -> HttpResponse:
     alias, search = sql.database(), request.GET.get("q", "").replace("\0", "").strip()[:200]
     prefixes = [prefix for prefix in gates.LABELS if prefix not in Ticket.DEPENDENT]
     found = [gates.in_use(alias, prefix, search, PAGE_SIZE + 1) for prefix in prefixes]
-    shown = gates.counted(alias, [*chain.from_iterable(names[:PAGE_SIZE] for names in found)])
+    shown = gates.described(alias, [*chain.from_iterable(names[:PAGE_SIZE] for names in found)])
     context = {
         "title": _("Keys and batches"),
-        "rows": [(gate, _status(gate), _waiting(gate)) for gate in shown.values()],
+        "rows": [_figures(gate) for gate in shown.values()],
         "search": search,
         "limit": PAGE_SIZE if any(len(names) > PAGE_SIZE for names in found) else None,
         "sheets": SHEETS,
@@ -46,20 +54,27 @@ def detail_view(pages: JobListAdmin, request: HttpRequest, slug: str) -> HttpRes
         name = ""
     if not name.isprintable() or name.partition(":")[0] not in gates.LABELS:
         raise Http404(_("There is no such key or batch."))
-    gate = gates.counted(sql.database(), [name])[name]
+    if request.method == "POST":
+        return _control(pages, request, name)
+    gate = gates.described(sql.database(), [name])[name]
     holding = [*gates.CLOSING, Ticket.State.CANCELLED, Ticket.State.DONE]
+    states = [state for state in holding if gate.counts[state]]
+    holders = gates.jobs_at(sql.database(), name, states, PAGE_SIZE)
     context = {
         "title": f"{gate.label}: {gate.key}",
-        "gate": gate,
-        "status": _status(gate),
-        "waiting": _waiting(gate),
+        **_figures(gate),
+        "may_pause": gate.has_slots and may(request, "pause_key"),
+        "may_resize": gate.has_slots and may(request, "resize_key"),
         "is_stuck": gate.counts["dead"] and gates.dead_blockers(sql.database(), 1, gate=name),
         "tables": [
             (
                 _("Jobs") if gate.has_members else _("Held by"),
-                _rows(pages, request, gate, holding),
+                _rows(pages, request, [pk for pk, _state in holders]),
             ),
-            (_("Waiting"), _rows(pages, request, gate, [Ticket.State.WAITING])),
+            (
+                _("Waiting"),
+                _rows(pages, request, gates.first_waiters(sql.database(), name, PAGE_SIZE)),
+            ),
         ],
         "limit": PAGE_SIZE,
         "sheets": SHEETS,
@@ -74,17 +89,66 @@ def _status(gate: gates.Gate) -> str:
     return gate.summary
 
 
-def _waiting(gate: gates.Gate) -> str:
-    return figures.number(gate.counts["waiting"])
+def _figures(gate: gates.Gate) -> dict[str, Any]:
+    return {
+        "gate": gate,
+        "status": _status(gate),
+        "capacity": gates.capacity_text(gate.capacity, gate.period),
+        "waiting": figures.number(gate.waiters),
+        "longest_wait": figures.duration(gate.longest_wait),
+    }
 
 
-def _rows(
-    pages: JobListAdmin, request: HttpRequest, gate: gates.Gate, states: Collection[str]
-) -> list[tuple[Any, ...]]:
-    states = [state for state in states if gate.counts[state]]
-    ids = [pk for pk, _state in gates.jobs_at(sql.database(), gate.name, states, PAGE_SIZE)]
-    jobs = pages.read(request, pages.get_queryset(request).filter(pk__in=ids))
+def _rows(pages: JobListAdmin, request: HttpRequest, ids: list[int]) -> list[dict[str, Any]]:
+    jobs = pages.get_queryset(request).filter(pk__in=ids)
+    subjects = dict(jobs.values_list("pk", "subject"))
     return [
-        (str(job.pk), job.queue, cells.work(job.task, job.queue), cells.state(job))
-        for job in sorted(jobs, key=lambda job: ids.index(job.pk))
+        {
+            "id": str(job.pk),
+            "queue": job.queue,
+            "work": cells.work(job.task, job.queue),
+            "subject": subjects.get(job.pk),
+            "subject_url": subject_url(request, pages.admin_site, subjects.get(job.pk)),
+            "state": cells.state(job),
+        }
+        for job in sorted(pages.read(request, jobs), key=lambda job: ids.index(job.pk))
     ]
+
+
+def _control(pages: JobListAdmin, request: HttpRequest, name: str) -> HttpResponse:
+    """Pause, resume or resize a key, and log that."""
+    action = request.POST.get("action", "")
+    pages.check_access(request, "pause_key" if action in ("pause", "resume") else "resize_key")
+    try:
+        with transaction.atomic(using=sql.database()):
+            if done := _apply(request, action, name):
+                journal.record(request, [(KeyControl(gate=name), done)])
+    except QueueError as error:
+        messages.error(request, str(error))
+    except ValidationError as error:
+        messages.error(request, " ".join([_("Nothing was done."), *error.messages]))
+    else:
+        if done:
+            messages.success(request, done)
+        else:
+            messages.info(request, _("Nothing was done."))
+    return redirect(pages.address("gate", gates.Gate(name).slug))
+
+
+def _apply(request: HttpRequest, action: str, name: str) -> str:
+    """Return what was done, or "" if nothing was."""
+    alias = sql.database()
+    if action == "pause":
+        seconds = forms.FloatField(required=False).clean(request.POST.get("seconds"))
+        transitions.pause_key(alias, name, seconds, by=request.user.get_username()[:KEY_LENGTH])
+        return _("Paused for %s.") % figures.duration(seconds) if seconds else _("Paused.")
+    if action == "resume":
+        return _("Resumed.") if transitions.resume_key(alias, name) else ""
+    if action == "set":
+        count = forms.IntegerField(min_value=1).clean(request.POST.get("count"))
+        transitions.resize_key(alias, name, count)
+        return _("Set the count to %s.") % figures.number(count)
+    if action == "reset":
+        transitions.resize_key(alias, name, None)
+        return _("Reset the count to that of the newest job.")
+    return ""

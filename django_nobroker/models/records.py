@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from functools import reduce
 from operator import and_
 
@@ -78,6 +79,11 @@ class QueueControl(PinnedModel):
 
     def __str__(self) -> str:
         return f"queue {self.queue}"
+
+
+def serves(names: Iterable[str], queue: str) -> bool:
+    """Return whether a worker with these names serves a queue: `*, !slow` is all but `slow`."""
+    return f"!{queue}" not in names and ("*" in names or queue in names)
 
 
 class WorkerQuerySet(models.QuerySet["WorkerProcess"]):

@@ -189,6 +189,11 @@ class Ticket(PinnedModel):
         """Whether the gate is that of a Limit or a Rate."""
         return bool(self.gate.startswith(SLOT_PREFIXES))
 
+    @property
+    def has_reached(self) -> bool:
+        """Whether `reached_at` is set."""
+        return bool(self.reached_at > NOT_REACHED)
+
     def blocked_since(self, available_at: datetime) -> datetime | None:
         """Return when its job was due, if it was admitted with this `available_at`."""
         # SQLite keeps milliseconds.

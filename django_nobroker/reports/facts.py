@@ -90,7 +90,13 @@ def _gates(job: Job) -> Iterator[Fact]:
     # One fact of each kind: for the first gate that the job hasn't passed.
     tickets: dict[str, Ticket] = {}
     for ticket in sorted(gates.tickets_of(job), key=lambda one: one.state == Ticket.State.PASSED):
-        if ticket.kind != Ticket.Kind.MEMBER:
+        if ticket.is_slot:
+            # But all of a list: "limit", "limit_2".
+            number = 1 + sum(one.kind == ticket.kind for one in tickets.values())
+            tickets[f"{ticket.kind}_{number}" if number > 1 else ticket.kind] = ticket
+        elif ticket.kind == Ticket.Kind.LIMIT:
+            continue
+        elif ticket.kind != Ticket.Kind.MEMBER:
             tickets.setdefault(ticket.kind, ticket)
         else:
             tickets.setdefault("batch" if ticket.is_for_batch else "required_by", ticket)
@@ -98,7 +104,11 @@ def _gates(job: Job) -> Iterator[Fact]:
     counted = gates.counted(job._state.db or "", groups)
     for name, ticket in tickets.items():
         gate = counted.get(ticket.gate) or gates.Gate(ticket.gate)
-        label, value, text = str(gates.LABELS.get(name)), gate.key, gates.rule(ticket)
+        label, value, text = (
+            str(gates.LABELS.get(ticket.kind if ticket.is_slot else name)),
+            gate.key,
+            gates.rule(ticket),
+        )
         if name == "required_by":
             label, text = _("Required by"), _("job %s") % gate.key
         elif ticket.is_for_batch:

@@ -6,13 +6,25 @@ from collections import Counter
 from collections.abc import Collection, Iterator
 from dataclasses import dataclass, field
 from datetime import datetime
+from typing import Any
 
-from django.db.models import Count, Exists, OuterRef, Subquery
+from django.db.models import Count, Exists, Max, Min, OuterRef, Q, Subquery
 from django.utils.translation import gettext as _
 from django.utils.translation import gettext_lazy
 
 from ..clock import Ahead, Now
-from ..models import GONE_AFTER, Job, State, Ticket, WorkerProcess
+from ..models import (
+    BLOCKED_OFFSET,
+    BLOCKED_TIME,
+    GONE_AFTER,
+    UNFINISHED,
+    Job,
+    KeyControl,
+    State,
+    Ticket,
+    WorkerProcess,
+)
+from ..models.tickets import QUEUE_PREFIX, SLOT_PREFIXES, TURN_PREFIX
 from . import figures
 from .figures import Moment
 
@@ -27,6 +39,8 @@ LABELS = {
     "after": gettext_lazy("Dependencies"),
     "after_ended": gettext_lazy("Dependencies (any outcome)"),
 }
+# The prefixes of gates that have a key.
+KEYED = ("limit", "rate", "ordered", "unique")
 # The tickets that keep a gate closed, the most serious first.
 CLOSING = (Ticket.State.DEAD, Ticket.State.HOLDING, Ticket.State.PENDING)
 # A sentence names up to this many jobs, and a query reads up to this many tickets.
@@ -40,11 +54,25 @@ class Gate:
 
     name: str
     counts: Counter[str] = field(default_factory=Counter)
+    # The rest is only set by `described`. The count that applies, and the window of a rate.
+    capacity: int | None = None
+    period: float = 0.0
+    # The count of its newest job, and whether an operator has set another.
+    count: int | None = None
+    is_overridden: bool = False
+    is_paused: bool = False
+    paused_by: str = ""
+    # None if a pause lasts until the key is resumed.
+    resumes: Moment | None = None
+    # The blocked jobs with this key that are due, and for how many seconds the oldest has been.
+    waiters: int = 0
+    longest_wait: float | None = None
 
     def __post_init__(self) -> None:
         self.prefix, _colon, self.key = self.name.partition(":")
         self.label = LABELS.get(self.prefix, self.prefix)
         self.has_members = self.prefix in ("batch", *Ticket.DEPENDENT)
+        self.has_slots = self.name.startswith(SLOT_PREFIXES)
         # For URLs: a key may contain anything, such as "../".
         self.slug = self.name.encode().hex()
 
@@ -54,13 +82,31 @@ class Gate:
         return sum(self.counts[state] for state in Ticket.MEMBER_STATES)
 
     @property
+    def holders(self) -> int:
+        """The number of its slots that are taken."""
+        return self.counts["holding"] + self.counts["dead"]
+
+    @property
+    def notes(self) -> list[str]:
+        """What operators or jobs have done to the key."""
+        notes = []
+        if self.is_paused:
+            note = _("paused by %s") % self.paused_by if self.paused_by else _("paused")
+            notes += [note, _("resumes %s") % self.resumes.away] if self.resumes else [note]
+        if self.is_overridden and self.count:
+            notes.append(_("count set by hand, instead of %s") % figures.number(self.count))
+        elif self.is_overridden:
+            notes.append(_("count set by hand"))
+        return notes
+
+    @property
     def summary(self) -> str:
         """The progress of its members, or how many of its slots are taken."""
         if self.has_members:
             done, total = figures.number(self.counts["done"]), figures.number(self.members)
             parts = [_("%(done)s of %(total)s done") % {"done": done, "total": total}]
         else:
-            parts = [_("%s in use") % figures.number(self.counts["holding"] + self.counts["dead"])]
+            parts = [_("%s in use") % figures.number(self.holders)]
         for state, text in (("dead", _("%s dead")), ("cancelled", _("%s cancelled"))):
             if self.counts[state]:
                 parts.append(text % figures.number(self.counts[state]))
@@ -76,12 +122,80 @@ def counted(alias: str, names: Collection[str]) -> dict[str, Gate]:
     return gates
 
 
-def in_use(alias: str, prefix: str, search: str, most: int) -> list[str]:
-    """Return the names of the first `most` gates of one kind that are held or waited for."""
+def described(alias: str, names: Collection[str]) -> dict[str, Gate]:
+    """Return the gates with these names, with their capacities, pauses and waiters."""
+    gates = counted(alias, names)
+    _add_capacities(alias, gates)
+    due_at = Subquery(_blocked_and_due().values("available_at"))
+    by_gate = _waiters(alias, names).values_list("gate")
+    rows = by_gate.annotate(count=Count(due_at), oldest=Min(due_at), now=Max(Now()))
+    for name, count, oldest, now in rows:
+        gates[name].waiters = count
+        if oldest is not None:
+            gates[name].longest_wait = max((now - (oldest - BLOCKED_OFFSET)).total_seconds(), 0.0)
+    return gates
+
+
+def _add_capacities(alias: str, gates: dict[str, Gate]) -> None:
+    for gate in gates.values():
+        gate.capacity = 1 if gate.prefix in KEYED and not gate.has_slots else None
+    if not (names := [name for name, gate in gates.items() if gate.has_slots]):
+        return
+    # The key's row has the count of a job that has ended; tickets, of one that no round has seen.
+    tickets = Ticket.objects.using(alias).filter(gate__in=names, job__isnull=False)
+    counts = list(tickets.values_list("gate", "slots", "period").annotate(Max("job")))
+    keys: Any = KeyControl.objects.using(alias).filter(pk__in=names).annotate(now=Now())
+    counts += [(key.gate, key.count, key.period, key.newest_job) for key in keys if key.count]
+    for name, count, period, _job in sorted(counts, key=lambda row: row[3]):
+        gates[name].capacity = gates[name].count = count
+        gates[name].period = period
+    for key in keys:
+        gate = gates[key.gate]
+        gate.capacity, gate.is_overridden = key.override or gate.capacity, bool(key.override)
+        gate.is_paused, gate.paused_by = key.is_paused(key.now), key.paused_by
+        if gate.is_paused and key.paused_until < BLOCKED_TIME:
+            gate.resumes = Moment(key.paused_until, key.now)
+
+
+def _blocked_and_due() -> Any:
+    """Return the job of a ticket if only gates keep it from running."""
+    due = Ahead(BLOCKED_OFFSET.total_seconds())
+    return Job.objects.blocked().filter(pk=OuterRef("job"), available_at__lte=due)
+
+
+def _waiters(alias: str, names: Collection[str]) -> Any:
+    """Return the tickets of possible waiters. A job with several keys is in only one line."""
+    elsewhere = Q(state=Ticket.State.IDLE, gate__in=[n for n in names if Gate(n).has_slots])
+    return Ticket.objects.using(alias).filter(
+        Q(state=Ticket.State.WAITING, gate__in=names) | elsewhere
+    )
+
+
+def first_waiters(alias: str, name: str, most: int) -> list[int]:
+    """Return the ids of up to `most` waiters of a gate, those in its own line first."""
+    if not Gate(name).has_slots:
+        return [pk for pk, _state in jobs_at(alias, name, [Ticket.State.WAITING], most)]
+    tickets = Ticket.objects.using(alias).filter(gate=name).values_list("job", flat=True)
+    line = tickets.filter(state=Ticket.State.WAITING).order_by("rank", "reached_at", "job")
+    ids = list(line[:most])
+    others = tickets.filter(Exists(_blocked_and_due()), state=Ticket.State.IDLE).order_by("job")
+    return [*ids, *others[: most - len(ids)]]
+
+
+def in_use(alias: str, prefix: str, search: str, most: int, *, after: str = "") -> list[str]:
+    """Return the names of the first `most` gates of one kind that are in use or controlled."""
     # A range, which every database looks up in the index. ";" follows ":".
-    tickets = Ticket.objects.using(alias).filter(gate__gte=f"{prefix}:", gate__lt=f"{prefix};")
-    tickets = tickets.filter(state__in=[*CLOSING, Ticket.State.WAITING], gate__contains=search)
-    return list(tickets.order_by("gate").values_list("gate", flat=True).distinct()[:most])
+    named = Q(gate__gte=f"{prefix}:", gate__gt=after, gate__lt=f"{prefix};", gate__contains=search)
+    used = Q(state__in=[*CLOSING, Ticket.State.WAITING])
+    controlled: Collection[str] = []
+    if prefix in Ticket.PER_ATTEMPT:
+        unfinished = Job.objects.filter(pk=OuterRef("job"), state__in=UNFINISHED)
+        used |= Q(Exists(unfinished))
+        keys = KeyControl.objects.using(alias).filter(named).order_by("gate")
+        keys = keys.filter(Q(paused_until__gt=Now()) | Q(override__isnull=False))
+        controlled = list(keys.values_list("gate", flat=True)[:most])
+    tickets = Ticket.objects.using(alias).filter(named, used).order_by("gate")
+    return sorted({*tickets.values_list("gate", flat=True).distinct()[:most], *controlled})[:most]
 
 
 def jobs_at(alias: str, name: str, states: Collection[str], most: int) -> Iterator[tuple[int, str]]:
@@ -103,19 +217,39 @@ def tickets_of(job: Job) -> list[Ticket]:
     return list(tickets.defer("result").order_by("pk")[:MOST_CHECKED])
 
 
+def capacity_text(count: int | None, period: float | None) -> str:
+    """Return a limit or a rate in words."""
+    if count is None:
+        return "–"
+    values = {"count": figures.number(count), "period": figures.duration(period)}
+    return (_("%(count)s per %(period)s") if period else _("%(count)s at a time")) % values
+
+
 def rule(ticket: Ticket) -> str:
-    """Return the key of a ticket, with its limit or rate."""
-    values = {"key": ticket.key, "count": ticket.slots, "period": figures.duration(ticket.period)}
-    if ticket.kind == Kind.RATE:
-        return _("%(key)s (%(count)s per %(period)s)") % values
-    return _("%(key)s (%(count)s at a time)") % values if ticket.kind == Kind.LIMIT else ticket.key
+    """Return the key of a ticket, with the limit or rate that applies to it."""
+    if not ticket.is_slot:
+        return ticket.key
+    key = KeyControl.objects.using(ticket._state.db).filter(pk=ticket.gate).first()
+    count, period = ticket.slots, ticket.period
+    if key is not None and key.count and key.newest_job >= ticket.job:
+        count, period = key.count, key.period or 0.0
+    return f"{ticket.key} ({capacity_text((key and key.override) or count, period)})"
 
 
 def why_blocked(job: Job, now: datetime) -> str:
-    """Return what a blocked job waits for; "" if that is only its due time."""
-    alias = job._state.db or ""
-    ticket = next((one for one in tickets_of(job) if one.state == Ticket.State.WAITING), None)
-    if ticket is not None:
+    """Return what a blocked job waits for; "" if that is only its due time or its paused queue."""
+    alias, tickets = job._state.db or "", tickets_of(job)
+    slots = [one for one in tickets if one.is_slot]
+    ticket = next((one for one in tickets if one.state == Ticket.State.WAITING), None)
+    keys = KeyControl.objects.using(alias).filter(pk__in=[one.gate for one in slots])
+    if paused := keys.filter(paused_until__gt=now).order_by("-paused_until").first():
+        return _paused(paused, now)
+    if ticket is not None and ticket.gate.startswith(QUEUE_PREFIX):
+        return ""
+    if ticket is not None and ticket.gate.startswith(TURN_PREFIX):
+        if any(jobs_at(alias, ticket.gate, [Ticket.State.HOLDING], 1)):
+            return _("Waiting behind other jobs for %s.") % ", ".join(map(rule, slots))
+    elif ticket is not None:
         if holders := dict(jobs_at(alias, ticket.gate, _closing(ticket), MOST_NAMED + 1)):
             return _behind(ticket, holders)
         reserved = Ticket.objects.using(alias).filter(
@@ -125,6 +259,13 @@ def why_blocked(job: Job, now: datetime) -> str:
             values = {"key": rule(ticket), "when": Moment(slot.check_at, now).away}
             return _("Waiting for %(key)s. The next slot is free %(when)s.") % values
     return "" if job.due_at > now else _("Waiting for a worker to admit it.")
+
+
+def _paused(key: KeyControl, now: datetime) -> str:
+    if key.paused_until >= BLOCKED_TIME:
+        return _("The key %(key)s is paused until it is resumed.") % {"key": key.gate}
+    values = {"key": key.gate, "when": Moment(key.paused_until, now).away}
+    return _("The key %(key)s is paused. It resumes %(when)s.") % values
 
 
 def _closing(ticket: Ticket) -> list[str]:

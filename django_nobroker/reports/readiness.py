@@ -11,8 +11,10 @@ from django.db.models import Case, Count, Min, When
 from .. import tasks
 from ..exceptions import NotATask, QueueError, SerializationError, UnknownTask
 from ..integrations import adapters
-from ..models import UNFINISHED, Job, JobQuerySet
+from ..models import UNFINISHED, Job, JobQuerySet, Ticket
+from ..policies import policy_of
 from ..tasks import calls, typed
+from ..transitions.gates.keys import gate_name
 
 if TYPE_CHECKING:
     from ..tasks.framework import Task
@@ -49,6 +51,24 @@ def unrunnable(alias: str) -> Iterator[Unrunnable]:
             yield Unrunnable(queue, path, str(error), first, count)
         else:
             yield from _misfits(waiting.filter(queue=queue, task=path), queue, path, task)
+            if reason := _split_key(alias, path, task):
+                yield Unrunnable(queue, path, reason, first, count)
+
+
+def _split_key(alias: str, path: str, task: Task[..., Any]) -> str | None:
+    """Return a warning if a renamed task's jobs would no longer share its default key."""
+    gates = policy_of(task.func).gates
+    if path == task.module_path or gates is None:
+        return None
+    for kind, options in (("limit", gates.limits), ("rate", gates.rates)):
+        used = Ticket.objects.using(alias).filter(gate=gate_name(kind, path))
+        if any(option.key is None for option in options) and used.exists():
+            return (
+                f"The task is now {task.module_path}, which changes the default key of its {kind}, "
+                f"so old and new jobs would each get the whole {kind}. Keep the old key with "
+                f'{kind.title()}(..., key="{path}").'
+            )
+    return None
 
 
 def _misfits(

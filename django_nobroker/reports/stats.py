@@ -6,7 +6,7 @@ ones not at all.
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable, Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, field
 from datetime import datetime
 from itertools import chain
@@ -22,6 +22,7 @@ from ..clock import Now
 from ..conf import current
 from ..indexes import WrittenOut
 from ..models import GONE_AFTER, Job, JobQuerySet, QueueControl, State, WorkerProcess
+from ..models.records import serves as serves
 from ..values.arguments import QUEUE_NAME
 from . import activity
 from .activity import Activity
@@ -181,11 +182,6 @@ def served_now(alias: str) -> list[list[str]]:
     """Return the queue names of each worker that is up; see `serves`."""
     workers = WorkerProcess.objects.using(alias).up()
     return [names.split(", ") for names in workers.values_list("queues", flat=True)]
-
-
-def serves(names: Iterable[str], queue: str) -> bool:
-    """Return whether a worker with these names serves a queue: `*, !slow` is all but `slow`."""
-    return f"!{queue}" not in names and ("*" in names or queue in names)
 
 
 def _waiting(alias: str) -> dict[str, datetime]:

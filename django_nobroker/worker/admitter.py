@@ -11,7 +11,7 @@ from collections.abc import Callable, Sequence
 
 from ..clock import monotonic
 from ..models import Job, Ticket
-from ..transitions.gates import controls, events
+from ..transitions.gates import attendance, controls, events
 from ..transitions.gates.gatekeeper import Gatekeeper
 from .claimed import ClaimedJob, Phase
 from .lanes import Lanes, PausedQueues
@@ -22,6 +22,8 @@ logger = logging.getLogger("django_nobroker")
 
 # Seconds until the next round after the database has refused one.
 RETRY_AFTER = 5.0
+# Seconds between two checks that none of the worker's queues counts as unserved.
+ATTEND_EVERY = 2.0
 # Seconds between two checks for paused keys while claimed jobs wait for a runner.
 WATCH_EVERY = 0.02
 # Rounds are told of the start of a job that runs for longer than this. Otherwise its end will do.
@@ -71,6 +73,7 @@ class Admitter:
         self._gatekeeper = Gatekeeper(alias)
         self._retry_at = 0.0
         self._alias = alias
+        self._attend_at = 0.0
         self._keys = PausedKeys()
         # Claimed jobs with limits or rates that have yet to start, and when each was asked for.
         self._watched: dict[ClaimedJob, float] = {}
@@ -99,12 +102,18 @@ class Admitter:
             self._gatekeeper.due_at = 0.0
             return
         try:
+            self._attend()
             if self._gatekeeper.step(self._peers.count):
                 self._lanes.expire()
         except STATEMENT_ERRORS as error:
             # Jobs without gates must go on. The error's text may show a whole row.
             self._retry_at = monotonic() + RETRY_AFTER
             logger.error("Blocked jobs could not be admitted: %s. Retrying.", type(error).__name__)
+
+    def _attend(self) -> None:
+        if monotonic() >= self._attend_at:
+            self._attend_at = monotonic() + ATTEND_EVERY
+            attendance.attend(self._alias, self._lanes.options.serves)
 
     def watch(self, claimed: Sequence[ClaimedJob]) -> None:
         """Load the keys of jobs that were just claimed, and find out which keys are paused."""

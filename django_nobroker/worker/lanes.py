@@ -269,6 +269,11 @@ class Lanes:
         # Lanes that were leased from since the last reading: another job is now the first there.
         self._served: set[Lane] = set()
 
+    @property
+    def options(self) -> WorkerOptions:
+        """The options that say which queues are served."""
+        return self._options
+
     def due(self) -> list[Lane]:
         """Return the lanes with jobs that are due now, the one to lease from first."""
         named, self._notified = self._notified, {}

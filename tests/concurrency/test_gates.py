@@ -1,7 +1,7 @@
 """Gates with real processes, while workers are killed.
 
 CHAOS_SECONDS, CHAOS_SEED  as for test_chaos
-CHAOS_PREVIOUS             a checkout of a release without gates, whose worker then takes part
+CHAOS_PREVIOUS             a checkout of an earlier release, whose worker then takes part
 CHAOS_WITHOUT              limit, rate, ordered, unique, after, batch or admission: turns that off,
                            so that its check must fail
 """
@@ -12,12 +12,13 @@ import random
 import sys
 import time
 from collections import Counter, defaultdict
+from contextlib import suppress
 from itertools import accumulate, count, pairwise
 from types import SimpleNamespace
 
 from django.contrib.auth.models import User
 
-from django_nobroker import Batch, Job, Limit, Rate, Unique
+from django_nobroker import Batch, Job, Limit, QueueError, Rate, Unique, transitions
 from django_nobroker.models import UNFINISHED
 
 from .stage import DEADLINE, QUICK, ProcessTestCase
@@ -31,8 +32,11 @@ sys.path.insert(0, {PREVIOUS!r})
 import django_nobroker
 del sys.path[0]
 runpy.run_module("django", run_name="__main__")"""
+# Seconds that a round may take to act on a control.
+REACTION = 2.0
+LIMITS = [Limit(2, key="{limit}"), Limit(4, key="shared")]
 GATES = {
-    "limit": Limit(2, key="{limit}"),
+    "limit": LIMITS,
     "rate": Rate(4, per=0.5, key="{rate}"),
     "ordered": "{ordered}",
     "unique": Unique("{unique}"),
@@ -59,6 +63,7 @@ class ChaosTests(ProcessTestCase):
 
     def test_no_gate_is_violated(self):
         self.random = random.Random(os.environ.get("CHAOS_SEED", "1"))
+        self.control, self.controls = None, []
         self.start("sql", "-m", "tests.concurrency.gated", "sql")
         if PREVIOUS:
             self.forks = False
@@ -73,7 +78,11 @@ class ChaosTests(ProcessTestCase):
         history = History(self.marks("runs"))
         by = Counter(run.by for run in history.runs)
         sys.stderr.write(f"\n{len(history.jobs)} jobs, {kills} kills, runs by {dict(by)}\n")
+        sys.stderr.write(f"{len(self.controls)} keys paused or resized\n")
         violations = dict(history.violations())
+        if not PREVIOUS:
+            # An earlier release admits jobs without regard to the controls.
+            violations.update(history.ignored_controls(self.controls))
         self.assertFalse(violations, self.everything_said())
         self.assertTrue(by["previous"] or not PREVIOUS)
 
@@ -87,17 +96,46 @@ class ChaosTests(ProcessTestCase):
             if Job.objects.blocked().count() < 150:
                 self.enqueue_workflow(step)
             self.queue.requeue_dead()
+            self.operate_key()
             time.sleep(self.random.uniform(0.1, 0.5))
             if workers and step % 6 == 0:
                 workers.pop(0).kill()
                 workers.append(self.start("worker", "-m", "django", *WORK))
                 kills += 1
+        self.end_controls(force=True)
         return kills
+
+    def operate_key(self):
+        """Pause a key or make it smaller, or end what the last call began."""
+        if self.end_controls():
+            return
+        gate = self.random.choice(["limit:0", "limit:shared", "rate:1"])
+        count = self.random.choice([0, 1])
+        with suppress(QueueError):
+            if count:
+                transitions.resize_key("default", gate, count)
+            else:
+                transitions.pause_key("default", gate)
+            self.control = SimpleNamespace(gate=gate, count=count, start=time.time())
+            self.control.until = time.time() + self.random.uniform(1, 4)
+
+    def end_controls(self, force=False):
+        control = self.control
+        if control is not None and (force or time.time() > control.until):
+            control.end = time.time()
+            transitions.resume_key("default", control.gate)
+            transitions.resize_key("default", control.gate, None)
+            self.controls.append(control)
+            self.control = None
+        return control is not None
 
     def enqueue(self, number, names=(), payload=(), **options):
         """Enqueue jobs whose payloads record the gates that they should have."""
         keys = {name: self.random.randrange(3) for name in names}
         options |= {name: GATES[name] for name in names}
+        if "limit" in names:
+            keys["shared"] = "shared"
+            options["limit"] = self.random.sample(LIMITS, 2)
         options.pop(WITHOUT, None)
         return self.queue.enqueue_many([keys | dict(payload)] * number, **options)
 
@@ -109,6 +147,7 @@ class ChaosTests(ProcessTestCase):
         parents = [
             *self.enqueue(1),
             *self.enqueue(3, ["rate"]),
+            *self.enqueue(2, ["limit", "rate"], priority=self.random.randrange(2)),
             *self.enqueue(3, ["ordered"]),
             *self.enqueue(1, ["ordered", "limit", "rate"]),
             *self.enqueue(3, ["unique"]),
@@ -116,6 +155,11 @@ class ChaosTests(ProcessTestCase):
         for names in ([], ["limit"]):
             ids = [job.id for job in self.random.sample(parents, 2)]
             parents += self.enqueue(1, names, {"after": ids}, after=ids)
+
+
+def most_at_once(runs):
+    steps = sorted(step for run in runs for step in ((run.start, 1), (run.end, -1)))
+    return max(accumulate(change for _, change in steps), default=0)
 
 
 class History:
@@ -134,10 +178,9 @@ class History:
         return [runs for key, runs in groups.items() if key is not None]
 
     def violations(self):
-        for name, slots in (("limit", GATES["limit"].count), ("ordered", 1), ("unique", 1)):
+        for name, slots in (("limit", 2), ("shared", 4), ("ordered", 1), ("unique", 1)):
             for runs in self.by_key(name):
-                steps = sorted(step for run in runs for step in ((run.start, 1), (run.end, -1)))
-                if (most := max(accumulate(change for _, change in steps))) > slots:
+                if (most := most_at_once(runs)) > slots:
                     yield name, f"{most} at once"
         for runs in self.by_key("ordered"):
             yield from (("ordered", (a, b)) for a, b in pairwise(runs) if a.job > b.job)
@@ -151,6 +194,23 @@ class History:
         for job in self.jobs.values():
             if job.survivor().state != "done":
                 yield "stuck", (job.id, job.state, job.payload)
+
+    def ignored_controls(self, controls):
+        """Yield the keys with too many runs that were claimed well after they were controlled."""
+        for control in controls:
+            kind, _, key = control.gate.partition(":")
+            name = "shared" if key == "shared" else kind
+            runs = [
+                run
+                for run in self.runs
+                if str(self.jobs[run.job].payload.get(name)) == key
+                and control.start + REACTION < run.leased < control.end
+                and run.by == "current"
+                # The SQL worker's retries bypass the rounds.
+                and not any(one.job == run.job and one.by == "sql" for one in self.runs)
+            ]
+            if most_at_once(runs) > control.count:
+                yield "control", (control, runs)
 
     def counted_starts(self, runs):
         """Leave out the retries that a program without gates may have scheduled."""

@@ -33,6 +33,15 @@ async def collect(context):
 
 
 @task
+@policy(limit=Limit(1))
+def export():
+    pass
+
+
+old_export = export
+
+
+@task
 @policy(on_dead=sync)
 def broken():
     raise Reject("broken")

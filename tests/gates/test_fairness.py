@@ -10,6 +10,7 @@ from django_nobroker import Job, Limit, Queue, Rate, transitions
 from django_nobroker.events.counters import waited
 from django_nobroker.models import QueueControl, Ticket
 from django_nobroker.models.tickets import NOT_REACHED
+from django_nobroker.transitions.gates import attendance
 from django_nobroker.transitions.gates.admission import run_round
 from django_nobroker.transitions.gates.gatekeeper import Gatekeeper
 
@@ -168,6 +169,17 @@ class PausedQueueTests(GatesMixin, TestCase):
         QueueControl.objects.all().delete()
         Gatekeeper("default").catch_up(HOUR)
         self.assertEqual(Job.objects.due().count(), 2)
+
+    def test_queue_that_nobody_serves_gives_up_shared_slots_until_it_is_leased_from(self):
+        elapse(60)
+        attendance.set_aside_unserved("default")
+        admit()
+        self.assertEqual(Job.objects.due().count(), 2, "Nobody else needs the slots.")
+        self.queue.enqueue("reset", rate=self.rate)
+        with self.assertLogs("django_nobroker", "WARNING"):
+            attendance.set_aside_unserved("default")
+        self.finish("reset")
+        self.assertEqual([job.payload for job in Queue("news").lease(9)], [0])
 
 
 class RateTests(GatesMixin, TestCase):

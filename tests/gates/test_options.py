@@ -5,7 +5,18 @@ from contextlib import suppress
 from django.db import transaction
 from django.test import SimpleTestCase, TestCase
 
-from django_nobroker import Batch, Job, Limit, QueueError, Rate, Unique, checks, conf, policy
+from django_nobroker import (
+    Batch,
+    Job,
+    Limit,
+    QueueError,
+    Rate,
+    Snooze,
+    Unique,
+    checks,
+    conf,
+    policy,
+)
 from django_nobroker.models import Ticket
 
 from .base import GatesMixin
@@ -40,6 +51,12 @@ class DefinitionTests(SimpleTestCase):
             ("such as Unique()", lambda: policy(unique=True)),
             ("cannot be combined", lambda: policy(unique=Unique(), ordered="a")),
             ("refers to 'shop'", lambda: policy(ordered="{shop}")(lambda shop_id: None)),
+            ("such as Limit(", lambda: policy(limit=[Limit(1), Rate(1)])),
+            ("the key 'a' twice", lambda: policy(limit=[Limit(1, "a"), Limit(2, "a")])),
+            ("the default key twice", lambda: policy(rate=[Rate(1), Rate(9, per=60)])),
+            ("refers to 'b'", lambda: policy(rate=[Rate(1), Rate(1, key="{b}")])(lambda a: None)),
+            ("at least 0", lambda: Snooze(-1)),
+            ("pause must be", lambda: Snooze(1, pause=["erp"])),
             ("not a valid batch ID", lambda: Batch("imports")),
         ):
             with self.subTest(message), self.assertRaisesMessage(QueueError, message):
@@ -67,6 +84,7 @@ class EnqueueTests(GatesMixin, TestCase):
         self.assert_refused("ordered cannot", ordered="a", after=job)
         self.assert_refused("debounce cannot", unique=Unique(debounce=1), delay=1)
         self.assert_refused("unique cannot", unique=Unique(), batch=Batch())
+        self.assert_refused("'{}' twice", limit=[Limit(1, "{payload}"), Limit(1, "{{}}")])
         self.assert_refused("must be a Batch", batch="imports")
         with self.assertRaisesMessage(TypeError, "unexpected keyword argument 'limt'"):
             self.queue.enqueue(0, limt=Limit(1))

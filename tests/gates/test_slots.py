@@ -45,6 +45,12 @@ class LimitTests(GatesMixin, TestCase):
         elapse(HOUR)
         self.finish("later")
 
+    def test_delayed_selects_a_limited_job_in_backoff(self):
+        retrying, _ = self.queue.enqueue_many("ab", limit=Limit(1))
+        self.fail_once("a", delay=HOUR)
+        admit()
+        self.assertEqual([*Job.objects.delayed()], [retrying])
+
     def test_a_delay_of_millennia(self):
         self.queue.enqueue(1, run_after=datetime(9999, 1, 1, tzinfo=UTC), limit=Limit(1))
         self.queue.enqueue(2, delay=timedelta(days=2_000_000), limit=Limit(1))
@@ -78,7 +84,7 @@ class LimitTests(GatesMixin, TestCase):
         list(transitions.recover("default", report=lambda outcomes: None))
         self.finish("b")
 
-    def test_each_job_keeps_the_limit_it_was_enqueued_with(self):
+    def test_newest_job_raises_the_limit(self):
         self.queue.enqueue(0, limit=Limit(1))
         self.lease(0)
         self.queue.enqueue_many([1, 2, 3], limit=Limit(3))

@@ -1,5 +1,6 @@
 """Unique jobs and debouncing."""
 
+from itertools import product
 from unittest import mock
 
 from django.test import TestCase
@@ -7,6 +8,7 @@ from django.test import TestCase
 from django_nobroker import Limit, Queue, Unique, transitions, wait
 from django_nobroker.gates import Gates
 from django_nobroker.transitions.enqueue import EnqueueOptions
+from django_nobroker.transitions.gates.admission import run_round
 
 from .base import HOUR, GatesMixin, admit, elapse, rows
 
@@ -64,6 +66,44 @@ class UniqueTests(GatesMixin, TestCase):
         elapse(HOUR)
         self.finish("a")
 
+    def test_payload_jobs_of_other_queues_take_turns_instead_of_merging(self):
+        other = Queue("other")
+        self.queue.enqueue("a", unique=Unique("7"))
+        other.enqueue("b", unique=Unique("7"))
+        [running] = self.lease("a")
+        self.assertEqual(other.lease(), [])
+        self.queue.ack(running)
+        self.assertEqual(other.lease_one().payload, "b")
+
+    def test_job_that_cannot_run_gives_its_key_to_other_work(self):
+        Queue("other").enqueue("tomorrow", unique=Unique("7"), delay=24 * HOUR)
+        admit()
+        self.queue.enqueue("now", unique=Unique("7"))
+        self.finish("now")
+
+    def test_survivor_takes_earliest_due_time_latest_expiry_and_highest_priority(self):
+        slow = {"delay": HOUR, "expires": 2 * HOUR, "priority": -5}
+        fast = {"expires": 9 * HOUR, "priority": 7}
+        modes = (Unique(), Unique(until="finished"))
+        for unique, limit, is_admitted in product(modes, (False, Limit(9)), (False, True)):
+            for first, second in ((slow, fast), (fast, slow)):
+                with self.subTest(unique=unique, limit=limit, admitted=is_admitted, first=first):
+                    self.queue.enqueue("a", unique=unique, limit=limit, **first)
+                    if is_admitted:
+                        admit()
+                    self.queue.enqueue("a", unique=unique, limit=limit, **second)
+                    [job] = self.lease("a")
+                    self.queue.ack(job)
+                    self.assertEqual(job.priority, 7)
+                    self.assertGreater((job.expires_at - job.leased_at).total_seconds(), 8 * HOUR)
+
+    def test_duplicate_without_expiry_removes_that_of_the_survivor(self):
+        self.queue.enqueue("a", unique=Unique(), expires=60)
+        self.queue.enqueue("a", unique=Unique())
+        admit()
+        elapse(HOUR)
+        self.finish("a")
+
     def test_dependants_and_wait_follow_the_survivor(self):
         first, duplicate = self.queue.enqueue_many("aa", unique=Unique())
         self.queue.enqueue("next", after=duplicate)
@@ -98,6 +138,22 @@ class DebounceTests(GatesMixin, TestCase):
         *older, newest = self.queue.enqueue_many("abcd", unique=Unique("key", debounce=HOUR))
         admit()
         self.assertEqual({job.merged_into for job in rows(*older)}, {newest.id})
+
+    def test_survivor_keeps_its_delay_but_takes_the_highest_priority(self):
+        self.queue.enqueue("a", unique=Unique(debounce=HOUR), priority=9)
+        self.queue.enqueue("a", unique=Unique(debounce=HOUR))
+        self.lease()
+        elapse(HOUR + 1)
+        self.assertEqual(self.lease("a")[0].priority, 9)
+
+    def test_long_chain_of_duplicates_is_followed_in_a_few_queries(self):
+        jobs = []
+        for _ in range(9):
+            jobs.append(self.queue.enqueue("a", unique=Unique(debounce=HOUR)))
+            run_round("default")
+        first = rows(jobs[0]).get()
+        with self.assertNumQueries(5):
+            self.assertEqual(first.survivor(), jobs[-1])
 
     def test_run_now(self):
         job = self.queue.enqueue("a", unique=Unique(debounce=HOUR))

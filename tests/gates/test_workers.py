@@ -1,19 +1,32 @@
 """Gates with tasks, workers and the other ways in which jobs are enqueued and run."""
 
 import threading
-from unittest import skipUnless
+from unittest import mock, skipUnless
 
 from django.test import TestCase, TransactionTestCase, override_settings
 
-from django_nobroker import Batch, Job, Limit, Queue, QueueError, Rate, Snooze, Worker, policy
+from django_nobroker import (
+    Batch,
+    Job,
+    Limit,
+    Queue,
+    QueueError,
+    Rate,
+    Snooze,
+    Unique,
+    Worker,
+    policy,
+)
 from django_nobroker.clock import Ahead
+from django_nobroker.exceptions import DependencyCancelled
 from django_nobroker.models import Schedule, Ticket, WorkerProcess
+from django_nobroker.reports.readiness import unrunnable
 from django_nobroker.tasks import SUPPORTED
 from django_nobroker.testing import run_due
 from tests.rows import SELDOM
 from tests.work import DEADLINE, Background, Quiet, eventually, states, work, worker
 
-from .base import HOUR, GatesMixin, elapse
+from .base import HOUR, GatesMixin, elapse, rows
 
 if SUPPORTED:
     from . import tasks
@@ -37,6 +50,60 @@ class TaskTests(Quiet, GatesMixin, TestCase):
         tasks.sync.using(rate=Rate(1)).using(priority=1).enqueue(7)
         tasks.sync.using(limit=Limit(1, key="all")).enqueue(7)
         self.assertEqual(gates(), ["limit:shop:7", "rate:tests.gates.tasks.sync", "limit:all"])
+
+    def test_tasks_with_the_same_unique_key_both_run(self):
+        results = [each.using(unique=Unique("7")).enqueue(7) for each in (tasks.double, tasks.sync)]
+        run_due()
+        for result in results:
+            result.refresh()
+        self.assertEqual([result.return_value for result in results], [14, 7])
+
+    def test_false_turns_off_a_gate_of_the_policy(self):
+        for _ in range(2):
+            tasks.double.using(unique=False).using(priority=1).enqueue(4)
+        self.assertEqual(run_due().succeeded, 2)
+
+    @override_settings(NOBROKER={"GATES": {"rate": Rate(1, per=HOUR)}})
+    def test_tasks_and_payloads_share_the_rate_of_their_queue(self):
+        self.queue.enqueue("payload")
+        tasks.double.enqueue(1)
+        tasks.sync.enqueue(1)
+        tasks.sync.using(rate=False).enqueue(2)
+        self.assertEqual(len(self.queue.lease(9)), 2)
+
+    @override_settings(NOBROKER={"GATES": {"ordered": "{shop_id}"}})
+    def test_key_of_a_queue_that_does_not_fit_a_task_is_logged(self):
+        with self.assertLogs("django_nobroker", "WARNING") as logs:
+            tasks.export.enqueue()
+        self.assertIn("GATES of queue default doesn't apply to tests.gates", logs.output[0])
+
+    def test_cancellations_at_gates_are_logged_and_explained(self):
+        limited = tasks.double.using(rate=Rate(1, per=9 * HOUR))
+        limited.enqueue(1)
+        child = tasks.sync.using(after=limited.using(expires=60).enqueue(2)).enqueue(3)
+        run_due()
+        elapse(HOUR)
+        with self.assertLogs("django_nobroker", "WARNING") as logs:
+            run_due()
+        self.assertRegex(" ".join(logs.output), "1 job.*expired.*1 job.*depended on a cancelled")
+        child.refresh()
+        self.assertIs(child.errors[0].exception_class, DependencyCancelled)
+
+    def test_check_reports_a_rename_that_changes_a_default_key(self):
+        tasks.export.enqueue()
+        self.assertEqual([*unrunnable("default")], [])
+        Job.objects.update(task="tests.gates.tasks.old_export")
+        Ticket.objects.update(gate="limit:tests.gates.tasks.old_export")
+        [found] = unrunnable("default")
+        self.assertIn('key="tests.gates.tasks.old_export"', found.reason)
+
+    def test_on_dead_job_has_its_gates_where_its_task_is_not_imported(self):
+        tasks.broken.enqueue()
+        [job] = self.queue.lease()
+        job.max_attempts = 1
+        with mock.patch("django_nobroker.tasks.if_imported", return_value=None):
+            self.queue.nack(job)
+        self.assertEqual(gates(), [f"limit:shop:{job.id}"])
 
     def test_workflow(self):
         with Batch() as batch:
@@ -99,6 +166,15 @@ class InlineTests(GatesMixin, TestCase):
         run_due(self.queue, handle)
         self.assert_states(jobs, "done", "blocked", "done")
 
+    def test_new_worker_deletes_the_tickets_of_pruned_jobs_behind_a_full_page(self):
+        self.queue.enqueue_many(range(6), limit=Limit(1), delay=HOUR)
+        pruned = self.queue.enqueue_many("ab", limit=Limit(1), delay=HOUR)
+        Ticket.objects.update(check_at=None)
+        rows(*pruned).delete()
+        with mock.patch("django_nobroker.transitions.gates.gatekeeper.ROUND_SIZE", 4):
+            run_due(self.queue, lambda job: None)
+        self.assertEqual(Ticket.objects.count(), 6)
+
     def test_gates_on_a_handler_are_refused(self):
         with self.assertRaisesMessage(QueueError, "GATES"):
             Worker(self.queue, policy(limit=Limit(1))(lambda job: None))
@@ -121,6 +197,25 @@ class ThreadTests(GatesMixin, TransactionTestCase):
         jobs = self.queue.enqueue_many("abc", after=parent, rate=Rate(1, per=0.05))
         with Background(worker(lambda job: None, burst=False, poll_interval=HOUR)):
             eventually(lambda: states(*jobs) == ["done"] * 3)
+
+    def test_rate_does_not_limit_how_many_jobs_run(self):
+        barrier = threading.Barrier(3, timeout=DEADLINE)
+        jobs = self.queue.enqueue_many(range(3), rate=Rate(1, per=0.01))
+        with Background(worker(lambda job: barrier.wait(), burst=False, concurrency=3)):
+            eventually(lambda: states(*jobs) == ["done"] * 3)
+
+    def test_prefetched_jobs_do_not_start_after_a_snooze_has_paused_their_key(self):
+        started = []
+
+        def handle(job):
+            started.append(job.payload)
+            if job.payload == 30:
+                raise Snooze(HOUR, pause=True)
+
+        self.queue.enqueue_many(range(80), rate=Rate(1000))
+        work(handle, concurrency=1)
+        self.assertEqual(started, [*range(31)])
+        self.assertEqual(Job.objects.blocked().filter(attempts=0).count(), 50)
 
     def test_all_slots_are_used(self):
         barrier = threading.Barrier(3, timeout=DEADLINE)

@@ -43,6 +43,23 @@ class AfterTests(GatesMixin, TestCase):
             for job in self.lease(*range(15)):
                 self.assertEqual([each.result for each in job.dependencies()], [7])
 
+    def test_large_result_is_stored_once_and_outlives_the_first_dependant(self):
+        for forget in (False, True):
+            parent = self.queue.enqueue("a")
+            for number in range(3):
+                self.queue.enqueue(number, after=parent)
+            text = "x" * 2000
+            settle.apply("default", [settle.acked(*self.lease("a"), f'"{text}"', forget=forget)])
+            first, *others = self.lease(0, 1, 2)
+            self.assertEqual(Ticket.objects.filter(job=parent.id, result__isnull=False).count(), 1)
+            self.queue.ack(first)
+            self.queue.compact()
+            for _ in range(2):
+                admit()
+                elapse(25 * HOUR)
+            for job in others:
+                self.assertEqual([each.result for each in job.dependencies()], [text])
+
     def test_no_parents(self):
         self.assertFalse(self.queue.enqueue("a", after=[]).gated)
 

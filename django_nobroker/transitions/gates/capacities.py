@@ -10,7 +10,8 @@ from collections.abc import Collection, Iterable
 from datetime import timedelta
 from functools import cached_property
 
-from ...models import KeyControl, QueueControl, Ticket
+from ...models import KeyControl, Ticket
+from .attendance import stopped_queues
 from .changes import Changes
 
 # `used_at` is only written if it is older than this.
@@ -29,7 +30,7 @@ class Capacities:
     @cached_property
     def paused_queues(self) -> Collection[str]:
         """The queues whose jobs cannot start, and so get no slot."""
-        return set(QueueControl.objects.using(self.changes.alias).values_list("queue", flat=True))
+        return stopped_queues(self.changes.alias)
 
     def count(self, ticket: Ticket) -> int:
         """Return the number of slots at the gate of a ticket."""

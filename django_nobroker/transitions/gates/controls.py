@@ -47,7 +47,7 @@ def pause_key(
     if seconds is not None:
         until = Ahead(min(seconds_of(seconds, "The length of a pause", at_least=0.001), MAX_DELAY))
     gates = find_keys(alias, key)
-    _change(alias, gates, paused_until=until, paused_by=by)
+    change(alias, gates, paused_until=until, paused_by=by)
     return gates
 
 
@@ -56,7 +56,7 @@ def resume_key(alias: str, key: str) -> list[str]:
     paused = KeyControl.objects.using(alias).filter(paused_until__gt=Now())
     gates = sorted(paused.filter(pk__in=find_keys(alias, key)).values_list("pk", flat=True))
     if gates:
-        _change(alias, gates, paused_until=None, paused_by="")
+        change(alias, gates, paused_until=None, paused_by="")
     return gates
 
 
@@ -65,7 +65,7 @@ def resize_key(alias: str, key: str, count: int | None) -> list[str]:
     if count is not None:
         whole_number(count, "The count of a key", least=1, most=MAX_COUNT)
     gates = find_keys(alias, key)
-    _change(alias, gates, override=count)
+    change(alias, gates, override=count)
     return gates
 
 
@@ -96,7 +96,7 @@ def pause_for(alias: str, outcomes: Sequence[Outcome]) -> None:
     for gate, (seconds, job) in sorted(longest.items()):
         until = Ahead(min(seconds, MAX_DELAY))
         shorter = Q(paused_until=None) | Q(paused_until__lt=until)
-        _change(alias, [gate], shorter, paused_until=until, paused_by=f"job {job}")
+        change(alias, [gate], shorter, paused_until=until, paused_by=f"job {job}")
 
 
 def paused_gates(alias: str) -> list[str]:
@@ -110,7 +110,8 @@ def _paused(alias: str) -> sql.Repeated:
     return sql.Repeated.of(paused.values_list("gate", flat=True))
 
 
-def _change(alias: str, gates: Sequence[str], only: Q | None = None, **values: Any) -> None:
+def change(alias: str, gates: Sequence[str], only: Q | None = None, **values: Any) -> None:
+    """Write the controls of some gates, or `only` of some, and have rounds act on them."""
     keys = KeyControl.objects.using(alias)
     with transaction.atomic(using=alias):
         # The write comes first: SQLite may refuse a transaction that reads before it writes.
@@ -121,14 +122,20 @@ def _change(alias: str, gates: Sequence[str], only: Q | None = None, **values: A
             changed.update(**values)
         until = values.get("paused_until")
         times = [Now()] if until is None or isinstance(until, datetime) else [Now(), until]
-        _wake(alias, [(gate, gate.partition(":")[0], time) for gate in gates for time in times])
+        _wake(alias, [(gate, time) for gate in gates for time in times])
 
 
-def _wake(alias: str, timers: list[tuple[str, str, Any]]) -> None:
-    """Have a round look at each gate, of some kind, at some time."""
+def _wake(alias: str, timers: list[tuple[str, Any]]) -> None:
+    """Have a round look at each gate at some time."""
+    rate, limit = Ticket.Kind.RATE, Ticket.Kind.LIMIT
     Ticket.objects.using(alias).bulk_create(
-        Ticket(gate=gate, kind=kind, state=Ticket.State.IDLE, check_at=time)
-        for gate, kind, time in timers
+        Ticket(
+            gate=gate,
+            kind=rate if gate.startswith(rate) else limit,
+            state=Ticket.State.IDLE,
+            check_at=time,
+        )
+        for gate, time in timers
     )
     announce(connections[alias], [EVERY_QUEUE])
 
@@ -147,7 +154,7 @@ def queue_resumed(alias: str, queue: str) -> None:
     """Have the next round put a queue's jobs back in line at their limits and rates."""
     gate = f"{QUEUE_PREFIX}{queue}"
     if Ticket.objects.using(alias).filter(gate=gate).exists():
-        _wake(alias, [(gate, Ticket.Kind.LIMIT, Now())])
+        _wake(alias, [(gate, Now())])
 
 
 def forget_keys(alias: str, most: int) -> int:

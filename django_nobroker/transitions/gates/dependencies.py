@@ -12,7 +12,6 @@ from django.db.models.functions import Length
 
 from ...exceptions import DependencyCancelled
 from ...models import Job, State, Ticket
-from ...models.tickets import NOT_REACHED
 from ...sql import Line
 from . import joining
 from .changes import RETRY_AFTER, Changes, Entry
@@ -73,7 +72,7 @@ class Members:
             whole, small = text, text if len(text) <= SMALL else None
         for ticket in tickets:
             # An earlier release reads only the ticket, and may run the jobs that it has enqueued.
-            needs_all = not is_stored or ticket.reached_at == NOT_REACHED
+            needs_all = not is_stored or not ticket.has_reached
             self.changes.set_result(ticket, whole if needs_all else small)
             is_stored = True
 

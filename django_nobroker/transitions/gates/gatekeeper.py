@@ -9,7 +9,7 @@ from __future__ import annotations
 import math
 from collections import deque
 from collections.abc import Iterable
-from datetime import datetime, timedelta
+from datetime import datetime
 
 from django.db.models import Case, Exists, F, OuterRef, Subquery, Value, When
 
@@ -18,6 +18,7 @@ from ...fields import KeyField
 from ...models import BLOCKED_TIME, Job, QueueControl, State, Ticket
 from ...models.tickets import QUEUE_PREFIX, SLOT_PREFIXES
 from ..repeats import repeated
+from . import attendance
 from .admission import ROUND_SIZE, run_round
 from .controls import forget_keys
 from .slots import DUE_SOON
@@ -67,13 +68,15 @@ class Gatekeeper:
         self._sweep_at = dict.fromkeys(SWEEPS, -math.inf)
         self._cursors = dict.fromkeys(SWEEPS, 0)
         self._stale: set[int] = set()
-        self._starts: dict[tuple[int, int], datetime] = {}
+        self._starts: dict[tuple[int, int], float] = {}
         self._has_orphans = True
         self._forget_at = -math.inf
+        # Not at once: workers that start together must have had time to register.
+        self._attendance_at = monotonic() + attendance.UNCLAIMED_FOR / 2
 
     def note_started(self, job: Job, seconds: float = 0.0) -> None:
         """Remember that a job has started within `seconds` of its lease, for its rates."""
-        self._starts[job.id, job.lease_fence] = job.leased_at + timedelta(seconds=seconds)
+        self._starts[job.id, job.lease_fence] = seconds
 
     def note_settled(self, jobs: Iterable[Job]) -> None:
         """Remember the jobs without gates: one may have become a parent after it was leased."""
@@ -120,9 +123,12 @@ class Gatekeeper:
         return bool(self._stale)
 
     def _tidy_up(self) -> set[int]:
-        """Forget unused keys, and return jobs that the sweeps would take too long to reach."""
+        """Do the rare chores, and return jobs that the sweeps would take too long to reach."""
         if monotonic() >= self._forget_at and forget_keys(self.alias, ROUND_SIZE) < ROUND_SIZE:
             self._forget_at = monotonic() + FORGET_INTERVAL
+        if monotonic() >= self._attendance_at:
+            self._attendance_at = monotonic() + attendance.UNCLAIMED_FOR / 2
+            attendance.set_aside_unserved(self.alias)
         return self._orphans() | self._resumed()
 
     def _orphans(self) -> set[int]:
@@ -147,8 +153,8 @@ class Gatekeeper:
         first, gate = {}, QUEUE_PREFIX
         while row := rows.filter(gate__gt=gate).first():
             gate, first[row[0].removeprefix(QUEUE_PREFIX)] = row
-        paused = QueueControl.objects.using(self.alias).filter(queue__in=first)
-        return {first[queue] for queue in first.keys() - set(paused.values_list("pk", flat=True))}
+        stopped = attendance.stopped_queues(self.alias) if first else set()
+        return {first[queue] for queue in first.keys() - stopped}
 
     def _seconds_to_next_check(self) -> float:
         checks = Ticket.objects.using(self.alias).filter(check_at__isnull=False)

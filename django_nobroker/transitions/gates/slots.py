@@ -59,13 +59,14 @@ class Slots:
         self.capacities = capacities
         self.now = changes.now
 
-    def correct_running(self, entry: Entry, started_at: datetime | None) -> None:
+    def correct_running(self, entry: Entry, start_delay: float | None) -> None:
         """Count a leased job, even if it has bypassed its gates. A rate counts only its start."""
         self._set_helpers(entry, [])
         for ticket in entry.slots:
             until = None
             if ticket.kind == Ticket.Kind.RATE:
-                if started_at is not None:
+                if start_delay is not None and entry.leased_at is not None:
+                    started_at = entry.leased_at + timedelta(seconds=start_delay)
                     self.changes.update(ticket, deadline=started_at)
                 until = self._start(entry, ticket) + self.capacities.period(ticket)
             if until is None or until > self.now:
@@ -113,6 +114,12 @@ class Slots:
         due = entry.slots[0].blocked_since(entry.available_at) or entry.due_at
         self.release(entry, is_unused=True)
         self.changes.reschedule(entry, due, block=True)
+        self.line_up(entry)
+        turn, *rest = path_of(entry)
+        if rest and turn.state == WAITING:
+            # It has had its turn, even if others have taken all of them since.
+            self.changes.update(turn, state=HOLDING)
+            self.wait_at(entry, rest[0], turn.reached_at)
 
     def release(
         self, entry: Entry, running_until: datetime | None = None, *, is_unused: bool = False
@@ -150,7 +157,7 @@ class Slots:
 
     def wait_at(self, entry: Entry, ticket: Ticket, arrival: datetime) -> None:
         """Put a job in a line, at its old place if it has been there before."""
-        if ticket.state != WAITING and ticket.reached_at == NOT_REACHED:
+        if ticket.state != WAITING and not ticket.has_reached:
             self.changes.update(ticket, reached_at=arrival)
         self.changes.update(ticket, rank=-entry.priority)
         self.changes.set_state(ticket, WAITING)
@@ -335,7 +342,7 @@ class SlotPass:
         for ticket in path:
             if ticket.state == HOLDING:
                 continue
-            if ticket is not current and ticket.reached_at == NOT_REACHED:
+            if ticket is not current and not ticket.has_reached:
                 self.changes.update(ticket, reached_at=arrival)
             own = (-entry.priority, ticket.reached_at)
             is_behind = ticket is not current and own > self.unread.get(ticket.gate, own)

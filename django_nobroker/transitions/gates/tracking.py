@@ -20,8 +20,8 @@ from .dependencies import Members
 from .slots import DUE_SOON, HOLDING, IDLE, WAITING, Slots
 
 Kind = Ticket.Kind
-# When running jobs have started at the latest, by the id and the fence of each.
-Starts = Mapping[tuple[int, int], datetime]
+# Within how many seconds of its lease a running job has started, by its id and fence.
+Starts = Mapping[tuple[int, int], float]
 
 
 class Tracker:
