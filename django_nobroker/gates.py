@@ -10,10 +10,13 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import KW_ONLY, asdict, dataclass, replace
 from datetime import timedelta
 from string import Formatter
-from typing import Any, Literal, TypedDict
+from typing import TYPE_CHECKING, Any, Literal, TypedDict
 
 from .exceptions import QueueError
 from .values.arguments import CENTURY, plain_signature, seconds_of, whole_number
+
+if TYPE_CHECKING:
+    from .models import Batch
 
 MAX_COUNT = 2**31 - 1
 FOR_PAYLOADS = (
@@ -98,7 +101,7 @@ class GateOptions(TypedDict, total=False):
     ordered: str | Literal[False] | None
     after: Any
     after_ended: Any
-    batch: Any
+    batch: Batch | None
 
 
 # The options with a key, each with its type and an example.

@@ -8,12 +8,13 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, fields
 from datetime import datetime
-from typing import TYPE_CHECKING, Any, Generic, ParamSpec, Self, TypeVar, Unpack
+from typing import TYPE_CHECKING, Any, Generic, NoReturn, ParamSpec, Self, TypeVar, Unpack, cast
 
 from asgiref.sync import sync_to_async
 from django.db import transaction
 
 from .. import compat, conf
+from ..exceptions import QueueError
 from ..gates import GateOptions, Gates, combine
 from ..policies import refuse_unknown
 from ..values.arguments import Expires, checked_expires
@@ -57,6 +58,11 @@ class TaskContext(_Context):  # type: ignore[misc]  # stubs do not know it is fr
     """The first argument of a task with `takes_context=True`: Django's context, and the job."""
 
     job: Job
+
+    if TYPE_CHECKING:
+        # django-stubs 5.2 doesn't know the base class.
+        @property
+        def attempt(self) -> int: ...
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -186,7 +192,7 @@ class JobTask(_Task[P, R]):
     def _unsaved_job(self, result: TaskResult[..., Any]) -> Job:
         from ..models import Job, State
 
-        return Job(
+        job: Any = Job(
             queue=self.queue_name,
             task=self.module_path,
             backend=self.backend,
@@ -197,6 +203,15 @@ class JobTask(_Task[P, R]):
             max_attempts=result.attempts,
             job_id=self.job_id,
             subject=self.subject,
+        )
+        # Without a row it would seem to have none.
+        job.dependencies = self._refuse_dependencies
+        return cast("Job", job)
+
+    def _refuse_dependencies(self) -> NoReturn:
+        raise QueueError(
+            f"{self.module_path} reads its dependencies, which the backend {self.backend!r} "
+            "doesn't keep. In tests, use django_nobroker.testing.ImmediateBackend or run_due()."
         )
 
 

@@ -41,6 +41,11 @@ async def year(due: date):
     return due.year
 
 
+@task(takes_context=True)
+def use_stored_job(context: TaskContext, method):
+    return context.job.step("a", int) if method == "step" else [*context.job.dependencies()]
+
+
 def plain(shop_id=None):
     pass
 
@@ -191,6 +196,11 @@ class OwnImmediateBackendTests(RunsTasks, TestCase):
 @tag("any-database")
 @backend(f"{FRAMEWORK}.backends.immediate.ImmediateBackend")
 class DjangoImmediateBackendTests(RunsTasks, TestCase):
+    def test_steps_and_dependencies_fail_with_advice(self):
+        for method in ("step", "dependencies"):
+            [error] = use_stored_job.enqueue(method).errors
+            self.assertRegex(error.traceback, r"QueueError: .*run_due\(\)")
+
     def test_task_defined_under_this_backend_has_job_options(self):
         self.assertEqual(task(plain).using(subject="a").enqueue().status, "SUCCESSFUL")
 

@@ -20,11 +20,13 @@ from django_nobroker import (
     Unique,
     Worker,
     WorkerStats,
+    asend,
     async_wait,
+    send,
     transitions,
     wait,
 )
-from django_nobroker.admin import JobsAboutIt
+from django_nobroker.admin import RelatedJobsMixin
 from django_nobroker.testing import JobAssertions, enqueued, run_due, run_interrupted
 
 from .tasks import add, book, fetch, import_rows, record, remind, reusable, send_welcome, sync
@@ -49,15 +51,23 @@ def enqueue_tasks(user: User) -> None:
     add.get_backend().enqueue_many(add, [([1], {})])
 
     sync.using(limit=Limit(1), rate=Rate(1, per=timedelta(minutes=1)), unique=Unique()).enqueue(1)
+    sync.using(limit=[Limit(1), Limit(2, key="a")], rate=False, unique=False).enqueue(1)
     book.using(ordered="all").enqueue(1)
 
+    assert_type(send(result, "approval", {"by": user.pk}), int)
+    send(result.id, "approval")
+    send(Job.objects.filter(queue="a"), "approval", using="default")
 
-def enqueue_workflow() -> None:
+
+def enqueue_workflow(user: User) -> None:
     first = add.enqueue(1)
-    with Batch() as batch:
+    with Batch(name="Import", subject=user) as batch:
         add.using(batch=batch, after=first).enqueue(1)
         add.using(after=batch, after_ended=[first]).enqueue(1)
     assert_type(Batch(batch.id).progress().done, int)
+    assert_type(Batch.about(user), list[Batch])
+    assert_type(batch.cancel() + batch.retry(cancelled=True) + batch.skip(), int)
+    assert_type(batch.jobs.filter(state="dead").retry(), int)
 
 
 async def enqueue_from_async_code() -> None:
@@ -71,6 +81,9 @@ async def enqueue_from_async_code() -> None:
     assert_type(await Queue().aenqueue_many([1, 2]), list[Job])
     await Queue().aenqueue_on_commit(1)
     assert_type((await Batch().aprogress()).total, int)
+    assert_type(await Batch.aabout("a"), list[Batch])
+    assert_type(await Batch().acancel() + await Job.objects.filter(queue="a").acancel(), int)
+    assert_type(await asend(result, "approval", True), int)
 
 
 def use_a_queue(user: User) -> None:
@@ -96,6 +109,9 @@ def select_jobs() -> None:
     assert_type(Job.objects.filter(queue="emails").delayed().count(), int)
     assert_type(Job.objects.using("default").exclude(task="").blocked().get().is_blocked, bool)
     assert_type(Queue().jobs.due().get().survivor(), Job)
+    jobs = Job.objects.filter(subject="newsletter:7")
+    assert_type(jobs.cancel() + jobs.retry(delay=5, spread=60) + jobs.run_now(), int)
+    assert_type(jobs.skip() + jobs.rerun(), int)
     assert_type(transitions.requeue(Job.objects.dead(), spread=600), int)
     assert_type(transitions.edit(Job.objects.filter(queue="a"), run_now=True), int)
     assert_type(transitions.delete(Job.objects.all(), states=["dead"]), int)
@@ -109,7 +125,7 @@ def run_a_worker() -> None:
     worker.stop(at_once=True)
 
 
-class CustomerAdmin(JobsAboutIt, UserAdmin[User]):
+class CustomerAdmin(RelatedJobsMixin, UserAdmin[User]):
     jobs_shown = 20
 
 
@@ -119,5 +135,5 @@ class WelcomeTests(JobAssertions, TestCase):
         self.assertEnqueued(send_welcome, args=[1], kwargs={}, count=1)
         self.assertEnqueued("emails", {"a": 1})
         assert_type(enqueued(send_welcome, state="done"), list[Job])
-        assert_type(run_due(ignore_rates=True), WorkerStats)
+        assert_type(run_due(ignore_rates=True, skip_delays=True, time_out=True), WorkerStats)
         assert_type(run_interrupted("emails", record), WorkerStats)

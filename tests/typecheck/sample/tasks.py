@@ -74,6 +74,11 @@ def sync(shop_id: int) -> None:
     raise Snooze(timedelta(minutes=5))
 
 
+@task(limit=[Limit(2, key="shop:{shop_id}"), Limit(20, key="erp")], rate=[Rate(100, key="erp")])
+def push(shop_id: int) -> None:
+    raise Snooze(60, pause="erp") if shop_id else Snooze(0, pause=True)
+
+
 @task(ordered="account:{account_id}")
 @policy(backoff={"base": 0})
 def book(account_id: int) -> None: ...
@@ -99,8 +104,12 @@ def import_rows(context: TaskContext, rows: list[str]) -> int:
     Queue(job.queue).progress(job, 0.5, "half way")
     with job.each(User.objects.select_for_update(), 500) as users:
         for user in users:
-            user.save()
+            assert_type(user, User)
+    with job.each(rows, name="rows") as lines:
+        for chunk in lines.chunks():
+            assert_type(chunk, list[str])
     job.step("double", double, len(rows))
+    job.receive("approval", timeout=timedelta(days=7))
     job.sleep("pause", timedelta(days=3))
     for dependency in job.dependencies():
         assert_type(dependency.id, int)
@@ -110,6 +119,10 @@ def import_rows(context: TaskContext, rows: list[str]) -> int:
 @task(takes_context=True, queue_name="imports")
 async def import_later(context: TaskContext) -> None:
     await context.job.astep("double", double, 1)
+    await context.job.areceive("approval", timeout=60)
+    async with context.job.each(User.objects.all()) as users:
+        async for user in users:
+            assert_type(user, User)
     await context.job.asleep("pause", 60)
     assert_type(await context.job.abatch(), Batch | None)
     async for dependency in context.job.adependencies():
