@@ -192,7 +192,9 @@ def _history(jobs: Iterable[Job]) -> dict[int, list[Attempt]]:
     """Return the failed attempts of each job, in order."""
     jobs = list(jobs)
     found: dict[int, list[Attempt]] = {}
-    alias = jobs[0]._state.db if jobs else None
+    if not jobs:
+        return found
+    alias = jobs[0]._state.db
     attempts = Attempt.objects.using(alias).filter(job__in=[job.id for job in jobs])
     for attempt in attempts.order_by("id"):
         found.setdefault(attempt.job_id, []).append(attempt)

@@ -36,6 +36,7 @@ FEW = 100
 _SCALAR = re.compile(r'"(?:[^"\\]++|\\.)*+"|-?\d[\d.e+-]*')
 # The token in "Bearer token", and the values in "name=value; name=value".
 _PART = re.compile(r'(?:^[\w-]++ |=)"?+([^\s;,"=]++=*+)(?=$|[;,"])')
+_WORD = re.compile(rf"[A-Za-z][a-z]{{,{UNIQUE - 2}}}")
 _PLAIN = re.compile(r"[\w.~-]*", re.ASCII)
 
 
@@ -135,8 +136,11 @@ def _strings_in(secrets: Iterable[Any]) -> Iterator[str]:
     stack = list(secrets)
     while stack:
         item = stack.pop()
-        if isinstance(item, dict | list):
-            stack += item.values() if isinstance(item, dict) else item
+        if isinstance(item, dict):
+            stack += item.values()
+        elif isinstance(item, list):
+            # A list of ordinary words is a tokenized text rather than a list of secrets.
+            stack += [one for one in item if not (isinstance(one, str) and _WORD.fullmatch(one))]
         elif isinstance(item, str) or (isinstance(item, int) and len(str(item)) >= SHORTEST_NUMBER):
             yield str(item)
 

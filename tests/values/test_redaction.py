@@ -22,11 +22,13 @@ class ReadableErrorTests(SimpleTestCase):
             "token_expires_at": 1735689600,
             "token_type": "access",
             "tokenizer": "standard",
+            "tokens": ["Database", "connection"],
             "password": "test",
             "signature_id": "12345678",
         }
         text = (
-            "user 140967 at 1735689600: max_tokens=4096 is nonstandard, no access to the test "
+            "Database connection of user 140967 at 1735689600: "
+            "max_tokens=4096 is nonstandard, no access to the test "
             "order 9123456789, {'max_tokens': 4096}"
         )
         self.assertEqual(hidden(text, payload), text)

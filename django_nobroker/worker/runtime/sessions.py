@@ -22,6 +22,7 @@ from ... import compat, sql
 from ...clock import monotonic
 from ...exceptions import JobTimeout
 from ...sql.statements import LOCAL, SET_SEARCH_PATH, changes_session
+from .caches import ThreadCaches
 from .connection import QueryTimeout, discard, last_break
 
 logger = logging.getLogger("django_nobroker")
@@ -142,6 +143,7 @@ class Sessions:
 
     def __init__(self) -> None:
         track_connections()
+        self._caches = ThreadCaches()
         _thread.sessions, _thread.has_connected = self, True
         self._watches: dict[str, Watch] = {}
         self._checked_at = monotonic()
@@ -180,6 +182,7 @@ class Sessions:
     def after_job(self) -> None:
         """Reset any state that a job left behind."""
         compat.forget_running_loop()
+        self._caches.close()
         # Looking at each connection costs as much as a job that does nothing.
         if _thread.has_connected:
             self._clean_connections()
