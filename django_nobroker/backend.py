@@ -124,9 +124,9 @@ class NobrokerBackend(BaseTaskBackend):
         """Raise now what enqueue() raises, and write the job when COMMIT_DATABASE commits."""
         from .transitions.enqueue import check_gates_on_commit, on_commit
 
-        made, terms = self._prepare(task, [(args, kwargs)])
-        check_gates_on_commit(self.database, terms, [call.text for call in made])
-        on_commit(partial(self._enqueue, task, made), terms)
+        made, options = self._prepare(task, [(args, kwargs)])
+        check_gates_on_commit(self.database, options, [call.text for call in made])
+        on_commit(partial(self._enqueue, task, made), options)
 
     def _prepare(
         self, task: Task[..., Any], arguments: Iterable[Arguments]
@@ -135,32 +135,32 @@ class NobrokerBackend(BaseTaskBackend):
         policy = policy_of(getattr(task, "func", None))
         # A task is immutable, so its options hold until the settings or its policy are replaced.
         basis = (self.params, conf.current(), policy)
-        known, terms = getattr(task, "resolved", ((), None))
-        if terms is None or any(map(is_not, basis, known)):
-            terms = self._resolve(task)
+        known, options = getattr(task, "resolved", ((), None))
+        if options is None or any(map(is_not, basis, known)):
+            options = self._resolve(task)
             if isinstance(task, JobTask):
-                object.__setattr__(task, "resolved", (basis, terms))
+                object.__setattr__(task, "resolved", (basis, options))
         if policy.typed:
             arguments = (typed.dump(task, *calls.checked_pair(pair)) for pair in arguments)
-        return calls.for_task(task, arguments), terms
+        return calls.for_task(task, arguments), options
 
     def _resolve(self, task: Task[..., Any]) -> EnqueueOptions:
         """Return the options of a task's jobs; raise InvalidTask if no worker could run them."""
         # Absolute: Python resolves a relative import again at each call.
-        from django_nobroker.transitions.enqueue import task_terms
+        from django_nobroker.transitions.enqueue import task_options
 
         self._refuse_foreign(task)
         self.validate_task(task)
         if reason := why_unfindable(task):
             raise InvalidTask(reason)
-        return task_terms(task)
+        return task_options(task)
 
     def _enqueue(
-        self, task: Task[..., Any], made: list[calls.Call], terms: EnqueueOptions
+        self, task: Task[..., Any], made: list[calls.Call], options: EnqueueOptions
     ) -> list[Result]:
         from django_nobroker.tasks.results import enqueued
 
-        jobs = self._write(task, made, terms)
+        jobs = self._write(task, made, options)
         found = enqueued(jobs, task, made, self.alias)
         if is_received(task_enqueued) or is_logged(task_enqueued, logging.DEBUG):
             for job, result in zip(jobs, found, strict=True):
@@ -244,16 +244,16 @@ class NobrokerBackend(BaseTaskBackend):
             )
 
     def _write(
-        self, task: Task[..., Any], made: Sequence[calls.Call], terms: EnqueueOptions
+        self, task: Task[..., Any], made: Sequence[calls.Call], options: EnqueueOptions
     ) -> list[Job]:
         """Insert the jobs, or return the one with the key; raise QueueError if its task differs."""
         from django_nobroker.transitions.enqueue import enqueue_texts
 
-        jobs = enqueue_texts(self.database, [call.text for call in made], terms, with_times=True)
+        jobs = enqueue_texts(self.database, [call.text for call in made], options, with_times=True)
         job = jobs[0] if jobs and not jobs[0].created else None
-        if job and job.id and (job.task, job.backend or self.alias) != (terms.task, self.alias):
+        if job and job.id and (job.task, job.backend or self.alias) != (options.task, self.alias):
             raise QueueError(
-                f"The key {terms.job_id!r} in queue {terms.queue} is already used by job "
+                f"The key {options.job_id!r} in queue {options.queue} is already used by job "
                 f"{job.id}, which runs {job.task or 'a payload'}. Choose a job_id that begins "
                 "with the task's name."
             )

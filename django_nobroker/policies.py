@@ -1,11 +1,7 @@
 """@policy: how the jobs of a handler or a task are run, and what follows their failure.
 
 The policy is an attribute of the plain function, so it works on every version of Django and with
-any backend.
-
-How long a failed job waits before its next attempt.
-
-The delay is always finite and not negative: a bad policy never loses a job.
+any backend. A backoff delay is always finite and not negative, so a bad policy never loses a job.
 """
 
 from __future__ import annotations

@@ -27,7 +27,7 @@ from .reports import stats
 from .reports.stats import QueueStats
 from .steps import Checkpoints
 from .transitions import CompactionResult, moves, settle
-from .transitions.enqueue import EnqueueOptions, check_gates_on_commit, on_commit, terms_of
+from .transitions.enqueue import EnqueueOptions, check_gates_on_commit, on_commit, options_of
 from .values.arguments import Expires, seconds_of, whole_number
 from .values.failures import Failure, clean
 from .values.keys import checked_key
@@ -112,7 +112,7 @@ class Queue:
         cancelled. `gates` decide when it may start. Raises SerializationError or QueueError before
         it writes anything.
         """
-        terms = self._terms(
+        options = self._enqueue_options(
             priority=priority,
             delay=delay,
             run_after=run_after,
@@ -123,7 +123,7 @@ class Queue:
             gates=combine(None, gates),
         )
         try:
-            return transitions.enqueue(self.alias, payload, terms)
+            return transitions.enqueue(self.alias, payload, options)
         except SynchronousOnlyOperation as error:
             raise would_block("aenqueue") from error
 
@@ -140,7 +140,7 @@ class Queue:
         **gates: Unpack[GateOptions],
     ) -> list[Job]:
         """Write one job for each payload, all or none, and return them in the same order."""
-        terms = self._terms(
+        options = self._enqueue_options(
             priority=priority,
             delay=delay,
             run_after=run_after,
@@ -150,7 +150,7 @@ class Queue:
             gates=combine(None, gates),
         )
         try:
-            return transitions.enqueue_many(self.alias, payloads, terms)
+            return transitions.enqueue_many(self.alias, payloads, options)
         except SynchronousOnlyOperation as error:
             raise would_block("aenqueue_many") from error
 
@@ -171,7 +171,7 @@ class Queue:
 
         For jobs in a separate database. Outside a transaction the job is written at once.
         """
-        terms = self._terms(
+        options = self._enqueue_options(
             priority=priority,
             delay=delay,
             run_after=run_after,
@@ -183,8 +183,8 @@ class Queue:
         )
         text = encode(payload)
         try:
-            check_gates_on_commit(self.alias, terms, [text])
-            on_commit(partial(transitions.enqueue_text, self.alias, text), terms)
+            check_gates_on_commit(self.alias, options, [text])
+            on_commit(partial(transitions.enqueue_text, self.alias, text), options)
         except SynchronousOnlyOperation as error:
             raise would_block("aenqueue_on_commit") from error
 
@@ -192,9 +192,9 @@ class Queue:
     aenqueue_many = sync_to_async(enqueue_many)
     aenqueue_on_commit = sync_to_async(enqueue_on_commit)
 
-    def _terms(self, *, max_attempts: int | None, **given: Any) -> EnqueueOptions:
+    def _enqueue_options(self, *, max_attempts: int | None, **given: Any) -> EnqueueOptions:
         attempts = self.options.max_attempts if max_attempts is None else max_attempts
-        return terms_of(queue=self.name, max_attempts=attempts, **given)
+        return options_of(queue=self.name, max_attempts=attempts, **given)
 
     def get(self, job_id: str | None = None, *, id: int | None = None) -> Job:
         """Return one job by its key or its id; raises JobNotFound."""

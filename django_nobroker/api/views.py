@@ -17,7 +17,7 @@ from ..exceptions import JobNotFound, QueueError
 from ..models import FORMAT_VERSION, Job, JobQuerySet, State
 from ..periodic import slot_of
 from ..policies import MOST_ATTEMPTS
-from ..transitions.enqueue import terms_of
+from ..transitions.enqueue import options_of
 from ..ukue import codec
 from . import fields, openapi, serializers
 from .endpoints import ERRORS, Refused, Router, error_response, respond
@@ -187,7 +187,7 @@ def enqueue(
     if slot_of(options.get("job_id")):
         raise QueueError("This job_id is reserved for a periodic job. Choose another.")
     attempts = max_attempts or conf.current().options(queue).max_attempts
-    terms = terms_of(queue=queue, max_attempts=attempts, run_after=run_at, **options)
+    terms = options_of(queue=queue, max_attempts=attempts, run_after=run_at, **options)
     job = transitions.enqueue_text(sql.database(), payload or '""', terms)
     if job.task:
         raise Refused(409, f"This job_id belongs to a task in queue {queue}. Choose another.")

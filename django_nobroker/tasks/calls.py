@@ -24,7 +24,7 @@ if TYPE_CHECKING:
     from .framework import Task
 
 # Options of using() that are often passed to enqueue() by mistake.
-TERMS = ("job_id", "subject", "priority", "queue_name", "run_after", "backend", "expires")
+JOB_OPTIONS = ("job_id", "subject", "priority", "queue_name", "run_after", "backend", "expires")
 _CONTEXTLIB = vars(contextlib)
 
 
@@ -197,7 +197,7 @@ def check_arguments(task: Task[..., Any], args: Sequence[Any], kwargs: Mapping[s
         takes = signature_of(task)
         hints = [
             f" To set the job's {name}, use {task.name}.using({name}=...).enqueue(...)."
-            for name in TERMS
+            for name in JOB_OPTIONS
             if name in kwargs and name not in takes.parameters
         ]
         raise TypeError(f"{task.module_path}: {error}. It takes {takes!s:.500}.{''.join(hints)}")

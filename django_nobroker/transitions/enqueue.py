@@ -75,7 +75,7 @@ class EnqueueOptions:
 
     @cached_property
     def new(self) -> sql.NewJobs:
-        """The rows to insert, without their payloads; raises QueueError for bad terms."""
+        """The rows to insert, without their payloads; raises QueueError for bad options."""
         delay = seconds_of(self.delay, "delay")
         if self.run_after is not None and delay:
             raise QueueError("Pass either delay or run_after, not both.")
@@ -106,20 +106,20 @@ def _is_before(first: float | datetime, second: float | datetime) -> bool:
     return a < b
 
 
-_cached_terms = lru_cache(typed=True)(EnqueueOptions)
+_cached_options = lru_cache(typed=True)(EnqueueOptions)
 
 
-def terms_of(**given: Any) -> EnqueueOptions:
-    """Return these terms, cached with their checks and their INSERT if they are plain values."""
+def options_of(**given: Any) -> EnqueueOptions:
+    """Return these options, cached with their checks and their INSERT if they are plain values."""
     if given.get("job_id") is not None or given.get("subject") is not None:
-        # These rarely repeat, and would evict the terms that do.
+        # These rarely repeat, and would evict the options that do.
         return EnqueueOptions(**given)
     is_plain = {*map(type, given.values())} <= {str, int, float, NoneType}
-    return _cached_terms(**given) if is_plain else EnqueueOptions(**given)
+    return _cached_options(**given) if is_plain else EnqueueOptions(**given)
 
 
-def task_terms(task: Task[..., Any], /, **overrides: Any) -> EnqueueOptions:
-    """Return the terms of a task's jobs, from the task, its policy and its queue."""
+def task_options(task: Task[..., Any], /, **overrides: Any) -> EnqueueOptions:
+    """Return the options of a task's jobs, from the task, its policy and its queue."""
     policy = policy_of(task.func)
     queue = overrides.get("queue", task.queue_name)
     if attempts := policy.max_attempts:
@@ -140,40 +140,40 @@ def task_terms(task: Task[..., Any], /, **overrides: Any) -> EnqueueOptions:
         "gates": override(policy.gates, getattr(task, "gates", None)),
         "system_metadata": {ON_DEAD: policy.hook} if policy.on_dead else None,
     }
-    return terms_of(**(given | overrides))
+    return options_of(**(given | overrides))
 
 
-def on_commit(write: Callable[[EnqueueOptions], object], terms: EnqueueOptions) -> None:
-    """Check the terms now, and call `write` with them when COMMIT_DATABASE commits."""
+def on_commit(write: Callable[[EnqueueOptions], object], options: EnqueueOptions) -> None:
+    """Check the options now, and call `write` with them when COMMIT_DATABASE commits."""
     # By then the caller may have left the context that middleware records, such as a tenant.
-    terms = replace(terms, metadata=deepcopy(chain.collect_metadata()))
-    _with_metadata(terms.new, terms)
-    transaction.on_commit(lambda: write(terms), using=conf.current().commit_database)
+    options = replace(options, metadata=deepcopy(chain.collect_metadata()))
+    _with_metadata(options.new, options)
+    transaction.on_commit(lambda: write(options), using=conf.current().commit_database)
 
 
-def enqueue(alias: str, payload: Any, terms: EnqueueOptions) -> Job:
+def enqueue(alias: str, payload: Any, options: EnqueueOptions) -> Job:
     """Write one job, or return the job in its queue that has the same key, unchanged.
 
     Raises SerializationError and QueueError before anything is written.
     """
-    return enqueue_texts(alias, [payloads.encode(payload)], terms)[0]
+    return enqueue_texts(alias, [payloads.encode(payload)], options)[0]
 
 
-def enqueue_text(alias: str, text: str, terms: EnqueueOptions, **flags: bool) -> Job:
+def enqueue_text(alias: str, text: str, options: EnqueueOptions, **flags: bool) -> Job:
     """Write one job, as `enqueue` does, whose payload is JSON text from `payloads.encode`."""
-    return enqueue_texts(alias, [text], terms, **flags)[0]
+    return enqueue_texts(alias, [text], options, **flags)[0]
 
 
-def enqueue_many(alias: str, values: Iterable[Any], terms: EnqueueOptions) -> list[Job]:
+def enqueue_many(alias: str, values: Iterable[Any], options: EnqueueOptions) -> list[Job]:
     """Write one job for each payload, all or none; return them in the same order."""
     texts = [payloads.encode(value, f"payloads[{index}]") for index, value in enumerate(values)]
-    return enqueue_texts(alias, texts, terms)
+    return enqueue_texts(alias, texts, options)
 
 
 def enqueue_texts(
     alias: str,
     texts: list[str],
-    terms: EnqueueOptions,
+    options: EnqueueOptions,
     *,
     signal: bool = True,
     is_free: bool = False,
@@ -185,10 +185,10 @@ def enqueue_texts(
     has the key, and that nobody else writes one. `with_times` loads `created_at` even where that
     takes a second query.
     """
-    new, connection = terms.new, connections[alias]
+    new, connection = options.new, connections[alias]
     if not texts:
         return []
-    is_keyed = terms.job_id is not None and not is_free
+    is_keyed = options.job_id is not None and not is_free
     if is_keyed and len(texts) > 1:
         raise QueueError(
             "A job_id identifies a single job. Omit it, or enqueue these jobs one by one."
@@ -196,29 +196,29 @@ def enqueue_texts(
     insert: Insert = _insert_keyed if is_keyed else _insert
     if with_times and not connection.features.can_return_columns_from_insert:
         insert = partial(_insert_and_load_times, insert)
-    if gates := resolve(terms.gates, new, texts):
+    if gates := resolve(options.gates, new, texts):
         insert = partial(_insert_gated, insert, gates)
 
-    if telemetry.is_on() and not adapters.is_traced("opentelemetry", terms.task, terms.backend):
+    if telemetry.is_on() and not adapters.is_traced("opentelemetry", options.task, options.backend):
         jobs = telemetry.send(
-            terms.queue,
+            options.queue,
             lambda parent: insert(
                 connection,
-                terms,
-                _with_metadata(new.with_columns(traceparent=parent), terms),
+                options,
+                _with_metadata(new.with_columns(traceparent=parent), options),
                 texts,
             ),
         )
     else:
-        jobs = insert(connection, terms, _with_metadata(new, terms), texts)
+        jobs = insert(connection, options, _with_metadata(new, options), texts)
     if signal and jobs[0].created:
         signal_enqueued(alias, jobs)
     return jobs
 
 
-def _with_metadata(new: sql.NewJobs, terms: EnqueueOptions) -> sql.NewJobs:
-    values = chain.collect_metadata() if terms.metadata is None else terms.metadata
-    system = terms.system_metadata
+def _with_metadata(new: sql.NewJobs, options: EnqueueOptions) -> sql.NewJobs:
+    values = chain.collect_metadata() if options.metadata is None else options.metadata
+    system = options.system_metadata
     if metadata.marks_unmailed.get():
         system = {**(system or {}), metadata.UNMAILED: True}
     if not (values or system):
@@ -226,29 +226,31 @@ def _with_metadata(new: sql.NewJobs, terms: EnqueueOptions) -> sql.NewJobs:
     try:
         return new.with_columns(metadata_text=metadata.encode(values, system))
     except SerializationError as error:
-        raise SerializationError(f"Nothing was enqueued in queue {terms.queue}: {error}") from None
+        raise SerializationError(
+            f"Nothing was enqueued in queue {options.queue}: {error}"
+        ) from None
 
 
 def _insert(
-    connection: BaseDatabaseWrapper, terms: EnqueueOptions, new: sql.NewJobs, texts: list[str]
+    connection: BaseDatabaseWrapper, options: EnqueueOptions, new: sql.NewJobs, texts: list[str]
 ) -> list[Job]:
     jobs = sql.dialect(connection).insert(connection, new, texts)
-    announce(connection, [terms.notification])
+    announce(connection, [options.notification])
     return jobs
 
 
 def _insert_and_load_times(
     insert: Insert,
     connection: BaseDatabaseWrapper,
-    terms: EnqueueOptions,
+    options: EnqueueOptions,
     new: sql.NewJobs,
     texts: list[str],
 ) -> list[Job]:
     # A transaction keeps workers from deleting the jobs before they are read. None is nested in the
     # caller's, which an error would mark for rollback. None for a key, which a snapshot could hide.
-    is_own = not connection.in_atomic_block and terms.job_id is None
+    is_own = not connection.in_atomic_block and options.job_id is None
     with transaction.atomic(using=connection.alias) if is_own else nullcontext():
-        jobs = insert(connection, terms, new, texts)
+        jobs = insert(connection, options, new, texts)
         if jobs[0].created:
             load_times(connection.alias, jobs)
             if not jobs[0].holds("created_at"):
@@ -257,22 +259,22 @@ def _insert_and_load_times(
     return jobs
 
 
-def check_gates_on_commit(alias: str, terms: EnqueueOptions, texts: Sequence[str]) -> None:
+def check_gates_on_commit(alias: str, options: EnqueueOptions, texts: Sequence[str]) -> None:
     """Raise now the QueueError that `on_commit` would raise later because of gates."""
-    if gates := resolve(terms.gates, terms.new, texts):
+    if gates := resolve(options.gates, options.new, texts):
         if gates.batch is not None:
             raise QueueError(
                 "enqueue_on_commit() cannot add to a batch, which may have finished by then. "
                 "Create the whole batch in a function passed to transaction.on_commit()."
             )
-        Issuer(alias, gates, terms.new, texts)
+        Issuer(alias, gates, options.new, texts)
 
 
 def _insert_gated(
     insert: Insert,
     gates: Gates,
     connection: BaseDatabaseWrapper,
-    terms: EnqueueOptions,
+    options: EnqueueOptions,
     new: sql.NewJobs,
     texts: list[str],
 ) -> list[Job]:
@@ -282,7 +284,7 @@ def _insert_gated(
     def write_both() -> list[Job]:
         with nullcontext() if connection.in_atomic_block else transaction.atomic(using=alias):
             issuer.join()
-            jobs = insert(connection, terms, issuer.rows(), texts)
+            jobs = insert(connection, options, issuer.rows(), texts)
             issuer.issue(jobs)
             return jobs
 
@@ -290,21 +292,22 @@ def _insert_gated(
 
 
 def _insert_keyed(
-    connection: BaseDatabaseWrapper, terms: EnqueueOptions, new: sql.NewJobs, texts: list[str]
+    connection: BaseDatabaseWrapper, options: EnqueueOptions, new: sql.NewJobs, texts: list[str]
 ) -> list[Job]:
     alias = connection.alias
     for _ in range(MAX_TRIES):
         if created := _try_key(connection, new, texts[0]):
-            announce(connection, [terms.notification])
+            announce(connection, [options.notification])
             return [created]
-        if found := _existing(alias, terms):
+        if found := _existing(alias, options):
             return [found]
         # The job with this key was deleted in between; or it is newer than our snapshot, which will
         # never show it.
     if connection.in_atomic_block:
-        return [_unseen(alias, terms)]
+        return [_unseen(alias, options)]
     raise QueueError(
-        f"The key {terms.job_id!r} in queue {terms.queue} is being reused concurrently. Try again."
+        f"The key {options.job_id!r} in queue {options.queue} is being reused concurrently. "
+        "Try again."
     )
 
 
@@ -347,9 +350,9 @@ def _try_key(connection: BaseDatabaseWrapper, new: sql.NewJobs, text: str) -> Jo
         raise
 
 
-def _existing(alias: str, terms: EnqueueOptions) -> Job | None:
+def _existing(alias: str, options: EnqueueOptions) -> Job | None:
     """Return the job that has the key, with `created` False, or None if there is none to see."""
-    found = Job.objects.using(alias).with_key(terms.queue, terms.job_id).first()
+    found = Job.objects.using(alias).with_key(options.queue, options.job_id).first()
     if found is None:
         return None
     found.created = False
@@ -366,7 +369,7 @@ def _existing(alias: str, terms: EnqueueOptions) -> Job | None:
     return found
 
 
-def _unseen(alias: str, terms: EnqueueOptions) -> Job:
+def _unseen(alias: str, options: EnqueueOptions) -> Job:
     """Return a job without an id, for one that is newer than our snapshot."""
-    known = {"id": None, "queue": terms.queue, "job_id": terms.job_id, "created": False}
+    known = {"id": None, "queue": options.queue, "job_id": options.job_id, "created": False}
     return instance(alias, known)

@@ -22,7 +22,7 @@ from ..models import Job
 from ..policies import ON_DEAD, Policy, policy_of
 from ..tasks import calls
 from ..values import metadata, payloads
-from .enqueue import EnqueueOptions, enqueue_text, task_terms
+from .enqueue import EnqueueOptions, enqueue_text, task_options
 
 logger = logging.getLogger("django_nobroker")
 
@@ -85,7 +85,7 @@ def _enqueue(alias: str, job: Job, hook: dict[str, Any]) -> None:
     with suppress(SerializationError):
         options["metadata"] = job.metadata
     if task := tasks.if_imported(path):
-        terms = task_terms(task, job_id=None, **options)
+        terms = task_options(task, job_id=None, **options)
     else:
         attempts = hook.get("max_attempts") or conf.current().options(queue).max_attempts
         gates = Gates.from_json(hook["gates"]) if "gates" in hook else None

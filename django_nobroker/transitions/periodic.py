@@ -22,7 +22,7 @@ from ..clock import Ahead, Now
 from ..models import GONE_AFTER, LARGEST, UNFINISHED, Job, PeriodicSetting, Schedule, State
 from ..periodic import key_of
 from ..tasks.periodic import DEFAULTS, Columns, Wanted, load_tasks
-from .enqueue import EnqueueOptions, enqueue_text, task_terms
+from .enqueue import EnqueueOptions, enqueue_text, task_options
 from .operate import cancel
 
 logger = logging.getLogger("django_nobroker")
@@ -345,7 +345,7 @@ def _terms(schedule: Schedule, slot: datetime) -> EnqueueOptions:
     if schedule.expires is not None:
         own["expires"] = schedule.expires
     return (
-        task_terms(schedule.loaded_task, **own) if schedule.loaded_task else EnqueueOptions(**own)
+        task_options(schedule.loaded_task, **own) if schedule.loaded_task else EnqueueOptions(**own)
     )
 
 

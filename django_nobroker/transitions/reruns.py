@@ -10,7 +10,7 @@ from .. import sql, tasks
 from ..integrations import adapters
 from ..models import Job, JobQuerySet, State, Step, Ticket
 from . import operate
-from .enqueue import EnqueueOptions, task_terms
+from .enqueue import EnqueueOptions, task_options
 from .gates import members
 from .gates.issuing import keyed_tickets, resolve
 from .repeats import repeated
@@ -58,7 +58,7 @@ def _restore_keys(job: Job) -> None:
     terms = EnqueueOptions(queue=job.queue, max_attempts=1, priority=job.priority)
     if job.task:
         task = tasks.find(job.task)
-        terms = task_terms(task, queue=job.queue, priority=job.priority, run_after=None)
+        terms = task_options(task, queue=job.queue, priority=job.priority, run_after=None)
     new = terms.new.with_columns(metadata_text=job.metadata_text)
     gates = resolve(terms.gates, new, [job.payload_text])
     tickets = Ticket.objects.using(alias)

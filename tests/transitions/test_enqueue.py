@@ -10,7 +10,7 @@ from django.utils.timezone import now
 
 from django_nobroker import Queue, QueueError, SerializationError
 from django_nobroker.models import Job
-from django_nobroker.transitions.enqueue import EnqueueOptions, enqueue, enqueue_many, terms_of
+from django_nobroker.transitions.enqueue import EnqueueOptions, enqueue, enqueue_many, options_of
 
 
 class Marker(Exception):
@@ -50,11 +50,11 @@ class EnqueueTests(TestCase):
         self.assertEqual(second.available_at, Job.objects.get(pk=second.pk).available_at)
 
     def test_keys_and_subjects_do_not_evict_cached_options(self):
-        usual = terms_of(queue="a", max_attempts=5)
+        usual = options_of(queue="a", max_attempts=5)
         for number in range(200):
-            terms_of(queue="a", max_attempts=5, job_id=str(number))
-            terms_of(queue="a", max_attempts=5, subject=str(number))
-        self.assertIs(terms_of(queue="a", max_attempts=5), usual)
+            options_of(queue="a", max_attempts=5, job_id=str(number))
+            options_of(queue="a", max_attempts=5, subject=str(number))
+        self.assertIs(options_of(queue="a", max_attempts=5), usual)
 
     def test_a_bad_value_is_refused_after_an_equal_good_one(self):
         Queue().enqueue(1, priority=1)
