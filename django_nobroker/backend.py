@@ -138,7 +138,8 @@ class NobrokerBackend(BaseTaskBackend):
         known, options = getattr(task, "resolved", ((), None))
         if options is None or any(map(is_not, basis, known)):
             options = self._resolve(task)
-            if isinstance(task, JobTask):
+            # Whether it expires before `run_after` depends on the time.
+            if isinstance(task, JobTask) and task.run_after is None:
                 object.__setattr__(task, "resolved", (basis, options))
         if policy.typed:
             arguments = (typed.dump(task, *calls.checked_pair(pair)) for pair in arguments)

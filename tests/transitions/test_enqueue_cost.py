@@ -1,10 +1,12 @@
 """What an enqueue costs. Unlike times, these counts are the same on every machine."""
 
+from datetime import timedelta
 from unittest import mock
 
 from django.db import connection
 from django.test import TransactionTestCase, override_settings
 from django.test.utils import CaptureQueriesContext
+from django.utils import timezone
 
 from django_nobroker import Job, Queue, policy, sql, task
 from django_nobroker.backend import NobrokerBackend
@@ -96,6 +98,14 @@ class ResolvedOptionsTests(TransactionTestCase):
         self.addCleanup(vars(plain.func).clear)
         policy(max_attempts=2)(plain.func)
         self.assertEqual(self.max_attempts(plain), 2)
+
+    def test_expiry_is_compared_with_run_after_at_each_enqueue(self):
+        run_after = timezone.now() + timedelta(hours=1)
+        later = plain.using(run_after=run_after, expires=60)
+        later.enqueue(1)
+        with mock.patch("time.time", return_value=run_after.timestamp() - 30):
+            job = Job.objects.get(id=later.enqueue(1).id)
+        self.assertAlmostEqual(job.available_at, run_after, delta=timedelta(milliseconds=1))
 
     def test_copy_does_not_inherit_the_options_of_its_original(self):
         plain.enqueue(1)
