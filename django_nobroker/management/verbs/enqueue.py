@@ -150,7 +150,7 @@ class Command(Verb):
     def _masked(self, value: Any) -> Any:
         task = self.options["task"] or ""
         text = calls.encoded(value[0], value[1], None).text if task else payloads.encode(value)
-        return JobTexts(Job(task=task, payload_text=text)).payload_value
+        return JobTexts(Job(task=task, backend="", payload_text=text)).payload_value
 
     def _check(self, options: dict[str, Any], *, is_many: bool) -> None:
         """Refuse options that do not go together."""
