@@ -57,16 +57,13 @@ def checked_name(name: Any) -> str:
 
 def _recipients(to: Any, backend: Any, using: str | None) -> tuple[str, set[int]]:
     """Return the database and the ids of the jobs. A merged duplicate stands for its survivor."""
-    from django.db.models import QuerySet
-
     from . import sql
-    from .models import Job
+    from .models import Job, JobQuerySet
 
-    is_many = isinstance(to, QuerySet) and issubclass(to.model, Job)
+    is_many = isinstance(to, JobQuerySet)
     if is_many:
-        # The database for writes: a router may send plain reads to a replica.
-        alias = sql.database(using or to._db)
-        jobs = to.using(alias)
+        jobs = to.using(using) if using else to.for_write()
+        alias = jobs.db
     else:
         pk, home = _identify(to, backend)
         alias = sql.database(home or using)

@@ -9,6 +9,7 @@ from __future__ import annotations
 import json
 import re
 from collections.abc import Container
+from dataclasses import replace
 from functools import cached_property
 from typing import Any
 
@@ -20,6 +21,7 @@ from .integrations import adapters
 from .models import Job, Schedule
 from .tasks.secrets import ALL, secret_positions
 from .values import masks, payloads
+from .values.failures import Failure
 from .values.redaction import Redactor
 
 # Control characters except tab and newline, invisible and bidirectional characters, which could
@@ -159,7 +161,24 @@ class JobTexts:
         else:
             positions = secret_positions(self.job.task, self.keys)
             redactor = Redactor(self.keys).learn(text, keys, positions)
-        return redactor.learn(self._metadata_text, self.keys)
+        return _with_messages(redactor, self.job).learn(self._metadata_text, self.keys)
+
+
+def without_message_secrets(job: Job, failure: Failure) -> Failure:
+    """Mask the secrets of a running job's messages in a failure, before that is stored.
+
+    Whoever shows the failure later reads the payload, but not the messages.
+    """
+    if not job.received_texts:
+        return failure
+    hide = _with_messages(Redactor(conf.current().secret_keys), job).hide
+    return replace(failure, message=hide(failure.message), traceback=hide(failure.traceback))
+
+
+def _with_messages(redactor: Redactor, job: Job | Schedule) -> Redactor:
+    for text in job.received_texts if isinstance(job, Job) else ():
+        redactor.learn(text, conf.current().secret_keys)
+    return redactor
 
 
 def pretty_json(value: Any, *, is_long: bool = False) -> str:

@@ -23,6 +23,8 @@ class ResumableMixin:
 
     # A `steps.Checkpoints`, set by whoever runs the job.
     checkpoints: Any = None
+    # The messages that this attempt has received, each as a JSON object of its name and value.
+    received_texts: tuple[str, ...] = ()
 
     def each(
         self,

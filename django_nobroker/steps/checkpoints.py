@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
 from datetime import timedelta
@@ -101,6 +102,7 @@ class Checkpoints(BaseCheckpoints):
                 "job, catch TimeoutError.",
                 name=name,
             )
+        self.job.received_texts += (f"{{{json.dumps(name)}:{step.value}}}",)
         return payloads.decode(step.value or "", lambda: f"the message of {step}")
 
     @cached_property

@@ -31,6 +31,7 @@ from ..outcomes import Reject, Retry, Skip, Snooze, Suspend
 from ..policies import wait_after
 from ..sql.bulk import parts
 from ..tasks import FRAMEWORK
+from ..texts import without_message_secrets
 from ..transitions import announce, moves, settle
 from ..values.arguments import seconds_of
 from ..values.failures import Failure
@@ -505,7 +506,7 @@ def outcome_of(
 
 def _failed(claimed: ClaimedJob, error: BaseException) -> settle.Outcome:
     job, policy = claimed.job, claimed.handler.policy
-    failure = Failure.of(error)
+    failure = without_message_secrets(job, Failure.of(error))
     if claimed.fault is Fault.UNKNOWN_TASK:
         return _unknown(claimed, failure)
     is_dead = isinstance(error, policy.dead_on)

@@ -1,5 +1,6 @@
 """job.receive() and send(), in a test's own transaction."""
 
+import asyncio
 import json
 from contextlib import suppress
 from datetime import timedelta
@@ -226,6 +227,16 @@ class TimeoutTests(MessageTestCase):
         self.assertEqual((self.run_due().failed, states(job)), (0, ["ready"]))
         self.assertGreater(fresh(job).available_at, timezone.now() + WEEK / 2)
 
+    def test_uncaught_timeout_in_a_task_group_kills_the_job(self):
+        async def handler(job):
+            async with asyncio.TaskGroup() as group:
+                group.create_task(job.areceive("approval", WEEK))
+
+        Queue().enqueue(None)
+        self.assertEqual(run_due(handler=handler, time_out=True).dead, 1)
+        Queue().requeue_dead()
+        self.assertEqual(run_due(handler=handler).failed, 0)
+
     def test_dead_job_keeps_a_message_for_its_retry(self):
         job = self.waiting()
         self.run_due(time_out=True)
@@ -373,6 +384,17 @@ class TerminalTests(MessageTestCase):
         self.assertNotIn("\x1b", shown)
         steps = json.loads(nobroker("show", job.pk, "--json", "--secrets"))["steps"]
         self.assertEqual(steps[-1]["message"], "canary-token")
+
+    def test_secret_of_a_message_is_masked_in_errors(self):
+        def handler(job):
+            raise Reject(f"cannot use {job.receive('login')['api_key']} today")
+
+        send(job := Queue().enqueue(None), "login", {"api_key": "canary-0123456789"})
+        with self.assertLogs("django_nobroker", "ERROR") as log:
+            run_due(handler=handler)
+        for text in (log.output[0], nobroker("show", job.pk), nobroker("dlq")):
+            self.assertRegex(text, "cannot use ●+ today")
+            self.assertNotIn("canary", text)
 
     def test_list_names_the_message(self):
         job, _ = self.waiting(), Queue().enqueue(None, delay=60)

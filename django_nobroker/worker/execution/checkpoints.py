@@ -45,11 +45,11 @@ class WorkerCheckpoints(Checkpoints):
             error = unfinished if error is None else error
         if self._suspension is not None and (error is None or _only_suspends(error)):
             return self._suspension
-        if isinstance(error, MessageTimeout):
+        for timeout in _timeouts_in(error):
             # Another attempt would raise it again at once.
             self._claimed.fault = Fault.PERMANENT
             with suppress(Error, Suspend):
-                self.reopen(error)
+                self.reopen(timeout)
         # A step may have outside effects, which max_attempts=1 forbids repeating.
         if error is not None and error is self._conflict and self.job.max_attempts > 1:
             self._claimed.fault = Fault.CONFLICT
@@ -111,6 +111,13 @@ class WorkerCheckpoints(Checkpoints):
         except LeaseLost:
             self._claimed.lose()
             self.suspend(0)
+
+
+def _timeouts_in(error: BaseException | None) -> list[MessageTimeout]:
+    """Return the timeouts of `receive()` that an error is, or that a TaskGroup has wrapped."""
+    if isinstance(error, BaseExceptionGroup):
+        return [timeout for member in error.exceptions for timeout in _timeouts_in(member)]
+    return [error] if isinstance(error, MessageTimeout) else []
 
 
 def _only_suspends(error: BaseException) -> bool:
