@@ -1,4 +1,4 @@
-"""The database's clock in UTC, at the start of the statement: jobs are compared with no other.
+"""The database's clock, in UTC at the start of the statement. All job times come from it.
 
 Not CURRENT_TIMESTAMP: PostgreSQL's is the start of the transaction, and MySQL's is in the session's
 time zone. Migrations import Now for db_default, so its path must stay.
@@ -19,8 +19,8 @@ from .fields import UTCDateTimeField
 
 Compiled = tuple[str, Any]
 
-# This process's own clock, for waits. Wrapped, so that a test which freezes the time does not find
-# it: workers go on.
+# The process's own clock, for waits. It is wrapped so that time-freezing test tools don't patch it,
+# which would stop workers.
 monotonic = partial(time.monotonic)
 
 

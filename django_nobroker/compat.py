@@ -99,7 +99,7 @@ def is_patched(logger: logging.Logger) -> bool:
     """Return whether an error tracker or monitoring agent intercepts the records of a logger."""
     for name in ("callHandlers", "handle"):
         method = getattr(logger, name, None)
-        # By type(): a proxy, as made by wrapt, has the attributes and __class__ of the original.
+        # Use type(), because a wrapt proxy has the attributes and __class__ of the original.
         function = method.__func__ if type(method) is MethodType else None
         if type(function) is not FunctionType or function.__globals__ is not vars(logging):
             return True
@@ -158,7 +158,7 @@ def inherit_command_line(command: Any, parent: object) -> None:
 
 
 def driver_socket(driver: Any) -> Any:
-    """Return what has the fileno() of a driver's connection. PyMySQL has no public name for it."""
+    """Return the object with the fileno() of a driver's connection. It is private in PyMySQL."""
     return getattr(driver, "_sock", driver)
 
 

@@ -50,7 +50,7 @@ class QueueOptions:
     keep_done: float | None = 86400.0
     keep_dead: float | None = None
     handler: str | None = None
-    # Of one attempt; None: no limit.
+    # The time limit of one attempt, or None for no limit.
     timeout: float | None = None
     # How long due jobs may wait without any progress before health fails; None: no limit.
     max_wait: float | None = 900.0

@@ -53,7 +53,7 @@ class JobMerged(NobrokerError):
 
 
 class DependencyCancelled(NobrokerError):
-    """Recorded on a job that was cancelled because a job that it waited for was."""
+    """Recorded on a job that was cancelled because one of its dependencies was cancelled."""
 
 
 class Standstill(NobrokerError):

@@ -1,9 +1,7 @@
 """Fields that behave alike on every database: times in UTC, and text compared byte for byte.
 
-The comparisons <, <=, > and >= of times, right on SQLite too, which compares them as text.
-
-The same time may be stored with no fraction, three digits of it or six. So each bound takes the
-form that sorts before all of them, or after.
+SQLite compares times as text, and may store the same time with no, three or six decimals. The
+lookups <, <=, > and >= therefore format their bound to sort before, or after, all those forms.
 """
 
 from __future__ import annotations
@@ -41,7 +39,7 @@ BYTEWISE = {
 }
 
 
-# The key in the __dict__ of an instance under which columns wait to be converted.
+# The key in an instance's __dict__ that holds the columns not converted yet.
 LATE = "_late"
 # The key for the alias of the database that the instance was read from.
 FROM = "_from"
@@ -53,7 +51,7 @@ class _Bound:
     sorts_after: bool
 
     def as_sqlite(self, compiler: Any, connection: BaseDatabaseWrapper) -> Any:
-        """Give the parameter that form, unless the column is compared with an expression."""
+        """Format the parameter accordingly, unless the column is compared with an expression."""
         lookup: Any = self
         sql, params = lookup.as_sql(compiler, connection)
         if lookup.rhs_is_direct_value():
@@ -70,25 +68,25 @@ class _Bound:
 
 
 class Later(_Bound, lookups.GreaterThan):
-    """Above every form of the time."""
+    """The `gt` lookup: later than every form of the time."""
 
     sorts_after = True
 
 
 class NotEarlier(_Bound, lookups.GreaterThanOrEqual):
-    """From the first form of the time on."""
+    """The `gte` lookup: from the lowest form of the time on."""
 
     sorts_after = False
 
 
 class Earlier(_Bound, lookups.LessThan):
-    """Below every form of the time."""
+    """The `lt` lookup: earlier than every form of the time."""
 
     sorts_after = False
 
 
 class NotLater(_Bound, lookups.LessThanOrEqual):
-    """Up to the last form of the time."""
+    """The `lte` lookup: up to the highest form of the time."""
 
     sorts_after = True
 
@@ -156,7 +154,7 @@ class UTCDateTimeField(DateTimeField):
         if is_instant and timezone.is_aware(value):
             instant: datetime = value.astimezone(UTC)
             return instant
-        # Stored in UTC without a zone: one that the backend added is a guess.
+        # The value is stored in UTC without a zone, so ignore any zone that the backend added.
         return self.from_raw(value)
 
     def get_prep_value(self, value: Any) -> Any:
@@ -181,7 +179,7 @@ class UTCDateTimeField(DateTimeField):
     def select_format(self, compiler: Any, sql: str, params: Any) -> tuple[str, Any]:
         # Without USE_TZ the driver returns local time, in which one hour a year is ambiguous.
         is_local = compiler.connection.features.supports_timezones and not settings.USE_TZ
-        # A subquery returns to the query around it, not to the driver.
+        # A subquery's value goes to the outer query, not to the driver.
         if is_local and not compiler.query.subquery:
             sql = f"({sql} AT TIME ZONE 'UTC')"
         return sql, params
@@ -199,8 +197,8 @@ class UncheckedTimeField(UTCDateTimeField):
     """
 
     def select_format(self, compiler: Any, sql: str, params: Any) -> tuple[str, Any]:
-        # In SQL, since a driver fails the whole result for one value that it cannot convert. The
-        # condition repeats the column, so this leaves out expressions with parameters.
+        # Validate in SQL, because a driver fails the whole result if it cannot convert one value.
+        # The condition repeats the column, so expressions with parameters are skipped.
         if not params and not compiler.query.subquery:
             sql = self.null_if_invalid(compiler, sql)
         return super().select_format(compiler, sql, params)
@@ -246,7 +244,7 @@ class BytewiseMixin:
         return parameters
 
     def select_format(self, compiler: Any, sql: str, params: Any) -> tuple[str, Any]:
-        # In a subquery it is compared with texts, which are never equal to bytes.
+        # A subquery is compared with text, which never equals bytes.
         if compiler.connection.display_name == "SQLite" and not compiler.query.subquery:
             sql = f"CAST({sql} AS BLOB)"
         return sql, params
@@ -269,9 +267,10 @@ class KeyField(BytewiseMixin, CharField):
 
 
 class AsciiField(KeyField):
-    """A short text of ASCII characters.
+    """A short ASCII text.
 
-    A byte each: in older row formats MySQL has room for few more columns in the row of a job.
+    It takes one byte per character, because MySQL's older row formats leave little room in a job's
+    row.
     """
 
     def db_parameters(self, connection: BaseDatabaseWrapper) -> dict[str, Any]:

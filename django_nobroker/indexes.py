@@ -14,10 +14,10 @@ from django.db.models.constraints import UniqueConstraint
 
 
 class WrittenOut(models.Lookup):
-    """The column is one of these words, which are literals in the SQL and not parameters.
+    """An IN condition whose values are SQL literals instead of parameters.
 
-    SQLite's planner uses a partial index only if the statement repeats the condition of the index,
-    word for word.
+    SQLite's planner uses a partial index only if the statement repeats the index's condition word
+    for word.
     """
 
     lookup_name = "written_out"
@@ -77,7 +77,7 @@ def _nothing(schema_editor: Any) -> str:
 class KeyConstraint(UniqueConstraint):
     """A unique constraint that ignores rows whose last field is NULL.
 
-    So does UNIQUE in SQL. A partial index also needs no entry for rows without a key.
+    SQL's UNIQUE does that too, but a partial index also saves the entries for rows without a key.
     """
 
     def _partial(self, schema_editor: Any) -> UniqueConstraint | None:

@@ -1,7 +1,7 @@
-"""The way from due lanes to leased jobs, shared by workers, Queue.lease() and the HTTP API.
+"""Leases jobs from due lanes, for workers, Queue.lease() and the HTTP API.
 
 All of them divide a claim between lanes with `lease_lanes`, and write it with `transitions.lease`.
-A worker keeps its queues moving from other threads; a `Leaser` does that before it leases.
+A worker runs maintenance on other threads; a `Leaser` runs it before it leases.
 """
 
 from __future__ import annotations
@@ -52,7 +52,7 @@ def lease_lanes(
 
 
 class Controls(NamedTuple):
-    """What must be known before a claim."""
+    """The state that must be read before a claim."""
 
     paused: frozenset[str] = frozenset()
     # The environments that the database belongs to; see `formats`.
@@ -131,7 +131,7 @@ class Leaser:
         return jobs
 
     def runs_in(self, alias: str, environments: Sequence[str]) -> bool:
-        """Return whether to touch a database that belongs to these environments."""
+        """Return whether this process may use a database that belongs to these environments."""
         return True
 
     def maintain(self, alias: str, options: QueueOptions) -> None:

@@ -94,7 +94,7 @@ class Times:
         recent = missed or [first]
         back = timedelta(hours=1)
         if len(missed) == MOST_MISSED:
-            # Too many to go through them all: look near the end.
+            # There are too many slots to iterate over, so search back from the end.
             while not (recent := [*self._between(now - back, now)]):
                 back *= 2
         return recent[-1], len(missed)
@@ -119,7 +119,7 @@ class Times:
 
 
 def key_of(name: str, slot: datetime) -> str:
-    """Return the key of the job for a slot: a queue never has two of them."""
+    """Return the job key for a slot, which keeps the slot from being enqueued twice."""
     return f"{SUBJECT}{name} {slot.isoformat()}"
 
 
@@ -144,7 +144,7 @@ def _cronsim(expression: str, start: datetime) -> CronSim:
 
 
 def checked_name(value: Any) -> str:
-    """Return the name of a schedule: up to 128 characters that can be printed, in one line."""
+    """Return a schedule's name; raise QueueError unless it is up to 128 printable characters."""
     if isinstance(value, str) and value.isprintable() and value.strip() == value != "":
         if len(value) <= NAME_LENGTH:
             return str(value)
@@ -210,7 +210,7 @@ def checked_timezone(value: Any, name: str) -> str:
         if isinstance(value, str) and len(value) <= ZONE_LENGTH:
             return ZoneInfo(value).key
     except (OSError, ValueError, LookupError):
-        # A directory, a path that leads elsewhere, or no such name.
+        # The name is unknown, or is a directory or a path outside the time zone database.
         pass
     raise QueueError(
         f"{name} is {value!r:.80}, which is not a known time zone. Use a name like 'Europe/Berlin'."

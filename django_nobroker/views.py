@@ -55,7 +55,7 @@ def has_token(request: HttpRequest) -> bool:
 
 
 def may_see_jobs(request: HttpRequest) -> bool:
-    """Return whether a user is logged in who may view jobs in the admin."""
+    """Return whether the logged-in user may view jobs in the admin."""
     return may(request, "view_job")
 
 

@@ -1,6 +1,6 @@
 """Shared route behavior: authentication, permissions, validation and JSON errors.
 
-A handler is called only for a client that has its right, and may use the queue that was named.
+A handler is called only if the client has the route's permission and may use the named queue.
 """
 
 from __future__ import annotations
@@ -45,7 +45,7 @@ class Endpoint:
     path: str
     # The entry of ALLOW that a client needs. None: no token is required.
     right: str | None
-    # By status, the name of a schema in `openapi`. The errors of all routes are added there.
+    # The name of a schema in `openapi` for each status. That module adds the common errors.
     returns: Mapping[int, str | None]
     # The fields of the body for POST, of the query string otherwise.
     fields: Mapping[str, Field] = field(default_factory=dict)

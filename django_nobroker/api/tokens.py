@@ -38,6 +38,6 @@ def not_held(pk: int) -> LeaseLost:
 
 
 def _signer(client: str, job: Job) -> signing.Signer:
-    # With the creation time, since a restored database reuses ids.
+    # Include the creation time, because a restored database reuses IDs.
     salt = f"django_nobroker.api:{client}:{job.id}:{job.created_at.timestamp()}"
     return signing.Signer(salt=salt)

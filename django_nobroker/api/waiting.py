@@ -35,7 +35,8 @@ MAX_WAIT = 30.0
 TICK = 0.1
 
 # Under ASGI, each request has a thread with its own connection. At most four claims use theirs at
-# once, for their first try. Later polls share one thread, which is connected while any claim waits.
+# once, for their first poll. Later polls share one thread, which stays connected while any claim
+# waits.
 _first_tries = threading.BoundedSemaphore(4)
 _poller = ThreadPoolExecutor(1, thread_name_prefix="nobroker-api")
 _waiting: set[ClaimRequest] = set()

@@ -1,4 +1,4 @@
-"""Does for HTTP clients what nobroker_work does around a handler, as part of their requests.
+"""Runs a worker's leasing, reporting and maintenance for HTTP clients, within their requests.
 
 A lease is only its row and its token, so any web process can settle a job that another one leased.
 """
@@ -42,7 +42,7 @@ PRUNE_INTERVAL = 10.0
 PRUNE_BATCH = 500
 # A client that sends nothing for this many seconds is offline, however long its lease.
 MAX_SILENCE = 86400.0
-# More outcomes than this in a second are added to the charts together.
+# Beyond N outcomes per second, chart updates are batched.
 CHART_WRITES = 10
 
 
@@ -111,7 +111,7 @@ class RemoteWorker(Leaser):
         if not jobs:
             self._write_charts()
             return None
-        # There may be more for the next claim that waits.
+        # The queue may have more jobs, so let the next waiting claim poll at once.
         self.polls.reset()
         self._heartbeat(seconds)
         return jobs[0]
@@ -174,7 +174,7 @@ class RemoteWorker(Leaser):
     def maintain(self, alias: str, options: QueueOptions) -> None:
         self._heartbeat()
         if self._scans.allows() and transitions.queues_with_expired(alias, [self.queue]):
-            # The protocol gives its leases no grace period. Those of other workers keep theirs.
+            # The protocol gives HTTP leases no grace period. Other workers' leases keep theirs.
             with suppress(transitions.HeldUp):
                 transitions.reap(
                     alias,

@@ -89,7 +89,7 @@ class Bare:
 
 
 class PostgreSQLBare(Bare):
-    """A subquery as an array, so that its LIMIT holds under every plan."""
+    """Selects the IDs into an array, so that the LIMIT holds under every plan."""
 
     among = "= ANY (ARRAY("
     close = "))"

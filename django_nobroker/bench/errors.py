@@ -12,7 +12,7 @@ class BenchError(NobrokerError):
 
 
 class Refused(BenchError):
-    """It cannot be run here: the settings, the kind of database or a permission forbid it."""
+    """The settings, the kind of database or a missing permission rule out a benchmark."""
 
 
 class Unreachable(BenchError):

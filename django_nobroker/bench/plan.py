@@ -21,7 +21,7 @@ KILL_SETTINGS = {"VISIBILITY_TIMEOUT": 1.0, "BACKOFF": {"base": 0.05, "max_delay
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Sizes:
-    """How often and how much is measured."""
+    """The number of rounds, and of jobs and rows in each measurement."""
 
     rounds: int
     # Separate from `rounds`: comparing the slowest drain with the median needs at least two.

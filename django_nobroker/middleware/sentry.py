@@ -20,7 +20,7 @@ MAX_BAGGAGE = 1000
 # The parts of an event that may quote a job's arguments.
 MASKED = ("exception", "threads", "message", "logentry", "extra", "breadcrumbs", "contexts")
 MASKED_IN_SPANS = ("description", "data", "tags")
-# Their frames hold the arguments without the names that mark them as secret.
+# The frames of these packages hold the arguments without the names that mark them as secret.
 CALLERS = ("django_nobroker.", "asgiref.", "celery.")
 OPERATION, ORIGIN = "queue.process", "auto.queue.nobroker"
 
@@ -78,7 +78,7 @@ def _record_failed_span(sdk: Any, job: Job) -> dict[str, str]:
     """Record an attempt that hangs, was interrupted or ran elsewhere; return its trace."""
     with suppress(NobrokerError), _start_span(sdk, job):
         trace = _current_trace(sdk)
-        # The one way to fail a span that all versions of the SDK share.
+        # Raising is the only way to fail a span that works in all versions of the SDK.
         raise NobrokerError
     return trace
 

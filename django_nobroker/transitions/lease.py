@@ -48,7 +48,7 @@ def lease(alias: str, claim: sql.Claim) -> list[Job]:
     try:
         for batch in _unexpired(alias, claim):
             jobs += batch
-            # Nobody renews the leases until they are returned.
+            # Return in time, because these leases aren't renewed until the caller has them.
             if monotonic() - began > (claim.seconds / 10 if jobs else EXPIRY_BUDGET):
                 break
     except Error as error:
@@ -103,11 +103,11 @@ def refuse_transaction(connection: BaseDatabaseWrapper) -> None:
 
 
 def release_orphans(alias: str, worker: str, knows: Callable[[Job], bool]) -> None:
-    """Release the jobs leased in a worker's name that it does not know of.
+    """Release the jobs that are leased to a worker without its knowledge.
 
-    A connection that breaks after the commit of a lease, and before its response, leaves them
-    behind. While the worker leases, call this only on the thread that does so: no other knows
-    whether a response is still to come.
+    This happens if the connection breaks between a lease's commit and its response. While the
+    worker is leasing, call this only on the claiming thread: no other knows whether a response is
+    pending.
     """
     leased = Job.objects.using(alias).filter(
         state=State.LEASED, lease_expires_at__isnull=False, leased_by=worker

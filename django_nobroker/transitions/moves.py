@@ -136,8 +136,8 @@ EXPIRED: dict[str, Any] = {
 EXPIRE = Transition(
     "expire", lambda given: {**_FREE, **_GIVE_BACK, **ending(State.CANCELLED), **EXPIRED}
 )
-# These four are for jobs at gates, which hold no lease. All but DROP must leave the fence alone,
-# because a late ack calculates with it.
+# These four are for jobs at gates, which hold no lease. All but DROP must keep the fence, because a
+# late ack uses it to detect changes.
 RESCHEDULE = Transition(
     "reschedule", lambda given: {"available_at": Ahead(given("delay"))}, {"delay": "float"}
 )
@@ -189,7 +189,7 @@ ENDINGS = {
 }
 
 
-# Not frozen: that would make creating one, for each job, take three times as long.
+# Not frozen, because creating a frozen instance for each job takes three times as long.
 @dataclass(slots=True)
 class Outcome:
     """How one leased job is to be settled."""

@@ -27,7 +27,7 @@ logger = logging.getLogger("django_nobroker")
 # Each process notifies of a queue or lane at most once in this many seconds. The worker that takes
 # the first job polls again after that time; others find later jobs by their next poll.
 MIN_INTERVAL = 0.01
-# Up to this many names are remembered for that; then all are dropped.
+# The rate limit remembers up to N names, and then starts over.
 MAX_NAMES = 10_000
 # Stands for every queue; it is not a valid queue name.
 EVERY_QUEUE = "*"
@@ -132,10 +132,10 @@ def _may_send(alias: str, name: str) -> bool:
 
 
 class _Unsent:
-    """The on_commit hook of one transaction, with the queues to notify of."""
+    """The on_commit hook of one transaction, with the queues to send notifications for."""
 
     def __init__(self, alias: str) -> None:
-        # Up to 6.0, Django logs this name of a hook that fails, and fails itself without it.
+        # Up to 6.0, Django logs this attribute when a hook fails, and crashes if it is missing.
         self.__qualname__ = type(self).__qualname__
         self._alias = alias
         self.queues: set[str] = set()

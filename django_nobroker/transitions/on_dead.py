@@ -1,8 +1,8 @@
-"""Enqueues the `on_dead` job of a dead job, in the transaction that buries it.
+"""Enqueues the `on_dead` job of a dead job, in the transaction that marks it as dead.
 
-The process that buries a job may not have its code, so the row names the hook too: a task's from
-the enqueue on, a handler's from the lease on. No task is imported here, since that import may be
-what killed the job's worker. A broken hook never keeps a job from being buried.
+That process may not have the job's code, so the row stores the hook: a task's at enqueue, a
+handler's at lease. No task is imported here, since that import may be what killed the job's worker.
+A broken hook never keeps a job from being marked as dead.
 """
 
 from __future__ import annotations

@@ -125,9 +125,9 @@ def _passed(schedule: Any) -> Schedule:
 
 
 def _enqueue_slots(alias: str, slots: Sequence[tuple[Schedule, Schedule]]) -> list[Job]:
-    """Enqueue the jobs for slots, each given as its schedule before and after; note them there."""
+    """Enqueue the jobs for slots, given as (before, after) schedules; record them in `after`."""
     terms = [_terms(schedule, after.last_at) for schedule, after in slots]
-    # A key is taken only after a backup was restored. To ask once is quicker than with each job.
+    # A key can only be taken after a restore. One query for all is faster than one per job.
     found = Job.objects.using(alias).filter(
         queue__in={one.queue for one in terms}, job_id__in=[one.job_id for one in terms]
     )
@@ -144,7 +144,7 @@ def _enqueue_slots(alias: str, slots: Sequence[tuple[Schedule, Schedule]]) -> li
 def _save_slots(alias: str, schedules: Sequence[Schedule]) -> None:
     """Write the SLOT_COLUMNS of schedules that exist, and are locked."""
     has_target = connections[alias].features.supports_update_conflicts_with_target
-    # An INSERT that always finds its row: Django's bulk_update takes 15 times as long.
+    # An upsert that always updates, because Django's bulk_update() takes 15 times as long.
     Schedule.objects.using(alias).bulk_create(
         schedules,
         update_conflicts=True,
@@ -279,7 +279,7 @@ def _put_in_force(alias: str, wanted: Wanted, before: PeriodicSetting | None, ev
             _limit_lock_wait(alias)
             given = {"fingerprint": wanted.fingerprint, "held_until": Ahead(REPLACED_FOR + every)}
             if before is None:
-                # A release without periodic jobs was there before, and may be still.
+                # The previous release had no periodic jobs, and may still be running.
                 settings.create(id=1, former=Wanted({}).fingerprint, **given)
             else:
                 former = [*dict.fromkeys([before.fingerprint, *_former(before)])][:MOST_FORMER]
@@ -329,7 +329,7 @@ def _unfinished(schedule: Any) -> int | None:
 
 
 def _terms(schedule: Schedule, slot: datetime) -> EnqueueOptions:
-    """Return the terms of the job for a slot."""
+    """Return the enqueue options of the job for a slot."""
     options = conf.current().options(schedule.queue)
     own: dict[str, Any] = {
         "queue": schedule.queue,
@@ -368,7 +368,7 @@ def _limit_lock_wait(alias: str) -> None:
 
 def _now(alias: str) -> datetime:
     """Return the time of the database."""
-    # An aggregate has a row also where the table has none.
+    # An aggregate returns a row even if the table is empty.
     found = PeriodicSetting.objects.using(alias).aggregate(now=Coalesce(Max(Now()), Now()))
     now: datetime = found["now"]
     return now

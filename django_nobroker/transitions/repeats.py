@@ -1,4 +1,4 @@
-"""Repeats work that lost against another transaction."""
+"""Retries work that conflicted with another transaction."""
 
 from __future__ import annotations
 

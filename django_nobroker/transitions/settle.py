@@ -222,10 +222,10 @@ def was_applied(alias: str, outcome: Outcome) -> bool:
     job = outcome.job
     attempts = Attempt.objects.using(alias).filter(job=job.id, fence=job.lease_fence)
     if outcome.has_attempt and outcome.failure is not None:
-        # Another Attempt with the same fence is from whoever ended the lease.
+        # An Attempt with the same fence but another error was written by whoever ended the lease.
         written = attempts.values_list("error_class", "message")
         return (outcome.failure.error_class, outcome.failure.message) in written
-    # By the id alone: with a state as well, the planner might prefer the index on that.
+    # Filter by ID alone: with a state too, the planner might choose the state index.
     rows = Job.objects.using(alias).filter(pk=job.id)
     row = rows.only("fence", "state", "leased_by", "leased_at").first()
     if row is None:
@@ -238,7 +238,7 @@ def was_applied(alias: str, outcome: Outcome) -> bool:
 
 
 def was_cancelled(row: Job, job: Job) -> bool:
-    """Return whether a person has cancelled a job while it was leased, and done no more to it."""
+    """Return whether a leased job was cancelled, and not changed since."""
     return row.state == State.CANCELLED and row.fence == (job.lease_fence + 1) % FENCE_LIMIT
 
 
@@ -256,7 +256,7 @@ def ack_late(alias: str, outcome: Outcome, *, skip_locked: bool = False) -> bool
         row = only_expired(alias, job)
         if row is None or not apply(alias, [replace(outcome, job=row)]):
             return False
-        # The worker that did it, not the one that has leased it since.
+        # Record the worker that did the work, not the one that has leased the job since.
         done = Job.objects.using(alias).filter(pk=job.id)
         done.update(leased_by=job.leased_by, leased_at=job.leased_at)
     logger.warning(
@@ -269,9 +269,9 @@ def ack_late(alias: str, outcome: Outcome, *, skip_locked: bool = False) -> bool
 
 
 def only_expired(alias: str, job: Job) -> Job | None:
-    """Return the row of a job if all that has happened to it is that leases expired.
+    """Return a job's row if nothing but lease expiries has happened to it.
 
-    None if a person has cancelled, requeued or edited it, or if it was settled.
+    Return None if it was cancelled, requeued, edited or settled.
     """
     rows = Job.objects.using(alias).filter(pk=job.id)
     row = rows.only(
@@ -286,8 +286,8 @@ def only_expired(alias: str, job: Job) -> Job | None:
     ).first()
     if row is None or row.payload_hash != job.payload_hash:
         return None
-    # Each move adds one to the fence, each expiry to the losses, each lease to the attempts. A
-    # requeue resets the attempts.
+    # Each move increments the fence, each expiry the losses, and each lease the attempts. A requeue
+    # resets the attempts.
     expired = row.lease_losses - job.lease_losses
     leased = row.attempts - job.attempts
     ended = {State.LEASED: 0, State.READY: 1, State.DEAD: 1}.get(State(row.state))

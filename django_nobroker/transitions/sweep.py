@@ -32,8 +32,8 @@ REAP_BATCH = 200
 # Whether an expiry was recorded since the last renewal. A time in the future is an error, and is
 # overwritten.
 _SEEN = Q(expired_seen_at__gt=F("lease_expires_at"), expired_seen_at__lte=Now())
-# The part of a visibility timeout that reaping may take. A worker that renews in time always has
-# more than this left of its leases.
+# The fraction of a visibility timeout that reaping may take. A worker that renews on time always
+# has more than this left on its leases.
 PATIENCE = 0.25
 _REAPED = (
     "id",
@@ -70,16 +70,16 @@ def reap(
 ) -> int:
     """End expired leases, up to 200 in each queue; return how many.
 
-    `queues` are those that have any; None finds out. `holder_prefix` limits it to some workers.
+    `queues` are the queues with expired leases, or None to look them up. `holder_prefix` limits
+    reaping to some workers. `report` is called with the outcomes of each queue.
 
     After an outage every lease has expired, and live workers need time to renew theirs. So a lease
-    is ended only if its holder had a whole visibility timeout for that: either the caller has been
-    in touch with the database for `in_touch` seconds, or `note_expired` recorded the expiry that
-    long ago. In any case it must have recorded it `noted_for` seconds ago.
+    is ended only if its holder had a whole visibility timeout to do that: either the caller has
+    been connected that long (`in_touch` seconds), or `note_expired` recorded the expiry that long
+    ago. In either case, the expiry must have been recorded at least `noted_for` seconds ago.
 
-    Raises HeldUp, and has then changed nothing in that queue, if it waited too long for a lock:
-    renewals may have waited as long. `asked` is when the caller began, by the monotonic clock, if
-    that was before this call. `report` is called with the outcomes of each queue.
+    Raises HeldUp, and leaves that queue unchanged, if it waited too long for a lock: renewals may
+    have waited too. `asked` is the monotonic time at which the caller began, if that was earlier.
     """
     if queues is None:
         # Read first: otherwise an idle worker would take the write lock of SQLite.
@@ -106,9 +106,9 @@ def reap(
 def recover(
     alias: str, report: Callable[[Sequence[settle.Outcome]], None]
 ) -> Iterator[tuple[int, bool]]:
-    """End all expired leases at once; return each job's id, and whether it is dead.
+    """End all expired leases at once; yield each job's ID, and whether it is dead.
 
-    For a person who knows that the workers are gone: a live one has no time to renew.
+    Use it only if the workers are known to be gone: a live one gets no time to renew.
     """
     reaped: list[settle.Outcome] = []
     options = current().options
@@ -174,7 +174,7 @@ def _end(
     except DatabaseError as error:
         connection = connections[alias]
         if connection.closed_in_transaction or sql.dialect(connection).is_conflict(error):
-            # No row is at fault: the caller repeats all of it.
+            # No single row is at fault, so the caller retries the whole batch.
             raise
     return [outcome for job in rows for outcome in _end_alone(alias, job, options)]
 
@@ -213,12 +213,13 @@ def _end_alone(
 
 
 def note_expired(alias: str, queues: Sequence[str]) -> int:
-    """Record for up to 200 expired leases that they were seen; return how many are new.
+    """Record the expiry of up to 200 leases; return how many weren't recorded before.
 
-    So a later process can end them, even if no process lives for a whole visibility timeout.
+    A later process can then reap them, even if no process lives for a whole visibility timeout.
     """
     if not queues:
-        # Building the query would take an idle worker longer than all others that it sends.
+        # Return early: building this query would cost an idle worker more than all its other
+        # queries.
         return 0
     unseen = Job.objects.using(alias).expired().filter(queue__in=queues).exclude(_SEEN)
     ids = list(unseen.order_by("lease_expires_at").values_list("pk", flat=True)[:REAP_BATCH])
@@ -255,10 +256,10 @@ def prune(
 
 @lru_cache
 def _outlived(alias: str, state: State, condition: Q, limit: int) -> sql.Repeated:
-    """Return the query for the jobs to delete of one state.
+    """Return the query for the jobs to delete in one state.
 
-    One state at a time, in the order of the index, leaves the planner no other choice; but MySQL
-    may sort the jobs of one queue while they are few.
+    Querying one state in index order forces the planner to use the index, although MySQL may sort
+    the jobs of a small queue.
     """
     ended = Job.objects.using(alias).settled(state).filter(condition).order_by("finished_at")
     return sql.Repeated.of(ended.values_list("pk", flat=True)[:limit])

@@ -67,7 +67,7 @@ def export_jobs(jobs: JobQuerySet, write: Callable[[Iterable[Job]], None]) -> It
 
     def move(ids: list[int]) -> int:
         if dialect.has_single_writer:
-            # Only a write takes the lock there.
+            # On SQLite, only a write takes the lock.
             dialect.update(jobs, ids, {"fence": F("fence")})
         write(load(ids))
         return endings.delete(jobs, ids)

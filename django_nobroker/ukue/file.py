@@ -182,7 +182,7 @@ class UkueFile:
         )
 
     def reserve(self, rows: Iterable[Row], token: str) -> None:
-        """Lease jobs without an end, so that no ukue worker ever runs them."""
+        """Lease jobs indefinitely, so that no ukue worker ever runs them."""
         self._connection.executemany(
             "UPDATE ukue_jobs SET state = 'running', lease_until = ?, token = ? WHERE id = ?",
             [(NEVER, token, row.id) for row in rows],
