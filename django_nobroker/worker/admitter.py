@@ -134,7 +134,7 @@ class Admitter:
             if phase is Phase.RUNNING and is_rated:
                 if claimed.elapsed < LONG_RUN:
                     continue
-                self._gatekeeper.note_started(job, monotonic() - asked_at)
+                self._gatekeeper.note_started(job, claimed.since + LONG_RUN - asked_at)
             if phase not in (Phase.WAITING, Phase.AWAITING_LOCK):
                 del self._watched[claimed]
 
