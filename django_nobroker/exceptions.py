@@ -40,6 +40,13 @@ class MessageTimeout(NobrokerError, TimeoutError):
         self.name = name
 
 
+class Terminated(BaseException):
+    """Raised in a running handler that was cancelled with `terminate`, or whose worker must exit.
+
+    It is not an Exception, so that the handler's own error handling lets it pass.
+    """
+
+
 class JobExpired(NobrokerError):
     """Recorded on a job that was cancelled because it had not started by its `expires`."""
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from datetime import timedelta
 
-from .exceptions import Interrupted, QueueError
+from .exceptions import Interrupted, QueueError, Terminated
 from .values.arguments import seconds_of
 
 
@@ -77,4 +77,4 @@ class Skip(HandlerOutcome):
 
 def is_failure(error: BaseException) -> bool:
     """Return whether an attempt that ends with this error has failed, and is not just put off."""
-    return not issubclass(type(error), Skip | Snooze | Suspend | Interrupted)
+    return not issubclass(type(error), Skip | Snooze | Suspend | Interrupted | Terminated)

@@ -341,12 +341,15 @@ class Queue:
         jobs = self.jobs if job_id is None and id is None else self._selected(job_id, id)
         return transitions.requeue(jobs.filter(state=State.DEAD))
 
-    def cancel(self, job_id: str | None = None, *, id: int | None = None) -> bool:
+    def cancel(
+        self, job_id: str | None = None, *, id: int | None = None, terminate: bool = False
+    ) -> bool:
         """Cancel a job if it is ready or leased; return whether it was.
 
-        A running async handler is cancelled at the next renewal of its lease.
+        With `terminate`, a running handler is stopped as at a time limit. Otherwise, a sync handler
+        runs to its end, and an async one is cancelled at the next renewal of its lease.
         """
-        return bool(transitions.cancel(self._selected(job_id, id)))
+        return bool(transitions.cancel(self._selected(job_id, id), terminate=terminate))
 
     def purge(self) -> int:
         """Delete all jobs of this queue, leased ones too; return how many."""

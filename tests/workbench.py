@@ -50,7 +50,7 @@ class Bench:
         self.stop_conditions = StopConditions(self.options, self.claimer)
         self.completer = Completer(self.context, dispatcher)
         self.maintenance = Maintenance(self.context, dispatcher)
-        self.db = WorkerConnection(ALIAS, "bench")
+        self.db = WorkerConnection(ALIAS)
         # How often the claimer was to poll again, and how often it was woken.
         self.returns = self.wakes = 0
         self._count_calls()
@@ -115,6 +115,7 @@ def runner_context(test, concurrency):
         options=WorkerOptions.checked(concurrency=concurrency),
         claimed_jobs=test.claimed_jobs,
         crash=test.crashes.append,
+        is_supervised=False,
     )
 
 

@@ -51,6 +51,7 @@ class JobAdmin(JobListAdmin, JobPage):
         actions.rerun,
         actions.skip,
         actions.cancel,
+        actions.terminate,
         actions.discard,
         export,
     )

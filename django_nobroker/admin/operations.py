@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from datetime import UTC, datetime
+from functools import partial
 from typing import Any
 
 from django import forms
@@ -242,6 +243,18 @@ CANCEL = Operation(
         "renewed. A running synchronous job finishes, but its result is discarded."
     ),
     loses=True,
+)
+TERMINATE = replace(
+    CANCEL,
+    name="terminate",
+    run=partial(transitions.cancel, terminate=True),
+    label=_("Cancel and stop"),
+    became=_("cancelled and told to stop"),
+    question=ngettext_lazy("Cancel and stop the job?", "Cancel and stop %(count)s jobs?", "number"),
+    explanation=_(
+        "Cancelled jobs will not start, and running jobs are interrupted within seconds, as at a "
+        "time limit. Work that they have already done outside a transaction is not undone."
+    ),
 )
 DISCARD = Operation(
     name="discard",

@@ -23,12 +23,10 @@ def main() -> None:
     setup()
     # Keep the project's log handlers out of the measurement.
     logging.disable()
-    from ..worker.runtime.process import raise_gc_threshold
     from .measurements import WORK
     from .scene import Scene
 
     # As `nobroker_work` does.
-    raise_gc_threshold()
     scene = Scene(task)
     found = WORK[task["work"]](scene, **task["given"])
     with open(answer, "w") as stream:

@@ -265,10 +265,13 @@ class Batch:
         return progress
 
     @alters_data
-    def cancel(self) -> int:
-        """Cancel the unfinished members and all jobs that wait for them; return how many."""
+    def cancel(self, *, terminate: bool = False) -> int:
+        """Cancel the unfinished members and all jobs that wait for them; return how many.
+
+        With `terminate`, running members are stopped as at a time limit.
+        """
         self.check_exists()
-        return int(_transitions().cancel(self))
+        return int(_transitions().cancel(self, terminate=terminate))
 
     @alters_data
     def retry(self, *, cancelled: bool = False) -> int:

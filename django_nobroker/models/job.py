@@ -153,9 +153,12 @@ class JobQuerySet(models.QuerySet["Job"]):
         return self.filter(WrittenOut("state", SETTLED), state=state)
 
     @alters_data
-    def cancel(self) -> int:
-        """Cancel the waiting and running jobs. No blocked job starts in the meantime."""
-        return self._change("cancel")
+    def cancel(self, *, terminate: bool = False) -> int:
+        """Cancel the waiting and running jobs. No blocked job starts in the meantime.
+
+        With `terminate`, running handlers are stopped as at a time limit.
+        """
+        return self._change("cancel", terminate=terminate)
 
     @alters_data
     def retry(self, *, delay: float | timedelta = 0, spread: float | timedelta = 0) -> int:

@@ -31,7 +31,10 @@ def call_all(functions: Iterable[Callable[[], object]], timeout: float = CANCEL_
             results.append(function())
 
     until = monotonic() + timeout
-    threads = [threading.Thread(target=call, args=[one], daemon=True) for one in functions]
+    threads = [
+        threading.Thread(target=call, args=[one], name="nobroker-call", daemon=True)
+        for one in functions
+    ]
     for thread in threads:
         thread.start()
     for thread in threads:

@@ -6,7 +6,7 @@ import json
 from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
 from datetime import timedelta
-from functools import cached_property
+from functools import cached_property, partial
 from typing import Any
 
 from asgiref.sync import async_to_sync, iscoroutinefunction
@@ -14,6 +14,7 @@ from django.db.models import Manager, QuerySet
 
 from ..clock import Ahead, Now
 from ..exceptions import MessageTimeout
+from ..interrupts import interruptible
 from ..models import Step
 from ..values import payloads
 from ..values.arguments import CENTURY, seconds_of, whole_number
@@ -56,7 +57,7 @@ class Checkpoints(BaseCheckpoints):
             call = async_to_sync(function) if iscoroutinefunction(function) else function
             with self.transaction(step):
                 try:
-                    result = call(*args, **kwargs)
+                    result = interruptible(partial(call, *args, **kwargs))
                 except BaseException:
                     # The handler may catch this and try the step again.
                     self._names.remove(name)

@@ -21,15 +21,15 @@ from .repeats import repeated
 KEEP_EMPTY = 24 * 60 * 60
 
 
-def cancel(batch: Batch) -> int:
+def cancel(batch: Batch, *, terminate: bool = False) -> int:
     """Cancel the members of a batch and everything that waits for them; return how many jobs."""
     size = _size(batch)
-    count = _cancel(batch)
+    count = _cancel(batch, terminate)
 
     def cancel_late_members() -> None:
         nonlocal size, count
         while (committed := repeated(batch.alias, partial(_size_after_joins, batch))) > size:
-            size, count = committed, count + _cancel(batch)
+            size, count = committed, count + _cancel(batch, terminate)
 
     # Only after the commit: a running member may be waiting for a row that the caller has locked.
     if connections[batch.alias].in_atomic_block or connections[batch.alias].get_autocommit():
@@ -37,12 +37,12 @@ def cancel(batch: Batch) -> int:
     return count
 
 
-def _cancel(batch: Batch) -> int:
+def _cancel(batch: Batch, terminate: bool) -> int:
     def cancel_waiting() -> int:
         with members.without_rounds(batch.alias):
             return operate.cancel(batch.jobs.blocked()) + dependants.cancel(batch)
 
-    return repeated(batch.alias, cancel_waiting) + operate.cancel(batch.jobs)
+    return repeated(batch.alias, cancel_waiting) + operate.cancel(batch.jobs, terminate=terminate)
 
 
 def _size_after_joins(batch: Batch) -> int:

@@ -22,7 +22,7 @@ from ..exceptions import QueueError
 from ..models import NOT_DUE, UNFINISHED, Job, JobQuerySet, QueueControl, State, Step
 from ..values import payloads
 from ..values.arguments import seconds_of
-from . import endings, steps
+from . import endings, steps, termination
 from .enqueue import EnqueueOptions
 from .gates import events, members
 from .gates.controls import queue_paused, queue_resumed
@@ -65,14 +65,23 @@ class CompactionResult(NamedTuple):
         return f"{jobs}; the table went from {self.bytes_before:,} to {self.bytes_after:,} bytes."
 
 
-def cancel(jobs: JobQuerySet, *, tell: Tell | None = None) -> int:
+def cancel(jobs: JobQuerySet, *, terminate: bool = False, tell: Tell | None = None) -> int:
     """ready, leased -> cancelled; return how many. A later ack changes nothing.
+
+    With `terminate`, workers also stop the handlers that are running.
 
     If it takes several batches, the blocked jobs go first, in one transaction that keeps rounds
     out. Otherwise, each batch would make way for the jobs that wait behind it.
     """
-    jobs = jobs.for_write().filter(state__in=UNFINISHED)
-    change, found = partial(endings.cancel, jobs), batches(jobs)
+    jobs = jobs.for_write()
+    if terminate:
+        # Those that were cancelled earlier may still be running.
+        termination.request(jobs)
+    jobs = jobs.filter(state__in=UNFINISHED)
+    change, found = (
+        partial(termination.cancel if terminate else endings.cancel, jobs),
+        batches(jobs),
+    )
     if (first := next(found, None)) is None:
         return 0
     if first[1]:

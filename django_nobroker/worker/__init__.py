@@ -25,6 +25,7 @@ Terms:
 from __future__ import annotations
 
 import logging
+import operator
 import os
 import platform
 import socket
@@ -41,7 +42,7 @@ from .. import __version__, conf, sql
 from ..clock import monotonic
 from ..events.counters import WorkerStats
 from ..exceptions import Interrupted
-from ..integrations import adapters
+from ..integrations import adapters, telemetry
 from ..logs import about
 from ..middleware import chain
 from ..models import WorkerProcess
@@ -55,7 +56,9 @@ from .context import Context
 from .dispatcher import SignalDispatcher
 from .execution.handlers import Handlers
 from .execution.inline import Inline
-from .execution.runner import Runner
+from .execution.loop import has_gevent
+from .execution.pipeline import neutral_context
+from .execution.runner import MainThreadRunner, Runner
 from .listener import choose_listener
 from .maintenance import Maintenance, visibility_timeouts
 from .options import WorkerOptions
@@ -75,7 +78,7 @@ HARD_GRACE = 1.0
 # Seconds that the maintenance thread always gets, to flush the chart counts and remove the worker's
 # row.
 SIGN_OFF_GRACE = 1.0
-# Seconds between two checks of the main thread: usually, and of a worker that holds no job.
+# Seconds between two checks of the watcher: usually, and of a worker that holds no job.
 CHECK_INTERVAL = 0.1
 IDLE_CHECK_INTERVAL = 0.3
 
@@ -84,7 +87,8 @@ class Worker:
     """Runs the jobs of a queue, with `handler` or the HANDLER of the queue's settings.
 
     `handler` is a function that takes a job, plain or async, or a dotted path to one. Up to
-    `concurrency` jobs run at a time: plain handlers on threads, async ones on an event loop.
+    `concurrency` jobs run at a time: async handlers on an event loop, and plain ones on threads, or
+    on the main thread if there is one slot and `run` is called there.
     `idle_timeout` ends the run this many seconds after a job was last due, leased or waiting for a
     retry. Durations are seconds or timedeltas.
 
@@ -135,7 +139,7 @@ class Worker:
         self._has_run = False
         # Whether handlers still ran when the run ended. Python may wait for their threads at exit.
         self.gave_up = False
-        # Whether it stopped because a handler ignored its time limit.
+        # Whether it stopped because code of a job may have run on after its time limit.
         self.limit_was_ignored = False
         # Called once signals are listened to, before the first lease.
         self.on_start: Callable[[], None] | None = None
@@ -143,6 +147,10 @@ class Worker:
         self.on_beat: Callable[[float, bool], None] = lambda patience, retiring: None
         # Called when one of its threads hangs, before that is logged and ends the run.
         self.on_standstill: Callable[[], None] = lambda: None
+        # Called on another thread if the run is over, but a handler still has the main thread.
+        self.on_stuck: Callable[[WorkerStats, BaseException | None], None] = lambda *end: None
+        # Whether a supervisor replaces this process when it exits.
+        self.is_supervised = False
         self._handlers = Handlers(handler)
         self._queue = queue
         self._is_running = False
@@ -167,28 +175,32 @@ class Worker:
         context = Context(
             self.alias, self._process(), self.options, self._handlers, self._queue_options
         )
-        self._assemble(context)
+        with telemetry.silence():
+            self._assemble(context)
         self._is_running = True
         if self._stop_asked:
             context.stop()
         try:
-            with process.running(context.stop, handle_signals=self.options.handle_signals):
+            with process.running(
+                context.stop, handle_signals=self.options.handle_signals
+            ) as signals:
+                self._signals = signals
                 if self.on_start is not None:
                     self.on_start()
                 dialect = sql.dialect(connection)
                 if inline or connection.in_atomic_block or dialect.is_private(connection):
-                    Inline(
-                        context, self._claimer, self._completer, self._dispatcher, self._maintenance
-                    ).run()
-                    return context.counters.stats
-                log_connection_needs(connection, self.options.concurrency)
-                serving = adapters.serving(self.alias, context.process, burst=self.options.burst)
-                with serving as context.adapter_tasks:
-                    # This thread only watches the others, and needs no connection.
-                    connections[self.alias].close()
-                    return self._work()
+                    parts = self._claimer, self._completer, self._dispatcher, self._maintenance
+                    Inline(context, *parts).run()
+                else:
+                    with telemetry.silence():
+                        log_connection_needs(connection, self.options.concurrency)
+                    neutral_context().run(self._serve)
         finally:
             self._is_running = self._stop_asked = False
+            self._handlers.importer = operator.call
+        if context.crashed_by is not None:
+            raise context.crashed_by
+        return context.counters.stats
 
     def stop(self, *, at_once: bool = False) -> None:
         """Stop the worker, after running jobs finish or immediately. Thread-safe."""
@@ -224,16 +236,17 @@ class Worker:
     def _assemble(self, context: Context) -> None:
         """Create the parts of one run."""
         self._context = context
-        context.on_beat = self.on_beat
+        self._runner: Runner
+        context.on_beat, context.is_supervised = self.on_beat, self.is_supervised
         self._dispatcher = SignalDispatcher(context)
         self._completer = Completer(context, self._dispatcher)
         self._listener = choose_listener(context)
         self._claimer = Claimer(context, self._dispatcher, self._listener)
         self._maintenance = Maintenance(context, self._dispatcher)
-        self._runner = Runner(context, self._completer.put)
         own = (context.crash, context.alias)
-        claim = partial(self._claimer.run, self._runner.submit)
-        self._claiming = WorkerThread("nobroker-claimer", claim, *own)
+        self._claiming = WorkerThread(
+            "nobroker-claimer", lambda: self._claimer.run(self._runner.submit), *own
+        )
         self._completing = WorkerThread("nobroker-completer", self._completer.run, *own)
         self._maintaining = WorkerThread("nobroker-maintenance", self._maintenance.run, *own)
         listening = WorkerThread("nobroker-listener", self._listener.run, *own)
@@ -243,10 +256,45 @@ class Worker:
         # When --shutdown-timeout is over, by the monotonic clock; None: no limit, or not stopping.
         self._shutdown_deadline: float | None = None
 
-    def _work(self) -> WorkerStats:
+    def _serve(self) -> None:
+        """Work with threads. The calling thread either runs the jobs or watches."""
+        context = self._context
+        serving = adapters.serving(self.alias, context.process, burst=self.options.burst)
+        with serving as context.adapter_tasks:
+            connections[self.alias].close()
+            has_one_slot = self.options.concurrency == 1
+            if not (has_one_slot and process.can_interrupt_this_thread()) or has_gevent():
+                self._runner = Runner(context, self._completer.put)
+                self._work()
+                return
+            self._runner = runner = MainThreadRunner(context, self._completer.put, self._signals)
+            self._handlers.importer = runner.call
+            watch = partial(self._work_beside, runner)
+            watcher = WorkerThread("nobroker-watcher", watch, context.crash)
+            watcher.start()
+            try:
+                runner.serve()
+            except BaseException as error:
+                context.crash(error)
+            watcher.join()
+
+    def _work_beside(self, runner: MainThreadRunner) -> None:
+        """Call `_work`, and then make sure that the main thread ends too."""
+        try:
+            self._work()
+        except BaseException as error:
+            self._context.crash(error)
+        if not runner.has_ended(CHECK_INTERVAL):
+            self.on_stuck(self._context.counters.stats, self._context.crashed_by)
+        while not runner.has_ended(CHECK_INTERVAL):
+            runner.interrupt_again()
+
+    def _work(self) -> None:
         """Start the threads, watch them until the worker stops, and end them."""
         context = self._context
         try:
+            if self.options.concurrency == 1:
+                context.shared.start()
             for thread in self._threads:
                 thread.start()
             while not context.is_stopping:
@@ -254,13 +302,11 @@ class Worker:
             self._drain()
         finally:
             self._end()
-        if context.crashed_by is not None:
-            raise context.crashed_by
-        return context.counters.stats
 
     def _watch(self, seconds: float = CHECK_INTERVAL) -> None:
         """Wait a moment, and do what other threads cannot do while they are blocked."""
         self._context.stop_event.wait(seconds)
+        self._signals.poll()
         standstill = self._watchdog.check(cut_overdue())
         if standstill is not None:
             # Before crash(), which logs: logging may be what hangs.
@@ -311,7 +357,7 @@ class Worker:
     def _end(self) -> None:
         """End all threads. Jobs whose handlers still run are interrupted: no result counts."""
         all_finished = not self._context.claimed_jobs.unfinished
-        self.limit_was_ignored = bool(self._runner.timeouts.abandoned)
+        self.limit_was_ignored = self._runner.timeouts.is_retiring
         self.gave_up = self.limit_was_ignored or not all_finished
         is_late = self._shutdown_deadline is not None and monotonic() > self._shutdown_deadline
         # If only settling is left when --shutdown-timeout is over, it gets no more than a moment.
@@ -346,6 +392,7 @@ class Worker:
             lambda: self._claiming.join(left()),
             # After the claimer, whose last jobs may have come too late to be released.
             self._log_abandoned,
+            self._context.shared.close,
         )
 
     def _run_all(self, *steps: Callable[[], object]) -> None:

@@ -13,6 +13,7 @@ whether it happened, so exactly one of them ends the job and reports it.
 from __future__ import annotations
 
 import asyncio
+import math
 import threading
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
@@ -20,13 +21,16 @@ from dataclasses import dataclass, field
 from enum import Enum, auto
 from typing import TYPE_CHECKING, Any, NamedTuple, Protocol
 
+from django.db import Error
+
 from ..clock import monotonic
 from ..conf import QueueOptions
-from ..exceptions import Interrupted, JobTimeout
+from ..exceptions import Interrupted, JobTimeout, Terminated
+from ..interrupts import Limits
 from ..models import Job
 from ..policies import Policy
 from ..transitions.expiry import seconds_left
-from .runtime.scope import Scope
+from .runtime.scope import Interruption, Scope
 
 if TYPE_CHECKING:
     from .admitter import PausedKeys
@@ -102,6 +106,7 @@ class Runnable(Protocol):
     policy: Policy
     is_async: bool
     serial: bool
+    limits: Limits
 
     def prepare_thread(self) -> None: ...
     def bind(self, claimed: ClaimedJob) -> Callable[[], Any]: ...
@@ -123,7 +128,12 @@ class ClaimedJob:
     # When the job expires unless it has started. It is then released, and a claim cancels it.
     start_by: float = field(init=False)
     lease: Lease = Lease.HELD
-    aborted_by: JobTimeout | Interrupted | None = None
+    # Why and when the attempt was told to stop, and what its handler is to raise.
+    aborted_by: JobTimeout | Interrupted | Terminated | None = None
+    aborted_at: float = 0.0
+    _interruption: Interruption | None = None
+    _is_past_soft_limit: bool = False
+    _is_cancelled: bool = False
     # Where the handler runs, for whoever has to abort it.
     thread: int | None = None
     scope: Scope | None = None
@@ -169,6 +179,11 @@ class ClaimedJob:
         return self.phase is Phase.RUNNING and limit is not None and self.elapsed >= limit
 
     @property
+    def was_interrupted(self) -> bool:
+        """Whether an abort has reached the handler. Then it has failed, even if it returns."""
+        return self._interruption is not None and self._interruption.has_struck
+
+    @property
     def elapsed(self) -> float:
         """The seconds for which the job has been waiting or running."""
         return monotonic() - self.since
@@ -189,17 +204,49 @@ class ClaimedJob:
         """Wait again before the handler is called. The next `begin` restarts the time limit."""
         with self._lock:
             if self.phase is Phase.RUNNING:
-                self.phase, self.since, self.aborted_by = phase, monotonic(), None
+                self.phase, self.since = phase, monotonic()
+                self.aborted_by = self._interruption = None
+                if self.scope is not None:
+                    self.scope.runner.disarm()
 
-    def abort(self, error: JobTimeout | Interrupted) -> bool:
-        """Make a running attempt end with this error, and cancel its handler if it is async."""
+    def abort(self, error: JobTimeout | Interrupted | Terminated) -> bool:
+        """Interrupt a running attempt; return False if the reason does not apply. Thread-safe."""
+        scope = self.scope
         with self._lock:
-            applies = self.is_overdue if isinstance(error, JobTimeout) else self.task is not None
+            if isinstance(error, JobTimeout):
+                applies, kind = self.is_overdue, self.handler.limits.error
+            elif isinstance(error, Terminated):
+                applies, kind = self.phase is Phase.RUNNING, Terminated
+            else:
+                # The process is about to exit, so only what takes effect at once is of use.
+                by_signal = scope is not None and scope.by_signal and self.phase is Phase.RUNNING
+                applies, kind = self.task is not None or by_signal, Terminated
             if not applies or self.aborted_by is not None:
                 return False
-            self.aborted_by = error
+            self._interruption = Interruption(kind(str(error)))
+            self.aborted_at, self.aborted_by = monotonic(), error
+            if scope is not None:
+                scope.interrupt(self._interruption, kill=True)
         self._cancel()
         return True
+
+    def check_soft_limit(self) -> None:
+        """Raise the handler's exception for a soft limit once it is due. That is no failure."""
+        limits = self.handler.limits
+        with self._lock:
+            if self.scope is None or self.aborted_by or self.elapsed < (limits.soft or math.inf):
+                return
+            if not self._is_past_soft_limit:
+                self._is_past_soft_limit = True
+                self.scope.interrupt(Interruption(limits.soft_error()), kill=False)
+        self.scope.insist()
+
+    def insist(self) -> None:
+        """Try again to interrupt an aborted attempt, wherever that has not worked yet."""
+        if self.scope is not None:
+            self.scope.insist()
+        if not self._is_cancelled:
+            self._cancel()
 
     def stop(self) -> None:
         """End the time limit: nothing is cancelled because of this attempt any more."""
@@ -220,8 +267,8 @@ class ClaimedJob:
         reason = self.aborted_by
         if reason is None or self.lease is Lease.SETTLED:
             return error
-        if isinstance(reason, Interrupted) and not issubclass(type(error), asyncio.CancelledError):
-            # The handler finished by itself.
+        # A query that is cancelled during a fetch or a commit fails with the driver's own error.
+        if not (self.was_interrupted or issubclass(type(error), Error)):
             return error
         if reason.__traceback__ is None and error is not None:
             reason.__traceback__ = error.__traceback__
@@ -254,7 +301,15 @@ class ClaimedJob:
         if (task := self.task) is not None:
             # Its loop may just have been closed.
             with suppress(RuntimeError):
-                task.get_loop().call_soon_threadsafe(task.cancel)
+                task.get_loop().call_soon_threadsafe(self._cancel_on_loop, task)
+
+    def _cancel_on_loop(self, task: asyncio.Task[Any]) -> None:
+        # Checked here, because a handler that blocked the loop may have finished meanwhile.
+        if self.task is task and not self._is_cancelled:
+            self._is_cancelled = self._interruption is not None
+            if self._interruption is not None:
+                self._interruption.has_struck = True
+            task.cancel()
 
 
 class AttemptResult(NamedTuple):

@@ -94,7 +94,7 @@ class Claimer:
 
     def run(self, submit: Submit) -> None:
         """Poll until the worker stops, and pass each leased job to `submit`."""
-        db = WorkerConnection(self._context.alias, "claimer")
+        db = WorkerConnection(self._context.alias, self._context.shared)
         while not self._context.is_stopping:
             self._poll(db, submit)
         db.close()

@@ -121,7 +121,7 @@ class Completer:
 
     def run(self) -> None:
         """Settle one group after the other."""
-        db = WorkerConnection(self._alias, "completer")
+        db = WorkerConnection(self._alias, self._context.shared)
         self._writer.skips_locked = True
         while not self._abandoned.is_set() and (self._locked or not self._stopping):
             if group := self._group():

@@ -15,6 +15,7 @@ from .execution.handlers import Handlers
 from .lanes import LaneCache, LaneReader, Lanes, PausedQueues, Watermarks
 from .options import WorkerOptions
 from .peers import Peers
+from .runtime.connection import SharedConnection
 from .runtime.threads import Waker
 
 logger = logging.getLogger("django_nobroker")
@@ -36,11 +37,12 @@ class Context:
         self.options = options
         self.handlers = handlers
         self.queue_options = queue_options
-        # Ends the claimer's wait for work, and the main thread's wait for a stop.
+        # Ends the claimer's wait for work, and the watcher's wait for a stop.
         self.work_event = Waker()
         self.stop_event = Waker()
         self.claimed_jobs = ClaimedJobs(options.concurrency, self.work_event.wake)
         self.counters = Counters()
+        self.shared = SharedConnection(alias)
         self.peers = Peers()
         self.watermarks = Watermarks()
         self.paused = PausedQueues(alias)
@@ -57,6 +59,8 @@ class Context:
         # Whether to exit immediately, even if jobs are running.
         self.is_aborting = False
         self.on_beat: Callable[[float, bool], None] = lambda patience, retiring: None
+        # Whether a supervisor replaces this process when it exits.
+        self.is_supervised = False
         self.crashed_by: BaseException | None = None
 
     def poll_now(self, lanes: Sequence[Lane] = ()) -> None:
@@ -73,10 +77,14 @@ class Context:
         self.work_event.wake()
         self.stop_event.wake()
 
-    def crash(self, error: BaseException) -> None:
-        """End the worker because one of its threads died: its leases are renewed no more."""
+    def fail(self, error: BaseException) -> None:
+        """Exit now, and have `Worker.run` raise this error. Safe in a signal handler."""
         if self.crashed_by is None:
             self.crashed_by = error
         self.stop(at_once=True)
+
+    def crash(self, error: BaseException) -> None:
+        """End the worker because one of its threads died: its leases are renewed no more."""
+        self.fail(error)
         # Last, as the log may be what failed.
         logger.critical("A worker thread crashed: %s: %s", type(error).__name__, error)

@@ -11,7 +11,7 @@ import logging
 import random
 import secrets
 import threading
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from typing import Any
 
 from django.db import Error, connections
@@ -21,7 +21,7 @@ from ..clock import monotonic
 from ..transitions import lane_of
 from .context import Context
 from .peers import Peers, PendingNotifications
-from .runtime.connection import QueryTimeout, discard, one_line
+from .runtime.connection import QueryTimeout, SharedConnection, discard, one_line
 from .runtime.watchdog import note_step
 
 logger = logging.getLogger("django_nobroker")
@@ -63,9 +63,11 @@ class Listener(BaseListener):
         alias: str,
         pending: PendingNotifications,
         woken: Callable[[Sequence[sql.Lane]], None],
+        shared: SharedConnection | None = None,
     ) -> None:
         super().__init__()
         self._alias = alias
+        self._shared = shared or SharedConnection(alias)
         self._pending = pending
         self._woken = woken
         self._query_timeout = QueryTimeout()
@@ -82,8 +84,7 @@ class Listener(BaseListener):
                 self._stopped.wait(self._pause * random.uniform(0.5, 1.0))
 
     def _listen(self) -> None:
-        connection = connections[self._alias]
-        with self._query_timeout.on(connection):
+        with self._connection() as connection:
             session = sql.dialect(connection).listen(connection)
         try:
             is_working = not session.is_shared and self._probe(session)
@@ -119,9 +120,8 @@ class Listener(BaseListener):
         """Return whether a test notification arrives, sent on a connection like any other."""
         # No queue has such a name.
         token = f"?{secrets.token_hex(8)}"
-        connection = connections[self._alias]
         try:
-            with self._query_timeout.on(connection):
+            with self._connection() as connection:
                 sql.dialect(connection).notify(connection, [token])
         finally:
             discard(self._alias)
@@ -130,6 +130,12 @@ class Listener(BaseListener):
             if token in session.wait(PROBE_TIMEOUT / 10):
                 return True
         return self._stopped.is_set()
+
+    @contextlib.contextmanager
+    def _connection(self) -> Iterator[Any]:
+        """Provide an ordinary connection beside the one that listens."""
+        with self._shared.borrow(), self._query_timeout.on(connections[self._alias]):
+            yield connections[self._alias]
 
     def _lose(self, error: Error) -> None:
         discard(self._alias)
@@ -199,7 +205,7 @@ def choose_listener(context: Context) -> BaseListener:
     dialect = sql.dialect(connection)
     if dialect.can_listen(connection) and conf.current().notify:
         pending = PendingNotifications(context.options.serves, context.peers)
-        return Listener(context.alias, pending, context.poll_now)
+        return Listener(context.alias, pending, context.poll_now, context.shared)
     if dialect.has_data_version:
         claimed_jobs, peers = context.claimed_jobs, context.peers
         return Watcher(

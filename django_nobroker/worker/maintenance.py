@@ -20,13 +20,15 @@ from .. import conf, sql, tasks, transitions
 from ..clock import Ahead, Now, monotonic
 from ..events import Event
 from ..events.counters import forget_minutes
+from ..exceptions import Terminated
 from ..logs import about
 from ..models import GONE_AFTER, HEARTBEAT_EVERY, Schedule, WorkerProcess
 from ..reports.reasons import LONG_RUN
 from ..sql import formats
 from ..tasks.databases import is_same_database, job_databases
 from ..tasks.periodic import load_tasks, wanted
-from ..transitions import expiry, periodic, settle
+from ..transitions import expiry, periodic, settle, termination
+from ..transitions.operate import BATCH
 from .claimed import ClaimedJob, Lease, Phase
 from .context import Context
 from .dispatcher import SignalDispatcher
@@ -62,11 +64,12 @@ class Maintenance:
         # The last value of `PausedQueues.refusal`, so that only changes are logged.
         self._refusal: str | None = None
         self._long_running: set[ClaimedJob] = set()
-        self.db = WorkerConnection(context.alias, "maintenance")
+        self.db = WorkerConnection(context.alias, context.shared)
         self.reap = Reap(context, self.db, dispatcher)
         self.schedules = RunSchedules(context, self.db, dispatcher)
         self.tasks = (
             self.reap,
+            Terminate(context, self.db),
             CancelExpired(context, self.db),
             GiveWay(context, self.db),
             Prune(context, self.db),
@@ -367,6 +370,30 @@ class Reap(MaintenanceTask):
         now = monotonic()
         timeouts = visibility_timeouts(self.context)
         self.outage_ended |= {timeout: now for timeout in timeouts if timeout <= seconds}
+
+
+class Terminate(MaintenanceTask):
+    """Stops the handlers of jobs that were cancelled with `terminate`. Short jobs cost no query."""
+
+    every = 0.5
+
+    @property
+    def interval(self) -> float:
+        return self.every
+
+    def run(self) -> None:
+        running = [
+            claimed
+            for claimed in self.context.claimed_jobs.all()
+            if claimed.phase is Phase.RUNNING and claimed.elapsed > self.every
+        ]
+        for start in range(0, len(running), BATCH):
+            batch = running[start : start + BATCH]
+            jobs = [claimed.job for claimed in batch]
+            keys = self.db.run(partial(termination.requested, self.context.alias, jobs))
+            for claimed in batch:
+                if claimed.key in keys and claimed.abort(Terminated(termination.REASON)):
+                    claimed.lose()
 
 
 class Prune(MaintenanceTask):

@@ -54,9 +54,7 @@ class InterruptTests(Quiet, TransactionTestCase):
     def test_worker_leaves_no_session_waiting_for_a_lock(self):
         def wait():
             with suppress(Unreachable):
-                WorkerConnection("default", "test").run(
-                    lambda: execute("SELECT pg_advisory_xact_lock(1)")
-                )
+                WorkerConnection("default").run(lambda: execute("SELECT pg_advisory_xact_lock(1)"))
 
         waiting = (
             "SELECT 1 FROM pg_stat_activity"

@@ -29,7 +29,7 @@ from ...models import QueueControl
 from ...reports import figures
 from ...reports.figures import counted, number
 from ...reports.states import stored_as
-from ..operations import CANCEL, DISCARD, RERUN, RETRY, RUN_NOW, SKIP, Operation
+from ..operations import CANCEL, DISCARD, RERUN, RETRY, RUN_NOW, SKIP, TERMINATE, Operation
 
 FIELD = "plan"
 SALT = "django_nobroker.admin.plans"
@@ -121,6 +121,12 @@ def run_now(pages: Any, request: HttpRequest, jobs: Any) -> HttpResponse | None:
 def cancel(pages: Any, request: HttpRequest, jobs: Any) -> HttpResponse | None:
     """ready, leased -> cancelled."""
     return act(pages, request, jobs, CANCEL)
+
+
+@admin.action(description=gettext_lazy("Cancel and stop selected jobs"), permissions=["cancel"])
+def terminate(pages: Any, request: HttpRequest, jobs: Any) -> HttpResponse | None:
+    """Cancel jobs, and interrupt those that are running."""
+    return act(pages, request, jobs, TERMINATE)
 
 
 @admin.action(description=gettext_lazy("Skip selected jobs"), permissions=["cancel"])

@@ -21,12 +21,24 @@ from ...reports import steps
 from ...reports.access import may
 from ...reports.figures import counted
 from ...reports.states import status_of
-from ..operations import CANCEL, DISCARD, PRIORITY, RERUN, RESTART, RETRY, RUN_NOW, SKIP, Operation
+from ..operations import (
+    CANCEL,
+    DISCARD,
+    PRIORITY,
+    RERUN,
+    RESTART,
+    RETRY,
+    RUN_NOW,
+    SKIP,
+    TERMINATE,
+    Operation,
+)
 from ..pages import choose_again
 from .base import BaseJobPage
 
 OPERATIONS = {
-    each.name: each for each in (RETRY, RESTART, RERUN, RUN_NOW, PRIORITY, SKIP, CANCEL, DISCARD)
+    each.name: each
+    for each in (RETRY, RESTART, RERUN, RUN_NOW, PRIORITY, SKIP, CANCEL, TERMINATE, DISCARD)
 }
 
 
@@ -39,6 +51,7 @@ def offered(request: HttpRequest, job: Any) -> list[Operation]:
         for operation in OPERATIONS.values()
         if job.state in operation.states
         and may(request, operation.permission)
+        and (operation is not TERMINATE or job.state == State.LEASED)
         and not (is_due and operation is RUN_NOW)
         and (operation is not RESTART or job.steps.db_manager(job._state.db).exists())
         and (operation is not SKIP or _is_skippable(job))

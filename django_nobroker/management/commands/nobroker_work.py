@@ -12,6 +12,9 @@ import threading
 import time
 import traceback
 from argparse import ArgumentParser, ArgumentTypeError
+from collections.abc import Callable
+from contextvars import copy_context
+from functools import partial
 from typing import Any, NoReturn, TextIO
 
 from django.conf import settings
@@ -32,8 +35,9 @@ from django_nobroker.management.database import (
 )
 from django_nobroker.reports import stats
 from django_nobroker.worker import Worker, WorkerOptions, WorkerStats
+from django_nobroker.worker.preload import preload
 from django_nobroker.worker.runtime import sessions, system
-from django_nobroker.worker.runtime.process import exit_on_signals, raise_gc_threshold
+from django_nobroker.worker.runtime.process import exit_on_signals
 from django_nobroker.worker.runtime.supervisor import Parent, Supervisor
 
 logger = logging.getLogger("django_nobroker")
@@ -118,6 +122,12 @@ class Command(BaseCommand):
             "available CPU. Default: one worker, in this process.",
         )
         add(
+            "--preload",
+            action="store_true",
+            help="Load the project once and fork the worker processes, which then share memory "
+            "and start at once. Implies --processes 1.",
+        )
+        add(
             "--reload",
             action="store_true",
             help="Restart when the code changes. For development.",
@@ -126,6 +136,7 @@ class Command(BaseCommand):
         add_database(parser)
 
     def execute(self, *args: Any, **options: Any) -> str | None:
+        self._unsilenced = copy_context()
         # Each query of the start-up checks would be a trace of its own.
         with telemetry.silence():
             return super().execute(*args, **options)
@@ -138,8 +149,11 @@ class Command(BaseCommand):
             autoreload.run_with_reloader(self._work_until_reload, **options)
             return
         parent = Parent.of_this_process()
-        if parent is None and options["processes"] is not None:
+        if parent is None and (options["processes"] is not None or options["preload"]):
             self._supervise(options)
+        self._serve(options, parent)
+
+    def _serve(self, options: dict[str, Any], parent: Parent | None) -> None:
         if self._is_program:
             exit_on_signals()
         try:
@@ -152,7 +166,7 @@ class Command(BaseCommand):
 
     def _work(self, worker: Worker, parent: Parent | None, verbosity: int) -> None:
         if parent is not None:
-            worker.on_beat = parent.heartbeat
+            worker.on_beat, worker.is_supervised = parent.heartbeat, True
             parent.watch(worker.stop)
         require_database(worker.alias)
         warn_of_unknown_queues(worker)
@@ -162,14 +176,8 @@ class Command(BaseCommand):
         worker.on_start = lambda: self._announce(worker, verbosity)
         # A restart of --reload ends the process while the worker is on another thread.
         atexit.register(stop_and_wait, worker)
-        done = self._run(worker)
+        done = self._run(worker, verbosity)
         atexit.unregister(stop_and_wait)
-        if verbosity:
-            told = ", ".join(f"{name.replace('_', ' ')} {n}" for name, n in done._asdict().items())
-            # A handler may have closed it.
-            with contextlib.suppress(OSError, ValueError):
-                self.stdout.write(f"Worker {worker.identity} ended: {told}.")
-        self._leave_behind(worker, STUCK if worker.limit_was_ignored else 0)
         if parent is not None and not done.leased:
             check_memory(worker.options)
 
@@ -187,6 +195,8 @@ class Command(BaseCommand):
     def _check_reload(self, options: dict[str, Any]) -> None:
         if options["processes"] is not None:
             raise CommandError("--reload supports only one process.", returncode=BAD_USAGE)
+        if options["preload"]:
+            raise CommandError("--reload cannot be combined with --preload.", returncode=BAD_USAGE)
         if not (settings.DEBUG or sys.stderr.isatty()):
             raise CommandError(
                 "--reload is for development, in a terminal or with DEBUG = True. In production, "
@@ -201,39 +211,60 @@ class Command(BaseCommand):
     def _supervise(self, options: dict[str, Any]) -> NoReturn:
         """Run the worker in several processes, and end with their exit code."""
         if not self._is_program or not hasattr(os, "fork"):
+            option = "--preload" if options["preload"] else "--processes"
             raise CommandError(
-                "--processes works only from a shell on Linux or macOS. On Windows, start "
-                "several workers instead.",
+                f"{option} works only from a shell on Linux or macOS, where a process can fork. "
+                "Elsewhere, start several workers instead.",
                 returncode=BAD_USAGE,
             )
         finite = options["burst"] or options["idle_timeout"] is not None
-        sys.exit(
-            Supervisor(options["processes"], finite=finite, max_time=options["max_time"]).run()
+        supervisor = Supervisor(
+            options["processes"] or 1, finite=finite, max_time=options["max_time"]
         )
+        if options["preload"]:
+            exit_on_signals()
+            try:
+                preload(self._options(options, None), options["handler"])
+            except (QueueError, ImproperlyConfigured, ImportError) as error:
+                raise CommandError(str(error), returncode=BAD_USAGE) from error
+            supervisor.fork_into = partial(self._serve, options)
+        sys.exit(supervisor.run())
 
-    def _run(self, worker: Worker) -> WorkerStats:
+    def _run(self, worker: Worker, verbosity: int) -> WorkerStats:
         # Children that no job started, such as those of an entrypoint script.
         self._inherited = system.children()
+        leave_behind = partial(self._leave_behind, worker, verbosity)
         if self._is_program:
-            raise_gc_threshold()
             keep_open(sys.stdout, sys.stderr)
-            worker.on_standstill = leave_soon
+            worker.on_standstill, worker.on_stuck = leave_soon, leave_behind
         try:
-            return worker.run()
-        except Standstill:
-            if self._is_program:
-                leave(STOOD_STILL, self._inherited)
+            done = self._unsilenced.copy().run(worker.run)
+        except BaseException as error:
+            if self._is_program and (worker.gave_up or isinstance(error, Standstill)):
+                leave_behind(None, error)
             raise
-        except BaseException:
-            if worker.gave_up:
-                traceback.print_exc()
-                self._leave_behind(worker, 1)
-            raise
+        if self._is_program and worker.gave_up:
+            leave_behind(done, None)
+        self._report(worker, verbosity, done)
+        return done
 
-    def _leave_behind(self, worker: Worker, code: int) -> None:
-        """Exit now if the process would otherwise wait for abandoned handlers."""
-        if worker.gave_up and self._is_program:
-            leave(code, self._inherited)
+    def _report(self, worker: Worker, verbosity: int, done: WorkerStats | None) -> None:
+        if verbosity and done:
+            told = ", ".join(f"{name.replace('_', ' ')} {n}" for name, n in done._asdict().items())
+            # A handler may have closed it.
+            with contextlib.suppress(OSError, ValueError):
+                self.stdout.write(f"Worker {worker.identity} ended: {told}.")
+
+    def _leave_behind(
+        self, worker: Worker, verbosity: int, done: WorkerStats | None, error: BaseException | None
+    ) -> NoReturn:
+        """Exit now, because the process would otherwise wait for abandoned handlers."""
+        if isinstance(error, Standstill):
+            leave(STOOD_STILL, self._inherited)
+        if error is not None:
+            leave(1, self._inherited, partial(traceback.print_exception, error))
+        report = partial(self._report, worker, verbosity, done)
+        leave(STUCK if worker.limit_was_ignored else 0, self._inherited, report)
 
     @property
     def _is_program(self) -> bool:
@@ -362,11 +393,12 @@ def flush_output() -> None:
             stream.flush()
 
 
-def leave(code: int, spare: set[int]) -> NoReturn:
+def leave(code: int, spare: set[int], last_words: Callable[[], None] = lambda: None) -> NoReturn:
     """Exit without waiting for running handlers, and stop their statements and subprocesses."""
     # The process may have run out of threads.
     with contextlib.suppress(RuntimeError):
         # With a time limit: a job that hangs in a log handler or in print() holds its lock.
+        sql.call_all([last_words])
         sql.call_all([flush_output, logging.shutdown, events.flush], telemetry.FLUSH_WITHIN)
         # Last, so that no handler gets to start others.
         sql.call_all(session.cancel for session in sessions.all_open().values())
@@ -374,5 +406,5 @@ def leave(code: int, spare: set[int]) -> NoReturn:
         with contextlib.suppress(OSError):
             # Daemons have their own session.
             if os.getsid(pid) == os.getsid(0):
-                system.kill_trees([pid])
+                system.kill(system.freeze_trees([pid]))
     os._exit(code)

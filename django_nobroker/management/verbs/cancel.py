@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from argparse import ArgumentParser
+from functools import partial
 from typing import Any
 
 from django_nobroker import transitions
@@ -15,27 +16,36 @@ from django_nobroker.management.selecting import (
     whole_batch,
 )
 from django_nobroker.models import UNFINISHED, Batch
+from django_nobroker.transitions import termination
 
 
 class Command(Verb):
     """Select, ask, cancel."""
 
     help = (
-        "Cancels waiting or running jobs by ID, key or filter. A running async job is stopped "
-        "when its lease is next renewed. A running synchronous job finishes, but its result "
-        "is discarded. With --batch alone, the jobs that wait for the batch are cancelled too."
+        "Cancels waiting or running jobs by ID, key or filter. Without --terminate, a running "
+        "synchronous job finishes, but its result is discarded. With --batch alone, the jobs that "
+        "wait for the batch are cancelled too."
     )
 
     def add_options(self, parser: ArgumentParser) -> None:
         parser.add_argument("jobs", nargs="*", metavar="ID", help="Job IDs or keys.")
+        parser.add_argument(
+            "--terminate", action="store_true", help="Also stop running jobs, as a time limit does."
+        )
         add_filters(parser)
         add_yes(parser)
 
     def run(self, alias: str, options: dict[str, Any]) -> None:
+        terminate = options["terminate"]
         if batch := whole_batch(alias, options):
             question = "Cancel the batch {} and all jobs that wait for it?"
-            change_batch(self, batch, Batch.cancel, question, "cancelled")
+            change = partial(Batch.cancel, terminate=terminate)
+            change_batch(self, batch, change, question, "cancelled")
             return
         jobs = chosen_jobs(self, alias, options)
-        waiting = jobs.filter(state__in=UNFINISHED)
-        self.change_all(waiting, transitions.cancel, "Cancel {}?", "cancelled", "job")
+        if terminate and options["jobs"]:
+            # A job that was cancelled without this option may still be running.
+            termination.request(jobs)
+        cancel = partial(transitions.cancel, terminate=terminate)
+        self.change_all(jobs.filter(state__in=UNFINISHED), cancel, "Cancel {}?", "cancelled", "job")

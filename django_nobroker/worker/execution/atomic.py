@@ -109,6 +109,9 @@ def _call(alias: str, claimed: ClaimedJob, call: Callable[[], Any]) -> None:
     with sql.dialect(connections[alias]).same_transaction(connections[alias]):
         depth = compat.atomic_depth(connections[alias])
         claimed.result = claimed.handler.stored(claimed, call())
+        if claimed.was_interrupted and claimed.aborted_by is not None:
+            # The handler, or a library, has swallowed the exception. Its work may be incomplete.
+            raise claimed.aborted_by
         if compat.atomic_depth(connections[alias]) > depth:
             # Ours would never be committed.
             raise transaction.TransactionManagementError(

@@ -58,6 +58,9 @@ class WorkerCheckpoints(Checkpoints):
     @contextmanager
     def atomic(self) -> Iterator[None]:
         claimed, connection = self._claimed, connections[self.alias]
+        # Not in save(), which must record work that was finished late.
+        if claimed.scope is not None and not claimed.handler.is_async:
+            claimed.scope.runner.raise_pending()
         try:
             with write_turn(self.alias), transaction.atomic(using=self.alias):
                 self._suspend_if_over()
@@ -100,7 +103,11 @@ class WorkerCheckpoints(Checkpoints):
         claimed = self._claimed
         if self._suspension is not None:
             raise self._suspension
-        if claimed.aborted_by or claimed.lease is Lease.LOST or claimed.phase is not Phase.RUNNING:
+        if (
+            claimed.was_interrupted
+            or claimed.lease is Lease.LOST
+            or claimed.phase is not Phase.RUNNING
+        ):
             self.suspend(0)
 
     @contextmanager

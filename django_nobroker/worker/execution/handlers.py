@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import inspect
 import logging
+import operator
 from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
@@ -23,6 +24,7 @@ from ...clock import monotonic
 from ...exceptions import HandlerNotFound, NotATask, QueueError, SerializationError, UnknownTask
 from ...gates import FOR_PAYLOADS
 from ...integrations import adapters
+from ...interrupts import Limits
 from ...models import Job
 from ...policies import Policy, policy_of
 from ...tasks import calls, typed
@@ -57,6 +59,8 @@ ALWAYS_FITS = 500
 # At most this many unknown paths are remembered: rows can name any number.
 MAX_UNKNOWN = 1000
 
+Importer = Callable[[Callable[[], Any]], Any]
+
 
 @dataclass(eq=False)
 class Handler:
@@ -68,6 +72,7 @@ class Handler:
     policy: Policy = field(default_factory=Policy)
     # Serial handlers share one thread, whatever the concurrency.
     serial: bool = False
+    limits: Limits = field(default_factory=Limits)
 
     def prepare_thread(self) -> None:
         """Create what must outlive the attempt's context."""
@@ -115,7 +120,9 @@ class Handlers:
         self._missing: dict[str, float] = {}
         self._wanted: set[str] = set()
         self._logged: set[str] = set()
-        self.tasks = Tasks()
+        # Calls a function that imports the project's code, which may need the main thread.
+        self.importer: Importer = operator.call
+        self.tasks = Tasks(lambda load: self.importer(load))
 
     def of_queue(self, queue: str) -> Handler | None:
         """Return what runs the payload jobs of a queue, or None: then they are not leased."""
@@ -158,7 +165,7 @@ class Handlers:
         if path is None:
             return None
         try:
-            self._found[queue] = Handler.of(path)
+            self._found[queue] = self.importer(partial(Handler.of, path))
         except (Exception, SystemExit) as error:
             # A module may raise anything while it is imported. Only the jobs of this queue wait.
             if first:
@@ -343,7 +350,8 @@ class NoHandler(Handler):
 class Tasks:
     """The tasks that a worker has met, each imported when the first of its jobs is leased."""
 
-    def __init__(self) -> None:
+    def __init__(self, importer: Importer = operator.call) -> None:
+        self._importer = importer
         self._found: dict[str, TaskHandler] = {}
         # Why a path could not be imported, and until when it is not tried again.
         self._unknown: dict[str, tuple[str, float]] = {}
@@ -387,7 +395,7 @@ class Tasks:
         if known is not None and monotonic() < until:
             raise UnknownTask(known)
         try:
-            task = tasks.find(path)
+            task = self._importer(partial(tasks.find, path))
         except UnknownTask as error:
             self._note_unknown(path, error, until=monotonic() + TRY_TASK_AGAIN)
             raise

@@ -8,12 +8,9 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from contextlib import contextmanager
-from contextvars import copy_context
-from decimal import DefaultContext, setcontext
 from typing import Any
 
 from django.db import connections
-from django.utils import timezone, translation
 
 from ... import sql
 from ..claimed import AttemptResult, ClaimedJob
@@ -23,7 +20,7 @@ from ..context import Context
 from ..dispatcher import SignalDispatcher
 from ..maintenance import Maintenance
 from ..runtime.connection import WorkerConnection
-from .pipeline import run_attempt
+from .pipeline import neutral_context, run_attempt
 
 
 class Inline:
@@ -44,7 +41,7 @@ class Inline:
         self._dispatcher = dispatcher
         dispatcher.threaded = False
         self._maintenance = maintenance
-        self._db = WorkerConnection(context.alias, "worker")
+        self._db = WorkerConnection(context.alias)
 
     def run(self) -> None:
         """Work until stopped."""
@@ -73,13 +70,8 @@ class Inline:
     def _run(self, claimed: ClaimedJob) -> None:
         if not claimed.begin():
             return
-        # As on the threads of a worker, which know nothing of the request that a test has made.
-        context = copy_context()
-        context.run(translation.deactivate)
-        context.run(timezone.deactivate)
-        context.run(setcontext, DefaultContext.copy())
         with protect_transaction(self._db.alias):
-            ended = context.run(run_attempt, claimed)
+            ended = neutral_context().run(run_attempt, claimed)
         group: list[AttemptResult] = []
         self._claimed_jobs.finish(ended, group.append)
         self._completer.settle_group(group, self._db)

@@ -7,12 +7,15 @@ and time limits act on the connections that the handler's queries use.
 from __future__ import annotations
 
 import asyncio
+import atexit
 import logging
 import sys
 import threading
+import traceback
+import warnings
 from collections.abc import Awaitable, Callable
-from concurrent.futures import Executor, ThreadPoolExecutor
-from contextlib import suppress
+from concurrent.futures import Executor, Future, ThreadPoolExecutor
+from contextlib import closing, suppress
 from functools import partial
 from typing import Any
 
@@ -21,10 +24,10 @@ from asgiref.sync import async_to_sync
 
 from ... import compat
 from ...exceptions import QueueError
+from ...interrupts import interruptible
 from ...outcomes import Snooze
 from ..claimed import ClaimedJob, Fault, Phase
-from ..runtime import system
-from ..runtime.scope import track_loop
+from ..runtime import scope, system
 from ..runtime.sessions import Sessions
 from ..runtime.threads import WorkerThread
 
@@ -40,7 +43,7 @@ def has_gevent() -> bool:
 def run_function(call: Callable[[], Any]) -> Any:
     """Call a job's sync code. It may leave a loop running on this thread, as Playwright does."""
     try:
-        return call()
+        return interruptible(call)
     finally:
         compat.forget_running_loop()
 
@@ -67,6 +70,11 @@ async def _await(
         asyncio.current_task(),
         threading.get_ident() if claimed.on_loop else runner,
     )
+    scope.current.set(claimed.scope)
+    own_loop = None
+    if claimed.scope is not None and not claimed.on_loop:
+        asyncio.get_running_loop().set_default_executor(JobExecutor())
+        own_loop = claimed.scope.enter(Sessions.of_this_thread())
     try:
         if claimed.phase is not Phase.RUNNING and not claimed.begin():
             # The job is released. This only unwinds the middleware.
@@ -77,26 +85,72 @@ async def _await(
         return None, error
     finally:
         claimed.task, claimed.thread = None, runner
+        if claimed.scope is not None and own_loop is not None:
+            claimed.scope.leave(own_loop)
 
 
-def _run_on_shared_thread(call: Callable[[], Any]) -> Any:
-    with Sessions.of_this_thread():
-        return call()
+class JobExecutor(ThreadPoolExecutor):
+    """Runs blocking calls, such as those of to_thread(), as part of the attempt that makes them."""
+
+    def __init__(self, threads: int | None = None) -> None:
+        super().__init__(threads, "nobroker-executor")
+
+    def submit(self, fn: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Future[Any]:
+        return super().submit(self._run, scope.current.get(), partial(fn, *args, **kwargs))
+
+    @staticmethod
+    def _run(attempt: scope.Scope | None, call: Callable[[], Any]) -> Any:
+        with (sessions := Sessions.of_this_thread()):
+            if attempt is None:
+                return call()
+            thread = attempt.enter(sessions)
+            try:
+                return interruptible(call)
+            finally:
+                attempt.leave(thread)
+
+
+class _JobLoopMixin:
+    """Attributes sync_to_async() calls and subprocesses to the attempts that start them."""
+
+    # Runs the sync_to_async() calls of tasks that have outlived their job, and so its thread.
+    background: JobExecutor
+
+    def run_in_executor(self, executor: Executor | None, func: Any, *args: Any) -> Any:
+        run = super().run_in_executor  # type: ignore[misc]
+        if not isinstance(executor, CurrentThreadExecutor):
+            return run(executor, func, *args)
+        with suppress(RuntimeError):  # The job has ended.
+            attempt = scope.current.get()
+            if attempt and (pending := attempt.runner.pending) and pending.has_struck:
+                # The exception is for the call that is under way. Later ones clean up.
+                executor.submit(attempt.runner.disarm)
+            return run(executor, func, *args)
+        return run(self.background, func, *args)
+
+    async def subprocess_exec(self, *args: Any, **kwargs: Any) -> Any:
+        return self._note(*await super().subprocess_exec(*args, **kwargs))  # type: ignore[misc]
+
+    async def subprocess_shell(self, *args: Any, **kwargs: Any) -> Any:
+        return self._note(*await super().subprocess_shell(*args, **kwargs))  # type: ignore[misc]
+
+    def _note(self, transport: Any, protocol: Any) -> Any:
+        if attempt := scope.current.get():
+            attempt.pids.add(transport.get_pid())
+        return transport, protocol
 
 
 class EventLoop:
     """The loop that a worker's async handlers share, so that they can share clients and pools."""
 
     def __init__(self, crash: Callable[[BaseException], None], concurrency: int) -> None:
-        self._loop = asyncio.new_event_loop()
-        track_loop(self._loop)
+        # The project may have chosen another kind of loop, such as uvloop's.
+        with closing(asyncio.new_event_loop()) as sample:
+            self._loop = type("JobLoop", (_JobLoopMixin, type(sample)), {})()
         # More threads than asyncio's default, so that jobs that hang in one don't starve the rest.
         threads = min(32, system.cpu_count() + 4) + min(32, concurrency)
-        self._loop.set_default_executor(ThreadPoolExecutor(threads, "asyncio"))
-        # Runs the sync_to_async() calls of tasks that have outlived their job, and so its thread.
-        self._background = ThreadPoolExecutor(1, "nobroker-background")
-        loop: Any = self._loop
-        loop.run_in_executor = partial(self._run_in_executor, loop.run_in_executor)
+        self._loop.set_default_executor(JobExecutor(threads))
+        self._loop.background = JobExecutor(1)
         self._is_stopping = False
         self._thread = WorkerThread("nobroker-loop", self._run, crash)
         running = threading.Event()
@@ -115,18 +169,11 @@ class EventLoop:
         """Stop the loop, and wait up to `timeout` seconds for its thread."""
         self._loop.call_soon_threadsafe(self._stop)
         self._thread.join(timeout)
-        self._background.shutdown(wait=False)
+        self._loop.background.shutdown(wait=False)
 
-    def _run_in_executor(
-        self, run: Callable[..., Any], executor: Executor | None, func: Any, *args: Any
-    ) -> Any:
-        if isinstance(executor, CurrentThreadExecutor):
-            with suppress(RuntimeError):  # The job has ended.
-                return run(executor, func, *args)
-            executor = self._background
-        elif executor is not None:
-            return run(executor, func, *args)
-        return run(executor, _run_on_shared_thread, partial(func, *args))
+    def tasks(self) -> set[asyncio.Task[Any]]:
+        """Return the tasks that have not finished."""
+        return asyncio.all_tasks(self._loop)
 
     def _stop(self) -> None:
         self._is_stopping = True
@@ -145,3 +192,39 @@ class EventLoop:
         self._loop.run_until_complete(self._loop.shutdown_asyncgens())
         if not asyncio.all_tasks(self._loop):
             self._loop.close()
+
+
+class ScriptLoop:
+    """Keeps asyncio.get_event_loop() working on the main thread, whatever earlier jobs did."""
+
+    # Outlives the worker, because the program may go on using it.
+    _loop: asyncio.AbstractEventLoop | None = None
+
+    def __init__(self) -> None:
+        with warnings.catch_warnings(action="ignore", category=DeprecationWarning):
+            self.restore(None)
+
+    @classmethod
+    def restore(cls, error: BaseException | None) -> None:
+        """Make an open loop the current one. `error` is what the last job has raised."""
+        for frame, _ in traceback.walk_tb(error.__traceback__) if error is not None else ():
+            if frame.f_code is asyncio.BaseEventLoop.run_until_complete.__code__:
+                # Otherwise, the job's coroutine would go on when another job runs the loop.
+                with suppress(KeyError, AttributeError, RuntimeError):
+                    frame.f_locals["future"].cancel()
+        try:
+            current = asyncio.get_event_loop()
+        except RuntimeError:
+            current = None
+        if current is not None and not current.is_closed():
+            cls._loop = current
+            return
+        if cls._loop is None or cls._loop.is_closed():
+            cls._loop = asyncio.new_event_loop()
+        asyncio.set_event_loop(cls._loop)
+
+
+@atexit.register
+def _close_script_loop() -> None:
+    if (loop := ScriptLoop._loop) is not None and not loop.is_running():
+        loop.close()

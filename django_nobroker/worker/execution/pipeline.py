@@ -12,11 +12,13 @@ import os
 import sys
 import threading
 from collections.abc import Callable
-from contextvars import copy_context
+from contextvars import Context, copy_context
+from decimal import DefaultContext, setcontext
 from functools import partial
 from typing import Any, NoReturn, cast
 
 from django.db import DEFAULT_DB_ALIAS, Error, connections
+from django.utils import timezone, translation
 
 from ...exceptions import QueueError
 from ...middleware import chain
@@ -34,7 +36,7 @@ UNREAD_PAUSE = 1.0
 
 def run_attempt(claimed: ClaimedJob, loop: EventLoop | None = None) -> AttemptResult:
     """Run a job that has begun. Never raises, whatever the handler or a middleware does."""
-    job, main_thread = claimed.job, threading.main_thread()
+    job, pid = claimed.job, os.getpid()
     claimed.thread = threading.get_ident()
     job.handler_name = claimed.handler.name
     job.checkpoints = WorkerCheckpoints(claimed)
@@ -42,18 +44,30 @@ def run_attempt(claimed: ClaimedJob, loop: EventLoop | None = None) -> AttemptRe
     claimed.handler.prepare_thread()
     # In a copy of the context, so that no other job finds its language, time zone or variables.
     error = copy_context().run(chain.run, job, partial(_attempt, claimed, loop))
-    if threading.main_thread() is not main_thread:
-        # The thread that forks becomes the main thread of the child.
+    if os.getpid() != pid:
         _exit_child(error)
-    if claimed.scope is not None and claimed.aborted_by is not None:
-        claimed.scope.join()
+    if (scope := claimed.scope) is not None and claimed.was_interrupted:
+        scope.join()
     claimed.stop()
+    if scope is not None:
+        scope.close()
     job.checkpoints = None
     if issubclass(type(error), Snooze):
         error = _pause_keys(claimed, cast(Snooze, error))
     if is_large:
         job.unload_payload()
-    return AttemptResult(claimed, claimed.final_error(error), claimed.elapsed)
+    return AttemptResult(
+        claimed, None if error is None else claimed.final_error(error), claimed.elapsed
+    )
+
+
+def neutral_context() -> Context:
+    """Return a copy of the context without the caller's language, time zone and precision."""
+    context = copy_context()
+    context.run(translation.deactivate)
+    context.run(timezone.deactivate)
+    context.run(setcontext, DefaultContext.copy())
+    return context
 
 
 def _attempt(claimed: ClaimedJob, loop: EventLoop | None) -> BaseException | None:

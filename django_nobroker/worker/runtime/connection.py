@@ -1,10 +1,8 @@
-"""The database connection of one worker thread: kept open, and replaced when it breaks.
-
-Limits how long the worker's own sessions wait for a response, regardless of OPTIONS.
+"""The worker's own database connections: kept open, and replaced when they break.
 
 After a failover an old connection may be neither answered nor reset, and its driver waits for many
-minutes. So the main thread watches each call. An overdue one is cancelled and its connection cut;
-it fails, and is repeated on a new connection.
+minutes. So the watcher times each call. An overdue one is cancelled and its connection cut; it
+fails, and is repeated on a new connection.
 """
 
 from __future__ import annotations
@@ -38,6 +36,8 @@ Result = TypeVar("Result")
 
 FIRST_PAUSE = 0.1
 LONGEST_PAUSE = 5.0
+# Seconds that a thread waits for a shared connection before it uses one of its own.
+SHARE_WAIT = 0.5
 # Errors of the statement, which another connection would not fix.
 STATEMENT_ERRORS = (IntegrityError, DataError, NotSupportedError)
 # On SQLite only one connection can write. The threads of a worker wait for this lock, which is
@@ -102,13 +102,58 @@ class Unreachable(Exception):
     """The database could not be used just now; the connection has been dropped."""
 
 
-class WorkerConnection:
-    """Runs the database work of one thread of a worker, on that thread's connection."""
+class SharedConnection:
+    """One connection for all the threads of a worker with one slot, which are rarely busy at once.
 
-    def __init__(self, alias: str, name: str) -> None:
+    A thread that would have to wait for long opens another, so that a claim or a commit that hangs
+    cannot keep leases from being renewed.
+    """
+
+    def __init__(self, alias: str) -> None:
+        self._alias = alias
+        self._connection: Any = None
+        self._lock = threading.RLock()
+
+    def start(self) -> None:
+        """Begin sharing. Until then, and after `close`, `borrow` does nothing."""
+        self._connection = sql.own_connection(self._alias)
+        self._connection.inc_thread_sharing()
+
+    @contextmanager
+    def borrow(self) -> Iterator[None]:
+        """Make it the calling thread's connection in this block, if it is free in time."""
+        if self._connection is None or not self._lock.acquire(timeout=SHARE_WAIT):
+            yield
+            return
+        own, shared = connections[self._alias], self._connection or connections[self._alias]
+        try:
+            if own is not shared and own.connection is not None and hasattr(_thread, "is_own"):
+                discard(self._alias)
+                own = connections[self._alias]
+            connections[self._alias] = shared
+            yield
+        finally:
+            if connections[self._alias] is not shared and self._connection is shared:
+                # It broke, and was discarded.
+                self.start()
+            connections[self._alias] = own
+            self._lock.release()
+
+    def close(self) -> None:
+        """Stop sharing, and close the connection unless a thread hangs on it."""
+        if self._connection is not None and self._lock.acquire(timeout=SHARE_WAIT):
+            shared, self._connection = self._connection, None
+            self._lock.release()
+            with suppress(Error):
+                shared.close()
+
+
+class WorkerConnection:
+    """Runs the database work of one thread of a worker, on its own or a shared connection."""
+
+    def __init__(self, alias: str, shared: SharedConnection | None = None) -> None:
         self.alias = alias
-        # The thread's name in log messages.
-        self.name = name
+        self._shared = shared or SharedConnection(alias)
         self._query_timeout = QueryTimeout()
         self._pause = 0.0
         self._down_since: float | None = None
@@ -119,6 +164,10 @@ class WorkerConnection:
         If the database is unusable, or conflicts for 10 seconds, drop the connection and raise
         Unreachable. Errors of the statement itself pass through.
         """
+        with self._shared.borrow():
+            return self._run(work)
+
+    def _run(self, work: Callable[[], Result]) -> Result:
         try:
             result = repeated(self.alias, lambda: self._once(work), tries=20, seconds=10)
         except Error as error:
@@ -134,11 +183,12 @@ class WorkerConnection:
 
     def accepts_writes(self, work: Callable[[], Result]) -> bool:
         """Return whether the database accepts a write; log nothing if it does not."""
-        try:
-            self._once(work)
-        except Error:
-            discard(self.alias)
-            return False
+        with self._shared.borrow():
+            try:
+                self._once(work)
+            except Error:
+                discard(self.alias)
+                return False
         return True
 
     @property
@@ -172,8 +222,7 @@ class WorkerConnection:
         if self._down_since is None:
             self._down_since = monotonic()
             logger.warning(
-                "The %s cannot use the database %r: %s. Retrying.",
-                self.name,
+                "The worker cannot use the database %r: %s. Retrying.",
                 self.alias,
                 one_line(error),
             )
@@ -189,8 +238,7 @@ class WorkerConnection:
     def _up(self) -> None:
         if self._down_since is not None:
             logger.warning(
-                "The %s reconnected to the database %r after %.1f s.",
-                self.name,
+                "The worker reconnected to the database %r after %.1f s.",
                 self.alias,
                 monotonic() - self._down_since,
             )
@@ -334,5 +382,5 @@ def cut_overdue() -> float:
             if wait.until < _watch.now and not wait.is_cut:
                 wait.is_cut = True
                 wait.timeout.note_cut()
-                threading.Thread(target=wait.cut, daemon=True).start()
+                threading.Thread(target=wait.cut, name="nobroker-cut", daemon=True).start()
         return _watch.now

@@ -5,61 +5,170 @@ A process that a job forks gets the original signal handlers and no open databas
 
 from __future__ import annotations
 
-import gc
 import os
 import signal
+import socket
 import sys
 import threading
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
-from functools import cache
+from contextlib import contextmanager, suppress
+from functools import cache, partial
+from types import FrameType
 from typing import Any
 
 from ... import compat, sql
 from . import sessions
 
+SignalHandler = Callable[[int, FrameType | None], None]
+
 STOP_SIGNALS = (signal.SIGINT, signal.SIGTERM)
+# Seconds of CPU time between two chances for other threads, once a job has used up its time limit.
+YIELD_EVERY = 0.01
+
 _original_handlers: dict[int, Any] = {}
-# The stop() of each worker that is running in this process.
-_workers: list[Callable[..., None]] = []
+_own_handlers: dict[int, Any] = {}
+# One for each worker that is running in this process.
+_workers: list[Signals] = []
 _forking = threading.local()
 # In a fork, the parent's connections. Their finalizers would end the parent's sessions.
 _inherited: list[object] = []
 
-# The threshold of the youngest generation: net allocations between two collections.
-YOUNG_OBJECTS = 20_000
-
 
 def exit_on_signals() -> None:
     """Make SIGINT and SIGTERM exit with code 0, until a worker installs its own handlers."""
-    _handle_signals(lambda number, frame: sys.exit(0))
+    for number in STOP_SIGNALS:
+        _install(number, lambda number, frame: sys.exit(0))
+
+
+def is_main_thread() -> bool:
+    """Return whether the caller is the thread that receives signals."""
+    return threading.current_thread() is threading.main_thread()
+
+
+def can_interrupt_this_thread() -> bool:
+    """Return whether `interrupt_main_thread` would reach the caller."""
+    return is_main_thread() and hasattr(signal, "pthread_kill")
+
+
+def interrupt_main_thread() -> None:
+    """Make the main thread call the handler given to `Signals.share_with_jobs`."""
+    # Hardly any program uses SIGURG, and it is harmless if a job has reset its handler.
+    signal.pthread_kill(threading.main_thread().ident or 0, signal.SIGURG)
+
+
+class Signals:
+    """The signal handlers of one worker. The first stop signal is graceful, the second is not."""
+
+    def __init__(self, stop: Callable[..., None]) -> None:
+        self._stop = stop
+        self._handlers: dict[int, Any] = {}
+        # Stop signals are counted in two ways, because a job can disable either.
+        self._handled = self._written = 0
+        self._sockets: tuple[socket.socket, socket.socket] | None = None
+        self._older_wakeup = -1
+        self._has_timer = False
+
+    def handle_stop_signals(self) -> None:
+        """Stop the worker at SIGINT and SIGTERM."""
+        for number in STOP_SIGNALS:
+            self._handle(number, self._on_stop_signal)
+
+    def share_with_jobs(
+        self, interrupt: SignalHandler, fail: Callable[[BaseException], None]
+    ) -> None:
+        """Prepare for jobs on the main thread, which may block there and install handlers."""
+        if self._handlers:
+            # Python's C-level handler writes here at once, whatever the main thread is doing.
+            self._sockets = socket.socketpair()
+            for end in self._sockets:
+                end.setblocking(False)
+            self._older_wakeup = self._set_wakeup()
+        for number in {*STOP_SIGNALS, signal.SIGALRM, signal.SIGPIPE} - self._handlers.keys():
+            if (handler := signal.getsignal(number)) is not None:
+                is_own = callable(handler) and number in STOP_SIGNALS
+                self._handle(number, partial(_pass_on, handler, fail) if is_own else handler)
+        self._handle(signal.SIGURG, interrupt)
+        self._handle(signal.SIGVTALRM, interrupt)
+
+    def yield_gil_after(self, seconds: float) -> None:
+        """Let other threads run now and then, once the process has used this much CPU time.
+
+        A regular expression never releases the GIL, but it does call signal handlers, which do.
+        """
+        self._has_timer = True
+        signal.setitimer(signal.ITIMER_VIRTUAL, seconds, YIELD_EVERY)
+
+    def restore(self) -> None:
+        """Undo what a job has done to the handlers."""
+        if self._has_timer:
+            self._has_timer = False
+            signal.setitimer(signal.ITIMER_VIRTUAL, 0)
+        for number, handler in self._handlers.items():
+            if signal.getsignal(number) is not handler:
+                if number == signal.SIGALRM:
+                    signal.alarm(0)
+                signal.signal(number, handler)
+        signal.pthread_sigmask(signal.SIG_UNBLOCK, self._handlers)
+        if self._sockets:
+            self._set_wakeup()
+
+    def poll(self) -> None:
+        """Act on stop signals that the main thread has not handled. From any thread."""
+        with suppress(BlockingIOError):
+            while self._sockets:
+                numbers = self._sockets[0].recv(4096)
+                if count := sum(number in STOP_SIGNALS for number in numbers):
+                    self._written += count
+                    self._stop(at_once=self._written > 1)
+
+    def close(self) -> None:
+        """Restore what the process had before the worker ran."""
+        if self._sockets:
+            signal.set_wakeup_fd(self._older_wakeup)
+            for end in self._sockets:
+                end.close()
+        if self._handlers:
+            _restore_signals()
+
+    def _handle(self, number: int, handler: Any) -> None:
+        self._handlers[number] = handler
+        _install(number, handler)
+
+    def _set_wakeup(self) -> int:
+        writer = self._sockets[1].fileno() if self._sockets else -1
+        return signal.set_wakeup_fd(writer, warn_on_full_buffer=False)
+
+    def _on_stop_signal(self, number: int, frame: FrameType | None) -> None:
+        self._handled += 1
+        self._stop(at_once=self._handled > 1)
+
+
+def _pass_on(handler: Any, fail: Callable[[BaseException], None], *args: Any) -> None:
+    """Call the program's own handler. What it raises is meant for the worker, and not for a job."""
+    try:
+        handler(*args)
+    except BaseException as error:
+        fail(error)
 
 
 @contextmanager
-def running(stop: Callable[..., None], *, handle_signals: bool) -> Iterator[None]:
-    """Run a worker in this block. The first signal calls `stop()`, the second stops at once."""
-    received = []
-
-    def receive(number: int, frame: object) -> None:
-        received.append(number)
-        stop(at_once=len(received) > 1)
-
+def running(stop: Callable[..., None], *, handle_signals: bool) -> Iterator[Signals]:
+    """Run a worker in this block."""
     _install_hooks()
-    handle_signals = handle_signals and threading.current_thread() is threading.main_thread()
-    if handle_signals:
-        _handle_signals(receive)
-    _workers.append(stop)
+    signals = Signals(stop)
+    if handle_signals and is_main_thread():
+        signals.handle_stop_signals()
+    _workers.append(signals)
     try:
-        yield
+        yield signals
     finally:
-        _workers.remove(stop)
-        if handle_signals:
-            _restore_signals()
+        _workers.remove(signals)
+        signals.close()
 
 
-def _handle_signals(handler: Callable[[int, Any], None]) -> None:
-    for number in STOP_SIGNALS:
-        _original_handlers.setdefault(number, signal.signal(number, handler))
+def _install(number: int, handler: Any) -> None:
+    _own_handlers[number] = handler
+    _original_handlers.setdefault(number, signal.signal(number, handler) or signal.SIG_DFL)
 
 
 def _restore_signals() -> None:
@@ -88,21 +197,16 @@ def _after_fork() -> None:
 
 
 def _after_fork_in_child() -> None:
-    _restore_signals()
+    for number, handler in _original_handlers.items():
+        # As in a script, the child keeps the handlers that the job has installed.
+        if signal.getsignal(number) is _own_handlers[number]:
+            signal.signal(number, handler)
+    _original_handlers.clear()
     if _workers:
+        # Otherwise, the child's signals would stop the worker.
+        signal.set_wakeup_fd(-1)
         _inherited.extend([_forking.sessions, compat.detach_pools()])
     for connection in _forking.sessions:
         if not sql.dialect(connection).is_private(connection):
             connection.connection, connection.in_atomic_block = None, False
     _after_fork()
-
-
-def raise_gc_threshold() -> None:
-    """Collect garbage less often.
-
-    The jobs of one claim are thousands of objects that are freed together: a collection before
-    then would find all of them in use.
-    """
-    often, *seldom = gc.get_threshold()
-    if often:
-        gc.set_threshold(max(often, YOUNG_OBJECTS), *seldom)

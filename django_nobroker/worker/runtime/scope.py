@@ -1,154 +1,196 @@
-"""Tracks what an attempt has started, so that its time limit stops all of it and nothing else.
+"""Interrupts one attempt, and nothing else: its threads' queries, its handler, its subprocesses.
 
-Python doesn't record who started a thread or a task, so the functions that start them are wrapped.
-Outside an attempt with a time limit, the wrappers only call the originals.
+A scope contains only what the worker knows to belong to the attempt: the thread that runs it, and
+its calls on the worker's executor. Threads and tasks that a handler starts are not tracked.
 """
 
 from __future__ import annotations
 
-import asyncio
-import os
 import sys
 import threading
 import time
-from collections.abc import Callable, Iterator
-from concurrent.futures import ThreadPoolExecutor
-from contextlib import contextmanager, suppress
+from collections.abc import Callable
 from contextvars import ContextVar
-from functools import cache, partial, partialmethod
-from types import MethodType
-from typing import Any
+from copy import copy
+from typing import Any, TypeVar
 
-from ... import sql
-from ...exceptions import JobTimeout
-from . import system
+from django.db import Error
+
+from ... import interrupts, sql
+from ...clock import monotonic
+from . import process, system
 from .sessions import Sessions
 
-# Packages whose threads serve the whole process, though the first job to use them starts them.
-SHARED_THREADS = ("psycopg_pool", "sentry_sdk", "opentelemetry")
+T = TypeVar("T")
 
-_current: ContextVar[Scope | None] = ContextVar("nobroker_scope", default=None)
+# A statement is cancelled once it has run for this many seconds. Shorter ones are left to finish,
+# because they may be saving work that is done.
+SHORT_QUERY = 0.25
+# Seconds to wait for a cancel request that is under way, before the connection is closed anyway.
+CANCEL_WAIT = 2.0
+
+# The scope of the coroutine that is running.
+current: ContextVar[Scope | None] = ContextVar("nobroker_scope", default=None)
+
+
+class Interruption:
+    """An exception that each thread of an attempt raises at most once."""
+
+    def __init__(self, error: BaseException) -> None:
+        self.error = error
+        # Whether it has reached the handler. If it never does, the handler's own result counts.
+        self.has_struck = False
+
+
+class ScopedThread:
+    """The calling thread, while it works for an attempt."""
+
+    def __init__(self, sessions: Sessions) -> None:
+        self.sessions = sessions
+        self.ident = threading.get_ident()
+        self.pending: Interruption | None = None
+        self._older_children = system.children(thread=sessions.native_id)
+        # Held while a cancel request is under way, so that it cannot hit a later statement.
+        self._cancelling = threading.Lock()
+        self._statement_at = 0.0
+        self._is_cancelled = False
+        sessions.scoped = self
+
+    def raise_pending(self) -> None:
+        """Raise the pending exception, if there is one. Call it on this thread."""
+        if (pending := self.pending) is not None:
+            self.pending, pending.has_struck = None, True
+            raise copy(pending.error)
+
+    def disarm(self) -> None:
+        """Drop the pending exception."""
+        self.pending = None
+
+    def execute(self, execute: Callable[..., T], *args: Any) -> T:
+        """Send a statement, unless the attempt is to be interrupted. Called by `Watch`."""
+        with self._cancelling:
+            self._statement_at, self._is_cancelled = monotonic(), False
+        if self.pending is not None:
+            self._raise_at_query()
+        try:
+            result = execute(*args)
+        except Error:
+            if self._is_cancelled:
+                self._raise_at_query()
+            raise
+        # Some statements return early, and without an error, when they are cancelled.
+        if self._is_cancelled:
+            self._raise_at_query()
+        return result
+
+    def cancel_query(self) -> None:
+        """Cancel a long statement that keeps the exception from being raised. From any thread."""
+        frame = sys._current_frames().get(self.ident)
+        if self._is_query_overdue() and interrupts.is_in_database(frame):
+            sql.call_all([] if self._cancelling.locked() else [self._cancel], timeout=0)
+
+    def subprocesses(self) -> set[int]:
+        """Return the running subprocesses that this thread has started for the attempt."""
+        return system.children(thread=self.sessions.native_id) - self._older_children
+
+    def leave(self) -> None:
+        """Make sure that no interruption reaches this thread's next job."""
+        self.pending = self.sessions.scoped = None
+        if self._cancelling.acquire(timeout=CANCEL_WAIT):
+            self._cancelling.release()
+
+    def _is_query_overdue(self) -> bool:
+        return self.pending is not None and monotonic() - self._statement_at >= SHORT_QUERY
+
+    def _cancel(self) -> None:
+        with self._cancelling:
+            if self._is_query_overdue():
+                # A request that arrives before its statement has no effect, so it may be repeated.
+                self._statement_at, self._is_cancelled = monotonic(), True
+                cancels = [session.cancel for session in self.sessions.interrupt()]
+                sql.call_all(cancels, CANCEL_WAIT)
+
+    def _raise_at_query(self) -> None:
+        # Skip this method, `execute` and `Watch`.
+        if interrupts.may_raise_at_query(sys._getframe(3)):
+            self.raise_pending()
 
 
 class Scope:
-    """The threads, database sessions, asyncio tasks and subprocesses of one attempt."""
+    """The threads and subprocesses of one attempt. Create it on the thread that runs it."""
 
-    def __init__(self) -> None:
-        _track_threads()
-        self.runner = threading.get_ident()
-        self.tasks: set[asyncio.Task[Any]] = set()
+    def __init__(self, sessions: Sessions, *, by_signal: bool = False) -> None:
+        self.runner = ScopedThread(sessions)
+        # Whether the runner is the main thread, and runs a sync handler.
+        self.by_signal = by_signal
+        # Subprocesses that were started on threads which have since left, or on the event loop.
         self.pids: set[int] = set()
-        # Each thread's connections, its native id and the subprocesses that it already had.
-        self._threads: dict[Sessions, tuple[int, set[int]]] = {}
-        self._is_interrupted = self._is_closed = self._is_joined = False
-        self._pid = os.getpid()
+        self._threads = [self.runner]
+        self._is_closed = False
         self._lock = threading.Lock()
 
-    @staticmethod
-    def current() -> Scope | None:
-        """Return the caller's scope. A fork, or a callback that outlives it, has none."""
-        scope = _current.get()
-        return scope if scope and not scope._is_joined and scope._pid == os.getpid() else None
-
-    def run(self, function: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
-        with self.thread():
-            return function(*args, **kwargs)
-
-    @contextmanager
-    def thread(self) -> Iterator[None]:
-        """Count what the calling thread does in this block as part of the attempt."""
-        thread, sessions = threading.get_native_id(), Sessions.of_this_thread()
-        before = system.children(thread=thread)
+    def enter(self, sessions: Sessions) -> ScopedThread:
+        """Count the calling thread as part of the attempt, until it calls `leave`."""
+        thread = ScopedThread(sessions)
         with self._lock:
-            if self._is_closed:
-                raise JobTimeout("The attempt that scheduled this call has ended.")
-            self._threads[sessions] = thread, before
-        token = _current.set(self)
-        try:
-            yield
-        finally:
-            _current.reset(token)
-            self.pids |= system.children(thread=thread) - before
-            with self._lock:
-                del self._threads[sessions]
-            if self._is_interrupted:
-                # A late cancel request must not hit the next job's statement.
-                sessions.close()
+            if not self._is_closed:
+                self._threads.append(thread)
+        return thread
 
-    def interrupt(self, *, for_good: bool = False) -> list[sql.Session]:
-        """Return the sessions to cancel or end. With `for_good`, no others can be opened."""
+    def leave(self, thread: ScopedThread) -> None:
+        """Undo `enter`."""
+        self.pids |= thread.subprocesses()
         with self._lock:
-            self._is_interrupted = True
-            self._is_closed |= for_good
-            watches = [one for sessions in self._threads for one in sessions.all()]
-            return [session for one in watches if (session := one.interrupt(for_good=for_good))]
+            if thread in self._threads:
+                self._threads.remove(thread)
+        thread.leave()
 
-    def subprocesses(self) -> set[int]:
-        """Return the subprocesses that are still running."""
-        with self._lock:
-            found = [system.children(thread=id) - old for id, old in self._threads.values()]
-        return (self.pids & system.children()).union(*found)
-
-    def join(self) -> None:
-        """Cancel the tasks that the handler has left behind, and wait until everything is over."""
+    def close(self) -> None:
+        """End the attempt. Call it on the runner."""
         with self._lock:
             self._is_closed = True
-        for task in self.tasks.copy():
-            with suppress(RuntimeError):  # Its loop is closed.
-                task.get_loop().call_soon_threadsafe(task.cancel)
-        while self.tasks or len(self._threads) > 1 or self.subprocesses():
-            time.sleep(0.05)
-        self._is_joined = True
+            self._threads.clear()
+        self.runner.leave()
 
+    def interrupt(self, interruption: Interruption, *, kill: bool) -> None:
+        """Have each thread raise an exception as soon as it safely can. From any thread."""
+        with self._lock:
+            if self._is_closed:
+                return
+            # Frozen first: a handler that reacts by killing its shell would orphan the children.
+            frozen = system.freeze_trees(self._subprocesses()) if kill else []
+            interruption.has_struck |= bool(frozen)
+            for thread in self._threads:
+                thread.pending = interruption
+            self._signal()
+            system.kill(frozen)
 
-@cache
-def _track_threads() -> None:
-    thread: Any = threading.Thread
-    executor: Any = ThreadPoolExecutor
-    thread.start = partialmethod(_start_thread, thread.start)
-    executor.submit = partialmethod(_submit, executor.submit)
+    def insist(self) -> None:
+        """Try again where the exception has not been raised yet. From any thread."""
+        self._signal()
+        for thread in self._threads.copy():
+            thread.cancel_query()
 
+    def join(self) -> None:
+        """Wait for the attempt's other threads, and kill the subprocesses that it has left."""
+        while len(self._threads) > 1:
+            time.sleep(0.02)
+        self.kill_subprocesses()
 
-def _start_thread(thread: Any, start: Callable[..., None]) -> None:
-    if scope := Scope.current():
-        caller = sys._getframe(1).f_globals.get("__name__", "")
-        if not caller.startswith(SHARED_THREADS):
-            run = thread.run
-            # A method, because Sentry unbinds it.
-            thread.run = MethodType(lambda self: scope.run(run), thread)
-    start(thread)
+    def kill_subprocesses(self) -> None:
+        """Kill the attempt's subprocesses and their descendants."""
+        with self._lock:
+            system.kill(system.freeze_trees(self._subprocesses()))
 
+    def take_sessions(self) -> list[sql.Session]:
+        """Return the attempt's database sessions, and keep it from opening others."""
+        with self._lock:
+            return [one for t in self._threads for one in t.sessions.interrupt(for_good=True)]
 
-def _submit(executor: Any, submit: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
-    scope = Scope.current()
-    # InterpreterPoolExecutor pickles its calls.
-    if scope is None or type(executor).__module__ == "concurrent.futures.interpreter":
-        return submit(executor, *args, **kwargs)
-    # The call belongs to the attempt. The executor's threads don't: other jobs may share them.
-    token = _current.set(None)
-    try:
-        return submit(executor, scope.run, *args, **kwargs)
-    finally:
-        _current.reset(token)
+    def _subprocesses(self) -> set[int]:
+        others = self.pids & system.children() if self.pids else set()
+        return others.union(*(thread.subprocesses() for thread in self._threads))
 
-
-def track_loop(loop: Any) -> None:
-    """Add what handlers start through an event loop to their scopes. Works for uvloop too."""
-    loop.create_task = partial(_create_task, loop.create_task)
-    loop.subprocess_exec = partial(_start_subprocess, loop.subprocess_exec)
-    loop.subprocess_shell = partial(_start_subprocess, loop.subprocess_shell)
-
-
-def _create_task(create: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
-    task = create(*args, **kwargs)
-    if scope := Scope.current():
-        scope.tasks.add(task)
-        task.add_done_callback(scope.tasks.discard)
-    return task
-
-
-async def _start_subprocess(start: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
-    transport, protocol = await start(*args, **kwargs)
-    if scope := Scope.current():
-        scope.pids.add(transport.get_pid())
-    return transport, protocol
+    def _signal(self) -> None:
+        if self.by_signal and self.runner.pending is not None:
+            process.interrupt_main_thread()

@@ -8,9 +8,9 @@ from __future__ import annotations
 
 import logging
 import threading
-from collections.abc import Callable
-from contextlib import suppress
-from typing import Any
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
+from typing import TYPE_CHECKING, Any
 from weakref import WeakKeyDictionary
 
 from django.core.exceptions import ImproperlyConfigured
@@ -24,6 +24,9 @@ from ...exceptions import JobTimeout
 from ...sql.statements import LOCAL, SET_SEARCH_PATH, changes_session
 from .caches import ThreadCaches
 from .connection import QueryTimeout, discard, last_break
+
+if TYPE_CHECKING:
+    from .scope import ScopedThread
 
 logger = logging.getLogger("django_nobroker")
 
@@ -54,7 +57,7 @@ def all_open() -> dict[Any, sql.Session]:
 class Watch:
     """Notices what jobs do to one Django connection, and lets a time limit interrupt it."""
 
-    def __init__(self, connection: Any, timeout: QueryTimeout, search_path: str | None) -> None:
+    def __init__(self, connection: Any, owner: Sessions, search_path: str | None) -> None:
         self.connection = connection
         # None while the connection is closed, or back in Django's pool.
         self.session = _sessions.get(connection) if connection.connection else None
@@ -63,7 +66,7 @@ class Watch:
         # django-tenants keeps the current tenant here, and tells the server at the next query.
         self.schema_name = getattr(connection, "schema_name", None)
         self.is_dirty = self.has_other_path = self._is_ended = False
-        self._timeout = timeout
+        self._owner, self._timeout = owner, owner.timeout
         self._connect, connection.connect = connection.connect, self.connect
         self._close, connection.close = connection.close, self.close
         connection.execute_wrappers.insert(0, self)
@@ -79,10 +82,14 @@ class Watch:
                 self.has_other_path = True
             elif changes_session(str(statement), allowed):
                 self.is_dirty = True
+        if (scoped := self._owner.scoped) is not None:
+            return scoped.execute(execute, statement, *args)
         return execute(statement, *args)
 
     def connect(self) -> None:
         if self._is_ended:
+            if self._owner.scoped is not None:
+                self._owner.scoped.raise_pending()
             raise JobTimeout(
                 "This attempt has exceeded its time limit and cannot use the database."
             )
@@ -147,11 +154,14 @@ class Sessions:
         _thread.sessions, _thread.has_connected = self, True
         self._watches: dict[str, Watch] = {}
         self._checked_at = monotonic()
-        self._timeout = QueryTimeout()
+        self.timeout = QueryTimeout()
+        self.native_id = threading.get_native_id()
+        # Set while the thread works for an attempt.
+        self.scoped: ScopedThread | None = None
         for alias in connections:
             # The driver of an alias may not be installed on this host.
             with suppress(ImproperlyConfigured, ImportError):
-                self._watches[alias] = Watch(connections[alias], self._timeout, None)
+                self._watches[alias] = Watch(connections[alias], self, None)
 
     @classmethod
     def of_this_thread(cls) -> Sessions:
@@ -159,6 +169,10 @@ class Sessions:
 
     def all(self) -> list[Watch]:
         return list(self._watches.values())
+
+    def interrupt(self, *, for_good: bool = False) -> list[sql.Session]:
+        """Return the sessions to cancel or end. With `for_good`, no others can be opened."""
+        return [session for one in self.all() if (session := one.interrupt(for_good=for_good))]
 
     def __enter__(self) -> None:
         self.before_job()
@@ -227,7 +241,25 @@ class Sessions:
     def _replace(self, alias: str) -> None:
         discard(alias)
         search_path = self._watches[alias].search_path if alias in self._watches else None
-        self._watches[alias] = Watch(connections[alias], self._timeout, search_path)
+        self._watches[alias] = Watch(connections[alias], self, search_path)
+
+
+@contextmanager
+def separate_connections() -> Iterator[None]:
+    """Set this thread's connections aside, so that jobs neither use nor change the caller's."""
+    callers = {
+        connection.alias: connection for connection in connections.all(initialized_only=True)
+    }
+    for alias in callers:
+        del connections[alias]
+    try:
+        yield
+    finally:
+        vars(_thread).pop("sessions", None)
+        for connection in connections.all(initialized_only=True):
+            discard(connection.alias)
+        for alias, connection in callers.items():
+            connections[alias] = connection
 
 
 def log_connection_needs(connection: BaseDatabaseWrapper, concurrency: int) -> None:

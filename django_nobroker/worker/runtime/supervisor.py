@@ -1,8 +1,8 @@
 """Runs a worker in several processes, and replaces those that exit or freeze.
 
-The supervisor uses no database and runs no job. Each child is the same command, started afresh in
-its own session, so that Ctrl-C reaches only the supervisor. A socket connects the two: the child
-sends heartbeats, receives requests to stop, and finds it closed if the supervisor dies.
+The supervisor uses no database and runs no job. Each child is the same command, started afresh or
+forked, in its own session, so that Ctrl-C reaches only the supervisor. A socket connects the two:
+the child sends heartbeats, receives requests to stop, and finds it closed if the supervisor dies.
 """
 
 from __future__ import annotations
@@ -17,6 +17,7 @@ import subprocess
 import sys
 import threading
 import time
+import warnings
 from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import dataclass
@@ -50,7 +51,7 @@ RETIRING = b"R"
 
 
 @dataclass
-class Slot:
+class ProcessSlot:
     """One of the --processes, which successive children fill."""
 
     index: int
@@ -65,20 +66,28 @@ class Slot:
         self.starts_at = monotonic() + self.pause
 
 
+class Fork:
+    """A forked process, with the part of Popen's interface that the supervisor uses."""
+
+    def __init__(self, pid: int) -> None:
+        self.pid = pid
+
+    def poll(self) -> int | None:
+        pid, status = os.waitpid(self.pid, os.WNOHANG)
+        return os.waitstatus_to_exitcode(status) if pid else None
+
+    def terminate(self) -> None:
+        os.kill(self.pid, signal.SIGTERM)
+
+
 class Child:
     """A worker process, as the supervisor sees it."""
 
-    def __init__(self, slot: Slot, count: int) -> None:
-        self.slot = slot
-        self.socket, theirs = socket.socketpair()
-        self.socket.setblocking(False)
-        with theirs:
-            self.process = subprocess.Popen(
-                [sys.executable, *sys.orig_argv[1:]],
-                env={**os.environ, VARIABLE: f"{theirs.fileno()} {slot.index} {count}"},
-                pass_fds=[theirs.fileno()],
-                start_new_session=True,
-            )
+    def __init__(
+        self, slot: ProcessSlot, channel: socket.socket, process: subprocess.Popen[bytes] | Fork
+    ) -> None:
+        self.slot, self.socket, self.process = slot, channel, process
+        channel.setblocking(False)
         self.started_at = monotonic()
         # Seconds until it is killed, unless a heartbeat arrives.
         self.time_left: float = SILENT_FOR * 2**slot.slow_starts
@@ -115,7 +124,7 @@ class Supervisor:
     """
 
     def __init__(self, count: int, *, finite: bool = False, max_time: float | None = None) -> None:
-        self._slots = [Slot(index) for index in range(count)]
+        self._slots = [ProcessSlot(index) for index in range(count)]
         self._children: list[Child] = []
         self._finite = finite
         self._ends_at = monotonic() + max_time if finite and max_time else math.inf
@@ -126,13 +135,16 @@ class Supervisor:
         self._code = 0
         # Until one child has started up there is only one, so that a bad option is reported once.
         self._probe = False
+        # If set, children are forked and call this, instead of running the command anew.
+        self.fork_into: Callable[[Parent], None] | None = None
+        self._older_handlers: dict[int, Any] = {}
 
     def run(self) -> int:
         """Supervise until all children have exited for good; return the exit code."""
-        for number in (signal.SIGINT, signal.SIGTERM, signal.SIGCHLD):
-            signal.signal(number, self._on_signal)
+        numbers = [signal.SIGINT, signal.SIGTERM, signal.SIGCHLD]
         if signal.getsignal(signal.SIGHUP) != signal.SIG_IGN:  # As under nohup.
-            signal.signal(signal.SIGHUP, self._on_signal)
+            numbers.append(signal.SIGHUP)
+        self._older_handlers = {one: signal.signal(one, self._on_signal) for one in numbers}
         elapsed = 0.0
         while self.tick(elapsed):
             before = monotonic()
@@ -207,16 +219,48 @@ class Supervisor:
             is_planned = child.is_ready and code in PLANNED
             slot.restart(back_off=not is_planned and now - child.started_at < STABLE_AFTER)
 
-    def _start(self, slot: Slot) -> None:
+    def _start(self, slot: ProcessSlot) -> None:
         slot.starts_at = math.inf
         try:
-            self._children.append(Child(slot, len(self._slots)))
+            ours, theirs = socket.socketpair()
+            with theirs:
+                place = theirs.fileno(), slot.index, len(self._slots)
+                process = self._fork() if self.fork_into else _spawn(*place)
+                if process is None:
+                    theirs.detach()
         except OSError as error:
             logger.error("Worker process %s cannot be started: %s", slot.index + 1, error)
             if self._finite:
                 self._code = 1
             else:
                 slot.restart(back_off=True)
+            return
+        if process is not None:
+            self._children.append(Child(slot, ours, process))
+        elif self.fork_into:
+            # A sibling that kept one of these open would hide the supervisor's death.
+            for channel in (ours, *(child.socket for child in self._children)):
+                channel.close()
+            self.fork_into(Parent(*place))
+            sys.exit(0)
+
+    def _fork(self) -> Fork | None:
+        """Return the new process, or None in that process."""
+        for stream in filter(None, (sys.stdout, sys.stderr)):
+            stream.flush()
+        # The child must not run the supervisor's handlers.
+        mask = signal.pthread_sigmask(signal.SIG_BLOCK, self._older_handlers)
+        try:
+            # preload() has warned of threads already.
+            with warnings.catch_warnings(action="ignore", category=DeprecationWarning):
+                if pid := os.fork():
+                    return Fork(pid)
+            os.setsid()
+            for number, handler in self._older_handlers.items():
+                signal.signal(number, handler)
+            return None
+        finally:
+            signal.pthread_sigmask(signal.SIG_SETMASK, mask)
 
     def _reap_orphans(self) -> None:
         """As PID 1, collect the exited processes that jobs have left behind."""
@@ -227,6 +271,15 @@ class Supervisor:
                 if exited is None or exited.si_pid in own:
                     return
                 os.waitpid(exited.si_pid, 0)
+
+
+def _spawn(descriptor: int, index: int, count: int) -> subprocess.Popen[bytes]:
+    return subprocess.Popen(
+        [sys.executable, *sys.orig_argv[1:]],
+        env={**os.environ, VARIABLE: f"{descriptor} {index} {count}"},
+        pass_fds=[descriptor],
+        start_new_session=True,
+    )
 
 
 class Parent:

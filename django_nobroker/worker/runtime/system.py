@@ -55,10 +55,11 @@ def children(pid: int | str = "self", thread: int | str = "*") -> set[int]:
 
 def _has_children() -> bool:
     # Much faster than reading /proc. WNOWAIT leaves the exit status for its owner.
-    with suppress(ChildProcessError, AttributeError):
+    try:
         os.waitid(os.P_ALL, 0, os.WEXITED | os.WNOHANG | os.WNOWAIT)
-        return True
-    return False
+    except (ChildProcessError, AttributeError):
+        return False
+    return True
 
 
 def is_alive(pid: int) -> bool:
@@ -66,13 +67,20 @@ def is_alive(pid: int) -> bool:
     return _read(f"/proc/{pid}/stat").rpartition(") ")[2][:1] not in ("", "Z")
 
 
-def kill_trees(pids: Iterable[int]) -> None:
-    """Kill processes and all their descendants."""
+def freeze_trees(pids: Iterable[int]) -> list[int]:
+    """Stop processes and all their descendants, so that they cannot start more; return them."""
+    frozen = []
     for pid in pids:
         with suppress(OSError):
-            # Stop it first, so that it cannot replace its children.
             os.kill(pid, signal.SIGSTOP)
-            kill_trees(children(pid))
+            frozen += [pid, *freeze_trees(children(pid))]
+    return frozen
+
+
+def kill(pids: Iterable[int]) -> None:
+    """Kill those of the processes that still exist."""
+    for pid in pids:
+        with suppress(OSError):
             os.kill(pid, signal.SIGKILL)
 
 

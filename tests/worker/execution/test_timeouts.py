@@ -15,7 +15,7 @@ from django_nobroker.conf import QueueOptions
 from django_nobroker.exceptions import JobTimeout
 from django_nobroker.models import Attempt
 from django_nobroker.worker.claimed import ClaimedJob, ClaimedJobs, Fault, Phase
-from django_nobroker.worker.execution import runner
+from django_nobroker.worker.execution import timeouts
 from django_nobroker.worker.execution.handlers import Handler
 from tests.work import DEADLINE, Background, Quiet, eventually, fresh, states, work, worker
 from tests.workbench import attempt
@@ -103,7 +103,7 @@ class TimeoutTests(Quiet, TransactionTestCase):
         work(handler)
         self.assertIn("JobTimeout", self.last_attempt(job).error_class)
 
-    @mock.patch.object(runner, "GRACE", 0.2)
+    @mock.patch.object(timeouts, "GRACE", 0.2)
     def test_handler_that_ignores_the_timeout_stops_the_worker(self):
         free = threading.Event()
         self.addCleanup(free.set)
@@ -122,7 +122,7 @@ class TimeoutTests(Quiet, TransactionTestCase):
         self.assertTrue(up.worker.limit_was_ignored)
         self.assertIn("in handler", self.last_attempt(hangs).traceback)
 
-    @mock.patch.object(runner, "GRACE", 0.2)
+    @mock.patch.object(timeouts, "GRACE", 0.2)
     def test_coroutine_that_ignores_the_timeout_does_not_affect_others(self):
         free = asyncio.Event()
 
@@ -189,7 +189,7 @@ class WriteLockTests(Quiet, TransactionTestCase):
         for job in set(jobs) - {hangs}:
             self.assertEqual(states(job), ["done" if job in others else "ready"])
 
-    @mock.patch.object(runner, "GRACE", 0.2)
+    @mock.patch.object(timeouts, "GRACE", 0.2)
     def test_timeout_starts_when_the_write_lock_is_acquired(self):
         @policy(timeout=LIMIT, atomic=True)
         def handler(job):
@@ -197,7 +197,7 @@ class WriteLockTests(Quiet, TransactionTestCase):
 
         self.assert_only_one_failed(handler)
 
-    @mock.patch.object(runner, "GRACE", 0.2)
+    @mock.patch.object(timeouts, "GRACE", 0.2)
     def test_async_timeout_starts_when_the_write_lock_is_acquired(self):
         @policy(timeout=LIMIT, atomic=True)
         async def handler(job):
@@ -205,7 +205,7 @@ class WriteLockTests(Quiet, TransactionTestCase):
 
         self.assert_only_one_failed(handler)
 
-    @mock.patch.object(runner, "GRACE", 0.2)
+    @mock.patch.object(timeouts, "GRACE", 0.2)
     def test_hung_handler_with_an_open_cursor_stops_the_worker(self):
         """The lock then stays until the process ends, so the worker does not wait for others."""
 

@@ -134,7 +134,7 @@ class AnswerTests(Quiet, TransactionTestCase):
             connection.Database, "connect", side_effect=connection.Database.OperationalError
         )
         with connect as connecting, self.assertRaises(Unreachable):
-            WorkerConnection("default", "test").run(connection.ensure_connection)
+            WorkerConnection("default").run(connection.ensure_connection)
         self.assertEqual(connecting.call_args.kwargs["connect_timeout"], 5)
         self.assertEqual(connection.settings_dict["OPTIONS"], before)
 
@@ -152,7 +152,7 @@ class AnswerTests(Quiet, TransactionTestCase):
         def ask():
             take_own("default")
             try:
-                WorkerConnection("default", "test").run(connection.introspection.table_names)
+                WorkerConnection("default").run(connection.introspection.table_names)
             except Unreachable as error:
                 errors.append(str(error))
             finally:

@@ -42,7 +42,7 @@ class Failing:
 class LinkTests(Quiet, TransactionTestCase):
     def setUp(self):
         super().setUp()
-        self.db = WorkerConnection("default", "test")
+        self.db = WorkerConnection("default")
         self.addCleanup(discard, "default")
 
     def test_run_returns_the_result(self):
@@ -155,12 +155,12 @@ class InTransactionTests(Quiet, TestCase):
     def test_error_inside_a_test_transaction_is_not_retried(self):
         work = Failing(OperationalError("deadlock"))
         with self.assertRaises(OperationalError):
-            WorkerConnection("default", "test").run(work)
+            WorkerConnection("default").run(work)
         self.assertEqual(work.calls, 1)
         self.assertTrue(connection.in_atomic_block)
 
     def test_close_keeps_a_test_transaction_open(self):
-        WorkerConnection("default", "test").close()
+        WorkerConnection("default").close()
         Group.objects.create(name="still there")
 
 

@@ -126,12 +126,12 @@ class EventLoopTests(NextJobCase):
             Queue("burst").enqueue_many(range(count))
             self.assertEqual(work(None, None, concurrency=count).succeeded, 3 * count + 1)
 
-    def test_closed_loop_left_by_a_job_is_cleared(self):
+    def test_closed_loop_left_by_a_job_is_replaced(self):
         loop = asyncio.new_event_loop()
         loop.close()
         self.in_turn(
             lambda: asyncio.set_event_loop(loop),
-            lambda: self.assertRaises(RuntimeError, asyncio.get_event_loop),
+            lambda: self.assertFalse(asyncio.get_event_loop().is_closed()),
         )
 
     def test_transaction_left_open_on_an_executor_thread_is_rolled_back(self):

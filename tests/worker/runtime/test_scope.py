@@ -1,9 +1,8 @@
-"""A time limit stops everything that its attempt started, and nothing of other jobs."""
+"""A time limit stops its own attempt, and nothing that other jobs may share."""
 
 import asyncio
 import subprocess
 import threading
-from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from glob import glob
 from unittest import mock, skipIf, skipUnless
@@ -11,71 +10,90 @@ from unittest import mock, skipIf, skipUnless
 from asgiref.sync import sync_to_async
 from django.contrib.auth.models import Group
 from django.db import Error, connection, transaction
-from django.test import TransactionTestCase, override_settings, tag
+from django.test import override_settings, tag
 
-from django_nobroker import Queue, policy
+from django_nobroker import Queue, Snooze, policy
 from django_nobroker.exceptions import JobTimeout
-from django_nobroker.worker.execution import runner
+from django_nobroker.worker.execution import timeouts
 from django_nobroker.worker.runtime import system
-from tests.work import DEADLINE, Background, Quiet, eventually, fresh, run, states, worker
+from tests.work import DEADLINE, Background, eventually, fresh, run, states, work, worker
+from tests.worker.execution.test_main_thread import query_in_a_loop, short_grace
 from tests.worker.execution.test_timeouts import IS_PLAIN, WHY, wait_for_the_database
+from tests.worker.limits import LimitCase, pass_limit, reach_limit
 
 LIMIT = 0.5
-short_grace = mock.patch.object(runner, "GRACE", 0.2)
 
 
-@override_settings(NOBROKER={"QUEUES": {"limited": {"TIMEOUT": LIMIT, "MAX_ATTEMPTS": 1}}})
-class ScopeCase(Quiet, TransactionTestCase):
+class ThreadCase(LimitCase):
+    concurrency = 2
+
     def event(self):
         event = threading.Event()
         self.addCleanup(event.set)
         return event
 
-    def assert_times_out(self, handler, *, abandoned):
-        job, working = Queue("limited").enqueue(1), worker(handler, ["limited"])
-        run(working)
-        self.assertIn("JobTimeout", fresh(job).error_class)
-        self.assertIs(working.limit_was_ignored, abandoned)
 
-
-@skipIf(IS_PLAIN, WHY)
-class StatementTests(ScopeCase):
-    def test_statements_of_async_handlers_are_cancelled_on_any_thread(self):
-        executor = self.enterContext(ThreadPoolExecutor(1))
-        ended = []
-
-        def query():
-            try:
-                wait_for_the_database(None)
-            finally:
-                ended.append(True)
-
-        async def handler(job):
-            await asyncio.gather(
-                sync_to_async(query)(),
-                asyncio.to_thread(query),
-                asyncio.get_running_loop().run_in_executor(executor, query),
-            )
-
-        self.assert_times_out(policy(timeout=2)(handler), abandoned=False)
-        self.assertEqual(len(ended), 3)
-
-    def test_statements_on_the_handlers_own_threads_are_cancelled(self):
-        executor, ended = self.enterContext(ThreadPoolExecutor(1)), []
-
-        def query():
-            with suppress(Error):
-                wait_for_the_database(None)
-            ended.append(True)
-
+class ThreadTests(ThreadCase):
+    def test_next_query_raises_once_and_finally_can_query(self):
         def handler(job):
-            threading.Thread(target=query).start()
-            executor.submit(query)
-            query()
+            pass_limit(job)
+            try:
+                Group.objects.create(name="late")
+            finally:
+                Group.objects.create(name="cleanup")
 
-        self.assert_times_out(policy(timeout=2)(handler), abandoned=False)
-        self.assertEqual(len(ended), 3)
+        self.assert_times_out(handler)
+        self.assertEqual([group.name for group in Group.objects.all()], ["cleanup"])
 
+    def test_progress_report_and_checkpoint_raise(self):
+        raised = []
+        for act in (lambda job: Queue().progress(job, 0.5), lambda job: job.step("next", print)):
+
+            def handler(job, act=act):
+                pass_limit(job)
+                with self.assertRaises(JobTimeout):
+                    act(job)
+                raised.append(True)
+
+            self.assert_times_out(handler)
+        self.assertEqual(raised, [True, True])
+
+    def test_late_handler_that_was_never_interrupted_is_done(self):
+        def handler(job):
+            Group.objects.create(name=job.id)
+            pass_limit(job)
+
+        for atomic in (False, True):
+            with self.subTest(atomic=atomic):
+                job = self.attempt(policy(atomic=atomic)(lambda job: handler(job)))
+                self.assertEqual(job.state, "done")
+                self.assertTrue(Group.objects.filter(name=job.id).exists())
+
+    def test_late_handler_that_was_never_interrupted_chooses_its_outcome(self):
+        def handler(job):
+            pass_limit(job)
+            raise Snooze(3600)
+
+        self.assertEqual(self.attempt(handler).snoozes, 1)
+
+    def test_step_that_ends_late_is_saved_before_the_next_one_raises(self):
+        def handler(job):
+            job.step("mail", pass_limit, job)
+            job.step("next", print)
+
+        job = self.assert_times_out(handler)
+        self.assertEqual([step.name for step in job.steps.using("default")], ["mail"])
+
+    def test_end_of_a_block_is_never_interrupted(self):
+        def handler(job):
+            with transaction.atomic(), transaction.atomic():
+                Group.objects.create(name="whole")
+                pass_limit(job)
+
+        self.assertEqual(self.attempt(handler).state, "done")
+        self.assertTrue(Group.objects.exists())
+
+    @skipIf(IS_PLAIN, WHY)
     @short_grace
     def test_abandoned_handler_loses_its_locks_and_cannot_reconnect(self):
         free, errors = self.event(), []
@@ -83,66 +101,131 @@ class StatementTests(ScopeCase):
         def handler(job):
             with suppress(Error, JobTimeout), transaction.atomic():
                 Group.objects.create(name="locked")
+                reach_limit(job)
                 free.wait(DEADLINE)
-            try:
-                connection.close()
-                Group.objects.create(name="late")
-            except JobTimeout as error:
-                errors.append(error)
+            for _ in range(2):
+                try:
+                    connection.close()
+                    Group.objects.create(name="late")
+                except JobTimeout as error:
+                    errors.append(error)
 
-        self.assert_times_out(handler, abandoned=True)
+        self.assert_times_out(handler, replaced=True)
         Group.objects.create(name="locked")
         free.set()
-        eventually(lambda: errors)
+        eventually(lambda: len(errors) == 2)
         self.assertEqual(Group.objects.count(), 1)
 
 
-@tag("any-database")
-class LeftoverTests(ScopeCase):
-    def test_tasks_are_cancelled(self):
+class CoroutineTests(ThreadCase):
+    @skipIf(IS_PLAIN, WHY)
+    def test_queries_are_cancelled_on_the_jobs_thread_and_in_the_executor(self):
+        started, ended = threading.Barrier(2), []
+
+        def query(job):
+            try:
+                started.wait(DEADLINE)
+                reach_limit(job, after=0.2)
+                wait_for_the_database(None)
+            finally:
+                ended.append(True)
+
+        async def handler(job):
+            await asyncio.gather(sync_to_async(query)(job), asyncio.to_thread(query, job))
+
+        self.assert_times_out(handler)
+        self.assertEqual(len(ended), 2)
+
+    def test_loop_of_queries_is_interrupted_and_finally_can_query(self):
+        def query(job):
+            reach_limit(job, after=0.1)
+            query_in_a_loop()
+
+        for call in (sync_to_async(query), lambda job: asyncio.to_thread(query, job), self.wait):
+
+            async def handler(job, call=call):
+                try:
+                    await call(job)
+                finally:
+                    await Group.objects.acreate(name=job.id)
+
+            job = self.assert_times_out(handler)
+            self.assertTrue(Group.objects.filter(name=job.id).exists())
+
+    async def wait(self, job):
+        reach_limit(job)
+        await asyncio.sleep(DEADLINE)
+
+    @tag("any-database")
+    def test_tasks_that_the_handler_started_survive_for_the_next_job(self):
         tasks = []
 
         async def handler(job):
-            tasks.append(asyncio.create_task(asyncio.sleep(DEADLINE)))
-            await asyncio.sleep(DEADLINE)
+            if job.payload == "opens the pool":
+                tasks.append(asyncio.create_task(asyncio.sleep(DEADLINE)))
+                await self.wait(job)
+            self.assertTrue(tasks[0].cancel())
 
-        self.assert_times_out(handler, abandoned=False)
-        self.assertTrue(tasks[0].cancelled())
+        jobs = Queue().enqueue_many(["opens the pool", "uses it"])
+        work(handler)
+        self.assertEqual(states(*jobs), ["dead", "done"])
 
+    @tag("any-database")
+    def test_coroutine_that_blocks_past_the_limit_and_returns_is_done(self):
+        async def handler(job):
+            pass_limit(job)
+
+        self.assertEqual(self.attempt(handler).state, "done")
+
+    @tag("any-database")
     @short_grace
-    def test_hanging_executor_thread_stops_the_worker(self):
+    def test_hanging_call_in_the_executor_stops_the_worker(self):
         free = self.event()
 
+        def hang(job):
+            reach_limit(job)
+            free.wait(DEADLINE)
+
         async def handler(job):
-            await asyncio.to_thread(free.wait, DEADLINE)
+            await asyncio.to_thread(hang, job)
 
-        self.assert_times_out(handler, abandoned=True)
+        self.assert_times_out(handler, replaced=True)
 
-    @short_grace
-    def test_hanging_thread_stops_the_worker(self):
+
+@tag("any-database")
+class LeftoverTests(ThreadCase):
+    def test_thread_of_an_overdue_job_replaces_only_a_supervised_process(self):
         free = self.event()
 
-        async def handler(job):
+        def handler(job):
             threading.Thread(target=free.wait).start()
-            await asyncio.sleep(DEADLINE)
+            pass_limit(job)
+            Group.objects.count()
 
-        self.assert_times_out(handler, abandoned=True)
+        self.assert_times_out(handler)
+        self.assert_times_out(handler, supervised=True, replaced=True)
 
-    def test_shared_executor_drops_only_the_calls_of_the_attempt(self):
-        executor, free, calls = self.enterContext(ThreadPoolExecutor(1)), self.event(), []
-        executor.submit(free.wait)
-
+    def test_task_of_an_overdue_job_replaces_a_supervised_process(self):
         async def handler(job):
-            executor.submit(calls.append, "late")
+            tasks.append(asyncio.create_task(asyncio.sleep(DEADLINE)))
+            reach_limit(job)
             await asyncio.sleep(DEADLINE)
 
-        self.assert_times_out(handler, abandoned=False)
-        free.set()
-        executor.submit(calls.append, "other").result(DEADLINE)
-        self.assertEqual(calls, ["other"])
+        tasks = []
+        self.assert_times_out(handler, supervised=True, replaced=True)
+        tasks[0].cancel()
+        loop = tasks[0].get_loop()
+        loop.run_until_complete(asyncio.wait(tasks))
+        loop.close()
+
+    def test_overdue_job_that_left_nothing_keeps_its_process(self):
+        def handler(job):
+            pass_limit(job)
+            Group.objects.count()
+
+        self.assert_times_out(handler, supervised=True)
 
     @skipUnless(glob("/proc/self/task/*/children"), "needs Linux")
-    @short_grace
     def test_only_the_attempts_own_subprocesses_are_killed(self):
         other = self.enterContext(subprocess.Popen(["sleep", "600"]))
         self.addCleanup(other.kill)
@@ -152,22 +235,28 @@ class LeftoverTests(ScopeCase):
         def sync(job):
             with subprocess.Popen(["sh", "-c", script], **options) as process:
                 pids.extend([process.pid, int(process.stdout.read())])
+                reach_limit(job, after=0.1)
 
         async def coroutine(job):
             process = await asyncio.create_subprocess_shell(script, **options)
             pids.extend([process.pid, int(await process.stdout.read())])
-            await process.wait()
+            try:
+                reach_limit(job)
+                await asyncio.sleep(DEADLINE)
+            finally:
+                await process.wait()
 
-        for handler in (sync, coroutine):
-            self.assert_times_out(handler, abandoned=True)
-        self.assertEqual(len(pids), 4)
+        for self.concurrency, handler in ((1, sync), (2, sync), (1, coroutine)):
+            self.assert_times_out(handler)
+        self.assertEqual(len(pids), 6)
         eventually(lambda: not any(map(system.is_alive, pids)))
         self.assertIsNone(other.poll())
 
 
 @tag("any-database")
+@override_settings(NOBROKER={"QUEUES": {"limited": {"TIMEOUT": LIMIT, "MAX_ATTEMPTS": 1}}})
 @short_grace
-class DrainTests(ScopeCase):
+class DrainTests(ThreadCase):
     def setUp(self):
         super().setUp()
         self.free = {"limited": self.event(), "default": self.event()}
@@ -183,7 +272,7 @@ class DrainTests(ScopeCase):
             self.free["default"].set()
         self.assertEqual((during, states(*self.jobs)), (["leased"] * 2, ["dead", "done"]))
 
-    @mock.patch.object(runner, "DRAIN", 0.2)
+    @mock.patch.object(timeouts, "DRAIN", 0.2)
     def test_drain_is_bounded(self):
         run(self.worker)
         self.assertEqual(states(*self.jobs), ["dead", "ready"])
@@ -195,6 +284,6 @@ class DrainTests(ScopeCase):
             override_settings(NOBROKER={"VISIBILITY_TIMEOUT": 600, "QUEUES": queues}),
             Background(self.worker),
         ):
-            for name, patience in (("limited", 100 + runner.GRACE), ("default", 600)):
+            for name, patience in (("limited", 100 + timeouts.GRACE), ("default", 600)):
                 eventually(lambda expected=patience: self.beats[-1:] == [(expected, False)])
                 self.free[name].set()

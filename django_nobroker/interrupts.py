@@ -1,0 +1,77 @@
+"""Decides where a time limit may raise an exception in a running job.
+
+Only the project's own code is interrupted. The queue's code and Django's transaction handling never
+are, so a commit is either complete or not begun, and no exception outlives its attempt.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from types import FrameType
+from typing import NamedTuple, TypeVar
+
+from .exceptions import JobTimeout
+
+T = TypeVar("T")
+
+_DATABASE = ("django.db.backends.", "django.db.utils.", "django.db.transaction.")
+_DRIVERS = ("psycopg.", "psycopg2.", "MySQLdb.", "pymysql.")
+# An exception at an arbitrary instruction of these could leave a connection unusable or a lock
+# held.
+_NO_SIGNAL = ("django_nobroker.", "logging.", "importlib._bootstrap.", *_DATABASE)
+# The queries of these record work that is already done, or undo a failed block.
+_NO_QUERY = (
+    "django_nobroker.celery.",
+    "django_nobroker.steps.",
+    "django_nobroker.worker.",
+    "django.db.transaction.",
+)
+
+
+class Limits(NamedTuple):
+    """How another framework's task learns that its time is up."""
+
+    # Raised at the time limit. The attempt fails with JobTimeout whatever this is.
+    error: type[BaseException] = JobTimeout
+    # Raised after `soft` seconds. The task may catch it and still succeed.
+    soft_error: type[BaseException] = JobTimeout
+    soft: float | None = None
+
+
+def interruptible(call: Callable[[], T]) -> T:
+    """Call the project's code, in which a time limit may raise an exception."""
+    return call()
+
+
+def may_raise_at_signal(frame: FrameType | None) -> bool:
+    """Return whether an exception may be raised at whatever instruction this frame has reached."""
+    # In contextlib itself, a block may have been entered that would then never be left.
+    return next(_modules(frame), "") != "contextlib." and _is_interruptible(frame, _NO_SIGNAL)
+
+
+def may_raise_at_query(frame: FrameType | None) -> bool:
+    """Return whether the query that this frame sends may fail with the time limit's exception."""
+    return _is_interruptible(frame, _NO_QUERY)
+
+
+def is_in_database(frame: FrameType | None) -> bool:
+    """Return whether a thread whose innermost frame is this one waits for a database."""
+    return any(name.startswith(_DATABASE + _DRIVERS) for name in _modules(frame))
+
+
+def _is_interruptible(frame: FrameType | None, protected: tuple[str, ...]) -> bool:
+    while frame is not None and frame.f_code is not interruptible.__code__:
+        if _module(frame).startswith(protected):
+            return False
+        frame = frame.f_back
+    return frame is not None
+
+
+def _modules(frame: FrameType | None) -> Iterator[str]:
+    while frame is not None:
+        yield _module(frame)
+        frame = frame.f_back
+
+
+def _module(frame: FrameType) -> str:
+    return f"{frame.f_globals.get('__name__')}."

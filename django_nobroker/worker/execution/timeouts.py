@@ -1,0 +1,167 @@
+"""Stops attempts that exceed their time limit, or that an operator has terminated, in two steps.
+
+First the attempt is interrupted; see `runtime.scope`. If it still runs after a grace period, it is
+abandoned: it loses its database sessions, and the worker drains and exits, which is the only way to
+stop a thread. The job stays leased until then, so that its retry cannot run beside it.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import math
+import sys
+from collections.abc import Iterable
+from contextlib import suppress
+from functools import partial
+from threading import Event
+from types import FrameType, TracebackType
+from typing import Any
+
+from django.db import connections
+
+from ... import sql
+from ...clock import monotonic
+from ...exceptions import JobTimeout
+from ...logs import about
+from ..claimed import ClaimedJob, Phase
+from ..context import Context
+from ..runtime.connection import release_write_lock
+from ..runtime.scope import Scope
+from .pipeline import run_attempt
+
+logger = logging.getLogger("django_nobroker")
+
+# Seconds that an attempt has to end after it was interrupted.
+GRACE = 5.0
+# Seconds that jobs without a limit get beside an abandoned one, unless --shutdown-timeout is set.
+DRAIN = 60.0
+# Seconds for a session to end, and for the event loop to show that it isn't blocked.
+RESPONSE_TIMEOUT = 2.0
+
+
+class Timeouts:
+    """Checked by the watcher, several times a second."""
+
+    def __init__(self, context: Context) -> None:
+        self._context = context
+        self.abandoned: set[ClaimedJob] = set()
+        # Whether this process must be replaced, because code of a stopped job may still run in it.
+        self.is_retiring = False
+        self._drain_ends = math.inf
+        self._is_loop_blocked = False
+        # The silence that the supervisor was last told to tolerate.
+        self._patience = 0.0
+
+    def note_limit(self, limit: float) -> None:
+        """Tell the supervisor of a time limit before the handler starts. Called by its runner."""
+        if limit + GRACE < self._patience:
+            self._heartbeat(limit + GRACE)
+
+    def retire(self) -> None:
+        """Stop the worker, and have the supervisor start its replacement now."""
+        self.is_retiring = True
+        self._context.stop()
+        self._heartbeat(self._patience)
+
+    def check(self, lease: float) -> None:
+        """Interrupt or abandon attempts. `lease` is the longest visibility timeout."""
+        running = [one for one in self._context.claimed_jobs.all() if one.phase is Phase.RUNNING]
+        for claimed in running:
+            if claimed.scope is not None:
+                self._check(claimed, claimed.scope)
+        limits = [one.time_limit + GRACE for one in running if one.time_limit]
+        self._heartbeat(min([lease, *limits]))
+
+    def is_draining(self) -> bool:
+        """Return whether a stopping worker has jobs left that it should wait for."""
+        jobs = {one for one in self._context.claimed_jobs.all() if one.phase is not Phase.ENDED}
+        if jobs & self.abandoned:
+            jobs -= self.abandoned
+            if self._is_loop_blocked:
+                jobs = {one for one in jobs if not one.on_loop}
+            if monotonic() > self._drain_ends:
+                jobs = {one for one in jobs if one.time_limit}
+        return bool(jobs)
+
+    def _heartbeat(self, patience: float) -> None:
+        # If C code holds the GIL, only the supervisor can enforce a limit.
+        self._patience = patience
+        self._context.on_beat(patience, self.is_retiring)
+
+    def _check(self, claimed: ClaimedJob, scope: Scope) -> None:
+        if (error := claimed.aborted_by) is not None:
+            claimed.insist()
+            if monotonic() >= claimed.aborted_at + GRACE:
+                if claimed not in self.abandoned:
+                    self._abandon(claimed, scope, error)
+                scope.kill_subprocesses()
+        elif claimed.is_overdue:
+            seconds = claimed.elapsed
+            error = JobTimeout(f"{claimed.job} exceeded its time limit after {seconds:.1f} s.")
+            if claimed.task is None:
+                # That of a coroutine comes with its CancelledError.
+                error.__traceback__ = stack_of(claimed.thread)
+            claimed.abort(error)
+        elif claimed.handler.limits.soft is not None:
+            claimed.check_soft_limit()
+
+    def _abandon(self, claimed: ClaimedJob, scope: Scope, error: BaseException) -> None:
+        self.abandoned.add(claimed)
+        self.retire()
+        if self._context.options.shutdown_timeout is None:
+            self._drain_ends = min(self._drain_ends, monotonic() + DRAIN)
+        message = (
+            "%s: its handler %s did not stop %s. Stopping the worker, which must be restarted."
+        )
+        when = "at its time limit" if isinstance(error, JobTimeout) else "when it was told to"
+        job, name = claimed.job, claimed.handler.name
+        # On another thread: the job may hang in a log handler, and hold its lock.
+        log = partial(logger.error, message, job, name, when, extra=about(job))
+        sql.call_all([log], RESPONSE_TIMEOUT)
+        if (task := claimed.task) is not None and claimed.on_loop:
+            self._is_loop_blocked = self._is_loop_blocked or _is_blocked(task.get_loop())
+        if error.__traceback__ is None and task is not None and not self._is_loop_blocked:
+            error.__traceback__ = stack_of_task(task)
+        error.__traceback__ = error.__traceback__ or stack_of(claimed.thread)
+        if sql.call_all([session.end for session in scope.take_sessions()], RESPONSE_TIMEOUT):
+            release_write_lock(scope.runner.ident)
+        elif sql.dialect(connections[self._context.alias]).has_single_writer:
+            # No other job can finish while this one keeps SQLite's write lock.
+            self._context.stop(at_once=True)
+
+
+def _is_blocked(loop: asyncio.AbstractEventLoop) -> bool:
+    answered = Event()
+    with suppress(RuntimeError):  # It is closed.
+        loop.call_soon_threadsafe(answered.set)
+    return not answered.wait(RESPONSE_TIMEOUT)
+
+
+def stack_of(thread: int | None) -> TracebackType | None:
+    """Return where a handler on another thread is, as the traceback of an error raised there."""
+    frame: FrameType | None = sys._current_frames().get(thread or 0)
+    frames = []
+    while frame is not None and frame.f_code is not run_attempt.__code__:
+        frames.append(frame)
+        frame = frame.f_back
+    return _traceback(frames)
+
+
+def stack_of_task(task: asyncio.Task[Any]) -> TracebackType | None:
+    """Return where a handler waits on the event loop, as the traceback of an error raised there."""
+    frames: list[FrameType] = []
+    # The first is the worker's own.
+    awaited: Any = getattr(task.get_coro(), "cr_await", None)
+    while (frame := getattr(awaited, "cr_frame", None)) is not None:
+        frames.append(frame)
+        awaited = awaited.cr_await
+    return _traceback(reversed(frames))
+
+
+def _traceback(frames: Iterable[FrameType]) -> TracebackType | None:
+    """Return a traceback of these frames, which begin with the innermost."""
+    found = None
+    for frame in frames:
+        found = TracebackType(found, frame, frame.f_lasti, frame.f_lineno or 1)
+    return found

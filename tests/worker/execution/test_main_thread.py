@@ -1,0 +1,332 @@
+"""A worker with one slot runs sync jobs on the main thread, where a signal interrupts them."""
+
+import asyncio
+import ctypes
+import os
+import re
+import signal
+import socket
+import subprocess
+import sys
+import threading
+import time
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
+from unittest import mock, skipIf
+
+from django.contrib.auth.models import Group
+from django.db import connection, connections, transaction
+from django.test import TransactionTestCase, override_settings, tag
+from django.utils import translation
+
+from django_nobroker import Queue, policy
+from django_nobroker.exceptions import JobTimeout, Terminated
+from django_nobroker.worker.execution import timeouts
+from tests.work import DEADLINE, Background, Quiet, fresh, run, states, work, worker
+from tests.worker.execution.test_timeouts import IS_PLAIN, WHY, wait_for_the_database
+from tests.worker.limits import LimitCase, reach_limit
+
+short_grace = mock.patch.object(timeouts, "GRACE", 0.2)
+
+
+def sleep():
+    time.sleep(DEADLINE)
+
+
+def compute():
+    until = time.monotonic() + DEADLINE
+    while time.monotonic() < until:
+        pass
+
+
+def read_socket():
+    ours, theirs = socket.socketpair()
+    with ours, theirs:
+        ours.settimeout(DEADLINE)
+        ours.recv(1)
+
+
+def acquire_lock():
+    threading.Semaphore(0).acquire(timeout=DEADLINE)
+
+
+def run_subprocess():
+    subprocess.run([sys.executable, "-c", f"import time; time.sleep({DEADLINE})"], check=True)
+
+
+def run_event_loop():
+    asyncio.run(asyncio.sleep(DEADLINE))
+
+
+def query_in_a_loop():
+    until = time.monotonic() + DEADLINE
+    while time.monotonic() < until:
+        with transaction.atomic():
+            Group.objects.count()
+
+
+BLOCKING = (sleep, compute, read_socket, acquire_lock, run_subprocess, run_event_loop)
+
+
+@tag("any-database")
+class ThreadChoiceTests(Quiet, TransactionTestCase):
+    def setUp(self):
+        super().setUp()
+        self.threads = []
+        Queue().enqueue(1)
+
+    def handler(self, job):
+        self.threads.append(threading.current_thread() is threading.main_thread())
+
+    def test_one_slot_uses_the_main_thread(self):
+        work(self.handler)
+        self.assertEqual(self.threads, [True])
+
+    def test_two_slots_use_other_threads(self):
+        work(self.handler, concurrency=2)
+        self.assertEqual(self.threads, [False])
+
+    def test_worker_on_another_thread_leaves_the_main_thread_alone(self):
+        with Background(worker(self.handler)) as up:
+            up.wait()
+        self.assertEqual(self.threads, [False])
+
+    def test_handler_module_is_imported_on_the_main_thread(self):
+        def find(path):
+            self.handler(None)
+            return self.handler
+
+        with (
+            override_settings(NOBROKER={"HANDLER": "shop.handle"}),
+            mock.patch("django_nobroker.worker.execution.handlers.find_function", find),
+        ):
+            work()
+        self.assertEqual(self.threads, [True, True])
+
+    def test_job_sees_neither_the_callers_connection_nor_its_language(self):
+        own, seen = connections["default"], []
+        with translation.override("de"):
+            work(lambda job: seen.extend([connections["default"], translation.get_language()]))
+        self.assertIsNot(seen[0], own)
+        self.assertEqual(seen[1], "en-us")
+        self.assertIs(connections["default"], own)
+
+
+class InterruptionTests(LimitCase):
+    def assert_cleans_up(self, block):
+        def handler(job):
+            try:
+                reach_limit(job, after=0.1)
+                block()
+            finally:
+                Group.objects.create(name=block.__name__)
+
+        self.assert_times_out(handler)
+        self.assertTrue(Group.objects.filter(name=block.__name__).exists())
+
+    @tag("any-database")
+    def test_blocking_call_is_interrupted_and_finally_can_query(self):
+        for block in BLOCKING:
+            with self.subTest(block=block.__name__):
+                self.assert_cleans_up(block)
+
+    def test_loop_of_short_queries_is_interrupted_and_finally_can_query(self):
+        self.assert_cleans_up(query_in_a_loop)
+
+    @skipIf(IS_PLAIN, WHY)
+    def test_long_query_is_cancelled_and_finally_can_query(self):
+        def long_query():
+            wait_for_the_database(None)
+
+        self.assert_cleans_up(long_query)
+
+    @tag("any-database")
+    def test_regular_expression_that_holds_the_gil_is_interrupted(self):
+        self.assert_times_out(policy(timeout=0.2)(lambda job: re.match("(a+)+$", "a" * 60 + "b")))
+
+    def test_swallowed_timeout_fails_the_attempt_and_rolls_back(self):
+        @policy(atomic=True)
+        def handler(job):
+            Group.objects.create(name="half")
+            with suppress(OSError):
+                reach_limit(job)
+                sleep()
+
+        self.assert_times_out(handler)
+        self.assertFalse(Group.objects.exists())
+
+    def test_step_that_swallows_the_timeout_is_not_saved(self):
+        def step(job):
+            with suppress(OSError):
+                reach_limit(job)
+                sleep()
+
+        job = self.assert_times_out(lambda job: job.step("send", step, job))
+        self.assertFalse(job.steps.using("default").exists())
+
+    @tag("any-database")
+    @short_grace
+    def test_handler_that_keeps_swallowing_it_ends_the_run(self):
+        def handler(job):
+            reach_limit(job, after=0.1)
+            for _ in range(2):
+                with suppress(Exception):
+                    sleep()
+
+        self.assert_times_out(handler, replaced=True)
+
+    @tag("any-database")
+    def test_interrupted_coroutine_does_not_continue_in_the_next_job(self):
+        continued, go_on = [], asyncio.Event()
+
+        async def first(job):
+            reach_limit(job, after=0.1)
+            await go_on.wait()
+            continued.append(job)
+
+        async def second(job):
+            go_on.set()
+            await asyncio.sleep(0.01)
+
+        def handler(job):
+            asyncio.get_event_loop().run_until_complete((first, second)[job.payload](job))
+
+        jobs = Queue().enqueue_many([0, 1])
+        work(handler)
+        self.assertEqual((states(*jobs), continued), (["dead", "done"], []))
+
+    @tag("any-database")
+    def test_standard_library_is_not_patched(self):
+        def functions():
+            loop = asyncio.BaseEventLoop
+            return [vars(one).copy() for one in (threading.Thread, ThreadPoolExecutor, loop)]
+
+        async def coroutine(job):
+            self.assertNotIn("create_task", vars(asyncio.get_running_loop()))
+            reach_limit(job)
+            await asyncio.sleep(DEADLINE)
+
+        before = functions()
+        self.assert_cleans_up(sleep)
+        self.assert_times_out(coroutine)
+        self.assertEqual(functions(), before)
+        self.assertEqual(vars(threading.Thread)["start"].__module__, "threading")
+
+
+@tag("any-database")
+class ScriptTests(LimitCase):
+    """What a job may do as a script would, and what the next job then finds."""
+
+    def test_event_loop_is_available_whatever_the_previous_job_did(self):
+        def handler(job):
+            loop = asyncio.get_event_loop()
+            loop.run_until_complete(asyncio.sleep(0))
+            if job.payload == "run":
+                asyncio.run(asyncio.sleep(0))
+            elif job.payload == "close":
+                loop.close()
+
+        jobs = Queue().enqueue_many(["run", "close", "nothing"])
+        work(handler)
+        self.assertEqual(states(*jobs), ["done"] * 3)
+
+    def test_signal_handlers_and_alarm_of_a_job_end_with_it(self):
+        numbers = (signal.SIGTERM, signal.SIGINT, signal.SIGALRM, signal.SIGPIPE, signal.SIGURG)
+        before, seen = list(map(signal.getsignal, numbers)), []
+
+        def handler(job):
+            seen.append([signal.alarm(3600), *(signal.signal(one, print) for one in numbers)])
+
+        Queue().enqueue_many([1, 2])
+        work(handler, handle_signals=True)
+        self.assertEqual(seen[1], seen[0])
+        self.assertEqual((signal.alarm(0), list(map(signal.getsignal, numbers))), (0, before))
+
+    def test_limit_works_after_a_job_has_blocked_all_signals(self):
+        def handler(job):
+            if job.payload == "block":
+                signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGURG])
+            else:
+                reach_limit(job)
+                sleep()
+
+        jobs = Queue().enqueue_many(["block", "hang"])
+        run(working := worker(handler))
+        self.assertEqual((states(*jobs), working.limit_was_ignored), (["done", "dead"], False))
+
+    def test_sigterm_stops_the_worker_although_the_job_handles_it(self):
+        def handler(job):
+            signal.signal(signal.SIGTERM, lambda *args: None)
+            os.kill(os.getpid(), signal.SIGTERM)
+            until = time.monotonic() + DEADLINE
+            while not job.stopping:
+                assert time.monotonic() < until
+                time.sleep(0.01)
+
+        jobs = Queue().enqueue_many([1, 2])
+        work(handler, handle_signals=True, burst=False)
+        self.assertEqual(states(*jobs), ["done", "ready"])
+
+    def test_sigterm_is_noticed_while_the_job_is_in_c_code(self):
+        reader, writer = os.pipe()
+        self.addCleanup(os.close, reader)
+        self.addCleanup(os.close, writer)
+
+        def release(job):
+            # To this thread, so that the main thread's read() goes on.
+            signal.pthread_kill(threading.get_ident(), signal.SIGTERM)
+            until = time.monotonic() + DEADLINE
+            while not job.stopping and time.monotonic() < until:
+                time.sleep(0.01)
+            os.write(writer, b"y" if job.stopping else b"n")
+
+        def handler(job):
+            answer, timer = ctypes.create_string_buffer(1), threading.Timer(0.1, release, [job])
+            timer.start()
+            ctypes.CDLL(None).read(reader, answer, 1)
+            timer.join()
+            self.assertEqual(answer.raw, b"y")
+
+        job = Queue().enqueue(1)
+        work(handler, handle_signals=True, burst=False)
+        self.assertEqual(states(job), ["done"])
+
+    def test_forced_shutdown_raises_in_the_job_and_costs_no_attempt(self):
+        seen = []
+
+        def handler(job):
+            try:
+                working.stop(at_once=True)
+                sleep()
+            except BaseException as error:
+                seen.append(type(error))
+                raise
+
+        job = Queue(max_attempts=2).enqueue(1)
+        run(working := worker(handler, burst=False))
+        self.assertEqual((seen, fresh(job).state, fresh(job).attempts), ([Terminated], "ready", 0))
+
+    def test_keyboard_interrupt_leaves_run_if_the_worker_handles_no_signals(self):
+        def handler(job):
+            os.kill(os.getpid(), signal.SIGINT)
+            sleep()
+
+        self.addCleanup(signal.signal, signal.SIGINT, signal.getsignal(signal.SIGINT))
+        signal.signal(signal.SIGINT, signal.default_int_handler)
+        job = Queue(max_attempts=2).enqueue(1)
+        with self.assertRaises(KeyboardInterrupt):
+            work(handler, burst=False)
+        self.assertEqual((fresh(job).state, fresh(job).attempts), ("ready", 0))
+
+    def test_own_alarm_of_a_job_works_beside_the_limit(self):
+        def ring(*args):
+            raise JobTimeout("own")
+
+        def handler(job):
+            signal.signal(signal.SIGALRM, ring)
+            with self.assertRaisesMessage(JobTimeout, "own"):
+                signal.setitimer(signal.ITIMER_REAL, 0.01)
+                sleep()
+            connection.ensure_connection()
+
+        self.assertEqual(self.attempt(handler).state, "done")
