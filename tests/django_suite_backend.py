@@ -33,7 +33,7 @@ def clear():
 
 def stored():
     """Return the results of all jobs, in the order in which they were enqueued."""
-    return results.read_many(Job.objects.order_by("id"))
+    return results.read_many(Job.objects.using("default").order_by("id"))
 
 
 def off_loop(function, *args):
