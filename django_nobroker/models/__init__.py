@@ -3,6 +3,7 @@
 from .batches import Batch, BatchProgress, BatchRecord
 from .bridge import CeleryRecord
 from .job import (
+    BLOCKED_AND_DUE,
     BLOCKED_OFFSET,
     BLOCKED_TIME,
     COUNT_LIMIT,
@@ -36,6 +37,7 @@ from .steps import Step
 from .tickets import GateLock, KeyControl, Ticket
 
 __all__ = [
+    "BLOCKED_AND_DUE",
     "BLOCKED_OFFSET",
     "BLOCKED_TIME",
     "COUNT_LIMIT",

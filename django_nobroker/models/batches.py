@@ -92,8 +92,9 @@ def count_members(tickets: TicketQuerySet) -> dict[str, Counter[str]]:
     Tickets lag behind their jobs until a round has run, so this reads the jobs themselves.
     """
     job_state = Subquery(Job.objects.filter(pk=OuterRef("job")).values("state"))
-    events = Ticket.objects.filter(job=OuterRef("job"), kind=Ticket.Kind.EVENT).order_by("-pk")
-    ended = events.exclude(state=Ticket.State.PENDING).values("state")[:1]
+    events = Ticket.objects.filter(job=OuterRef("job"), kind=Ticket.Kind.EVENT)
+    # Newest first. With "-pk", the planner might walk the whole primary key for each member.
+    ended = events.exclude(state=Ticket.State.PENDING).order_by(0 - F("pk")).values("state")[:1]
     # Only for a job that is deleted, and whose ending no event has recorded.
     assumed = Case(
         When(state=Ticket.State.PENDING, mode=Ticket.Mode.ASSUME_DONE, then=Value("done")),

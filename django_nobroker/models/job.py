@@ -33,6 +33,7 @@ from ..values.failures import in_a_line
 from ..values.keys import KEY_LENGTH as KEY_LENGTH
 from ..values.keys import subject_of
 from .base import PinnedModel
+from .membership import ROW_BY_ROW, MemberOf
 from .resumable import ResumableMixin
 from .tickets import Dependency, Ticket
 
@@ -52,10 +53,9 @@ QUEUE_LENGTH = 128
 BLOCKED_TIME = datetime(9000, 1, 1, tzinfo=UTC)
 BLOCKED_OFFSET = BLOCKED_TIME - EARLIEST
 _BLOCKED = Q(gated=True, available_at__gte=BLOCKED_TIME)
+BLOCKED_AND_DUE = _BLOCKED & Q(available_at__lte=Ahead(BLOCKED_OFFSET.total_seconds()))
 # Jobs whose due time is in the future, blocked or not: those that "run now" changes.
-NOT_DUE = Q(available_at__gt=Now()) & ~(
-    _BLOCKED & Q(available_at__lte=Ahead(BLOCKED_OFFSET.total_seconds()))
-)
+NOT_DUE = Q(available_at__gt=Now()) & ~BLOCKED_AND_DUE
 Method = TypeVar("Method", bound=Callable[..., Any])
 
 
@@ -118,8 +118,11 @@ class JobQuerySet(models.QuerySet["Job"]):
 
     def in_batch(self, batch: Batch) -> JobQuerySet:
         """Return the members of a batch."""
-        members = Ticket.objects.filter(gate=batch.gate, state__in=Ticket.MEMBER_STATES)
-        return self.filter(pk__in=members.values("job"))
+        return self.filter(MemberOf(batch.gate))
+
+    def row_by_row(self) -> JobQuerySet:
+        """Return the same jobs, for a query that is limited to a few ids. See MemberOf."""
+        return self.alias(**{ROW_BY_ROW: Value(True)})
 
     def skippable(self) -> JobQuerySet:
         """Return the dead jobs, and the cancelled ones that may keep other jobs from running."""

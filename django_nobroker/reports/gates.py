@@ -107,7 +107,8 @@ class Gate:
             parts = [_("%(done)s of %(total)s done") % {"done": done, "total": total}]
         else:
             parts = [_("%s in use") % figures.number(self.holders)]
-        for state, text in (("dead", _("%s dead")), ("cancelled", _("%s cancelled"))):
+        ended = {"dead": _("%s dead"), "skipped": _("%s skipped"), "cancelled": _("%s cancelled")}
+        for state, text in ended.items():
             if self.counts[state]:
                 parts.append(text % figures.number(self.counts[state]))
         return ", ".join(parts)
@@ -283,7 +284,7 @@ def _behind(ticket: Ticket, holders: dict[int, str]) -> str:
     if state == Ticket.State.DEAD:
         if ticket.kind == Kind.ORDERED:
             return _("Waiting behind job %s, which is dead. Retry or discard that job.") % first
-        return _("Waiting for job %s, which is dead. Retry that job to continue.") % first
+        return _("Waiting for job %s, which is dead. Retry or skip that job.") % first
     names = [_("job %s") % pk for pk in holders]
     jobs = ", ".join([*names[:MOST_NAMED], "…"] if len(names) > MOST_NAMED else names)
     if ticket.kind in Ticket.DEPENDENT:

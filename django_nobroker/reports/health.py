@@ -246,7 +246,7 @@ def _check_blockers(health: Health) -> None:
     _report(
         health.problems,
         job_names(health.blocking),
-        _("Blocked jobs are waiting for %s, which died. Retry or discard each dead job."),
+        _("Blocked jobs are waiting for %s, which died. Retry or skip each dead job."),
     )
     health.hung, parents = hangs.find(health.database)
     message = _(

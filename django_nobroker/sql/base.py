@@ -255,7 +255,7 @@ class Dialect:
 
     def with_ids(self, jobs: JobQuerySet, ids: Sequence[int]) -> JobQuerySet:
         """Filter the jobs by these IDs."""
-        return jobs.filter(pk__in=ids)
+        return jobs.row_by_row().filter(pk__in=ids)
 
     def read_committed(self, connection: BaseDatabaseWrapper) -> AbstractContextManager[None]:
         """Return a transaction in which jobs can be leased."""

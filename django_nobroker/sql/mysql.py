@@ -256,7 +256,7 @@ SET {sets}"""
         is_old = connection.in_atomic_block and self.has_one_snapshot(connection)
         with self.read_committed(connection):
             fences = self.lock_jobs(connection, ids, skip_locked=skip_locked)
-            locked = jobs.filter(pk__in=fences.keys()).order_by("pk")
+            locked = self.with_ids(jobs, list(fences)).order_by("pk")
             if is_old:
                 locked = locked.select_for_update()
             return change(list(locked.values_list("pk", flat=True)))

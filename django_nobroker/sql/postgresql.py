@@ -210,14 +210,14 @@ SELECT job.queue, job.priority, job.lease_losses, {self.due_in}, {self.begins_at
     # Changing jobs by their ids
 
     def with_ids(self, jobs: JobQuerySet, ids: Sequence[int]) -> JobQuerySet:
-        return jobs.filter(AmongIds(ids)) if ids else jobs.none()
+        return jobs.row_by_row().filter(AmongIds(ids)) if ids else jobs.none()
 
     def change_locked(
         self, jobs: JobQuerySet, ids: Sequence[int], change: Change, *, skip_locked: bool = False
     ) -> int:
         connection: Any = connections[jobs.db]
         table = self.table(connection)
-        asked = jobs.order_by("pk").values_list("pk").query.get_compiler(using=jobs.db)
+        asked = jobs.row_by_row().order_by("pk").values_list("pk").query.get_compiler(using=jobs.db)
         query, params = asked.as_sql()
         if " JOIN " in query or query.count(f"FROM {table}") != 1:
             # The query reads other rows too, which the CTE below would hide.

@@ -11,11 +11,13 @@ from collections.abc import Mapping, Sequence
 from typing import Any, NamedTuple
 
 from django.db import connections, transaction
+from django.db.models import Case, F, When
 
 from .. import compat, sql
+from ..clock import Now
 from ..exceptions import DependencyCancelled, JobExpired, JobMerged
 from ..integrations import adapters
-from ..models import Job, JobQuerySet, State
+from ..models import BLOCKED_AND_DUE, Job, JobQuerySet, State
 from ..values.failures import Failure
 from . import on_dead
 from .moves import DROP, ending
@@ -29,6 +31,8 @@ _LOGGED: dict[type[Exception], tuple[int, str]] = {
     DependencyCancelled: (logging.WARNING, "depended on a cancelled or deleted job"),
     JobMerged: (logging.DEBUG, "were merged into another job with the same unique key"),
 }
+# Saves `events.operate` a second write to each blocked job that is due.
+_UNBLOCKED = Case(When(BLOCKED_AND_DUE, then=Now()), default=F("available_at"))
 
 
 class Dropped(NamedTuple):
@@ -43,7 +47,8 @@ class Dropped(NamedTuple):
 
 def cancel(jobs: JobQuerySet, ids: Sequence[int], **values: Any) -> int:
     """Cancel a batch that `Dialect.change_locked` has locked; return how many jobs."""
-    count = sql.dialect(connections[jobs.db]).update(jobs, ids, ending(State.CANCELLED) | values)
+    values = {**ending(State.CANCELLED), "available_at": _UNBLOCKED, **values}
+    count = sql.dialect(connections[jobs.db]).update(jobs, ids, values)
     ended(jobs.db, State.CANCELLED, ids if count else [])
     return count
 

@@ -12,10 +12,11 @@ from datetime import datetime, timedelta
 from typing import Any
 
 from django.db import connections
+from django.db.models import Q
 
 from ... import sql
 from ...clock import Now
-from ...models import BLOCKED_OFFSET, FENCE_LIMIT, SETTLED, Job, State, Ticket
+from ...models import BLOCKED_OFFSET, BLOCKED_TIME, FENCE_LIMIT, SETTLED, Job, State, Ticket
 from ...values.arguments import CENTURY, EARLIEST
 from ..moves import ENDINGS, RELEASE, RESCHEDULE, SNOOZE, Outcome
 from ..notifications import announce
@@ -24,6 +25,7 @@ from ..notifications import announce
 Gated = dict[int, bool | None]
 # Longer delays are shortened to this, so that a blocked time stays before the year 10000.
 MAX_DELAY = 5 * CENTURY
+_IS_BLOCKED_TIME = Q(available_at__gte=BLOCKED_TIME)
 
 
 def blocked_delay(seconds: float) -> float:
@@ -105,30 +107,51 @@ def operate(alias: str, gated: Gated, change: Callable[[list[int]], int], locked
     if dialect.has_single_writer:
         # SQLite may refuse a transaction that reads before it writes.
         dialect.update(jobs, ids, {"gated": True})
-    columns = ("queue", "state", "fence", "gated", "available_at", "lease_expires_at")
-    before = list(dialect.with_ids(jobs, ids).only(*columns))
+    rows = dialect.with_ids(jobs, ids).annotate(is_blocked_time=_IS_BLOCKED_TIME)
+    before = list(rows.values_list("pk", "queue", "state", "is_blocked_time", "lease_expires_at"))
     count = change(locked)
-    after: Any = dialect.with_ids(jobs, ids).only(*columns).annotate(now=Now()).in_bulk()
-    with_gates = _with_tickets(alias, ids, Ticket.STAGES)
-    events, rows = [], []
-    for old in before:
-        new = after.get(old.id)
-        if new is None:
-            state = Ticket.State.DONE if old.state == State.DONE else Ticket.State.CANCELLED
-            events.append(_event(old.id, state, deadline=old.lease_expires_at))
-            continue
-        revoked = old.lease_expires_at if new.state != State.LEASED else None
-        state = new.state if new.state in SETTLED else Ticket.State.PENDING
-        events.append(_event(old.id, state, deadline=revoked))
-        was_admitted = old.state == State.READY and not old.is_blocked
-        park = new.state == State.READY and new.id in with_gates and not was_admitted
-        if park != (new.due_at != new.available_at):
-            delay = (new.due_at - new.now).total_seconds()
-            rows.append((new.id, new.fence, blocked_delay(delay) if park else delay))
-    dialect.move(connection, RESCHEDULE, rows)
-    Ticket.objects.using(alias).bulk_create(events)
-    announce(connection, {job.queue for job in before})
+    after = {pk: rest for pk, *rest in rows.values_list("pk", "state", "is_blocked_time")}
+    ready = [pk for pk, (state, _) in after.items() if state == State.READY]
+    with_gates = _with_tickets(alias, ready, Ticket.STAGES)
+    events, revocations = defaultdict(list), []
+    # The jobs whose due time has to be made a blocked time (True), or a real one again (False).
+    shifted = defaultdict(list)
+    for pk, _, old, was_blocked, lease_end in before:
+        new, is_blocked = after.get(pk, (None, False))
+        state = _event_state(old, new)
+        if lease_end is not None and new != State.LEASED:
+            revocations.append(_event(pk, state, deadline=lease_end))
+        else:
+            events[state].append(pk)
+        was_admitted = old == State.READY and not was_blocked
+        if (block := pk in with_gates and not was_admitted) != is_blocked:
+            shifted[block].append(pk)
+    for block, some in shifted.items():
+        _shift(alias, some, block=block)
+    for state, some in events.items():
+        sql.insert_events(connection, some, state)
+    Ticket.objects.using(alias).bulk_create(revocations)
+    announce(connection, {row[1] for row in before})
     return count
+
+
+def _event_state(old: str, new: str | None) -> Ticket.State:
+    if new is None:
+        return Ticket.State.DONE if old == State.DONE else Ticket.State.CANCELLED
+    return Ticket.State(new) if new in SETTLED else Ticket.State.PENDING
+
+
+def _shift(alias: str, ids: list[int], *, block: bool) -> None:
+    """Block or unblock jobs, keeping the time at which they are due."""
+    connection = connections[alias]
+    dialect = sql.dialect(connection)
+    jobs = dialect.with_ids(Job.objects.using(alias).all(), ids)
+    rows = []
+    for pk, fence, time, now in jobs.values_list("pk", "fence", "available_at", Now()):
+        seconds = (time - now).total_seconds()
+        delay = blocked_delay(seconds) if block else seconds - BLOCKED_OFFSET.total_seconds()
+        rows.append((pk, fence, delay))
+    dialect.move(connection, RESCHEDULE, rows)
 
 
 def _event(job: int, state: str, **values: Any) -> Ticket:

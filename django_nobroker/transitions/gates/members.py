@@ -7,7 +7,7 @@ from collections.abc import Collection, Iterator
 from contextlib import contextmanager
 
 from django.db import connections
-from django.db.models import Exists, OuterRef
+from django.db.models import Exists, OuterRef, Subquery
 
 from ... import sql
 from ...clock import Now
@@ -25,7 +25,7 @@ _NOT_OVER = (Ticket.State.PENDING, Ticket.State.DEAD, Ticket.State.CANCELLED)
 def without_rounds(alias: str) -> Iterator[None]:
     """Return a transaction during which no round runs, so that no blocked job is admitted."""
     connection, locks = connections[alias], GateLock.objects.using(alias)
-    with sql.dialect(connection).short_transaction(connection):
+    with sql.dialect(connection).read_committed(connection):
         if not connection.features.has_select_for_update:
             locks.update(id=1)
         elif not list(locks.select_for_update()):
@@ -50,7 +50,7 @@ def _set_state(tickets: TicketQuerySet, state: str) -> None:
     changed = tickets.exclude(state=state).values_list("pk", flat=True)
     # By id: on MySQL, an UPDATE with a subquery would lock every row that it reads.
     while ids := list(changed[:2000]):
-        Ticket.objects.using(tickets.db).filter(pk__in=ids).update(state=state)
+        Ticket.objects.using(tickets.db).filter(pk__in=ids).update(state=state, result=None)
 
 
 def _waits(alias: str, ids: Collection[int], kinds: Collection[str]) -> dict[str, set[int]]:
@@ -68,17 +68,17 @@ def behind_cancelled(
     """Return those of these jobs that would wait for a cancelled job if all were requeued."""
     if not (waits := _waits(alias, ids, kinds)):
         return set()
-    cancelled = Job.objects.filter(pk=OuterRef("job"), state=State.CANCELLED, merged_into=None)
+    # Not a join, which a planner without statistics on the batch may make quadratic.
+    state = Subquery(Job.objects.filter(pk=OuterRef("job"), merged_into=None).values("state"))
     members = Ticket.objects.using(alias).filter(gate__in=waits, state__in=_NOT_OVER)
-    others = members.exclude(job__in=ids).filter(Exists(cancelled))
+    members = members.alias(job_state=state).filter(job_state=State.CANCELLED)
+    others = members.exclude(job__in=ids)
     closed = set(others.values_list("gate", flat=True).distinct())
     held: set[int] = set()
     while closed:
         found = {job for gate in closed for job in waits[gate]} - held
         held |= found
-        closed = set(
-            members.filter(Exists(cancelled), job__in=found).values_list("gate", flat=True)
-        )
+        closed = set(members.filter(job__in=found).values_list("gate", flat=True))
     return held
 
 

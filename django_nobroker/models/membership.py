@@ -1,0 +1,53 @@
+"""The condition that a job is a member of a batch, in forms that cannot get a quadratic plan.
+
+A planner has no statistics on a new batch, and expects it to have one member.
+"""
+
+from __future__ import annotations
+
+from typing import Any
+
+from django.db import models
+from django.db.backends.base.base import BaseDatabaseWrapper
+
+from .tickets import Ticket
+
+# A query that has this alias is limited to a few ids, so each is looked up in the tickets.
+ROW_BY_ROW = "row_by_row"
+
+
+class MemberOf(models.Lookup):
+    """The job is a member at this gate."""
+
+    lookup_name = "member_of"
+    prepare_rhs = False
+
+    def __init__(self, gate: str) -> None:
+        super().__init__(models.F("pk"), gate)
+
+    def as_sql(self, compiler: Any, connection: BaseDatabaseWrapper) -> Any:
+        pk, members = self.process_lhs(compiler, connection)[0], _members(connection)
+        if ROW_BY_ROW in compiler.query.annotations:
+            # COALESCE keeps the lookup on the index of jobs.
+            own = f"m.job = {pk} AND m.kind = 'member' AND COALESCE(m.gate, '') = %s"
+            table = connection.ops.quote_name(Ticket._meta.db_table)
+            return f"(SELECT COUNT(*) FROM {table} m WHERE {own}) > 0", [self.rhs]
+        return f"{pk} IN (SELECT m.job {members})", [self.rhs]
+
+    def as_postgresql(self, compiler: Any, connection: BaseDatabaseWrapper) -> Any:
+        """Scan the range of the members' ids, and look each job up in a hash table."""
+        if ROW_BY_ROW in compiler.query.annotations:
+            return self.as_sql(compiler, connection)
+        pk, members = self.process_lhs(compiler, connection)[0], _members(connection)
+        # IS TRUE rules out a join, and unnest() hides a size that might seem too large to hash.
+        sql = (
+            f"({pk} BETWEEN (SELECT MIN(m.job + 0) {members}) AND (SELECT MAX(m.job + 0) {members})"
+            f" AND ({pk} IN (SELECT unnest(ARRAY(SELECT m.job {members})))) IS TRUE)"
+        )
+        return sql, [self.rhs] * 3
+
+
+def _members(connection: BaseDatabaseWrapper) -> str:
+    states = ", ".join(f"'{state}'" for state in Ticket.MEMBER_STATES)
+    table = connection.ops.quote_name(Ticket._meta.db_table)
+    return f"FROM {table} m WHERE m.gate = %s AND m.state IN ({states})"

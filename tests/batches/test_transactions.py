@@ -1,0 +1,125 @@
+"""Batches beside other transactions, and after `loaddata`."""
+
+import tempfile
+import threading
+from pathlib import Path
+from unittest import mock, skipIf
+
+from django.core.management import call_command
+from django.db import DatabaseError, connection, transaction
+from django.test import TransactionTestCase
+
+from django_nobroker import Batch, Job, Limit, QueueError, transitions
+from django_nobroker.models import Step, Ticket
+from django_nobroker.transitions import endings
+from tests.gates.base import admit, elapse
+from tests.work import elsewhere
+
+from .test_batches import WorkflowMixin
+
+# On SQLite, IDs follow the clock in microseconds.
+STRIDE = 10**8 if connection.vendor == "sqlite" else 100
+
+
+@skipIf(connection.vendor == "sqlite", "SQLite has a single writer")
+class ConcurrencyTests(WorkflowMixin, TransactionTestCase):
+    """Where one thread uses both connections, any wait for a lock would never end."""
+
+    def test_dependant_waits_for_a_member_that_commits_late(self):
+        batch = self.workflow("a")
+        [running] = self.lease("a")
+        with transaction.atomic():
+            self.queue.enqueue("late", batch=Batch(batch.id))
+            with elsewhere():
+                self.queue.ack(running)
+                self.lease()
+        elapse(1)
+        self.finish("late")
+        self.finish("report")
+
+    def test_dependant_runs_when_a_late_member_is_rolled_back(self):
+        batch = self.workflow("a")
+        [running] = self.lease("a")
+        with transaction.atomic():
+            self.queue.enqueue("late", batch=Batch(batch.id))
+            with elsewhere():
+                self.queue.ack(running)
+                self.lease()
+            transaction.set_rollback(True)
+        elapse(1)
+        self.finish("report")
+
+    def test_member_is_refused_if_only_an_old_snapshot_shows_the_batch_running(self):
+        batch = self.workflow("a")
+        [running] = self.lease("a")
+        with self.assertRaises((QueueError, DatabaseError)), transaction.atomic():
+            connection.cursor().execute("SET TRANSACTION ISOLATION LEVEL REPEATABLE READ")
+            Job.objects.count()
+            with elsewhere():
+                self.queue.ack(running)
+                self.finish("report")
+            self.queue.enqueue("late", batch=Batch(batch.id))
+
+    def test_cancel_reaches_a_member_that_commits_late(self):
+        batch = self.workflow("a")
+        self.lease("a")
+        is_waiting, wait = threading.Event(), transitions.batches._size_after_joins
+
+        def cancel():
+            batch.cancel()
+            connection.close()
+
+        thread = threading.Thread(target=cancel)
+        with mock.patch.object(
+            transitions.batches, "_size_after_joins", lambda one: is_waiting.set() or wait(one)
+        ):
+            with transaction.atomic():
+                self.queue.enqueue("late", batch=Batch(batch.id))
+                thread.start()
+                self.assertTrue(is_waiting.wait(30))
+            thread.join(30)
+        self.assertEqual(batch.progress().cancelled, 2)
+
+    @mock.patch("django_nobroker.transitions.operate.BATCH", 2)
+    def test_slot_that_is_freed_during_a_cancel_goes_to_no_member(self):
+        batch = self.workflow(range(9), limit=Limit(1, key="{payload}"))
+        holders = self.queue.enqueue_many(range(9), limit=Limit(1, key="{payload}"))
+        batch.cancel()
+        running = self.lease(*range(9))
+        self.assertEqual(running, holders)
+        batch.retry(cancelled=True)
+        admit()
+
+        def cancel(*args, real=endings.cancel, **kwargs):
+            with elsewhere():
+                while running:
+                    self.queue.ack(running.pop())
+                self.lease()
+            return real(*args, **kwargs)
+
+        with mock.patch.object(endings, "cancel", cancel):
+            self.assertEqual(batch.cancel(), 10)
+        self.lease()
+
+
+class LoaddataTests(WorkflowMixin, TransactionTestCase):
+    def load(self, change):
+        """Load a dump in which `change` has moved IDs beyond any that the database has used."""
+        with tempfile.TemporaryDirectory() as folder, transaction.atomic():
+            change(highest := self.queue.enqueue("a").id + STRIDE)
+            call_command("dumpdata", "nobroker", output=(path := str(Path(folder, "dump.json"))))
+            call_command("loaddata", path, verbosity=0)
+        return highest
+
+    def test_new_jobs_get_no_id_that_a_loaded_row_refers_to(self):
+        member = {"kind": "member", "state": "done"}
+        for name, change in {
+            "member": lambda pk: Ticket.objects.create(job=pk, gate="after:1", **member),
+            "dependant": lambda pk: Ticket.objects.create(job=1, gate=f"after:{pk}", **member),
+            "step": lambda pk: Step.objects.create(job_id=pk, name="sent", kind="step"),
+            "survivor": lambda pk: Job.objects.update(merged_into=pk),
+        }.items():
+            with self.subTest(name):
+                highest = self.load(change)
+                self.assertGreater(self.queue.enqueue("new").id, highest)
+                self.assertFalse(Job.objects.filter(pk=highest).exists())
