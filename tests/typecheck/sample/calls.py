@@ -66,7 +66,7 @@ def enqueue_workflow(user: User) -> None:
         add.using(after=batch, after_ended=[first]).enqueue(1)
     assert_type(Batch(batch.id).progress().done, int)
     assert_type(Batch.about(user), list[Batch])
-    assert_type(batch.cancel() + batch.retry(cancelled=True) + batch.skip(), int)
+    assert_type(batch.cancel(terminate=True) + batch.retry(cancelled=True) + batch.skip(), int)
     assert_type(batch.jobs.filter(state="dead").retry(), int)
 
 
@@ -99,7 +99,7 @@ def use_a_queue(user: User) -> None:
         if leased := queue.lease_one(visibility_timeout=60):
             queue.nack(queue.extend(leased, 60), error="No route", delay=0)
         assert_type(queue.requeue_dead(id=job.id) + queue.purge(), int)
-        assert_type(queue.cancel(id=job.id), bool)
+        assert_type(queue.cancel(id=job.id, terminate=True), bool)
         assert_type(queue.compact().describe(), str)
     Queue("emails", backoff={"base": 5})
 
@@ -110,13 +110,16 @@ def select_jobs() -> None:
     assert_type(Job.objects.using("default").exclude(task="").blocked().get().is_blocked, bool)
     assert_type(Queue().jobs.due().get().survivor(), Job)
     jobs = Job.objects.filter(subject="newsletter:7")
-    assert_type(jobs.cancel() + jobs.retry(delay=5, spread=60) + jobs.run_now(), int)
+    assert_type(jobs.cancel(terminate=True) + jobs.retry(delay=5, spread=60) + jobs.run_now(), int)
     assert_type(jobs.skip() + jobs.rerun(), int)
     assert_type(transitions.requeue(Job.objects.dead(), spread=600), int)
     assert_type(transitions.edit(Job.objects.filter(queue="a"), run_now=True), int)
     assert_type(transitions.delete(Job.objects.all(), states=["dead"]), int)
     assert_type(transitions.pause("default", "emails", by="ann"), bool)
     assert_type(transitions.resume("default", "emails"), bool)
+    transitions.pause_key("default", "erp", 60, by="ann")
+    transitions.resume_key("default", "erp")
+    transitions.resize_key("default", "erp", 5)
 
 
 def run_a_worker() -> None:
