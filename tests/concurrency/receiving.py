@@ -14,6 +14,8 @@ from . import scene
 def handle(job):
     if not hasattr(job, "receive"):
         scene.mark("previous")
+        # Slowly, or it would take most leases away from the other workers.
+        time.sleep(0.5)
         # Only a due job gets here, so this cannot make up for a lost wake-up.
         raise Snooze(1)
     job.step("begin", int)
@@ -21,6 +23,6 @@ def handle(job):
         time.sleep(random.uniform(0, 0.01))
         value = job.receive("go")
     finally:
-        time.sleep(random.uniform(0, 0.02))
+        time.sleep(random.uniform(0, 0.05))
     scene.mark("seen", value)
     job.step("add", Row.objects.filter(pk=job.payload).update, count=F("count") + value)

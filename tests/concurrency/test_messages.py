@@ -94,7 +94,7 @@ class MessageTests(Quiet, Tables, ProcessTestCase):
 
     def pause_until(self, steps):
         """Give a job a moment to save a step. A message must arrive whether or not it has."""
-        until = time.monotonic() + 0.5
+        until = time.monotonic() + 2
         while not steps.exists() and time.monotonic() < until:
             time.sleep(0.02)
 
