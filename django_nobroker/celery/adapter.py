@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import logging
 import sys
-import threading
 from collections.abc import Callable, Container, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager
 from typing import Any
@@ -15,12 +14,13 @@ from django import db
 
 from .. import sql
 from ..clock import monotonic
+from ..interrupts import Limits
 from ..models import HEARTBEAT_EVERY, Job, JobQuerySet, WorkerProcess
 from ..policies import Policy
 from ..tasks import secrets
 from ..tasks.databases import is_same_database
 from ..values.failures import Failure
-from . import beat, control, execution, limits, records, revocations, scheduler, worker
+from . import beat, commands, control, execution, limits, records, revocations, scheduler, worker
 from .app import app_with_tasks, get_app, get_task, is_bridged, is_serial, queue_of
 
 logger = logging.getLogger("django_nobroker")
@@ -48,11 +48,11 @@ class CeleryAdapter:
         unbound = getattr(function, "__func__", function)
         return secrets.positions_in(unbound, keys, skip=int(unbound is not function))
 
-    def handler(self, job: Job) -> tuple[Callable[[Job], None], Policy]:
+    def handler(self, job: Job) -> tuple[Callable[[Job], None], Policy, Limits]:
         if not job.backend:
-            return beat.publish, Policy(retry_on=db.Error)
+            return beat.publish, Policy(retry_on=db.Error), Limits()
         hard, _ = limits.of(job)
-        return execution.run, Policy(retry_on=(), timeout=hard)
+        return execution.run, Policy(retry_on=(), timeout=hard), limits.exceptions_of(job)
 
     def prepare_thread(self) -> None:
         worker.init_process(get_app())
@@ -85,14 +85,14 @@ class CeleryAdapter:
 
     @contextmanager
     def serving(
-        self, alias: str, process: WorkerProcess, *, burst: bool
+        self, alias: str, process: WorkerProcess, *, burst: bool, on_this_thread: bool
     ) -> Iterator[Callable[[], None]]:
         with ExitStack() as stack:
+            worker.is_serving = True
+            stack.callback(setattr, worker, "is_serving", False)
             maintain: Callable[[], None] = lambda: None  # noqa: E731
             if is_same_database(alias, sql.database(None)) and (app := _loaded_app()):
-                is_main = threading.current_thread() is threading.main_thread()
-                here = is_main and process.concurrency == 1
-                stack.enter_context(worker.running(app, process, on_this_thread=here))
+                stack.enter_context(worker.running(app, process, on_this_thread=on_this_thread))
                 thread = scheduler.BeatThread(app) if beat.needs_scheduler() else None
                 if thread:
                     stack.callback(thread.stop)
@@ -120,10 +120,12 @@ class _Maintenance:
         self._app, self._identity, self._thread = app, identity, thread
         self._describe_at = self._prune_at = 0.0
         self._started = 0
+        self._commands = commands.Listener()
 
     def run(self) -> None:
         if self._thread:
             self._thread.maintain()
+        self._commands.poll()
         now = monotonic()
         if now >= self._describe_at:
             control.describe_worker(self._app, self._identity)

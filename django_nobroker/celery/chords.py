@@ -129,7 +129,8 @@ def _join_if_stored(backend: Any, request: Any, legacy: dict[str, Any]) -> None:
 def _join(app: celery.Celery, request: Any, chord_id: str, parts: Any, *, succeeded: bool) -> None:
     # A failed chord can still succeed if its dead parts are retried.
     outcome = "done" if succeeded else "failed"
-    callback = app.signature(request.chord)
+    # The callback's parent is the last part, not the join.
+    callback = app.signature(request.chord).clone(parent_id=request.id)
     messages: list[outbox.Message] = []
     with outbox.holding(messages.append):
         app.tasks[JOIN].apply_async(

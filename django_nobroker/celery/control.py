@@ -5,7 +5,6 @@ The processes that share a host and a --name are one node, like the pool of a Ce
 
 from __future__ import annotations
 
-from collections.abc import Callable
 from contextlib import suppress
 from functools import cached_property
 from types import SimpleNamespace
@@ -16,13 +15,12 @@ from celery.utils.functional import maybe_list
 from celery.worker import control as panel
 from celery.worker import state as worker_state
 from kombu import Queue
-from kombu.matcher import match
 
 from .. import conf, sql
 from ..clock import Now
 from ..models import Job, JobQuerySet, State, WorkerProcess
 from ..reports.stats import serves
-from . import messages, revocations
+from . import commands, messages, revocations
 from .app import app_with_tasks, get_app, is_serial, queue_of
 from .records import DAY, Kind, Records
 from .worker import node_name
@@ -49,31 +47,23 @@ def record_totals(identity: str) -> None:
 
 def execute(command: dict[str, Any]) -> list[dict[str, Any]]:
     """Carry out a command and return each node's reply, or raise NotImplementedError."""
-    method, arguments = command["method"], command["arguments"]
-    answer: Callable[[Node], Any]
-    if method in ("revoke", "terminate"):
-        ids = maybe_list(arguments["task_id"]) or []
-        for task_id in ids:
-            terminate = method == "terminate" or bool(arguments.get("terminate"))
+    method, arguments, wants_reply = command["method"], command["arguments"], "reply_to" in command
+    if is_revoke := method in ("revoke", "terminate"):
+        terminate = method == "terminate" or bool(arguments.get("terminate"))
+        for task_id in maybe_list(arguments["task_id"]) or ():
             revocations.revoke(task_id, terminate=terminate)
-        answer = lambda node: panel.ok(f"tasks {set(ids)} flagged as revoked")  # noqa: E731
-    elif method in QUESTIONS:
-        answer = lambda node: getattr(node, method)(**arguments)  # noqa: E731
-    else:
+    elif not (wants_reply or commands.is_builtin(method)):
+        commands.broadcast(command)
+    elif method not in QUESTIONS:
         raise NotImplementedError(
-            f"nobroker:// does not support the remote control command {method!r}. Use the admin "
-            "or manage.py nobroker."
+            f"nobroker:// does not support the remote control command {method!r}"
+            f"{'' if commands.is_builtin(method) else ' with a reply'}. Use the admin or "
+            "manage.py nobroker."
         )
-    if not command.get("reply_to"):
-        return []
-    return [{node.name: answer(node)} for node in _nodes() if _is_addressed(node.name, command)]
-
-
-def _is_addressed(name: str, command: dict[str, Any]) -> bool:
-    if command.get("destination"):
-        return name in command["destination"]
-    pattern, matcher = command.get("pattern"), command.get("matcher")
-    return not (pattern and matcher) or bool(match(name, pattern, matcher))
+    nodes = [n for n in _nodes() if commands.is_addressed(n.name, command)] if wants_reply else []
+    if is_revoke:
+        return [{node.name: panel.ok("tasks flagged as revoked")} for node in nodes]
+    return [{node.name: getattr(node, method)(**arguments)} for node in nodes]
 
 
 def _nodes() -> list[Node]:

@@ -18,6 +18,7 @@ from django import db
 
 from ..exceptions import Interrupted, JobTimeout, LeaseLost, SerializationError, UnknownTask
 from ..integrations import telemetry
+from ..interrupts import interruptible
 from ..models import Job
 from ..outcomes import Retry, Skip
 from . import chords, limits, logs, messages, outbox, revocations, transport, worker
@@ -33,7 +34,9 @@ def run(job: Job) -> None:
     request = messages.to_request(job, worker.hostname)
     expired = bool(request.expires and request.expires < datetime.now(UTC))
     if expired or revocations.is_revoked(job, request):
-        revocations.report_revoked(Context(request.request_dict), expired=expired)
+        revocations.report_revoked(
+            Context(request.request_dict), "expired" if expired else "revoked"
+        )
         raise Skip(expired=expired)
     # The publisher may not have known the task's options.
     if job.attempts > 1 and job.lease_losses and acks_early(request.task):
@@ -45,8 +48,6 @@ def run(job: Job) -> None:
     try:
         with chords.joining(job, request) if job.task == chords.JOIN else nullcontext():
             _trace(job, request)
-    except limits.HardTimeLimit as error:
-        raise JobTimeout(f"{job} exceeded its time limit.") from error
     except SystemExit as error:
         raise exceptions.WorkerLostError(f"The task called sys.exit({error.code!r}).") from error
     except exceptions.Reject as error:
@@ -65,9 +66,13 @@ def _trace(job: Job, request: Request) -> None:
     traced = partial(trace.trace_task, *call, app=request.app, hostname=request.hostname)
     worker_state.task_accepted(request)
     try:
-        # A serial task that waits for another would wait forever.
-        with logs.masking(job), denied_join_result() if is_serial() else nullcontext():
-            _, outcome, runtime, _ = limits.call(traced, *limits.of(job))
+        with (
+            logs.masking(job),
+            # A serial task that waits for another would wait forever.
+            denied_join_result() if is_serial() else nullcontext(),
+            nullcontext() if worker.is_serving else limits.by_alarm(job),
+        ):
+            _, outcome, runtime, _ = interruptible(traced)
     finally:
         worker_state.task_ready(request)
     state = outcome.state if outcome else states.SUCCESS

@@ -1,15 +1,19 @@
-"""Time limits. Celery enforces them with signals, which only the main thread can receive."""
+"""The time limits of a Celery task, which the worker enforces; see `interrupts`."""
 
 from __future__ import annotations
 
-import ctypes
-import threading
-from collections.abc import Callable
-from typing import Any
+import signal
+from collections.abc import Iterator
+from contextlib import contextmanager
+from types import FrameType
 
 from celery.exceptions import SoftTimeLimitExceeded
 
+from ..clock import monotonic
+from ..exceptions import JobTimeout
+from ..interrupts import Limits, may_raise_at_signal
 from ..models import Job
+from ..worker.runtime.process import can_interrupt_this_thread
 from .app import get_app, get_task, setting
 
 # Seconds that a task without a hard time limit may run beyond its soft one.
@@ -29,29 +33,35 @@ def of(job: Job) -> tuple[float | None, float | None]:
     return hard or (soft + CLEANUP_TIME if soft else None), soft or None
 
 
-def call(function: Callable[[], Any], hard: float | None, soft: float | None) -> Any:
-    """Call a function, and raise an exception in it at each limit, once it runs Python code."""
-    if hard is None:
-        return function()
-    steps = [(hard, HardTimeLimit)]
-    if soft and soft < hard:
-        steps = [(soft, SoftTimeLimitExceeded), (hard - soft, HardTimeLimit)]
-    thread, lock, ended = ctypes.c_ulong(threading.get_ident()), threading.Lock(), threading.Event()
-    running = True
+def exceptions_of(job: Job) -> Limits:
+    """Return what the worker raises in a job at its limits."""
+    hard, soft = of(job)
+    return Limits(
+        HardTimeLimit, SoftTimeLimitExceeded, soft if soft and hard and soft < hard else None
+    )
 
-    def watch() -> None:
-        for seconds, error in steps:
-            ended.wait(seconds)
-            with lock:
-                if running:
-                    ctypes.pythonapi.PyThreadState_SetAsyncExc(thread, ctypes.py_object(error))
 
+@contextmanager
+def by_alarm(job: Job) -> Iterator[None]:
+    """Enforce the limits in the testing helpers, which have no thread to watch the job."""
+    (hard, _), limits = of(job), exceptions_of(job)
+    if hard is None or not can_interrupt_this_thread():
+        yield
+        return
+    start = monotonic()
+    steps = [(limits.soft, limits.soft_error)] if limits.soft else []
+    steps.append((hard, limits.error))
+
+    def check(number: int, frame: FrameType | None) -> None:
+        if steps and monotonic() - start >= steps[0][0] and may_raise_at_signal(frame):
+            raise steps.pop(0)[1]
+
+    handler = signal.signal(signal.SIGALRM, check)
+    timer = signal.setitimer(signal.ITIMER_REAL, steps[0][0], 0.05)
     try:
-        threading.Thread(target=watch, daemon=True).start()
-        return function()
+        yield
+    except HardTimeLimit as error:
+        raise JobTimeout(f"{job} exceeded its time limit.") from error
     finally:
-        # An assignment cannot be interrupted, unlike a call or a context manager's exit. The lock
-        # makes an exception that is already on its way arrive here, and not in the next job.
-        running = False
-        with lock:
-            ended.set()
+        signal.setitimer(signal.ITIMER_REAL, *timer)
+        signal.signal(signal.SIGALRM, handler)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import signal
 from contextlib import suppress
 from functools import partial
 
@@ -18,8 +19,9 @@ from ..clock import monotonic
 from ..exceptions import SerializationError, UnknownTask
 from ..models import Job, JobQuerySet, State
 from ..sql import formats
+from ..transitions import termination
 from . import messages
-from .app import get_app
+from .app import get_app, get_task
 from .records import Kind, Records
 
 # The task of the cancelled jobs with which earlier releases recorded a revocation.
@@ -49,7 +51,8 @@ def revoke(task_id: str, *, terminate: bool) -> None:
     jobs = jobs_of(task_id).filter(state__in=affected)
     found = list(jobs)
     _revoked.put({task_id: [job.pk for job in found]}, worker_state.REVOKE_EXPIRES)
-    if not transitions.cancel(jobs.filter(pk__in=[job.pk for job in found])):
+    # A job that was cancelled in the admin may still be running.
+    if not transitions.cancel(jobs_of(task_id) if terminate else jobs, terminate=terminate):
         transaction.on_commit(partial(_store_if_unpublished, task_id), using=jobs.db)
         return
     for job in found:
@@ -103,14 +106,26 @@ def report_cancelled(jobs: JobQuerySet) -> None:
     if formats.guard(jobs.db):
         return
     for job in jobs.exclude(task=MARKER):
-        report_revoked(messages.to_context(job))
+        stopped = termination.requested(jobs.db, [job]) if job.leased_by else set()
+        terminated = (job.pk, job.fence - 1) in stopped
+        report_revoked(messages.to_context(job), "terminated" if terminated else "revoked")
 
 
-def report_revoked(request: Context, *, expired: bool = False) -> None:
-    """Store the state REVOKED and send `task_revoked`."""
-    _store_revoked(request, "expired" if expired else "revoked")
-    task = get_app().tasks.get(request.task)
-    signals.task_revoked.send(task, request=request, terminated=False, signum=None, expired=expired)
+def report_revoked(request: Context, reason: str) -> None:
+    """Store the state REVOKED and send `task_revoked`. `reason`: revoked, terminated or expired."""
+    _store_revoked(request, reason)
+    if not signals.task_revoked.receivers:
+        return
+    task, terminated = None, reason == "terminated"
+    with suppress(UnknownTask):
+        task = get_app().tasks.get(request.task) or get_task(request.task)
+    signals.task_revoked.send(
+        task,
+        request=request,
+        terminated=terminated,
+        signum=signal.SIGTERM if terminated else None,
+        expired=reason == "expired",
+    )
 
 
 def _store_revoked(request: Context, reason: str = "revoked") -> None:

@@ -25,20 +25,20 @@ from django.utils.translation import gettext as _
 
 from .. import conf, sql
 from ..clock import Ahead, Now, monotonic
+from ..reports.presence import Presence
 from ..sql import formats
 from ..values.failures import Failure
 from ..worker import new_identity
 from . import outbox
+from .app import get_app
 from .records import DAY, Kind, Records
 
 logger = logging.getLogger("django_nobroker")
 
 # The lease lasts for VISIBILITY_TIMEOUT, but at least this many seconds: a tick must fit into it.
 SHORTEST_LEASE = 10.0
-# Seconds between two tries to get the lease, and between two renewals.
+# The longest sleep, in seconds.
 POLL = 1.0
-# Seconds without a scheduler after which the health check fails.
-GRACE = 60.0
 # A yearly schedule must still find its last run.
 KEEP_LAST_RUN = 800 * DAY
 
@@ -85,8 +85,14 @@ def problems(*, is_expected: bool) -> list[str]:
     """Return what the health check reports. `is_expected`: even if no scheduler has run yet."""
     if error := _errors.get(""):
         return [_("Celery's scheduler failed: %s. See the workers' log.") % error]
-    is_missing = is_expected and not _leases.rows.exists()
-    if is_missing or _leases.rows.filter(expires_at__lt=Ahead(-GRACE)).exists():
+    presence, queue = Presence(sql.database(None)), get_app().conf.task_default_queue
+    if not _leases.rows.exists():
+        # A worker that is up may only have older settings.
+        is_missing = is_expected and not presence.identities
+    else:
+        grace = min(max(presence.grace(queue), lease_seconds()), KEEP_LAST_RUN)
+        is_missing = _leases.rows.filter(expires_at__lt=Ahead(-grace)).exists()
+    if is_missing:
         return [_("No worker runs Celery's scheduler. Start one, or check the workers' log.")]
     return []
 
@@ -131,7 +137,7 @@ class Beat:
                 self._next_tick = monotonic() + (self._publish_due() or 0)
             return min(max(self._next_tick - monotonic(), 0), POLL)
         except _LeaseLost:
-            logger.warning("Another process has taken over Celery's scheduler.")
+            logger.warning("This process has lost the lease on Celery's scheduler.")
         except (Exception, SystemExit) as error:
             if isinstance(error, SystemExit) and threading.current_thread().name == "MainThread":
                 raise  # celery beat is being stopped.
@@ -177,7 +183,12 @@ class Beat:
 
     def _renew_if_due(self) -> None:
         if monotonic() - self.renewed_at > lease_seconds() / 4:
-            self._renew()
+            try:
+                self._renew()
+            except Error as error:
+                # An outage is not the scheduler's failure.
+                connections.close_all()
+                raise _LeaseLost from error
 
     def _hold(self, message: outbox.Message) -> None:
         self._messages.append(message)
@@ -327,16 +338,18 @@ class BeatThread:
                 _errors.put({"": problem}, seconds)
             self._is_hang_reported = hangs
         elif not self._stopped.is_set() and self._beat.acquire():
-            self._thread = threading.Thread(target=self._run, name="nobroker-beat", daemon=True)
-            self._thread.start()
+            self._start()
 
     def run_once(self) -> None:
         """Publish what is due now, for a worker that ends when no job is due."""
         self._stopped.set()
         if self._beat.acquire():
-            self._thread = threading.Thread(target=self._run, name="nobroker-beat", daemon=True)
-            self._thread.start()
-            self._thread.join(lease_seconds())
+            self._start().join(lease_seconds())
+
+    def _start(self) -> threading.Thread:
+        self._thread = threading.Thread(target=self._run, name="nobroker-beat", daemon=True)
+        self._thread.start()
+        return self._thread
 
     def stop(self) -> None:
         """Hand over the lease. A scheduler that hangs keeps it until it expires."""

@@ -12,7 +12,7 @@ from types import SimpleNamespace
 from typing import Any, NoReturn
 
 from celery.utils.time import maybe_iso8601, maybe_make_aware, rate
-from django.db import DatabaseError
+from django.db import DatabaseError, connections
 from kombu import Producer, serialization
 from kombu.transport import virtual
 
@@ -69,7 +69,7 @@ class Channel(virtual.Channel):
         content = [message[key] for key in ("body", "content-type", "content-encoding")]
         command = serialization.loads(*content, accept=[message["content-type"]])
         _replies.waiting.clear()
-        for reply in outbox.call(control.execute, command):
+        for reply in outbox.call(_execute, command):
             Producer(self, auto_declare=False).publish(
                 reply,
                 **command["reply_to"],
@@ -130,6 +130,17 @@ class Transport(virtual.Transport):
         if not (_replies.waiting and _replies.receive):
             raise TimeoutError
         _replies.receive(_replies.waiting.popleft())
+
+
+def _execute(command: dict[str, Any]) -> list[dict[str, Any]]:
+    # Health checks ping from an executor's thread, where Django never replaces a broken connection.
+    connection = connections[sql.database(None)]
+    was_closed = connection.connection is None
+    try:
+        return control.execute(command)
+    finally:
+        if was_closed:
+            connection.close()
 
 
 def _matches(pattern: Sequence[str], words: Sequence[str]) -> bool:

@@ -31,6 +31,8 @@ if TYPE_CHECKING:
 logger = logging.getLogger("django_nobroker")
 
 _lock = threading.Lock()
+# Whether a real worker is running, rather than a testing helper.
+is_serving = False
 # The node name and the consumer of the running worker.
 hostname = gethostname()
 consumer: Consumer | None = None
@@ -112,6 +114,8 @@ def _without_django_fixup() -> Iterator[None]:
 
 class _Pool(BasePool):
     runs_tasks_here = False
+    # Other jobs may wait for a result. `execution` decides for Celery tasks.
+    task_join_will_block = False
 
     def on_start(self) -> None:
         signals.worker_before_create_process.send(sender=self)

@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Any, Protocol
 from ..exceptions import UnknownTask
 
 if TYPE_CHECKING:
+    from ..interrupts import Limits
     from ..models import Job, JobQuerySet, WorkerProcess
     from ..policies import Policy
 
@@ -36,8 +37,8 @@ class Adapter(Protocol):
     def secret_positions(self, name: str, keys: Sequence[str]) -> Container[int]:
         """Return the indexes of the positional arguments of a task that must be masked."""
 
-    def handler(self, job: Job) -> tuple[Callable[[Job], None], Policy]:
-        """Return the function that runs a job, and its policy."""
+    def handler(self, job: Job) -> tuple[Callable[[Job], None], Policy, Limits]:
+        """Return the function that runs a job, its policy, and the exceptions for its limits."""
 
     def cancelled(self, jobs: JobQuerySet) -> None:
         """Tell the framework that these jobs were cancelled. Called after the commit."""
@@ -46,9 +47,12 @@ class Adapter(Protocol):
         """Return entries to add to NOBROKER["PERIODIC"]."""
 
     def serving(
-        self, alias: str, process: WorkerProcess, *, burst: bool
+        self, alias: str, process: WorkerProcess, *, burst: bool, on_this_thread: bool
     ) -> AbstractContextManager[Callable[[], None]]:
-        """Start and stop the framework around a worker's run; provide its maintenance task."""
+        """Start and stop the framework around a worker's run; provide its maintenance task.
+
+        `on_this_thread`: whether jobs will run on the calling thread.
+        """
 
     def prepare_thread(self) -> None:
         """Set up the calling thread before it runs a task."""
@@ -65,12 +69,14 @@ registry: dict[str, Adapter] = {}
 
 @contextmanager
 def serving(
-    alias: str, process: WorkerProcess, *, burst: bool
+    alias: str, process: WorkerProcess, *, burst: bool, on_this_thread: bool
 ) -> Iterator[list[Callable[[], None]]]:
     """Enter `Adapter.serving` of every adapter."""
     with ExitStack() as stack:
         yield [
-            stack.enter_context(adapter.serving(alias, process, burst=burst))
+            stack.enter_context(
+                adapter.serving(alias, process, burst=burst, on_this_thread=on_this_thread)
+            )
             for adapter in registry.values()
         ]
 

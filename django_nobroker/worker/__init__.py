@@ -259,11 +259,13 @@ class Worker:
     def _serve(self) -> None:
         """Work with threads. The calling thread either runs the jobs or watches."""
         context = self._context
-        serving = adapters.serving(self.alias, context.process, burst=self.options.burst)
-        with serving as context.adapter_tasks:
+        has_one_slot = self.options.concurrency == 1
+        on_this_thread = has_one_slot and process.can_interrupt_this_thread() and not has_gevent()
+        with adapters.serving(
+            self.alias, context.process, burst=self.options.burst, on_this_thread=on_this_thread
+        ) as context.adapter_tasks:
             connections[self.alias].close()
-            has_one_slot = self.options.concurrency == 1
-            if not (has_one_slot and process.can_interrupt_this_thread()) or has_gevent():
+            if not on_this_thread:
                 self._runner = Runner(context, self._completer.put)
                 self._work()
                 return

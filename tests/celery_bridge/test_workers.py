@@ -57,10 +57,21 @@ class WorkerTests(WorkerTestCase):
 
     def test_hard_time_limit(self):
         result = self.task("hang").apply_async(time_limit=0.5)
-        worker = self.worker()
-        self.wait_for(lambda: worker.has_ended, "the worker to stop")
+        self.task("echo").delay(1)
+        self.worker(None, "--burst").wait()
+        self.assertEqual(self.states(), {"dead": 1, "done": 1})
         self.assertIsInstance(result.result, TimeLimitExceeded)
         self.assertIn("JobTimeout", Job.objects.dead().get().error_class)
+
+    def test_terminate_stops_a_task_and_not_its_worker(self):
+        result = self.task("hang").delay()
+        self.task("echo").delay(1)
+        worker = self.worker(None, "--burst")
+        self.wait_for_mark("calls")
+        result.revoke(terminate=True)
+        worker.wait()
+        self.assertEqual((self.marks("calls"), result.state), (["call", "1"], "REVOKED"))
+        self.assertEqual(str(result.result), "terminated")
 
     def test_lost_worker_calls_the_errback(self):
         with self.settings(NOBROKER={**SETTINGS, "MAX_ATTEMPTS": 1}):

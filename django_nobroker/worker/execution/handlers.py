@@ -326,8 +326,8 @@ class AdaptedHandler(Handler):
     """Runs a task of another framework."""
 
     def __init__(self, adapter: adapters.Adapter, job: Job) -> None:
-        function, policy = adapter.handler(job)
-        super().__init__(function, job.task, policy=policy, serial=adapter.serial)
+        function, policy, limits = adapter.handler(job)
+        super().__init__(function, job.task, policy=policy, serial=adapter.serial, limits=limits)
         self.adapter = adapter
 
     def prepare_thread(self) -> None:
