@@ -1,0 +1,109 @@
+"""Runs the same scenarios on Celery with Redis and on the bridge, and checks the guide's table.
+
+It starts a Redis server of its own, and is skipped if `redis-server` is not installed.
+"""
+
+import json
+import os
+import re
+import shutil
+import signal
+import subprocess
+from contextlib import suppress
+from importlib.util import find_spec
+from unittest import skipUnless
+
+from django.test import SimpleTestCase, tag
+
+from tests.concurrency.stage import QUICK, ProcessTestCase
+from tests.processes import ROOT, environment, finish, spawn
+
+from . import differential
+
+APP = f"{differential.__name__}.project"
+WORKERS = {
+    "celery": f"-m celery -A {APP} worker -B -c 1 -X unserved --without-mingle --without-gossip",
+    "bridge": "-m django nobroker_work --processes 1 --exclude unserved",
+}
+
+
+def statuses():
+    """Return the status of each row of the compatibility table, by its first cell."""
+    text = (ROOT / "docs/how-to/celery-bridge.md").read_text()
+    return dict(re.findall(r"^\| (.+?) \| (Same|Differs|Unsupported) \|", text, re.MULTILINE))
+
+
+def declared():
+    """Return each scenario's row and known differences. Importing them would connect signals."""
+    code = (
+        f"import json; from {differential.__name__}.scenarios import SCENARIOS as S; "
+        "print(json.dumps({function.__name__: found for function, found in S.items()}))"
+    )
+    return json.loads(finish(spawn("-c", code)))
+
+
+class TableTests(SimpleTestCase):
+    def test_each_row_has_the_status_that_its_scenarios_expect(self):
+        scenarios, covered = declared(), set()
+        for cell, status in statuses().items():
+            with self.subTest(cell):
+                found = {name for name, (row, _) in scenarios.items() if cell.startswith(row)}
+                self.assertTrue(found, "The row has no scenario.")
+                self.assertEqual(status != "Same", any(scenarios[name][1] for name in found))
+                covered |= found
+        self.assertEqual(covered, set(scenarios))
+
+
+@tag("any-database")
+@skipUnless(shutil.which("redis-server") and find_spec("redis"), "Redis is not installed.")
+class DifferentialTests(ProcessTestCase):
+    def start_redis(self):
+        socket = self.scene / "redis"
+        options = ["--port", "0", "--unixsocket", socket, "--save", ""]
+        server = subprocess.Popen(["redis-server", *options], stdout=subprocess.DEVNULL)
+        self.addCleanup(server.wait)
+        self.addCleanup(server.kill)
+        self.wait_for(socket.exists, "Redis")
+        return f"redis+socket://{socket}"
+
+    def start_side(self, side, broker, results):
+        notes = self.scene / side
+        notes.mkdir()
+        nobroker = QUICK | {"CELERY_APP": f"{APP}.app"} if side == "bridge" else {}
+        env = environment() | {
+            "DJANGO_SETTINGS_MODULE": "tests.concurrency.settings",
+            "NOBROKER_TEST_CHANGES": json.dumps({"NOBROKER": nobroker}),
+            "DIFFERENTIAL_BROKER": broker,
+            "DIFFERENTIAL_RESULTS": results,
+            "DIFFERENTIAL_NOTES": str(notes),
+            "PYTHONWARNINGS": "ignore",
+        }
+        command = ["-m", f"{differential.__name__}.scenarios", *WORKERS[side].split()]
+        with (notes / "log").open("w") as log:
+            process = spawn(*command, env=env, stdout=log, start_new_session=True)
+        self.addCleanup(self.kill_group, process)
+        return process, notes
+
+    def kill_group(self, process):
+        with suppress(ProcessLookupError):
+            os.killpg(process.pid, signal.SIGKILL)
+        process.wait()
+
+    def results_of(self, process, notes):
+        self.assertEqual(process.wait(300), 0, (notes / "log").read_text()[-6000:])
+        return json.loads((notes / "results").read_text())
+
+    def test_results_are_equal_or_differ_as_documented(self):
+        redis = self.start_redis()
+        sides = [
+            self.start_side("celery", redis, f"{redis}?virtual_host=1"),
+            self.start_side("bridge", "nobroker://", f"{redis}?virtual_host=2"),
+        ]
+        celery, bridge = (self.results_of(*side) for side in sides)
+        self.maxDiff = None
+        for name, (_, differences) in declared().items():
+            with self.subTest(name):
+                if differences:
+                    self.assertEqual({"celery": celery[name], "bridge": bridge[name]}, differences)
+                else:
+                    self.assertEqual(bridge[name], celery[name])
