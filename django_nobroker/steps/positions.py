@@ -9,6 +9,7 @@ from __future__ import annotations
 import json
 import zlib
 from collections.abc import AsyncIterable, AsyncIterator, Generator, Iterable, Iterator, Sized
+from functools import partial
 from itertools import islice
 from typing import Any
 
@@ -16,6 +17,7 @@ from asgiref.sync import async_to_sync
 from django.db.models import Model
 
 from ..exceptions import QueueError
+from ..interrupts import interruptible
 
 # Stands where the cursor of a queryset has its model.
 LABEL = "items"
@@ -84,7 +86,8 @@ class Positions:
 
 
 def _take(items: Iterator[Any], count: int) -> list[Any]:
-    return list(islice(items, count))
+    # No frame of ours may lie between this call and the iterator, or no time limit could stop it.
+    return interruptible(partial(list, islice(items, count)))
 
 
 async def _atake(items: AsyncIterator[Any], count: int) -> list[Any]:

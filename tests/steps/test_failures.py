@@ -2,6 +2,7 @@
 
 import asyncio
 import threading
+import time
 from contextlib import suppress
 from unittest import mock, skipUnless
 
@@ -97,6 +98,24 @@ class AsyncTests(WorkerTestCase):
 
         loops = []
         self.assertIn("still open", self.run_job(handler, "dead").last_error)
+        self.assertEqual(counts(), [0] * 10)
+
+
+class IteratorTests(WorkerTestCase):
+    def test_time_limit_stops_an_iterator_that_hangs(self):
+        def items():
+            yield 1
+            for _ in range(int(DEADLINE * 100)):
+                Row.objects.count()
+                time.sleep(0.01)
+
+        @policy(timeout=1)
+        def handler(job):
+            with job.each(items(), 2, name="rows") as rows:
+                for pk in rows:
+                    increment(Row(id=pk))
+
+        self.assertIn("JobTimeout", self.run_job(handler, "dead").last_error)
         self.assertEqual(counts(), [0] * 10)
 
 

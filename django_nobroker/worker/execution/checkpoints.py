@@ -6,6 +6,7 @@ import time
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from datetime import datetime
+from typing import Any
 
 from django.db import Error, connections, transaction
 
@@ -120,11 +121,12 @@ class WorkerCheckpoints(Checkpoints):
             self.suspend(0)
 
 
-def _timeouts_in(error: BaseException | None) -> list[MessageTimeout]:
+def _timeouts_in(error: Any) -> list[MessageTimeout]:
     """Return the timeouts of `receive()` that an error is, or that a TaskGroup has wrapped."""
-    if isinstance(error, BaseExceptionGroup):
+    # Check the type, because a custom exception may raise when __class__ is accessed.
+    if issubclass(type(error), BaseExceptionGroup):
         return [timeout for member in error.exceptions for timeout in _timeouts_in(member)]
-    return [error] if isinstance(error, MessageTimeout) else []
+    return [error] if issubclass(type(error), MessageTimeout) else []
 
 
 def _only_suspends(error: BaseException) -> bool:
