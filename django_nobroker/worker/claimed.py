@@ -30,6 +30,7 @@ from ..interrupts import Limits
 from ..models import Job
 from ..policies import Policy
 from ..transitions.expiry import seconds_left
+from ..values.failures import drop_tracebacks
 from .runtime.scope import Interruption, Scope
 
 if TYPE_CHECKING:
@@ -270,9 +271,10 @@ class ClaimedJob:
         # A query that is cancelled during a fetch or a commit fails with the driver's own error.
         if not (self.was_interrupted or issubclass(type(error), Error)):
             return error
-        if reason.__traceback__ is None and error is not None:
-            reason.__traceback__ = error.__traceback__
-        return reason
+        traceback = reason.__traceback__ or (None if error is None else error.__traceback__)
+        for replaced in (error, *(self._interruption.raised if self._interruption else ())):
+            drop_tracebacks(replaced)
+        return reason.with_traceback(traceback)
 
     def renew(self, requested_at: float) -> None:
         """Record that the lease was extended."""

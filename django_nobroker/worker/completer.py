@@ -34,7 +34,7 @@ from ..tasks import FRAMEWORK
 from ..texts import without_message_secrets
 from ..transitions import announce, moves, settle
 from ..values.arguments import seconds_of
-from ..values.failures import Failure
+from ..values.failures import Failure, drop_tracebacks
 from .claimed import AttemptResult, ClaimedJob, Fault, Lease
 from .context import Context
 from .dispatcher import SignalDispatcher
@@ -127,6 +127,8 @@ class Completer:
             if group := self._group():
                 began = monotonic()
                 self._settle(group, db)
+                # Don't keep the results and errors in memory while waiting for the next group.
+                group.clear()
                 ended = monotonic()
                 self._next_commit_at = ended + min(REST * (ended - began), PAUSE)
             if self._locked and monotonic() >= self._retry_at:
@@ -224,6 +226,7 @@ class Completer:
         refused = [one for one in others if one.status is WriteStatus.REFUSED]
         for one in refused:
             self._claimed_jobs.leave_to_expire(one.claimed)
+            drop_tracebacks(one.error)
         # Before they are removed: the worker may end as soon as it holds no job.
         self._dispatcher.put([one.event() for one in (*settled, *lost)])
         self._context.admitter.note_settled([one.claimed.job for one in settled])
@@ -430,6 +433,7 @@ class CompletionWriter:
         if (outcome := self._written_before(one)) is not None:
             if outcome is not one.outcome:
                 # The handler settled the job itself: what it raised afterwards does not count.
+                drop_tracebacks(one.error)
                 one.outcome, one.error = outcome, None
             return WriteStatus.SETTLED
         if one.outcome.move is moves.ACK:

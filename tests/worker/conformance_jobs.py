@@ -3,6 +3,7 @@
 import asyncio
 import os
 import threading
+import weakref
 from contextlib import contextmanager
 
 from asgiref.sync import sync_to_async
@@ -10,14 +11,21 @@ from django.contrib.auth.models import Group
 from django.db import connection
 from django.utils import translation
 
-from django_nobroker import Queue, policy
+from django_nobroker import Queue, Snooze, policy
 from django_nobroker.tasks.framework import task
 from tests.work import DEADLINE
 from tests.worker.execution.test_timeouts import wait_for_the_database
 
 CRASHED = 9
-steps = []
+steps, threads = [], set()
+# The handlers' local variables that are still in memory.
+variables = weakref.WeakSet()
 started, proceed = threading.Event(), threading.Event()
+
+
+class Variable:
+    def __init__(self):
+        variables.add(self)
 
 
 class Middleware:
@@ -25,6 +33,7 @@ class Middleware:
 
     @contextmanager
     def run(self, job):
+        threads.add(threading.current_thread())
         steps.append(("enter", connection.in_atomic_block, translation.get_language()))
         if "cancel" in job.payload_text:
             # Here, because on SQLite nobody can write beside an atomic handler.
@@ -38,6 +47,7 @@ class Middleware:
 
 
 def act(ending):
+    _local = Variable()
     Group.objects.create(name=ending)
     if ending == "crash":
         os._exit(CRASHED)
@@ -46,7 +56,9 @@ def act(ending):
     translation.activate("de")
     if ending == "error":
         raise ValueError("out of paper")
-    if ending == "timeout":
+    if ending == "snooze":
+        raise Snooze(3600)
+    if ending in ("timeout", "terminate"):
         started.set()
         wait_for_the_database(None)
     if ending == "shutdown":
@@ -56,6 +68,7 @@ def act(ending):
 
 
 def run(ending):
+    _local = Variable()
     act(ending)
     if ending == "interrupt":
         started.set()
@@ -63,6 +76,7 @@ def run(ending):
 
 
 async def arun(ending):
+    _local = Variable()
     await sync_to_async(act)(ending)
     if ending == "interrupt":
         started.set()

@@ -1,6 +1,8 @@
 """Every way to execute a job, against every way to end: the same row, log, signals and cleanup."""
 
+import gc
 import logging
+import threading
 from contextlib import contextmanager
 from itertools import product
 from logging.handlers import BufferingHandler
@@ -8,23 +10,26 @@ from unittest import mock, skipIf
 
 from django.contrib.auth.models import Group
 from django.core import mail
-from django.db import connection
+from django.db import connection, connections
 from django.test import TransactionTestCase, override_settings
 
 from django_nobroker import Job, Queue
 from django_nobroker.models import Total, WorkerProcess
 from django_nobroker.tasks.framework import task_finished
 from django_nobroker.testing import run_due
+from django_nobroker.worker import maintenance
 from tests.processes import finish, spawn
 from tests.reporting.test_admin_mail import ADMIN, MAILERS
 from tests.rows import HOUR, expire, seen_expired
 from tests.test_signals import NAMES, heard
-from tests.work import DEADLINE, Background, eventually, work, worker
+from tests.work import DEADLINE, eventually, run, worker
 from tests.worker import conformance_jobs as jobs
 from tests.worker.execution.test_timeouts import IS_PLAIN, WHY
 
 SETTINGS = {"MIDDLEWARE": [f"{jobs.__name__}.Middleware"], "MAX_ATTEMPTS": 1}
 MODES = ("thread", "async", "atomic", "async_atomic")
+CONCURRENCY = {"main thread": 1, "other thread": 2}
+PLACES = (*CONCURRENCY, "inline")
 CLEAN_ATTEMPT = [("enter", False, "en-us"), ("exit", False)]
 SIGNALS = {
     "done": ["job_done"],
@@ -36,91 +41,141 @@ LEVELS = {"done": [], "ready": ["WARNING"], "dead": ["ERROR"], "cancelled": ["WA
 RESULTS = {"done": ["SUCCESSFUL"], "ready": [], "dead": ["FAILED"], "cancelled": ["FAILED"]}
 
 
-def inline(handler):
-    run_due("default", handler)
+def working(action=None, **options):
+    """Return a driver that runs a worker, and calls `action(worker)` once its job has started."""
+
+    def act(working):
+        try:
+            if action and jobs.started.wait(DEADLINE):
+                action(working)
+        finally:
+            connections.close_all()
+
+    def drive(handler, *, place):
+        if place == "inline":
+            run_due("default", handler)
+            return
+        one = worker(handler, concurrency=CONCURRENCY[place], **options)
+        other = threading.Thread(target=act, args=[one])
+        other.start()
+        run(one)
+        other.join(DEADLINE)
+        assert not one.limit_was_ignored
+        # A sync handler on another thread outlives a forced shutdown.
+        jobs.proceed.set()
+        assert (jobs.threads == {threading.main_thread()}) == (place == "main thread")
+
+    return drive
 
 
 @override_settings(NOBROKER=SETTINGS, ADMINS=[ADMIN], MAILERS=MAILERS)
 class ConformanceTests(TransactionTestCase):
+    def setUp(self):
+        super().setUp()
+        gc.disable()
+        self.addCleanup(gc.enable)
+
     def test_success_ends_as_done(self):
-        self.check("success", [work, inline], "done")
+        self.check("success", working(), "done")
 
     def test_error_on_the_last_attempt_ends_as_dead(self):
-        self.check("error", [work, inline], "dead", "ValueError")
+        self.check("error", working(), "dead", "ValueError")
 
     def test_error_with_attempts_left_is_retried(self):
         with (
             self.settings(NOBROKER={**SETTINGS, "MAX_ATTEMPTS": 2}),
             mock.patch("django_nobroker.worker.completer.wait_after", return_value=HOUR),
         ):
-            self.check("error", [work, inline], "ready", "ValueError")
+            self.check("error", working(), "ready", "ValueError")
 
     def test_cancellation_ends_as_cancelled(self):
-        self.check("cancel", [work, inline], "cancelled")
+        self.check("cancel", working(), "cancelled")
+
+    def test_snooze_leaves_the_job_ready(self):
+        for mode, place in product(MODES, PLACES):
+            with self.subTest(mode=mode, place=place), self.observed():
+                Queue().enqueue("snooze")
+                working()(f"{jobs.__name__}.{mode}_handler", place=place)
+                self.assertEqual(Job.objects.values_list("state", "attempts").get(), ("ready", 0))
+                self.assert_variables_freed()
 
     @skipIf(IS_PLAIN, WHY)
     def test_time_limit_ends_with_job_timeout(self):
-        def overrun(handler):
-            with Background(worker(handler)) as up:
-                self.assertTrue(jobs.started.wait(DEADLINE))
-                [claimed] = up.worker._context.claimed_jobs.all()
-                claimed.since -= HOUR - 0.2
-                up.wait()
-            self.assertFalse(up.worker.limit_was_ignored)
+        def overrun(working):
+            [claimed] = working._context.claimed_jobs.all()
+            claimed.since -= HOUR
 
         with self.settings(NOBROKER={**SETTINGS, "TIMEOUT": HOUR}):
-            self.check("timeout", [overrun], "dead", "JobTimeout")
+            self.check("timeout", working(overrun), "dead", "JobTimeout", places=CONCURRENCY)
+
+    @skipIf(IS_PLAIN, WHY)
+    def test_termination_stops_the_handler_and_ends_as_cancelled(self):
+        def terminate(working):
+            Queue().cancel(id=Job.objects.get().id, terminate=True)
+
+        # On SQLite, nobody can write the request beside an atomic handler.
+        modes = MODES[:2] if connection.vendor == "sqlite" else MODES
+        with (
+            mock.patch.object(maintenance.Terminate, "every", 0.01),
+            mock.patch.object(maintenance, "LONGEST_TICK", 0.05),
+        ):
+            self.check(
+                "terminate", working(terminate), "cancelled", places=CONCURRENCY, modes=modes
+            )
 
     def test_graceful_shutdown_lets_the_job_finish(self):
-        def stop(handler):
-            with Background(worker(handler, burst=False)) as up:
-                self.assertTrue(jobs.started.wait(DEADLINE))
-                up.worker.stop()
-                jobs.proceed.set()
+        def stop(working):
+            working.stop()
+            jobs.proceed.set()
 
-        self.check("shutdown", [stop], "done")
+        self.check("shutdown", working(stop, burst=False), "done", places=CONCURRENCY)
 
     def test_forced_shutdown_interrupts_the_job(self):
-        def stop(handler):
-            with Background(worker(handler, burst=False, shutdown_timeout=0.01)):
-                self.assertTrue(jobs.started.wait(DEADLINE))
-            jobs.proceed.set()
-            eventually(lambda: jobs.steps == CLEAN_ATTEMPT)
-
-        # A thread that keeps SQLite's write lock until the exit ends like a crash.
-        skipped = "atomic" if connection.vendor == "sqlite" else None
-        self.check("interrupt", [stop], "dead", "Interrupted", skipped)
+        drive = working(lambda working: working.stop(), burst=False, shutdown_timeout=0.01)
+        self.check("interrupt", drive, "dead", "Interrupted", places=["main thread"])
+        # Another thread that keeps SQLite's write lock until the exit ends like a crash.
+        modes = [mode for mode in MODES if (mode, connection.vendor) != ("atomic", "sqlite")]
+        self.check("interrupt", drive, "dead", "Interrupted", places=["other thread"], modes=modes)
 
     def test_crash_ends_with_a_lost_lease(self):
-        def crash(handler):
-            finish(spawn("-m", "django", "nobroker_work", handler, "--burst"), code=jobs.CRASHED)
+        def crash(handler, *, place):
+            command = ["nobroker_work", handler, "--burst", "-c", str(CONCURRENCY[place])]
+            finish(spawn("-m", "django", *command), code=jobs.CRASHED)
             WorkerProcess.objects.all().delete()
             expire(job := Job.objects.get())
             seen_expired(job, seconds=HOUR)
-            inline(handler)
+            run_due("default", handler)
 
-        self.check("crash", [crash], "dead", "LeaseLost")
+        # Each case starts a process, and a crash runs none of the code in which the places differ.
+        self.check("crash", crash, "dead", "LeaseLost", places=["main thread"])
+        self.check("crash", crash, "dead", "LeaseLost", places=["other thread"], modes=MODES[:1])
 
     def test_the_next_job_starts_clean(self):
-        for mode, drive in product(MODES, [work, inline]):
-            with self.subTest(mode=mode, drive=drive.__name__), self.observed():
+        for mode, place in product(MODES, ["main thread", "inline"]):
+            with self.subTest(mode=mode, place=place), self.observed():
                 Queue().enqueue("error")
                 getattr(jobs, f"{mode}_task").enqueue("success")
-                drive(f"{jobs.__name__}.{mode}_handler")
+                working()(f"{jobs.__name__}.{mode}_handler", place=place)
                 self.assertEqual(jobs.steps, CLEAN_ATTEMPT * 2)
 
-    def check(self, ending, drivers, state, error="", skipped=None):
-        modes = [mode for mode in MODES if mode != skipped]
-        for mode, is_task, drive in product(modes, [False, True], drivers):
-            with self.subTest(mode=mode, task=is_task, drive=drive.__name__), self.observed():
+    def check(self, ending, drive, state, error="", *, places=PLACES, modes=MODES):
+        for mode, is_task, place in product(modes, [False, True], places):
+            with self.subTest(mode=mode, task=is_task, place=place), self.observed():
                 (getattr(jobs, f"{mode}_task") if is_task else Queue()).enqueue(ending)
-                drive(f"{jobs.__name__}.{mode}_handler")
+                drive(f"{jobs.__name__}.{mode}_handler", place=place)
+                eventually(lambda: len(jobs.steps) != 1)
                 self.assert_row(state, error)
                 self.assert_reported(state, error)
                 self.assertEqual(self.results, RESULTS[state] if is_task else [])
                 self.assertEqual(jobs.steps, [] if ending == "crash" else CLEAN_ATTEMPT)
                 self.assertEqual(Group.objects.exists(), state == "done" or "atomic" not in mode)
                 self.assertFalse(WorkerProcess.objects.exists())
+                self.assert_variables_freed()
+
+    def assert_variables_freed(self):
+        # A log record holds the traceback for as long as it is kept.
+        self.records.clear()
+        eventually(lambda: not jobs.variables)
 
     def assert_row(self, state, error):
         job = Job.objects.get()
@@ -148,7 +203,14 @@ class ConformanceTests(TransactionTestCase):
         """Start with empty tables, and collect the log and the signals."""
         for model in (Job, Group, Total):
             model.objects.all().delete()
-        for state in (jobs.steps, jobs.started, jobs.proceed, mail.outbox):
+        for state in (
+            jobs.steps,
+            jobs.threads,
+            jobs.started,
+            jobs.proceed,
+            jobs.variables,
+            mail.outbox,
+        ):
             state.clear()
         log = BufferingHandler(1000)
         log.setLevel(logging.WARNING)

@@ -132,6 +132,8 @@ class Runner:
                 # a connection open on each.
                 if self._loop and not item.on_loop and pool.leave_if_surplus():
                     return
+                # Don't keep the job and its result in memory while waiting for the next.
+                del item
         finally:
             sessions.close()
 

@@ -40,6 +40,8 @@ class Interruption:
         self.error = error
         # Whether it has reached the handler. If it never does, the handler's own result counts.
         self.has_struck = False
+        # The copies that were raised. Those of a cancelled coroutine's calls reach no caller.
+        self.raised: list[BaseException] = []
 
 
 class ScopedThread:
@@ -60,7 +62,12 @@ class ScopedThread:
         """Raise the pending exception, if there is one. Call it on this thread."""
         if (pending := self.pending) is not None:
             self.pending, pending.has_struck = None, True
-            raise copy(pending.error)
+            pending.raised.append(error := copy(pending.error))
+            try:
+                raise error
+            finally:
+                # They would form a cycle with this frame.
+                del error, pending
 
     def disarm(self) -> None:
         """Drop the pending exception."""
