@@ -129,7 +129,7 @@ class EveryOutputTests(TransactionTestCase):
 
 
 def texts_of(payload, task=""):
-    return JobTexts(Job(task=task, payload_text=json.dumps(payload)))
+    return JobTexts(Job(task=task, backend="", payload_text=json.dumps(payload)))
 
 
 class JobTextsTests(SimpleTestCase):
@@ -160,7 +160,7 @@ class JobTextsTests(SimpleTestCase):
         self.assertNotIn(CANARY, texts.payload + texts.arguments)
 
     def test_invalid_json_that_names_a_secret_is_hidden(self):
-        texts = JobTexts(Job(task="", payload_text=f'{{"token": "{CANARY}'))
+        texts = JobTexts(Job(task="", backend="", payload_text=f'{{"token": "{CANARY}'))
         self.assertNotIn(CANARY, texts.payload + texts.payload_value + texts.editable_payload)
 
     def test_thousands_of_secrets_are_masked_one_by_one(self):
@@ -171,12 +171,12 @@ class JobTextsTests(SimpleTestCase):
 
     def test_unreadable_payload_keeps_the_error_but_not_its_secrets(self):
         for text in (f'{{"token": "{CANARY}", ', "[" * 5000 + f'{{"token": "{CANARY}"}}'):
-            texts = JobTexts(Job(task="", payload_text=text))
+            texts = JobTexts(Job(task="", backend="", payload_text=text))
             self.assertEqual(texts.text(f"bad {CANARY}"), f"bad {MASK}")
 
     def test_secret_in_the_deepest_valid_payload_is_masked(self):
         text = "[" * 498 + json.dumps({"token": CANARY}) + "]" * 498
-        self.assertIn(MASK, JobTexts(Job(task="", payload_text=text)).arguments)
+        self.assertIn(MASK, JobTexts(Job(task="", backend="", payload_text=text)).arguments)
 
 
 class LargePayloadTests(TestCase):
