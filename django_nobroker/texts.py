@@ -49,7 +49,7 @@ class JobTexts:
     @property
     def is_message(self) -> bool:
         """Whether this is a Celery message, whose arguments were never meant to be browsed."""
-        return isinstance(self.job, Job) and self.job.backend.startswith(adapters.PREFIX)
+        return str(getattr(self.job, "backend", "")).startswith(adapters.PREFIX)
 
     @cached_property
     def positions(self) -> Container[int]:

@@ -21,6 +21,7 @@ from django.utils.encoding import force_bytes
 
 from .. import sql
 from ..models import Job
+from ..outcomes import Skip
 from . import outbox
 from .app import route_of
 from .records import DAY, Kind, Records
@@ -147,7 +148,11 @@ def _join(app: celery.Celery, request: Any, chord_id: str, parts: Any, *, succee
 @contextmanager
 def joining(job: Job, request: Request) -> Iterator[None]:
     """Let Celery's joining task read the recorded results, and publish the callback once."""
-    group_id = request.args[0]
+    group_id, (chord_id, _, outcome) = request.args[0], request.id.rpartition("-")
+    chord = Records(Kind.CHORD, group_id).read()
+    if outcome == "failed" and "done" in chord:
+        # Its dead parts were retried meanwhile, and another join publishes the callback.
+        raise Skip(expired=False)
     recorded = _Recorded(request.task.backend, group_id)
     if recorded.parts:
         request.kwargs["result_from_tuple"] = recorded.from_tuple
@@ -155,14 +160,18 @@ def joining(job: Job, request: Request) -> Iterator[None]:
     with outbox.holding(messages.append):
         yield
     with outbox.finishing(job, messages):
-        is_done = request.id.endswith("-done")
-        if is_done or request.id.endswith("-failed"):
-            Records(Kind.CHORD, group_id).keep_for(KEEP_DONE if is_done else KEEP_FAILED)
-            for kind in (Kind.PART, Kind.ADDED_PART):
-                if is_done:
-                    Records(kind, group_id).rows.delete()
-                else:
-                    Records(kind, group_id).keep_for(KEEP_FAILED)
+        # The records are those of a newer chord if the signature was applied again.
+        if outcome in chord and chord.get("header", {"id": chord_id})["id"] == chord_id:
+            _expire(group_id, is_done=outcome == "done")
+
+
+def _expire(group_id: str, *, is_done: bool) -> None:
+    Records(Kind.CHORD, group_id).keep_for(KEEP_DONE if is_done else KEEP_FAILED)
+    for parts in (Records(Kind.PART, group_id), Records(Kind.ADDED_PART, group_id)):
+        if is_done:
+            parts.rows.delete()
+        else:
+            parts.keep_for(KEEP_FAILED)
 
 
 class _Recorded(BaseBackend):

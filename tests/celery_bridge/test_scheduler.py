@@ -144,6 +144,12 @@ class SchedulerTests(BridgeMixin, TransactionTestCase):
             thread.maintain()
         self.assertIn("has not returned", problems()[0])
 
+    def test_burst_worker_publishes_what_is_due_and_releases_the_lease(self):
+        self.take_over().close()
+        Hourly.time += HOUR
+        scheduler.BeatThread(self.app).run_once()
+        self.assertEqual((Job.objects.count(), scheduler.is_running()), (1, False))
+
     def test_health_check_fails_if_no_scheduler_runs(self):
         self.app.conf.beat_scheduler = Saving
         self.assertIn("No worker runs", problems()[0])

@@ -454,6 +454,16 @@ class ControlTests(BridgeMixin, TestCase):
         records.prune()
         self.assertEqual((calls, CeleryRecord.objects.count()), ([2], 0))
 
+    def test_task_revoked_is_sent_once_for_each_task(self):
+        receiver = signals.task_revoked.connect(lambda sender, **kwargs: calls.append(sender.name))
+        self.addCleanup(signals.task_revoked.disconnect, receiver)
+        with self.captureOnCommitCallbacks(execute=True):
+            self.task("echo").delay(1).revoke()
+            self.app.control.revoke("later")
+            self.task("flaky").apply_async([1], task_id="later")
+            run_due()
+        self.assertCountEqual(calls, ["echo", "flaky"])
+
     def test_operator_can_retry_a_revoked_task(self):
         self.task("flaky").delay(1).revoke()
         transitions.requeue(Queue("celery").jobs)
@@ -592,3 +602,13 @@ class ChordTests(BridgeMixin, TestCase):
         CeleryRecord.objects.filter(kind="part").delete()
         run_due()
         self.assertEqual(result.result, [1, 2])
+
+    def test_callback_runs_once_if_a_part_is_retried_before_the_join(self):
+        echo = self.task("echo")
+        chord([self.task("shop.log-in").s("a", "b")] * 2)(echo.s().set(queue="later"))
+        run_due("celery")
+        calls.append("service is up")
+        Queue("celery").requeue_dead()
+        run_due("celery")
+        run_due()
+        self.assertEqual(calls.count([None, None]), 1)

@@ -55,6 +55,12 @@ class WorkerTests(WorkerTestCase):
         self.worker(None, "--concurrency=2", "--burst", nobroker=nobroker).wait()
         self.assertEqual(self.states(), {"done": 2})
 
+    def test_start_up_hooks_and_scheduler_run_around_the_tasks(self):
+        self.app.send_task("report")
+        nobroker = {"CELERY_APP": "tests.celery_bridge.start_up.app"}
+        self.worker(None, "--burst", nobroker=nobroker).wait()
+        self.assertEqual(self.marks("calls"), ["step started", "eu", "eu", "step stopped"])
+
     def test_hard_time_limit(self):
         result = self.task("hang").apply_async(time_limit=0.5)
         self.task("echo").delay(1)
