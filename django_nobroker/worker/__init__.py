@@ -49,7 +49,7 @@ from ..models import WorkerProcess
 from ..queue import Queue
 from ..transitions import refuse_transaction
 from ..values.failures import clean
-from .claimed import AttemptResult, Phase
+from .claimed import AttemptResult, ClaimedJob, Phase
 from .claimer import Claimer
 from .completer import Completer, named
 from .context import Context
@@ -378,6 +378,7 @@ class Worker:
             # the claim gets half of the time.
             lambda: self._claiming.join(grace / 2),
             self._release_waiting,
+            self._log_running,
             lambda: self._runner.stop(0.0 if self.gave_up else left()),
             self._release_waiting,
             self._interrupt_running,
@@ -405,20 +406,19 @@ class Worker:
             except Exception as error:
                 self._context.crash(error)
 
+    def _running(self) -> list[ClaimedJob]:
+        return [one for one in self._context.claimed_jobs.all() if one.phase is not Phase.ENDED]
+
+    def _log_running(self) -> None:
+        if running := self._running():
+            logger.warning("Interrupting %s running job(s): %s", len(running), named(running))
+
     def _interrupt_running(self) -> None:
         """Settle jobs as interrupted whose handlers still run. Those on threads cannot be ended."""
-        running = [
-            claimed
-            for claimed in self._context.claimed_jobs.all()
-            if claimed.phase is not Phase.ENDED
-        ]
-        if running:
-            logger.warning("Interrupting %s running job(s): %s", len(running), named(running))
-        for claimed in running:
-            ended = AttemptResult(
-                claimed, claimed.aborted_by or Interrupted("the worker stopped"), claimed.elapsed
-            )
-            self._context.claimed_jobs.finish(ended, self._completer.put)
+        for claimed in self._running():
+            error = claimed.aborted_by or Interrupted("the worker stopped")
+            result = AttemptResult(claimed, error, claimed.elapsed)
+            self._context.claimed_jobs.finish(result, self._completer.put)
 
     def _log_abandoned(self) -> None:
         """Log which jobs ended and could not be settled."""

@@ -16,7 +16,7 @@ from django_nobroker.worker.runtime.supervisor import ORPHANED_FOR
 
 from .chaos_account import Kill
 from .proxy import Proxy
-from .stage import DEADLINE
+from .stage import DEADLINE, PREVIOUS
 
 # The most seconds for which new sessions are refused.
 REFUSED_FOR = 2.0
@@ -27,6 +27,11 @@ WORKERS = (
     ("-c", 8, "-q", "plain,tasks"),
     ("-c", 2, "-q", "atomic"),
 )
+if (processes := os.environ.get("CHAOS_PROCESSES")) is not None:
+    # One job per process, with and without --preload.
+    WORKERS = (("--processes", processes), ("--processes", processes, "--preload"))
+RUN_PREVIOUS = ("-c", 2, "--exclude", "deadly", "--name", "previous")
+WORKERS += (RUN_PREVIOUS,) if PREVIOUS else ()
 
 
 class SessionFaults:
@@ -67,16 +72,21 @@ class WorkerFaults:
         self.killed = {}
         self.frozen = set()
         self.stopped = []
-        self.workers = [test.worker(None, *options) for options in WORKERS]
+        self.workers = [self.spawn(options) for options in WORKERS]
         for worker in self.workers:
             test.wait_until_said(worker, "Ctrl-C stops it")
+
+    def spawn(self, options):
+        if options is not RUN_PREVIOUS:
+            return self.test.worker(None, *options)
+        return self.test.start_previous("nobroker_work", *options)
 
     def start(self, options):
         """Start a worker; return it when it works.
 
         One that cannot use the database at its start ends, and is started again by its supervisor.
         """
-        worker = self.test.worker(None, *options)
+        worker = self.spawn(options)
         self.test.wait_for(
             lambda: "Ctrl-C stops it" in worker.said or worker.has_ended, "the start of a worker"
         )

@@ -1,10 +1,14 @@
 """Handlers that never end by themselves, each with a time limit."""
 
 import asyncio
+import ctypes
 import logging
+import os
+import signal
 import socket
 import threading
 import time
+from contextlib import suppress
 
 from django.contrib.auth.models import Group
 from django.db import connection
@@ -60,6 +64,42 @@ def hang_first(job):
     """Hang in the way that the payload names at the first attempt; note all others."""
     if job.attempts == 1 and job.payload in KINDS:
         KINDS[job.payload]()
+    scene.mark("done", job.payload)
+
+
+def swallow():
+    while True:
+        with suppress(BaseException):
+            sleep()
+
+
+def reset_signals():
+    for number in signal.valid_signals():
+        with suppress(OSError):
+            signal.signal(number, signal.SIG_DFL)
+    sleep()
+
+
+def block_in_c():
+    libc, mutex = ctypes.CDLL(None), ctypes.create_string_buffer(128)
+    libc.pthread_mutex_lock(mutex)
+    libc.pthread_mutex_lock(mutex)
+
+
+def fork():
+    if pid := os.fork():
+        scene.mark("forks", pid)
+    sleep()
+
+
+UNRULY = {function.__name__: function for function in (swallow, reset_signals, block_in_c, fork)}
+
+
+@policy(timeout=0.5)
+def resist_first(job):
+    """Resist the time limit in the way that the payload names at the first attempt."""
+    if job.attempts == 1 and job.payload in UNRULY:
+        UNRULY[job.payload]()
     scene.mark("done", job.payload)
 
 

@@ -24,6 +24,13 @@ QUICK = {
     "VISIBILITY_TIMEOUT": 2.0,
     "BACKOFF": {"base": 0.1, "factor": 2.0, "max_delay": 1.0},
 }
+# A checkout of an earlier release, whose worker then takes part in the chaos tests.
+PREVIOUS = os.environ.get("CHAOS_PREVIOUS")
+RUN_PREVIOUS = f"""import runpy, sys
+sys.path.insert(0, {PREVIOUS!r})
+import django_nobroker
+del sys.path[0]
+runpy.run_module("django", run_name="__main__")"""
 
 
 class Program:
@@ -115,13 +122,17 @@ class ProcessTestCase(TransactionTestCase):
             "NOBROKER_TEST_SCENE": str(self.scene),
         }
         log = self.scene / f"{name}-{len(self.programs)}.log"
-        self.programs.append(Program(log, *args, env=env, is_forked=self.forks))
+        self.programs.append(Program(log, *args, env=env, is_forked=self.forks and args[0] == "-m"))
         return self.programs[-1]
 
     def worker(self, handler=None, *options, **settings):
         """Start a worker, as manage.py would, for a handler of this package."""
         path = [] if handler is None else [f"tests.concurrency.handlers:{handler}"]
         return self.start("worker", "-m", "django", "nobroker_work", *path, *options, **settings)
+
+    def start_previous(self, *command):
+        """Start a management command of the earlier release."""
+        return self.start("previous", "-c", RUN_PREVIOUS, *command)
 
     def producer(self, name, count, *options, **settings):
         """Start a process that enqueues; see `producer`."""

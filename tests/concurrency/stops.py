@@ -18,6 +18,7 @@ from .stage import ProcessTestCase, process_is_there
 STOPS = int(os.environ.get("STOPS", "60"))
 # Seconds that a stop may take on a busy machine. The handlers take 5 ms.
 LIMIT = 10.0
+OPTIONS = ((), ("--processes", 2), ("--processes", 2, "--preload"), ("-c", 2))
 
 
 def heeds_signals(process):
@@ -33,7 +34,7 @@ class StopTests(ProcessTestCase):
     forks = False
 
     def start_worker(self, turn):
-        return self.worker("effect_again", "-c", 2, *(("--processes", 2) if turn % 2 else ()))
+        return self.worker("effect_again", *OPTIONS[turn % len(OPTIONS)])
 
     def test_stops_at_random_moments(self):
         self.queue.enqueue_many({"effect": f"job {n}"} for n in range(100 * STOPS))

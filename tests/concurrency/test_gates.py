@@ -21,17 +21,11 @@ from django.contrib.auth.models import User
 from django_nobroker import Batch, Job, Limit, QueueError, Rate, Unique, transitions
 from django_nobroker.models import UNFINISHED
 
-from .stage import DEADLINE, QUICK, ProcessTestCase
+from .stage import DEADLINE, PREVIOUS, QUICK, ProcessTestCase
 
 SECONDS = float(os.environ.get("CHAOS_SECONDS", 5))
-PREVIOUS = os.environ.get("CHAOS_PREVIOUS")
 WITHOUT = os.environ.get("CHAOS_WITHOUT")
 WORK = ("nobroker_work", "tests.concurrency.gated:handle", "--concurrency", "4")
-RUN_PREVIOUS = f"""import runpy, sys
-sys.path.insert(0, {PREVIOUS!r})
-import django_nobroker
-del sys.path[0]
-runpy.run_module("django", run_name="__main__")"""
 # Seconds that a round may take to act on a control.
 REACTION = 2.0
 LIMITS = [Limit(2, key="{limit}"), Limit(4, key="shared")]
@@ -67,7 +61,7 @@ class ChaosTests(ProcessTestCase):
         self.start("sql", "-m", "tests.concurrency.gated", "sql")
         if PREVIOUS:
             self.forks = False
-            self.wait_until_said(self.start("previous", "-c", RUN_PREVIOUS, *WORK), "Ctrl-C")
+            self.wait_until_said(self.start_previous(*WORK), "Ctrl-C")
             self.forks = True
         kills = self.enqueue_and_kill()
         unfinished = Job.objects.filter(state__in=[*UNFINISHED, "dead"])

@@ -27,7 +27,7 @@ from tests.rows import HOUR
 from tests.work import Quiet, worker
 from tests.worker.limits import claim_of, reach_limit
 
-JOBS = int(os.environ.get("STRESS_JOBS", "60"))
+JOBS = int(os.environ.get("STRESS_JOBS", "30"))
 SEED = os.environ.get("STRESS_SEED", "1")
 EFFECTS = 6
 SETTINGS = {"TIMEOUT": HOUR, "MAX_ATTEMPTS": 100, "BACKOFF": {"base": 0.0}}

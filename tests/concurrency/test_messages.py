@@ -20,8 +20,7 @@ from tests.elsewhere import Elsewhere
 from tests.steps.tables import Row, Tables
 from tests.work import Quiet
 
-from .stage import QUICK, ProcessTestCase
-from .test_gates import PREVIOUS, RUN_PREVIOUS
+from .stage import PREVIOUS, QUICK, ProcessTestCase
 
 JOBS = int(os.environ.get("MESSAGE_JOBS", "60"))
 SEED = os.environ.get("CHAOS_SEED", "1")
@@ -38,7 +37,7 @@ class MessageTests(Quiet, Tables, ProcessTestCase):
         self.workers = [self.start("worker", "-m", "django", *WORK) for _ in range(2)]
         if PREVIOUS:
             self.forks = False
-            self.wait_until_said(self.start("previous", "-c", RUN_PREVIOUS, *WORK), "Ctrl-C")
+            self.wait_until_said(self.start_previous(*WORK), "Ctrl-C")
             self.forks = True
         chance, kills, self.moments, self.sent = random.Random(SEED), 0, Counter(), {}
         senders = [Elsewhere(self.send_all, number) for number in range(SENDERS)]

@@ -3,19 +3,23 @@
 import os
 import re
 import signal
+from unittest import skipIf
 
+from django.core.management import CommandError, call_command
 from django.db import connection
 from django.test import tag
 
 from django_nobroker import Job
 from django_nobroker.models import Attempt
+from django_nobroker.worker.runtime.system import is_alive
 
-from .hanging import KINDS
-from .stage import ProcessTestCase, process_is_there
+from .hanging import KINDS, UNRULY
+from .stage import ProcessTestCase, other_sessions, process_is_there
 
 
 class SupervisorCase(ProcessTestCase):
     forks = False
+    options = ()
 
     def tearDown(self):
         # The children of a parent that is killed end by themselves, but not at once.
@@ -24,6 +28,7 @@ class SupervisorCase(ProcessTestCase):
                 os.kill(pid, signal.SIGKILL)
 
     def supervisor(self, path, *options):
+        options += self.options
         return self.start(
             "supervisor", "-m", "django", "nobroker_work", path, "--processes", "2", *options
         )
@@ -73,6 +78,40 @@ class SupervisorTests(SupervisorCase):
         self.assertIn("Raise the limit", parent.wait(2))
 
 
+@tag("any-database")
+class PreloadTests(SupervisorTests):
+    options = ("--preload",)
+
+    def test_project_is_imported_once_and_each_child_connects_by_itself(self):
+        self.queue.enqueue_many(range(6))
+        self.supervisor("tests.concurrency.imported:handle", "--max-jobs", "1")
+        self.wait_for_states(done=6)
+        self.assertEqual(len(self.marks("imported")), 1)
+        self.assertEqual(len(set(self.marks("done"))), 6)
+        self.programs[0].stop()
+        self.assert_calm()
+
+    def test_preload_is_refused_where_the_command_cannot_fork(self):
+        for other, message in (((), "can fork"), (("--reload",), "cannot be combined")):
+            with self.assertRaisesMessage(CommandError, message) as raised:
+                call_command("nobroker_work", "--preload", *other, verbosity=0)
+            self.assertEqual(raised.exception.returncode, 2)
+
+
+@skipIf(connection.vendor == "sqlite", "it has no sessions")
+class ConnectionTests(SupervisorCase):
+    nobroker = {}
+
+    def test_process_with_one_slot_needs_three_connections(self):
+        self.queue.enqueue_many(range(20))
+        path = "tests.concurrency.imported:handle"
+        worker = self.start("worker", "-m", "django", "nobroker_work", path)
+        self.wait_for_states(done=20)
+        # On a busy machine, a thread may have opened another for a moment.
+        self.wait_for(lambda: 2 <= len(other_sessions()) <= 3, "at most three sessions")
+        worker.stop()
+
+
 class HangingTests(SupervisorCase):
     """Whatever hangs fails with its stack, and the processes work on."""
 
@@ -92,6 +131,19 @@ class HangingTests(SupervisorCase):
         self.assertEqual(set(stacks), kinds, "no innocent job failed")
         for name, stack in stacks.items():
             self.assertIn(f"in {name}", stack)
+        parent.stop()
+
+    @tag("any-database")
+    def test_jobs_that_resist_the_limit_on_the_main_thread_fail_alone(self):
+        names = [*UNRULY, *map(str, range(20))]
+        self.queue.enqueue_many(names)
+        path = "tests.concurrency.hanging:resist_first"
+        parent = self.supervisor(path, "--processes", "4", "--preload")
+        self.assert_all_done(names)
+        failed = [(one.job.payload, one.error_class) for one in Attempt.objects.select_related()]
+        timeout = "django_nobroker.exceptions.JobTimeout"
+        self.assertCountEqual(failed, [(name, timeout) for name in UNRULY])
+        self.assertFalse(any(is_alive(int(pid)) for pid in self.marks("forks")))
         parent.stop()
 
     @tag("any-database")
