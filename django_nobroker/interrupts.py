@@ -61,7 +61,8 @@ def is_in_database(frame: FrameType | None) -> bool:
 
 def _is_interruptible(frame: FrameType | None, protected: tuple[str, ...]) -> bool:
     while frame is not None and frame.f_code is not interruptible.__code__:
-        if _module(frame).startswith(protected):
+        # Python ignores an exception in a finalizer.
+        if _module(frame).startswith(protected) or frame.f_code.co_name == "__del__":
             return False
         frame = frame.f_back
     return frame is not None

@@ -22,8 +22,9 @@ from django.dispatch import receiver
 from .. import conf, events, sql, transitions
 from ..clock import Ahead, Now, monotonic
 from ..conf import QueueOptions
-from ..events.counters import Counters, forget_minutes
+from ..events.counters import Counters
 from ..exceptions import LeaseLost, RemoteError
+from ..housekeeping import CLEANUPS
 from ..leasing import Leaser
 from ..models import HEARTBEAT_EVERY, Attempt, Job, State, WorkerProcess
 from ..policies import wait_after
@@ -38,8 +39,7 @@ logger = logging.getLogger("django_nobroker")
 DEFAULT_LEASE = 60.0
 # Seconds between two polls of an empty queue, and between two scans for expired leases.
 POLL_INTERVAL = 0.25
-PRUNE_INTERVAL = 10.0
-PRUNE_BATCH = 500
+EXPIRY_INTERVAL = 10.0
 # A client that sends nothing for this many seconds is offline, however long its lease.
 MAX_SILENCE = 86400.0
 # Beyond N outcomes per second, chart updates are batched.
@@ -79,7 +79,8 @@ class RemoteWorker(Leaser):
         # Shared by the claims that are waiting.
         self.polls = Throttle(POLL_INTERVAL)
         self._scans = Throttle(POLL_INTERVAL)
-        self._prunes = Throttle(PRUNE_INTERVAL)
+        self._expiries = Throttle(EXPIRY_INTERVAL)
+        self._cleanups = [(cleanup, Throttle(cleanup.every)) for cleanup in CLEANUPS]
         self._heartbeats = Throttle(HEARTBEAT_EVERY)
         self._up_until = -math.inf
         self._counters = Counters()
@@ -185,9 +186,9 @@ class RemoteWorker(Leaser):
                     report=events.report_and_count,
                 )
         super().maintain(alias, options)
-        if self._prunes.allows():
+        if self._expiries.allows():
             self._cancel_expired()
-            self._prune()
+        self._clean_up()
 
     def _cancel_expired(self) -> None:
         """Cancel expired jobs that no claim reaches, because their queue is paused or behind."""
@@ -195,14 +196,12 @@ class RemoteWorker(Leaser):
             for lane in self._due_lanes(self.alias):
                 expiry.sweep(self.alias, lane, self.options.handler_policy().expires)
 
-    def _prune(self) -> None:
-        settings = conf.current()
-        with self._best_effort("delete old jobs"):
-            queues = dict(settings.queues)
-            deleted = transitions.prune(self.alias, settings.defaults, queues, limit=PRUNE_BATCH)
-            if deleted == PRUNE_BATCH:
-                self._prunes.reset()
-            forget_minutes(self.alias)
+    def _clean_up(self) -> None:
+        for cleanup, throttle in self._cleanups:
+            with self._best_effort("delete old rows"):
+                if throttle.allows() and cleanup.run(self.alias):
+                    # There may be more, for the next request.
+                    throttle.reset()
 
     def _heartbeat(self, lease: float = 0.0) -> None:
         """Show this worker as up, at least until a lease of this many seconds ends."""

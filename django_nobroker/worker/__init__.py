@@ -56,7 +56,6 @@ from .context import Context
 from .dispatcher import SignalDispatcher
 from .execution.handlers import Handlers
 from .execution.inline import Inline
-from .execution.loop import has_gevent
 from .execution.pipeline import neutral_context
 from .execution.runner import MainThreadRunner, Runner
 from .listener import choose_listener
@@ -259,8 +258,7 @@ class Worker:
     def _serve(self) -> None:
         """Work with threads. The calling thread either runs the jobs or watches."""
         context = self._context
-        has_one_slot = self.options.concurrency == 1
-        on_this_thread = has_one_slot and process.can_interrupt_this_thread() and not has_gevent()
+        on_this_thread = self.options.concurrency == 1 and MainThreadRunner.is_possible()
         with adapters.serving(
             self.alias, context.process, burst=self.options.burst, on_this_thread=on_this_thread
         ) as context.adapter_tasks:

@@ -19,8 +19,8 @@ from django.db import connections
 from .. import conf, sql, tasks, transitions
 from ..clock import Ahead, Now, monotonic
 from ..events import Event
-from ..events.counters import forget_minutes
 from ..exceptions import Terminated
+from ..housekeeping import CLEANUPS, Cleanup
 from ..logs import about
 from ..models import GONE_AFTER, HEARTBEAT_EVERY, Schedule, WorkerProcess
 from ..reports.reasons import LONG_RUN
@@ -43,15 +43,13 @@ RENEW_BELOW = 2 / 3
 # least once a second.
 TICKS_PER_TIMEOUT = 4
 LONGEST_TICK = 1.0
-# Seconds for which it tries to sign off, less than the main thread waits for it, and the pause
+# Seconds for which it tries to sign off, less than the watcher waits for it, and the pause
 # between two tries.
 SIGN_OFF_FOR = 4.0
 SIGN_OFF_PAUSE = 0.2
 
 # A maintenance task that takes longer than this many seconds stops, and goes on at the next tick.
 BUDGET = 0.5
-# Seconds without a heartbeat after which a worker is removed from the list.
-FORGOTTEN_AFTER = 60 * HEARTBEAT_EVERY
 
 
 class Maintenance:
@@ -72,11 +70,8 @@ class Maintenance:
             Terminate(context, self.db),
             CancelExpired(context, self.db),
             GiveWay(context, self.db),
-            Prune(context, self.db),
-            PruneSteps(context, self.db),
             Heartbeat(context, self.db),
-            ForgetWorkers(context, self.db),
-            ForgetMinutes(context, self.db),
+            *(CleanUp(context, self.db, cleanup) for cleanup in CLEANUPS),
             ChartMinutes(context, self.db),
             DeclareSchedules(context, self.db),
             self.schedules,
@@ -84,7 +79,7 @@ class Maintenance:
         )
 
     def run(self) -> None:
-        """Beat until stopped; then flush the chart counts and remove this worker's row."""
+        """Tick until stopped; then flush the chart counts and remove this worker's row."""
         while not self._is_stopped_within(self.tick()):
             pass
         until = monotonic() + SIGN_OFF_FOR
@@ -396,17 +391,16 @@ class Terminate(MaintenanceTask):
                     claimed.lose()
 
 
-class Prune(MaintenanceTask):
-    """Deletes jobs that were kept long enough."""
+class CleanUp(MaintenanceTask):
+    """Deletes one kind of old rows, in batches."""
 
-    every = 10.0
+    def __init__(self, context: Context, db: WorkerConnection, cleanup: Cleanup) -> None:
+        super().__init__(context, db)
+        self._delete, self.every, self.any_environment = cleanup
 
     def run(self) -> None:
-        alias, settings = self.context.alias, conf.current()
         until = monotonic() + BUDGET
-        while self.db.run(
-            lambda: transitions.prune(alias, settings.defaults, dict(settings.queues))
-        ):
+        while self.db.run(partial(self._delete, self.context.alias)):
             if monotonic() > until:
                 # There may be more: go on at the next tick.
                 self.due_at = 0.0
@@ -525,38 +519,6 @@ def _up(alias: str, queues: str) -> sql.Repeated:
     up = WorkerProcess.objects.using(alias).up().filter(queues=queues)
     up = up.exclude(identity__startswith=WorkerProcess.HTTP)
     return sql.Repeated.of(up.values_list("pk", flat=True))
-
-
-class ForgetWorkers(MaintenanceTask):
-    """Removes the rows of workers that have been gone for long."""
-
-    every = 60.0
-    any_environment = True
-
-    def run(self) -> None:
-        workers = WorkerProcess.objects.using(self.context.alias)
-        silent = workers.filter(heartbeat_at__lt=Ahead(-FORGOTTEN_AFTER))
-        self.db.run(silent.exclude(quiet_until__gte=Now()).delete)
-
-
-class PruneSteps(MaintenanceTask):
-    """Deletes orphaned checkpoints, regardless of how their jobs were deleted."""
-
-    every = 60.0
-
-    def run(self) -> None:
-        if self.db.run(lambda: transitions.steps.delete_orphans(self.context.alias)):
-            # There may be more: go on at the next tick.
-            self.due_at = 0.0
-
-
-class ForgetMinutes(MaintenanceTask):
-    """Deletes the charts' per-minute counts after a week."""
-
-    every = 60.0
-
-    def run(self) -> None:
-        self.db.run(lambda: forget_minutes(self.context.alias))
 
 
 class ChartMinutes(MaintenanceTask):

@@ -140,7 +140,9 @@ class HangingTests(SupervisorCase):
         path = "tests.concurrency.hanging:resist_first"
         parent = self.supervisor(path, "--processes", "4", "--preload")
         self.assert_all_done(names)
-        failed = [(one.job.payload, one.error_class) for one in Attempt.objects.select_related()]
+        failed = [
+            (one.job.payload, one.error_class) for one in Attempt.objects.select_related("job")
+        ]
         timeout = "django_nobroker.exceptions.JobTimeout"
         self.assertCountEqual(failed, [(name, timeout) for name in UNRULY])
         self.assertFalse(any(is_alive(int(pid)) for pid in self.marks("forks")))

@@ -153,7 +153,7 @@ class TogetherTests(Quiet, TransactionTestCase):
         self.assertEqual(Job.objects.count(), 5)
         self.assertEqual(Schedule.objects.filter(next_at__gt=Now()).count(), 5)
 
-        self.assertTrue(all(bench.maintenance.tasks[-2].is_in_force for bench in benches))
+        self.assertTrue(all(bench.maintenance.tasks[-3].is_in_force for bench in benches))
 
     @setting(sync=SYNC)
     def test_burst_worker_runs_due_periodic_jobs_before_exiting(self):

@@ -23,7 +23,7 @@ from ...exceptions import Interrupted, Terminated
 from ..claimed import AttemptResult, ClaimedJob, Phase
 from ..context import Context
 from ..runtime import process
-from ..runtime.scope import Interruption, Scope
+from ..runtime.scope import INSTANT, Scope
 from ..runtime.sessions import Sessions, separate_connections
 from ..runtime.threads import WorkerThread
 from ..runtime.watchdog import waiting
@@ -190,6 +190,14 @@ class MainThreadRunner(Runner):
         self._has_ended = threading.Event()
         signals.share_with_jobs(self._on_interrupt, context.fail)
 
+    @staticmethod
+    def is_possible() -> bool:
+        """Return whether the calling thread is the main thread, and free to run jobs."""
+        with suppress(RuntimeError):
+            asyncio.get_running_loop()
+            return False
+        return process.can_interrupt_this_thread() and not has_gevent()
+
     def serve(self) -> None:
         """Run jobs on the calling thread until the worker stops."""
         try:
@@ -204,7 +212,7 @@ class MainThreadRunner(Runner):
         self._pool.inbox.put(partial(self._resolve, future, function))
         with waiting():
             while not wait([future], 0.1).done:
-                if self._context.is_aborting:
+                if self._context.is_aborting or self._has_ended.is_set():
                     return function()
         return future.result()
 
@@ -215,8 +223,7 @@ class MainThreadRunner(Runner):
     def interrupt_again(self) -> None:
         """Raise another exception in a handler that keeps the worker's caller from going on."""
         if (scope := self._scope) is not None:
-            scope.by_signal = True
-            scope.interrupt(Interruption(Terminated("the worker stopped")), kill=True)
+            scope.free_runner(Terminated("the worker stopped"))
 
     def _add_thread(self, pool: _Pool, claimed: ClaimedJob) -> None:
         """Add none."""
@@ -228,9 +235,9 @@ class MainThreadRunner(Runner):
     def _attempt(self, claimed: ClaimedJob, sessions: Sessions) -> AttemptResult:
         claimed.scope = self._scope = Scope(sessions, by_signal=not claimed.handler.is_async)
         if limit := claimed.handler.limits.soft or claimed.time_limit:
-            self._signals.yield_gil_after(limit)
+            self._signals.prepare_limit(limit)
         result = run_attempt(claimed, self._loop)
-        self._signals.restore()
+        self._signals.restore(handlers_only=(result.seconds or 0.0) < INSTANT)
         self._script_loop.restore(result.error)
         return result
 
@@ -241,6 +248,7 @@ class MainThreadRunner(Runner):
             future.set_exception(error)
         self._signals.restore()
         self._script_loop.restore(None)
+        Sessions.of_this_thread().older_children = None
 
     def _on_interrupt(self, number: int, frame: FrameType | None) -> None:
         scope = self._scope

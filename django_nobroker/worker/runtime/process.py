@@ -90,16 +90,18 @@ class Signals:
         self._handle(signal.SIGURG, interrupt)
         self._handle(signal.SIGVTALRM, interrupt)
 
-    def yield_gil_after(self, seconds: float) -> None:
-        """Let other threads run now and then, once the process has used this much CPU time.
+    def prepare_limit(self, seconds: float) -> None:
+        """Make sure that a job can be interrupted once it has used this much CPU time.
 
         A regular expression never releases the GIL, but it does call signal handlers, which do.
+        So a timer lets the watcher run.
         """
+        signal.pthread_sigmask(signal.SIG_UNBLOCK, (signal.SIGURG, signal.SIGVTALRM))
         self._has_timer = True
         signal.setitimer(signal.ITIMER_VIRTUAL, seconds, YIELD_EVERY)
 
-    def restore(self) -> None:
-        """Undo what a job has done to the handlers."""
+    def restore(self, *, handlers_only: bool = False) -> None:
+        """Undo what a job has done to the handlers, the signal mask and the wake-up socket."""
         if self._has_timer:
             self._has_timer = False
             signal.setitimer(signal.ITIMER_VIRTUAL, 0)
@@ -108,9 +110,10 @@ class Signals:
                 if number == signal.SIGALRM:
                     signal.alarm(0)
                 signal.signal(number, handler)
-        signal.pthread_sigmask(signal.SIG_UNBLOCK, self._handlers)
-        if self._sockets:
-            self._set_wakeup()
+        if not handlers_only:
+            signal.pthread_sigmask(signal.SIG_UNBLOCK, self._handlers)
+            if self._sockets:
+                self._set_wakeup()
 
     def poll(self) -> None:
         """Act on stop signals that the main thread has not handled. From any thread."""

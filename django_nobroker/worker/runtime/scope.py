@@ -26,6 +26,9 @@ T = TypeVar("T")
 # A statement is cancelled once it has run for this many seconds. Shorter ones are left to finish,
 # because they may be saving work that is done.
 SHORT_QUERY = 0.25
+# A job that takes fewer seconds has started no process and no event loop. The system calls that
+# would check release the GIL, which costs many times as much as such a job.
+INSTANT = 0.0001
 # Seconds to wait for a cancel request that is under way, before the connection is closed anyway.
 CANCEL_WAIT = 2.0
 
@@ -51,7 +54,10 @@ class ScopedThread:
         self.sessions = sessions
         self.ident = threading.get_ident()
         self.pending: Interruption | None = None
-        self._older_children = system.children(thread=sessions.native_id)
+        if sessions.older_children is None:
+            sessions.older_children = system.children(thread=sessions.native_id)
+        self._older_children = sessions.older_children
+        self._entered_at = monotonic()
         # Held while a cancel request is under way, so that it cannot hit a later statement.
         self._cancelling = threading.Lock()
         self._statement_at = 0.0
@@ -103,7 +109,9 @@ class ScopedThread:
     def leave(self) -> None:
         """Make sure that no interruption reaches this thread's next job."""
         self.pending = self.sessions.scoped = None
-        if self._cancelling.acquire(timeout=CANCEL_WAIT):
+        if monotonic() - self._entered_at > INSTANT:
+            self.sessions.older_children = None
+        if self._cancelling.locked() and self._cancelling.acquire(timeout=CANCEL_WAIT):
             self._cancelling.release()
 
     def _is_query_overdue(self) -> bool:
@@ -177,6 +185,13 @@ class Scope:
         self._signal()
         for thread in self._threads.copy():
             thread.cancel_query()
+
+    def free_runner(self, error: BaseException) -> None:
+        """Make the main thread leave the attempt, whatever it runs or waits for."""
+        with self._lock:
+            self.by_signal = True
+            del self._threads[1:]
+        self.interrupt(Interruption(error), kill=True)
 
     def join(self) -> None:
         """Wait for the attempt's other threads, and kill the subprocesses that it has left."""

@@ -156,6 +156,8 @@ class Sessions:
         self._checked_at = monotonic()
         self.timeout = QueryTimeout()
         self.native_id = threading.get_native_id()
+        # The subprocesses that earlier jobs have left on this thread, if that is known.
+        self.older_children: set[int] | None = None
         # Set while the thread works for an attempt.
         self.scoped: ScopedThread | None = None
         for alias in connections:

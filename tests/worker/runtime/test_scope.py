@@ -189,7 +189,8 @@ class CoroutineTests(ThreadCase):
         async def handler(job):
             await asyncio.to_thread(hang, job)
 
-        self.assert_times_out(handler, replaced=True)
+        for self.concurrency in (1, 2):
+            self.assert_times_out(handler, replaced=True)
 
 
 @tag("any-database")

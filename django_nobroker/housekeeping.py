@@ -1,0 +1,43 @@
+"""The deletion of rows that were kept long enough. Workers and the HTTP API run the same list."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import NamedTuple
+
+from . import conf, transitions
+from .clock import Ahead, Now
+from .events.counters import forget_minutes
+from .models import HEARTBEAT_EVERY, WorkerProcess
+
+# Seconds without a heartbeat after which a worker is removed from the list.
+FORGOTTEN_AFTER = 60 * HEARTBEAT_EVERY
+
+
+class Cleanup(NamedTuple):
+    """One kind of row to delete."""
+
+    # Deletes a batch in a database, and returns something true if there may be more.
+    run: Callable[[str], object]
+    # Seconds between two runs.
+    every: float
+    # Whether it also runs if the database belongs to another ENVIRONMENT: see `formats`.
+    any_environment: bool = False
+
+
+def _prune_jobs(alias: str) -> int:
+    settings = conf.current()
+    return transitions.prune(alias, settings.defaults, dict(settings.queues))
+
+
+def _forget_workers(alias: str) -> None:
+    silent = WorkerProcess.objects.using(alias).filter(heartbeat_at__lt=Ahead(-FORGOTTEN_AFTER))
+    silent.exclude(quiet_until__gte=Now()).delete()
+
+
+CLEANUPS = (
+    Cleanup(_prune_jobs, every=10.0),
+    Cleanup(transitions.steps.delete_orphans, every=60.0),
+    Cleanup(_forget_workers, every=60.0, any_environment=True),
+    Cleanup(forget_minutes, every=60.0),
+)
