@@ -220,7 +220,7 @@ def combine(base: Gates | None, options: Mapping[str, Any]) -> Gates | None:
         value = given[name]
         is_many = isinstance(value, Iterable) and not isinstance(value, str | bytes)
         given[name] = tuple(value) if is_many else (value,)
-    gates = replace(base or Gates(), **given)
+    gates = replace(Gates() if base is None else base, **given)
     return None if gates == Gates() else gates
 
 

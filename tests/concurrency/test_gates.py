@@ -7,6 +7,7 @@ CHAOS_WITHOUT              limit, rate, ordered, unique, after, batch or admissi
 """
 
 import json
+import math
 import os
 import random
 import sys
@@ -65,8 +66,10 @@ class ChaosTests(ProcessTestCase):
             self.forks = True
         kills = self.enqueue_and_kill()
         unfinished = Job.objects.filter(state__in=[*UNFINISHED, "dead"])
-        until = time.monotonic() + DEADLINE
-        while unfinished.exists() and time.monotonic() < until:
+        until, least = math.inf, math.inf
+        while (left := unfinished.count()) and time.monotonic() < until:
+            if left < least:
+                until, least = time.monotonic() + DEADLINE, left
             self.queue.requeue_dead()
             time.sleep(0.1)
         history = History(self.marks("runs"))

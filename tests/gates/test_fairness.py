@@ -221,6 +221,19 @@ class UpgradeTests(DrainMixin, TestCase):
             Ticket.objects.filter(job=pk, kind="rate").update(state="waiting")
         self.assertIn("b", self.drain(9)[:4])
 
+    def test_turn_of_a_retry_comes_first_for_the_previous_release(self):
+        self.queue.enqueue("a", limit=SHOP, rate=Rate(1, per=HOUR))
+        self.fail_once("a")
+        admit()
+        tickets = Ticket.objects.filter(job__isnull=False).order_by("pk")
+        self.assertEqual([one.gate.partition(":")[0] for one in tickets], ["turn", "limit", "rate"])
+
+    def test_sweep_finds_a_line_that_no_round_was_asked_to_look_at(self):
+        self.queue.enqueue("a", limit=Limit(1))
+        Ticket.objects.update(check_at=None)
+        Gatekeeper("default").step()
+        self.assertEqual(Job.objects.due().count(), 1)
+
 
 class CostTests(GatesMixin, TestCase):
     def test_round_sends_as_many_statements_for_many_lists_as_for_one(self):

@@ -60,7 +60,7 @@ class TaskTests(Quiet, GatesMixin, TestCase):
 
     def test_false_turns_off_a_gate_of_the_policy(self):
         for _ in range(2):
-            tasks.double.using(unique=False).using(priority=1).enqueue(4)
+            tasks.double.using(unique=False).using(limit=Limit(1)).enqueue(4)
         self.assertEqual(run_due().succeeded, 2)
 
     @override_settings(NOBROKER={"GATES": {"rate": Rate(1, per=HOUR)}})

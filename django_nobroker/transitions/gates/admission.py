@@ -68,6 +68,10 @@ class AdmissionRound:
             else:
                 jobs.append(job)
         self.tracker.load(jobs)
+        for pk in ids:
+            for ticket in self.tracker.entries[pk].tickets:
+                if ticket.state == WAITING:
+                    changes.touch(ticket)
         self._open(open_dependencies, Kind.MEMBER, *Ticket.DEPENDENT)
         self._open(open_unique, Kind.UNIQUE)
         self._open(_open_ordered, Kind.ORDERED)

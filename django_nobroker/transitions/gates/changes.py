@@ -198,6 +198,12 @@ class Changes:
         """Insert a ticket."""
         self._created.append(ticket)
 
+    def reissue(self, ticket: Ticket) -> None:
+        """Give a ticket that has no result a higher id than those created so far."""
+        self.delete(ticket)
+        ticket.pk = ticket.result = None
+        self.create(ticket)
+
     def update(self, ticket: Ticket, **values: Any) -> None:
         """Change a ticket."""
         for name, value in values.items():
@@ -219,7 +225,7 @@ class Changes:
     def delete(self, ticket: Ticket) -> None:
         """Delete a ticket."""
         if not ticket.id:
-            self._created.remove(ticket)
+            self._created = [other for other in self._created if other is not ticket]
         else:
             self._deleted.add(ticket.id)
 

@@ -16,11 +16,11 @@ from django.db.models import Case, Exists, F, OuterRef, Subquery, Value, When
 from ...clock import Ahead, Now, monotonic
 from ...fields import KeyField
 from ...models import BLOCKED_TIME, Job, QueueControl, State, Ticket
-from ...models.tickets import QUEUE_PREFIX, SLOT_PREFIXES
+from ...models.tickets import QUEUE_PREFIX, SLOT_PREFIXES, TURN_PREFIX
 from ..repeats import repeated
 from . import attendance
 from .admission import ROUND_SIZE, run_round
-from .controls import forget_keys
+from .controls import forget_keys, paused_gates
 from .slots import DUE_SOON
 
 # Seconds until the next try while another process runs a round.
@@ -70,6 +70,7 @@ class Gatekeeper:
         self._stale: set[int] = set()
         self._starts: dict[tuple[int, int], float] = {}
         self._has_orphans = True
+        self._line_cursor = 0
         self._forget_at = -math.inf
         # Not at once: workers that start together must have had time to register.
         self._attendance_at = monotonic() + attendance.UNCLAIMED_FOR / 2
@@ -129,7 +130,7 @@ class Gatekeeper:
         if monotonic() >= self._attendance_at:
             self._attendance_at = monotonic() + attendance.UNCLAIMED_FOR / 2
             attendance.set_aside_unserved(self.alias)
-        return self._orphans() | self._resumed()
+        return self._orphans() | self._resumed() | self._overlooked()
 
     def _orphans(self) -> set[int]:
         """Return pruned jobs that still have tickets, until none are left from before the start.
@@ -145,6 +146,19 @@ class Gatekeeper:
         if self._has_orphans:
             self._sweep_at[None] = -math.inf
         return set(found)
+
+    def _overlooked(self) -> set[int]:
+        """Return a waiter of each idle limit or rate on a page: an older round can miss them."""
+        tickets = Ticket.objects.using(self.alias)
+        page = tickets.filter(state=Ticket.State.WAITING, pk__gt=self._line_cursor).order_by("pk")
+        rows = list(page.values_list("pk", "gate", "job")[:ROUND_SIZE])
+        self._line_cursor = rows[-1][0] if len(rows) == ROUND_SIZE else 0
+        prefixes = (*SLOT_PREFIXES, TURN_PREFIX)
+        if not (waiters := {gate: job for _, gate, job in rows if gate.startswith(prefixes)}):
+            return set()
+        held = tickets.filter(gate__in=waiters, state=Ticket.State.HOLDING)
+        closed = {*held.values_list("gate", flat=True).distinct(), *paused_gates(self.alias)}
+        return {waiters[gate] for gate in waiters.keys() - closed}
 
     def _resumed(self) -> set[int]:
         """Return a job of each queue that was resumed without an event."""

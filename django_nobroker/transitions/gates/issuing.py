@@ -12,7 +12,7 @@ from typing import Any
 from ... import conf, sql
 from ...clock import Ahead, Now
 from ...exceptions import NobrokerError, QueueError
-from ...gates import POLICY_OPTIONS, Gates, Limit, Rate, check_distinct, key_fields, override
+from ...gates import POLICY_OPTIONS, Gates, Limit, Rate, check_distinct, combine, key_fields, override
 from ...models import Batch, Job, State, Ticket
 from ...values.arguments import seconds_of
 from . import joining
@@ -264,7 +264,7 @@ def resolve(gates: Gates | None, new: sql.NewJobs, texts: Sequence[str]) -> Gate
     for name in POLICY_OPTIONS:
         if options[name] and getattr(gates, name, None) is None:
             try:
-                merged = replace(gates or Gates(), **{name: options[name]})
+                merged = combine(gates, {name: options[name]})
                 keyed_tickets(Gates(**{name: options[name]}), new, texts)
                 gates = merged
             except NobrokerError as error:

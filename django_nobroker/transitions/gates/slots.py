@@ -43,6 +43,7 @@ DUE_SOON = timedelta(seconds=0.5)
 START_DELAY = timedelta(seconds=1)
 # How often a round checks that a blocked job may still keep a slot.
 KEEP_FOR = timedelta(seconds=1)
+RECHECK_AFTER = timedelta(seconds=10)
 
 
 def path_of(entry: Entry) -> list[Ticket]:
@@ -90,6 +91,8 @@ class Slots:
                 if ticket.state == HOLDING and ticket.mode != OVERTAKEN:
                     self._free(entry, ticket)
                     self.changes.update(ticket, reached_at=NOT_REACHED, due_at=None)
+                    for other in slots:
+                        self.changes.touch(other)
                 elif ticket.state == HOLDING and self.is_paused(entry):
                     self.changes.set_state(ticket, IDLE)
                 elif ticket.state == HOLDING:
@@ -150,10 +153,21 @@ class Slots:
             (turn.state == HOLDING) == (path.index(turn) < waiting[0]) for turn in turns
         ):
             self.changes.update(path[waiting[0]], rank=-entry.priority)
+            self.recheck(entry, path[waiting[0]])
             return
         for ticket in path[1:]:
             self.changes.set_state(ticket, IDLE)
         self.wait_at(entry, path[0], self._arrival(entry))
+
+    def recheck(self, entry: Entry, ticket: Ticket) -> None:
+        """Have rounds return, ever more rarely, to a job that waits beyond its first slot.
+
+        A round of the previous release sends such a job back to that slot, and then forgets to
+        look at this gate again.
+        """
+        if ticket.is_slot and ticket is not entry.slots[0] and ticket.check_at is None:
+            waited = self.now - ticket.reached_at if ticket.has_reached else RECHECK_AFTER
+            self.changes.remind(ticket, self.now + max(waited, RECHECK_AFTER))
 
     def wait_at(self, entry: Entry, ticket: Ticket, arrival: datetime) -> None:
         """Put a job in a line, at its old place if it has been there before."""
@@ -185,6 +199,10 @@ class Slots:
         for ticket in helpers:
             self.changes.create(ticket)
         entry.tickets += helpers
+        if any(gate.startswith(TURN_PREFIX) for gate in gates):
+            # The previous release takes tickets by id, and could deadlock if turns came last.
+            for ticket in entry.slots:
+                self.changes.reissue(ticket)
         return helpers
 
     def _free(self, entry: Entry, ticket: Ticket, running_until: datetime | None = None) -> None:
@@ -370,6 +388,7 @@ class SlotPass:
         if blocker.is_slot and index < path.index(current):
             self.changes.update(blocker, mode=OVERTAKEN)
         self._move(entry, current, blocker)
+        self.tracker.slots.recheck(entry, blocker)
         self.refused.add(blocker.gate)
         # Never wait for a slot that a blocked job keeps while keeping one: that may be a cycle.
         may_keep = not any(self.kept[one.gate] for one in path if one.state != HOLDING)
