@@ -94,7 +94,7 @@ class Bench:
 
 def fake_task(cancel):
     """Return a stand-in for the asyncio task of a handler."""
-    loop = SimpleNamespace(call_soon_threadsafe=lambda call: call())
+    loop = SimpleNamespace(call_soon_threadsafe=lambda call, *args: call(*args))
     return SimpleNamespace(cancel=cancel, get_loop=lambda: loop)
 
 

@@ -191,7 +191,8 @@ class HealthTests(WorkerTestCase):
         self.enqueue()
         self.assertEqual(health.check("default").problems, [])
         self.assertEqual(stats.hindrances("default", stats.waiting("default"), ()), {"images": []})
-        WorkerProcess.objects.update(heartbeat_at=Ahead(-60), quiet_until=Ahead(-50))
+        WorkerProcess.objects.update(heartbeat_at=Ahead(-360), quiet_until=Ahead(-350))
+        Job.objects.update(available_at=Ahead(-200))
         [problem] = health.check("default").problems
         self.assertIn("No HTTP worker", problem)
 

@@ -19,7 +19,7 @@ class GroupingTests(TestCase):
         waits = (0, 59, 60, 119, 120)
         for job, seconds in zip(jobs, waits, strict=True):
             alter(job, finished_at=first.finished_at + timedelta(seconds=seconds, milliseconds=500))
-        groups = list(sql.dead_groups(Job.objects.all(), first.finished_at, 60))
+        groups = list(sql.dead_groups(Job.objects.using("default"), first.finished_at, 60))
         self.assertEqual({group.slot: group.number for group in groups}, {0: 2, 1: 2, 2: 1})
         self.assertEqual(groups[0][:3], ("emails", "", "builtins.ValueError"))
 

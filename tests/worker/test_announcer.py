@@ -51,7 +51,7 @@ class ThreadedTests(EndsCase, TransactionTestCase):
         broken = []
 
         def once_broken(db, work):
-            if db.name == "dispatcher" and not broken:
+            if threading.current_thread().name == "nobroker-dispatcher" and not broken:
                 broken.append(1)
                 raise OperationalError("gone")
             return once(db, work)

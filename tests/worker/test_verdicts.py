@@ -14,6 +14,7 @@ from django_nobroker.transitions.settle import INTERRUPTED
 from django_nobroker.worker.claimed import ClaimedJob
 from django_nobroker.worker.completer import outcome_of
 from django_nobroker.worker.execution.handlers import Handler
+from tests.workbench import fake_task
 
 OPTIONS = QueueOptions(backoff=BackoffPolicy(base=7, factor=1, jitter=0))
 
@@ -76,7 +77,8 @@ class VerdictTests(SimpleTestCase):
 
     def test_interrupted_job_gets_its_attempt_back(self):
         cancelled = claimed()
-        cancelled.aborted_by = Interrupted()
+        cancelled.task = fake_task(lambda: None)
+        cancelled.abort(Interrupted())
         for one, error in (
             (claimed(), Interrupted()),
             (cancelled, cancelled.final_error(asyncio.CancelledError())),
@@ -87,7 +89,9 @@ class VerdictTests(SimpleTestCase):
                 self.assert_move(outcome_of(one, error, 8), moves.INTERRUPT)
                 # The tenth one counts as a failed attempt.
                 self.assert_move(outcome_of(one, error, 9), moves.RETRY, delay=7.0)
-        self.assert_move(outcome_of(cancelled, cancelled.final_error(ValueError())), moves.RETRY)
+        unreached = claimed()
+        unreached.aborted_by = Interrupted()
+        self.assert_move(outcome_of(unreached, unreached.final_error(ValueError())), moves.RETRY)
         # Whatever attempt it is: that is given back.
         self.assert_move(outcome_of(claimed(attempts=5), Interrupted()), moves.INTERRUPT)
         self.assert_move(outcome_of(claimed(attempts=5), Interrupted(), 9), moves.BURY)

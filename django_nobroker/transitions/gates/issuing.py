@@ -12,7 +12,16 @@ from typing import Any
 from ... import conf, sql
 from ...clock import Ahead, Now
 from ...exceptions import NobrokerError, QueueError
-from ...gates import POLICY_OPTIONS, Gates, Limit, Rate, check_distinct, combine, key_fields, override
+from ...gates import (
+    POLICY_OPTIONS,
+    Gates,
+    Limit,
+    Rate,
+    check_distinct,
+    combine,
+    key_fields,
+    override,
+)
 from ...models import Batch, Job, State, Ticket
 from ...values.arguments import seconds_of
 from . import joining
