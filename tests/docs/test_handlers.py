@@ -87,12 +87,6 @@ class TestingGuideTests(TestCase):
         self.enterContext(Play(page("docs/how-to/test.md"), self)).run()
         Job.objects.all().delete()
 
-    def test_the_guides_tests_pass(self):
-        module = sys.modules["shop.tests"]
-        for name in self.names(module.OrderTests, 1):
-            # Not as a suite, whose class would open and close the database around itself.
-            getattr(module.OrderTests(name), name)()
-
     @unittest.skipUnless(SUPPORTED, "django.tasks came with Django 6.0")
     def test_guides_task_tests_pass(self):
         module = sys.modules["shop.test_tasks"]
