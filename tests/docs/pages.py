@@ -94,6 +94,12 @@ class Page:
         return rest[: end.start()] if end else rest
 
 
+def cells(text):
+    """Return the names in the first cell of every table row, which may have several."""
+    first = (row.split("|")[1] for row in text.split("\n") if row.startswith("| `"))
+    return [name.strip(" `") for cell in first for name in cell.split(",")]
+
+
 @cache
 def page(name):
     """Return the page with this path, from the root of the repository."""

@@ -27,7 +27,7 @@ from django_nobroker.tasks.job_task import JobTask
 from django_nobroker.testing import JobAssertions
 from django_nobroker.values import masks
 
-from .pages import page, pages
+from .pages import cells, page, pages
 
 PACKAGE = Path(django_nobroker.__file__).parent
 CALL = re.compile(r"`(\w+)\((.*)\)(?: -> [^`]+)?`")
@@ -134,15 +134,15 @@ class NameTests(SimpleTestCase):
         columns = {field.attname for field in Job._meta.concrete_fields} - {"payload_text"}
         extras = {"payload", "payload_text", "created", "metadata", "lease_lost", "failed_attempts"}
         extras |= {"scheduled_for", "stopping"}
-        self.assertEqual(set(page("docs/reference/job.md").first_cells), columns | extras)
+        self.assertEqual(set(cells(page("docs/reference/job.md").prose)), columns | extras)
 
     def test_every_error_is_documented(self):
         described = set(page("docs/reference/errors.md").first_cells)
         self.assertEqual(described, errors_in(exceptions))
 
     def test_every_setting_is_documented(self):
-        cells = set(page("docs/reference/settings.md").first_cells)
-        self.assertEqual(cells, {*conf.QUEUE_KEYS, *conf.PROJECT_KEYS})
+        described = set(page("docs/reference/settings.md").first_cells)
+        self.assertEqual(described, {*conf.QUEUE_KEYS, *conf.PROJECT_KEYS})
 
     def test_every_system_check_is_documented(self):
         source = "".join(path.read_text() for path in PACKAGE.rglob("*.py"))

@@ -6,14 +6,9 @@ from django.test import SimpleTestCase
 
 from django_nobroker.fields import UncheckedTimeField
 
-from .pages import page
+from .pages import cells, page
 
 PAGE = "docs/reference/tables.md"
-
-
-def cells(text):
-    first = (row.split("|")[1] for row in text.split("\n") if row.startswith("| `"))
-    return [name.strip(" `") for cell in first for name in cell.split(",")]
 
 
 def tables():
@@ -54,7 +49,7 @@ class TableTests(SimpleTestCase):
 
     def test_defaults_are_right(self):
         section = page(PAGE).section("`nobroker_job`")
-        rows = {row.split("|")[1].strip(" `"): row for row in section.split("\n") if "|" in row}
+        rows = {name: row for row in section.split("\n") for name in cells(row)}
         for field in apps.get_model("nobroker", "Job")._meta.concrete_fields:
             shown = rows[field.column].split("|")[3].strip(" `")
             default = getattr(field.db_default, "value", field.db_default)
