@@ -17,6 +17,7 @@ from django_nobroker.management.commands.nobroker import found
 from .pages import page, pages
 
 REFERENCE = "docs/reference/commands.md"
+FILTERS = "`-q`, `--queue`, `--task`, `--error`, `--batch`, `--subject`"
 MANAGE = re.compile(r"manage\.py (nobroker(?:_\w+)?)\b(.*)")
 RUNTESTS = re.compile(r"python3 runtests\.py(.*)")
 
@@ -87,7 +88,8 @@ class ReferenceTests(SimpleTestCase):
                 for action in own_actions(parser_of(name))
                 for option in action.option_strings
             }
-            self.assertEqual(described, existing, name)
+            # The introduction describes the option that all commands have.
+            self.assertEqual(described, existing - {"--database"}, name)
 
     def described_options(self, name):
         section = page(REFERENCE).section(f"`{name}`")
@@ -105,7 +107,8 @@ class ReferenceTests(SimpleTestCase):
             [row] = [row for row in rows if f"`{name}`" in row.split(" | ")[0]]
             with self.subTest(verb=name):
                 if isinstance(verb, base.Verb):
-                    described = set(re.findall(r"`(--?[a-z-]+)`", row.split(" | ")[2]))
+                    options = row.split(" | ")[2].replace("filters", FILTERS)
+                    described = set(re.findall(r"`(--?[a-z-]+)`", options))
                     self.assertEqual(described, existing - common)
 
     def test_every_default_is_right(self):

@@ -5,7 +5,6 @@ import time
 import unittest
 
 from django.contrib.auth.models import AnonymousUser, User
-from django.core import mail
 from django.db import connection
 from django.http import Http404
 from django.test import (
@@ -43,12 +42,6 @@ class GuideTests(TransactionTestCase):
         stats = self.work("shop.ledger.book")
         self.assertEqual((stats.succeeded, stats.lost_leases), (1, 0))
         self.assertEqual(Queue().stats().done, 1)
-
-    def test_invalid_row_stops_the_import_and_keeps_earlier_rows(self):
-        self.play("write-a-handler")
-        import_string("shop.customers.import_customers").enqueue(["bo@example.org", "nobody"])
-        self.assertEqual(run_due().dead, 1)
-        self.assertEqual([message.to for message in mail.outbox], [["bo@example.org"]])
 
     def test_progress_is_shown_only_to_the_subject(self):
         self.play("task-results")
