@@ -38,6 +38,7 @@ def _forget_workers(alias: str) -> None:
 CLEANUPS = (
     Cleanup(_prune_jobs, every=10.0),
     Cleanup(transitions.steps.delete_orphans, every=60.0),
+    Cleanup(transitions.batches.prune, every=3600.0),
     Cleanup(_forget_workers, every=60.0, any_environment=True),
     Cleanup(forget_minutes, every=60.0),
 )

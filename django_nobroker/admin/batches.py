@@ -26,7 +26,7 @@ from ..reports.batches import BatchSummary
 from ..reports.graph import Graph, JobNode, Rest
 from . import journal
 from .display import graphs
-from .operations import CANCEL, RETRY, SKIP, Operation
+from .operations import CANCEL, RETRY, SKIP, TERMINATE, Operation
 from .pages import BaseAdmin, choose_again, sees_secrets
 from .subjects import subject_url
 
@@ -95,6 +95,17 @@ ACTIONS = (
         CANCEL.explanation,
         for_members=CANCEL.states,
         for_dependants=CANCEL.states,
+    ),
+    BatchAction(
+        "terminate",
+        TERMINATE,
+        lambda batch: batch.cancel(terminate=True),
+        TERMINATE.label,
+        _("Cancel this batch and all jobs that wait for it, and stop those that are running?"),
+        TERMINATE.explanation,
+        for_members=(State.LEASED,),
+        for_dependants=(State.LEASED,),
+        is_in_list=False,
     ),
 )
 

@@ -184,9 +184,9 @@ class JobQuerySet(models.QuerySet["Job"]):
         return self._change("rerun")
 
     @alters_data
-    async def acancel(self) -> int:
+    async def acancel(self, *, terminate: bool = False) -> int:
         """Call `cancel()` from async code."""
-        return await sync_to_async(self.cancel)()
+        return await sync_to_async(self.cancel)(terminate=terminate)
 
     @alters_data
     async def aretry(self, *, delay: float | timedelta = 0, spread: float | timedelta = 0) -> int:

@@ -110,6 +110,11 @@ class Graph:
         """All nodes, in the order in which they were found."""
         return [*self.batches.values(), *self.jobs.values(), *self.rests]
 
+    @property
+    def batch_ids(self) -> list[str]:
+        """The IDs of its batches."""
+        return [gate.removeprefix(BATCH_PREFIX) for gate in self.batches]
+
     def _job(self, pk: int, level: int) -> JobNode:
         return self.jobs.setdefault(pk, JobNode(level, pk))
 
@@ -193,10 +198,8 @@ class Graph:
                 for gate in rest.gates
             )
             rest.count = max(sum(counts) - rest.shown, 1)
-        ids = [gate.removeprefix(BATCH_PREFIX) for gate in self.batches]
-        for node, record in zip(
-            self.batches.values(), batches.records_of(self.alias, ids), strict=True
-        ):
+        records = batches.records_of(self.alias, self.batch_ids)
+        for node, record in zip(self.batches.values(), records, strict=True):
             node.summary = batches.summary(record, members[node.gate], with_secrets=with_secrets)
 
     def _push_down(self) -> None:

@@ -60,6 +60,7 @@ def select(
         # A range, as in JobQuerySet.about().
         subject = checked_key(subject, "subject")
         jobs = jobs.filter(subject__gte=subject, subject__lte=subject)
+        jobs = jobs if state in SETTLED else jobs.order_by("-subject", "-pk")
     if error is not None:
         # Not icontains: MySQL compares these columns byte for byte.
         part = (checked_key(error, "error") or "").lower()

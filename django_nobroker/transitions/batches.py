@@ -40,7 +40,8 @@ def cancel(batch: Batch, *, terminate: bool = False) -> int:
 def _cancel(batch: Batch, terminate: bool) -> int:
     def cancel_waiting() -> int:
         with members.without_rounds(batch.alias):
-            return operate.cancel(batch.jobs.blocked()) + dependants.cancel(batch)
+            count = operate.cancel(batch.jobs.blocked())
+            return count + dependants.cancel(batch, terminate=terminate)
 
     return repeated(batch.alias, cancel_waiting) + operate.cancel(batch.jobs, terminate=terminate)
 

@@ -13,7 +13,7 @@ from ..exceptions import DependencyCancelled
 from ..models import UNFINISHED, Batch, Job, JobQuerySet, State, Ticket
 from ..models.tickets import BATCH_PREFIX
 from ..values.failures import Failure
-from . import endings, operate
+from . import endings, operate, termination
 from .gates import members
 from .repeats import repeated
 
@@ -49,19 +49,19 @@ def downstream(alias: str, gates: Collection[str]) -> Iterator[list[int]]:
                 seen |= found
 
 
-def cancel(batch: Batch) -> int:
+def cancel(batch: Batch, *, terminate: bool = False) -> int:
     """Cancel the jobs that wait for a batch or its members, directly or not; return how many."""
     reason = Failure.of(
         DependencyCancelled(f"it depended on batch {batch.id}, which was cancelled")
     )
     error: dict[str, Any] = {"error_class": reason.error_class, "last_error": reason.message}
-    count = 0
+    count, end = 0, termination.cancel if terminate else endings.cancel
     for ids in downstream(batch.alias, gates_of(batch)):
         # Members may wait for each other, but they are cancelled in their own right.
         own = batch.tickets.filter(state__in=Ticket.MEMBER_STATES, job__in=ids)
         others = set(ids) - set(own.values_list("job", flat=True))
         jobs = _with_ids(batch.alias, others).filter(state__in=UNFINISHED)
-        count += operate.by_ids(jobs, partial(endings.cancel, jobs, **error))
+        count += operate.by_ids(jobs, partial(end, jobs, **error))
     return count
 
 

@@ -6,6 +6,7 @@ The request is an Attempt with the fence of the cancelled lease, so it cannot af
 from __future__ import annotations
 
 from collections.abc import Sequence
+from typing import Any
 
 from django.db import connections
 from django.db.models import Exists, OuterRef
@@ -20,13 +21,13 @@ REASON = "the job was cancelled and told to stop"
 _FAILURE = Failure.of(Terminated(REASON))
 
 
-def cancel(jobs: JobQuerySet, ids: Sequence[int]) -> int:
+def cancel(jobs: JobQuerySet, ids: Sequence[int], **values: Any) -> int:
     """Like `endings.cancel`, and request the termination of the jobs that were running."""
     dialect = sql.dialect(connections[jobs.db])
     leased = list(
         dialect.with_ids(jobs, ids).filter(state=State.LEASED).values_list("pk", flat=True)
     )
-    count = endings.cancel(jobs, ids)
+    count = endings.cancel(jobs, ids, **values)
     if leased:
         _record(dialect.with_ids(Job.objects.using(jobs.db).all(), leased))
     return count

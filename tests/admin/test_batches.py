@@ -173,7 +173,7 @@ class ActionTests(BatchTestCase):
             self.log_in_with("view_job", permission)
             self.assertEqual(self.offered(batch), allowed)
         self.log_in_with("view_job")
-        for action in ("retry", "resume", "skip", "cancel"):
+        for action in ("retry", "resume", "skip", "cancel", "terminate"):
             self.assertEqual(self.act(batch, action).status_code, 403)
         self.log_in_with()
         for page in (

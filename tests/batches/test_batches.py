@@ -14,6 +14,7 @@ from django.test import TestCase, override_settings
 
 from django_nobroker import Batch, BatchNotFound, Job, Limit, QueueError, transitions
 from django_nobroker.models import BatchProgress, BatchRecord
+from django_nobroker.transitions import termination
 from django_nobroker.transitions.gates.gatekeeper import Gatekeeper
 from tests.gates.base import HOUR, GatesMixin, admit, elapse, rows
 
@@ -165,6 +166,15 @@ class CancelTests(WorkflowMixin, TestCase):
         admit()
         self.assertEqual(batch.cancel(), 1)
         self.lease()
+
+    def test_terminate_reaches_running_members_and_dependants(self):
+        batch = self.workflow()
+        self.queue.enqueue("after a", after=self.members[0])
+        first, second = self.lease("a", "b")
+        self.queue.ack(first)
+        running = [second, *self.lease("after a")]
+        batch.cancel(terminate=True)
+        self.assertEqual(len(termination.requested("default", running)), 2)
 
     def test_spares_another_batch_that_shares_a_done_member(self):
         with Batch() as first:

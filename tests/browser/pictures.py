@@ -10,6 +10,8 @@ from tests.docs.pages import DOCS
 FOLDER = DOCS / "how-to" / "images"
 # Enough for the few colours of the admin and the edges of its letters.
 COLOURS = 64
+# Screens that are tested, but not shown in the documentation.
+UNUSED = ("graph",)
 
 
 class Pictures:
@@ -20,7 +22,7 @@ class Pictures:
 
     def take(self, page, name):
         """Write what a page shows into a small file of this name."""
-        if not self._wanted:
+        if not self._wanted or name in UNUSED:
             return
         # "initial": Playwright would hide the caret by an inline style, which the page refuses.
         shot = page.screenshot(caret="initial", animations="allow")

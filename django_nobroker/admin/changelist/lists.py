@@ -14,6 +14,7 @@ from django.contrib.admin.utils import quote
 from django.contrib.admin.views.main import ChangeList
 from django.core.exceptions import BadRequest, PermissionDenied
 from django.db import connections, transaction
+from django.db.models import F
 from django.http import HttpRequest, HttpResponse
 from django.urls import URLPattern
 from django.utils.html import format_html
@@ -162,9 +163,8 @@ class JobList(ChangeList):
 
     def get_queryset(self, request: HttpRequest, exclude_parameters: Any = None) -> Any:
         found = super().get_queryset(request, exclude_parameters)
-        word = self.query.strip().replace("\0", "")
-        if word:
-            return self._search(request, found, word)
+        if self._word:
+            return self._search(request, found, self._word)
         if self.model_admin.counts_all and not self._needs_scan():
             return found
         return self._in_scan_window(request, found)
@@ -176,7 +176,11 @@ class JobList(ChangeList):
 
     def get_ordering(self, request: HttpRequest, queryset: Any) -> Any:
         # Ignore the ordering in the URL: no index supports it.
-        return list(self.model_admin.get_ordering(request))
+        ordering = list(self.model_admin.get_ordering(request))
+        if ordering == ["-id"] and (self._word or self._is_about_one_thing()):
+            # Sort the matches. With "-id", the planner may read all newer jobs to reach them.
+            return [(F("id") + 0).desc()]
+        return ordering
 
     def get_ordering_field_columns(self) -> Any:
         return {}
@@ -210,6 +214,10 @@ class JobList(ChangeList):
             "count": number(self.result_count),
             "looked_through": number(filters.LOOKED_THROUGH),
         }
+
+    @property
+    def _word(self) -> str:
+        return self.query.strip().replace("\0", "")
 
     def _is_about_one_thing(self) -> bool:
         """Return whether a filter selects the jobs of one subject, batch or dependency."""

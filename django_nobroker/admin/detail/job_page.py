@@ -115,8 +115,10 @@ class JobPage(BaseJobPage):
 
         # The graph, the reasons and the details all need them.
         job.prefetched_tickets = gates.tickets_of(job)
+        graph = Graph(job._state.db, job, 1, with_secrets=sees_secrets(request))
         return {
-            **self._graph(request, job),
+            "graph": graphs.drawing(self, graph),
+            "graph_url": self.address_of(request, "graph", job.pk) if graph.is_cut else "",
             "status": status_of(job, now),
             "badge": cells.badge(status_of(job, now)),
             "reasons": reasons(job, now),
@@ -127,7 +129,7 @@ class JobPage(BaseJobPage):
             ],
             "may_edit": job.state in transitions.EDITABLE and may(request, "edit_job_payload"),
             "send_url": sending.url(self, request, job),
-            "facts": list(self._facts(request, job, texts)),
+            "facts": list(self._facts(request, job, texts, graph)),
             "payload": excerpt(texts.payload, text_url("payload")),
             "error": excerpt(texts.text(job.last_error or ""), text_url("error")),
             "error_note": crash_note(job),
@@ -136,20 +138,16 @@ class JobPage(BaseJobPage):
             "timeline": timeline(job, now, texts, text_url, before),
         }
 
-    def _graph(self, request: HttpRequest, job: Any) -> dict[str, Any]:
-        """Return the context for the job's own parents and dependants."""
-        graph = Graph(job._state.db, job, 1, with_secrets=sees_secrets(request))
-        url = self.address_of(request, "graph", job.pk) if graph.is_cut else ""
-        return {"graph": graphs.drawing(self, graph), "graph_url": url}
-
     def _facts(
-        self, request: HttpRequest, job: Any, texts: JobTexts
+        self, request: HttpRequest, job: Any, texts: JobTexts, graph: Graph
     ) -> Iterator[tuple[str, Any, str]]:
         """Yield the label, value and URL of each detail that has something to show."""
         for fact in facts(job, texts):
             value, url = fact.display, ""
             if fact.name == "subject":
                 url = subject_url(request, self.admin_site, job.subject)
+            elif isinstance(fact.value, str) and fact.value in graph.batch_ids:
+                url = graphs.batch_url(self, fact.value)
             elif fact.page:
                 name, *args = fact.page
                 # A custom AdminSite may not have that page.
