@@ -23,13 +23,13 @@ KEEP_EMPTY = 24 * 60 * 60
 
 def cancel(batch: Batch, *, terminate: bool = False) -> int:
     """Cancel the members of a batch and everything that waits for them; return how many jobs."""
-    size = _size(batch)
-    count = _cancel(batch, terminate)
+    size, count = _cancel(batch, terminate)
 
     def cancel_late_members() -> None:
         nonlocal size, count
-        while (committed := repeated(batch.alias, partial(_size_after_joins, batch))) > size:
-            size, count = committed, count + _cancel(batch, terminate)
+        while repeated(batch.alias, partial(_size_after_joins, batch)) > size:
+            size, more = _cancel(batch, terminate)
+            count += more
 
     # Only after the commit: a running member may be waiting for a row that the caller has locked.
     if connections[batch.alias].in_atomic_block or connections[batch.alias].get_autocommit():
@@ -37,13 +37,16 @@ def cancel(batch: Batch, *, terminate: bool = False) -> int:
     return count
 
 
-def _cancel(batch: Batch, terminate: bool) -> int:
-    def cancel_waiting() -> int:
-        with members.without_rounds(batch.alias):
-            count = operate.cancel(batch.jobs.blocked())
-            return count + dependants.cancel(batch, terminate=terminate)
+def _cancel(batch: Batch, terminate: bool) -> tuple[int, int]:
+    """Return how many members there were at first, and how many jobs were cancelled."""
 
-    return repeated(batch.alias, cancel_waiting) + operate.cancel(batch.jobs, terminate=terminate)
+    def cancel_waiting() -> tuple[int, int]:
+        with members.without_rounds(batch.alias):
+            size, count = _size(batch), operate.cancel(batch.jobs.blocked())
+            return size, count + dependants.cancel(batch, terminate=terminate)
+
+    size, count = repeated(batch.alias, cancel_waiting)
+    return size, count + operate.cancel(batch.jobs, terminate=terminate)
 
 
 def _size_after_joins(batch: Batch) -> int:

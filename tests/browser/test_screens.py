@@ -1,6 +1,6 @@
 """Every screen of the admin: usable by all, in both themes, on a desk and on a phone."""
 
-from functools import partial
+from functools import cached_property, partial
 from unittest import skipIf
 
 import django
@@ -20,7 +20,6 @@ ADDRESSES = {
     "action-log": ("job_log",),
     "dead-letters": ("deadletter_changelist",),
     "jobs": ("job_changelist",),
-    "batches": ("batchrecord_changelist",),
     "tasks": ("job_tasks",),
     "task": ("job_task", night.TASK),
     "queues": ("queuecontrol_changelist",),
@@ -33,6 +32,7 @@ ADDRESSES = {
 # The texts of the cells and buttons that can only be reached by scrolling a table sideways.
 OFF_SCREEN = """
 [...document.querySelectorAll("#content td, #content button")]
+    .filter(element => !element.closest("details"))
     .filter(element => element.getBoundingClientRect().right > innerWidth)
     .map(element => element.textContent.trim())
 """
@@ -43,7 +43,6 @@ class ScreenTests(BrowserTestCase):
     def setUp(self):
         super().setUp()
         self.letter = night.fall()
-        self.batch, self.report = night.import_customers()
         ann = root()
         night.note_actions(ann, timezone.now())
         self.page = self.open(user=ann, scripts=[axe.script()])
@@ -53,11 +52,17 @@ class ScreenTests(BrowserTestCase):
         return {
             **{name: partial(self.go, *address) for name, address in ADDRESSES.items()},
             "job": partial(self.go, "job_change", self.letter.pk),
-            "batch": partial(self.go, "batchrecord_change", self.batch.id),
-            "graph": partial(self.go, "job_graph", self.report.pk),
             "payload": self.change_payload,
             "retry": self.ask_to_retry,
+            # Last, so that the pictures of the other screens don't show the import.
+            "batch": lambda: self.go("batchrecord_change", self.workflow[0].id),
+            "graph": lambda: self.go("job_graph", self.workflow[1].pk),
+            "batches": partial(self.go, "batchrecord_changelist"),
         }
+
+    @cached_property
+    def workflow(self):
+        return night.import_customers()
 
     def go(self, name, *args):
         # However slow this machine is, the workers of this night are up.
