@@ -1,6 +1,9 @@
-"""Every use of a private API of Django, asgiref or logging.
+"""The uses of private APIs of Django, asgiref and logging.
 
 Each function has a test that fails when the API changes, and a fallback that works without it.
+
+Two uses are elsewhere, without a fallback: `sql` compiles querysets with `Query.get_compiler()`,
+and `sql.own_sessions` and `worker.runtime.sessions` replace a connection's `connect()`.
 """
 
 from __future__ import annotations
