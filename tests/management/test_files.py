@@ -236,6 +236,9 @@ class TotalTests(SimpleTestCase):
                 self.assertRegex(notes(self.ROWS + total)[0], "^Skipped line [45], a total")
                 self.assertEqual(len(read(self.ROWS + total, totals="keep")), 3)
 
+    def test_total_of_consecutive_quantities_is_skipped(self):
+        self.assertEqual(len(read("item,qty\nA,1\nB,2\nTotal,3")), 2)
+
     def test_subtotals_and_decimal_commas(self):
         rows = "name;amount\nA;1,5\nB;2\nSubtotal;3,5\nC;4\nD;1\nSubtotal;5\nTotal;8,5\n"
         self.assertEqual([job["amount"] for job in read(rows)], [1.5, 2, 4, 1])
@@ -254,6 +257,11 @@ class TotalTests(SimpleTestCase):
             ("company,staff\nShell,5\nTotal,5\nBP,7", 0),
             ("company,city\nShell,London\nBP,London\nTotal Fitness,", 0),
             ("id,amount\n1,1\n2,2\n3,3", 0),
+            ("id,company\n10,Shell\n20,BP\n30,Total", 1),
+            ("company,rank\nShell,1\nBP,2\nTotal,3", 1),
+            ("company,listed\nShell,0\nBP,1\nTotal,1", 1),
+            ("line,note\n1,a\n2,b\n3,", 0),
+            ("id,qty,note\n7,1,a\n8,1,b\n9,2,", 0),
             ("name\nsum\nmean\ntotal", 0),
         ):
             with self.subTest(rows):
@@ -270,6 +278,15 @@ class AmbiguityTests(SimpleTestCase):
         for rows in (
             ["ann@example.org", "bob@example.org"],
             ["ann@example.org"],
+            ["Ann,Bonn", "Bob,Köln"],
+            ["Ann,Manager", "Bob,Engineer"],
+            ["John Smith", "Xiu Tan"],
+            ["alice", "bob99", "cy7"],
+            ["ann_lee", "bob"],
+            ["Graz,Linz", "Linz,Wels"],
+            ["Acme Ltd", "Initech Ltd"],
+            ["NO,Norway", "FI,Finland", "DK,Denmark", "SE,Sweden"],
+            [letter * 4 for letter in "abcdefghijklmnopqrstuvwxyz"],
             ["Ann,12 Main St", "Bob,5 Elm Rd"],
             ["Apple,US0378331005", "Shell,GB00BP6MXD84"],
             ["ann,vip", "bob,vip"],
@@ -312,6 +329,8 @@ class AmbiguityTests(SimpleTestCase):
             ["foo,bar", "alpha,beta", "gamma,delta"],
             ["Common Species,Usual Habitat", "Red Fox,Mixed Forest"],
             ["Line 1,Line 2", "12 Main St,Apt 4"],
+            ["acct.name,acct.city", "ann,bonn"],
+            ["IATA,HUB", "JFK,YES", "LHR,NO", "FRA,YES"],
             ["ticker", "aapl", "ibm"],
             ["TICKER", "AAPL"],
             ["種,生息地", "狐,森"],

@@ -8,7 +8,7 @@ from collections.abc import Container, Sequence
 from enum import Enum, auto
 
 from .columns import NUMBERS
-from .vocabulary import is_common, is_rarely_a_value
+from .vocabulary import is_common, is_proper_name, is_rarely_a_value
 
 # Kinds of values that are rarely the name of a column.
 KINDS = {
@@ -24,8 +24,12 @@ MISSING = re.compile(r"[^\w#%]*|n/?a|nan|none|null|unknown", re.IGNORECASE)
 PREFIX = re.compile(r"[a-z]+[_:-]", re.IGNORECASE)
 PLACEHOLDER = re.compile(r"[a-z]|(col|column|field)[ _]?\d+", re.IGNORECASE)
 NUMBERED = re.compile(r"\D+\d?")
+# Of a country, state, currency or airport.
+CODE = re.compile(r"[A-Z]{2,3}")
 # Fewer values than this may share a pattern by chance.
 MIN_VALUES = 3
+# A name may sort before fewer values than this by chance.
+MIN_SORTED = 20
 
 
 class HeaderKind(Enum):
@@ -57,9 +61,13 @@ def judge(
         return HeaderKind.HEADER
     if any(_stands_out(name, values) for name, values in columns):
         return HeaderKind.PLAUSIBLE
-    if _is_spelled_differently(columns) or all(_is_plain(*column) for column in unknown):
+    if _is_spelled_differently(columns):
         return HeaderKind.PLAUSIBLE
-    return HeaderKind.DATA
+    cells = {value.casefold() for _, values in columns for value in values}
+    if any(name.casefold() in cells or _is_like_values(name, values) for name, values in unknown):
+        return HeaderKind.DATA
+    is_plain = all(_is_plain(name, values) for name, values in unknown)
+    return HeaderKind.PLAUSIBLE if is_plain else HeaderKind.DATA
 
 
 def is_typed(text: str) -> bool:
@@ -82,8 +90,25 @@ def _is_data(name: str, values: Sequence[str]) -> bool:
     return _without_digits(name) in map(_without_digits, values)
 
 
+def _is_like_values(name: str, values: Sequence[str]) -> bool:
+    """Return whether there is evidence that plain words are the first value of their column."""
+    if is_proper_name(name):
+        return True
+    words = {*name.casefold().split()}
+    # As in "Acme Ltd" above "Initech Ltd".
+    sharing = sum(not words.isdisjoint(value.casefold().split()) for value in values)
+    if len(words) > 1 and sharing > len(values) / 2:
+        return True
+    column = [name, *values]
+    if len(values) >= MIN_VALUES and CODE.fullmatch(name):
+        return all(CODE.fullmatch(value) and len(value) == len(name) for value in values)
+    return len({*values}) >= MIN_SORTED and column == sorted(column, key=str.casefold)
+
+
 def _is_plain(name: str, values: Sequence[str]) -> bool:
-    if name in values or MISSING.fullmatch(name) or _kind(name) is not None:
+    # "acct.name" is not a file name.
+    is_path = "." in name and "@" not in name and is_common(name.rpartition(".")[2])
+    if MISSING.fullmatch(name) or (_kind(name) is not None and not is_path):
         return False
     # A number may follow a name, as in "Address 2". Any other must set it apart from its values.
     return NUMBERED.fullmatch(name) is not None or not (values and all(map(is_typed, values)))

@@ -173,7 +173,7 @@ class Sheet:
 
     def _find_totals(self) -> set[int]:
         """Return the lines that sum up other rows."""
-        totals, skipped = Totals(len(self.columns)), set[int]()
+        totals, skipped = Totals([column.name for column in self.columns]), set[int]()
         for row, following in pairwise(chain(self._body(), [Row(0, [])])):
             kind = totals.classify(row.cells, is_last=not following.cells)
             if kind is Kind.DATA:
