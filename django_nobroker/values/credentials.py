@@ -20,11 +20,20 @@ _PASSWORD = re.compile(
 )
 # scheme://token@host
 _USER_TOKEN = re.compile(r"://([\w%~-]{20,500}+):?@")
+# The webhooks and bots of Slack, Discord and Telegram have their token in the path.
+_PATH_TOKEN = re.compile(
+    r"/(?:services/T\w{1,20}+/B\w{1,20}+/|api/webhooks/\d{1,25}+/|bot\d{1,20}+:)([\w-]{20,500}+)"
+)
 _PARAMETER = re.compile(r"(?:^|[?&#]|&amp;)([\w.\[\]%-]{1,100}+)=")
 _PARAMETER_VALUE = re.compile(r"""([^\s&#"'<>\\]++)""")
-_BEARER = re.compile(r"""\b[Bb]earer ([\w.~+/|-]{7,}[\w/+-]=*+)(?![\w"=])""")
-# name=value, Name: value and "name": "value".
-_NAME = re.compile(r"""(?<![\w?&-])([\w-]{1,100}+)["']? ?([:=]) ?(?!=)""")
+# The same in a URL that is itself a parameter, such as ?next=%2F%3Ftoken%3D...
+_NESTED_PARAMETER = re.compile(r"%(?:3F|26)([\w.-]{1,100}+)%3D", re.IGNORECASE)
+_NESTED_VALUE = re.compile(r"""((?:[^\s&#"'<>\\%]++|%(?!26|23))++)""")
+_BEARER = re.compile(r"""\b(?i:bearer) ([\w.~+/|-]{7,}[\w/+-]=*+)(?![\w"=])""")
+# name=value, Name: value, "name": "value" and ("Name", "value").
+_NAME = re.compile(r"""(?<![\w?&-])([\w-]{1,100}+)(?:["']? ?([:=]) ?(?!=)|["'], ?(?=b?["']))""")
+# A name whose value may be the next item of any list: a header, or an option of a command.
+_LEADING_NAME = re.compile(r"(?i:(?:--(?!no-)|x-)[\w-]{1,100}|(?:proxy-)?authorization)")
 _VALUE = re.compile(
     r"""(?i:b?"((?:[^"\\]++|\\.)++)"|b?'((?:[^'\\]++|\\.)++)'|"""
     r"""(?:(basic|bearer|token|apikey|bot) )?([^\s&;,"'<>\\()\[\]{}]++))"""
@@ -38,7 +47,7 @@ _WORD = re.compile(r"[A-Za-z][a-z-]*")
 _SHORT_NAMES = ("pwd", "pass")
 # Names of query parameters that are secret if their value is long.
 _AMBIGUOUS_NAMES = ("key", "sig", "auth", "jwt", "code")
-_LONG = 16
+_SHORT, _LONG = 6, 16
 
 
 def plain_key(key: str) -> str:
@@ -52,9 +61,16 @@ def is_secret(key: str, keys: Sequence[str]) -> bool:
     return key in keys or any(part in plain for part in keys)
 
 
+def precedes_secret(item: object, keys: Sequence[str]) -> bool:
+    """Return whether the next item of a list is secret, as after "--password"."""
+    if not (isinstance(item, str) and _LEADING_NAME.fullmatch(item)):
+        return False
+    return plain_key(item).endswith(tuple(keys))
+
+
 def in_value(text: str, keys: Sequence[str]) -> list[Span]:
     """Return where a string of a payload or result has secrets, in order."""
-    if "=" not in text and ":" not in text and "earer " not in text:
+    if "=" not in text and ":" not in text and "%" not in text and "bearer " not in text.lower():
         return []
     named = (span for _name, span, is_prose in _named(text, keys) if not is_prose)
     return merged([*_unmistakable(text, keys), *named])
@@ -64,12 +80,16 @@ def in_error(text: str, keys: Sequence[str], known: Container[str]) -> Iterator[
     """Yield where an error has secrets.
 
     Errors contain prose and source code, such as "Invalid token: expired" and `token=token`. So a
-    value that follows a secret name counts only if it is a `known` secret or looks random.
+    value that follows a secret name counts only if it is a `known` secret, is quoted and no
+    ordinary word, or looks random.
     """
     yield from _unmistakable(text, keys)
     for name, (start, end), _is_prose in _named(text, keys):
         value = text[start:end]
-        if value in known or (_is_random(value) and plain_key(name).endswith(tuple(keys))):
+        # As in the repr() of a dictionary.
+        is_quoted = text[start - 1] in "\"'" and " " not in value and not _WORD.fullmatch(value)
+        is_likely = (is_quoted and len(value) >= _SHORT) or _is_random(value)
+        if value in known or (is_likely and plain_key(name).endswith(tuple(keys))):
             yield start, end
 
 
@@ -86,20 +106,28 @@ def merged(spans: Iterable[Span]) -> list[Span]:
 
 def _unmistakable(text: str, keys: Sequence[str]) -> Iterator[Span]:
     """Yield the credentials in URLs, and bearer tokens."""
-    for pattern in (_PASSWORD, _USER_TOKEN):
+    for pattern in (_PASSWORD, _USER_TOKEN, _PATH_TOKEN):
         for match in pattern.finditer(text):
             if not _PLACEHOLDER.fullmatch(match[1]):
                 yield match.span(1)
     for match in _BEARER.finditer(text):
-        if not _WORD.fullmatch(match[1]):
+        if len(match[1]) >= _LONG or not _WORD.fullmatch(match[1]):
             yield match.span(1)
+    yield from _parameters(text, keys, _PARAMETER, _PARAMETER_VALUE)
+    yield from _parameters(text, keys, _NESTED_PARAMETER, _NESTED_VALUE)
+
+
+def _parameters(
+    text: str, keys: Sequence[str], names: re.Pattern[str], values: re.Pattern[str]
+) -> Iterator[Span]:
+    """Yield the values of secret query parameters."""
     position = 0
-    while parameter := _PARAMETER.search(text, position):
+    while parameter := names.search(text, position):
         position, name = parameter.end(), parameter[1].lower()
         is_ambiguous = name in _AMBIGUOUS_NAMES
         if not (is_ambiguous or name in _SHORT_NAMES or is_secret(name, keys)):
             continue
-        if found := _PARAMETER_VALUE.match(text, position):
+        if found := values.match(text, position):
             position = found.end()
             # Punctuation after a URL belongs to the sentence.
             value = found[1].rstrip(".,:;)")
@@ -113,6 +141,8 @@ def _named(text: str, keys: Sequence[str]) -> Iterator[tuple[str, Span, bool]]:
     while found := _NAME.search(text, position):
         position, name = found.end(), found[1].lower()
         if not (name in _SHORT_NAMES or is_secret(name, keys)):
+            continue
+        if found[2] is None and not precedes_secret(name, keys):
             continue
         match = _COOKIES.match(text, position) if name.endswith("cookie") else None
         match = match or _VALUE.match(text, position)

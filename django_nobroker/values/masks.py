@@ -16,6 +16,7 @@ from ..exceptions import SerializationError
 from . import credentials
 from .credentials import MASK as MASK
 from .credentials import is_secret as is_secret
+from .credentials import precedes_secret
 
 # A value is secret if its key contains one of these, ignoring case and punctuation.
 SECRET_KEYS = (
@@ -132,7 +133,10 @@ def _replaced(
             if isinstance(parent, list) and len(item) == 2 and _is_secret_name(item[0], keys):
                 # A list of pairs, such as [["Authorization", "..."]].
                 hidden = (1,)
-            stack += [(items, at, at in hidden) for at in reversed(range(len(item)))]
+            stack += [
+                (items, at, at in hidden or (at > 0 and precedes_secret(item[at - 1], keys)))
+                for at in reversed(range(len(item)))
+            ]
     return root[0]
 
 

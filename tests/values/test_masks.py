@@ -102,6 +102,9 @@ EMBEDDED = [
     "Accept: */*\r\nX-Api-Key: S3cr3tValue\r\n",
     '{"user": "ann", "password": "S3cr3tValue"}',
     "--password=S3cr3tValue",
+    "https://sso.example/?next=%2Freport%3Ftoken%3DS3cr3tValue%26page%3D2",
+    ["Accept", "*/*", "Authorization", "S3cr3tValue"],
+    ["backup", "--no-password", "db", "--max-tokens", "5", "--api-key", "S3cr3tValue"],
     [["Accept", "*/*"], ["Authorization", "S3cr3tValue"]],
     [{"name": "X-Api-Key", "value": "S3cr3tValue"}],
     [{"Key": "DB_PASSWORD", "Value": "S3cr3tValue"}],
@@ -111,6 +114,10 @@ LONG = {
     "sqs://KEYID:ab/cd+ef@queue": "sqs://KEYID:*@queue",
     "https://abc_0123456789abcdefghij@example.org/": "https://*@example.org/",
     "https://maps.example/?key=0123456789abcdef": "https://maps.example/?key=*",
+    "https://chat.example/services/T01/B02/0123456789abcdefghij": (
+        "https://chat.example/services/T01/B02/*"
+    ),
+    "BEARER my-very-secret-token": "BEARER *",
     "Cookie: theme=dark; sid=abc\nAccept: x": "Cookie: *\nAccept: x",
     "password='two words' user=ann": "password='*' user=ann",
 }

@@ -40,6 +40,7 @@ class ReadableErrorTests(SimpleTestCase):
             "{'password': ['This field is required.'], 'token': 'expired'}",
             'WWW-Authenticate: Bearer error="invalid_token", Bearer authorization_uri="x"',
             "Bearer authentication failed",
+            "Missing fields: ['password', 'address_line_1']",
             "    login(user, password=password, token=self.oauth2_access_token)",
             '    get(f"https://{user}:{password}@example.org/?token={token}")',
             "404 for url: https://example.org:8443/@ann?max_tokens=4096",
@@ -93,9 +94,15 @@ class SecretTests(SimpleTestCase):
             "Cannot connect to amqp://ann:*@broker:5672//",
             "Invalid header value b'Bearer *\\n'",
             "{'Authorization': 'Token *', 'X-Api-Key': '*'}",
+            "[('Authorization', 'Token *'), (b'x-api-key', b'*')]",
+            "Command '['backup', '--password', '*']' returned non-zero exit status 1.",
+            "404 for url: /bot123456:*/sendMessage",
         ):
             with self.subTest(text):
-                self.assertEqual(hidden(text.replace("*", "0123456789abcdef")), text)
+                self.assertEqual(hidden(text.replace("*", "0123456789abcdefghij")), text)
+
+    def test_short_password_in_a_dictionary_is_masked(self):
+        self.assertEqual(hidden("{'password': 'hunter2'}"), "{'password': '*'}")
 
     def test_halves_of_a_secret_next_to_a_cut_are_masked(self):
         key = "".join(map(str, range(150)))
