@@ -330,7 +330,7 @@ class AmbiguityTests(SimpleTestCase):
             ["Common Species,Usual Habitat", "Red Fox,Mixed Forest"],
             ["Line 1,Line 2", "12 Main St,Apt 4"],
             ["acct.name,acct.city", "ann,bonn"],
-            ["IATA,HUB", "JFK,YES", "LHR,NO", "FRA,YES"],
+            ["CCY,DESK", "USD,RATES", "EUR,FX", "GBP,FX"],
             ["ticker", "aapl", "ibm"],
             ["TICKER", "AAPL"],
             ["種,生息地", "狐,森"],

@@ -66,6 +66,10 @@ def judge(
     cells = {value.casefold() for _, values in columns for value in values}
     if any(name.casefold() in cells or _is_like_values(name, values) for name, values in unknown):
         return HeaderKind.DATA
+    # Names in capitals, such as "CCY,DESK", are not all like the codes below them.
+    capitals = [(name, values) for name, values in unknown if name.isupper()]
+    if capitals and all(_is_code(name, values) for name, values in capitals):
+        return HeaderKind.DATA
     is_plain = all(_is_plain(name, values) for name, values in unknown)
     return HeaderKind.PLAUSIBLE if is_plain else HeaderKind.DATA
 
@@ -100,9 +104,12 @@ def _is_like_values(name: str, values: Sequence[str]) -> bool:
     if len(words) > 1 and sharing > len(values) / 2:
         return True
     column = [name, *values]
-    if len(values) >= MIN_VALUES and CODE.fullmatch(name):
-        return all(CODE.fullmatch(value) and len(value) == len(name) for value in values)
     return len({*values}) >= MIN_SORTED and column == sorted(column, key=str.casefold)
+
+
+def _is_code(name: str, values: Sequence[str]) -> bool:
+    is_alike = all(CODE.fullmatch(one) and len(one) == len(name) for one in (name, *values))
+    return is_alike and len(values) >= MIN_VALUES
 
 
 def _is_plain(name: str, values: Sequence[str]) -> bool:
