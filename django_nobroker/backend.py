@@ -109,7 +109,7 @@ class NobrokerBackend(BaseTaskBackend):
         SerializationError for those that JSON cannot hold, InvalidTask and QueueError for a task
         that cannot be enqueued so, and has then written nothing.
         """
-        return self._enqueue(task, *self._prepare(task, [(args, kwargs)]))[0]
+        return self.enqueue_many(task, [(args, kwargs)])[0]
 
     def enqueue_many(self, task: Task[..., Any], arguments: Iterable[Arguments]) -> list[Result]:
         """Write one job for each pair of args and kwargs, all or none; return their results.

@@ -104,7 +104,7 @@ def _name_dependency(execute: Callable[..., Any], sql: str, *args: Any) -> Any:
     try:
         return execute(sql, *args)
     except DatabaseError as error:
-        if _is_missing_table_or_column(error) and _OUR_QUERY.match(sql):
+        if _is_missing_table_or_column(error) and _OUR_QUERY.match(str(sql)):
             modules = pkgutil.iter_modules(import_module("django_nobroker.migrations").__path__)
             latest = max(module.name for module in modules)
             advice = (

@@ -30,6 +30,7 @@ MODULES = {
     ".api.urls": ["urlpatterns"],
     ".apps": ["NobrokerConfig"],
     ".backend": ["NobrokerBackend"],
+    ".backoff": ["BackoffPolicy"],
     ".celery": [],
     ".exceptions": None,
     ".gates": ["Limit", "Rate", "Unique"],

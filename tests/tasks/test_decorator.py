@@ -3,11 +3,14 @@
 import copy
 from datetime import date, timedelta
 from decimal import Decimal
+from unittest import mock
 
 from django.db import transaction
 from django.test import SimpleTestCase, TestCase, override_settings, tag
 
 from django_nobroker import Job, Limit, Queue, QueueError, TaskContext, Unique, policy, task
+from django_nobroker.backend import NobrokerBackend
+from django_nobroker.middleware import chain
 from django_nobroker.policies import policy_of
 from django_nobroker.tasks import FRAMEWORK, framework
 from django_nobroker.testing import run_due
@@ -227,3 +230,34 @@ class DjangoDummyBackendTests(TestCase):
         result = await year.aenqueue(date(2030, 5, 1))
         [other] = await year.aenqueue_many([([date(2030, 5, 2)], {})])
         self.assertEqual([result.args, other.args], [["2030-05-01"], ["2030-05-02"]])
+
+
+class AuditingBackend(NobrokerBackend):
+    def enqueue_many(self, task, arguments):
+        return super().enqueue_many(task.using(subject="audited"), arguments)
+
+
+@tag("any-database")
+class CachedOptionTests(TestCase):
+    def enqueued(self, task):
+        return Job.objects.get(pk=task.enqueue(1).id)
+
+    def test_changed_settings_apply_to_the_next_enqueue(self):
+        default = self.enqueued(add).max_attempts
+        with override_settings(NOBROKER={"MAX_ATTEMPTS": default + 1}):
+            self.assertEqual(self.enqueued(add).max_attempts, default + 1)
+        self.assertEqual(self.enqueued(add).max_attempts, default)
+
+    def test_variants_do_not_share_options(self):
+        tasks = (add, add.using(subject="a"), add.using(priority=5), add)
+        jobs = [(job.subject, job.priority) for job in map(self.enqueued, tasks)]
+        self.assertEqual(jobs, [(None, 0), ("a", 0), (None, 5), (None, 0)])
+
+    def test_metadata_is_collected_at_each_enqueue(self):
+        for metadata in ({"tenant": "a"}, {"tenant": "b"}, {}):
+            with mock.patch.object(chain, "collect_metadata", return_value=metadata):
+                self.assertEqual(self.enqueued(add).metadata, metadata)
+
+    @backend(f"{__name__}.AuditingBackend")
+    def test_single_enqueue_reaches_overridden_enqueue_many(self):
+        self.assertEqual(self.enqueued(add).subject, "audited")
