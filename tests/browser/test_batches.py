@@ -64,4 +64,4 @@ class BatchTests(BrowserTestCase):
         )
         page.go_back()
         page.get_by_role("link", name="997 more").click()
-        self.see(page.locator(".paginator")).to_contain_text("1000 jobs")
+        self.see(page.locator("#content")).to_contain_text("1000 jobs")
