@@ -23,7 +23,7 @@ from ..models import Job, JobQuerySet, State, Ticket
 from ..models.tickets import split_marker
 from ..policies import wait_after
 from ..values.failures import Failure
-from . import settle
+from . import settle, termination
 from .moves import BURY
 
 logger = logging.getLogger("django_nobroker")
@@ -276,8 +276,15 @@ def _past(default: QueueOptions, queues: dict[str, QueueOptions]) -> list[tuple[
     groups = [(kept, ~Q(queue__in=named) if named else Q())]
     groups += [(keep, Q(queue__in=names)) for keep, names in own.items()]
     return [
-        (state, which & Q(finished_at__lt=Ahead(-seconds)))
+        (state, which & _older(state, seconds))
         for (done, dead), which in groups
         for state, seconds in ((State.DONE, done), (State.CANCELLED, done), (State.DEAD, dead))
         if seconds is not None
     ]
+
+
+def _older(state: State, seconds: float) -> Q:
+    older = Q(finished_at__lt=Ahead(-seconds))
+    if state == State.CANCELLED and seconds < termination.KEEP_REQUEST:
+        return older & (Q(leased_by="") | Q(finished_at__lt=Ahead(-termination.KEEP_REQUEST)))
+    return older

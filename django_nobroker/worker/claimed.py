@@ -62,6 +62,8 @@ WAIT_FOR_START = 1.0
 # up to LONGEST_BACKOFF.
 FIRST_BACKOFF = 0.1
 LONGEST_BACKOFF = 1.0
+# Seconds that a coroutine has to clean up after its lease was lost, before an abort cancels it too.
+CANCEL_AGAIN_AFTER = 3.0
 
 
 class Phase(Enum):
@@ -134,7 +136,8 @@ class ClaimedJob:
     aborted_at: float = 0.0
     _interruption: Interruption | None = None
     _is_past_soft_limit: bool = False
-    _is_cancelled: bool = False
+    # When the coroutine may be cancelled: never again once an abort has done so.
+    _cancel_from: float = -math.inf
     # Where the handler runs, for whoever has to abort it.
     thread: int | None = None
     scope: Scope | None = None
@@ -217,7 +220,7 @@ class ClaimedJob:
             if isinstance(error, JobTimeout):
                 applies, kind = self.is_overdue, self.handler.limits.error
             elif isinstance(error, Terminated):
-                applies, kind = self.phase is Phase.RUNNING, Terminated
+                applies, kind = scope is not None and self.phase is Phase.RUNNING, Terminated
             else:
                 # The process is about to exit, so only what takes effect at once is of use.
                 by_signal = scope is not None and scope.by_signal and self.phase is Phase.RUNNING
@@ -246,7 +249,7 @@ class ClaimedJob:
         """Try again to interrupt an aborted attempt, wherever that has not worked yet."""
         if self.scope is not None:
             self.scope.insist()
-        if not self._is_cancelled:
+        if monotonic() >= self._cancel_from:
             self._cancel()
 
     def stop(self) -> None:
@@ -307,10 +310,10 @@ class ClaimedJob:
 
     def _cancel_on_loop(self, task: asyncio.Task[Any]) -> None:
         # Checked here, because a handler that blocked the loop may have finished meanwhile.
-        if self.task is task and not self._is_cancelled:
-            self._is_cancelled = self._interruption is not None
+        if self.task is task and monotonic() >= self._cancel_from:
+            self._cancel_from = monotonic() + CANCEL_AGAIN_AFTER
             if self._interruption is not None:
-                self._interruption.has_struck = True
+                self._cancel_from, self._interruption.has_struck = math.inf, True
             task.cancel()
 
 

@@ -4,6 +4,7 @@ import asyncio
 import threading
 import time
 from io import StringIO
+from unittest import mock
 
 from django.contrib.auth.models import Group, User
 from django.core.management import call_command
@@ -11,12 +12,16 @@ from django.test import TestCase, tag
 from django.urls import reverse
 
 from django_nobroker import Job, Queue, transitions
+from django_nobroker.clock import Ahead
+from django_nobroker.conf import QueueOptions
 from django_nobroker.exceptions import Terminated
 from django_nobroker.models import Attempt, WorkerProcess
 from django_nobroker.transitions import termination
-from tests.work import DEADLINE, eventually, fresh, states, work
+from django_nobroker.worker import claimed
+from django_nobroker.worker.runtime.sessions import Sessions
+from tests.work import DEADLINE, eventually, fresh, run, states, work, worker
 from tests.worker.execution.test_main_thread import query_in_a_loop, short_grace
-from tests.worker.limits import LimitCase
+from tests.worker.limits import LimitCase, claim_of
 
 
 class WorkerTests(LimitCase):
@@ -51,6 +56,39 @@ class WorkerTests(LimitCase):
         jobs = Queue().enqueue_many(["long", "next"])
         work(handler)
         self.assertEqual(states(*jobs), ["cancelled", "done"])
+
+    @tag("any-database")
+    @mock.patch.object(claimed, "CANCEL_AGAIN_AFTER", DEADLINE)
+    def test_cleanup_is_not_cancelled_if_the_lost_lease_was_noticed_first(self):
+        cleaned = []
+
+        async def handler(job):
+            try:
+                claim_of(job).lose()
+                await asyncio.sleep(DEADLINE)
+            finally:
+                claim_of(job).abort(Terminated())
+                await asyncio.sleep(0.01)
+                cleaned.append(True)
+                await asyncio.to_thread(Queue().cancel, id=job.id)
+
+        self.attempt(handler)
+        self.assertEqual(cleaned, [True])
+
+    @tag("any-database")
+    def test_request_that_arrives_while_connections_are_checked_is_not_lost(self):
+        def before_job(sessions):
+            for one in working._context.claimed_jobs.all():
+                one.abort(Terminated())
+
+        def handler(job):
+            Queue().cancel(id=job.id, terminate=True)
+            time.sleep(DEADLINE)
+
+        Queue().enqueue(1)
+        with mock.patch.object(Sessions, "before_job", before_job):
+            run(working := worker(handler))
+        self.assertFalse(working.limit_was_ignored)
 
     @tag("any-database")
     @short_grace
@@ -104,6 +142,13 @@ class RequestTests(TestCase):
             self.assertFalse(Queue().cancel(id=self.job.id, terminate=True))
         self.assertTrue(self.is_requested(self.job))
         self.assertEqual(Attempt.objects.count(), 1)
+
+    def test_request_is_not_pruned_before_the_worker_can_read_it(self):
+        Job.objects.all().cancel(terminate=True)
+        for seconds, left in ((1, [self.job]), (3600, [])):
+            Job.objects.update(finished_at=Ahead(-seconds))
+            transitions.prune("default", QueueOptions(keep_done=0), {})
+            self.assertEqual(list(Job.objects.all()), left)
 
     def test_command_requests_it(self):
         call_command("nobroker", "cancel", self.job.id, "--terminate", "--yes", stdout=StringIO())
