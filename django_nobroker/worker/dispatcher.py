@@ -42,6 +42,8 @@ BEHIND = 1000
 STUCK_AFTER = 30.0
 # How often the row of a task is read if the database does not answer.
 TRIES = 5
+# Seconds without a signal after which the connections of receivers are closed.
+CLOSE_AFTER = 1.0
 
 Batch = list[tuple[Job, Iterable[Notification]]]
 
@@ -160,12 +162,18 @@ class SignalDispatcher:
     def _run(self) -> None:
         sessions = Sessions()
         try:
-            while (batch := self._inbox.get()) is not None:
+            while (batch := self._next_batch(sessions)) is not None:
                 for job, pending in batch:
                     with sessions:
                         copy_context().run(self._announce, job, pending)
         finally:
             sessions.close()
+
+    def _next_batch(self, sessions: Sessions) -> Batch | None:
+        with suppress(queue.Empty):
+            return self._inbox.get(timeout=CLOSE_AFTER)
+        sessions.close()
+        return self._inbox.get()
 
     def _announce(self, job: Job, pending: Iterable[Notification]) -> None:
         self._trying_since = self._trying_since or monotonic()

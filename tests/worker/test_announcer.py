@@ -3,19 +3,20 @@
 import threading
 from unittest import mock, skipUnless
 
-from django.db import OperationalError, connection
+from django.db import OperationalError, connection, connections
 from django.test import TestCase, TransactionTestCase
 from django.test.utils import CaptureQueriesContext
 
 from django_nobroker import Queue
 from django_nobroker.models import Job
+from django_nobroker.signals import job_done
 from django_nobroker.tasks import FRAMEWORK, SUPPORTED
 from django_nobroker.transitions import settle
 from django_nobroker.worker import completer, dispatcher
 from django_nobroker.worker.claimed import ClaimedJob
 from django_nobroker.worker.runtime.connection import Unreachable, WorkerConnection
 from tests.rows import alter, expire, seen_expired
-from tests.work import DEADLINE, Quiet, fresh
+from tests.work import DEADLINE, Background, Quiet, eventually, fresh, worker
 from tests.worker.execution.test_tasks import drain
 
 if SUPPORTED:
@@ -45,6 +46,20 @@ class ThreadedTests(EndsCase, TransactionTestCase):
             for _ in range(3):
                 samples.add.enqueue(1)
             self.assertEqual(drain().succeeded, 3)
+
+    @mock.patch.object(dispatcher, "CLOSE_AFTER", 0.01)
+    def test_connection_of_a_receiver_is_closed_when_idle(self):
+        used = []
+
+        def receive(**kwargs):
+            Job.objects.count()
+            used.append(connections["default"])
+
+        job_done.connect(receive)
+        self.addCleanup(job_done.disconnect, receive)
+        Queue().enqueue(1)
+        with Background(worker(lambda job: None, burst=False)):
+            eventually(lambda: used and used[0].connection is None)
 
     def test_signal_is_sent_after_a_connection_loss_while_reading_the_job(self):
         once = WorkerConnection._once
