@@ -8,6 +8,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, fields
 from datetime import datetime
+from functools import partial
 from typing import TYPE_CHECKING, Any, Generic, NoReturn, ParamSpec, Self, TypeVar, Unpack, cast
 
 from asgiref.sync import sync_to_async
@@ -16,6 +17,7 @@ from django.db import transaction
 from .. import compat, conf
 from ..exceptions import QueueError
 from ..gates import GateOptions, Gates, combine
+from ..interrupts import interruptible
 from ..policies import refuse_unknown
 from ..values.arguments import Expires, checked_expires
 from ..values.keys import checked_key, subject_of
@@ -171,7 +173,7 @@ class JobTask(_Task[P, R]):
     def call(self, /, *args: P.args, **kwargs: P.kwargs) -> R:
         """Call the function now. Other backends run a task with this method."""
         positional, named = self._received(args, kwargs)
-        return Task.call(self, *positional, **named)
+        return interruptible(partial(Task.call, self, *positional, **named))
 
     async def acall(self, /, *args: P.args, **kwargs: P.kwargs) -> R:
         """See call()."""

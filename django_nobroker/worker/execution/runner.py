@@ -12,7 +12,7 @@ import threading
 import time
 from collections.abc import Callable
 from concurrent.futures import Future, wait
-from contextlib import suppress
+from contextlib import nullcontext, suppress
 from functools import partial
 from types import FrameType
 from typing import TypeVar
@@ -210,10 +210,12 @@ class MainThreadRunner(Runner):
         """Call a function on the main thread between two jobs, and return its result."""
         future: Future[T] = Future()
         self._pool.inbox.put(partial(self._resolve, future, function))
-        with waiting():
-            while not wait([future], 0.1).done:
-                if self._context.is_aborting or self._has_ended.is_set():
-                    return function()
+        while not future.done():
+            if self._context.is_aborting or self._has_ended.is_set():
+                return function()
+            # A job may take any time, but an import that hangs is for the watchdog.
+            with nullcontext() if future.running() else waiting():
+                wait([future], 0.1)
         return future.result()
 
     def has_ended(self, timeout: float) -> bool:
@@ -242,10 +244,12 @@ class MainThreadRunner(Runner):
         return result
 
     def _resolve(self, future: Future[T], function: Callable[[], T]) -> None:
+        future.set_running_or_notify_cancel()
         try:
             future.set_result(function())
         except BaseException as error:
             future.set_exception(error)
+        self._signals.keep_job_handlers()
         self._signals.restore()
         self._script_loop.restore(None)
         Sessions.of_this_thread().older_children = None
@@ -253,4 +257,4 @@ class MainThreadRunner(Runner):
     def _on_interrupt(self, number: int, frame: FrameType | None) -> None:
         scope = self._scope
         if scope and scope.by_signal and interrupts.may_raise_at_signal(frame):
-            scope.runner.raise_pending()
+            scope.runner.raise_at_signal()

@@ -24,6 +24,8 @@ SignalHandler = Callable[[int, FrameType | None], None]
 STOP_SIGNALS = (signal.SIGINT, signal.SIGTERM)
 # Seconds of CPU time between two chances for other threads, once a job has used up its time limit.
 YIELD_EVERY = 0.01
+# The most seconds that every platform accepts for a timer.
+LONGEST_TIMER = 1e8
 
 _original_handlers: dict[int, Any] = {}
 _own_handlers: dict[int, Any] = {}
@@ -67,6 +69,8 @@ class Signals:
         self._sockets: tuple[socket.socket, socket.socket] | None = None
         self._older_wakeup = -1
         self._has_timer = False
+        # Whether the program has set an alarm for itself, as a test runner may.
+        self._has_older_alarm = False
 
     def handle_stop_signals(self) -> None:
         """Stop the worker at SIGINT and SIGTERM."""
@@ -87,6 +91,7 @@ class Signals:
             if (handler := signal.getsignal(number)) is not None:
                 is_own = callable(handler) and number in STOP_SIGNALS
                 self._handle(number, partial(_pass_on, handler, fail) if is_own else handler)
+        self._has_older_alarm = signal.getitimer(signal.ITIMER_REAL)[0] > 0
         self._handle(signal.SIGURG, interrupt)
         self._handle(signal.SIGVTALRM, interrupt)
 
@@ -98,13 +103,22 @@ class Signals:
         """
         signal.pthread_sigmask(signal.SIG_UNBLOCK, (signal.SIGURG, signal.SIGVTALRM))
         self._has_timer = True
+        seconds = min(max(seconds, YIELD_EVERY), LONGEST_TIMER)
         signal.setitimer(signal.ITIMER_VIRTUAL, seconds, YIELD_EVERY)
 
+    def keep_job_handlers(self) -> None:
+        """Keep the handlers that an imported module has installed for its jobs."""
+        for number in (signal.SIGALRM, signal.SIGPIPE):
+            if (handler := signal.getsignal(number)) is not None:
+                self._handle(number, handler)
+
     def restore(self, *, handlers_only: bool = False) -> None:
-        """Undo what a job has done to the handlers, the signal mask and the wake-up socket."""
+        """Undo what a job has done to the handlers, the alarm, the mask and the wake-up socket."""
         if self._has_timer:
             self._has_timer = False
             signal.setitimer(signal.ITIMER_VIRTUAL, 0)
+        if not self._has_older_alarm:
+            signal.alarm(0)
         for number, handler in self._handlers.items():
             if signal.getsignal(number) is not handler:
                 if number == signal.SIGALRM:

@@ -6,9 +6,11 @@ its calls on the worker's executor. Threads and tasks that a handler starts are 
 
 from __future__ import annotations
 
+import math
 import sys
 import threading
 import time
+from asyncio import CancelledError
 from collections.abc import Callable
 from contextvars import ContextVar
 from copy import copy
@@ -31,6 +33,9 @@ SHORT_QUERY = 0.25
 INSTANT = 0.0001
 # Seconds to wait for a cancel request that is under way, before the connection is closed anyway.
 CANCEL_WAIT = 2.0
+# Seconds that a handler on the main thread has to end its subprocesses itself. A multiprocessing
+# pool can never shut down once a process was killed that held its lock.
+KILL_AFTER = 0.5
 
 # The scope of the coroutine that is running.
 current: ContextVar[Scope | None] = ContextVar("nobroker_scope", default=None)
@@ -43,6 +48,8 @@ class Interruption:
         self.error = error
         # Whether it has reached the handler. If it never does, the handler's own result counts.
         self.has_struck = False
+        # Whether it has found subprocesses to kill.
+        self.kills = False
         # The copies that were raised. Those of a cancelled coroutine's calls reach no caller.
         self.raised: list[BaseException] = []
 
@@ -61,7 +68,8 @@ class ScopedThread:
         # Held while a cancel request is under way, so that it cannot hit a later statement.
         self._cancelling = threading.Lock()
         self._statement_at = 0.0
-        self._is_cancelled = False
+        # Whether the latest statement was cancelled, and whether any was.
+        self._is_cancelled = self._has_cancelled = False
         sessions.scoped = self
 
     def raise_pending(self) -> None:
@@ -75,15 +83,22 @@ class ScopedThread:
                 # They would form a cycle with this frame.
                 del error, pending
 
+    def raise_at_signal(self) -> None:
+        """Like `raise_pending`, unless the handler is cleaning up after a cancelled query."""
+        if not self._handles_cancelled_query():
+            self.raise_pending()
+
     def disarm(self) -> None:
         """Drop the pending exception."""
         self.pending = None
 
     def execute(self, execute: Callable[..., T], *args: Any) -> T:
         """Send a statement, unless the attempt is to be interrupted. Called by `Watch`."""
+        is_cleanup = self._is_cleaning_up()
         with self._cancelling:
-            self._statement_at, self._is_cancelled = monotonic(), False
-        if self.pending is not None:
+            self._statement_at = math.inf if is_cleanup else monotonic()
+            self._is_cancelled = False
+        if self.pending is not None and not is_cleanup:
             self._raise_at_query()
         try:
             result = execute(*args)
@@ -102,6 +117,15 @@ class ScopedThread:
         if self._is_query_overdue() and interrupts.is_in_database(frame):
             sql.call_all([] if self._cancelling.locked() else [self._cancel], timeout=0)
 
+    def cancel_leftovers(self) -> None:
+        """Cancel statements that were sent through a driver, and interrupted. On this thread."""
+        cancels = [
+            watch.session.cancel
+            for watch in self.sessions.all()
+            if watch.session and not watch.is_clean()
+        ]
+        sql.call_all(cancels, CANCEL_WAIT)
+
     def subprocesses(self) -> set[int]:
         """Return the running subprocesses that this thread has started for the attempt."""
         return system.children(thread=self.sessions.native_id) - self._older_children
@@ -114,6 +138,20 @@ class ScopedThread:
         if self._cancelling.locked() and self._cancelling.acquire(timeout=CANCEL_WAIT):
             self._cancelling.release()
 
+    def _is_cleaning_up(self) -> bool:
+        """Return whether the thread handles an error that the interruption has caused indirectly.
+
+        A killed subprocess, a cancelled coroutine and a query that is cancelled during a fetch or a
+        commit each raise their own. Another exception would end the `finally` block.
+        """
+        if (pending := self.pending) is None or (error := sys.exception()) is None:
+            return False
+        is_cancelled = pending.has_struck and issubclass(type(error), CancelledError)
+        return pending.kills or is_cancelled or self._handles_cancelled_query()
+
+    def _handles_cancelled_query(self) -> bool:
+        return self._has_cancelled and issubclass(type(sys.exception()), Error)
+
     def _is_query_overdue(self) -> bool:
         return self.pending is not None and monotonic() - self._statement_at >= SHORT_QUERY
 
@@ -121,7 +159,8 @@ class ScopedThread:
         with self._cancelling:
             if self._is_query_overdue():
                 # A request that arrives before its statement has no effect, so it may be repeated.
-                self._statement_at, self._is_cancelled = monotonic(), True
+                self._statement_at = monotonic()
+                self._is_cancelled = self._has_cancelled = True
                 cancels = [session.cancel for session in self.sessions.interrupt()]
                 sql.call_all(cancels, CANCEL_WAIT)
 
@@ -141,6 +180,9 @@ class Scope:
         # Subprocesses that were started on threads which have since left, or on the event loop.
         self.pids: set[int] = set()
         self._threads = [self.runner]
+        # The subprocesses and their descendants at the interruption, and when they are killed.
+        self._doomed: list[int] = []
+        self._kill_at = math.inf
         self._is_closed = False
         self._lock = threading.Lock()
 
@@ -172,17 +214,20 @@ class Scope:
         with self._lock:
             if self._is_closed:
                 return
-            # Frozen first: a handler that reacts by killing its shell would orphan the children.
-            frozen = system.freeze_trees(self._subprocesses()) if kill else []
-            interruption.has_struck |= bool(frozen)
+            # Listed first: a handler that reacts by killing its shell would orphan the children.
+            if kill and (doomed := system.trees(self._subprocesses())):
+                self._doomed = doomed
+                interruption.has_struck = interruption.kills = True
+                self._kill_at = monotonic() + (KILL_AFTER if self.by_signal else 0.0)
             for thread in self._threads:
                 thread.pending = interruption
             self._signal()
-            system.kill(frozen)
+        self._kill_if_due()
 
     def insist(self) -> None:
         """Try again where the exception has not been raised yet. From any thread."""
         self._signal()
+        self._kill_if_due()
         for thread in self._threads.copy():
             thread.cancel_query()
 
@@ -191,23 +236,33 @@ class Scope:
         with self._lock:
             self.by_signal = True
             del self._threads[1:]
-        self.interrupt(Interruption(error), kill=True)
+        self.interrupt(Interruption(error), kill=False)
+        self.kill_subprocesses()
 
     def join(self) -> None:
-        """Wait for the attempt's other threads, and kill the subprocesses that it has left."""
+        """Wait for the attempt's other threads, and end the processes and queries it has left."""
         while len(self._threads) > 1:
             time.sleep(0.02)
         self.kill_subprocesses()
+        self.runner.cancel_leftovers()
 
     def kill_subprocesses(self) -> None:
         """Kill the attempt's subprocesses and their descendants."""
         with self._lock:
-            system.kill(system.freeze_trees(self._subprocesses()))
+            system.kill(system.freeze_trees(self._subprocesses().union(self._doomed)))
+            self._doomed = []
 
     def take_sessions(self) -> list[sql.Session]:
         """Return the attempt's database sessions, and keep it from opening others."""
         with self._lock:
             return [one for t in self._threads for one in t.sessions.interrupt(for_good=True)]
+
+    def _kill_if_due(self) -> None:
+        """Kill the subprocesses that the interruption found, but none that clean up after it."""
+        with self._lock:
+            if monotonic() >= self._kill_at:
+                system.kill(system.freeze_trees(self._doomed))
+                self._doomed = []
 
     def _subprocesses(self) -> set[int]:
         others = self.pids & system.children() if self.pids else set()

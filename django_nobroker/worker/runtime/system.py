@@ -67,6 +67,11 @@ def is_alive(pid: int) -> bool:
     return _read(f"/proc/{pid}/stat").rpartition(") ")[2][:1] not in ("", "Z")
 
 
+def trees(pids: Iterable[int]) -> list[int]:
+    """Return processes and all their descendants."""
+    return [one for pid in pids for one in (pid, *trees(children(pid)))]
+
+
 def freeze_trees(pids: Iterable[int]) -> list[int]:
     """Stop processes and all their descendants, so that they cannot start more; return them."""
     frozen = []

@@ -2,6 +2,7 @@
 
 import asyncio
 import ctypes
+import multiprocessing
 import os
 import re
 import signal
@@ -19,11 +20,12 @@ from django.db import connection, connections, transaction
 from django.test import TransactionTestCase, override_settings, tag
 from django.utils import translation
 
-from django_nobroker import Queue, policy
+from django_nobroker import Queue, policy, task
 from django_nobroker.exceptions import JobTimeout, Terminated
 from django_nobroker.worker.execution import timeouts
-from tests.work import DEADLINE, Background, Quiet, fresh, run, states, work, worker
-from tests.worker.execution.test_timeouts import IS_PLAIN, WHY, wait_for_the_database
+from django_nobroker.worker.runtime import scope
+from tests.work import DEADLINE, Background, Quiet, eventually, fresh, run, states, work, worker
+from tests.worker.execution.test_timeouts import ENDLESS, IS_PLAIN, WHY, wait_for_the_database
 from tests.worker.limits import LimitCase, reach_limit
 
 short_grace = mock.patch.object(timeouts, "GRACE", 0.2)
@@ -63,6 +65,21 @@ def query_in_a_loop():
     while time.monotonic() < until:
         with transaction.atomic():
             Group.objects.count()
+
+
+def fetch_for_ever():
+    """Wait for the database outside of execute(), as an iterator does between two chunks."""
+    rows = {"postgresql": "SELECT 1 UNION ALL SELECT 2 FROM pg_sleep(600)"}.get(
+        connection.vendor, f"SELECT 1 UNION ALL SELECT 2 UNION ALL SELECT ({ENDLESS['sqlite']})"
+    )
+    with transaction.atomic(), connection.chunked_cursor() as cursor:
+        cursor.execute(rows)
+        cursor.fetchall()
+
+
+@task
+def sleeping_task():
+    sleep()
 
 
 BLOCKING = (sleep, compute, read_socket, acquire_lock, run_subprocess, run_event_loop)
@@ -139,6 +156,53 @@ class InterruptionTests(LimitCase):
             wait_for_the_database(None)
 
         self.assert_cleans_up(long_query)
+
+    @skipIf(IS_PLAIN or connection.vendor == "mysql", "needs a lazy cursor that can be cancelled")
+    def test_long_fetch_is_cancelled_and_finally_can_query(self):
+        for self.concurrency in (1, 2):
+            with self.subTest(concurrency=self.concurrency):
+                Group.objects.all().delete()
+                self.assert_cleans_up(fetch_for_ever)
+
+    @skipIf(IS_PLAIN or connection.Database.__name__ != "psycopg", "other drivers block in C")
+    def test_query_sent_through_the_driver_is_cancelled_on_the_server(self):
+        def is_running():
+            with connection.cursor() as cursor:
+                cursor.execute(
+                    "SELECT 1 FROM pg_stat_activity WHERE datname = current_database() "
+                    "AND wait_event = 'PgSleep'"
+                )
+                return cursor.fetchall()
+
+        def handler(job):
+            with connection.cursor() as cursor:
+                reach_limit(job, after=0.2)
+                with cursor.copy("COPY (SELECT pg_sleep(600)) TO STDOUT") as copy:
+                    list(copy)
+
+        self.assert_times_out(handler)
+        eventually(lambda: not is_running())
+
+    @tag("any-database")
+    def test_task_that_the_job_calls_directly_is_interrupted(self):
+        self.assert_cleans_up(sleeping_task.call)
+
+    @tag("any-database")
+    @mock.patch.object(scope, "KILL_AFTER", DEADLINE)
+    def test_process_pool_with_an_idle_process_can_shut_down(self):
+        def handler(job):
+            with multiprocessing.get_context("fork").Pool(2) as pool:
+                # Until both have started, and one waits for work with the pool's lock.
+                while len(set(pool.starmap(os.getpid, [()] * 50, chunksize=1))) < 2:
+                    pass
+                reach_limit(job, after=0.1)
+                pool.apply(time.sleep, [DEADLINE])
+
+        self.assert_times_out(handler)
+
+    @tag("any-database")
+    def test_limit_beyond_the_range_of_a_timer_is_accepted(self):
+        self.assertEqual(self.attempt(policy(timeout=10**10)(lambda job: None)).state, "done")
 
     @tag("any-database")
     def test_regular_expression_that_holds_the_gil_is_interrupted(self):
@@ -241,6 +305,34 @@ class ScriptTests(LimitCase):
         work(handler, handle_signals=True)
         self.assertEqual(seen[1], seen[0])
         self.assertEqual((signal.alarm(0), list(map(signal.getsignal, numbers))), (0, before))
+
+    def test_alarm_ends_with_a_job_that_has_restored_the_handler(self):
+        self.addCleanup(signal.alarm, 0)
+        left = []
+        Queue().enqueue_many([1, 2])
+        work(lambda job: left.append(signal.alarm(3600)))
+        self.assertEqual(left, [0, 0])
+
+    def test_alarm_of_the_program_outlives_jobs(self):
+        self.addCleanup(signal.alarm, 0)
+        signal.alarm(3600)
+        self.attempt(lambda job: None)
+        self.assertGreater(signal.alarm(0), 0)
+
+    def test_alarm_handler_that_a_module_installs_is_kept_for_its_jobs(self):
+        before, seen = signal.getsignal(signal.SIGALRM), []
+
+        def find(path):
+            signal.signal(signal.SIGALRM, print)
+            return lambda job: seen.append(signal.getsignal(signal.SIGALRM))
+
+        Queue().enqueue_many([1, 2])
+        with (
+            override_settings(NOBROKER={"HANDLER": "shop.handle"}),
+            mock.patch("django_nobroker.worker.execution.handlers.find_function", find),
+        ):
+            work()
+        self.assertEqual((seen, signal.getsignal(signal.SIGALRM)), ([print, print], before))
 
     def test_limit_works_after_a_job_has_blocked_all_signals(self):
         def handler(job):

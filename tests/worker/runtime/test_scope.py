@@ -45,6 +45,22 @@ class ThreadTests(ThreadCase):
         self.assert_times_out(handler)
         self.assertEqual([group.name for group in Group.objects.all()], ["cleanup"])
 
+    @tag("any-database")
+    @skipUnless(glob("/proc/self/task/*/children"), "needs Linux")
+    def test_finally_can_query_after_a_killed_subprocess_has_raised(self):
+        def handler(job):
+            with suppress(subprocess.CalledProcessError):
+                try:
+                    with subprocess.Popen(["sleep", "600"]) as process:
+                        reach_limit(job)
+                    raise subprocess.CalledProcessError(process.returncode, process.args)
+                finally:
+                    Group.objects.create(name="cleanup")
+            Group.objects.create(name="late")
+
+        self.assert_times_out(handler)
+        self.assertEqual([group.name for group in Group.objects.all()], ["cleanup"])
+
     def test_progress_report_and_checkpoint_raise(self):
         raised = []
         for act in (lambda job: Queue().progress(job, 0.5), lambda job: job.step("next", print)):
@@ -151,6 +167,19 @@ class CoroutineTests(ThreadCase):
 
             job = self.assert_times_out(handler)
             self.assertTrue(Group.objects.filter(name=job.id).exists())
+
+    def test_finally_of_an_atomic_coroutine_can_query(self):
+        counts = []
+
+        @policy(atomic=True)
+        async def handler(job):
+            try:
+                await self.wait(job)
+            finally:
+                counts.append(await Group.objects.acount())
+
+        self.assert_times_out(handler)
+        self.assertEqual(counts, [0])
 
     async def wait(self, job):
         reach_limit(job)

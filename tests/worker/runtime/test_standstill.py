@@ -91,6 +91,24 @@ class StandstillTests(Quiet, TransactionTestCase):
             up.wait()
         self.assertIsInstance(up.error, Standstill)
 
+    def test_import_that_hangs_on_the_main_thread_is_a_standstill(self):
+        def find(path):
+            if threading.current_thread() is threading.main_thread():
+                with mock.patch.object(watchdog, "LIMIT", 0.5):
+                    self.hang()
+            return print
+
+        working = worker()
+        working.on_standstill = self.free.set
+        Queue().enqueue(1)
+        with (
+            self.settings(NOBROKER={"HANDLER": "shop.handle"}),
+            mock.patch("django_nobroker.worker.execution.handlers.find_function", find),
+            mock.patch("django_nobroker.worker.Watchdog", lambda threads: Watchdog(threads[:1])),
+            self.assertRaisesMessage(Standstill, "nobroker-claimer"),
+        ):
+            working.run()
+
     def test_idle_worker_is_not_a_standstill(self):
         with Background(worker(lambda job: None, burst=False, poll_interval=600)) as up:
             self.wait_for_steps(up)
