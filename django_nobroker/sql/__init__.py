@@ -30,7 +30,7 @@ from .postgresql import PostgreSQL
 from .repeated import Repeated
 from .sessions import Session, call_all
 from .sqlite import SQLite
-from .tickets import Line, insert_events, read_lines, update_tickets
+from .tickets import Line, insert_events, insert_tickets, read_lines, update_tickets
 
 __all__ = [
     "OWN",
@@ -65,6 +65,7 @@ __all__ = [
     "has_pooler",
     "in_lanes",
     "insert_events",
+    "insert_tickets",
     "is_crowded",
     "needed_sessions",
     "open_connection",

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 from collections.abc import Iterable, Iterator, Mapping, Sequence
+from functools import cache
 from typing import Any, NamedTuple
 
 from django.db.backends.base.base import BaseDatabaseWrapper
@@ -16,7 +17,8 @@ from .moves import compile_expression
 # SQLite allows 500 terms in a compound SELECT.
 LINES_PER_UNION = 100
 # Older versions of SQLite allow 999 parameters.
-ROWS_PER_UPDATE = 200
+ROWS_PER_STATEMENT = 200
+_TIMES = ("deadline", "check_at", "reached_at")
 
 
 class Line(NamedTuple):
@@ -75,10 +77,10 @@ def _unions(
 
 
 def update_tickets(connection: BaseDatabaseWrapper, changes: Mapping[int, dict[str, Any]]) -> None:
-    """Set different values on many tickets, by id, with one statement for each ROWS_PER_UPDATE."""
+    """Set different values on many tickets, by id, in few statements."""
     quote, ids = connection.ops.quote_name, sorted(changes)
-    for start in range(0, len(ids), ROWS_PER_UPDATE):
-        chunk = ids[start : start + ROWS_PER_UPDATE]
+    for start in range(0, len(ids), ROWS_PER_STATEMENT):
+        chunk = ids[start : start + ROWS_PER_STATEMENT]
         columns: dict[str, dict[Any, list[int]]] = {}
         for pk in chunk:
             for name, value in changes[pk].items():
@@ -93,6 +95,34 @@ def update_tickets(connection: BaseDatabaseWrapper, changes: Mapping[int, dict[s
         with connection.cursor() as cursor:
             query = f"UPDATE {table} SET {', '.join(sets)} WHERE id IN ({_listed(chunk)})"
             cursor.execute(query, params)
+
+
+def insert_tickets(connection: BaseDatabaseWrapper, tickets: Sequence[Ticket]) -> None:
+    """Insert tickets without setting their ids, several times faster than bulk_create()."""
+    quote = connection.ops.quote_name
+    names = ("job", "gate", "kind", "state", "mode", "slots", "period", "rank", *_TIMES)
+    head = f"INSERT INTO {quote(Ticket._meta.db_table)} ({', '.join(map(quote, names))}) VALUES "
+    field: Any = Ticket._meta.get_field("check_at")
+
+    @cache
+    def time(value: Any) -> tuple[str, list[Any]]:
+        if hasattr(value, "resolve_expression"):
+            return compile_expression(connection, value)
+        return (
+            ("NULL", []) if value is None else ("%s", [field.get_db_prep_value(value, connection)])
+        )
+
+    for start in range(0, len(tickets), ROWS_PER_STATEMENT):
+        rows, params = [], []
+        for one in tickets[start : start + ROWS_PER_STATEMENT]:
+            times = [time(getattr(one, name)) for name in _TIMES]
+            rows.append(
+                f"({one.job:d}, %s, '{one.kind}', '{one.state}', '{one.mode}', {one.slots:d},"
+                f" {one.period:.6f}, {one.rank:d}, {', '.join(part for part, _ in times)})"
+            )
+            params += [one.gate, *(value for _, values in times for value in values)]
+        with connection.cursor() as cursor:
+            cursor.execute(head + ", ".join(rows), params)
 
 
 def _listed(ids: Iterable[int]) -> str:

@@ -20,15 +20,13 @@ from types import SimpleNamespace
 from django.contrib.auth.models import User
 
 from django_nobroker import Batch, Job, Limit, QueueError, Rate, Unique, transitions
-from django_nobroker.models import UNFINISHED
+from django_nobroker.models import UNFINISHED, Ticket
 
 from .stage import DEADLINE, PREVIOUS, QUICK, ProcessTestCase
 
 SECONDS = float(os.environ.get("CHAOS_SECONDS", 5))
 WITHOUT = os.environ.get("CHAOS_WITHOUT")
 WORK = ("nobroker_work", "tests.concurrency.gated:handle", "--concurrency", "4")
-# Seconds that a round may take to act on a control.
-REACTION = 2.0
 LIMITS = [Limit(2, key="{limit}"), Limit(4, key="shared")]
 GATES = {
     "limit": LIMITS,
@@ -113,11 +111,18 @@ class ChaosTests(ProcessTestCase):
                 transitions.resize_key("default", gate, count)
             else:
                 transitions.pause_key("default", gate)
-            self.control = SimpleNamespace(gate=gate, count=count, start=time.time())
+            self.control = SimpleNamespace(gate=gate, count=count, start=math.inf)
             self.control.until = time.time() + self.random.uniform(1, 4)
 
     def end_controls(self, force=False):
         control = self.control
+        if control is not None and control.start == math.inf:
+            # It applies once a round has consumed the ticket that asks for one.
+            asked = Ticket.objects.filter(gate=control.gate, job=None, state="idle")
+            if not asked.exists():
+                control.start = time.time()
+            elif not force:
+                return True
         if control is not None and (force or time.time() > control.until):
             control.end = time.time()
             transitions.resume_key("default", control.gate)
@@ -193,7 +198,7 @@ class History:
                 yield "stuck", (job.id, job.state, job.payload)
 
     def ignored_controls(self, controls):
-        """Yield the keys with too many runs that were claimed well after they were controlled."""
+        """Yield the keys with too many runs of jobs that were first claimed under a control."""
         for control in controls:
             kind, _, key = control.gate.partition(":")
             name = "shared" if key == "shared" else kind
@@ -201,10 +206,8 @@ class History:
                 run
                 for run in self.runs
                 if str(self.jobs[run.job].payload.get(name)) == key
-                and control.start + REACTION < run.leased < control.end
-                and run.by == "current"
-                # The SQL worker's retries bypass the rounds.
-                and not any(one.job == run.job and one.by == "sql" for one in self.runs)
+                and control.start < self.jobs[run.job].started_at.timestamp()
+                and run.leased < control.end
             ]
             if most_at_once(runs) > control.count:
                 yield "control", (control, runs)

@@ -9,6 +9,8 @@ from functools import lru_cache
 from itertools import islice
 from typing import Any
 
+from django.db import connections
+
 from ... import conf, sql
 from ...clock import Ahead, Now
 from ...exceptions import NobrokerError, QueueError
@@ -34,6 +36,8 @@ Kind = Ticket.Kind
 # For each gate of some jobs: the values of its tickets, and its name for each job.
 Keyed = list[tuple[dict[str, Any], list[str]]]
 CHUNK_SIZE = 500
+# One instance, so that it is compiled once for many tickets.
+NOW = Now()
 # With a shorter KEEP_DONE, a job can succeed and be deleted before any round has seen it.
 SHORT_RETENTION = 60.0
 
@@ -87,7 +91,7 @@ class Issuer:
         """Insert the tickets, in the transaction that has inserted the jobs."""
         tickets = self._tickets(jobs) if jobs[0].created else self._tickets_for_existing(jobs[0])
         while chunk := list(islice(tickets, CHUNK_SIZE)):
-            self.tickets.bulk_create(chunk)
+            sql.insert_tickets(connections[self.alias], chunk)
         if self.gates.batch is not None:
             joining.save(self.gates.batch)
         for _, batch in self.batches:
@@ -98,7 +102,7 @@ class Issuer:
         waits = [(kind, f"{kind}:{jobs[0].id}") for kind in self.parents]
         for kind, gate in waits:
             for parent, assume_done in self.parents[kind]:
-                yield _member(parent, gate, assume_done, check_at=Now())
+                yield _member(parent, gate, assume_done, check_at=NOW)
         waits += [(kind, batch.gate) for kind, batch in self.batches]
         waits.sort(key=lambda wait: Ticket.STAGES.index(wait[0]))
         checked: set[str] = set()
@@ -122,9 +126,9 @@ class Issuer:
             ticket.check_at = new.run_after or Ahead(min(new.delay, MAX_DELAY))
         else:
             ticket.state, ticket.check_at = Ticket.State.WAITING, new.columns.get("expires_at")
-            ticket.rank, ticket.reached_at = -new.columns.get("priority", 0), Now()
+            ticket.rank, ticket.reached_at = -new.columns.get("priority", 0), NOW
         if check:
-            ticket.check_at = Now()
+            ticket.check_at = NOW
 
     def _tickets_for_existing(self, job: Job) -> Iterator[Ticket]:
         """A job found by its job_id keeps its gates, but the batch has to wait for it."""
@@ -138,7 +142,7 @@ class Issuer:
         if not batch.tickets.filter(state__in=Ticket.MEMBER_STATES, job=job.pk).exists():
             self._check_cycle(batch, {job.pk})
             [(_, assume_done)] = self._find_parents([job])
-            yield _member(job.pk, batch.gate, assume_done, check_at=Now())
+            yield _member(job.pk, batch.gate, assume_done, check_at=NOW)
 
     def _find_parents(self, items: Sequence[Any]) -> list[tuple[int, bool]]:
         """Return the id of each parent, and whether it counts as done if it disappears."""
@@ -295,7 +299,7 @@ def _member(job: int, gate: str, assume_done: bool, **values: Any) -> Ticket:
     mode = Ticket.Mode.ASSUME_DONE if assume_done else ""
     state = Ticket.State.PENDING
     return Ticket(
-        job=job, gate=gate, kind=Kind.MEMBER, state=state, mode=mode, reached_at=Now(), **values
+        job=job, gate=gate, kind=Kind.MEMBER, state=state, mode=mode, reached_at=NOW, **values
     )
 
 

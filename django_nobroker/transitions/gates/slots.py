@@ -84,19 +84,28 @@ class Slots:
         if has_all and is_due and not entry.is_blocked and entry.next_ticket() is None:
             if self.is_paused(entry):
                 self.recall(entry)
+            elif entry.of_kind(Ticket.Kind.EVENT):
+                # It has come back with its slots, and a key may have become smaller meanwhile.
+                for ticket in slots:
+                    self.changes.touch(ticket)
         elif has_all or not is_due or not entry.is_blocked:
             self.release(entry)
         else:
             for ticket in slots:
-                if ticket.state == HOLDING and ticket.mode != OVERTAKEN:
-                    self._free(entry, ticket)
-                    self.changes.update(ticket, reached_at=NOT_REACHED, due_at=None)
-                    for other in slots:
-                        self.changes.touch(other)
-                elif ticket.state == HOLDING and self.is_paused(entry):
-                    self.changes.set_state(ticket, IDLE)
-                elif ticket.state == HOLDING:
-                    self.changes.remind(ticket, self.now + KEEP_FOR)
+                if ticket.state == HOLDING:
+                    self._correct_kept(entry, ticket)
+
+    def _correct_kept(self, entry: Entry, ticket: Ticket) -> None:
+        """Free a slot that a blocked job holds, unless it may keep it."""
+        if ticket.mode != OVERTAKEN:
+            self._free(entry, ticket)
+            self.changes.update(ticket, reached_at=NOT_REACHED, due_at=None)
+            for other in entry.slots:
+                self.changes.touch(other)
+        elif self.is_paused(entry):
+            self.changes.set_state(ticket, IDLE)
+        else:
+            self.changes.remind(ticket, self.now + KEEP_FOR)
 
     def is_paused(self, entry: Entry) -> bool:
         """Return whether the queue of a job, or one of its keys, is paused."""
