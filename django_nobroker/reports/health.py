@@ -262,7 +262,7 @@ def _check_failures(health: Health, queues: Collection[str] | None = None) -> No
     health.failing = sorted(queue for queue in found if queues is None or queue in queues)
     _report(
         health.warnings,
-        [f"{queue} (job {found[queue]})" for queue in health.failing],
+        [f"{queue} (job {found[queue]})" if found[queue] else queue for queue in health.failing],
         _(
             "Every recent job in %s has failed. To see the error, open the job in the admin or "
             "run manage.py nobroker show with its ID."

@@ -180,10 +180,11 @@ def with_expired_leases(presence: Presence) -> Iterator[str]:
             yield queue
 
 
-def failing(alias: str) -> dict[str, int]:
+def failing(alias: str) -> dict[str, int | None]:
     """Return the queues in which jobs run but none succeeds, each with the job that failed last.
 
     A single dead job counts if nothing else in its queue has succeeded within FAILING_WITHIN.
+    The job is None if KEEP_DEAD has already deleted it.
     """
     attempts = Attempt.objects.using(alias)
     latest = attempts.aggregate(pk=Max("pk"))["pk"] or 0
@@ -194,13 +195,31 @@ def failing(alias: str) -> dict[str, int]:
     failures: dict[str, list[Any]] = defaultdict(list)
     for queue, pk, state, time in rows.values_list("job__queue", "job", "job__state", "ended_at"):
         failures[queue].append((pk, state, time))
-    successes = _last_successes(alias) if failures else {}
-    found = {}
+    deleted = _deleted_deaths(alias)
+    successes = _last_successes(alias) if failures or deleted else {}
+    found: dict[str, int | None] = {}
+    for queue, minutes in deleted.items():
+        success = successes.get(queue)
+        if success is None or sum(n for time, n in minutes if time >= success) >= FAILING_JOBS:
+            found[queue] = None
     for queue, failed in failures.items():
         success = successes.get(queue)
         jobs = {pk: state for pk, state, time in failed if success is None or time > success}
         if len(jobs) >= FAILING_JOBS or (success is None and State.DEAD in jobs.values()):
             found[queue] = failed[-1][0]
+    return found
+
+
+def _deleted_deaths(alias: str) -> dict[str, list[tuple[datetime, int]]]:
+    """Return the recent deaths per minute of the queues that don't keep their dead jobs so long."""
+    settings = current()
+    if all(one.keep_dead is None for one in (settings.defaults, *settings.queues.values())):
+        return {}
+    found = defaultdict(list)
+    minutes = Minute.objects.using(alias).filter(minute__gt=Ahead(-FAILING_WITHIN), dead__gt=0)
+    for queue, minute, dead in minutes.values_list("queue", "minute", "dead"):
+        if (seconds := settings.options(queue).keep_dead) is not None and seconds < FAILING_WITHIN:
+            found[queue].append((minute, dead))
     return found
 
 

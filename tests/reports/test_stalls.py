@@ -349,6 +349,14 @@ class FailingQueueTests(HealthCase):
         Minute.objects.create(queue="default", minute=Ahead(-10), done=1)
         self.assertEqual(self.failing(), [])
 
+    def test_deaths_count_if_keep_dead_has_deleted_the_jobs(self):
+        Minute.objects.create(queue="default", minute=Ahead(-200), failed=3, dead=3)
+        self.assertEqual(self.failing(), [])
+        with override_settings(NOBROKER={"KEEP_DEAD": 0}):
+            self.assert_warning("Every recent job in default has failed.")
+            Minute.objects.create(queue="default", minute=Ahead(-100), done=1)
+            self.assertEqual(self.failing(), [])
+
     def test_queues_page_shows_the_warning(self):
         self.finish("failed")
         Minute.objects.create(queue="default", minute=Ahead(-70), failed=1)
