@@ -120,4 +120,4 @@ class JobActionTests(TestCase):
         due = self.queue.enqueue({})
         self.assertEqual(offered(due), {"priority", "cancel"})
         self.queue.lease_one()
-        self.assertEqual(offered(due), {"cancel"})
+        self.assertEqual(offered(due), {"cancel", "terminate"})
