@@ -79,10 +79,10 @@ class RawDeleteTests(TestCase):
 
     def test_raw_delete_is_one_statement(self):
         with self.assertNumQueries(1):
-            self.assertEqual(compat.raw_delete(Job.objects.all()), 2)
+            self.assertEqual(compat.raw_delete(Job.objects.using("default")), 2)
 
     def test_raw_delete_works_without_the_private_method(self):
-        jobs = Job.objects.all()
+        jobs = Job.objects.using("default")
         with mock.patch.object(jobs, "_raw_delete", None):
             self.assertEqual(compat.raw_delete(jobs), 2)
         self.assertFalse(Job.objects.exists())

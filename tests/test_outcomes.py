@@ -19,9 +19,9 @@ class OutcomeTests(SimpleTestCase):
         self.assertEqual(Retry(delay=timedelta(seconds=2)).delay, 2)
         self.assertEqual(Retry().delay, 0)
 
-    def test_a_snooze_is_at_least_a_second(self):
-        self.assertEqual(Snooze(1).seconds, 1)
-        for seconds in (0.999, 0, -1, math.nan, math.inf, 10**12, None, "1"):
+    def test_snooze_takes_any_time_from_zero(self):
+        self.assertEqual([Snooze(seconds).seconds for seconds in (0, 0.5, 1)], [0, 0.5, 1])
+        for seconds in (-1, math.nan, math.inf, 10**12, None, "1"):
             with self.subTest(seconds=seconds), self.assertRaises(QueueError):
                 Snooze(seconds)
 
