@@ -20,6 +20,7 @@ from typing import TypeVar
 from ... import interrupts
 from ...clock import monotonic
 from ...exceptions import Interrupted, Terminated
+from ...logs import about
 from ..claimed import AttemptResult, ClaimedJob, Phase
 from ..context import Context
 from ..runtime import process
@@ -155,6 +156,8 @@ class Runner:
             sessions.close()
         if claimed.was_interrupted and self._context.is_supervised and self._has_leftovers():
             self.timeouts.retire()
+            message = "%s may have left a thread or task running. Replacing this worker process."
+            logger.warning(message, claimed.job, extra=about(claimed.job))
         self._claimed_jobs.finish(result, self._settle, Phase.CLEANUP)
         if claimed.phase is Phase.WAITING and not claimed.lapsed:
             # It expired while it waited for the event loop.
@@ -256,5 +259,11 @@ class MainThreadRunner(Runner):
 
     def _on_interrupt(self, number: int, frame: FrameType | None) -> None:
         scope = self._scope
-        if scope and scope.by_signal and interrupts.may_raise_at_signal(frame):
+        if scope is None or not scope.by_signal or scope.runner.pending is None:
+            return
+        if interrupts.may_raise_at_signal(frame):
             scope.runner.raise_at_signal()
+        else:
+            # The watcher can only signal when this thread has released the GIL, which a job may
+            # never do outside of a log handler. The timer strikes anywhere.
+            self._signals.prepare_limit(0.0)

@@ -2,6 +2,7 @@
 
 import asyncio
 import ctypes
+import logging
 import multiprocessing
 import os
 import re
@@ -182,6 +183,23 @@ class InterruptionTests(LimitCase):
 
         self.assert_times_out(handler)
         eventually(lambda: not is_running())
+
+    @tag("any-database")
+    @mock.patch.object(timeouts, "GRACE", DEADLINE)
+    def test_loop_that_only_releases_the_gil_while_logging_is_interrupted(self):
+        log, output = logging.Logger("rows"), logging.Handler()
+        output.emit = lambda record: time.sleep(0)
+        log.addHandler(output)
+
+        def log_in_a_loop():
+            until = time.monotonic() + DEADLINE
+            while time.monotonic() < until:
+                log.error(sum(range(10_000)))
+
+        # Otherwise, the watcher would now and then take the GIL by force.
+        self.addCleanup(sys.setswitchinterval, sys.getswitchinterval())
+        sys.setswitchinterval(1)
+        self.assert_cleans_up(log_in_a_loop)
 
     @tag("any-database")
     def test_task_that_the_job_calls_directly_is_interrupted(self):

@@ -233,7 +233,9 @@ class LeftoverTests(ThreadCase):
             Group.objects.count()
 
         self.assert_times_out(handler)
-        self.assert_times_out(handler, supervised=True, replaced=True)
+        with self.assertLogs("django_nobroker", "WARNING") as logs:
+            self.assert_times_out(handler, supervised=True, replaced=True)
+        self.assertIn("may have left a thread", "".join(logs.output))
 
     def test_task_of_an_overdue_job_replaces_a_supervised_process(self):
         async def handler(job):
