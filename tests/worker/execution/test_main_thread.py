@@ -187,9 +187,9 @@ class InterruptionTests(LimitCase):
     @tag("any-database")
     @mock.patch.object(timeouts, "GRACE", DEADLINE)
     def test_loop_that_only_releases_the_gil_while_logging_is_interrupted(self):
-        log, output = logging.Logger("rows"), logging.Handler()
+        log, output = logging.getLogger("rows"), logging.Handler()
         output.emit = lambda record: time.sleep(0)
-        log.addHandler(output)
+        self.enterContext(mock.patch.multiple(log, handlers=[output], propagate=False))
 
         def log_in_a_loop():
             until = time.monotonic() + DEADLINE
