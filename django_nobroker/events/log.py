@@ -10,6 +10,7 @@ from typing import Any
 
 from django.conf import settings
 
+from ..exceptions import Terminated
 from ..logs import about
 from ..middleware import opentelemetry, sentry
 from ..models import Job
@@ -50,7 +51,10 @@ def contained(job: Job, kind: type[BaseException] = BaseException) -> Iterator[N
 
 def _record(event: Event) -> None:
     job, move, error = event.job, event.outcome.move, event.error
-    if event.is_lost:
+    if event.is_lost and type(error) is Terminated:
+        message = "%s was cancelled, and %s was stopped after %.1f s."
+        _log(logging.WARNING, event, message, _runner(job), event.seconds)
+    elif event.is_lost:
         message = (
             "%s: %s by %s came too late (after %.1f s) and was ignored because the lease was lost."
         )

@@ -36,7 +36,9 @@ class WorkerTests(LimitCase):
                 seen.append(Group.objects.create(name=job.id))
                 raise
 
-        job = self.attempt(handler)
+        with self.assertLogs("django_nobroker", "WARNING") as log:
+            job = self.attempt(handler)
+        self.assertRegex(log.output[-1], f"{job} was cancelled, and .*handler was stopped")
         self.assertEqual((job.state, len(seen)), ("cancelled", 1))
         self.assertIn("Terminated", Attempt.objects.get(job=job).error_class)
 
