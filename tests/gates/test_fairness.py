@@ -9,9 +9,9 @@ from django.test.utils import CaptureQueriesContext
 from django_nobroker import Job, Limit, Queue, Rate, transitions
 from django_nobroker.events.counters import waited
 from django_nobroker.models import QueueControl, Ticket
-from django_nobroker.models.tickets import NOT_REACHED
 from django_nobroker.transitions.gates import attendance
 from django_nobroker.transitions.gates.admission import run_round
+from django_nobroker.transitions.gates.changes import Changes
 from django_nobroker.transitions.gates.gatekeeper import Gatekeeper
 
 from .base import HOUR, GatesMixin, admit, elapse, rows
@@ -92,9 +92,9 @@ class OrderTests(DrainMixin, TestCase):
 
     def test_backlog_behind_a_shared_key_is_not_read(self):
         self.queue.enqueue_many(["a"] * 300, limit=SHOP, rate=Rate(1, per=HOUR))
-        admit()
-        self.assertLess(Ticket.objects.filter(gate__startswith="turn:", state="holding").count(), 3)
-        self.assertGreater(Ticket.objects.filter(reached_at=NOT_REACHED).count(), 590)
+        with mock.patch.object(Changes, "read", autospec=True, side_effect=Changes.read) as read:
+            self.drain(2)
+        self.assertLess(len({pk for call in read.call_args_list for pk in call.args[1]}), 20)
 
     def test_blocked_time_counts_as_waiting_time(self):
         self.queue.enqueue_many("ab", limit=Limit(1))

@@ -75,9 +75,10 @@ class AdmissionRound:
         self._open(open_dependencies, Kind.MEMBER, *Ticket.DEPENDENT)
         self._open(open_unique, Kind.UNIQUE)
         self._open(_open_ordered, Kind.ORDERED)
-        for number in range(SLOT_PASSES):
+        clogged: set[str] = set()
+        for _ in range(SLOT_PASSES):
             if gates := self._take_touched(*Ticket.PER_ATTEMPT):
-                SlotPass(self.tracker).run(gates, _share(gates), read_ahead=number > 0)
+                SlotPass(self.tracker).run(gates, _share(gates), clogged)
         self.tracker.members.delete_outdated()
         for ticket in changes.touched.values():
             changes.touch_at(ticket, changes.now)

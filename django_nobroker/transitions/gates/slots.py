@@ -267,23 +267,24 @@ class SlotPass:
         self.unread: dict[str, tuple[int, datetime]] = {}
         # The gates at which this pass has left a job waiting.
         self.refused: set[str] = set()
+        # The gates at which it has admitted a job or handed out a turn.
+        self.served: set[str] = set()
         self.heap: list[tuple[int, datetime, int]] = []
 
-    def run(self, gates: list[Ticket], share: int, *, read_ahead: bool) -> None:
+    def run(self, gates: list[Ticket], share: int, clogged: set[str]) -> None:
         """Admit jobs at these gates, reading up to `share` waiters of each.
 
-        Without `read_ahead`, only as many are read as there are free slots.
+        Only as many are read as there are free slots, unless the gate is `clogged`: its first
+        waiters were of no use in an earlier pass. This pass adds to that set.
         """
         self.capacities.load(gates)
         self._count(gates)
         self._recall([gate for gate in gates if gate.is_slot and self._is_overbooked(gate)])
-        lines = {
-            Line(
-                gate.gate, gate.kind, WAITING, share if read_ahead else min(free, share), True
-            ): gate
-            for gate in gates
-            if (free := self._free(gate)) > 0
-        }
+        lines = {}
+        for gate in gates:
+            if (free := self._free(gate)) > 0:
+                length = share if gate.gate in clogged else min(free, share)
+                lines[Line(gate.gate, gate.kind, WAITING, length, by_rank=True)] = gate
         found = self.changes.read_lines(list(lines))
         self.tracker.load(pk for ids in found.values() for pk in ids)
         if self.changes.vacated & self.changes.touched.keys() & self.counted:
@@ -298,6 +299,8 @@ class SlotPass:
         for gate in lines.values():
             if gate.gate in self.unread and self._free(gate) > 0:
                 self.changes.touch(gate)
+                if gate.gate not in self.served:
+                    clogged.add(gate.gate)
 
     def _enter(self, line: Line, ids: list[int]) -> list[Entry]:
         """Add the jobs that still wait in a line to the heap, and return them."""
@@ -382,6 +385,8 @@ class SlotPass:
                 heapq.heappush(self.heap, (*own, entry.id))
                 return
             self.used[ticket.gate] += 1
+            if not ticket.is_slot:
+                self.served.add(ticket.gate)
             self.kept[ticket.gate] += ticket.mode == OVERTAKEN
             self.changes.update(ticket, state=HOLDING)
         self._admit(entry, path)
@@ -418,5 +423,6 @@ class SlotPass:
         for ticket in path:
             self.kept[ticket.gate] -= ticket.mode == OVERTAKEN
             self.used[ticket.gate] -= not ticket.is_slot
+            self.served.add(ticket.gate)
             self.changes.update(ticket, mode="", check_at=None)
         self.tracker.slots.admit(entry)
