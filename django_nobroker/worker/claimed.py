@@ -227,7 +227,7 @@ class ClaimedJob:
                 applies, kind = self.task is not None or by_signal, Terminated
             if not applies or self.aborted_by is not None:
                 return False
-            self._interruption = Interruption(kind(str(error)))
+            self._interruption = Interruption(kind(str(error)), repeats=True)
             self.aborted_at, self.aborted_by = monotonic(), error
             if scope is not None:
                 scope.interrupt(self._interruption, kill=True)

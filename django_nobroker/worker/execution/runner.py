@@ -259,7 +259,7 @@ class MainThreadRunner(Runner):
 
     def _on_interrupt(self, number: int, frame: FrameType | None) -> None:
         scope = self._scope
-        if scope is None or not scope.by_signal or scope.runner.pending is None:
+        if scope is None or not scope.by_signal or not scope.runner.wants_signal:
             return
         if interrupts.may_raise_at_signal(frame):
             scope.runner.raise_at_signal()

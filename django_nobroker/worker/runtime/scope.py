@@ -36,16 +36,21 @@ CANCEL_WAIT = 2.0
 # Seconds that a handler on the main thread has to end its subprocesses itself. A multiprocessing
 # pool can never shut down once a process was killed that held its lock.
 KILL_AFTER = 0.5
+# Seconds until an exception that was swallowed on the main thread is raised again. HTTP clients
+# take JobTimeout for a timeout of their own, and retry.
+REPEAT_AFTER = 1.0
 
 # The scope of the coroutine that is running.
 current: ContextVar[Scope | None] = ContextVar("nobroker_scope", default=None)
 
 
 class Interruption:
-    """An exception that each thread of an attempt raises at most once."""
+    """An exception for each thread of an attempt to raise."""
 
-    def __init__(self, error: BaseException) -> None:
+    def __init__(self, error: BaseException, *, repeats: bool = False) -> None:
         self.error = error
+        # Whether a handler on the main thread gets it again if it carries on.
+        self.repeats = repeats
         # Whether it has reached the handler. If it never does, the handler's own result counts.
         self.has_struck = False
         # Whether it has found subprocesses to kill.
@@ -61,6 +66,9 @@ class ScopedThread:
         self.sessions = sessions
         self.ident = threading.get_ident()
         self.pending: Interruption | None = None
+        # The interruption to raise again if it was swallowed, and when.
+        self._raised: Interruption | None = None
+        self._repeat_at = math.inf
         if sessions.older_children is None:
             sessions.older_children = system.children(thread=sessions.native_id)
         self._older_children = sessions.older_children
@@ -76,6 +84,8 @@ class ScopedThread:
         """Raise the pending exception, if there is one. Call it on this thread."""
         if (pending := self.pending) is not None:
             self.pending, pending.has_struck = None, True
+            if pending.repeats:
+                self._raised, self._repeat_at = pending, monotonic() + REPEAT_AFTER
             pending.raised.append(error := copy(pending.error))
             try:
                 raise error
@@ -83,8 +93,15 @@ class ScopedThread:
                 # They would form a cycle with this frame.
                 del error, pending
 
+    @property
+    def wants_signal(self) -> bool:
+        """Whether `raise_at_signal` may have something to raise."""
+        return self.pending is not None or monotonic() >= self._repeat_at
+
     def raise_at_signal(self) -> None:
-        """Like `raise_pending`, unless the handler is cleaning up after a cancelled query."""
+        """Raise the pending exception, or one that was swallowed, unless the handler cleans up."""
+        if self.pending is None and sys.exception() is None:
+            self.pending = self._raised
         if not self._handles_cancelled_query():
             self.raise_pending()
 
@@ -132,7 +149,7 @@ class ScopedThread:
 
     def leave(self) -> None:
         """Make sure that no interruption reaches this thread's next job."""
-        self.pending = self.sessions.scoped = None
+        self.pending = self._raised = self.sessions.scoped = None
         if monotonic() - self._entered_at > INSTANT:
             self.sessions.older_children = None
         if self._cancelling.locked() and self._cancelling.acquire(timeout=CANCEL_WAIT):
@@ -269,5 +286,5 @@ class Scope:
         return others.union(*(thread.subprocesses() for thread in self._threads))
 
     def _signal(self) -> None:
-        if self.by_signal and self.runner.pending is not None:
+        if self.by_signal and self.runner.wants_signal:
             process.interrupt_main_thread()

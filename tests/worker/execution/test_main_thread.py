@@ -251,11 +251,29 @@ class InterruptionTests(LimitCase):
     def test_handler_that_keeps_swallowing_it_ends_the_run(self):
         def handler(job):
             reach_limit(job, after=0.1)
-            for _ in range(2):
+            while True:
                 with suppress(Exception):
                     sleep()
 
         self.assert_times_out(handler, replaced=True)
+
+    @tag("any-database")
+    @mock.patch.object(scope, "REPEAT_AFTER", 0.05)
+    def test_client_that_retries_is_interrupted_again_but_its_cleanup_is_not(self):
+        steps = []
+
+        def handler(job):
+            try:
+                with suppress(OSError):
+                    reach_limit(job)
+                    sleep()
+                sleep()
+            finally:
+                time.sleep(0.4)
+                steps.append("cleanup")
+
+        self.assert_times_out(handler)
+        self.assertEqual(steps, ["cleanup"])
 
     @tag("any-database")
     def test_interrupted_coroutine_does_not_continue_in_the_next_job(self):
