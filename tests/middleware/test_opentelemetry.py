@@ -15,7 +15,7 @@ from opentelemetry.sdk.trace.export.in_memory_span_exporter import InMemorySpanE
 
 from django_nobroker import Queue, Retry, Snooze, events, policy
 from django_nobroker.worker.claimer import Claimer
-from tests.reporting.test_deaths import SECRET, leaking_handler
+from tests.events.test_deaths import SECRET, leaking_handler
 from tests.rows import HOUR, expire, insert
 from tests.work import fresh, run, work, worker
 

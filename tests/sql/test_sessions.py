@@ -14,7 +14,7 @@ from tests.cases.test_tenants import execute
 from tests.concurrency.proxy import Proxy
 from tests.elsewhere import Elsewhere
 from tests.work import Quiet, eventually
-from tests.worker.runtime.test_answer_timeout import pass_time
+from tests.worker.runtime.test_query_timeout import pass_time
 
 postgresql = skipUnless(sql.dialect(connection).name == "PostgreSQL", "needs PostgreSQL")
 CANCEL_REQUEST = (80877102).to_bytes(4)

@@ -18,8 +18,8 @@ from django_nobroker.models import Total, WorkerProcess
 from django_nobroker.tasks.framework import task_finished
 from django_nobroker.testing import run_due
 from django_nobroker.worker import maintenance
+from tests.events.test_admin_mail import ADMIN, MAILERS
 from tests.processes import finish, spawn
-from tests.reporting.test_admin_mail import ADMIN, MAILERS
 from tests.rows import HOUR, expire, seen_expired
 from tests.test_signals import NAMES, heard
 from tests.work import DEADLINE, eventually, run, worker

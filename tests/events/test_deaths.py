@@ -14,7 +14,7 @@ from django.utils.log import AdminEmailHandler
 from django_nobroker import Queue
 from django_nobroker.models import Total
 from django_nobroker.tasks.framework import task
-from tests.reporting.test_admin_mail import ADMIN, MAILERS
+from tests.events.test_admin_mail import ADMIN, MAILERS
 from tests.rows import HOUR, expire, seen_expired
 from tests.test_signals import heard
 from tests.work import work

@@ -31,7 +31,7 @@ class NoticeCase(TransactionTestCase):
 
     def notify(self, connection, queues):
         self.assertFalse(connection.in_atomic_block, "told before the commit")
-        self.told.append([notifications.Notice.parse(text).name for text in queues])
+        self.told.append([notifications.JobNotification.parse(text).name for text in queues])
 
 
 @skipUnless(HAS_NOTICES, "only PostgreSQL has notices")
