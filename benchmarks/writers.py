@@ -1,9 +1,9 @@
-"""What do notices cost those who enqueue? Many writers, a commit for each job, NOTIFY on and off.
+"""The cost of NOTIFY for many writers that each commit one job at a time.
 
     python3 -m benchmarks.writers
     python3 -m benchmarks.writers --writers 64 --seconds 10 --rounds 5
 
-Every writer is a process, so that each may send its own notices. One worker listens throughout;
+Every writer is a process, so that each may notify on its own. One worker listens throughout;
 it serves another queue, so that it is told of all of them and has nothing to run.
 """
 
@@ -19,7 +19,7 @@ CONNECT = 30
 
 
 def main():
-    """Measure with and without notices in turn, and say what a commit costs."""
+    """Measure with and without notifications, and print what a commit costs."""
     options = parse()
     environment.enter(options)
     taken = []

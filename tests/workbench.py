@@ -110,7 +110,7 @@ def end_attempt(claimed_jobs, claimed):
 
 
 def runner_context(test, concurrency):
-    """Return what a runner needs: the test's own `holdings`, and `crashes` for its errors."""
+    """Return what a runner needs: the test's own `claimed_jobs` and `crashes`."""
     return SimpleNamespace(
         options=WorkerOptions.checked(concurrency=concurrency),
         claimed_jobs=test.claimed_jobs,

@@ -48,7 +48,7 @@ SNOOZE_LIMIT = 2_000_000_000
 # The fence wraps to 0 here, so that it can never overflow.
 FENCE_LIMIT = 2**62
 QUEUE_LENGTH = 128
-# A job that waits at a gate is parked: it is ready, but BLOCKED_OFFSET is added to its
+# A job that waits at a gate is blocked: it is ready, but BLOCKED_OFFSET is added to its
 # `available_at`, which puts it at or after BLOCKED_TIME, where no claim of any release reaches it.
 BLOCKED_TIME = datetime(9000, 1, 1, tzinfo=UTC)
 BLOCKED_OFFSET = BLOCKED_TIME - EARLIEST

@@ -86,7 +86,7 @@ class Dialect:
     # Whether the database allows only one write at a time.
     has_single_writer = False
     # Whether sessions can be notified of new jobs.
-    has_notices = False
+    has_notifications = False
     # Whether `data_version` shows that another connection has committed.
     has_data_version = False
     # Whether leased jobs stay in the lane index, and slow its scans, while any snapshot is open.
@@ -388,8 +388,8 @@ class Dialect:
 
     # Wake-ups
 
-    def notify(self, connection: BaseDatabaseWrapper, notices: Sequence[str]) -> None:
-        """Send these notices at once to all sessions that listen."""
+    def notify(self, connection: BaseDatabaseWrapper, notifications: Sequence[str]) -> None:
+        """Send these notifications at once to all sessions that listen."""
 
     def can_listen(self, connection: BaseDatabaseWrapper) -> bool:
         """Return whether the driver lets a session listen."""

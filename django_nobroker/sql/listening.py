@@ -96,6 +96,6 @@ class ListeningSession:
 
     def _received(self) -> list[str]:
         found = []
-        while (notice := self.connection.pgconn.notifies()) is not None:
-            found.append(notice.extra.decode(errors="replace"))
+        while (notification := self.connection.pgconn.notifies()) is not None:
+            found.append(notification.extra.decode(errors="replace"))
         return found

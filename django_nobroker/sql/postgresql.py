@@ -48,7 +48,7 @@ class PostgreSQL(BatchDialect):
 
     name = "PostgreSQL"
     session = PostgreSQLSession
-    has_notices = True
+    has_notifications = True
     skips_locked_freely = True
     has_local_settings = True
     reports_transactions = True
@@ -328,9 +328,9 @@ SELECT job.queue, job.priority, job.lease_losses, {self.due_in}, {self.begins_at
 
     # Wake-ups
 
-    def notify(self, connection: BaseDatabaseWrapper, notices: Sequence[str]) -> None:
+    def notify(self, connection: BaseDatabaseWrapper, notifications: Sequence[str]) -> None:
         # NOTIFY takes two thirds of the time of SELECT pg_notify(), but no parameters.
-        sql = [f"NOTIFY {CHANNEL}, {literal(notice)}" for notice in notices]
+        sql = [f"NOTIFY {CHANNEL}, {literal(notification)}" for notification in notifications]
         connection.ensure_connection()
         # Not on Django's cursor: a worker drops a handler's connection after statements that may
         # have changed its session.

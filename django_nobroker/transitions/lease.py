@@ -113,8 +113,8 @@ def release_orphans(alias: str, worker: str, knows: Callable[[Job], bool]) -> No
         state=State.LEASED, lease_expires_at__isnull=False, leased_by=worker
     )
     # A job that is settled meanwhile has another fence, and is left alone.
-    strays = [
+    orphans = [
         job for job in leased.only("id", "queue", "job_id", "fence", "gated") if not knows(job)
     ]
-    if strays:
-        settle.apply(alias, [settle.released(job) for job in strays])
+    if orphans:
+        settle.apply(alias, [settle.released(job) for job in orphans])

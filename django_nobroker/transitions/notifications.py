@@ -31,7 +31,7 @@ MIN_INTERVAL = 0.01
 MAX_NAMES = 10_000
 # Stands for every queue; it is not a valid queue name.
 EVERY_QUEUE = "*"
-ATTRIBUTE = "_nobroker_notice"
+ATTRIBUTE = "_nobroker_notification"
 # Upper bound of the random numbers: far more than there are workers.
 NUMBERS = 100_000
 # When each name was last sent, by alias and name, on the monotonic clock.
@@ -83,7 +83,7 @@ def announce(connection: BaseDatabaseWrapper, queues: Iterable[str]) -> None:
         if connection.autocommit:
             send(connection.alias, queues)
         return
-    if not _has_notices(connection) or compat.in_test_case(connection):
+    if not _has_notifications(connection) or compat.in_test_case(connection):
         # A test's transaction is never committed, and the test may count the hooks.
         return
     notification = connection.__dict__.get(ATTRIBUTE)
@@ -98,13 +98,13 @@ def send(alias: str, queues: Iterable[str]) -> None:
     """Notify workers now, at most once per MIN_INTERVAL for each name."""
     # The rate limit first: in a burst, most calls end here.
     news = [name for name in queues if _may_send(alias, name)]
-    if news and _has_notices(connections[alias]):
+    if news and _has_notifications(connections[alias]):
         call(alias, news)
 
 
-def _has_notices(connection: BaseDatabaseWrapper) -> bool:
+def _has_notifications(connection: BaseDatabaseWrapper) -> bool:
     """Return whether workers are notified: the database can do it, and NOTIFY is on."""
-    return sql.dialect(connection).has_notices and conf.current().notify
+    return sql.dialect(connection).has_notifications and conf.current().notify
 
 
 def call(alias: str, names: Iterable[str]) -> None:

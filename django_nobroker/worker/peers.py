@@ -1,7 +1,7 @@
 """Keeps many idle workers from polling for a new job at the same moment.
 
 All workers hear the same notifications. A notification's random number puts them in an order: the
-first polls at once, the others later, in growing groups. Notices that arrive meanwhile share that
+first polls at once, the others later, in growing groups. Later notifications share that
 one poll.
 """
 
@@ -59,7 +59,7 @@ class PendingNotifications:
         self._due_at: dict[str, float] = {}
 
     def add(self, texts: Iterable[str]) -> None:
-        """Add notices of new jobs in the queues that this worker serves."""
+        """Add notifications of new jobs in the queues that this worker serves."""
         for notification in filter(None, map(transitions.JobNotification.parse, texts)):
             if notification.name == transitions.EVERY_QUEUE or self._serves(notification.queue):
                 due_at = self._clock() + self._peers.delay(notification.number)

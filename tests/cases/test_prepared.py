@@ -30,7 +30,7 @@ class PreparedTests(Quiet, TransactionTestCase):
             cursor.execute(sql)
 
     def prepare(self):
-        """Enqueue, and prepare the transaction: refused if a notice had been sent in it."""
+        """Enqueue, and prepare the transaction: refused if it had sent a notification."""
         with transaction.atomic():
             job = Queue().enqueue(1)
             self.execute("PREPARE TRANSACTION 'nobroker_test'")
@@ -42,7 +42,7 @@ class PreparedTests(Quiet, TransactionTestCase):
             with self.subTest(NOTIFY=notify), self.settings(NOBROKER={"NOTIFY": notify}):
                 job = self.prepare()
                 self.execute("COMMIT PREPARED 'nobroker_test'")
-                # By looking: the notice went out when the block ended, and told of nothing.
+                # Found by polling: the notification was sent before the job was visible.
                 work(lambda job: None)
                 self.assertEqual(states(job), ["done"])
 

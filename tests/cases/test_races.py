@@ -107,7 +107,7 @@ class MeetingTests(TransactionTestCase):
 
 
 class PassingTests(TransactionTestCase):
-    """The keeper and the reaper never wait on a row that a handler's transaction holds."""
+    """Renewing and reaping never wait on a row that a handler's transaction holds."""
 
     def setUp(self):
         if connection.vendor == "sqlite":

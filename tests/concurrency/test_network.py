@@ -33,7 +33,7 @@ class StalledTests(NetworkCase):
         worker = self.worker("note", database=self.through)
         self.wait_until_said(worker, "Ctrl-C stops it")
         # Sessions that are set up: until then MySQL's driver waits for up to a minute.
-        self.wait_for(lambda: self.are_polling(2), "a claimer and a keeper that poll")
+        self.wait_for(lambda: self.are_polling(2), "the claimer and maintenance to poll")
         self.proxy.stall()
         # The claimer and the maintenance thread; the completer has nothing to ask.
         self.wait_for(lambda: len(self.proxy.waiting) > 1, "a worker that waits for answers")

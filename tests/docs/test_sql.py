@@ -89,8 +89,8 @@ class SQLTests(TransactionTestCase):
         session = DIALECT.listen(connection)
         self.addCleanup(session.close)
         self.step("wake")
-        [notice] = map(transitions.JobNotification.parse, session.wait(10.0))
-        self.assertEqual(notice.queue, "emails")
+        [notification] = map(transitions.JobNotification.parse, session.wait(10.0))
+        self.assertEqual(notification.queue, "emails")
 
     def test_enqueue_statement_creates_a_due_job(self):
         self.step("enqueue")

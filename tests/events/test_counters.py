@@ -115,7 +115,7 @@ class MinuteTests(Quiet, TestCase):
         self.assertFalse(Minute.objects.exists())
 
 
-class UnheardTests(Quiet, TransactionTestCase):
+class LostAnswerTests(Quiet, TransactionTestCase):
     def test_a_commit_without_an_answer_counts_once(self):
         WorkerProcess.objects.create(identity="bench", queues="*")
         Queue().enqueue(1)

@@ -43,7 +43,7 @@ ENDINGS = {
 
 
 def any_ending(job):
-    """Return a different verdict for each job, as in one batch of a settler."""
+    """Return a different outcome for each job, as in one batch of the completer."""
     return list(ENDINGS.values())[job.id % len(ENDINGS)](job)
 
 

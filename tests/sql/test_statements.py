@@ -149,7 +149,7 @@ class WorkerTests(Fast, Quiet, TransactionTestCase):
             with quick, counted() as counter:
                 stats = work(handler, **options)
             self.assertEqual(stats.succeeded, 1000)
-            # Of the claimer, the settler and the keeper at the least: all were counted.
+            # At least those of the claimer, the completer and maintenance were counted.
             self.assertGreaterEqual(len(counter.threads), 3)
             if len(counter.writes) <= most:
                 return

@@ -11,7 +11,7 @@ from django_nobroker.models import Job
 from django_nobroker.transitions import notifications
 from tests.work import states
 
-HAS_NOTICES = sql.dialect(connection).has_notices
+HAS_NOTIFICATIONS = sql.dialect(connection).has_notifications
 
 
 def cancel_and_requeue():
@@ -19,40 +19,40 @@ def cancel_and_requeue():
     transitions.requeue(Job.objects.all())
 
 
-class NoticeCase(TransactionTestCase):
+class NotificationCase(TransactionTestCase):
     def setUp(self):
-        self.told = []
+        self.sent = []
         notifications._sent_at.clear()
-        if HAS_NOTICES:
+        if HAS_NOTIFICATIONS:
             dialect = type(sql.dialect(connection))
             patch = mock.patch.object(dialect, "notify", self.notify)
             patch.start()
             self.addCleanup(patch.stop)
 
     def notify(self, connection, queues):
-        self.assertFalse(connection.in_atomic_block, "told before the commit")
-        self.told.append([notifications.JobNotification.parse(text).name for text in queues])
+        self.assertFalse(connection.in_atomic_block, "sent before the commit")
+        self.sent.append([notifications.JobNotification.parse(text).name for text in queues])
 
 
-@skipUnless(HAS_NOTICES, "only PostgreSQL has notices")
-class TellTests(NoticeCase):
+@skipUnless(HAS_NOTIFICATIONS, "only PostgreSQL has notifications")
+class NotifyTests(NotificationCase):
     def test_enqueue_outside_a_transaction_notifies_at_once(self):
         Queue("a").enqueue(1)
-        self.assertEqual(self.told, [["a:0"]])
+        self.assertEqual(self.sent, [["a:0"]])
 
     def test_transaction_sends_one_notification_for_all_its_queues(self):
         with transaction.atomic():
             for number in range(50):
                 Queue("ab"[number % 2]).enqueue(number)
             Queue("c").enqueue_many(range(10))
-            self.assertEqual(self.told, [])
-        self.assertEqual(self.told, [["a:0", "b:0", "c:0"]])
+            self.assertEqual(self.sent, [])
+        self.assertEqual(self.sent, [["a:0", "b:0", "c:0"]])
 
     def test_rolled_back_enqueue_does_not_notify(self):
         with self.assertRaises(ZeroDivisionError), transaction.atomic():
             Queue("a").enqueue(1)
             _ = 1 / 0
-        self.assertEqual(self.told, [])
+        self.assertEqual(self.sent, [])
 
     def test_savepoint_rollback_keeps_a_later_notification(self):
         with transaction.atomic():
@@ -60,7 +60,7 @@ class TellTests(NoticeCase):
                 Queue("inner").enqueue(1)
                 _ = 1 / 0
             Queue("outer").enqueue(1)
-        self.assertEqual(self.told, [["outer:0"]])
+        self.assertEqual(self.sent, [["outer:0"]])
 
     def test_savepoint_rollback_keeps_an_earlier_notification(self):
         with transaction.atomic():
@@ -68,7 +68,7 @@ class TellTests(NoticeCase):
             with self.assertRaises(ZeroDivisionError), transaction.atomic():
                 Queue("inner").enqueue(1)
                 _ = 1 / 0
-        [queues] = self.told
+        [queues] = self.sent
         self.assertIn("outer:0", queues)
 
     def test_each_transaction_notifies_separately(self):
@@ -76,16 +76,16 @@ class TellTests(NoticeCase):
             notifications._sent_at.clear()
             with transaction.atomic():
                 Queue(name).enqueue(1)
-        self.assertEqual(self.told, [["a:0"], ["b:0"]])
+        self.assertEqual(self.sent, [["a:0"], ["b:0"]])
 
     def enqueue_at(self, *instants, queue="a"):
         """Enqueue a job at each of these seconds; return those at which workers were notified."""
         told = []
         for instant in instants:
-            self.told.clear()
+            self.sent.clear()
             with mock.patch.object(notifications, "monotonic", return_value=instant):
                 Queue(queue).enqueue(1)
-            told += [instant] * len(self.told)
+            told += [instant] * len(self.sent)
         return told
 
     def test_notifications_are_rate_limited_per_process(self):
@@ -101,13 +101,13 @@ class TellTests(NoticeCase):
             for number in range(10):
                 Queue(f"tenant{number}").enqueue(1)
                 self.assertLessEqual(len(notifications._sent_at), 3)
-        self.assertEqual(len(self.told), 10)
+        self.assertEqual(len(self.sent), 10)
 
     def test_duplicate_key_does_not_notify(self):
         Queue("a").enqueue(1, job_id="key")
         notifications._sent_at.clear()
         Queue("a").enqueue(1, job_id="key")
-        self.assertEqual(len(self.told), 1)
+        self.assertEqual(len(self.sent), 1)
 
     def test_operator_actions_that_make_jobs_due_notify(self):
         queue = Queue("a")
@@ -119,10 +119,10 @@ class TellTests(NoticeCase):
             ),
             lambda: transitions.pause("default", "a") and transitions.resume("default", "a"),
         ):
-            self.told.clear()
+            self.sent.clear()
             notifications._sent_at.clear()
             act()
-            self.assertEqual(len(self.told), 1)
+            self.assertEqual(len(self.sent), 1)
 
     @override_settings(NOBROKER={"NOTIFY": False})
     def test_notify_setting_turns_notifications_off(self):
@@ -134,7 +134,7 @@ class TellTests(NoticeCase):
         ):
             Queue("a").enqueue(1)
         Queue("a").enqueue(2)
-        self.assertEqual(self.told, [])
+        self.assertEqual(self.sent, [])
         self.assertFalse([query for query in queries if "notify" in query["sql"]])
 
     def test_notification_error_does_not_fail_the_enqueue(self):
@@ -165,23 +165,23 @@ class TellTests(NoticeCase):
             transaction.commit()
         finally:
             transaction.set_autocommit(True)
-        self.assertEqual((self.told, Queue("a").stats().ready), ([], 1))
+        self.assertEqual((self.sent, Queue("a").stats().ready), ([], 1))
 
 
-@skipUnless(not HAS_NOTICES, "the other databases have none")
-class NoNoticesTests(TransactionTestCase):
+@skipUnless(not HAS_NOTIFICATIONS, "the other databases have none")
+class UnsupportedTests(TransactionTestCase):
     def test_no_commit_hook_is_added_where_notifications_are_unsupported(self):
         with transaction.atomic():
             Queue("a").enqueue(1)
             self.assertEqual(connection.run_on_commit, [])
 
 
-@skipUnless(HAS_NOTICES, "only PostgreSQL has notices")
+@skipUnless(HAS_NOTIFICATIONS, "only PostgreSQL has notifications")
 class SessionTests(TransactionTestCase):
     def test_notifications_arrive_unchanged(self):
         dialect = sql.dialect(connection)
         if not dialect.can_listen(connection):
-            self.skipTest("this driver tells notices in another way")
+            self.skipTest("this driver delivers notifications in another way")
         told = ["a:0", "it's", "100%s", "'; DROP TABLE nobroker_job; --"]
         session = dialect.listen(connection)
         self.addCleanup(session.close)

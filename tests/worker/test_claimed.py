@@ -18,7 +18,7 @@ def claimed(pk, *, fence=1, deadline=NEVER):
     return ClaimedJob(job, Handler.of(print), QueueOptions(), deadline=deadline)
 
 
-class HeldTests(SimpleTestCase):
+class ClaimedJobTests(SimpleTestCase):
     def test_lease_lapses_at_its_deadline(self):
         self.assertFalse(claimed(1).lapsed)
         self.assertTrue(claimed(1, deadline=LONG_AGO).lapsed)
@@ -44,7 +44,7 @@ class HeldTests(SimpleTestCase):
         self.assertEqual((one.begin(), one.end(), one.phase), (False, False, Phase.ENDED))
 
 
-class HoldingsTests(SimpleTestCase):
+class ClaimedJobsTests(SimpleTestCase):
     def setUp(self):
         self.wakes = 0
         self.claimed_jobs = ClaimedJobs(1, self.wake)

@@ -1,4 +1,4 @@
-"""Free slots into leased jobs: how many, which, and what is never leased ahead."""
+"""How many jobs the claimer leases, which ones, and which it never prefetches."""
 
 from unittest import mock
 
@@ -147,7 +147,7 @@ class BusyTests(Quiet, TestCase):
         self.assertEqual([claimed.job.queue for claimed in bench.claimer.claim()], ["tasks"])
 
 
-class WhatTests(Quiet, TestCase):
+class SelectionTests(Quiet, TestCase):
     @mock.patch.object(tasks, "SUPPORTED", False)
     def test_tasks_are_not_claimed_without_the_tasks_framework(self):
         insert(task="shop.tasks.send")

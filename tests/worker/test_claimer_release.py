@@ -1,4 +1,4 @@
-"""What waits for a runner is given back once it has waited for long."""
+"""Prefetched jobs are released when they have waited too long for a runner."""
 
 import threading
 import time
@@ -27,7 +27,7 @@ from tests.work import (
 from tests.workbench import Bench
 
 
-class GiveBackTests(Quiet, TransactionTestCase):
+class ReleaseTests(Quiet, TransactionTestCase):
     QUICK, SLOW = 200, 30
 
     def fill(self):

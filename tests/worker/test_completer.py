@@ -267,7 +267,7 @@ class InterruptedTests(RunningCompleter):
         self.assertEqual(Attempt.objects.count(), 1)
 
 
-class AwayTests(RunningCompleter):
+class OutageTests(RunningCompleter):
     def test_completer_retries_during_an_outage_until_abandoned(self):
         """What it could not settle it does not let go of."""
         tries = []

@@ -158,7 +158,7 @@ class RefusedTests(Quiet, TransactionTestCase):
         self.assertFalse(connection.in_atomic_block)
 
 
-class UnheardTests(Quiet, TransactionTestCase):
+class LostAnswerTests(Quiet, TransactionTestCase):
     """The commit was done, and the connection broke before the answer."""
 
     def settle(self, error=None, seconds=0.1, fault=None, **options):

@@ -1,4 +1,4 @@
-"""The end of a task is told as it is in the database, and nothing that goes wrong there spreads."""
+"""Task signals report the stored outcome, and a failing receiver affects no other job."""
 
 import threading
 from unittest import mock, skipUnless

@@ -1,4 +1,4 @@
-"""The order in which lanes are claimed from; read anew when the last reading is out of date."""
+"""The order in which lanes are claimed from, and when they are scanned again."""
 
 import time
 from datetime import UTC, datetime

@@ -1,4 +1,4 @@
-"""What wakes a worker sooner than it would look by itself."""
+"""Notifications wake a worker before its next poll."""
 
 import select
 import threading
@@ -21,7 +21,7 @@ DIALECT = sql.dialect(connection)
 HEARS = DIALECT.can_listen(connection)
 
 
-class Ears:
+class RecordingListener:
     """Runs a listener or a watcher on a thread, and counts how often it woke somebody."""
 
     def __init__(self, make, test):
@@ -51,7 +51,7 @@ class ListenerTests(Quiet, TransactionTestCase):
         notifications._sent_at.clear()
 
     def listen(self, serves=lambda queue: queue == "a", peers=None):
-        ears = Ears(lambda woken: make_listener(woken, serves, peers), self)
+        ears = RecordingListener(lambda woken: make_listener(woken, serves, peers), self)
         # Once when it begins to hear: what was told before may have been missed.
         eventually(lambda: ears.wakes == 1)
         return ears
@@ -112,7 +112,7 @@ class ListenerTests(Quiet, TransactionTestCase):
             mock.patch.object(listener, "PROBE_TIMEOUT", 0.05),
             self.assertLogs("django_nobroker", "WARNING") as log,
         ):
-            ears = Ears(make_listener, self)
+            ears = RecordingListener(make_listener, self)
             eventually(lambda: log.output)
         self.assertIn("are not arriving", log.output[0])
         self.assertEqual(ears.wakes, 0)
@@ -146,7 +146,7 @@ class ListenerTests(Quiet, TransactionTestCase):
 
     def test_listener_retries_an_unreachable_database(self):
         with mock.patch.object(type(DIALECT), "listen", side_effect=OperationalError("gone")):
-            ears = Ears(make_listener, self)
+            ears = RecordingListener(make_listener, self)
             eventually(lambda: ears.ears._pause > listener.FIRST_PAUSE)
         eventually(lambda: ears.wakes == 1)
 
@@ -154,7 +154,9 @@ class ListenerTests(Quiet, TransactionTestCase):
 @skipUnless(DIALECT.has_data_version, "only SQLite tells whether its file has changed")
 class WatcherTests(Quiet, TransactionTestCase):
     def test_watcher_sees_commits_of_other_connections(self):
-        ears = Ears(lambda woken: listener.Watcher("default", Peers(), lambda: True, woken), self)
+        ears = RecordingListener(
+            lambda woken: listener.Watcher("default", Peers(), lambda: True, woken), self
+        )
         # Once when it begins to look: what was committed before may have been missed.
         eventually(lambda: ears.wakes == 1)
         Queue().enqueue(1)
@@ -172,7 +174,7 @@ class WatcherTests(Quiet, TransactionTestCase):
             mock.patch.object(listener, "LONGEST_PAUSE", 0.01),
             mock.patch.object(type(DIALECT), "data_version", side_effect=OperationalError("no")),
         ):
-            ears = Ears(
+            ears = RecordingListener(
                 lambda woken: listener.Watcher("default", Peers(), lambda: True, woken), self
             )
             time.sleep(0.05)

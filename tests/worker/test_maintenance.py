@@ -1,4 +1,4 @@
-"""What depends on time: renewed, lost, shown, signed off. The rows are moved, not the clock."""
+"""Renewing leases, detecting lost ones, and registering and removing the worker."""
 
 import time
 from datetime import UTC, datetime, timedelta
@@ -97,7 +97,7 @@ class RenewTests(MaintenanceCase):
             bench.maintenance.renew()
 
 
-class ChoresTests(MaintenanceCase):
+class MaintenanceTaskTests(MaintenanceCase):
     def test_failing_maintenance_task_does_not_block_the_others(self):
         bench = Bench()
         with (

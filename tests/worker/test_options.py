@@ -1,4 +1,4 @@
-"""What a worker is told: anything that cannot be is refused before it starts."""
+"""Invalid worker options are refused before the worker starts."""
 
 import sys
 from datetime import timedelta

@@ -1,4 +1,4 @@
-"""From how a handler ended to what becomes of its job."""
+"""The outcome of a job for each way in which its attempt can end."""
 
 import asyncio
 from dataclasses import replace
@@ -41,7 +41,7 @@ def claimed(attempts=1, max_attempts=5, options=OPTIONS, **chosen):
     return ClaimedJob(job, handler, options, deadline=float("inf"))
 
 
-class VerdictTests(SimpleTestCase):
+class OutcomeTests(SimpleTestCase):
     def assert_move(self, outcome, move, **values):
         self.assertIs(outcome.move, move)
         for name, value in values.items():
@@ -120,7 +120,7 @@ class VerdictTests(SimpleTestCase):
         self.assert_move(outcome_of(claimed(), BareSnooze()), moves.SNOOZE, delay=1.0)
 
 
-class PolicyVerdictTests(SimpleTestCase):
+class PolicyOutcomeTests(SimpleTestCase):
     def move(self, error, **chosen):
         return outcome_of(claimed(**chosen), error).move
 

@@ -37,7 +37,7 @@ class PeersTests(SimpleTestCase):
         self.assertLess(max(self.delays(1000, 0)), 0.15)
 
 
-class PendingNoticesTests(SimpleTestCase):
+class PendingNotificationsTests(SimpleTestCase):
     # First for the number 1, last for 2.
     PEERS = Peers(4, 1)
 

@@ -1,11 +1,11 @@
-"""How far ahead a worker leases: far for quick handlers, not at all for slow ones."""
+"""A worker prefetches many jobs for fast handlers, and none for slow ones."""
 
 from django.test import SimpleTestCase
 
 from django_nobroker.worker.claimed import GROWTH, MAX_PREFETCH, PREFETCH_SECONDS, Prefetch
 
 
-class PaceTests(SimpleTestCase):
+class PrefetchTests(SimpleTestCase):
     def prefetch(self, concurrency=1, claimed=MAX_PREFETCH):
         prefetch = Prefetch(concurrency)
         prefetch.claimed(claimed)

@@ -177,7 +177,7 @@ class IdleTests(Quiet, TestCase):
         Queue().enqueue(1)
         Queue().lease_one()
         self.assertTrue(self.is_idle(handler=None))
-        with self.settings(NOBROKER={"HANDLER": "tests.worker.test_limits.print_nothing"}):
+        with self.settings(NOBROKER={"HANDLER": "tests.worker.test_worker.nothing"}):
             self.assertFalse(self.is_idle(handler=None))
 
     def test_delayed_job_is_idle(self):

@@ -1,4 +1,4 @@
-"""Where claims start: past what was taken, and back again when something comes before."""
+"""Claims start after the last claimed job, and go back when an earlier job appears."""
 
 import itertools
 import math
@@ -65,7 +65,7 @@ class MarksTests(SimpleTestCase):
         self.assertIsNotNone(marks[lane(f"queue{number}")])
 
 
-class DearLanesTests(SimpleTestCase):
+class SlowScanTests(SimpleTestCase):
     """Where reading all lanes takes long, only the heads of those known are looked at."""
 
     def lanes(self, *found, took):

@@ -1,4 +1,4 @@
-"""The parts together: what happens when one of them dies, and what is left when all have ended."""
+"""A worker stops when one of its threads dies, and leaves nothing behind."""
 
 import asyncio
 import contextlib
@@ -43,7 +43,7 @@ def dying(part, method, *, error, after=0):
         yield calls
 
 
-class CrewCase(Quiet, TransactionTestCase):
+class WorkerCase(Quiet, TransactionTestCase):
     def setUp(self):
         super().setUp()
         self.others = set(threading.enumerate())
@@ -53,7 +53,7 @@ class CrewCase(Quiet, TransactionTestCase):
         return set(threading.enumerate()) <= self.others
 
 
-class DeathTests(CrewCase):
+class DeathTests(WorkerCase):
     """No worker lives on in part: it would hold leases for work that nobody does."""
 
     def setUp(self):
@@ -187,7 +187,7 @@ class DeathTests(CrewCase):
         self.free.set()
 
 
-class EndTests(CrewCase):
+class ShutdownTests(WorkerCase):
     def test_exit_leaves_no_threads_or_worker_row(self):
         Queue().enqueue_many(range(20))
         work(lambda job: Group.objects.create(name=job.pk), concurrency=4)

@@ -150,21 +150,21 @@ class Sheet:
         header = next((row for row in full if len(row.filled) > 1), full[0])
         above = [row for row in rows if row.line < header.line]
         below = [row for row in full if row.line > header.line and row.cells != header.cells]
-        verdict = judge(header.cells, [row.cells for row in below], self._options.expected)
-        if above and not _is_title(above, header, below, verdict):
+        kind = judge(header.cells, [row.cells for row in below], self._options.expected)
+        if above and not _is_title(above, header, below, kind):
             raise QueueError(
                 f"Line {above[0].line} ({above[0]}) has fewer values than line {header.line} "
                 f"({header}), so either may be the header. Pass --header {header.line} to skip a "
                 f"title, --header {above[0].line} with --columns to name all {width} columns, or "
                 "--separator none if there is only one column."
             )
-        if verdict is HeaderKind.DATA:
+        if kind is HeaderKind.DATA:
             raise QueueError(
                 f"Line {header.line} ({header}) may be data rather than a header. Pass --header "
                 f"{header.line} if it names the columns. Otherwise name them with --columns."
             )
         self.notes += [f"Skipped line {row.line}, above the header: {row}." for row in above]
-        if verdict is HeaderKind.PLAUSIBLE:
+        if kind is HeaderKind.PLAUSIBLE:
             self.notes.append(
                 f"Line {header.line} is read as the header: {header}. For a file without a header, "
                 "pass --columns."
@@ -239,7 +239,7 @@ class Sheet:
         )
 
 
-def _is_title(above: Sequence[Row], header: Row, below: Sequence[Row], verdict: HeaderKind) -> bool:
+def _is_title(above: Sequence[Row], header: Row, below: Sequence[Row], kind: HeaderKind) -> bool:
     """Return whether the rows above a presumed header are clearly not part of the table."""
     if not below:
         return False
@@ -247,11 +247,11 @@ def _is_title(above: Sequence[Row], header: Row, below: Sequence[Row], verdict: 
     if all(len(row.filled) == 1 for row in above):
         # A single word may instead name the only column, which has commas in its values.
         title = above[0].filled[0]
-        is_phrase = verdict is HeaderKind.PLAUSIBLE and (is_typed(title) or len(title.split()) > 2)
+        is_phrase = kind is HeaderKind.PLAUSIBLE and (is_typed(title) or len(title.split()) > 2)
         is_name = title.isidentifier() or is_common(title)
-        is_clear = (verdict is HeaderKind.HEADER or is_phrase) and not is_name
+        is_clear = (kind is HeaderKind.HEADER or is_phrase) and not is_name
         return is_set_apart or is_clear or is_rarely_a_value(header.filled[0])
-    if verdict is not HeaderKind.HEADER:
+    if kind is not HeaderKind.HEADER:
         return False
     # Several plain words may be a header that lacks a column.
     return is_set_apart or all(

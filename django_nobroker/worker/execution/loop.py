@@ -49,7 +49,7 @@ def run_function(call: Callable[[], Any]) -> Any:
 
 
 def run_coroutine(claimed: ClaimedJob, call: Callable[[], Awaitable[Any]]) -> Any:
-    """Await `call()` in a task that `held` can cancel; return its value or raise its error."""
+    """Await `call()` in a task that `claimed` can cancel; return its value or raise its error."""
     if has_gevent():
         claimed.fault = Fault.PERMANENT
         raise QueueError(

@@ -1,4 +1,4 @@
-"""A call that gets no answer ends, and takes nobody else's connection with it."""
+"""An unanswered query times out without affecting other connections."""
 
 import socket
 import threading

@@ -1,4 +1,4 @@
-"""Waiting that ends early when it is called for, also from a signal handler."""
+"""Waits that can be ended early, even from a signal handler."""
 
 import signal
 import threading

@@ -1,4 +1,4 @@
-"""A part of the worker that stands still ends it; one that waits does not."""
+"""A stalled thread stops the worker, but an idle one does not."""
 
 import threading
 from unittest import mock, skipUnless
@@ -19,7 +19,7 @@ from tests.work import DEADLINE, Background, Quiet, eventually, states, worker
 
 
 @tag("any-database")
-class StandstillTests(Quiet, TransactionTestCase):
+class WatchdogTests(Quiet, TransactionTestCase):
     def setUp(self):
         super().setUp()
         self.hangs = threading.Event()

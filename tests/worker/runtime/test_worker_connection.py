@@ -1,4 +1,4 @@
-"""A part's own connection: repeats what lost a race, drops what is broken, and says so once."""
+"""A worker's connection retries conflicts, reconnects, and logs each outage once."""
 
 from unittest import mock
 
@@ -39,7 +39,7 @@ class Failing:
         return "done"
 
 
-class LinkTests(Quiet, TransactionTestCase):
+class WorkerConnectionTests(Quiet, TransactionTestCase):
     def setUp(self):
         super().setUp()
         self.db = WorkerConnection("default")
