@@ -138,7 +138,8 @@ class NobrokerBackend(BaseTaskBackend):
         known, options = getattr(task, "resolved", ((), None))
         if options is None or any(map(is_not, basis, known)):
             options = self._resolve(task)
-            # Whether it expires before `run_after` depends on the time.
+            # Don't cache with `run_after`: its check against the expiry depends on the current
+            # time.
             if isinstance(task, JobTask) and task.run_after is None:
                 object.__setattr__(task, "resolved", (basis, options))
         if policy.typed:

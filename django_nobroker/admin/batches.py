@@ -46,7 +46,7 @@ class BatchAction:
     label: Any
     question: Any
     explanation: Any
-    # It is offered if a member has one of these states.
+    # The action is offered if a member has one of these states.
     for_members: Sequence[str]
     # The batch's own page also offers it if a dependant has one of these states.
     for_dependants: Sequence[str] = ()

@@ -49,7 +49,7 @@ class Step(PinnedModel):
     value = RawTextField(null=True, blank=True)
     # The fence of the lease that last saved this row.
     fence = models.BigIntegerField(default=0)
-    # For a message: the number of waits that have timed out.
+    # The rows that a loop has processed. For a message, the number of waits that have timed out.
     rows_done = models.BigIntegerField(default=0)
     # 0 while a loop does not know its length.
     rows_total = models.BigIntegerField(default=0)

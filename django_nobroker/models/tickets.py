@@ -205,7 +205,7 @@ class KeyControl(PinnedModel):
     """The count of a limit or rate, and whether it is paused. Kept for a day after its last job."""
 
     gate = KeyField(max_length=GATE_LENGTH, primary_key=True)
-    # Those of the newest job that a round has seen.
+    # The count and period of the newest job that a round has seen.
     count = models.IntegerField(null=True, blank=True)
     period = models.FloatField(null=True, blank=True)
     newest_job = models.BigIntegerField(default=0)

@@ -91,7 +91,7 @@ def _gates(job: Job) -> Iterator[Fact]:
     tickets: dict[str, Ticket] = {}
     for ticket in sorted(gates.tickets_of(job), key=lambda one: one.state == Ticket.State.PASSED):
         if ticket.is_slot:
-            # But all of a list: "limit", "limit_2".
+            # Show every limit or rate of a list, as "limit", "limit_2" and so on.
             number = 1 + sum(one.kind == ticket.kind for one in tickets.values())
             tickets[f"{ticket.kind}_{number}" if number > 1 else ticket.kind] = ticket
         elif ticket.kind == Ticket.Kind.LIMIT:

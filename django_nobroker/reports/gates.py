@@ -142,7 +142,8 @@ def _add_capacities(alias: str, gates: dict[str, Gate]) -> None:
         gate.capacity = 1 if gate.prefix in KEYED and not gate.has_slots else None
     if not (names := [name for name, gate in gates.items() if gate.has_slots]):
         return
-    # The key's row has the count of a job that has ended; tickets, of one that no round has seen.
+    # Read both: the key's row keeps the count after its jobs have ended, and tickets have the count
+    # of jobs that no round has seen yet.
     tickets = Ticket.objects.using(alias).filter(gate__in=names, job__isnull=False)
     counts = list(tickets.values_list("gate", "slots", "period").annotate(Max("job")))
     keys: Any = KeyControl.objects.using(alias).filter(pk__in=names).annotate(now=Now())

@@ -19,7 +19,7 @@ from django.db.models import Model
 from ..exceptions import QueueError
 from ..interrupts import interruptible
 
-# Stands where the cursor of a queryset has its model.
+# Takes the place of the model label in the cursor of an iterable.
 LABEL = "items"
 # Items read at once while skipping to the cursor.
 SKIP = 1000

@@ -206,7 +206,7 @@ class JobTask(_Task[P, R]):
             job_id=self.job_id,
             subject=self.subject,
         )
-        # Without a row it would seem to have none.
+        # The job has no row, so `dependencies()` would wrongly return nothing.
         job.dependencies = self._refuse_dependencies
         return cast("Job", job)
 

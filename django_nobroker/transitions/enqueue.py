@@ -246,8 +246,9 @@ def _insert_and_load_times(
     new: sql.NewJobs,
     texts: list[str],
 ) -> list[Job]:
-    # A transaction keeps workers from deleting the jobs before they are read. None is nested in the
-    # caller's, which an error would mark for rollback. None for a key, which a snapshot could hide.
+    # A transaction keeps workers from deleting the jobs before they are read. Don't open one inside
+    # the caller's, which an error would mark for rollback, or for a `job_id`, whose existing job a
+    # snapshot could hide.
     is_own = not connection.in_atomic_block and options.job_id is None
     with transaction.atomic(using=connection.alias) if is_own else nullcontext():
         jobs = insert(connection, options, new, texts)

@@ -26,7 +26,8 @@ RETRY_AFTER = 5.0
 ATTEND_EVERY = 2.0
 # Seconds between two checks for paused keys while claimed jobs wait for a runner.
 WATCH_EVERY = 0.02
-# Rounds are told of the start of a job that runs for longer than this. Otherwise its end will do.
+# The start of a job that runs for longer than this is reported to the next round. For a shorter
+# job, its end is accurate enough.
 LONG_RUN = 0.05
 # Seconds for which a Snooze pauses its keys in this worker. By then it is in the database.
 UNTIL_WRITTEN = 1.0

@@ -136,7 +136,7 @@ class ClaimedJob:
     aborted_at: float = 0.0
     _interruption: Interruption | None = None
     _is_past_soft_limit: bool = False
-    # When the coroutine may be cancelled: never again once an abort has done so.
+    # The earliest time at which the coroutine may be cancelled. An abort cancels it only once.
     _cancel_from: float = -math.inf
     # Where the handler runs, for whoever has to abort it.
     thread: int | None = None
@@ -409,7 +409,7 @@ class ClaimedJobs:
             return []
         else:
             now = monotonic()
-            # Longer each time, unless the last time is long ago.
+            # Double the back-off, or start over if the last one ended long ago.
             is_first = now - self._backs_off_until > 2 * LONGEST_BACKOFF
             self._backoff = FIRST_BACKOFF if is_first else min(2 * self._backoff, LONGEST_BACKOFF)
             self._backs_off_until = now + self._backoff
@@ -505,7 +505,7 @@ class ClaimedJobs:
     def longest_wait(self) -> float:
         """Return for how many seconds the oldest unstarted job has waited here."""
         with self._lock:
-            # They start in the order in which they came.
+            # Jobs start in the order in which they were claimed.
             for claimed in self._jobs.values():
                 if claimed.phase is Phase.WAITING:
                     return claimed.elapsed

@@ -114,7 +114,7 @@ class Claimer:
         """Return the seconds until the next poll: the poll interval, or until a job is due."""
         next_due = self._context.lanes.next_due()
         interval = min(self._interval, self._context.admitter.seconds_to_next())
-        # Soon after there was work there may be more, without a notification of it.
+        # Back off gradually: more jobs often follow soon, and may come without a notification.
         self._interval = min(2 * self._interval, self._longest_interval())
         return interval if next_due is None else min(interval, next_due)
 
@@ -379,7 +379,7 @@ class StopConditions:
         if timeout is None or now - self._busy_at < timeout:
             return None
         claimer = self._claimer
-        # Leases before and after: a job may be reaped, or leased, between two queries.
+        # Check the leases twice, because a job may be reaped or leased between two queries.
         if claimer.has_leased() or claimer.has_due_or_retry() or claimer.has_leased():
             self._busy_at = now
             return None

@@ -81,8 +81,8 @@ CROWDED_PAUSE = (1.0, 5.0)
 # within UNKNOWN_PAUSE seconds before jitter.
 UNKNOWN_PART = 0.25
 UNKNOWN_PAUSE = (2.0, 60.0)
-# How often a job may be interrupted by the end of a worker before that counts as a failed attempt:
-# a long job outlives some deploys, and one that hangs does not come back for ever.
+# How often a shutdown may interrupt a job before that counts as a failed attempt. A long job
+# survives several deploys, but one that hangs is not retried forever.
 INTERRUPTIONS = 9
 
 
@@ -194,7 +194,8 @@ class Completer:
         ]
         before: dict[int, int] = {}
         if interrupted:
-            # Without an answer each counts as interrupted for the first time, which does no harm.
+            # If the query fails, each job counts as interrupted for the first time, which is
+            # harmless.
             with contextlib.suppress(Unreachable):
                 before = db.run(lambda: settle.interruptions(self._alias, interrupted))
         self._write([self._decide(ended, before) for ended in group], db)
@@ -474,7 +475,7 @@ def _refused(one: Completion, failure: Failure) -> settle.Outcome:
     """Return what becomes of a job whose outcome the database refuses: a failed attempt."""
     claimed = one.claimed
     if one.outcome.move is moves.ACK and claimed.result is not None:
-        # It would return the same result again.
+        # Don't retry: the handler would return the same result, which the database refuses.
         return settle.rejected(claimed.job, failure)
     return settle.nacked(
         claimed.job, failure, wait_after(claimed.options.backoff, claimed.job.attempts)

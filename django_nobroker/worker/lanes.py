@@ -25,14 +25,14 @@ from .peers import Peers
 # How many lanes are remembered.
 MAX_LANES = 1000
 
-# Seconds within which a reading is cheap. It is then repeated after every wait of the worker, so
-# that a job of a higher rank that came meanwhile is leased first.
+# A scan of the lanes that takes fewer seconds than this is repeated after every wait, so that a new
+# job with a higher priority is leased first.
 CHEAP = 0.01
-# A reading is good enough for this many times the seconds that it took, up to a limit.
+# A scan is cached for FRESH times its duration, and at most for MAX_FRESH seconds.
 FRESH = 20.0
 MAX_FRESH = 1.0
-# If the last 3 full readings were slow, the next one comes after 50 times the seconds that they
-# took. In between only the lanes seen last are read, unless these are more than 20.
+# If the last 3 full scans were slow, wait 50 times their duration before the next one. In between,
+# poll only the lanes seen last, unless there are more than 20.
 READINGS = 3
 SLOW_SCAN_FACTOR = 50.0
 MAX_SCAN_PAUSE = 2.0
@@ -87,7 +87,7 @@ class Watermarks:
         self._marks.pop(lane, None)
         self._marks[lane] = mark
         if len(self._marks) > MAX_LANES:
-            # The least recently used.
+            # Evict the least recently used lane.
             del self._marks[next(iter(self._marks))]
 
 
@@ -109,12 +109,12 @@ class LaneCache:
         self._fresh_until = 0.0
         self._took = 0.0
         self._costs: deque[float] = deque(maxlen=READINGS)
-        # Until when all lanes are not read again: that is slow.
+        # The earliest time for the next full scan, if those are slow.
         self._next_full_scan = 0.0
         self._known: dict[Lane, None] = {}
-        # How often the reading was declared out of date, also while one was under way.
+        # Counts invalidations, so that one that happens during a scan is not lost.
         self._expired = 0
-        # When to ask again if the last answer may lack a lane; None: it was a full reading.
+        # When to scan again after a partial scan; None after a full one.
         self.again_at: float | None = None
 
     def renew(self) -> list[Lane] | None:
@@ -139,7 +139,7 @@ class LaneCache:
         now = self._clock()
         self._took = now - began
         self._remember(found)
-        # A slow one may be due to a busy machine: the quickest of the last 3 counts.
+        # Use the fastest of the last 3 scans, because a single one may be slow on a busy machine.
         self._costs.append(self._took)
         cost = min(self._costs) if len(self._costs) == READINGS else 0.0
         is_slow = cost >= CHEAP and self._known and len(found) <= KNOWN

@@ -43,8 +43,8 @@ RENEW_BELOW = 2 / 3
 # least once a second.
 TICKS_PER_TIMEOUT = 4
 LONGEST_TICK = 1.0
-# Seconds for which it tries to sign off, less than the watcher waits for it, and the pause
-# between two tries.
+# Seconds spent trying to remove the worker's row, and between two tries. The first must be less
+# than the time for which the watcher waits for this thread.
 SIGN_OFF_FOR = 4.0
 SIGN_OFF_PAUSE = 0.2
 
@@ -423,7 +423,7 @@ class CancelExpired(MaintenanceTask):
         while self._lanes and monotonic() < until:
             lane = self._lanes.pop()
             if self.db.run(partial(expiry.sweep, self.context.alias, lane)):
-                # More may have moved up to its head.
+                # Sweep this lane again, because more expired jobs may follow.
                 self._lanes.insert(0, lane)
 
     def _read_lanes(self) -> list[sql.Lane]:
@@ -608,8 +608,8 @@ class RunSchedules(MaintenanceTask):
         # Schedules that this process cannot read, with their revisions: they are tried again once
         # they are changed. Another process may read them.
         self.refused: dict[str, int] = {}
-        # What was logged of each, to log it once: the revision changes with each slot that another
-        # worker takes.
+        # The last error logged for each schedule. The revision cannot prevent repeats, because it
+        # changes whenever another worker takes a slot.
         self._problems: dict[str, str] = {}
 
     def run(self) -> None:

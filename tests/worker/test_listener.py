@@ -26,8 +26,8 @@ class RecordingListener:
 
     def __init__(self, make, test):
         self.wakes = 0
-        self.ears = make(self.woken)
-        self.thread = threading.Thread(target=self.ears.run)
+        self.listener = make(self.woken)
+        self.thread = threading.Thread(target=self.listener.run)
         self.thread.start()
         test.addCleanup(self.end)
 
@@ -36,7 +36,7 @@ class RecordingListener:
         self.told = list(told)
 
     def end(self):
-        self.ears.stop()
+        self.listener.stop()
         self.thread.join(DEADLINE)
 
 

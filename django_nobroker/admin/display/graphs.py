@@ -85,7 +85,7 @@ def drawing(pages: BaseAdmin, graph: Graph) -> dict[str, Any] | None:
         between = rows[places[first][1] + 1 : places[second][1]]
         lane = None
         if between:
-            # Past the rows in between, on their right.
+            # Route the edge to the right of the rows in between.
             columns = max(map(len, between))
             lane = columns * (WIDTH + GAP) - GAP + 4 + 4 * (detours[columns] % 3)
             detours[columns] += 1

@@ -24,7 +24,7 @@ MISSING = re.compile(r"[^\w#%]*|n/?a|nan|none|null|unknown", re.IGNORECASE)
 PREFIX = re.compile(r"[a-z]+[_:-]", re.IGNORECASE)
 PLACEHOLDER = re.compile(r"[a-z]|(col|column|field)[ _]?\d+", re.IGNORECASE)
 NUMBERED = re.compile(r"\D+\d?")
-# Of a country, state, currency or airport.
+# The code of a country, state, currency or airport.
 CODE = re.compile(r"[A-Z]{2,3}")
 # Fewer values than this may share a pattern by chance.
 MIN_VALUES = 3

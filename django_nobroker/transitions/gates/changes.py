@@ -28,7 +28,7 @@ COLUMNS = (
 MAX_MEMBERS = 1000
 # When to return to a job that another transaction has locked.
 RETRY_AFTER = timedelta(seconds=0.05)
-# Seconds that the database may have taken to tell its time.
+# Seconds allowed for the round trip that reads the database's clock.
 CLOCK_MARGIN = 0.05
 _AVAILABLE_AT = Job._meta.get_field("available_at")
 

@@ -72,7 +72,7 @@ class Gatekeeper:
         self._has_orphans = True
         self._line_cursor = 0
         self._forget_at = -math.inf
-        # Not at once: workers that start together must have had time to register.
+        # Delay the first check, so that workers that start together have time to register.
         self._attendance_at = monotonic() + attendance.UNCLAIMED_FOR / 2
 
     def note_started(self, job: Job, seconds: float = 0.0) -> None:

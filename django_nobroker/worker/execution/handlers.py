@@ -217,7 +217,8 @@ class TaskHandler(Handler):
         targets = forwarding.targets(task)
         self.forwarders = {alias: Forwarder(task, path, other) for alias, other in targets.items()}
         self._is_misfit_logged = False
-        # The deadline of the last claim whose starts nobody logs. Asking for each job is slow.
+        # The deadline of the last claim for which logging of starts was off. This saves a check per
+        # job.
         self._unlogged = 0.0
 
     def bind(self, claimed: ClaimedJob) -> Callable[[], Any]:

@@ -100,7 +100,7 @@ class Timeouts:
             seconds = claimed.elapsed
             error = JobTimeout(f"{claimed.job} exceeded its time limit after {seconds:.1f} s.")
             if claimed.task is None:
-                # That of a coroutine comes with its CancelledError.
+                # Show where the thread was. A coroutine's traceback comes with its CancelledError.
                 error.__traceback__ = stack_of(claimed.thread)
             claimed.abort(error)
         elif claimed.handler.limits.soft is not None:

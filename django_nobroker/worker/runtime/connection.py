@@ -43,14 +43,14 @@ STATEMENT_ERRORS = (IntegrityError, DataError, NotSupportedError)
 # On SQLite only one connection can write. The threads of a worker wait for this lock, which is
 # quicker than SQLite's own waiting by sleeps.
 _write_lock = threading.Lock()
-# The id of the thread that has it. In a set, since each item can be removed only once: the thread
-# itself and the one that finds it hanging may both release the lock.
+# The id of the thread that holds the lock. Both that thread and one that finds it hanging may
+# release the lock, and only one of them can remove the id from a set.
 _writers: set[int] = set()
 _last_break = -math.inf
 _thread = threading.local()
 
-# Seconds that an answer may take. Doubled with each cut up to the longest, so that a slow server is
-# not cut for ever, and back to the first when there was no cut for a while.
+# The query timeout in seconds. It doubles after each timeout, up to a maximum, so that a slow
+# server can still answer. It is reset after a period without timeouts.
 FIRST_TIMEOUT = 8.0
 LONGEST_TIMEOUT = 60.0
 FORGET_AFTER = 600.0
@@ -255,13 +255,13 @@ def discard(alias: str) -> None:
     """Drop this thread's connection whatever state it is in; the next use opens a new one."""
     connection: Any = connections[alias]
     if connection.connection is not None:
-        # Close the driver's first, or a pool would lend the session again.
+        # Close the driver's connection first, or a pool would reuse the session.
         with suppress(Exception):
             connection.connection.close()
     try:
         connection.close()
     except Exception:
-        # Broken beyond closing.
+        # The connection is too broken to be closed.
         connection.connection = None
     del connections[alias]
     if hasattr(_thread, "is_own"):
@@ -302,7 +302,7 @@ class QueryTimeout:
                 raise OperationalError(f"no response for {wait.seconds:g} s") from error
             raise
         finally:
-            # Keeps the connection open, and its descriptor its own, while it is being cut.
+            # Keeps the connection open while it is being cut, so that its descriptor is not reused.
             with _watch.lock:
                 _watch.waits.discard(wait)
 
