@@ -113,7 +113,7 @@ class RecordTests(WorkflowMixin, TestCase):
             migration.record_batches(apps, mock.Mock(connection=connection))
         self.assertEqual(Batch(batch.id).created_at, rows(self.report).get().created_at)
 
-    async def test_async_methods(self):
+    async def test_async_methods_find_cancel_and_retry_a_batch(self):
         batch = Batch(subject="upload:1")
         await self.queue.aenqueue_many("ab", batch=batch)
         self.assertEqual(await Batch.aabout("upload:1"), [batch])

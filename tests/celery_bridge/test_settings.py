@@ -28,11 +28,11 @@ class CheckTests(BridgeMixin, SimpleTestCase):
         self.assertEqual(message.id, f"nobroker.{code}")
         self.assertIn(text, message.msg)
 
-    def test_supported_settings(self):
+    def test_supported_settings_pass_the_checks(self):
         self.configure(task_acks_late=True, task_time_limit=5, worker_pool="threads")
         self.assertEqual(run_checks(databases=[]), [])
 
-    def test_unsupported_settings(self):
+    def test_unsupported_settings_are_reported(self):
         for config, code, text in [
             ({"broker_url": "memory://"}, "W080", "nobroker://"),
             ({"task_protocol": 1}, "E082", "task_protocol"),
@@ -61,20 +61,20 @@ class CheckTests(BridgeMixin, SimpleTestCase):
                 self.configure(**config)
                 self.assertReported(code, text)
 
-    def test_early_acknowledgement(self):
+    def test_early_acknowledgement_is_reported(self):
         with self.settings(CELERY_TASK_ACKS_LATE=False):
             self.assertReported("W081", "task_acks_late")
 
-    def test_invalid_app(self):
+    def test_invalid_app_is_reported(self):
         for path in (None, 5, "os.path", "missing.app"):
             with self.subTest(path), self.settings(NOBROKER={"CELERY_APP": path}):
                 self.assertReported("E080", "CELERY_APP")
 
-    def test_version(self):
+    def test_unsupported_version_is_reported(self):
         with mock.patch.multiple("celery", VERSION=(6, 0, 0), __version__="6.0.0"):
             self.assertReported("E081", "6.0.0")
 
-    def test_signal_that_is_not_sent(self):
+    def test_receiver_of_an_unsupported_signal_is_reported(self):
         receiver = signals.heartbeat_sent.connect(lambda **kwargs: None)
         self.addCleanup(signals.heartbeat_sent.disconnect, receiver)
         self.assertReported("W083", "heartbeat_sent")
@@ -135,7 +135,7 @@ class BeatTests(BridgeMixin, TestCase):
             self.run_slot()
         self.assertEqual(calls, [1])
 
-    def test_crontab(self):
+    def test_crontab_becomes_a_cron_expression_with_its_time_zone(self):
         entry = {"task": "echo", "schedule": crontab("*/20", "7", day_of_week="sun,fri")}
         self.configure(beat_schedule={"report": entry}, timezone="Asia/Tokyo")
         found = beat.periodic()[0]["report"]

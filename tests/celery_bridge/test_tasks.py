@@ -40,14 +40,14 @@ def states():
 
 
 class PublishTests(BridgeMixin, JobAssertions, TestCase):
-    def test_rollback(self):
+    def test_rolled_back_task_is_not_published(self):
         with transaction.atomic():
             self.task("echo").delay(1)
             self.assertEnqueued(self.task("echo"), args=[1], count=1)
             transaction.set_rollback(True)
         self.assertNothingEnqueued()
 
-    def test_options(self):
+    def test_queue_priority_and_eta_are_stored_on_the_job(self):
         eta = datetime(2100, 1, 1, tzinfo=UTC)
         result = self.task("echo").apply_async([1], queue="mail", priority=7, eta=eta)
         self.assertEqual(
@@ -55,7 +55,7 @@ class PublishTests(BridgeMixin, JobAssertions, TestCase):
             ("echo", "mail", 7, eta, f"celery:{result.id}"),
         )
 
-    def test_exchanges(self):
+    def test_exchanges_route_to_their_bound_queues(self):
         feeds = CeleryQueue("feeds", Exchange("news", "topic"), "feed.#")
         self.configure(task_queues=[CeleryQueue("celery"), feeds, Broadcast("everyone")])
         send = self.task("echo").apply_async
@@ -102,13 +102,13 @@ class PublishTests(BridgeMixin, JobAssertions, TestCase):
         run_due()
         self.assertEqual((calls, states().count("ready")), (["limited"], 2))
 
-    def test_invalid_options(self):
+    def test_invalid_options_raise(self):
         for options in ({"queue": "a b"}, {"priority": 255}, {"time_limit": "soon"}):
             with self.subTest(options), self.assertRaises(ValueError):
                 self.task("echo").apply_async([1], **options)
         self.assertNothingEnqueued()
 
-    def test_protocol_1(self):
+    def test_protocol_1_is_refused(self):
         self.configure(task_protocol=1)
         with self.assertRaisesMessage(NotImplementedError, "task_protocol 2"):
             self.task("echo").delay(1)
@@ -143,7 +143,7 @@ class PublishTests(BridgeMixin, JobAssertions, TestCase):
         app_with_tasks()
         self.assertEqual(get_script_prefix(), "/shop/")
 
-    def test_rate_limit(self):
+    def test_rate_limit_applies_to_calls_by_task_and_by_name(self):
         self.task("limited").delay()
         self.app.send_task("limited")
         run_due()
@@ -200,7 +200,7 @@ class TransactionTests(BridgeMixin, TransactionTestCase):
 
 
 class RunTests(BridgeMixin, TestCase):
-    def test_arguments_survive(self):
+    def test_arguments_survive_serialization_and_compression(self):
         self.configure(accept_content=["json", "pickle"])
         values = [uuid4(), Decimal("1.10"), datetime.now(UTC), b"\xff", "\0é", math.inf, 10**30]
         for options in ({}, {"serializer": "pickle"}, {"compression": "zlib"}):
@@ -215,7 +215,7 @@ class RunTests(BridgeMixin, TestCase):
         self.assertEqual((calls, states()), ([0, 1, 2], ["done", "done", "dead"]))
         self.assertIsInstance(result.result, KeyError)
 
-    def test_without_djangos_task_framework(self):
+    def test_tasks_run_without_djangos_task_framework(self):
         self.task("echo").delay(1)
         with mock.patch("django_nobroker.tasks.SUPPORTED", False):
             run_due()
@@ -248,7 +248,7 @@ class RunTests(BridgeMixin, TestCase):
         run_due()
         self.assertIn("acks_late is False", Job.objects.dead().get().last_error)
 
-    def test_expires(self):
+    def test_expired_task_is_revoked(self):
         past = datetime.now(UTC) - timedelta(hours=1)
         with self.assertLogs("celery.app.base"):
             result = self.task("echo").apply_async([1], expires=past)
@@ -316,7 +316,7 @@ class RunTests(BridgeMixin, TestCase):
         self.assertEqual((calls, states(), result.state), ([], ["dead"], "FAILURE"))
         self.assertIn("accept_content", Job.objects.get().last_error)
 
-    def test_broken_messages(self):
+    def test_invalid_message_is_a_dead_letter(self):
         self.task("echo").delay(1)
         good = Job.objects.get().payload
         for payload in (None, [], {}, {**good, "args": "x"}, {**good, "celery": {}}):
@@ -386,7 +386,7 @@ class AdminTests(BridgeMixin, TestCase):
 
 
 class ControlTests(BridgeMixin, TestCase):
-    def test_revoke(self):
+    def test_revoke_cancels_a_waiting_job(self):
         result = self.task("echo").delay(1)
         with self.captureOnCommitCallbacks(execute=True):
             result.revoke()
@@ -510,7 +510,7 @@ class ChordTests(BridgeMixin, TestCase):
         Job.objects.filter(queue=queue).update(state="ready", finished_at=None)
         run_due(queue)
 
-    def test_parts_run_twice(self):
+    def test_callback_runs_once_if_parts_run_twice(self):
         echo = self.task("echo")
         result = chord([echo.s(name).set(queue=name) for name in "ab"])(echo.s())
         self.run_twice("a")
@@ -520,7 +520,7 @@ class ChordTests(BridgeMixin, TestCase):
         self.assertEqual(calls, ["a", "a", "b", "b", ["a", "b"]])
         self.assertEqual(result.result, ["a", "b"])
 
-    def test_router_that_reads_arguments(self):
+    def test_chord_works_with_a_router_that_reads_arguments(self):
         def route(name, args, kwargs, options, **extra):
             return {"queue": kwargs["value"]} if name == "echo" else None
 

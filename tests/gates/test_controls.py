@@ -42,16 +42,16 @@ class SnoozeTests(Quiet, GatesMixin, TestCase):
         elapse(HOUR + 1)
         self.assertCountEqual(self.run_jobs(None), ["429", "rated", "limited"])
 
-    def test_true_pauses_only_rates(self):
+    def test_snooze_with_pause_true_pauses_only_rates(self):
         self.queue.enqueue_many(["429", "both"], **ERP)
         self.queue.enqueue("limited", limit=ERP["limit"])
         self.assertEqual(self.run_jobs(Snooze(HOUR, pause=True)), ["429", "limited"])
 
-    def test_zero_runs_the_job_again_behind_those_that_wait(self):
+    def test_snooze_of_zero_puts_the_job_behind_other_waiters(self):
         self.queue.enqueue_many(["429", "next"], limit=Limit(1, key="erp"))
         self.assertEqual(self.run_jobs(Snooze(0, pause="erp")), ["429", "next", "429"])
 
-    def test_key_that_the_job_does_not_have_fails_the_attempt(self):
+    def test_pausing_an_unknown_key_fails_the_attempt(self):
         for pause, gates in (("crm", ERP), (True, {"limit": Limit(1)}), ("erp", {})):
             with self.subTest(pause):
                 job = self.queue.enqueue("429", max_attempts=1, **gates)
@@ -100,7 +100,7 @@ class CommandTests(GatesMixin, TestCase):
         elapse(61)
         self.lease("a", "b")
 
-    def test_set_outlasts_newer_jobs_until_it_is_reset(self):
+    def test_operators_count_overrides_newer_jobs_until_it_is_reset(self):
         admit()
         command("keys", "--set", "limit:erp", 1)
         self.queue.enqueue("f", limit=Limit(3, key="erp"))

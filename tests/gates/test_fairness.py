@@ -170,7 +170,7 @@ class PausedQueueTests(GatesMixin, TestCase):
         Gatekeeper("default").catch_up(HOUR)
         self.assertEqual(Job.objects.due().count(), 2)
 
-    def test_queue_that_nobody_serves_gives_up_shared_slots_until_it_is_leased_from(self):
+    def test_unserved_queue_gives_up_shared_slots_until_its_next_lease(self):
         elapse(60)
         attendance.set_aside_unserved("default")
         admit()
@@ -228,7 +228,7 @@ class UpgradeTests(DrainMixin, TestCase):
         tickets = Ticket.objects.filter(job__isnull=False).order_by("pk")
         self.assertEqual([one.gate.partition(":")[0] for one in tickets], ["turn", "limit", "rate"])
 
-    def test_sweep_finds_a_line_that_no_round_was_asked_to_look_at(self):
+    def test_sweep_admits_waiters_that_no_event_reported(self):
         self.queue.enqueue("a", limit=Limit(1))
         Ticket.objects.update(check_at=None)
         Gatekeeper("default").step()

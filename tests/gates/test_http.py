@@ -7,7 +7,7 @@ from tests.api.base import APIMixin
 
 
 class HTTPTests(APIMixin, TestCase):
-    def test_the_limit_of_a_queue(self):
+    def test_queue_limit_applies_to_http_claims(self):
         self.configure(QUEUES={"images": {"GATES": {"limit": Limit(1, key="{shop}")}}})
         self.enqueue(payload={}, status=400)
         for pk in [self.enqueue(payload={"shop": 1}) for _ in range(2)]:

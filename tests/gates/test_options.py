@@ -33,7 +33,7 @@ class DefinitionTests(SimpleTestCase):
             [warning] = checks.check_handlers()
         self.assertIn("GATES setting", warning.msg)
 
-    def test_invalid_options(self):
+    def test_invalid_definitions_raise(self):
         for message, create in (
             ("count of a Limit", lambda: Limit(0)),
             ("count of a Limit", lambda: Limit(True)),
@@ -62,7 +62,7 @@ class DefinitionTests(SimpleTestCase):
             with self.subTest(message), self.assertRaisesMessage(QueueError, message):
                 create()
 
-    def test_invalid_setting(self):
+    def test_invalid_setting_is_reported(self):
         for gates in ({"limit": 2}, {"after": 1}, Limit(2)):
             with self.subTest(gates), self.settings(NOBROKER={"GATES": gates}):
                 self.assertIn("GATES", conf.problems()[0].message)
@@ -76,7 +76,7 @@ class EnqueueTests(GatesMixin, TestCase):
                 self.queue.enqueue_many([{"shop": 1}, {}], **options)
             self.assertEqual((Job.objects.count(), Ticket.objects.count()), before)
 
-    def test_invalid_options(self):
+    def test_invalid_options_are_refused(self):
         job = self.queue.enqueue(0)
         self.assert_refused("'shop' is missing", limit=Limit(1, key="{shop}"))
         self.assert_refused("cannot be formatted", ordered="{shop[id]}")
@@ -89,7 +89,7 @@ class EnqueueTests(GatesMixin, TestCase):
         with self.assertRaisesMessage(TypeError, "unexpected keyword argument 'limt'"):
             self.queue.enqueue(0, limt=Limit(1))
 
-    def test_unknown_parents(self):
+    def test_unknown_parents_are_refused(self):
         with suppress(KeyError), Batch() as batch:
             job = self.queue.enqueue(0, batch=batch)
             raise KeyError
@@ -101,7 +101,7 @@ class EnqueueTests(GatesMixin, TestCase):
         self.assert_refused("'after' accepts", after=[None])
         self.assert_refused("another database", after=Batch(using="other"))
 
-    def test_cycles_and_closed_batches(self):
+    def test_cycles_and_closed_batches_are_refused(self):
         with Batch() as batch:
             member = self.queue.enqueue(0, batch=batch)
             self.queue.enqueue(1, batch=batch, after=member)

@@ -43,7 +43,7 @@ class PageTests(GatesMixin, TestCase):
         for text in (shown, *outputs, *(each.content.decode() for each in pages)):
             self.assertNotRegex(text, BLOCKED_YEAR)
 
-    def test_limit(self):
+    def test_pages_show_the_holders_and_waiters_of_a_limit(self):
         holder, waiter = self.queue.enqueue_many("ab", limit=Limit(1, key="../<b>%s"))
         self.assert_shows(waiter, "Blocked", "Waiting for a worker to admit it.")
         admit()
@@ -58,7 +58,7 @@ class PageTests(GatesMixin, TestCase):
         transitions.cancel(rows(waiter))
         self.assert_shows(waiter, "Cancelled")
 
-    def test_rate_and_retry(self):
+    def test_page_explains_waits_for_a_rate_and_a_retry(self):
         failing, waiter = self.queue.enqueue_many("ab", rate=Rate(1, per=HOUR))
         self.queue.nack(*self.lease("a"), error=TimeoutError(), delay=HOUR)
         admit()
@@ -66,7 +66,7 @@ class PageTests(GatesMixin, TestCase):
         self.assert_shows(failing, "Attempt 1 of 21 failed.")
         self.assertContains(self.get("job_failing"), "TimeoutError")
 
-    def test_debounce(self):
+    def test_page_shows_the_survivor_of_a_debounce(self):
         old, new = self.queue.enqueue_many("aa", unique=Unique(debounce=HOUR))
         admit()
         self.assert_shows(old, "Merged into", str(new.id))
@@ -74,7 +74,7 @@ class PageTests(GatesMixin, TestCase):
         command("retry", new.id, "--yes")
         self.lease("a")
 
-    def test_batch(self):
+    def test_pages_show_the_progress_and_dead_members_of_a_batch(self):
         with Batch() as batch:
             self.queue.enqueue_many("ab", batch=batch, max_attempts=1)
             last = self.queue.enqueue("last", after=batch)
@@ -99,7 +99,7 @@ class PageTests(GatesMixin, TestCase):
         self.queue.enqueue("report", after=batch)
         self.assertContains(self.get("job_gate", slug), "Retry the dead jobs")
 
-    def test_bad_addresses_and_permissions(self):
+    def test_bad_addresses_and_missing_permissions_are_refused(self):
         for slug in ("xyz", "ff", Gate("limit:\0").slug):
             self.assertEqual(self.get("job_gate", slug).status_code, 404)
         User.objects.update(is_superuser=False)
@@ -118,14 +118,14 @@ class HealthTests(GatesMixin, TestCase):
         self.assertIn('state="blocked"} 1\n', metrics.text("default"))
         self.assertIn("\nnobroker_blocked_stuck{} 0", metrics.text("default"))
 
-    def test_behind_a_dead_job(self):
+    def test_dead_job_that_blocks_others_is_reported(self):
         self.fail_once("a")
         admit()
         self.assertEqual(health.check("default").blocking, [self.first.id])
         self.assertIn("\nnobroker_blocked_stuck{} 1", metrics.text("default"))
 
     @override_settings(NOBROKER={"WORKER_GRACE": 0})
-    def test_nobody_admits(self):
+    def test_queue_without_admission_rounds_is_reported(self):
         self.assertEqual(health.check("default").unadmitted, ["default"])
         admit()
         self.assertEqual(health.check("default").unadmitted, [])

@@ -51,7 +51,7 @@ class LimitTests(GatesMixin, TestCase):
         admit()
         self.assertEqual([*Job.objects.delayed()], [retrying])
 
-    def test_a_delay_of_millennia(self):
+    def test_job_delayed_by_millennia_stays_blocked(self):
         self.queue.enqueue(1, run_after=datetime(9999, 1, 1, tzinfo=UTC), limit=Limit(1))
         self.queue.enqueue(2, delay=timedelta(days=2_000_000), limit=Limit(1))
         self.lease()
@@ -91,7 +91,7 @@ class LimitTests(GatesMixin, TestCase):
         self.lease(1, 2)
 
     @mock.patch("django_nobroker.transitions.gates.admission.ROUND_SIZE", 4)
-    def test_more_slots_and_keys_than_fit_in_a_round(self):
+    def test_slots_and_keys_beyond_one_round_are_admitted(self):
         self.queue.enqueue_many([*range(6)] * 10, limit=Limit(8, key="{payload}"))
         admit()
         self.lease(*[*range(6)] * 8)
@@ -109,7 +109,7 @@ class LimitTests(GatesMixin, TestCase):
         self.assertEqual(Ticket.objects.count(), 1)
 
     @override_settings(NOBROKER={"QUEUES": {"default": {"GATES": {"limit": Limit(1)}}}})
-    def test_gates_of_the_queue(self):
+    def test_queue_gates_apply_unless_the_job_overrides_them(self):
         self.queue.enqueue("a")
         self.queue.enqueue("b", rate=Rate(5))
         self.queue.enqueue("c", limit=Limit(1, key="other"))
@@ -124,7 +124,7 @@ class LimitTests(GatesMixin, TestCase):
 
 
 class RateTests(GatesMixin, TestCase):
-    def test_the_window_slides(self):
+    def test_rate_uses_a_sliding_window(self):
         rate = Rate(2, per=timedelta(hours=1))
         self.queue.enqueue(0, rate=rate)
         self.finish(0)
@@ -142,7 +142,7 @@ class RateTests(GatesMixin, TestCase):
         self.finish(0, 1)
         self.lease()
 
-    def test_retries_count(self):
+    def test_retries_count_towards_the_rate(self):
         self.queue.enqueue("a", rate=Rate(2, per=HOUR))
         self.fail_once("a")
         self.assertTrue(self.fail_once("a").is_blocked)
@@ -151,7 +151,7 @@ class RateTests(GatesMixin, TestCase):
         self.finish("a")
 
     @override_settings(NOBROKER={"KEEP_DONE": 0})
-    def test_deleted_jobs_count(self):
+    def test_deleted_jobs_count_towards_the_rate(self):
         self.queue.enqueue_many("ab", rate=Rate(1, per=HOUR))
         self.finish("a")
         self.lease()
@@ -178,7 +178,7 @@ class OrderTests(GatesMixin, TestCase):
         admit()
         self.finish("b")
 
-    def test_with_a_shared_limit(self):
+    def test_ordered_keys_can_share_a_limit(self):
         self.queue.enqueue_many(["a1", "a2", "b1", "c1"], ordered="{payload[0]}", limit=Limit(2))
         self.finish("a1", "b1")
         self.finish("a2", "c1")

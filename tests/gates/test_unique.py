@@ -40,7 +40,7 @@ class UniqueTests(GatesMixin, TestCase):
             )
         self.lease("a", "b")
 
-    def test_until_finished(self):
+    def test_until_finished_merges_duplicates_into_a_running_job(self):
         unique = Unique("key", until="finished")
         self.queue.enqueue("a", unique=unique)
         [running] = self.lease("a")
@@ -130,7 +130,7 @@ class DebounceTests(GatesMixin, TestCase):
         self.finish(2)
         self.lease()
 
-    def test_at_most(self):
+    def test_at_most_caps_the_debounce(self):
         self.edit_every_40_minutes(Unique("key", debounce=HOUR, at_most=1.9 * HOUR))
         self.finish(2)
 
@@ -155,14 +155,14 @@ class DebounceTests(GatesMixin, TestCase):
         with self.assertNumQueries(5):
             self.assertEqual(first.survivor(), jobs[-1])
 
-    def test_run_now(self):
+    def test_run_now_ends_the_debounce(self):
         job = self.queue.enqueue("a", unique=Unique(debounce=HOUR))
         self.lease()
         transitions.edit(rows(job), run_now=True)
         self.finish("a")
 
     @mock.patch("django_nobroker.transitions.gates.admission.ROUND_SIZE", 4)
-    def test_more_duplicates_than_fit_in_a_round(self):
+    def test_duplicates_beyond_one_round_are_merged(self):
         jobs = self.queue.enqueue_many(range(15), unique=Unique("key", debounce=1))
         elapse(2)
         admit()

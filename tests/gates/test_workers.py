@@ -105,7 +105,7 @@ class TaskTests(Quiet, GatesMixin, TestCase):
             self.queue.nack(job)
         self.assertEqual(gates(), [f"limit:shop:{job.id}"])
 
-    def test_workflow(self):
+    def test_dependant_task_receives_the_results_of_its_parents(self):
         with Batch() as batch:
             tasks.sync.using(batch=batch).enqueue(1)
             parents = [tasks.double.enqueue(3), tasks.double.enqueue(3)]
@@ -119,7 +119,7 @@ class TaskTests(Quiet, GatesMixin, TestCase):
         self.assertEqual((result.return_value, blocked.status), ([6, 6, 1], "READY"))
 
     @override_settings(TASKS={"default": {"BACKEND": "django_nobroker.testing.ImmediateBackend"}})
-    def test_workflow_with_the_immediate_backend(self):
+    def test_immediate_backend_runs_a_workflow(self):
         self.test_workflow()
         self.assertFalse(Job.objects.exists())
 

@@ -21,7 +21,7 @@ class AfterTests(GatesMixin, TestCase):
         self.queue.ack(second)
         self.finish("c")
 
-    def test_parent_is_running_or_done_already(self):
+    def test_parent_may_be_running_or_done_already(self):
         self.queue.enqueue("a")
         [parent] = self.lease("a")
         self.queue.enqueue("b", after=parent)
@@ -33,7 +33,7 @@ class AfterTests(GatesMixin, TestCase):
         self.finish("c")
 
     @mock.patch("django_nobroker.transitions.gates.changes.MAX_MEMBERS", 3)
-    def test_more_dependants_than_fit_in_a_round(self):
+    def test_dependants_beyond_one_round_are_admitted(self):
         for forget in (False, True):
             parent = self.queue.enqueue("a")
             for number in range(15):
@@ -60,7 +60,7 @@ class AfterTests(GatesMixin, TestCase):
             for job in others:
                 self.assertEqual([each.result for each in job.dependencies()], [text])
 
-    def test_no_parents(self):
+    def test_empty_after_adds_no_gate(self):
         self.assertFalse(self.queue.enqueue("a", after=[]).gated)
 
     def test_delay_still_applies(self):
@@ -83,7 +83,7 @@ class AfterTests(GatesMixin, TestCase):
         for payload in "abc":
             self.finish(payload)
 
-    def test_a_discarded_parent_cancels(self):
+    def test_discarding_a_parent_cancels_its_dependants(self):
         for keep_done in (0, HOUR):
             with self.subTest(keep_done), self.settings(NOBROKER={"KEEP_DONE": keep_done}):
                 child = self.queue.enqueue("b", after=self.queue.enqueue("a", max_attempts=1))
@@ -131,7 +131,7 @@ class BatchTests(GatesMixin, TestCase):
         self.finish("success")
         self.assertEqual(Batch(batch.id).progress(), BatchProgress(total=2, done=2))
 
-    def test_empty(self):
+    def test_empty_batch_admits_its_dependants(self):
         self.batch([])
         self.finish("success", "ended")
 
@@ -151,7 +151,7 @@ class BatchTests(GatesMixin, TestCase):
             raise KeyError
         self.assertFalse(Job.objects.exists() or Ticket.objects.exists())
 
-    def test_several_batches_and_jobs(self):
+    def test_job_waits_for_several_batches_and_jobs(self):
         batches = [Batch(), Batch()]
         for number, batch in enumerate(batches):
             self.queue.enqueue(number, batch=batch)
@@ -162,7 +162,7 @@ class BatchTests(GatesMixin, TestCase):
         self.finish("last")
 
     @mock.patch("django_nobroker.transitions.gates.admission.ROUND_SIZE", 4)
-    def test_more_dependants_than_fit_in_a_round(self):
+    def test_dependants_beyond_one_round_are_admitted(self):
         batch = self.batch("a")
         self.queue.enqueue_many(range(10), after=batch)
         self.queue.enqueue("last", after_ended=batch)
@@ -173,7 +173,7 @@ class BatchTests(GatesMixin, TestCase):
         admit()
         self.finish("success", *range(10))
 
-    async def test_async(self):
+    async def test_async_enqueue_adds_members(self):
         batch = Batch()
         await self.queue.aenqueue_many("ab", batch=batch)
         await self.queue.aenqueue("last", after=batch)

@@ -36,24 +36,24 @@ class EachTestCase(Quiet, Tables, TestCase):
 
 
 class KeyTests(EachTestCase):
-    def test_integer_keys(self):
+    def test_loop_resumes_by_integer_key(self):
         job = self.run_job(looping(Row.objects.all()), max_attempts=1)
         self.assertEqual(counts(), [1] * 10)
         self.assertEqual((self.stats.leased, job.attempts), (5, 1))
 
-    def test_uuid_keys(self):
+    def test_loop_resumes_by_uuid_key(self):
         UUIDRow.objects.bulk_create(UUIDRow() for _ in range(30))
         self.run_job(looping(UUIDRow.objects.all()))
         self.assertEqual(counts(UUIDRow), [1] * 30)
 
-    def test_composite_keys(self):
+    def test_loop_resumes_by_composite_key(self):
         times = [timezone.now() + timedelta(microseconds=n) for n in range(4)]
         CompositeRow.objects.bulk_create(CompositeRow(shop=s, at=t) for s in "aBc" for t in times)
         self.run_job(looping(CompositeRow.objects.all()))
         self.run_job(looping(CompositeRow.objects.order_by("-pk")))
         self.assertEqual(counts(CompositeRow), [2] * 12)
 
-    def test_descending_keys(self):
+    def test_descending_order_is_kept(self):
         for queryset in (Row.objects.order_by("-id"), Row.objects.order_by("pk").reverse()):
             seen = []
             self.run_job(looping(queryset.values_list("id", flat=True), seen.append))
@@ -64,11 +64,11 @@ class KeyTests(EachTestCase):
         self.run_job(looping(Row.objects.values("count"), seen.append))
         self.assertEqual(seen, [{"count": 0}] * 10)
 
-    def test_locked_rows(self):
+    def test_queryset_may_lock_its_rows(self):
         self.run_job(looping(Row.objects.select_for_update()))
         self.assertEqual(counts(), [1] * 10)
 
-    def test_no_rows(self):
+    def test_empty_queryset_finishes_the_loop(self):
         self.run_job(looping(Row.objects.none()))
         self.assertIsNotNone(Step.objects.get().finished_at)
 
@@ -89,7 +89,7 @@ class RelationTests(EachTestCase):
         self.run_job(looping(queryset, rows.append))
         return rows
 
-    def test_inherited_key(self):
+    def test_inherited_key_works_in_both_directions(self):
         rows = [ChildRow.objects.create(id=number, count=-number) for number in range(11, 18)]
         self.assertEqual(self.seen(ChildRow.objects.all()), rows)
         for ordering in ("-pk", "-id", "-row_ptr", F("pk").desc()):
@@ -165,7 +165,7 @@ class LeavingTests(EachTestCase):
         self.assertEqual(counts(), [1] * 5 + [0] * 5)
         self.assertEqual(Step.objects.get().rows_done, 5)
 
-    def test_return_commits(self):
+    def test_return_commits_the_current_chunk(self):
         def handler(job):
             with job.each(Row.objects.all(), 3) as rows:
                 for row in rows:
@@ -217,7 +217,7 @@ class LeavingTests(EachTestCase):
             looping(Row.objects.all())(job)
         self.assertEqual(counts(), [0] * 10)
 
-    def test_chunks(self):
+    def test_chunks_yields_lists_of_the_chunk_size(self):
         sizes = []
 
         def handler(job):
@@ -235,7 +235,7 @@ class MisuseTests(EachTestCase):
         self.assertIn(str(job), job.last_error)
         self.assertEqual((counts(), Step.objects.count()), ([0] * 10, 0))
 
-    def test_querysets(self):
+    def test_unsupported_querysets_are_refused(self):
         rows = Row.objects.order_by()
         for queryset, message in [
             (rows[:5], "sliced"),
@@ -252,23 +252,23 @@ class MisuseTests(EachTestCase):
             with self.subTest(message):
                 self.assertRefused(looping(queryset), message)
 
-    def test_chunk_size(self):
+    def test_chunk_size_of_zero_is_refused(self):
         self.assertRefused(looping(Row.objects.all(), size=0), "chunk_size")
 
-    def test_atomic_policy(self):
+    def test_atomic_policy_is_refused(self):
         self.assertRefused(policy(atomic=True)(looping(Row.objects.all())), "atomic=True")
 
-    def test_without_with(self):
+    def test_loop_outside_a_with_block_is_refused(self):
         self.assertRefused(lambda job: next(job.each(Row.objects.all())), "with block")
 
-    def test_collecting_the_rows(self):
+    def test_collecting_the_rows_is_refused(self):
         def handler(job):
             with job.each(Row.objects.all()) as rows:
                 list(rows)
 
         self.assertRefused(handler, "cannot be collected")
 
-    def test_atomic_block_around_the_loop(self):
+    def test_atomic_block_around_the_loop_is_refused(self):
         def handler(job):
             with job.each(Row.objects.all(), 3) as rows, transaction.atomic():
                 for row in rows:
@@ -276,13 +276,13 @@ class MisuseTests(EachTestCase):
 
         self.assertRefused(handler, "atomic() block is open")
 
-    def test_step_inside_the_loop(self):
+    def test_step_inside_the_loop_is_refused(self):
         def handler(job):
             looping(Row.objects.all(), lambda row: job.step("inner", increment, row))(job)
 
         self.assertRefused(handler, "its own transaction")
 
-    def test_changed_direction(self):
+    def test_changing_the_direction_kills_the_job(self):
         orderings = iter(["pk", "-pk"])
         job = self.run_job(lambda job: looping(Row.objects.order_by(next(orderings)))(job), "dead")
         self.assertIn("direction has changed", job.last_error)

@@ -65,7 +65,7 @@ class SuspensionTests(WorkerTestCase):
 
 
 class AsyncTests(WorkerTestCase):
-    def test_gathered_steps(self):
+    def test_gathered_steps_are_all_saved(self):
         async def create(pk):
             await Row.objects.acreate(id=pk)
 

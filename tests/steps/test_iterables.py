@@ -90,7 +90,7 @@ class IterableTests(Quiet, Tables, TestCase):
             self.assertEqual(fresh(job).progress, progress)
             self.assertIn(text, nobroker("show", job.pk))
 
-    def test_async_iterable(self):
+    def test_async_iterable_resumes_and_requires_async_with(self):
         async def items():
             for pk in range(1, 11):
                 yield pk

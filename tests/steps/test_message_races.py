@@ -60,7 +60,7 @@ class OpenSendTests(Quiet, TransactionTestCase):
                 with self.subTest(point, commit=commit):
                     self.race(point, commit=commit)
 
-    def test_repeatable_read(self):
+    def test_message_is_received_under_repeatable_read(self):
         for point in ("before the wait", "before the suspension"):
             with self.subTest(point), repeatable_read():
                 self.race(point, commit=True)

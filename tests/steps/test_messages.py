@@ -171,7 +171,7 @@ class ReceiveTests(MessageTestCase):
         self.assertEqual(self.run_due(skip_delays=True).leased, 0)
         self.assertAlmostEqual(fresh(job).due_at, job.due_at, delta=timedelta(minutes=1))
 
-    def test_task(self):
+    def test_sync_and_async_tasks_receive_a_message(self):
         for function in (approve, aapprove):
             result = function.enqueue()
             run_interrupted()
@@ -272,13 +272,13 @@ class TimeoutTests(MessageTestCase):
 
 
 class SendTests(MessageTestCase):
-    def test_job_id_and_queryset(self):
+    def test_send_accepts_a_job_an_id_or_a_queryset(self):
         jobs = [self.waiting() for _ in range(5)]
         rest = Job.objects.filter(pk__gte=jobs[3].pk)
         counts = [send(to, "approval") for to in (jobs[0], jobs[1].pk, str(jobs[2].pk), rest)]
         self.assertEqual((counts, self.run_due().succeeded), ([1, 1, 1, 2], 5))
 
-    async def test_asend(self):
+    async def test_asend_reaches_the_job(self):
         self.assertEqual(await asend(await Queue().aenqueue(None), "approval"), 1)
 
     def test_queryset_of_many_batches(self):

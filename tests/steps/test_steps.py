@@ -37,14 +37,14 @@ def nobroker(*args):
 
 
 class StepTests(Quiet, Tables, TestCase):
-    def test_task(self):
+    def test_task_resumes_after_each_checkpoint(self):
         result = everything.enqueue()
         run_interrupted()
         result.refresh()
         self.assertEqual(result.return_value, {"name": 10})
 
     @override_settings(TASKS={"default": {"BACKEND": "django_nobroker.testing.ImmediateBackend"}})
-    def test_immediate_backend(self):
+    def test_immediate_backend_stores_no_steps(self):
         self.assertEqual(everything.enqueue().return_value, {"name": 10})
         self.assertFalse(Step.objects.exists())
 
@@ -54,7 +54,7 @@ class StepTests(Quiet, Tables, TestCase):
         self.assertEqual((fresh(job).state, Row.objects.count()), ("dead", 10))
         self.assertIn("the result of step 'new' is a Row", fresh(job).last_error)
 
-    def test_invalid_names(self):
+    def test_invalid_step_names_kill_the_job(self):
         for names, message in [(["a", "a"], "used twice"), ([""], "name"), ([1], "a string")]:
             job = Queue().enqueue(names)
             run_interrupted(handler=lambda job: [job.step(name, int) for name in job.payload])
@@ -186,11 +186,11 @@ class RepairTests(Quiet, Tables, TestCase):
         self.client.post(url, {"confirmed": "yes"})
         self.assertEqual(run_due(handler=self.handler).succeeded, 1)
 
-    def test_retry_resumes(self):
+    def test_retry_resumes_from_the_checkpoints(self):
         self.act("retry")
         self.assertEqual((self.calls, counts()), ([1, 2], [1] * 10))
 
-    def test_restart(self):
+    def test_restart_discards_the_checkpoints(self):
         self.act("restart")
         self.assertEqual((self.calls, counts()), ([1, 2, 1, 2], [2] * 4 + [1] * 6))
 
@@ -225,7 +225,7 @@ class ThreadedTests(Quiet, Tables, TransactionTestCase):
         self.assertEqual((job.state, job.attempts, job.failed_attempts.count()), ("ready", 0, 0))
         self.assertEqual((counts(), job.progress), ([1] * 3 + [0] * 7, 0.3))
 
-    def test_async_handler(self):
+    def test_async_handler_resumes_from_its_checkpoints(self):
         results = []
 
         async def create():
