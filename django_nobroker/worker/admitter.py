@@ -82,7 +82,7 @@ class Admitter:
 
     @property
     def has_gates(self) -> bool:
-        """Whether any job has gates, by the latest reading of the controls or anything newer."""
+        """Whether any job has gates, according to the queue controls or a job seen since."""
         return self._paused.controls.has_gates or self._gates_seen_at > self._paused.read_at
 
     def note_gates(self) -> None:
@@ -128,7 +128,7 @@ class Admitter:
             self._keys.read(self._alias)
 
     def _note_starts(self) -> None:
-        """Tell the next round of long jobs with a rate: their slots are free before they end."""
+        """Report the starts of long jobs with a rate, whose slots become free before they end."""
         for claimed, asked_at in [*self._watched.items()]:
             phase, job = claimed.phase, claimed.job
             is_rated = any(ticket.kind == Ticket.Kind.RATE for ticket in job.slot_tickets or ())

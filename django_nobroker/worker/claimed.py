@@ -67,7 +67,7 @@ CANCEL_AGAIN_AFTER = 3.0
 
 
 class Phase(Enum):
-    """How far the attempt is. In the first two phases the job can be released untried."""
+    """The attempt's progress. In the first two phases the job can be released untried."""
 
     # For a thread, or for the event loop.
     WAITING = auto()
@@ -327,7 +327,7 @@ class AttemptResult(NamedTuple):
 
 
 class ClaimedJobs:
-    """The jobs held, counted so that the claimer knows how many more it can start soon."""
+    """The worker's leased jobs, counted so that the claimer knows how many more to lease."""
 
     def __init__(self, slots: int, wake: Callable[[], None]) -> None:
         self._slots = slots
@@ -358,7 +358,7 @@ class ClaimedJobs:
         self._isolated_waits = False
 
     def add(self, claimed: Sequence[ClaimedJob], *, isolated: bool = False) -> None:
-        """Take in jobs that were just leased. An earlier lease of the same job is lost."""
+        """Add jobs that were just leased. An earlier lease of the same job is lost."""
         self._moved_at = monotonic()
         for one in claimed:
             if (older := self._latest.get(one.job.id)) is not None:

@@ -307,7 +307,7 @@ class Claimer:
         logger.debug("Leased %s job(s) from queue %s.", len(jobs), lane.queue)
 
     def _release_orphans(self) -> None:
-        """Release jobs that are leased in this worker's name but not held, after a break."""
+        """After a lost connection, release jobs leased to this worker without its knowledge."""
         if self._orphan_checks and monotonic() >= self._orphan_check_at:
             identity = self._context.process.identity
             transitions.release_orphans(self.alias, identity, self._claimed_jobs.has_lease)

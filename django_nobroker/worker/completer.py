@@ -178,7 +178,7 @@ class Completer:
         self._settle(group, db)
 
     def _learn(self, ended: AttemptResult) -> None:
-        """Tell the prefetch how long the job ran, without waiting for its settlement."""
+        """Tell the prefetch how long the job ran, without waiting until it is settled."""
         claimed, _, seconds = ended
         if seconds is not None and claimed.fault is not Fault.UNKNOWN_TASK:
             self._prefetch.ran(seconds)
@@ -214,7 +214,7 @@ class Completer:
                 self._write_batch(batch, db)
 
     def _write_batch(self, batch: Sequence[Completion], db: WorkerConnection) -> None:
-        """Write outcomes; remove the jobs from the claimed jobs, count and announce them."""
+        """Write outcomes; remove the jobs from the claimed jobs, count and report them."""
         self._writer.write(batch, db)
         settled = [one for one in batch if one.status is WriteStatus.SETTLED]
         # Usually empty. A status is still OPEN only if `abandon` was called.
@@ -284,7 +284,7 @@ def named(claimed: Sequence[ClaimedJob]) -> str:
 
 
 class WriteStatus(Enum):
-    """How far a settlement is."""
+    """The status of a completion's write."""
 
     # Still to be written. If the worker ends first, it never is.
     OPEN = auto()
@@ -328,7 +328,7 @@ class Completion:
 
 
 class CompletionWriter:
-    """Writes settlements, retrying through outages until it is abandoned."""
+    """Writes completions, retrying through outages until it is abandoned."""
 
     def __init__(self, alias: str, abandoned: threading.Event) -> None:
         self._alias = alias

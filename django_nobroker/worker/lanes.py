@@ -33,7 +33,7 @@ FRESH = 20.0
 MAX_FRESH = 1.0
 # If the last 3 full scans were slow, wait 50 times their duration before the next one. In between,
 # poll only the lanes seen last, unless there are more than 20.
-READINGS = 3
+TIMED_SCANS = 3
 SLOW_SCAN_FACTOR = 50.0
 MAX_SCAN_PAUSE = 2.0
 KNOWN = 20
@@ -56,7 +56,7 @@ class Watermarks:
 
     PostgreSQL and MySQL keep the index entries of leased jobs while an open snapshot can see them,
     and a claim from the start of a lane would read them all. A job that was released or committed
-    late lies before the mark. The next reading of the lanes finds it.
+    late lies before the mark. The next scan of the lanes finds it.
     """
 
     def __init__(self) -> None:
@@ -108,7 +108,7 @@ class LaneCache:
         self._clock = monotonic
         self._fresh_until = 0.0
         self._took = 0.0
-        self._costs: deque[float] = deque(maxlen=READINGS)
+        self._costs: deque[float] = deque(maxlen=TIMED_SCANS)
         # The earliest time for the next full scan, if those are slow.
         self._next_full_scan = 0.0
         self._known: dict[Lane, None] = {}
@@ -118,7 +118,7 @@ class LaneCache:
         self.again_at: float | None = None
 
     def renew(self) -> list[Lane] | None:
-        """Return the lanes that have jobs, or None if the last answer is good enough."""
+        """Return the lanes that have jobs, or None if the cached ones are still valid."""
         now = self._clock()
         if now < self._fresh_until:
             self.again_at = self.again_at or self._fresh_until
@@ -141,7 +141,7 @@ class LaneCache:
         self._remember(found)
         # Use the fastest of the last 3 scans, because a single one may be slow on a busy machine.
         self._costs.append(self._took)
-        cost = min(self._costs) if len(self._costs) == READINGS else 0.0
+        cost = min(self._costs) if len(self._costs) == TIMED_SCANS else 0.0
         is_slow = cost >= CHEAP and self._known and len(found) <= KNOWN
         self._next_full_scan = (
             now + min(SLOW_SCAN_FACTOR * cost, MAX_SCAN_PAUSE) if is_slow else 0.0
@@ -187,7 +187,7 @@ class PausedQueues:
 
     @property
     def is_known(self) -> bool:
-        """Whether they were read at all."""
+        """Whether the names have been read yet."""
         return self.read_at > -math.inf
 
     def renew(self, max_age: float = PAUSED_MAX_AGE) -> None:
@@ -247,7 +247,7 @@ class LaneReader:
 
 
 class Lanes:
-    """The lanes of a worker's queues that have jobs, as of the last reading.
+    """The lanes of a worker's queues that have jobs, as of the last scan.
 
     Queues that are named are served in strict order. If all queues are served they take turns, one
     claim each, so that a flood in one never starves another.
@@ -266,7 +266,7 @@ class Lanes:
         # how many seconds that is.
         self._empty: dict[Lane, tuple[object, float, float]] = {}
         self._last_queue = ""
-        # Lanes that were leased from since the last reading: another job is now the first there.
+        # Lanes that were leased from since the last scan: another job is now the first there.
         self._served: set[Lane] = set()
 
     @property
@@ -281,7 +281,7 @@ class Lanes:
             # Nothing else was due a moment ago: lease at once. The next call reads all lanes.
             return self._in_order(named)
         lanes = self._cache.renew()
-        # None if the last reading is still good enough.
+        # None if the last scan is still good enough.
         if lanes is not None:
             self._keep(lanes)
         return self._in_order(
@@ -344,7 +344,7 @@ class Lanes:
         return lane in self._empty and self._empty[lane][0] == lane.head
 
     def retry_empty(self) -> None:
-        """Skip no lane: this worker can run more jobs than before."""
+        """Stop skipping empty lanes, because this worker can run more jobs than before."""
         self._empty.clear()
         self.expire()
 
@@ -361,7 +361,7 @@ class Lanes:
         self._read_at = self._clock()
 
     def _due(self) -> list[Lane]:
-        """Return the lanes that have a due job, as of the last reading."""
+        """Return the lanes that have a due job, as of the last scan."""
         age = self._clock() - self._read_at
         return [lane for lane in self._lanes if lane.due_in <= age]
 

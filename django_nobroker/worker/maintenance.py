@@ -53,7 +53,7 @@ BUDGET = 0.5
 
 
 class Maintenance:
-    """Renews leases, and then runs the tasks that are due. What fails is tried again."""
+    """Renews leases, and then runs the tasks that are due. Failed work is retried."""
 
     def __init__(self, context: Context, dispatcher: SignalDispatcher) -> None:
         self._context = context
@@ -124,7 +124,7 @@ class Maintenance:
             return False
 
     def _attempt(self, work: Callable[[], None]) -> None:
-        """Do one thing. If the database refuses it, log that, so that the next one still runs."""
+        """Run one step. Log a database error instead of raising it, so the next step runs."""
         try:
             work()
         except STATEMENT_ERRORS as error:
@@ -246,7 +246,7 @@ class MaintenanceTask:
                 self.run()
 
     def run(self) -> None:
-        """Do it once. What fails is tried again at the next run."""
+        """Run the task once. Failed work is retried at the next run."""
         raise NotImplementedError
 
 
@@ -434,7 +434,7 @@ class CancelExpired(MaintenanceTask):
 
 
 class GiveWay(MaintenanceTask):
-    """Has a loop of `job.each()` free its slot for a job that this worker would rather run.
+    """Makes a `job.each()` loop free its slot when a more urgent job is waiting.
 
     That job must have waited for a second, so that an idle worker has had time to take it.
     """
@@ -478,7 +478,7 @@ class GiveWay(MaintenanceTask):
 
 
 class Heartbeat(MaintenanceTask):
-    """Writes this worker's row, for people and for other workers, and counts the others."""
+    """Updates this worker's row in the worker list, and counts the other workers."""
 
     every = HEARTBEAT_EVERY
     any_environment = True
@@ -522,7 +522,7 @@ def _up(alias: str, queues: str) -> sql.Repeated:
 
 
 class ChartMinutes(MaintenanceTask):
-    """Writes what was done in each minute, for the charts. An idle worker has nothing to write."""
+    """Writes the per-minute counts for the charts. An idle worker has nothing to write."""
 
     every = 10.0
 

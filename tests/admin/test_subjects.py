@@ -13,7 +13,7 @@ from .test_job_page import SCRIPT, page
 from .test_pages import staff
 
 
-class JobsAboutItTests(TestCase):
+class RelatedJobsTests(TestCase):
     def setUp(self):
         self.order = Order.objects.create(customer=User.objects.create_user("ann"))
         self.address = reverse("admin:shop_order_change", args=[self.order.pk])

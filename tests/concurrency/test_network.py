@@ -125,7 +125,7 @@ class CutOffTests(NetworkCase):
         self.assertFalse(Job.objects.filter(attempts__gt=1).exists())
 
     def test_a_signal_ends_a_worker_that_is_cut_off(self):
-        # Without a job: the answer to its settlement may be cut off, and that is waited for.
+        # Without a job: the response to its ack may be cut off, and the worker would wait.
         worker = self.worker("note", database=self.through)
         self.wait_until_said(worker, "Ctrl-C stops it")
         self.proxy.cut()

@@ -67,7 +67,7 @@ class TakenTests(Quiet, TestCase):
 
 class MinuteTests(Quiet, TestCase):
     def worked(self, *errors):
-        """Return a ledger that knows of jobs which ended so."""
+        """Return counters that have recorded jobs with these outcomes."""
         bench = Bench()
         for error in errors:
             Queue().enqueue(1)

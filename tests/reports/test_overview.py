@@ -74,7 +74,7 @@ class QueuesTests(TestCase):
             stats.queues("default")
 
 
-class HindranceTests(TestCase):
+class WaitReasonTests(TestCase):
     def hindrances(self):
         [queue] = stats.queues("default")
         return list(queue.hindrances)

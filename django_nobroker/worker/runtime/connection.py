@@ -269,7 +269,7 @@ def discard(alias: str) -> None:
 
 
 class QueryTimeout:
-    """How many seconds one thread of the worker waits for an answer of the database."""
+    """The seconds for which one of the worker's threads waits for a database response."""
 
     def __init__(self) -> None:
         self._seconds = FIRST_TIMEOUT
