@@ -69,30 +69,33 @@ def cancel(jobs: JobQuerySet, *, terminate: bool = False, tell: Tell | None = No
     """ready, leased -> cancelled; return how many. A later ack changes nothing.
 
     With `terminate`, workers also stop the handlers that are running.
-
-    If it takes several batches, the blocked jobs go first, in one transaction that keeps rounds
-    out. Otherwise, each batch would make way for the jobs that wait behind it.
     """
     jobs = jobs.for_write()
     if terminate:
         # Those that were cancelled earlier may still be running.
         termination.request(jobs)
     jobs = jobs.filter(state__in=UNFINISHED)
-    change, found = (
-        partial(termination.cancel if terminate else endings.cancel, jobs),
-        batches(jobs),
-    )
+    return _end(jobs, termination.cancel if terminate else endings.cancel, tell)
+
+
+def _end(jobs: JobQuerySet, end: Callable[[JobQuerySet, list[int]], int], tell: Tell | None) -> int:
+    """Cancel or delete jobs; return how many.
+
+    If it takes several batches, the blocked jobs go first, in one transaction that keeps rounds
+    out. Otherwise, each batch would make way for the jobs that wait behind it.
+    """
+    change, found = partial(end, jobs), batches(jobs)
     if (first := next(found, None)) is None:
         return 0
     if first[1]:
         return _change_batches(jobs, chain([first], found), change, tell)
 
-    def cancel_blocked() -> int:
+    def end_blocked() -> int:
         with members.without_rounds(jobs.db):
-            return by_ids(blocked, partial(endings.cancel, blocked))
+            return by_ids(blocked, partial(end, blocked))
 
     blocked = jobs.blocked()
-    count = repeated(jobs.db, cancel_blocked) if blocked.exists() else 0
+    count = repeated(jobs.db, end_blocked) if blocked.exists() else 0
     if count and tell is not None:
         tell(count)
     return _change_batches(jobs, batches(jobs), change, tell, count)
@@ -216,7 +219,7 @@ def delete(
     jobs = jobs.for_write()
     if states is not None:
         jobs = jobs.filter(state__in=states)
-    return by_ids(jobs, partial(endings.delete, jobs), tell)
+    return _end(jobs, endings.delete, tell)
 
 
 def compact(alias: str, jobs: JobQuerySet) -> CompactionResult:
