@@ -5,7 +5,7 @@ from unittest import mock
 
 from django.test import TestCase
 
-from django_nobroker import Limit, Queue, Unique, transitions, wait
+from django_nobroker import Limit, Queue, Rate, Unique, transitions, wait
 from django_nobroker.gates import Gates
 from django_nobroker.transitions.enqueue import EnqueueOptions
 from django_nobroker.transitions.gates.admission import run_round
@@ -80,6 +80,42 @@ class UniqueTests(GatesMixin, TestCase):
         admit()
         self.queue.enqueue("now", unique=Unique("7"))
         self.finish("now")
+
+    def test_key_goes_to_other_work_when_queues_are_paused_and_resumed(self):
+        holder = Queue("other").enqueue("holder", unique=Unique("7"))
+        waiter = self.queue.enqueue("waiter", unique=Unique("7"))
+        self.assert_states([holder, waiter], "ready", "blocked")
+        transitions.pause("default", "other")
+        self.assert_states([holder, waiter], "blocked", "ready")
+        transitions.pause("default", "default")
+        admit()
+        transitions.resume("default", "other")
+        self.assert_states([holder, waiter], "ready", "blocked")
+
+    def test_job_whose_rate_is_paused_gives_its_key_to_other_work(self):
+        Queue("other").enqueue("holder", unique=Unique("7"), rate=Rate(1, key="erp"))
+        self.queue.enqueue("waiter", unique=Unique("7"))
+        admit()
+        transitions.pause_key("default", "erp")
+        self.finish("waiter")
+
+    def test_job_that_has_not_started_gives_its_key_to_more_urgent_work(self):
+        Queue("other").enqueue("low", unique=Unique("7"), priority=-1)
+        admit()
+        self.queue.enqueue("urgent", unique=Unique("7"))
+        self.finish("urgent")
+
+    def test_task_is_not_merged_into_a_job_of_a_paused_queue(self):
+        transitions.pause("default", "other")
+        for number, is_admitted in enumerate((False, True)):
+            with self.subTest(admitted=is_admitted):
+                options = {"task": "shop.sync", "gates": Gates(unique=Unique(str(number)))}
+                for queue in ("other", "default"):
+                    given = EnqueueOptions(queue=queue, max_attempts=1, **options)
+                    transitions.enqueue("default", queue, given)
+                    if is_admitted:
+                        admit()
+                self.finish("default")
 
     def test_survivor_takes_earliest_due_time_latest_expiry_and_highest_priority(self):
         slow = {"delay": HOUR, "expires": 2 * HOUR, "priority": -5}

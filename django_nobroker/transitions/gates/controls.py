@@ -48,6 +48,7 @@ def pause_key(
         until = Ahead(min(seconds_of(seconds, "The length of a pause", at_least=0.001), MAX_DELAY))
     gates = find_keys(alias, key)
     change(alias, gates, paused_until=until, paused_by=by)
+    _wake_unique(alias)
     return gates
 
 
@@ -57,6 +58,7 @@ def resume_key(alias: str, key: str) -> list[str]:
     gates = sorted(paused.filter(pk__in=find_keys(alias, key)).values_list("pk", flat=True))
     if gates:
         change(alias, gates, paused_until=None, paused_by="")
+        _wake_unique(alias)
     return gates
 
 
@@ -127,17 +129,21 @@ def change(alias: str, gates: Sequence[str], only: Q | None = None, **values: An
 
 def _wake(alias: str, timers: list[tuple[str, Any]]) -> None:
     """Have a round look at each gate at some time."""
-    rate, limit = Ticket.Kind.RATE, Ticket.Kind.LIMIT
-    Ticket.objects.using(alias).bulk_create(
-        Ticket(
-            gate=gate,
-            kind=rate if gate.startswith(rate) else limit,
-            state=Ticket.State.IDLE,
-            check_at=time,
-        )
-        for gate, time in timers
-    )
+    tickets = []
+    for gate, time in timers:
+        kind = Ticket.Kind.LIMIT if gate.startswith(QUEUE_PREFIX) else gate.partition(":")[0]
+        tickets.append(Ticket(gate=gate, kind=kind, state=Ticket.State.IDLE, check_at=time))
+    Ticket.objects.using(alias).bulk_create(tickets, batch_size=500)
     announce(connections[alias], [EVERY_QUEUE])
+
+
+def _wake_unique(alias: str) -> None:
+    """Have a round look at the unique keys with waiters: a holder that is paused gives way."""
+    waiters = Ticket.objects.using(alias).filter(
+        kind=Ticket.Kind.UNIQUE, state=Ticket.State.WAITING
+    )
+    if gates := list(waiters.values_list("gate", flat=True).distinct()):
+        _wake(alias, [(gate, Now()) for gate in gates])
 
 
 def queue_paused(alias: str, queue: str) -> None:
@@ -148,6 +154,7 @@ def queue_paused(alias: str, queue: str) -> None:
     )
     if ids := sorted(set(holders.values_list("job", flat=True))):
         sql.insert_events(connections[alias], ids, Ticket.State.PENDING)
+    _wake_unique(alias)
 
 
 def queue_resumed(alias: str, queue: str) -> None:
@@ -155,6 +162,7 @@ def queue_resumed(alias: str, queue: str) -> None:
     gate = f"{QUEUE_PREFIX}{queue}"
     if Ticket.objects.using(alias).filter(gate=gate).exists():
         _wake(alias, [(gate, Now())])
+    _wake_unique(alias)
 
 
 def forget_keys(alias: str, most: int) -> int:

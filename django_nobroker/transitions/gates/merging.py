@@ -41,7 +41,7 @@ def open_unique(tracker: Tracker, gates: list[Ticket], share: int) -> None:
 
 
 def _pass_next(tracker: Tracker, waiters: list[Waiter], holder: Entry | None) -> None:
-    """Give the key to a waiter if it is free, or if only that waiter can run now."""
+    """Give the key to a waiter if it is free, or if that waiter should run before the holder."""
     candidates = []
     for entry, ticket in waiters:
         if entry.due_at > tracker.now:
@@ -67,12 +67,12 @@ def _may_displace(tracker: Tracker, entry: Entry, holder: Entry) -> bool:
     is_successor = holder.started_at is not None and _work(holder) == _work(entry)
     if holder.state != State.READY or is_successor:
         return False
-    return not _can_run(tracker, holder) and _can_run(tracker, entry)
+    is_more_urgent = holder.started_at is None and entry.priority > holder.priority
+    return _can_run(tracker, entry) and (is_more_urgent or not _can_run(tracker, holder))
 
 
 def _can_run(tracker: Tracker, entry: Entry) -> bool:
-    is_due = entry.due_at <= tracker.now + DUE_SOON
-    return is_due and entry.queue not in tracker.capacities.paused_queues
+    return entry.due_at <= tracker.now + DUE_SOON and not tracker.slots.is_paused(entry)
 
 
 def _work(entry: Entry) -> tuple[str, str]:
@@ -80,33 +80,41 @@ def _work(entry: Entry) -> tuple[str, str]:
     return entry.task, "" if entry.task else entry.queue
 
 
+def _group(tracker: Tracker, entry: Entry) -> tuple[object, ...]:
+    """Return what jobs must share to be merged: a job that may run doesn't join a paused one."""
+    return *_work(entry), tracker.slots.is_paused(entry)
+
+
 def _merge(tracker: Tracker, waiters: list[Waiter], holder: Entry | None) -> None:
     """Cancel the waiters that another job makes redundant."""
-    survivors: dict[tuple[str, str], Waiter] = {}
+    if len(waiters) == 1 and holder is None and waiters[0][1].gate not in tracker.finished:
+        return
+    survivors: dict[tuple[object, ...], Waiter] = {}
     duplicates = []
     for entry, ticket in waiters:
         if entry.started_at is not None:
             # A requeued job may resume where it stopped, so it replaces no other job.
             continue
-        survivor = survivors.get(_work(entry))
+        group = _group(tracker, entry)
+        survivor = survivors.get(group)
         if cover := _cover(tracker, entry, ticket, holder):
             _merge_into(tracker, entry, cover, is_debounce=False)
         elif survivor is None:
-            survivors[_work(entry)] = entry, ticket
+            survivors[group] = entry, ticket
         elif ticket.mode == Mode.DEBOUNCE:
             duplicates.append(survivor[0])
             _inherit_deadline(tracker, (entry, ticket), survivor[1])
-            survivors[_work(entry)] = entry, ticket
+            survivors[group] = entry, ticket
         else:
             duplicates.append(entry)
     for entry in duplicates:
-        into, _ = survivors[_work(entry)]
+        into, _ = survivors[_group(tracker, entry)]
         _merge_into(tracker, entry, into, is_debounce=into.id > entry.id)
 
 
 def _cover(tracker: Tracker, entry: Entry, ticket: Ticket, holder: Entry | None) -> Entry | None:
     """Return the job that has had the key and does the work of a waiter, if there is one."""
-    if holder and not holder.is_busy and _work(holder) == _work(entry):
+    if holder and not holder.is_busy and _group(tracker, holder) == _group(tracker, entry):
         if ticket.mode == Mode.FINISHED and _will_run(tracker, holder):
             return holder
         if ticket.mode == Mode.STARTED and holder.started_at is None and _will_run(tracker, holder):
