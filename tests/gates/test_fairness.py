@@ -33,19 +33,35 @@ class DrainMixin(GatesMixin):
 
 
 class OrderTests(DrainMixin, TestCase):
-    def test_urgent_job_takes_the_next_slot(self):
-        for gates in ({"limit": Limit(1)}, {"limit": [SHOP, Limit(1)]}, {"rate": Rate(1, per=60)}):
+    def test_urgent_job_takes_the_slot_of_a_job_that_waits_for_a_worker(self):
+        for gates in (
+            {"limit": Limit(1)},
+            {"limit": [SHOP, Limit(1)]},
+            {"rate": Rate(1, per=60)},
+            {"limit": Limit(1), "rate": Rate(1, per=60)},
+        ):
             with self.subTest(gates):
-                self.queue.enqueue_many(["a low"] * 5, priority=-1, **gates)
+                self.queue.enqueue_many(["a1", "a2", "a3"], priority=-1, **gates)
                 admit()
+                self.queue.enqueue("plain")
                 self.queue.enqueue("a urgent", priority=1, **gates)
-                self.assertEqual(self.drain(6).index("a urgent"), 1)
+                self.assertEqual(self.drain(5), ["a urgent", "plain", "a1", "a2", "a3"])
+
+    def test_urgent_job_takes_no_slot_while_a_running_job_has_its_other_key(self):
+        a, b = Limit(1, key="a"), Limit(1, key="b")
+        self.queue.enqueue("running", limit=b)
+        self.lease("running")
+        self.queue.enqueue("low", limit=a)
+        admit()
+        self.queue.enqueue("urgent", limit=[a, b], priority=1)
+        admit()
+        self.lease("low")
 
     def test_edited_priority_changes_the_place_in_line(self):
         *_, last = self.queue.enqueue_many(["a1", "a2", "a3", "a4"], limit=[SHOP, Limit(1)])
         admit()
         transitions.edit(rows(last), priority=5)
-        self.assertEqual(self.drain(4), ["a1", "a4", "a2", "a3"])
+        self.assertEqual(self.drain(4), ["a4", "a1", "a2", "a3"])
 
     def test_delayed_job_reaches_the_gate_when_it_is_due(self):
         self.queue.enqueue("delayed", limit=Limit(1), delay=60)
@@ -67,11 +83,36 @@ class OrderTests(DrainMixin, TestCase):
                 self.assertIn("b", self.drain(4))
                 self.queue.purge()
 
+    def test_small_customer_overtakes_a_backlog_whose_jobs_each_have_a_key(self):
+        own, shared = Rate(5, per=60, key="user:{payload}"), Rate(1, per=60, key="erp")
+        for gates in (
+            {"limit": SHOP, "rate": [own, shared]},
+            {"limit": [SHOP, Limit(1, key="erp")], "rate": [own, shared]},
+            {"limit": [SHOP, Limit(2, key="{payload}"), Limit(1, key="erp")]},
+        ):
+            with self.subTest(gates):
+                self.queue.enqueue_many([f"a{n}" for n in range(20)], **gates)
+                self.queue.enqueue("b", **gates)
+                self.assertIn("b", self.drain(5))
+                admit()
+                self.queue.purge()
+
     def test_ordered_unique_and_dependent_jobs_keep_their_place(self):
         self.queue.enqueue_many("ab", ordered="key")
         self.queue.enqueue("d", after=self.queue.enqueue("c"))
         self.queue.enqueue("plain")
         self.assertEqual(self.drain(5), [*"abcd", "plain"])
+
+    def test_no_ordered_job_is_admitted_between_the_batches_of_a_purge(self):
+        self.queue.enqueue_many("abcde", ordered="key")
+        admit()
+
+        def tell(count):
+            admit()
+            self.assertLessEqual({job.payload for job in Job.objects.due()}, {"a"})
+
+        with mock.patch("django_nobroker.transitions.operate.BATCH", 2):
+            self.assertEqual(transitions.delete(self.queue.jobs, tell=tell), 5)
 
     def test_limited_jobs_take_turns_with_their_queue(self):
         self.queue.enqueue_many("abc", limit=Limit(1))

@@ -77,6 +77,13 @@ class TaskTests(Quiet, GatesMixin, TestCase):
             tasks.export.enqueue()
         self.assertIn("GATES of queue default doesn't apply to tests.gates", logs.output[0])
 
+    @override_settings(NOBROKER={"GATES": {"limit": [Limit(1, key="{shop_id}"), Limit(1)]}})
+    def test_rest_of_a_list_applies_to_a_task_that_one_key_does_not_fit(self):
+        with self.assertLogs("django_nobroker", "WARNING"):
+            tasks.double.enqueue(1)
+            tasks.double.enqueue(2)
+        self.assertEqual(len(self.queue.lease(9)), 1)
+
     def test_cancellations_at_gates_are_logged_and_explained(self):
         limited = tasks.double.using(rate=Rate(1, per=9 * HOUR))
         limited.enqueue(1)

@@ -28,7 +28,7 @@ from ...models import Batch, Job, State, Ticket
 from ...values.arguments import seconds_of
 from . import joining
 from .events import MAX_DELAY, blocked_delay, blocked_time
-from .keys import Keys, turn_gates
+from .keys import Keys, turn_gates, turns_for
 
 logger = logging.getLogger("django_nobroker")
 
@@ -255,10 +255,10 @@ def _slot_tickets(gates: Gates, new: sql.NewJobs, keys: Keys, texts: Sequence[st
         turns[names] = turn_gates(new.columns["queue"], new.columns.get("priority", 0), names)
     return [
         (
-            {"kind": Kind.LIMIT, "slots": min(option.count for option in options[index:])},
+            {"kind": Kind.LIMIT, "slots": min(options[slot].count for slot in turn.slots)},
             [turns[names][index] for names in by_job],
         )
-        for index in range(len(slots) - 1)
+        for index, turn in enumerate(turns_for(len(slots)))
     ] + slots
 
 
@@ -275,10 +275,15 @@ def resolve(gates: Gates | None, new: sql.NewJobs, texts: Sequence[str]) -> Gate
         "rate": [replace(one, key=one.key or default_key) for one in defaults.rates],
     }
     for name in POLICY_OPTIONS:
-        if options[name] and getattr(gates, name, None) is None:
+        if not options[name] or getattr(gates, name, None) is not None:
+            continue
+        is_list = isinstance(options[name], list)
+        for one in options[name] if is_list else [options[name]]:
+            # One that doesn't fit the task leaves the rest of its list in force.
+            value: Any = [*(getattr(gates, name, None) or ()), one] if is_list else one
             try:
-                merged = combine(gates, {name: options[name]})
-                keyed_tickets(Gates(**{name: options[name]}), new, texts)
+                merged = combine(gates, {name: value})
+                keyed_tickets(Gates(**{name: value}), new, texts)
                 gates = merged
             except NobrokerError as error:
                 _warn_once(queue, task, name, str(error))

@@ -6,9 +6,9 @@ import hashlib
 import inspect
 import json
 from collections.abc import Iterator, Mapping, Sequence
-from functools import cached_property
+from functools import cached_property, lru_cache
 from string import Formatter
-from typing import Any
+from typing import Any, NamedTuple
 
 from ... import conf, tasks
 from ...exceptions import QueueError
@@ -100,11 +100,36 @@ def slot_gates(key: str) -> Iterator[list[str]]:
     yield [gate_name(kind, key) for kind in Ticket.PER_ATTEMPT]
 
 
+class Turn(NamedTuple):
+    """A turn of a job, as indexes into its limits and rates."""
+
+    # The slot that it comes before.
+    before: int
+    # The slots whose keys another job must have to share it.
+    slots: tuple[int, ...]
+
+
+@lru_cache
+def turns_for(count: int) -> tuple[Turn, ...]:
+    """Return the turns of a job with this many limits and rates, in the order it takes them."""
+    turns = []
+    for start in range(count):
+        rest = tuple(range(start, count))
+        # The turn before the previous slot limits nothing if each job has its own key there.
+        turns += [Turn(start, (earlier, *rest)) for earlier in range(start - 1)]
+        if len(rest) > 1:
+            turns.append(Turn(start, rest))
+    return tuple(turns)
+
+
 def turn_gates(queue: str, priority: int, gates: Sequence[str]) -> list[str]:
-    """Return the turns of a job with these limits and rates: one before each but the last."""
-    return [
-        TURN_PREFIX + _digest([queue, priority, *gates[start:]]) for start in range(len(gates) - 1)
-    ]
+    """Return the gates of `turns_for` a job with these limits and rates."""
+    names = []
+    for before, slots in turns_for(len(gates)):
+        # With the distance, all jobs take the turns that they share in the same order.
+        distance = before - slots[0]
+        names.append(_digest([queue, priority, distance, *(gates[index] for index in slots)]))
+    return [TURN_PREFIX + name for name in names]
 
 
 def _canonical(value: Any) -> str:

@@ -1,13 +1,14 @@
 """Limits and rates: a job takes the slots of all its keys at once, or none.
 
 Until then it waits in the line of one gate that is full, and holds nothing that another job could
-use. Lines are ordered by priority, then by when each job reached the gate.
+use. Lines are ordered by priority, then by when each job reached the gate. An admitted job gives
+its slots to one of a higher priority, until it is leased.
 
 A job with several keys first needs a *turn*, which it shares with the jobs that have the same keys.
 Only a few of them have one at a time. So a customer's backlog waits for turns, and not in the line
-of a shared key, where it would be ahead of everybody else. With three keys there is a second turn
-for the last two, and so on. A job waits only for turns of fewer keys than those that it has, so
-turns cannot deadlock.
+of a shared key, where it would be ahead of everybody else. With more keys, a job also needs a turn
+for each key together with the more widely shared ones. All jobs take their turns in the same order,
+so turns cannot deadlock.
 
 Two full gates may never have a free slot at the same moment. So a job that has lost a slot while it
 waited for another keeps that slot the next time, unless that could close a cycle.
@@ -16,19 +17,19 @@ waited for another keeps that slot the next time, unless that could close a cycl
 from __future__ import annotations
 
 import heapq
-from collections import Counter
+from collections import Counter, defaultdict
 from collections.abc import Iterable
 from datetime import datetime, timedelta
 from typing import TYPE_CHECKING
 
-from django.db.models import Count
+from django.db.models import Count, Exists, Max, OuterRef, Q
 
-from ...models import State, Ticket
+from ...models import Job, State, Ticket
 from ...models.tickets import NOT_REACHED, QUEUE_PREFIX, TURN_PREFIX
 from ...sql import Line
 from .capacities import Capacities
 from .changes import Changes, Entry
-from .keys import turn_gates
+from .keys import turn_gates, turns_for
 
 if TYPE_CHECKING:
     from .tracking import Tracker
@@ -47,9 +48,12 @@ RECHECK_AFTER = timedelta(seconds=10)
 
 
 def path_of(entry: Entry) -> list[Ticket]:
-    """Return the slots of a job, each preceded by its turn if it has one."""
-    turns = [ticket for ticket in entry.tickets if ticket.gate.startswith(TURN_PREFIX)]
-    return [one for at, slot in enumerate(entry.slots) for one in (*turns[at : at + 1], slot)]
+    """Return the slots of a job, each preceded by its turns."""
+    path = entry.slots
+    tickets = [ticket for ticket in entry.tickets if ticket.gate.startswith(TURN_PREFIX)]
+    for inserted, (turn, ticket) in enumerate(zip(turns_for(len(path)), tickets, strict=False)):
+        path.insert(turn.before + inserted, ticket)
+    return path
 
 
 class Slots:
@@ -127,10 +131,14 @@ class Slots:
         self.release(entry, is_unused=True)
         self.changes.reschedule(entry, due, block=True)
         self.line_up(entry)
+        for ticket in entry.of_kind(Ticket.Kind.UNIQUE):
+            self.changes.touch(ticket)
         turn, *rest = path_of(entry)
         if rest and turn.state == WAITING:
             # It has had its turn, even if others have taken all of them since.
             self.changes.update(turn, state=HOLDING)
+            for ticket in rest:
+                self.changes.update(ticket, reached_at=turn.reached_at)
             self.wait_at(entry, rest[0], turn.reached_at)
 
     def release(
@@ -154,14 +162,17 @@ class Slots:
             return
         gates = turn_gates(entry.queue, entry.priority, [one.gate for one in entry.slots])
         turns = self._set_helpers(entry, gates)
-        for index, turn in enumerate(turns):
-            self.changes.update(turn, slots=min(map(self.capacities.count, entry.slots[index:])))
+        counts = [self.capacities.count(one) for one in entry.slots]
+        for ticket, turn in zip(turns, turns_for(len(counts)), strict=True):
+            self.changes.update(ticket, slots=min(counts[index] for index in turn.slots))
         path = path_of(entry)
         waiting = [index for index, ticket in enumerate(path) if ticket.state == WAITING]
         if len(waiting) == 1 and all(
             (turn.state == HOLDING) == (path.index(turn) < waiting[0]) for turn in turns
         ):
-            self.changes.update(path[waiting[0]], rank=-entry.priority)
+            if path[waiting[0]].rank != -entry.priority:
+                self.changes.update(path[waiting[0]], rank=-entry.priority)
+                self.changes.touch(path[waiting[0]])
             self.recheck(entry, path[waiting[0]])
             return
         for ticket in path[1:]:
@@ -247,6 +258,11 @@ class Slots:
         return start
 
 
+def _is_admitted(entry: Entry) -> bool:
+    """Return whether a job only waits for a worker, and this round may block it again."""
+    return entry.state == State.READY and not (entry.is_busy or entry.is_blocked)
+
+
 def _ends_attempt(event: Ticket) -> bool:
     """Return False for the event of a job that was cancelled or deleted while it waited."""
     return event.state != Ticket.State.CANCELLED or event.deadline is not None
@@ -263,6 +279,8 @@ class SlotPass:
         self.used: Counter[str] = Counter()
         self.kept: Counter[str] = Counter()
         self.counted: set[str] = set()
+        # By gate: the lowest priority among the jobs that held a slot when it was counted.
+        self.lowest: dict[str, int] = {}
         # The gates with more waiters than were read, and how far each line was read.
         self.unread: dict[str, tuple[int, datetime]] = {}
         # The gates at which this pass has left a job waiting.
@@ -301,6 +319,7 @@ class SlotPass:
                 self.changes.touch(gate)
                 if gate.gate not in self.served:
                     clogged.add(gate.gate)
+        self._make_way()
 
     def _enter(self, line: Line, ids: list[int]) -> list[Entry]:
         """Add the jobs that still wait in a line to the heap, and return them."""
@@ -325,9 +344,12 @@ class SlotPass:
         for gate in gates:
             self.used[gate] = self.kept[gate] = 0
         holders = self.changes.tickets.filter(gate__in=gates, state=HOLDING)
-        for gate, mode, count in holders.values_list("gate", "mode").annotate(Count("pk")):
+        totals = {"count": Count("pk"), "last": Max("rank", filter=Q(job__isnull=False))}
+        for gate, mode, count, rank in holders.values_list("gate", "mode").annotate(**totals):
             self.used[gate] += count
             self.kept[gate] += count * (mode == OVERTAKEN)
+            if rank is not None and mode != OVERTAKEN:
+                self.lowest[gate] = -rank
 
     def _free(self, ticket: Ticket) -> int:
         if ticket.gate.startswith(QUEUE_PREFIX):
@@ -352,14 +374,64 @@ class SlotPass:
         self.counted.clear()
         self._count(gates)
         for entry in map(self.tracker.entries.__getitem__, ids):
-            is_admitted = entry.state == State.READY and not (entry.is_busy or entry.is_blocked)
             slots = [ticket for ticket in entry.slots if ticket.gate in self.counted]
-            if is_admitted and any(map(self._is_overbooked, slots)):
-                self.used.subtract(ticket.gate for ticket in slots)
-                self.tracker.slots.recall(entry)
-                self.tracker.advance(entry)
+            if _is_admitted(entry) and any(map(self._is_overbooked, slots)):
+                self._take_back(entry)
         self.counted.clear()
         self._count(gates)
+
+    def _take_back(self, entry: Entry) -> None:
+        self.used.subtract(ticket.gate for ticket in entry.slots)
+        self.tracker.slots.recall(entry)
+        self.tracker.advance(entry)
+
+    def _make_way(self) -> None:
+        """Take back the slots that urgent waiters need from jobs of a lower priority.
+
+        Such a job may wait for a worker for as long as its queue has more urgent work.
+        """
+        if not (urgent := [one for one in self.tracker.entries.values() if self._outranks(one)]):
+            return
+        urgent.sort(key=lambda entry: -entry.priority)
+        slots = [ticket for entry in urgent for ticket in entry.slots]
+        holders = self._admitted(slots, below=urgent[0].priority)
+        self.counted.clear()
+        self._count(slots)
+        for entry in urgent:
+            needed = [ticket for ticket in entry.slots if ticket.state != HOLDING]
+            full = [holders[ticket.gate] for ticket in needed if self._free(ticket) <= 0]
+            # All or nothing, or the slots would go back and forth.
+            if not all(line and line[-1].priority < entry.priority for line in full):
+                continue
+            for ticket in needed:
+                if self._free(ticket) <= 0 and holders[ticket.gate]:
+                    holder = holders[ticket.gate][-1]
+                    for held in holder.slots:
+                        holders[held.gate].remove(holder)
+                    self._take_back(holder)
+                self.used[ticket.gate] += 1
+
+    def _outranks(self, entry: Entry) -> bool:
+        """Return whether a job waits for a slot that one of a lower priority holds."""
+        return any(
+            ticket.state == WAITING
+            and entry.priority > self.lowest.get(ticket.gate, entry.priority)
+            for ticket in entry.slots
+        ) and not (entry.is_busy or self.tracker.slots.is_paused(entry))
+
+    def _admitted(self, slots: list[Ticket], *, below: int) -> dict[str, list[Entry]]:
+        """Return the admitted jobs below a priority at each gate, the least urgent last."""
+        self.changes.flush()
+        ready = Job.objects.filter(pk=OuterRef("job"), state=State.READY, priority__lt=below)
+        held = self.changes.tickets.filter(gate__in={one.gate for one in slots}, state=HOLDING)
+        ids = set(held.filter(Exists(ready)).values_list("job", flat=True))
+        self.tracker.load(ids)
+        entries = filter(_is_admitted, map(self.tracker.entries.__getitem__, ids))
+        found = defaultdict(list)
+        for entry in sorted(entries, key=lambda entry: (-entry.priority, entry.id)):
+            for ticket in entry.slots:
+                found[ticket.gate].append(entry)
+        return found
 
     def _walk(self, entry: Entry, place: tuple[int, datetime]) -> None:
         """Take a job as far as it gets while all jobs before this place have had their try."""
@@ -424,5 +496,5 @@ class SlotPass:
             self.kept[ticket.gate] -= ticket.mode == OVERTAKEN
             self.used[ticket.gate] -= not ticket.is_slot
             self.served.add(ticket.gate)
-            self.changes.update(ticket, mode="", check_at=None)
+            self.changes.update(ticket, mode="", check_at=None, rank=-entry.priority)
         self.tracker.slots.admit(entry)
