@@ -24,6 +24,7 @@ from asgiref.sync import SyncToAsync
 from django.db.backends.base.base import BaseDatabaseWrapper
 from django.db.models import QuerySet
 from django.dispatch import Signal
+from django.http import Http404, HttpRequest, HttpResponse
 
 T = TypeVar("T")
 
@@ -158,6 +159,14 @@ def is_from_command_line(command: object) -> bool:
 def inherit_command_line(command: Any, parent: object) -> None:
     """Make a subcommand count as started from a shell if its parent was."""
     command._called_from_command_line = is_from_command_line(parent)
+
+
+def missing_object_redirect(model_admin: Any, request: HttpRequest, object_id: str) -> HttpResponse:
+    """Return the admin's redirect for an object that doesn't exist, or else raise Http404."""
+    redirect = getattr(model_admin, "_get_obj_does_not_exist_redirect", None)
+    if redirect is None:
+        raise Http404
+    return cast("HttpResponse", redirect(request, model_admin.opts, object_id))
 
 
 def driver_socket(driver: Any) -> Any:

@@ -6,9 +6,11 @@ from types import SimpleNamespace
 from unittest import mock, skipUnless
 
 from asgiref.sync import async_to_sync
+from django.contrib.admin import ModelAdmin
 from django.core.management import BaseCommand
 from django.db import connection, transaction
 from django.dispatch import Signal
+from django.http import Http404
 from django.test import SimpleTestCase, TestCase
 
 from django_nobroker import Job, Queue, compat
@@ -144,6 +146,15 @@ class CommandLineTests(SimpleTestCase):
 
     def test_unknown_command_is_not_from_the_command_line(self):
         self.assertFalse(compat.is_from_command_line(object()))
+
+
+class MissingObjectTests(SimpleTestCase):
+    def test_model_admin_has_the_redirect(self):
+        self.assertTrue(hasattr(ModelAdmin, "_get_obj_does_not_exist_redirect"))
+
+    def test_fallback_raises_404(self):
+        with self.assertRaises(Http404):
+            compat.missing_object_redirect(object(), None, "1")
 
 
 class LoggingRestorerTests(SimpleTestCase):

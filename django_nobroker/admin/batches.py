@@ -31,7 +31,6 @@ from .pages import BaseAdmin, choose_again, sees_secrets
 from .subjects import subject_url
 
 PAGE_SIZE = 25
-GRAPH_DEPTH = 3
 # The job list's filter for each state of a member.
 FILTERS = {"leased": "running", "skipped": "cancelled"}
 
@@ -172,7 +171,7 @@ class BatchAdmin(BaseAdmin):
         if (record := self.get_object(request, object_id)) is None:
             return self.missing(request, object_id)
         gate = self._batch(object_id).gate
-        graph = Graph(sql.database(), gate, GRAPH_DEPTH, with_secrets=sees_secrets(request))
+        graph = Graph(sql.database(), gate, graphs.DEPTH, with_secrets=sees_secrets(request))
         batch = graph.batches[gate].summary
         context = {
             "title": batch.title,

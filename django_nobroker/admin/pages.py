@@ -18,7 +18,7 @@ from django.urls import reverse
 from django.utils.text import capfirst
 from django.utils.translation import gettext as _
 
-from .. import sql
+from .. import compat, sql
 from ..reports.access import may
 
 if TYPE_CHECKING:
@@ -121,9 +121,7 @@ class BaseAdmin(_Base):
 
     def missing(self, request: HttpRequest, object_id: Any) -> HttpResponse:
         """Redirect with Django's standard "doesn't exist" message."""
-        redirect_missing = self._get_obj_does_not_exist_redirect  # type: ignore[attr-defined]
-        response: HttpResponse = redirect_missing(request, self.opts, str(object_id))
-        return response
+        return compat.missing_object_redirect(self, request, str(object_id))
 
     def address(self, page: str, *args: Any, model: str = "") -> str:
         """Reverse an admin URL, such as `changelist`, for this model or for `model`."""

@@ -35,7 +35,7 @@ class Message(NamedTuple):
     """A job that has not been written yet."""
 
     text: str
-    terms: EnqueueOptions
+    options: EnqueueOptions
 
 
 _holder: ContextVar[Callable[[Message], None] | None] = ContextVar("holder", default=None)
@@ -43,21 +43,21 @@ _holder: ContextVar[Callable[[Message], None] | None] = ContextVar("holder", def
 _from_migrations: list[Message] = []
 
 
-def publish(payload: Any, terms: EnqueueOptions) -> None:
+def publish(payload: Any, options: EnqueueOptions) -> None:
     """Write a job in the caller's transaction, unless messages are being held."""
-    message = Message(payloads.encode(payload), terms)
+    message = Message(payloads.encode(payload), options)
     if (hold := _holder.get()) is None:
         call(write, [message])
         return
     # Raise for invalid options now, and record the caller's context, such as its tenant.
-    _ = terms.new
-    hold(message._replace(terms=replace(terms, metadata=chain.collect_metadata())))
+    _ = options.new
+    hold(message._replace(options=replace(options, metadata=chain.collect_metadata())))
 
 
 def write(messages: list[Message]) -> None:
     """Write messages as jobs."""
-    for text, terms in messages:
-        transitions.enqueue_text(sql.database(None), text, terms)
+    for text, options in messages:
+        transitions.enqueue_text(sql.database(None), text, options)
 
 
 @contextmanager
@@ -108,7 +108,7 @@ def _write_at_exit() -> None:
         logger.error(
             "migrate failed before the job tables were ready, so these tasks from completed "
             "migrations were not enqueued: %s. Run manage.py migrate nobroker, then call them.",
-            ", ".join(message.terms.task for message in _from_migrations),
+            ", ".join(message.options.task for message in _from_migrations),
         )
 
 

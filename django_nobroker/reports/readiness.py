@@ -80,7 +80,7 @@ def _misfits(
     while batch := list(_next(jobs, after)):
         after = batch[-1][0]
         for pk, text in batch:
-            reason = _misfit(pk, text, task)
+            reason = _misfit(text, task)
             if reason is not None:
                 known = found.setdefault(reason, Unrunnable(queue, path, reason, pk, 0))
                 known.count += 1
@@ -92,7 +92,7 @@ def _next(jobs: JobQuerySet, after: int) -> Iterator[tuple[int, str]]:
     yield from rows[:BATCH]
 
 
-def _misfit(pk: int, text: str, task: Task[..., Any]) -> str | None:
+def _misfit(text: str, task: Task[..., Any]) -> str | None:
     try:
         call = calls.read(text, lambda: "the payload")
         tasks.signature_of(task).bind(*call.args, **call.kwargs)

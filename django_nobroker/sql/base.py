@@ -13,6 +13,7 @@ from datetime import datetime
 from operator import itemgetter
 from typing import Any, NamedTuple
 
+from django.core.management.color import no_style
 from django.db import Error, IntegrityError, connections, transaction
 from django.db.backends.base.base import BaseDatabaseWrapper
 from django.db.models import Expression, F, Min, Model, Q, QuerySet, Value
@@ -309,6 +310,12 @@ class Dialect:
         jobs = self.with_ids(jobs, ids).order_by()
         compat.raw_delete(Attempt.objects.using(jobs.db).filter(job__in=jobs))
         return compat.raw_delete(jobs)
+
+    def reset_sequence(self, connection: BaseDatabaseWrapper) -> None:
+        """Make the IDs of new jobs continue after the highest one in the table."""
+        with connection.cursor() as cursor:
+            for statement in connection.ops.sequence_reset_sql(no_style(), [Job]):
+                cursor.execute(statement)
 
     # Gates
 

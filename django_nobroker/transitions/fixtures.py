@@ -9,7 +9,6 @@ from __future__ import annotations
 from functools import partial
 from typing import Any
 
-from django.core.management.color import no_style
 from django.db import connections, transaction
 
 from .. import sql
@@ -42,8 +41,8 @@ def _reserve(alias: str) -> None:
     if not pk or jobs.filter(pk__gte=pk).exists():
         return
     connection = connections[alias]
-    with transaction.atomic(using=alias), connection.cursor() as cursor:
+    dialect = sql.dialect(connection)
+    with transaction.atomic(using=alias):
         jobs.bulk_create([Job(pk=pk, payload_text="null", state=State.DONE, finished_at=Now())])
-        for statement in connection.ops.sequence_reset_sql(no_style(), [Job]):
-            cursor.execute(statement)
-        sql.dialect(connection).delete(jobs, [pk])
+        dialect.reset_sequence(connection)
+        dialect.delete(jobs, [pk])

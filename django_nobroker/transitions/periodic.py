@@ -126,14 +126,14 @@ def _passed(schedule: Any) -> Schedule:
 
 def _enqueue_slots(alias: str, slots: Sequence[tuple[Schedule, Schedule]]) -> list[Job]:
     """Enqueue the jobs for slots, given as (before, after) schedules; record them in `after`."""
-    terms = [_terms(schedule, after.last_at) for schedule, after in slots]
+    options = [_enqueue_options(schedule, after.last_at) for schedule, after in slots]
     # A key can only be taken after a restore. One query for all is faster than one per job.
     found = Job.objects.using(alias).filter(
-        queue__in={one.queue for one in terms}, job_id__in=[one.job_id for one in terms]
+        queue__in={one.queue for one in options}, job_id__in=[one.job_id for one in options]
     )
     taken = {*found.values_list("job_id", flat=True)}
     jobs = []
-    for (schedule, after), one in zip(slots, terms, strict=True):
+    for (schedule, after), one in zip(slots, options, strict=True):
         is_free = one.job_id not in taken
         job = enqueue_text(alias, schedule.payload_text, one, signal=False, is_free=is_free)
         after.last_job = job.id
@@ -170,7 +170,7 @@ def run_now(alias: str, name: str) -> Job | None:
         _cancel_obsolete(alias, [schedule])
         if _unfinished(schedule) is not None:
             return None
-        job = enqueue_text(alias, schedule.payload_text, _terms(schedule, schedule.now))
+        job = enqueue_text(alias, schedule.payload_text, _enqueue_options(schedule, schedule.now))
         schedules.update(last_at=schedule.now, last_job=job.id)
         return job
 
@@ -178,7 +178,7 @@ def run_now(alias: str, name: str) -> Job | None:
 def run_unsaved(alias: str, schedule: Schedule) -> Job:
     """Enqueue one job for an entry of PERIODIC that no worker has stored yet."""
     load_tasks([schedule])
-    return enqueue_text(alias, schedule.payload_text, _terms(schedule, _now(alias)))
+    return enqueue_text(alias, schedule.payload_text, _enqueue_options(schedule, _now(alias)))
 
 
 def pause_schedule(alias: str, name: str, *, by: str = "") -> bool:
@@ -328,7 +328,7 @@ def _unfinished(schedule: Any) -> int | None:
     return None if is_free else schedule.last_job
 
 
-def _terms(schedule: Schedule, slot: datetime) -> EnqueueOptions:
+def _enqueue_options(schedule: Schedule, slot: datetime) -> EnqueueOptions:
     """Return the enqueue options of the job for a slot."""
     options = conf.current().options(schedule.queue)
     own: dict[str, Any] = {

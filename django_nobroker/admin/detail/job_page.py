@@ -31,9 +31,6 @@ from .base import BaseJobPage
 from .excerpts import excerpt, whole_text
 from .timeline import timeline
 
-# Steps from the job, on the page that shows only its graph.
-GRAPH_DEPTH = 3
-
 
 class JobPage(BaseJobPage):
     """The views for a single job."""
@@ -78,7 +75,7 @@ class JobPage(BaseJobPage):
         self.check_access(request)
         if (job := self.find(request, str(pk))) is None:
             return self.missing(request, pk)
-        graph = Graph(job._state.db, job, GRAPH_DEPTH, with_secrets=sees_secrets(request))
+        graph = Graph(job._state.db, job, graphs.DEPTH, with_secrets=sees_secrets(request))
         return self.show(request, job, "job_graph", {"graph": graphs.drawing(self, graph)})
 
     def payload_view(self, request: HttpRequest, pk: int) -> HttpResponse:

@@ -24,6 +24,8 @@ from ...reports.graph import UP, BatchNode, Graph, JobNode, Node, Rest
 from ..pages import BaseAdmin
 from . import cells
 
+# Steps from the centre, on a batch's page and on the page that shows only a job's graph.
+DEPTH = 3
 # In pixels, as in batches.css.
 WIDTH, HEIGHT, GAP, DROP = 200, 76, 16, 40
 # The colour of each member state that isn't a status.
