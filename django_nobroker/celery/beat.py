@@ -60,7 +60,7 @@ def _plan() -> tuple[dict[str, Any] | None, dict[str, Exception]]:
     app = app_with_tasks()
     if not is_bridged(app):
         return {}, {}
-    # Such a scheduler may have its own format for entries.
+    # A custom scheduler may have its own format for entries.
     if has_own_scheduler(app):
         return None, {}
     found, errors = {}, {}

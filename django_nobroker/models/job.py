@@ -48,8 +48,8 @@ SNOOZE_LIMIT = 2_000_000_000
 # The fence wraps to 0 here, so that it can never overflow.
 FENCE_LIMIT = 2**62
 QUEUE_LENGTH = 128
-# A job that waits at a gate is blocked: it is ready, but BLOCKED_OFFSET is added to its
-# `available_at`, which puts it at or after BLOCKED_TIME, where no claim of any release reaches it.
+# A job that waits at a gate is blocked. Its state is ready, but BLOCKED_OFFSET is added to its
+# `available_at`. That puts it at or after BLOCKED_TIME, so no release can claim it.
 BLOCKED_TIME = datetime(9000, 1, 1, tzinfo=UTC)
 BLOCKED_OFFSET = BLOCKED_TIME - EARLIEST
 _BLOCKED = Q(gated=True, available_at__gte=BLOCKED_TIME)

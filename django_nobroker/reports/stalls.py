@@ -91,7 +91,7 @@ def stalled(presence: Presence, heads: Mapping[str, Head], known: Progress = ())
             seconds = options.tolerated_absence
         max_wait = timedelta(seconds=seconds)
         cutoff = head.now - max_wait
-        # Expiring jobs never wait for MAX_WAIT, so count the waits of those that have expired.
+        # Jobs may expire before they have waited for MAX_WAIT, so count expired ones too.
         if head.since <= cutoff or (
             head.can_expire and _has_expired_jobs(alias, queue, cutoff - max_wait, cutoff)
         ):

@@ -91,7 +91,7 @@ def wanted(alias: str | None = None) -> Wanted:
             try:
                 from_tasks[name] = terms_of(columns, place(name))
             except UnknownTask as error:
-                # Another worker may be able to import it: the jobs wait for one.
+                # Keep the schedule: another worker may be able to import the task and run its jobs.
                 problems.append(f"{place(name)}: {error}")
             if alias is None or is_same_database(alias, _database_of(columns["task"])):
                 schedules[name] = columns

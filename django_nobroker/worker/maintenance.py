@@ -569,7 +569,8 @@ class DeclareSchedules(MaintenanceTask):
 
     @property
     def interval(self) -> float:
-        # Once there are schedules, ignore a long poll interval: the setting is held for a minute.
+        # Once there are schedules, ignore a long poll interval: this worker's record of the
+        # PERIODIC setting expires after a minute.
         is_unused = self.is_in_force is None and not self.wanted.schedules
         return super().interval if is_unused else self.every
 

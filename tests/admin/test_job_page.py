@@ -196,7 +196,7 @@ class JobPageTests(TestCase):
         for address in (page(job), page(job, "text", "payload"), page(job, "payload")):
             self.assertEqual(self.client.get(address).status_code, 403)
 
-    def test_the_history_is_linked_and_works(self):
+    def test_page_links_to_the_jobs_history(self):
         job = Queue("emails").enqueue({})
         history = reverse("admin:nobroker_job_history", args=[job.pk])
         self.assertEqual(self.read(job).count(history), 1)

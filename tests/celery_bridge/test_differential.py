@@ -43,7 +43,7 @@ def declared():
 
 
 class TableTests(SimpleTestCase):
-    def test_each_row_has_the_status_that_its_scenarios_expect(self):
+    def test_compatibility_table_agrees_with_the_scenarios(self):
         scenarios, covered = declared(), set()
         for cell, status in statuses().items():
             with self.subTest(cell):

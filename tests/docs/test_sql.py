@@ -205,7 +205,7 @@ class SQLTests(TransactionTestCase):
 
 
 class CoverageTests(TransactionTestCase):
-    def test_every_database_has_every_step(self):
+    def test_sql_examples_cover_the_same_steps_on_every_database(self):
         steps = {vendor: set(blocks(vendor)) for vendor in VENDORS}
         self.assertEqual(steps["mysql"], steps["sqlite"])
         # Nothing wakes a worker on the others.

@@ -50,7 +50,7 @@ class QueuesTests(TestCase):
         self.assertAlmostEqual(seen["mail"].waiting.seconds, 600, delta=60)
         self.assertIsNone(seen["later"].waiting.seconds)
 
-    def test_counting_ends_at_a_limit(self):
+    def test_count_of_waiting_jobs_is_capped(self):
         Queue("mail").enqueue_many(range(5))
         for most, expected in ((4, (4, True)), (5, (5, False))):
             with mock.patch.object(stats, "MOST", most):

@@ -187,7 +187,7 @@ class SeenExpiredTests(Quiet, TestCase):
         self.assertEqual(self.note(), 1)
         self.assertGreater(self.seen_at(), before)
 
-    def test_noted_time_in_the_future_is_replaced(self):
+    def test_expiry_mark_in_the_future_is_reset(self):
         seen_expired(self.job, seconds=-60)
         self.assertEqual((reap(in_touch=0), self.note(), self.note()), (0, 1, 0))
 

@@ -51,40 +51,40 @@ class ListenerTests(Quiet, TransactionTestCase):
         notifications._sent_at.clear()
 
     def listen(self, serves=lambda queue: queue == "a", peers=None):
-        ears = RecordingListener(lambda woken: make_listener(woken, serves, peers), self)
+        recorder = RecordingListener(lambda woken: make_listener(woken, serves, peers), self)
         # Once when it begins to hear: what was told before may have been missed.
-        eventually(lambda: ears.wakes == 1)
-        return ears
+        eventually(lambda: recorder.wakes == 1)
+        return recorder
 
     def test_listener_wakes_only_for_served_queues(self):
-        ears = self.listen()
+        recorder = self.listen()
         Queue("b").enqueue(1)
         notifications._sent_at.clear()
         Queue("a").enqueue(1, priority=7)
-        eventually(lambda: ears.wakes == 2)
-        self.assertEqual(ears.told, [sql.Lane("a", 7, 0)])
+        eventually(lambda: recorder.wakes == 2)
+        self.assertEqual(recorder.told, [sql.Lane("a", 7, 0)])
         notifications._sent_at.clear()
         Queue("a").enqueue(1, delay=60)
-        eventually(lambda: ears.wakes == 3)
-        self.assertEqual(ears.told, [])
+        eventually(lambda: recorder.wakes == 3)
+        self.assertEqual(recorder.told, [])
 
     def test_listener_wakes_for_a_notification_to_all_queues(self):
-        ears = self.listen(serves=lambda queue: False)
+        recorder = self.listen(serves=lambda queue: False)
         notifications.send("default", {notifications.EVERY_QUEUE})
-        eventually(lambda: ears.wakes == 2)
+        eventually(lambda: recorder.wakes == 2)
 
     def test_terminated_session_is_replaced_and_logged(self):
         with self.assertLogs("django_nobroker", "WARNING") as log:
-            ears = self.listen()
+            recorder = self.listen()
             for number in other_sessions():
                 with connection.cursor() as cursor:
                     cursor.execute("SELECT pg_terminate_backend(%s)", [number])
             # It wakes the worker as soon as it is back: it may have missed something.
-            eventually(lambda: ears.wakes == 2)
+            eventually(lambda: recorder.wakes == 2)
         self.assertIn("lost its connection", log.output[0])
         self.assertIn("reconnected", log.output[1])
         Queue("a").enqueue(1)
-        eventually(lambda: ears.wakes == 3)
+        eventually(lambda: recorder.wakes == 3)
 
     def test_listener_is_never_in_a_transaction(self):
         self.listen()
@@ -112,10 +112,10 @@ class ListenerTests(Quiet, TransactionTestCase):
             mock.patch.object(listener, "PROBE_TIMEOUT", 0.05),
             self.assertLogs("django_nobroker", "WARNING") as log,
         ):
-            ears = RecordingListener(make_listener, self)
+            recorder = RecordingListener(make_listener, self)
             eventually(lambda: log.output)
         self.assertIn("are not arriving", log.output[0])
-        self.assertEqual(ears.wakes, 0)
+        self.assertEqual(recorder.wakes, 0)
         [session] = sessions
         # A pooler would keep the server's session.
         self.assertEqual((session.channels, session.connection.closed), ([], True))
@@ -140,27 +140,27 @@ class ListenerTests(Quiet, TransactionTestCase):
         """As on Windows."""
         with mock.patch.object(select, "poll"):
             del select.poll
-            ears = self.listen()
+            recorder = self.listen()
             Queue("a").enqueue(1)
-            eventually(lambda: ears.wakes == 2)
+            eventually(lambda: recorder.wakes == 2)
 
     def test_listener_retries_an_unreachable_database(self):
         with mock.patch.object(type(DIALECT), "listen", side_effect=OperationalError("gone")):
-            ears = RecordingListener(make_listener, self)
-            eventually(lambda: ears.ears._pause > listener.FIRST_PAUSE)
-        eventually(lambda: ears.wakes == 1)
+            recorder = RecordingListener(make_listener, self)
+            eventually(lambda: recorder.listener._pause > listener.FIRST_PAUSE)
+        eventually(lambda: recorder.wakes == 1)
 
 
 @skipUnless(DIALECT.has_data_version, "only SQLite tells whether its file has changed")
 class WatcherTests(Quiet, TransactionTestCase):
     def test_watcher_sees_commits_of_other_connections(self):
-        ears = RecordingListener(
+        recorder = RecordingListener(
             lambda woken: listener.Watcher("default", Peers(), lambda: True, woken), self
         )
         # Once when it begins to look: what was committed before may have been missed.
-        eventually(lambda: ears.wakes == 1)
+        eventually(lambda: recorder.wakes == 1)
         Queue().enqueue(1)
-        eventually(lambda: ears.wakes == 2)
+        eventually(lambda: recorder.wakes == 2)
 
     def test_data_version_raises_a_django_error_on_a_closed_connection(self):
         connection.ensure_connection()
@@ -174,12 +174,12 @@ class WatcherTests(Quiet, TransactionTestCase):
             mock.patch.object(listener, "LONGEST_PAUSE", 0.01),
             mock.patch.object(type(DIALECT), "data_version", side_effect=OperationalError("no")),
         ):
-            ears = RecordingListener(
+            recorder = RecordingListener(
                 lambda woken: listener.Watcher("default", Peers(), lambda: True, woken), self
             )
             time.sleep(0.05)
-            self.assertEqual(ears.wakes, 0)
-        eventually(lambda: ears.wakes == 1)
+            self.assertEqual(recorder.wakes, 0)
+        eventually(lambda: recorder.wakes == 1)
 
 
 @skipUnless(HEARS or DIALECT.has_data_version, "nothing wakes a worker on this database")

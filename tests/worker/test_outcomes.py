@@ -108,7 +108,7 @@ class Outcomes(Quiet):
         self.assertEqual((fresh(self.job).state, fresh(self.job).attempts), ("dead", 3))
         self.assertEqual((stats.leased, stats.failed, stats.dead), (3, 3, 1))
 
-    def test_error_in_dead_on_kills_the_job(self):
+    def test_error_listed_in_dead_on_kills_the_job(self):
         work(self.raising(KeyError("x"), dead_on=LookupError))
         self.assertEqual(states(self.job), ["dead"])
 

@@ -111,7 +111,7 @@ class ScheduleTests(Quiet, TestCase):
         with self.assertNumQueries(0):
             bench.maintenance.tick()
 
-    def test_setting_is_held_for_a_minute_despite_a_long_poll_interval(self):
+    def test_long_poll_interval_does_not_extend_the_settings_expiry(self):
         with setting(sync=SYNC):
             Bench(poll_interval=3600).maintenance.tick()
         self.assertFalse(PeriodicSetting.objects.filter(held_until__gt=Ahead(120)).exists())

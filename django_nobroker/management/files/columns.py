@@ -19,7 +19,7 @@ from . import vocabulary
 
 # Longer values are identifiers, such as account or tracking numbers, and stay strings.
 MAX_LENGTH = 17
-# So do integers with a leading zero.
+# Integers with a leading zero also stay strings.
 WHOLE = r"-?(?:0|[1-9]\d*)"
 GROUPED = r"-?[1-9]\d{{0,2}}(?:{0}\d{{3}})+"
 # Only the exponent form of spreadsheets (1E+05); 1E5 stays a string.
