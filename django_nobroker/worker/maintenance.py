@@ -110,6 +110,8 @@ class Maintenance:
             pause = min(pause, max(0.0, self.schedules.due_at - monotonic()))
         except Unreachable:
             self.reap.connection_lost()
+            # A new connection may work at once, and leases are running out.
+            pause = min(pause, self.db.retry_delay)
         if not self._context.has_ticked:
             self._context.has_ticked = True
             if self._context.options.burst:

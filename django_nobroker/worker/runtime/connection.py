@@ -122,7 +122,7 @@ class SharedConnection:
     @contextmanager
     def borrow(self) -> Iterator[None]:
         """Make it the calling thread's connection in this block, if it is free in time."""
-        if self._connection is None or not self._lock.acquire(timeout=SHARE_WAIT):
+        if self._connection is None or not self._acquire():
             yield
             return
         own, shared = connections[self._alias], self._connection or connections[self._alias]
@@ -138,6 +138,13 @@ class SharedConnection:
                 self.start()
             connections[self._alias] = own
             self._lock.release()
+
+    def _acquire(self) -> bool:
+        if self._lock.acquire(blocking=False):
+            return True
+        # A thread that has had to open its own would otherwise wait before each statement.
+        has_own = connections[self._alias].connection is not None
+        return not has_own and self._lock.acquire(timeout=SHARE_WAIT)
 
     def close(self) -> None:
         """Stop sharing, and close the connection unless a thread hangs on it."""
