@@ -71,7 +71,10 @@ def select(
 def find_batch(alias: str, pk: str) -> Batch:
     """Return the batch with this ID, or raise QueueError."""
     if not is_batch_id(pk):
-        raise QueueError(f"{pk!r:.80} is not a batch ID. `nobroker batches` lists them.")
+        raise QueueError(
+            f"{pk!r:.80} is not a batch ID, which has 32 characters. "
+            "`nobroker batches --json` lists them in full."
+        )
     batch = Batch(pk, using=alias)
     batch.check_exists()
     return batch

@@ -375,6 +375,10 @@ class TerminalTests(MessageTestCase):
             self.assertEqual(caught.exception.returncode, code)
         self.assertEqual(self.run_due().leased, 0)
 
+    def test_unquoted_text_is_rejected_with_an_example(self):
+        with self.assertRaisesMessage(CommandError, "text in double quotes"):
+            nobroker("send", self.waiting().pk, "approval", "yes")
+
     def test_secrets_are_masked_and_control_characters_escaped(self):
         job = self.waiting({"password": "canary-payload"})
         send(job, "login", {"api_key": "canary-key", "note": "canary-payload \x1b[2J"})

@@ -7,6 +7,7 @@ from typing import Any
 
 from django.core.management.base import CommandError
 
+from django_nobroker.exceptions import SerializationError
 from django_nobroker.management.base import NOT_DONE, Verb
 from django_nobroker.messages import checked_name
 from django_nobroker.models import Job
@@ -38,7 +39,11 @@ class Command(Verb):
 
     def run(self, alias: str, options: dict[str, Any]) -> None:
         name = checked_name(options["name"])
-        value = payloads.decode(options["value"], lambda: "The value")
+        try:
+            value = payloads.decode(options["value"], lambda: "The value")
+        except SerializationError as error:
+            hint = """Write true, false, or text in double quotes, such as '"yes"'."""
+            raise SerializationError(f"{error} {hint}") from None
         text = payloads.encode(value, "The value")
         [pk] = selection.named(alias, [options["id"]], options["queue"])
         job = Job.objects.using(alias).get(pk=pk).survivor()
