@@ -86,8 +86,8 @@ class BatchProgress(NamedTuple):
         )
 
 
-def count_members(tickets: TicketQuerySet) -> dict[str, Counter[str]]:
-    """Count the members of each gate by their job's state, or as "skipped".
+def current_members(tickets: TicketQuerySet) -> Any:
+    """Return the member tickets, annotated with `current`: their job's state, or "skipped".
 
     Tickets lag behind their jobs until a round has run, so this reads the jobs themselves.
     """
@@ -106,7 +106,12 @@ def count_members(tickets: TicketQuerySet) -> dict[str, Counter[str]]:
         default=Coalesce(job_state, Subquery(ended), assumed, output_field=KeyField()),
         output_field=KeyField(),
     )
-    members = tickets.filter(state__in=Ticket.MEMBER_STATES).annotate(current=current)
+    return tickets.filter(state__in=Ticket.MEMBER_STATES).annotate(current=current)
+
+
+def count_members(tickets: TicketQuerySet) -> dict[str, Counter[str]]:
+    """Count the members of each gate by their current state."""
+    members = current_members(tickets)
     counts: dict[str, Counter[str]] = defaultdict(Counter)
     for gate, state, count in members.values_list("gate", "current").annotate(count=Count("*")):
         counts[gate][state] = count
@@ -133,7 +138,7 @@ class Batch:
         using: str | None = None,
     ) -> None:
         if id is not None and not is_batch_id(id):
-            raise QueueError(
+            raise BatchNotFound(
                 f"{id!r:.80} is not a valid batch ID. Call Batch() or Batch(name=...) to create "
                 "a batch."
             )
@@ -285,9 +290,9 @@ class Batch:
 
     @alters_data
     def skip(self) -> int:
-        """Give up on the dead members, so that the dependants continue; return how many."""
+        """Let the dependants continue without the dead and discarded members; return how many."""
         self.check_exists()
-        return self.jobs.filter(state=State.DEAD).skip()
+        return int(_transitions().skip(self))
 
     aprogress = sync_to_async(progress)
     acancel = sync_to_async(cancel)

@@ -1,4 +1,4 @@
-"""Cancels, retries and prunes whole batches."""
+"""Cancels, retries, skips and prunes whole batches."""
 
 from __future__ import annotations
 
@@ -10,7 +10,8 @@ from django.db.models.functions import Concat
 
 from ..clock import Ahead
 from ..fields import KeyField
-from ..models import Batch, BatchRecord, State, Ticket
+from ..models import Batch, BatchRecord, Job, State, Ticket
+from ..models.batches import current_members
 from ..models.tickets import BATCH_PREFIX
 from . import dependants, operate
 from .gates import members
@@ -63,11 +64,37 @@ def _size(batch: Batch) -> int:
 def retry(batch: Batch, *, cancelled: bool = False) -> int:
     """Requeue the dead members, or the cancelled ones too, then their dependants; return how many.
 
-    Skipped members stay as they are.
+    Skipped members stay as they are, and discarded ones are skipped.
     """
+    _skip_discarded(batch)
     skipped = batch.tickets.filter(state=Ticket.State.SKIPPED, job=OuterRef("pk"))
     jobs = batch.jobs.filter(~Exists(skipped)) if cancelled else batch.jobs.filter(state=State.DEAD)
     return operate.requeue(jobs) + dependants.revive(batch.alias, dependants.gates_of(batch))
+
+
+def skip(batch: Batch) -> int:
+    """Let the dependants continue without the dead and discarded members; return how many."""
+    count = _skip_discarded(batch) + dependants.skip(batch.jobs.filter(state=State.DEAD))
+    dependants.revive(batch.alias, dependants.gates_of(batch), of_cancelled_batches=False)
+    return count
+
+
+def _skip_discarded(batch: Batch) -> int:
+    """Skip the members that were deleted before they were done, even if no round has seen that."""
+    deleted = batch.tickets.filter(~Exists(Job.objects.filter(pk=OuterRef("job"))))
+    found = current_members(deleted).filter(current__in=[State.DEAD, State.CANCELLED])
+    discarded = found.values_list("job", flat=True)
+
+    def skip_some() -> int:
+        with members.without_rounds(batch.alias):
+            ids = list(discarded[: operate.BATCH])
+            members.skip(batch.tickets.filter(job__in=ids))
+        return len(ids)
+
+    count = 0
+    while discarded.exists():
+        count += repeated(batch.alias, skip_some)
+    return count
 
 
 def prune(alias: str) -> int:

@@ -17,6 +17,9 @@ from . import endings, operate, termination
 from .gates import members
 from .repeats import repeated
 
+# Part of the error of each job that `cancel` has cancelled.
+_BATCH_CANCELLED = "it depended on batch"
+
 
 def gates_of(batch: Batch) -> set[str]:
     """Return the gates at which jobs wait for a batch, or for any of its members."""
@@ -52,7 +55,7 @@ def downstream(alias: str, gates: Collection[str]) -> Iterator[list[int]]:
 def cancel(batch: Batch, *, terminate: bool = False) -> int:
     """Cancel the jobs that wait for a batch or its members, directly or not; return how many."""
     reason = Failure.of(
-        DependencyCancelled(f"it depended on batch {batch.id}, which was cancelled")
+        DependencyCancelled(f"{_BATCH_CANCELLED} {batch.id}, which was cancelled")
     )
     error: dict[str, Any] = {"error_class": reason.error_class, "last_error": reason.message}
     count, end = 0, termination.cancel if terminate else endings.cancel
@@ -65,10 +68,11 @@ def cancel(batch: Batch, *, terminate: bool = False) -> int:
     return count
 
 
-def revive(alias: str, gates: Collection[str]) -> int:
+def revive(alias: str, gates: Collection[str], *, of_cancelled_batches: bool = True) -> int:
     """Requeue the jobs behind these gates that a dependency cancelled; return how many.
 
-    Those that depend on a job that is still cancelled stay as they are.
+    Those that depend on a job that is still cancelled stay as they are. Unless
+    `of_cancelled_batches`, so do those that were cancelled together with a batch.
     """
     count, has_left = 0, True
     while has_left:
@@ -77,6 +81,8 @@ def revive(alias: str, gates: Collection[str]) -> int:
             jobs = _with_ids(alias, ids).filter(
                 state=State.CANCELLED, error_class=members.DEPENDENCY_CANCELLED
             )
+            if not of_cancelled_batches:
+                jobs = jobs.exclude(last_error__contains=_BATCH_CANCELLED)
             found = list(jobs.values_list("pk", flat=True))
             held = members.behind_cancelled(alias, found, Ticket.DEPENDENT)
             count += operate.requeue(jobs.filter(pk__in=set(found) - held))
@@ -105,10 +111,12 @@ def _skip(jobs: JobQuerySet, ids: list[int]) -> int:
         dialect = sql.dialect(connections[alias])
         ids = list(dialect.with_ids(jobs, ids).values_list("pk", flat=True))
         dead = _with_ids(alias, ids).filter(state=State.DEAD)
+        only_dead = dead.count() == len(ids)
         operate.by_ids(dead, partial(endings.cancel, dead))
         ids = list(_with_ids(alias, ids).filter(state=State.CANCELLED).values_list("pk", flat=True))
         tickets = Ticket.objects.using(alias).filter(job__in=ids, kind=Ticket.Kind.MEMBER)
-        revive(alias, members.skip(tickets))
+        # Clearing away dead letters must not undo the cancellation of their batch.
+        revive(alias, members.skip(tickets), of_cancelled_batches=not only_dead)
     return len(ids)
 
 

@@ -37,11 +37,14 @@ def _rerun(jobs: JobQuerySet, ids: list[int]) -> int:
 
     def change(locked: list[int]) -> int:
         locked = list(dialect.with_ids(jobs, locked).values_list("pk", flat=True))
-        for pk in locked:
-            _restore_keys(Job.objects.using(alias).get(pk=pk))
         waits = Ticket.objects.using(alias).filter(job__in=locked, kind__in=Ticket.DEPENDENT)
         # Its dependencies may be running again too.
         waits.update(state=Ticket.State.IDLE)
+        held = members.behind_cancelled(alias, locked)
+        waits.filter(job__in=held).update(state=Ticket.State.PASSED)
+        locked = [pk for pk in locked if pk not in held]
+        for pk in locked:
+            _restore_keys(Job.objects.using(alias).get(pk=pk))
         Step.objects.using(alias).filter(job__in=locked).delete()
         return operate.make_ready(dialect.with_ids(Job.objects.using(alias).all(), locked))
 

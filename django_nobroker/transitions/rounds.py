@@ -35,6 +35,9 @@ WITNESSED = (
     "unknown_since",
 )
 
+# How many times the usual length a round may take to cancel blocked jobs.
+BLOCKED_FACTOR = 4
+
 Change = Callable[[JobQuerySet], Any]
 Witness = Callable[[Sequence[Job]], None]
 
@@ -69,9 +72,10 @@ def cancel_for(
 ) -> Round:
     """Cancel jobs as `change_for` would, but the blocked ones first, as `operate.cancel` does.
 
-    They go from the highest id down, so that none has lost its predecessors if the time is up.
+    They get more time, because one of them may start between two rounds. They go from the highest
+    id down, so that none has lost its predecessors if that time is up too.
     """
-    until = monotonic() + seconds
+    until, blocked_until = monotonic() + seconds, monotonic() + seconds * BLOCKED_FACTOR
     blocked = jobs.blocked().filter(pk__gt=after)
     newest = blocked.order_by("-pk").values_list("pk", flat=True)
 
@@ -82,7 +86,7 @@ def cancel_for(
                 batch, ids = ids[: operate.BATCH], ids[operate.BATCH :]
                 changed += change_batch(blocked, batch, change, witness)
                 ids = ids or list(newest.filter(pk__lt=batch[-1])[: operate.READ_AHEAD])
-                if ids and monotonic() >= until:
+                if ids and monotonic() >= blocked_until:
                     break
         return Round(changed, after, is_over=not ids)
 

@@ -13,7 +13,7 @@ from django.template import Context, Template
 from django.test import TestCase, override_settings
 
 from django_nobroker import Batch, BatchNotFound, Job, Limit, QueueError, transitions
-from django_nobroker.models import BatchProgress, BatchRecord
+from django_nobroker.models import BatchProgress, BatchRecord, Step
 from django_nobroker.transitions import termination
 from django_nobroker.transitions.gates.gatekeeper import Gatekeeper
 from tests.gates.base import HOUR, GatesMixin, admit, elapse, rows
@@ -72,6 +72,7 @@ class RecordTests(WorkflowMixin, TestCase):
                 Batch(**options)
 
     def test_unknown_batch_raises(self):
+        self.assertRaises(BatchNotFound, Batch, "unknown")
         batch = Batch("0" * 32)
         for use in (batch.progress, batch.cancel, batch.retry, batch.skip, lambda: batch.name):
             with self.subTest(use), self.assertRaisesMessage(BatchNotFound, batch.id):
@@ -209,6 +210,19 @@ class RetryTests(WorkflowMixin, TestCase):
         self.queue.ack(report)
         self.finish("mail")
 
+    def test_goes_on_without_a_member_whose_discarding_no_round_has_seen(self):
+        batch = self.workflow()
+        transitions.delete(rows(self.bury_second()))
+        batch.retry()
+        self.finish("report")
+
+    def test_keeps_a_deleted_member_that_was_done(self):
+        batch = self.workflow()
+        self.bury_second()
+        transitions.delete(rows(self.members[0]))
+        self.assertEqual(batch.retry(), 1)
+        self.assertEqual(batch.progress(), BatchProgress(total=2, done=1, pending=1))
+
     def test_leaves_a_dependant_that_was_cancelled_by_hand(self):
         batch = self.workflow()
         self.bury_second()
@@ -243,6 +257,33 @@ class SkipTests(WorkflowMixin, TestCase):
         self.finish("report")
         self.assertEqual(batch.progress(), BatchProgress(total=2, done=1, cancelled=1))
         self.assertEqual((rows(dead).skip(), batch.retry(cancelled=True)), (0, 0))
+
+    def test_dependants_continue_without_a_discarded_member(self):
+        for has_round in (False, True):
+            with self.subTest(has_round=has_round):
+                batch = self.workflow()
+                transitions.delete(rows(self.bury_second()))
+                if has_round:
+                    admit()
+                self.assertEqual(batch.skip(), 1)
+                self.finish("report")
+
+    def test_skipping_a_dead_member_does_not_undo_a_cancel(self):
+        batch = self.workflow()
+        self.bury_second()
+        self.assertEqual((batch.cancel(), batch.skip()), (1, 1))
+        self.assert_states([self.report], "cancelled")
+
+    def test_job_that_cannot_run_again_is_left_unchanged(self):
+        parent = self.queue.enqueue("a")
+        child = self.queue.enqueue("b", after=parent)
+        self.finish("a")
+        self.finish("b")
+        Step.objects.create(job=child, name="sent", kind="step")
+        self.assertEqual((rows(parent).rerun(), rows(parent).cancel()), (1, 1))
+        for _ in range(2):
+            self.assertEqual((rows(child).rerun(), child.steps.count()), (0, 1))
+            admit()
 
     def test_skipping_a_cancelled_parent_revives_its_dependants(self):
         parent = self.queue.enqueue("a")
