@@ -5,9 +5,11 @@ Models are imported inside the functions, so that these can be imported before t
 
 from __future__ import annotations
 
+from contextlib import suppress
 from typing import TYPE_CHECKING, Any, TypeAlias
 
 from asgiref.sync import sync_to_async
+from django.db import router
 
 from .exceptions import JobNotFound, QueueError
 from .values import payloads
@@ -35,6 +37,8 @@ def send(to: Recipient, name: str, value: Any = None, *, using: str | None = Non
     from .transitions import messages
 
     text = payloads.encode(value, f"message {checked_name(name)!r}")
+    if isinstance(to, str) and using is None:
+        to = _immediate_result(to) or to
     backend: Any = to.task.get_backend() if hasattr(to, "is_finished") else None  # type: ignore[union-attr]
     if hasattr(backend, "deliver_message"):
         return int(backend.deliver_message(to, name, text))
@@ -55,6 +59,21 @@ def checked_name(name: Any) -> str:
     return name
 
 
+def _immediate_result(result_id: str) -> Any:
+    """Return the result with this ID if an ImmediateBackend has it: such a task has no row."""
+    from .tasks import SUPPORTED
+
+    if not SUPPORTED:
+        return None
+    from .tasks.framework import TaskResultDoesNotExist, task_backends
+
+    for backend in task_backends.all(initialized_only=True):
+        if hasattr(backend, "deliver_message"):
+            with suppress(TaskResultDoesNotExist):
+                return backend.get_result(result_id)
+    return None
+
+
 def _recipients(to: Any, backend: Any, using: str | None) -> tuple[str, set[int]]:
     """Return the database and the ids of the jobs. A merged duplicate stands for its survivor."""
     from . import sql
@@ -66,7 +85,7 @@ def _recipients(to: Any, backend: Any, using: str | None) -> tuple[str, set[int]
         alias = jobs.db
     else:
         pk, home = _identify(to, backend)
-        alias = sql.database(home or using)
+        alias = sql.database(using or home)
         jobs = Job.objects.using(alias).filter(pk=pk)
     merged = dict(jobs.values_list("pk", "merged_into"))
     if not merged and not is_many:
@@ -78,13 +97,21 @@ def _recipients(to: Any, backend: Any, using: str | None) -> tuple[str, set[int]
     return alias, {duplicates[pk].survivor().pk if pk in duplicates else pk for pk in merged}
 
 
+def _primary_of(alias: str) -> str:
+    """Return where to write to a job that was read from this database, which may be a replica."""
+    from .models import Job
+
+    is_replica = alias == router.db_for_read(Job) or not router.allow_migrate_model(alias, Job)
+    return str(router.db_for_write(Job)) if is_replica else alias
+
+
 def _identify(to: Any, backend: Any) -> tuple[int, str | None]:
     """Return the id of one job, and its database if that is known."""
     from .models import Job
 
     pk, alias = to, None
     if isinstance(to, Job):
-        pk, alias = to.pk, to._state.db
+        pk, alias = to.pk, to._state.db and _primary_of(to._state.db)
     elif backend is not None:
         if not hasattr(backend, "database"):
             raise QueueError(

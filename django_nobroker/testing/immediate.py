@@ -80,7 +80,7 @@ class ImmediateBackend(NobrokerBackend):
     refused. `run_after` is not waited for, and what fails is not tried again. What a running task
     enqueues for later stays READY: a task that enqueues its own next run would never end. Limits,
     rates, order and uniqueness are validated but not applied. A task that waits for a message
-    stays READY, and resumes inside `send()`.
+    stays READY, as do its dependants, and resumes inside `send()`.
     """
 
     def __init__(self, alias: str, params: Any) -> None:
@@ -89,6 +89,9 @@ class ImmediateBackend(NobrokerBackend):
         self._jobs: dict[str, Job] = {}
         self._steps: dict[str, dict[str, Step]] = defaultdict(dict)
         self._terms: dict[str, EnqueueOptions] = {}
+        # The IDs of the tasks that wait for a message, and of those that wait for such tasks.
+        self._suspended: set[str] = set()
+        self._deferred: list[str] = []
         self._ids = itertools.count(1)
         self._members: dict[Batch, list[int]] = defaultdict(list)
 
@@ -125,20 +128,37 @@ class ImmediateBackend(NobrokerBackend):
     ) -> list[Any]:
         """Run the task once for each call; return the results, finished."""
         gates = terms.gates or Gates()
-        required, optional = self._parents(gates.after), self._parents(gates.after_ended)
-        is_blocked = any(parent.state != State.DONE for parent in required)
+        parents = self._parents(gates.after), self._parents(gates.after_ended)
         found = super()._enqueue(task, made, terms)
         is_later = task.run_after is not None and task.run_after > timezone.now()
         for result in found:
             self._results[result.id], self._terms[result.id] = result, terms
             job: Any = self._jobs[result.id]
-            job.batch, job.dependencies = gates.batch, partial(iter, required + optional)
+            job.batch = gates.batch
             if gates.batch is not None:
                 self._members[gates.batch].append(job.id)
-            if is_blocked or (is_later and _in_task.get()):
-                continue
-            self._run_unless_expired(result, terms)
+            if not (is_later and _in_task.get()):
+                self._start(result, *parents)
         return found
+
+    def _start(self, result: Any, required: list[Dependency], optional: list[Dependency]) -> None:
+        """Run a task unless a parent has failed, or is held up by a message."""
+        job: Any = self._jobs[result.id]
+        job.dependencies = partial(iter, required + optional)
+        if {str(pk) for pk, *_ in required + optional} & {*self._suspended, *self._deferred}:
+            self._deferred.append(result.id)
+        elif all(parent.state == State.DONE for parent in required):
+            self._run_unless_expired(result, self._terms[result.id])
+
+    def _start_deferred(self) -> None:
+        """Start the tasks whose parents have now received their messages."""
+        for result_id in list(self._deferred):
+            # A task that has run meanwhile may have started it by sending a message.
+            if result_id in self._deferred:
+                self._deferred.remove(result_id)
+                gates = self._terms[result_id].gates or Gates()
+                parents = self._parents(gates.after), self._parents(gates.after_ended)
+                self._start(self._results[result_id], *parents)
 
     def deliver_message(self, recipient: Any, name: str, text: str) -> bool:
         """Implement `send()` for a result of this backend; return whether it took the message."""
@@ -156,6 +176,9 @@ class ImmediateBackend(NobrokerBackend):
         step.value, step.finished_at = text, None
         if is_awaited:
             self._run_with_hook(result)
+            if result.is_finished:
+                self._suspended.discard(result.id)
+            self._start_deferred()
         return True
 
     def _parents(self, items: Sequence[Any]) -> list[Dependency]:
@@ -227,6 +250,7 @@ class ImmediateBackend(NobrokerBackend):
         except KeyboardInterrupt:
             raise
         except Suspend:
+            self._suspended.add(result.id)
             put(status=TaskResultStatus.READY)
         except BaseException as error:
             kind = type(error)

@@ -54,9 +54,7 @@ def downstream(alias: str, gates: Collection[str]) -> Iterator[list[int]]:
 
 def cancel(batch: Batch, *, terminate: bool = False) -> int:
     """Cancel the jobs that wait for a batch or its members, directly or not; return how many."""
-    reason = Failure.of(
-        DependencyCancelled(f"{_BATCH_CANCELLED} {batch.id}, which was cancelled")
-    )
+    reason = Failure.of(DependencyCancelled(f"{_BATCH_CANCELLED} {batch.id}, which was cancelled"))
     error: dict[str, Any] = {"error_class": reason.error_class, "last_error": reason.message}
     count, end = 0, termination.cancel if terminate else endings.cancel
     for ids in downstream(batch.alias, gates_of(batch)):

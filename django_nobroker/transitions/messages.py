@@ -34,35 +34,41 @@ RECIPIENTS = (*UNFINISHED, State.DEAD)
 def send(alias: str, ids: Collection[int], name: str, text: str) -> dict[int, str]:
     """Store a message for these jobs, for all or none; return the state of each that took it.
 
-    A job does not take it if it is done or cancelled, or has a message of this name. Raises
-    QueueError if a job has a step of this name.
+    A merged duplicate stands for its survivor. A job does not take it if it is done or cancelled,
+    or has a message of this name. Raises QueueError if a job has a step of this name.
     """
     connection = connections[alias]
-    dialect, ordered = sql.dialect(connection), sorted(ids)
-    dialect.refuse_large(connection, text, f"Message {name!r}")
+    sql.dialect(connection).refuse_large(connection, text, f"Message {name!r}")
 
     def send_all() -> dict[int, str]:
         reached: dict[int, str] = {}
+        seen, todo = set(ids), sorted(ids)
         with transaction.atomic(using=alias):
-            for start in range(0, len(ordered), BATCH):
-                reached |= _send(alias, _lock(alias, ordered[start : start + BATCH]), name, text)
+            while todo:
+                jobs, todo = _lock(alias, todo[:BATCH]), todo[BATCH:]
+                recipients = {job.pk: job for job in jobs if job.state in RECIPIENTS}
+                reached |= _send(alias, recipients, name, text)
+                # A round may have merged them since the caller looked.
+                merged = {job.merged_into for job in jobs if job.state == State.CANCELLED}
+                todo += sorted(survivors := {pk for pk in merged if pk} - seen)
+                seen |= survivors
         return reached
 
     return repeated(alias, send_all)
 
 
-def _lock(alias: str, ids: Sequence[int]) -> dict[int, Job]:
-    """Lock the jobs that can take a message, and return them by id."""
+def _lock(alias: str, ids: Sequence[int]) -> list[Job]:
+    """Lock jobs, and return them as they are now."""
     connection = connections[alias]
     dialect, jobs = sql.dialect(connection), Job.objects.using(alias).all()
     dialect.lock_jobs(connection, ids)
     # A write, because a lock alone lets a REPEATABLE READ transaction that waited for it go on
     # with a snapshot that lacks the message. It also takes SQLite's lock before any read.
     dialect.update(jobs, ids, {"fence": F("fence")})
-    rows = dialect.with_ids(jobs, ids).only("queue", "job_id", "state")
+    rows = dialect.with_ids(jobs, ids).only("queue", "job_id", "state", "merged_into")
     if dialect.has_one_snapshot(connection):
         rows = rows.select_for_update()
-    return {job.pk: job for job in rows if job.state in RECIPIENTS}
+    return list(rows)
 
 
 def _send(alias: str, jobs: Mapping[int, Job], name: str, text: str) -> dict[int, str]:

@@ -56,6 +56,11 @@ async def aapprove(context):
 
 
 @task(takes_context=True)
+def outcomes(context):
+    return [parent.state for parent in context.job.dependencies()]
+
+
+@task(takes_context=True)
 @policy(atomic=True)
 def atomic_step(context):
     context.job.step("a", int)
@@ -278,6 +283,17 @@ class SendTests(MessageTestCase):
         counts = [send(to, "approval") for to in (jobs[0], jobs[1].pk, str(jobs[2].pk), rest)]
         self.assertEqual((counts, self.run_due().succeeded), ([1, 1, 1, 2], 5))
 
+    def test_job_that_was_read_from_a_replica_is_written_on_the_primary(self):
+        class Router:
+            def db_for_read(self, model, **hints):
+                return "replica"
+
+        job = self.waiting()
+        job._state.db = "replica"
+        self.assertEqual(send(job, "other", using="default"), 1)
+        with override_settings(DATABASE_ROUTERS=[Router()]):
+            self.assertEqual(send(job, "approval"), 1)
+
     async def test_asend_reaches_the_job(self):
         self.assertEqual(await asend(await Queue().aenqueue(None), "approval"), 1)
 
@@ -297,6 +313,15 @@ class SendTests(MessageTestCase):
         _, duplicate = (self.waiting(unique=Unique("key", until="finished")) for _ in range(2))
         self.assertEqual((duplicate.state, send(duplicate, "approval")), ("cancelled", 1))
         self.assertEqual(self.run_due().succeeded, 1)
+
+    def test_duplicate_that_is_merged_during_the_send_stands_for_its_survivor(self):
+        unique = Unique("key", until="finished")
+        survivor = self.waiting(unique=unique)
+        duplicate = self.waiting(unique=unique)
+        # As if send() had read the duplicate before the round.
+        reached = transitions.messages.send("default", [duplicate.pk], "approval", "1")
+        self.assertEqual(reached, {survivor.pk: "ready"})
+        self.assertEqual((self.run_due().succeeded, self.received), (1, [1]))
 
     def test_message_sent_before_the_merge_wakes_the_survivor(self):
         unique = Unique("key", until="finished")
@@ -345,6 +370,15 @@ class SendTests(MessageTestCase):
             self.assertEqual([send(result, "approval", value) for value in (1, 2)], [1, 0])
             self.assertEqual(result.return_value, 1)
         self.assertEqual((User.objects.count(), Step.objects.count()), (1, 0))
+
+    @override_settings(TASKS=IMMEDIATE)
+    def test_immediate_backend_runs_dependants_after_a_send_by_id(self):
+        first = aapprove.enqueue()
+        second = outcomes.using(after=first).enqueue()
+        last = outcomes.using(after_ended=second).enqueue()
+        self.assertEqual((second.status, last.status), ("READY", "READY"))
+        self.assertEqual(send(first.id, "approval"), 1)
+        self.assertEqual((second.return_value, last.return_value), (["done"], ["done"]))
 
     @override_settings(TASKS=IMMEDIATE)
     def test_immediate_backend_refuses_a_step_in_a_transaction(self):

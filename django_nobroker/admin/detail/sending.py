@@ -83,7 +83,7 @@ def _blank_form(request: HttpRequest, job: Job) -> MessageForm:
 
 def _send(request: HttpRequest, job: Any, name: str, value: str) -> None:
     with transaction.atomic(using=job._state.db):
-        state = messages.send(job._state.db, [job.pk], name, value).get(job.pk)
+        state = next(iter(messages.send(job._state.db, [job.pk], name, value).values()), None)
         if state is not None:
             entry = gettext("Sent the message “%s”.") % JobTexts(job).hide(name)
             journal.record(request, [(job, entry)])

@@ -47,7 +47,7 @@ class Command(Verb):
         text = payloads.encode(value, "The value")
         [pk] = selection.named(alias, [options["id"]], options["queue"])
         job = Job.objects.using(alias).get(pk=pk).survivor()
-        state = messages.send(alias, [job.pk], name, text).get(job.pk)
+        state = next(iter(messages.send(alias, [job.pk], name, text).values()), None)
         outcome = in_a_line(steps.outcome_of_send(job, name, state))
         if state is None:
             raise CommandError(outcome, returncode=NOT_DONE)
