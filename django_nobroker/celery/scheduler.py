@@ -35,8 +35,9 @@ from .records import DAY, Kind, Records
 
 logger = logging.getLogger("django_nobroker")
 
-# The lease lasts for VISIBILITY_TIMEOUT, but at least this many seconds: a tick must fit into it.
-SHORTEST_LEASE = 10.0
+# A dead holder is replaced within VISIBILITY_TIMEOUT, or this many seconds if that is longer: a
+# tick must fit into the lease.
+SHORTEST_TAKEOVER = 10.0
 # The longest sleep, in seconds.
 POLL = 1.0
 # A yearly schedule must still find its last run.
@@ -51,7 +52,8 @@ class _LeaseLost(BaseException):
 
 def lease_seconds() -> float:
     """Return how long the lease lasts without a renewal."""
-    return max(conf.current().defaults.visibility_timeout, SHORTEST_LEASE)
+    # A successor needs up to one POLL to notice that the lease is free, and then has to start.
+    return max(conf.current().defaults.visibility_timeout, SHORTEST_TAKEOVER) - 2 * POLL
 
 
 def scheduler_class(name: Any) -> Any:
