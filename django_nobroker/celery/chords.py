@@ -2,6 +2,9 @@
 
 Each part records its result under its own id, so a part that runs twice counts once. The part that
 completes the chord enqueues Celery's own joining task, which reads those records.
+
+Workers of the previous release ignore the records. So that they can run parts during a deploy, a
+chord is also kept in the result backend, which is used whenever the records are incomplete.
 """
 
 from __future__ import annotations
@@ -37,36 +40,54 @@ def _legacy_key(group_id: str) -> str:
     return f"chord-{group_id}"
 
 
+def _counts_parts(backend: Any) -> bool:
+    """Return whether earlier releases leave chords to a backend, as it counts each part once."""
+    # Importing its class would require redis.
+    return type(backend).__module__ == "celery.backends.redis" and celery.VERSION >= (5, 7)
+
+
+def _forget_count(backend: Any, group_id: str) -> None:
+    backend.client.delete(*(backend.get_key_for_group(group_id, key) for key in (".j", ".t", ".s")))
+
+
 def start(backend: Any, header: tuple[str, Any], body: Any, **options: Any) -> None:
     """Record a new chord. Celery sets its size before it publishes the last part."""
     backend.ensure_chords_allowed()
     outbox.call(_start, backend, *header)
+    if _counts_parts(backend):
+        _forget_count(backend, header[0])
+        type(backend).apply_chord(backend, header, body, **options)
 
 
 def _start(backend: Any, group_id: str, results: Any) -> None:
     chord: dict[str, Any] = {"id": celery.uuid()}
-    # A generator of parts is consumed while they are published.
-    if type(results) in (list, tuple):
+    # With such a backend, a generator of parts is consumed while they are published.
+    if type(results) in (list, tuple) or not _counts_parts(backend):
         parts = [part.as_tuple() for part in results]
         if any(isinstance(part, GroupResult) for part in results):
             chord["shape"] = parts
-        # For workers of the previous release, during a deploy.
-        backend.store_result(_legacy_key(group_id), {**chord, "parts": parts}, "CHORD")
+        if not _counts_parts(backend):
+            backend.store_result(_legacy_key(group_id), {**chord, "parts": parts}, "CHORD")
     # The same signature may be applied again.
     for kind in (Kind.CHORD, Kind.PART, Kind.ADDED_PART):
         Records(kind, group_id).rows.delete()
     Records(Kind.CHORD, group_id).put({"header": chord}, KEEP_OPEN)
 
 
-def set_size(group_id: str, size: int) -> None:
+def set_size(backend: Any, group_id: str, size: int) -> None:
     """Record how many parts a chord has."""
     Records(Kind.CHORD, group_id).put({"size": size}, KEEP_OPEN)
+    if _counts_parts(backend):
+        type(backend).set_chord_size(backend, group_id, size)
 
 
 def add_part(backend: Any, group_id: str, result: AsyncResult) -> None:
     """Make a running chord wait for one more part."""
     Records(Kind.ADDED_PART, group_id).put({result.id: None}, KEEP_OPEN)
-    backend.store_result(_legacy_key(group_id), None, "CHORD")
+    if _counts_parts(backend):
+        type(backend).add_to_chord(backend, group_id, result)
+    else:
+        backend.store_result(_legacy_key(group_id), None, "CHORD")
 
 
 def end_part(
@@ -78,17 +99,21 @@ def end_part(
     chord = Records(Kind.CHORD, request.group).read()
     if "done" in chord:
         return
+    legacy = not _counts_parts(backend) and backend.get_result(_legacy_key(request.group))
+    if legacy and backend.get_state(request.id) != state:
+        # The task has ignore_result.
+        backend.store_result(request.id, result, state, request=request)
     if chord:
         _record_part(backend, request, state, result)
         if _join_if_complete(backend, request, chord):
+            # The backend has not counted this part, so it cannot call back too.
+            if _counts_parts(backend):
+                _forget_count(backend, request.group)
             return
-    if legacy := backend.get_result(_legacy_key(request.group)):
-        if not chord and backend.get_state(request.id) != state:
-            # The task has ignore_result.
-            backend.store_result(request.id, result, state, request=request)
+    if legacy:
         _join_if_stored(backend, request, legacy)
-    elif not chord:
-        # The chord was started through a broker.
+    elif not chord or _counts_parts(backend):
+        # Without records, the chord may have been started through a broker.
         original(request, state, result, **kwargs)
 
 
@@ -103,6 +128,9 @@ def _record_part(backend: Any, request: Any, state: str, result: Any) -> None:
 
 
 def _join_if_complete(backend: Any, request: Any, chord: dict[str, Any]) -> bool:
+    if "size" not in chord:
+        # The last part may have been published, and have ended, before this one was recorded.
+        chord = Records(Kind.CHORD, request.group).read()
     rows = Records(Kind.PART, request.group).rows
     # In this order: a part adds others before it ends.
     ended, added = rows.count(), Records(Kind.ADDED_PART, request.group).rows.count()

@@ -34,7 +34,7 @@ def _get_extended_backend(app: Celery) -> Any:
     backend.on_chord_part_return = partial(chords.end_part, backend, backend.on_chord_part_return)
     if is_bridged(app):
         backend.apply_chord = partial(chords.start, backend)
-        backend.set_chord_size = partial(outbox.call, chords.set_size)
+        backend.set_chord_size = partial(outbox.call, chords.set_size, backend)
         backend.add_to_chord = partial(chords.add_part, backend)
         for name in ("wait_for_pending", "iter_native"):
             if hasattr(backend, name):

@@ -13,6 +13,7 @@ from celery.exceptions import TaskRevokedError
 from celery.worker import state as worker_state
 from celery.worker.request import Request
 from django.db import transaction
+from django.db.models import Q, Subquery
 
 from .. import sql, transitions
 from ..clock import monotonic
@@ -50,9 +51,13 @@ def revoke(task_id: str, *, terminate: bool) -> None:
     affected = (State.READY, State.LEASED) if terminate else (State.READY,)
     jobs = jobs_of(task_id).filter(state__in=affected)
     found = list(jobs)
-    _revoked.put({task_id: [job.pk for job in found]}, worker_state.REVOKE_EXPIRES)
+    _revoked.put({task_id: []}, worker_state.REVOKE_EXPIRES)
     # A job that was cancelled in the admin may still be running.
-    if not transitions.cancel(jobs_of(task_id) if terminate else jobs, terminate=terminate):
+    count = transitions.cancel(jobs_of(task_id) if terminate else jobs, terminate=terminate)
+    # Not `found`: a worker may have leased one of those meanwhile.
+    if ids := list(jobs_of(task_id).filter(state=State.CANCELLED).values_list("pk", flat=True)):
+        _revoked.put({task_id: ids}, worker_state.REVOKE_EXPIRES)
+    if not count:
         transaction.on_commit(partial(_store_if_unpublished, task_id), using=jobs.db)
         return
     for job in found:
@@ -93,11 +98,17 @@ def is_revoked(job: Job, request: Request) -> bool:
 
 
 def _follows_cancelled_job(job: Job, request: Request) -> bool:
-    """Return whether this is a new retry of a task that was cancelled while it ran."""
-    if not request.request_dict.get("retries") or job.fence > 1:
+    """Return whether a cancelled job stops this one, which another task has published.
+
+    That job is a MARKER, or the run that was cancelled before it published this retry.
+    """
+    if not request.parent_id:
         return False
-    earlier = jobs_of(request.id).filter(pk__lt=job.pk).values_list("state", flat=True)
-    return earlier.first() == State.CANCELLED
+    jobs = jobs_of(request.id)
+    stopping = Q(task=MARKER)
+    if request.request_dict.get("retries") and job.fence <= 1:
+        stopping |= Q(pk=Subquery(jobs.filter(pk__lt=job.pk).values("pk")[:1]))
+    return jobs.filter(stopping, state=State.CANCELLED).exists()
 
 
 def report_cancelled(jobs: JobQuerySet) -> None:

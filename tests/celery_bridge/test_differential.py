@@ -10,15 +10,22 @@ import shutil
 import signal
 import subprocess
 from contextlib import suppress
+from functools import partial
 from importlib.util import find_spec
-from unittest import skipUnless
+from itertools import product
+from unittest import mock, skipUnless
 
+from celery import VERSION, chord
+from celery.backends.redis import RedisBackend
 from django.test import SimpleTestCase, tag
 
+from django_nobroker.testing import run_due
 from tests.concurrency.stage import QUICK, ProcessTestCase
 from tests.processes import ROOT, environment, finish, spawn
 
 from . import differential
+from .base import BridgeMixin
+from .project import calls
 
 APP = f"{differential.__name__}.project"
 WORKERS = {
@@ -54,9 +61,8 @@ class TableTests(SimpleTestCase):
         self.assertEqual(covered, set(scenarios))
 
 
-@tag("any-database")
 @skipUnless(shutil.which("redis-server") and find_spec("redis"), "Redis is not installed.")
-class DifferentialTests(ProcessTestCase):
+class RedisTestCase(ProcessTestCase):
     def start_redis(self):
         socket = self.scene / "redis"
         options = ["--port", "0", "--unixsocket", socket, "--save", ""]
@@ -66,6 +72,34 @@ class DifferentialTests(ProcessTestCase):
         self.wait_for(socket.exists, "Redis")
         return f"redis+socket://{socket}"
 
+
+@tag("any-database")
+@skipUnless(VERSION >= (5, 7), "The previous release only leaves chords to Redis with Celery 5.7.")
+class RedisChordTests(BridgeMixin, RedisTestCase):
+    def run_chord(self, releases):
+        """Start a chord and run its parts, each as the release that its letter names."""
+        native = RedisBackend(app=self.app, url=self.app.backend.url)
+        backends, echo = {"o": native, "n": self.app.backend}, self.task("echo")
+        work = chord([echo.s(name).set(queue=name) for name in "ab"], echo.s())
+        steps = (work.delay, partial(run_due, "a"), partial(run_due, "b"))
+        names = ("apply_chord", "set_chord_size", "on_chord_part_return")
+        for release, step in zip(releases, steps, strict=True):
+            methods = {name: getattr(backends[release], name) for name in names}
+            with mock.patch.multiple(self.app.backend, **methods):
+                step()
+        run_due()
+
+    def test_chord_calls_back_once_with_any_mix_of_old_and_new_processes(self):
+        self.configure(result_backend=self.start_redis())
+        for releases in product("on", repeat=3):
+            with self.subTest(releases):
+                calls.clear()
+                self.run_chord(releases)
+                self.assertEqual(calls, ["a", "b", ["a", "b"]])
+
+
+@tag("any-database")
+class DifferentialTests(RedisTestCase):
     def start_side(self, side, broker, results):
         notes = self.scene / side
         notes.mkdir()
