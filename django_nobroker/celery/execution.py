@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from contextlib import nullcontext
+from collections.abc import Iterator
+from contextlib import contextmanager, nullcontext
 from datetime import UTC, datetime
 from functools import partial
 from typing import Any
@@ -16,11 +17,18 @@ from celery.worker import state as worker_state
 from celery.worker.request import Request
 from django import db
 
-from ..exceptions import Interrupted, JobTimeout, LeaseLost, SerializationError, UnknownTask
+from ..exceptions import (
+    Interrupted,
+    JobTimeout,
+    LeaseLost,
+    SerializationError,
+    Terminated,
+    UnknownTask,
+)
 from ..integrations import telemetry
 from ..interrupts import interruptible
 from ..models import Job
-from ..outcomes import Retry, Skip
+from ..outcomes import Retry, Skip, Suspend
 from . import chords, limits, logs, messages, outbox, revocations, transport, worker
 from .app import acks_early, get_app, is_serial
 
@@ -48,8 +56,6 @@ def run(job: Job) -> None:
     try:
         with chords.joining(job, request) if job.task == chords.JOIN else nullcontext():
             _trace(job, request)
-    except SystemExit as error:
-        raise exceptions.WorkerLostError(f"The task called sys.exit({error.code!r}).") from error
     except exceptions.Reject as error:
         # retry() rejects a task whose next message cannot be written.
         if error.requeue or isinstance(error.reason, db.Error):
@@ -67,6 +73,7 @@ def _trace(job: Job, request: Request) -> None:
     worker_state.task_accepted(request)
     try:
         with (
+            _failing_on_exit(),
             logs.masking(job),
             # A serial task that waits for another would wait forever.
             denied_join_result() if is_serial() else nullcontext(),
@@ -82,6 +89,19 @@ def _trace(job: Job, request: Request) -> None:
         job.traces["sentry_captured"] = True
     if state in (states.FAILURE, states.REJECTED):
         raise outcome.retval
+
+
+@contextmanager
+def _failing_on_exit() -> Iterator[None]:
+    """Fail a task with what would end a process of Celery's pool, instead of running it again."""
+    try:
+        yield
+    except (Exception, Suspend, Terminated, limits.HardTimeLimit):
+        raise
+    except BaseException as error:
+        if isinstance(error, KeyboardInterrupt) and not worker.is_serving:
+            raise  # Somebody stops the tests.
+        raise exceptions.WorkerLostError(f"The task raised {error!r}.") from error
 
 
 def sentry_has_integration() -> bool:

@@ -5,6 +5,8 @@ That worker consumes nothing and has no pool: `execution` runs the tasks.
 
 from __future__ import annotations
 
+import asyncio
+import atexit
 import logging
 import os
 import threading
@@ -23,7 +25,7 @@ from celery.utils.nodenames import gethostname
 from celery.worker.consumer import Consumer, Tasks
 from kombu import Connection
 
-from .app import source_of
+from .app import is_serial, source_of
 
 if TYPE_CHECKING:
     from ..models import WorkerProcess
@@ -51,6 +53,10 @@ def init_process(app: Celery) -> None:
 
 @cache
 def _init_process(app: Celery) -> None:
+    if is_serving and is_serial() and threading.current_thread() is not threading.main_thread():
+        # In Celery's pool, tasks have the main thread, where asyncio.get_event_loop() creates one.
+        asyncio.set_event_loop(loop := asyncio.new_event_loop())
+        atexit.register(loop.close)
     app.loader.init_worker_process()
     trace.setup_worker_optimizations(app, hostname)
     signals.worker_process_init.send(sender=hostname)

@@ -1,5 +1,6 @@
 """A Celery application for tests and for the workers that they start."""
 
+import asyncio
 import os
 import signal
 import threading
@@ -69,8 +70,8 @@ def refuse(requeue):
 
 
 @app.task(name="leave")
-def leave():
-    raise SystemExit(1)
+def leave(cancelled=False):
+    raise asyncio.CancelledError if cancelled else SystemExit(1)
 
 
 @app.task(name="limited", rate_limit="2/h")
@@ -107,7 +108,7 @@ def crash(self, value):
 
 @app.task(name="thread")
 def thread():
-    time.sleep(0.02)
+    asyncio.get_event_loop().run_until_complete(asyncio.sleep(0.02))
     record(threading.get_ident())
 
 

@@ -20,7 +20,7 @@ from kombu import Queue as CeleryQueue
 from kombu.common import Broadcast
 
 from django_nobroker import Job, Queue, QueueError, transitions
-from django_nobroker.celery import outbox, records
+from django_nobroker.celery import chords, outbox, records
 from django_nobroker.celery.app import app_with_tasks
 from django_nobroker.integrations import adapters
 from django_nobroker.models import CeleryRecord, Schedule
@@ -235,11 +235,12 @@ class RunTests(BridgeMixin, TestCase):
         run_due()
         self.assertEqual(states(), ["done", "ready", "dead"])
 
-    def test_sys_exit_fails_the_task_at_once(self):
-        result = self.task("leave").delay()
+    def test_sys_exit_and_other_base_exceptions_fail_the_task_at_once(self):
+        results = [self.task("leave").delay(cancelled) for cancelled in (False, True)]
         run_due()
-        self.assertEqual(states(), ["dead"])
-        self.assertIsInstance(result.result, exceptions.WorkerLostError)
+        self.assertEqual(states(), ["dead", "dead"])
+        for result in results:
+            self.assertIsInstance(result.result, exceptions.WorkerLostError)
 
     def test_early_acknowledgement_applies_to_a_task_sent_by_name(self):
         self.app.send_task("once")
@@ -489,6 +490,21 @@ class ControlTests(BridgeMixin, TestCase):
         run_due()
         self.assertEqual(calls, [2, 3])
 
+    def test_revocation_by_the_previous_release_stops_a_later_link(self):
+        self.app.send_task("celery.revoked", task_id="link")
+        self.cancel()
+        result = (self.task("echo").si(1) | self.task("echo").si(2).set(task_id="link")).delay()
+        run_due()
+        self.assertEqual((calls, result.state), ([1], "REVOKED"))
+
+    def test_job_that_is_leased_while_it_is_being_revoked_does_not_run(self):
+        result = self.task("echo").delay(1)
+        # A leased job is not among those that are cancelled.
+        with mock.patch.object(transitions, "cancel", return_value=0):
+            result.revoke()
+        run_due()
+        self.assertEqual((calls, result.state), ([], "REVOKED"))
+
     def test_other_commands_raise(self):
         for call in (self.app.control.shutdown, self.app.control.inspect().conf):
             with self.assertRaisesMessage(NotImplementedError, "nobroker://"):
@@ -597,11 +613,28 @@ class ChordTests(BridgeMixin, TestCase):
 
     def test_chord_completes_if_the_previous_release_ran_a_part(self):
         echo = self.task("echo")
-        result = chord([echo.s(1).set(queue="old"), echo.s(2)])(echo.s())
-        run_due("old")
-        CeleryRecord.objects.filter(kind="part").delete()
-        run_due()
-        self.assertEqual(result.result, [1, 2])
+        for kind in (list, iter):
+            with self.subTest(kind):
+                parts = [echo.s(1).set(queue="old"), echo.s(2).set(ignore_result=True)]
+                result = chord(kind(parts))(echo.s())
+                run_due("old")
+                CeleryRecord.objects.filter(kind="part").delete()
+                run_due()
+                self.assertEqual(result.result, [1, 2])
+
+    def test_chord_completes_if_its_size_is_set_while_a_part_ends(self):
+        echo, record_part = self.task("echo"), chords._record_part
+        result = chord([echo.s(1)])(echo.s())
+        self.app.backend.client.cache.clear()
+        CeleryRecord.objects.filter(name="size").delete()
+
+        def set_size_and_record(backend, request, *args):
+            backend.set_chord_size(request.group, 1)
+            record_part(backend, request, *args)
+
+        with mock.patch.object(chords, "_record_part", set_size_and_record):
+            run_due()
+        self.assertEqual(result.result, [1])
 
     def test_callback_runs_once_if_a_part_is_retried_before_the_join(self):
         echo = self.task("echo")

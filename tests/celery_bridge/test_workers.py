@@ -42,7 +42,7 @@ class CrashTests(WorkerTestCase):
 
 @tag("any-database")
 class WorkerTests(WorkerTestCase):
-    def test_worker_runs_one_task_at_a_time(self):
+    def test_tasks_share_one_thread_that_has_an_event_loop(self):
         for _ in range(12):
             self.task("thread").delay()
         self.worker(None, "--concurrency=4", "--burst").wait()
