@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterable, Iterator
 from typing import Any
 
@@ -11,7 +12,7 @@ from django.db.models.functions import Lower
 from .. import sql
 from ..conf import checked_queue_name
 from ..exceptions import JobNotFound, QueueError
-from ..models import SETTLED, Batch, Job, JobQuerySet
+from ..models import SETTLED, Batch, BatchRecord, Job, JobQuerySet
 from ..models.batches import is_batch_id
 from ..values.keys import checked_key
 from .states import matching
@@ -69,10 +70,14 @@ def select(
 
 
 def find_batch(alias: str, pk: str) -> Batch:
-    """Return the batch with this ID, or raise QueueError."""
+    """Return the batch with this ID, which a narrow table may have cut; or raise QueueError."""
+    if start := re.fullmatch("([0-9a-f]{6,31})…?", pk):
+        records = BatchRecord.objects.using(alias).filter(pk__startswith=start[1])
+        if len(found := list(records.values_list("pk", flat=True)[:2])) == 1:
+            [pk] = found
     if not is_batch_id(pk):
         raise QueueError(
-            f"{pk!r:.80} is not a batch ID, which has 32 characters. "
+            f"{pk!r:.80} is not a batch ID, or the first 6 or more characters of exactly one. "
             "`nobroker batches --json` lists them in full."
         )
     batch = Batch(pk, using=alias)

@@ -7,6 +7,7 @@ from django.core.management import CommandError, call_command
 from django.test import TestCase
 
 from django_nobroker import Batch
+from django_nobroker.models import BatchRecord
 
 from .test_batches import WorkflowMixin
 
@@ -33,6 +34,14 @@ class CommandTests(WorkflowMixin, TestCase):
         self.queue.enqueue("other", subject="upload:1")
         self.assertEqual(len(self.run_verb("list", "--batch", batch.id, "--json")), 2)
         self.assertEqual(len(self.run_verb("list", "--subject", "upload:1", "--json")), 1)
+
+    def test_start_of_a_batch_id_is_accepted_unless_it_is_ambiguous(self):
+        start = self.workflow().id[:8]
+        for text in (start, f"{start}…"):
+            self.assertEqual(len(self.run_verb("list", "--batch", text, "--json")), 2)
+        BatchRecord.objects.create(id=start.ljust(32, "0"))
+        with self.assertRaisesMessage(CommandError, "exactly one"):
+            self.run_verb("cancel", "--batch", start, "--yes")
 
     def test_cancel_reaches_dependants_unless_it_is_filtered_further(self):
         batch = self.workflow()
