@@ -95,7 +95,7 @@ def current_members(tickets: TicketQuerySet) -> Any:
     events = Ticket.objects.filter(job=OuterRef("job"), kind=Ticket.Kind.EVENT)
     # Newest first. With "-pk", the planner might walk the whole primary key for each member.
     ended = events.exclude(state=Ticket.State.PENDING).order_by(0 - F("pk")).values("state")[:1]
-    # Only for a job that is deleted, and whose ending no event has recorded.
+    # The state to assume if the job was deleted and no event has recorded how it ended.
     assumed = Case(
         When(state=Ticket.State.PENDING, mode=Ticket.Mode.ASSUME_DONE, then=Value("done")),
         default=Value("cancelled"),

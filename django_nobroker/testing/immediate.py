@@ -88,7 +88,7 @@ class ImmediateBackend(NobrokerBackend):
         self._results: dict[str, Any] = {}
         self._jobs: dict[str, Job] = {}
         self._steps: dict[str, dict[str, Step]] = defaultdict(dict)
-        self._terms: dict[str, EnqueueOptions] = {}
+        self._options: dict[str, EnqueueOptions] = {}
         # The IDs of the tasks that wait for a message, and of those that wait for such tasks.
         self._suspended: set[str] = set()
         self._deferred: list[str] = []
@@ -96,19 +96,19 @@ class ImmediateBackend(NobrokerBackend):
         self._members: dict[Batch, list[int]] = defaultdict(list)
 
     def _write(
-        self, task: Task[..., Any], made: Sequence[calls.Call], terms: EnqueueOptions
+        self, task: Task[..., Any], made: Sequence[calls.Call], options: EnqueueOptions
     ) -> list[Job]:
         texts = [call.text for call in made]
-        new = replace(terms, max_attempts=1).new
-        if terms.gates is not None:
-            keyed_tickets(terms.gates, new, texts)
-        values = chain.collect_metadata() if terms.metadata is None else terms.metadata
+        new = replace(options, max_attempts=1).new
+        if options.gates is not None:
+            keyed_tickets(options.gates, new, texts)
+        values = chain.collect_metadata() if options.metadata is None else options.metadata
         now = datetime.now(UTC)
         jobs = [
             Job(
                 id=next(self._ids),
                 payload_text=text,
-                metadata_text=metadata.encode(values, terms.system_metadata),
+                metadata_text=metadata.encode(values, options.system_metadata),
                 task=task.module_path,
                 backend=self.alias,
                 available_at=task.run_after or now,
@@ -124,15 +124,15 @@ class ImmediateBackend(NobrokerBackend):
         return jobs
 
     def _enqueue(
-        self, task: Task[..., Any], made: list[calls.Call], terms: EnqueueOptions
+        self, task: Task[..., Any], made: list[calls.Call], options: EnqueueOptions
     ) -> list[Any]:
         """Run the task once for each call; return the results, finished."""
-        gates = terms.gates or Gates()
+        gates = options.gates or Gates()
         parents = self._parents(gates.after), self._parents(gates.after_ended)
-        found = super()._enqueue(task, made, terms)
+        found = super()._enqueue(task, made, options)
         is_later = task.run_after is not None and task.run_after > timezone.now()
         for result in found:
-            self._results[result.id], self._terms[result.id] = result, terms
+            self._results[result.id], self._options[result.id] = result, options
             job: Any = self._jobs[result.id]
             job.batch = gates.batch
             if gates.batch is not None:
@@ -148,7 +148,7 @@ class ImmediateBackend(NobrokerBackend):
         if {str(pk) for pk, *_ in required + optional} & {*self._suspended, *self._deferred}:
             self._deferred.append(result.id)
         elif all(parent.state == State.DONE for parent in required):
-            self._run_unless_expired(result, self._terms[result.id])
+            self._run_unless_expired(result, self._options[result.id])
 
     def _start_deferred(self) -> None:
         """Start the tasks whose parents have now received their messages."""
@@ -156,7 +156,7 @@ class ImmediateBackend(NobrokerBackend):
             # A task that has run meanwhile may have started it by sending a message.
             if result_id in self._deferred:
                 self._deferred.remove(result_id)
-                gates = self._terms[result_id].gates or Gates()
+                gates = self._options[result_id].gates or Gates()
                 parents = self._parents(gates.after), self._parents(gates.after_ended)
                 self._start(self._results[result_id], *parents)
 
@@ -205,10 +205,10 @@ class ImmediateBackend(NobrokerBackend):
             raise TaskResultDoesNotExist(result_id)
         return self._results[str(result_id)]
 
-    def _run_unless_expired(self, result: Any, terms: EnqueueOptions) -> None:
+    def _run_unless_expired(self, result: Any, options: EnqueueOptions) -> None:
         from ..tasks.framework import TaskError, TaskResultStatus
 
-        expires = checked_expires(terms.expires)
+        expires = checked_expires(options.expires)
         if expires == 0 or (isinstance(expires, datetime) and expires <= datetime.now(UTC)):
             path, text = str(EXPIRED["error_class"]), f"{EXPIRED['last_error']}\n"
             result.errors.append(TaskError(exception_class_path=path, traceback=text))
@@ -220,7 +220,7 @@ class ImmediateBackend(NobrokerBackend):
         before = _in_task.set(True)
         try:
             self._run(result)
-            if result.errors and DEAD_JOB not in (self._terms[result.id].system_metadata or {}):
+            if result.errors and DEAD_JOB not in (self._options[result.id].system_metadata or {}):
                 self._on_dead(policy_of(result.task.func).on_dead, int(result.id))
         finally:
             _in_task.reset(before)
@@ -230,8 +230,8 @@ class ImmediateBackend(NobrokerBackend):
             Queue(hook, using=self.database).enqueue({"id": dead_id})
         elif hook is not None:
             hook = hook.using(backend=self.alias)
-            made, terms = self._prepare(hook, [([dead_id], {})])
-            self._enqueue(hook, made, replace(terms, system_metadata={DEAD_JOB: dead_id}))
+            made, options = self._prepare(hook, [([dead_id], {})])
+            self._enqueue(hook, made, replace(options, system_metadata={DEAD_JOB: dead_id}))
 
     def _run(self, result: Any) -> None:
         from ..tasks.framework import TaskError, TaskResultStatus, task_finished, task_started

@@ -58,7 +58,7 @@ def cancel(batch: Batch, *, terminate: bool = False) -> int:
     error: dict[str, Any] = {"error_class": reason.error_class, "last_error": reason.message}
     count, end = 0, termination.cancel if terminate else endings.cancel
     for ids in downstream(batch.alias, gates_of(batch)):
-        # Members may wait for each other, but they are cancelled in their own right.
+        # Members may depend on each other. Skip them here, because they are cancelled as members.
         own = batch.tickets.filter(state__in=Ticket.MEMBER_STATES, job__in=ids)
         others = set(ids) - set(own.values_list("job", flat=True))
         jobs = _with_ids(batch.alias, others).filter(state__in=UNFINISHED)

@@ -56,14 +56,14 @@ def _restore_keys(job: Job) -> None:
     """Give a job the keys of its task or queue: those that it had were deleted when it ended."""
     alias = job._state.db
     if job.backend in adapters.registry:
-        # Its task is not Django's.
+        # The job belongs to another framework, such as Celery.
         return
-    terms = EnqueueOptions(queue=job.queue, max_attempts=1, priority=job.priority)
+    options = EnqueueOptions(queue=job.queue, max_attempts=1, priority=job.priority)
     if job.task:
         task = tasks.find(job.task)
-        terms = task_options(task, queue=job.queue, priority=job.priority, run_after=None)
-    new = terms.new.with_columns(metadata_text=job.metadata_text)
-    gates = resolve(terms.gates, new, [job.payload_text])
+        options = task_options(task, queue=job.queue, priority=job.priority, run_after=None)
+    new = options.new.with_columns(metadata_text=job.metadata_text)
+    gates = resolve(options.gates, new, [job.payload_text])
     tickets = Ticket.objects.using(alias)
     keyed = [kind for kind in Ticket.STAGES if kind not in Ticket.DEPENDENT]
     if not gates or tickets.filter(job=job.pk, kind__in=keyed).exists():

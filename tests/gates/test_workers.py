@@ -127,7 +127,7 @@ class TaskTests(Quiet, GatesMixin, TestCase):
 
     @override_settings(TASKS={"default": {"BACKEND": "django_nobroker.testing.ImmediateBackend"}})
     def test_immediate_backend_runs_a_workflow(self):
-        self.test_workflow()
+        self.test_dependant_task_receives_the_results_of_its_parents()
         self.assertFalse(Job.objects.exists())
 
     def test_on_dead_jobs_have_their_gates(self):

@@ -89,7 +89,7 @@ class Slots:
             if self.is_paused(entry):
                 self.recall(entry)
             elif entry.of_kind(Ticket.Kind.EVENT):
-                # It has come back with its slots, and a key may have become smaller meanwhile.
+                # The job is waiting again with its slots, and a key's count may have been lowered.
                 for ticket in slots:
                     self.changes.touch(ticket)
         elif has_all or not is_due or not entry.is_blocked:
@@ -135,7 +135,7 @@ class Slots:
             self.changes.touch(ticket)
         turn, *rest = path_of(entry)
         if rest and turn.state == WAITING:
-            # It has had its turn, even if others have taken all of them since.
+            # The job has had its turn, even if others have taken all turns since.
             self.changes.update(turn, state=HOLDING)
             for ticket in rest:
                 self.changes.update(ticket, reached_at=turn.reached_at)
@@ -306,7 +306,7 @@ class SlotPass:
         found = self.changes.read_lines(list(lines))
         self.tracker.load(pk for ids in found.values() for pk in ids)
         if self.changes.vacated & self.changes.touched.keys() & self.counted:
-            # Loading has freed slots.
+            # Loading the jobs has freed slots, so count them again.
             self.counted.clear()
         waiters = [entry for line, ids in found.items() for entry in self._enter(line, ids)]
         self._count(ticket for entry in waiters for ticket in path_of(entry))
@@ -452,7 +452,8 @@ class SlotPass:
                 self._stop(entry, path, current, ticket)
                 return
             if own > place:
-                # Others may have reached this gate earlier. It keeps what it has until they tried.
+                # Other jobs may have reached this gate earlier. This one keeps its slots until they
+                # have been tried.
                 self._move(entry, current, ticket)
                 heapq.heappush(self.heap, (*own, entry.id))
                 return
