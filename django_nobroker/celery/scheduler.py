@@ -125,9 +125,13 @@ class Beat:
             return False
         holder, seconds = new_identity(), lease_seconds()
         expired = _leases.rows.filter(expires_at__lte=Now())
+        # A holder that releases the lease sets its value to null.
+        former = json.loads(expired.values_list("value", flat=True).first() or "null")
         taken = expired.update(value=json.dumps(holder), expires_at=Ahead(seconds))
         if taken or _leases.add("", holder, seconds):
             self._holder, self.renewed_at = json.dumps(holder), monotonic()
+            if former:
+                logger.warning("Celery's scheduler in process %s has died or hangs.", former)
             logger.info("This process runs Celery's scheduler.")
         return self.is_held
 
@@ -176,7 +180,7 @@ class Beat:
         holder, self._holder, self._scheduler = self._holder, "", None
         self._messages, self._runs, self._next_tick = [], {}, 0.0
         with suppress(Error):
-            _leases.rows.filter(value=holder).update(expires_at=Now())
+            _leases.rows.filter(value=holder).update(value="null", expires_at=Now())
 
     def _renew(self) -> None:
         if not _leases.rows.filter(value=self._holder).update(expires_at=Ahead(lease_seconds())):

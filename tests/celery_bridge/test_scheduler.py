@@ -48,7 +48,7 @@ class Saving(celery_beat.Scheduler):
 
 
 def expire_lease():
-    CeleryRecord.objects.filter(kind="lease").update(expires_at=LONG_AGO)
+    CeleryRecord.objects.filter(kind="lease").update(value="null", expires_at=LONG_AGO)
 
 
 def problems():
@@ -77,7 +77,15 @@ class SchedulerTests(BridgeMixin, TransactionTestCase):
         first, second = self.take_over(), scheduler.Beat(self.app, Saving)
         self.assertFalse(second.acquire())
         first.close()
-        self.assertTrue(second.acquire())
+        with self.assertNoLogs("django_nobroker", "WARNING"):
+            self.assertTrue(second.acquire())
+
+    def test_successor_logs_a_holder_that_stopped_renewing(self):
+        self.take_over()
+        CeleryRecord.objects.filter(kind="lease").update(expires_at=LONG_AGO)
+        with self.assertLogs("django_nobroker", "WARNING") as logs:
+            self.assertTrue(scheduler.Beat(self.app, Saving).acquire())
+        self.assertIn("has died or hangs", logs.output[0])
 
     def test_successors_neither_repeat_nor_postpone_a_slot(self):
         for cls in ("celery.beat:PersistentScheduler", celery_beat.Scheduler, Saving):
