@@ -11,7 +11,7 @@ from django_nobroker import Queue, sql, transitions
 from django_nobroker.models import Job
 from django_nobroker.sql import Lane, Mark
 from django_nobroker.worker import lanes
-from django_nobroker.worker.lanes import CHEAP, KNOWN, READINGS, LaneCache, Lanes, Watermarks
+from django_nobroker.worker.lanes import CHEAP, KNOWN, TIMED_SCANS, LaneCache, Lanes, Watermarks
 from django_nobroker.worker.options import WorkerOptions
 from django_nobroker.worker.peers import Peers
 from tests.rows import alter
@@ -91,14 +91,14 @@ class SlowScanTests(SimpleTestCase):
 
     def test_slow_full_scans_are_replaced_by_head_reads(self):
         lanes = self.lanes(lane("a"), lane("b"), took=4 * CHEAP)
-        for _ in range(READINGS):
+        for _ in range(TIMED_SCANS):
             self.assertEqual(self.due(lanes), {"a", "b"})
         self.alive = {"b"}
         self.assertEqual(self.due(lanes), {"b"})
         self.alive = {"a"}
         self.assertEqual(self.due(lanes), {"a"}, "one that was empty is looked at still")
-        self.assertEqual(self.reads[:READINGS], ["all"] * READINGS)
-        self.assertEqual([sorted(read) for read in self.reads[READINGS:]], [["a", "b"]] * 2)
+        self.assertEqual(self.reads[:TIMED_SCANS], ["all"] * TIMED_SCANS)
+        self.assertEqual([sorted(read) for read in self.reads[TIMED_SCANS:]], [["a", "b"]] * 2)
 
     def test_full_scan_still_runs_periodically(self):
         lanes = self.lanes(lane("a"), took=4 * CHEAP)
@@ -109,12 +109,12 @@ class SlowScanTests(SimpleTestCase):
 
     def test_occasional_slow_scan_does_not_stop_full_scans(self):
         lanes = self.lanes(lane("a"), took=4 * CHEAP)
-        for _ in range(READINGS - 1):
+        for _ in range(TIMED_SCANS - 1):
             self.due(lanes)
         self.cache._clock = itertools.repeat(1000.0).__next__
         for _ in range(5):
             self.due(lanes)
-        self.assertEqual(self.reads, ["all"] * (READINGS + 4))
+        self.assertEqual(self.reads, ["all"] * (TIMED_SCANS + 4))
 
     def test_fast_full_scans_run_every_time(self):
         lanes = self.lanes(lane("a"), took=CHEAP / 100)
