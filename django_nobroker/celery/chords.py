@@ -132,7 +132,7 @@ def _join_if_complete(backend: Any, request: Any, chord: dict[str, Any]) -> bool
         # The last part may have been published, and have ended, before this one was recorded.
         chord = Records(Kind.CHORD, request.group).read()
     rows = Records(Kind.PART, request.group).rows
-    # In this order: a part adds others before it ends.
+    # Count the ended parts first, because a part may add others before it ends.
     ended, added = rows.count(), Records(Kind.ADDED_PART, request.group).rows.count()
     if "size" not in chord or ended < chord["size"] + added:
         return False
