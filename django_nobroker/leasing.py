@@ -25,8 +25,11 @@ from .models import Job, QueueControl, Ticket
 from .models.tickets import split_marker
 from .sql import Lane, formats
 from .transitions.gates import attendance
+from .transitions.gates.controls import paused_gates
+from .transitions.gates.events import load_slots
 from .transitions.gates.gatekeeper import Gatekeeper
-from .transitions.settle import Outcome
+from .transitions.repeats import repeated
+from .transitions.settle import Outcome, apply, released
 from .values.failures import clean
 
 # How often a Leaser scans for expired leases, as a fraction of the visibility timeout.
@@ -79,6 +82,17 @@ def process_name() -> str:
     return f"{clean(socket.gethostname(), 120)}:{os.getpid()}"
 
 
+def _without_paused(alias: str, jobs: list[Job]) -> list[Job]:
+    """Release the jobs whose key was paused before a round could block them; return the rest."""
+    if not any(job.gated for job in jobs) or not (paused := set(paused_gates(alias))):
+        return jobs
+    load_slots(alias, jobs)
+    stopped = [job for job in jobs if any(one.gate in paused for one in job.slot_tickets or ())]
+    if stopped:
+        repeated(alias, lambda: apply(alias, map(released, stopped)))
+    return [job for job in jobs if job not in stopped]
+
+
 class Leaser:
     """Leases the jobs of one queue where no worker may be running. Threads can share one."""
 
@@ -125,6 +139,8 @@ class Leaser:
             # Jobs that are leased must reach the caller; the next call raises the error.
             if not jobs:
                 raise
+        with suppress(Error):
+            jobs = _without_paused(alias, jobs)
         for job in jobs:
             if job.gated:
                 shared_gatekeeper(alias).note_started(job)

@@ -231,6 +231,16 @@ class RateTests(GatesMixin, TestCase):
         elapse(61)
         self.lease("b")
 
+    def test_job_with_a_paused_key_is_not_leased_while_another_process_runs_a_round(self):
+        self.queue.enqueue("paused", rate=Rate(1, per=HOUR, key="erp"))
+        self.queue.enqueue("plain")
+        admit()
+        transitions.pause_key("default", "erp")
+        with mock.patch("django_nobroker.transitions.gates.admission._lock", return_value=None):
+            self.finish("plain")
+        transitions.resume_key("default", "erp")
+        self.assertEqual(self.lease("paused")[0].attempts, 1)
+
     def test_job_that_never_started_does_not_count(self):
         for remove in (transitions.cancel, transitions.delete):
             with self.subTest(remove.__name__):
