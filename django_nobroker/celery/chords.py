@@ -47,7 +47,8 @@ def _counts_parts(backend: Any) -> bool:
 
 
 def _forget_count(backend: Any, group_id: str) -> None:
-    backend.client.delete(*(backend.get_key_for_group(group_id, key) for key in (".j", ".t", ".s")))
+    suffixes = (".j", ".d", ".t", ".s")  # The results, their ids, the added parts and the size.
+    backend.client.delete(*(backend.get_key_for_group(group_id, one) for one in suffixes))
 
 
 def start(backend: Any, header: tuple[str, Any], body: Any, **options: Any) -> None:
