@@ -215,9 +215,10 @@ def terminate():
 
 @scenario("Time limits")
 def time_limits():
-    soft = tasks.sleep.apply_async(["soft"], soft_time_limit=0.3)
-    hard = tasks.sleep.apply_async(["hard"], time_limit=0.3, link_error=tasks.errback.s("limit"))
-    return outcome(soft), outcome(hard), wait_for(lambda: notes("limit"))
+    soft = tasks.sleep.apply_async(["soft"], soft_time_limit=1)
+    hard = tasks.sleep.apply_async(["hard"], time_limit=1, link_error=tasks.errback.s("limit"))
+    # Celery sometimes calls the errback twice.
+    return outcome(soft), outcome(hard), wait_for(lambda: notes("limit")[:1])
 
 
 @scenario("Custom schedulers")
