@@ -14,7 +14,7 @@ class Migration(RepeatableMigration):
             name="CeleryRecord",
             fields=[
                 ("id", models.BigAutoField(primary_key=True, serialize=False)),
-                ("kind", django_nobroker.fields.KeyField(max_length=16)),
+                ("kind", django_nobroker.fields.AsciiField(max_length=16)),
                 ("key", django_nobroker.fields.KeyField(max_length=190)),
                 ("name", django_nobroker.fields.KeyField(max_length=190)),
                 ("value", django_nobroker.fields.RawTextField()),

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from django.db import models
 
-from ..fields import KeyField, RawTextField, UncheckedTimeField
+from ..fields import AsciiField, KeyField, RawTextField, UncheckedTimeField
 from .base import PinnedModel
 from .job import KEY_LENGTH
 
@@ -13,7 +13,8 @@ class CeleryRecord(PinnedModel):
     """A value with a lifetime: a revocation, a part of a chord, or the state of the scheduler."""
 
     id = models.BigAutoField(primary_key=True)
-    kind = KeyField(max_length=16)
+    # ASCII, so that the unique index also fits InnoDB with 8 KiB pages.
+    kind = AsciiField(max_length=16)
     # A task's id, a chord's id or a worker's identity.
     key = KeyField(max_length=KEY_LENGTH)
     name = KeyField(max_length=KEY_LENGTH)

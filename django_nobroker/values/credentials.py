@@ -28,7 +28,7 @@ _PARAMETER = re.compile(r"(?:^|[?&#]|&amp;)([\w.\[\]%-]{1,100}+)=")
 _PARAMETER_VALUE = re.compile(r"""([^\s&#"'<>\\]++)""")
 # The same in a URL that is itself a parameter, such as ?next=%2F%3Ftoken%3D...
 _NESTED_PARAMETER = re.compile(r"%(?:3F|26)([\w.-]{1,100}+)%3D", re.IGNORECASE)
-_NESTED_VALUE = re.compile(r"""((?:[^\s&#"'<>\\%]++|%(?!26|23))++)""")
+_NESTED_VALUE = re.compile(r"""(?!%2[36])([^\s&#"'<>\\]+?)(?=%2[36]|[\s&#"'<>\\]|$)""")
 _BEARER = re.compile(r"""\b(?i:bearer) ([\w.~+/|-]{7,}[\w/+-]=*+)(?![\w"=])""")
 # name=value, Name: value, "name": "value" and ("Name", "value").
 _NAME = re.compile(r"""(?<![\w?&-])([\w-]{1,100}+)(?:["']? ?([:=]) ?(?!=)|["'], ?(?=b?["']))""")

@@ -149,7 +149,7 @@ class RowFormatTests(TransactionTestCase):
                     execute(f"ALTER TABLE {table} ROW_FORMAT={form}, FORCE")
             execute(f"ALTER TABLE {table} ROW_FORMAT=DEFAULT, FORCE")
 
-    def test_widest_index_is_the_key_index(self):
+    def test_indexes_fit_the_limits_of_every_row_format(self):
         widths = execute(
             "SELECT s.index_name, CAST(SUM(c.character_octet_length) AS SIGNED),"
             " MAX(c.character_octet_length) FROM information_schema.statistics s"
@@ -158,5 +158,5 @@ class RowFormatTests(TransactionTestCase):
             " AND c.character_octet_length IS NOT NULL GROUP BY s.index_name, table_name"
         )
         self.assertLessEqual(max(column for _, _, column in widths), 767)
-        name, width, _ = max(widths, key=lambda row: row[1])
-        self.assertEqual((name, width), ("nobroker_job_key", (128 + 190) * 4))
+        # InnoDB's limit with 8 KiB pages.
+        self.assertLessEqual(max(width for _, width, _ in widths), 1536)

@@ -115,6 +115,8 @@ class StatementTests(GatesMixin, TestCase):
             self.assertEqual(run_due(self.queue, lambda job: None).succeeded, 1)
             self.queue.purge()
         about_gates = {one for one in sent if "nobroker_ticket" in one or "gate_lock" in one}
+        # Empty batches are pruned once an hour, whatever the jobs.
+        about_gates = {one for one in about_gates if "nobroker_batch" not in one}
         # The queries for expired leases and paused queues also tell whether there are any tickets.
         expired, paused = sorted(about_gates, key=lambda statement: "nobroker_queue" in statement)
         self.assertIn("lease_expires_at", expired)
