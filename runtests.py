@@ -14,6 +14,7 @@ import subprocess
 import sys
 import tempfile
 import traceback
+import warnings
 
 import bootstrap
 
@@ -33,6 +34,8 @@ def main():
         with tempfile.TemporaryDirectory(prefix="nobroker-tests-") as directory:
             counts = run_here(options, directory)
     passed, failed, skipped = counts
+    # What the tests of hung handlers leave open must not be reported after the last line.
+    warnings.simplefilter("ignore", ResourceWarning)
     sys.stderr.flush()
     print(f"{passed} passed, {failed} failed, {skipped} skipped", flush=True)
     sys.exit(1 if failed or not passed + skipped else 0)

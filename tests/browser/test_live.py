@@ -87,10 +87,8 @@ class LiveTests(BrowserTestCase):
         with Batch() as batch:
             job, _ = queue.enqueue_many([1, 2], batch=batch)
         page = self.visit("job_change", job.pk)
-        page.locator(".nobroker-facts a[href*=gates]").click()
-        bar = page.locator("progress")
-        self.see(bar).to_have_js_property("position", 0)
+        page.locator(".nobroker-facts a[href*=batch]").first.click()
+        bar = page.locator(".nobroker-batch-progress .nobroker-bar")
+        self.see(bar).to_have_attribute("aria-label", "2 waiting")
         queue.ack(queue.lease_one())
-        # The next claim records the result in the batch.
-        queue.lease_one()
-        self.see(bar).to_have_js_property("position", 0.5)
+        self.see(bar).to_have_attribute("aria-label", "1 done, 1 waiting")

@@ -6,7 +6,7 @@ import tempfile
 from contextlib import contextmanager, suppress
 from itertools import count
 from pathlib import Path
-from unittest import mock
+from unittest import mock, skipIf
 
 from django.core.management import call_command
 from django.db import DatabaseError, connection, migrations
@@ -15,6 +15,7 @@ from django.db.migrations.loader import MigrationLoader
 from django.db.migrations.state import ProjectState
 from django.test import SimpleTestCase, TransactionTestCase
 
+from django_nobroker import sql
 from django_nobroker.models import Job
 from django_nobroker.sql.migrating import RepeatableMigration
 from django_nobroker.tasks import SUPPORTED
@@ -155,6 +156,7 @@ class DataMigrationTests(TransactionTestCase):
             with self.subTest(code), self.assertRaisesMessage(DatabaseError, advice):
                 self.migrate(code)
 
+    @skipIf(type(sql.dialect(connection)) is sql.Dialect, "the ORM writes every column")
     def test_dependency_on_released_migration_still_suffices(self):
         # A project cannot raise the dependency of a migration that it has already applied.
         code = "Queue().enqueue(1); Queue().enqueue(2, job_id='a'); Queue().enqueue_many([3, 4])"

@@ -84,16 +84,16 @@ class BlockedTests(Quiet, TransactionTestCase):
         eventually(
             lambda: up.worker.is_running and up.worker._context.counters.stats.leased >= len(jobs)
         )
-        eventually(lambda: states(*jobs[1:]) == ["ready"] * len(jobs[1:]))
+        eventually(lambda: states(*jobs).count("ready") == len(jobs) - 1)
         self.free.set()
         eventually(lambda: states(*jobs) == ["done"] * len(jobs))
         self.assertEqual([fresh(job).attempts for job in jobs], [1] * len(jobs))
 
     def test_jobs_are_released_when_a_coroutine_blocks_the_loop(self):
         async def handler(job):
-            if job.payload == 0:
-                self.started.set()
-                self.free.wait(DEADLINE)
+            # Any of the jobs may reach the loop first.
+            self.started.set()
+            self.free.wait(DEADLINE)
 
         jobs = Queue().enqueue_many(range(4))
         with Background(worker(handler, burst=False, concurrency=4)) as up:

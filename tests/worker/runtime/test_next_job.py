@@ -16,7 +16,7 @@ from django.test import TransactionTestCase, tag
 
 from django_nobroker import Queue, policy
 from django_nobroker.worker.execution.runner import SPARE_THREADS
-from django_nobroker.worker.runtime.scope import Scope
+from django_nobroker.worker.runtime.sessions import Sessions
 from tests.cases.test_tenants import execute
 from tests.sql import test_poolers
 from tests.work import DEADLINE, Quiet, fresh, work
@@ -215,14 +215,13 @@ class PooledConnectionTests(ConnectionTests):
 
     def test_time_limit_never_reaches_a_session_in_the_pool(self):
         def handler():
-            scope = Scope()
-            with scope.thread():
-                session_id()
-                connection.close()
-                self.assertEqual(scope.interrupt(), [])
-                session_id()
-                [session] = scope.interrupt()
-                connection.close()
-                self.assertTrue(session.driver.closed)
+            sessions = Sessions.of_this_thread()
+            session_id()
+            connection.close()
+            self.assertEqual(sessions.interrupt(), [])
+            session_id()
+            [session] = sessions.interrupt()
+            connection.close()
+            self.assertTrue(session.driver.closed)
 
         self.in_turn(handler)
