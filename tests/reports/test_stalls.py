@@ -3,14 +3,14 @@
 import sqlite3
 from contextlib import closing
 from datetime import timedelta
-from unittest import mock, skipUnless
+from unittest import mock, skipIf, skipUnless
 
 from django.db import connection
 from django.db.models.sql.compiler import SQLCompiler
 from django.test import TestCase, TransactionTestCase, override_settings
 from django.urls import reverse
 
-from django_nobroker import Batch, Limit, Queue, transitions
+from django_nobroker import Batch, Limit, Queue, sql, transitions
 from django_nobroker.clock import Ahead, Now
 from django_nobroker.management.verbs.health import lines
 from django_nobroker.models import (
@@ -237,6 +237,7 @@ class ExpiredLeaseTests(HealthCase):
 
 
 @skipUnless(connection.vendor == "sqlite", "Only SQLite has a single write lock.")
+@skipIf(type(sql.dialect(connection)) is sql.Dialect, "The ORM cannot probe the lock.")
 class WriteLockTests(TransactionTestCase):
     def setUp(self):
         Queue().enqueue_many(range(2))

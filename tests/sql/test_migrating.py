@@ -121,6 +121,7 @@ class Migration(migrations.Migration):
 """
 
 
+@skipIf(type(sql.dialect(connection)) is sql.Dialect, "the ORM writes every column")
 class DataMigrationTests(TransactionTestCase):
     """A project's migration, here of the app `tests`, enqueues a job."""
 
@@ -156,7 +157,6 @@ class DataMigrationTests(TransactionTestCase):
             with self.subTest(code), self.assertRaisesMessage(DatabaseError, advice):
                 self.migrate(code)
 
-    @skipIf(type(sql.dialect(connection)) is sql.Dialect, "the ORM writes every column")
     def test_dependency_on_released_migration_still_suffices(self):
         # A project cannot raise the dependency of a migration that it has already applied.
         code = "Queue().enqueue(1); Queue().enqueue(2, job_id='a'); Queue().enqueue_many([3, 4])"

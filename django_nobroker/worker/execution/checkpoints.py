@@ -46,13 +46,15 @@ class WorkerCheckpoints(Checkpoints):
             error = unfinished if error is None else error
         if self._suspension is not None and (error is None or _only_suspends(error)):
             return self._suspension
+        if error is None:
+            return None
         for timeout in _timeouts_in(error):
             # Another attempt would raise it again at once.
             self._claimed.fault = Fault.PERMANENT
             with suppress(Error, Suspend):
                 self.reopen(timeout)
         # A step may have outside effects, which max_attempts=1 forbids repeating.
-        if error is not None and error is self._conflict and self.job.max_attempts > 1:
+        if error is self._conflict and self.job.max_attempts > 1:
             self._claimed.fault = Fault.CONFLICT
         return error
 
