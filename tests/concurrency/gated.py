@@ -31,7 +31,7 @@ def attempt(pk, leased_at, by):
 
 
 def handle(job):
-    by = "current" if hasattr(django_nobroker, "Limit") else "previous"
+    by = "current" if hasattr(django_nobroker, "send") else "previous"
     if not attempt(job.id, job.leased_at.timestamp(), by):
         raise random.choice([ValueError, ValueError, django_nobroker.Reject])("bad luck")
     if job.payload.get("grows") and by == "current":
