@@ -10,6 +10,7 @@ from django.test import TestCase, TransactionTestCase, tag
 
 from django_nobroker import Queue, sql, tasks
 from django_nobroker.models import Job
+from django_nobroker.worker import completer
 from django_nobroker.worker.claimed import Prefetch
 from tests.work import Quiet, work
 
@@ -137,9 +138,10 @@ class WorkerTests(Fast, Quiet, TransactionTestCase):
     def assert_drained_by(self, most, handler, *, enqueue=None, **options):
         """Fail if a thousand jobs take more writing statements in each of three runs.
 
-        How many outcomes one commit holds is a matter of time: a busy machine may stretch a run.
-        How many jobs one claim holds would be too, if their run time were not given.
+        The sizes of commits and claims would depend on the machine's speed, so the completer's
+        pause and the jobs' run time are given. A busy machine may still cause a release.
         """
+        self.enterContext(mock.patch.multiple(completer, REST=1000, PAUSE=1.0))
         ran = Prefetch.ran
         for _ in range(3):
             (enqueue or Queue().enqueue_many)(range(1000))
