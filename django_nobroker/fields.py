@@ -150,6 +150,8 @@ class UTCDateTimeField(DateTimeField):
     def from_db_value(
         self, value: Any, expression: Any, connection: BaseDatabaseWrapper
     ) -> datetime | None:
+        if isinstance(value, datetime) and value.tzinfo is UTC:
+            return value
         is_instant = connection.features.supports_timezones and isinstance(value, datetime)
         if is_instant and timezone.is_aware(value):
             instant: datetime = value.astimezone(UTC)

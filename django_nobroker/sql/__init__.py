@@ -22,7 +22,7 @@ from .counting import (
     in_lanes,
     with_key_anywhere,
 )
-from .moves import Given, Row, Transition
+from .moves import Given, GivenParameter, Row, Transition
 from .mysql import MySQL
 from .own_sessions import adopt, cut, descriptor, has_pending_input, open_connection, own_connection
 from .poolers import OWN, has_pooler, is_crowded, needed_sessions, pool_size
@@ -30,7 +30,18 @@ from .postgresql import PostgreSQL
 from .repeated import Repeated
 from .sessions import Session, call_all
 from .sqlite import SQLite
-from .tickets import Line, insert_events, insert_tickets, read_lines, update_tickets
+from .tickets import (
+    Line,
+    count_holders,
+    gates_with,
+    insert_events,
+    insert_tickets,
+    read_due,
+    read_keys,
+    read_lines,
+    read_tickets,
+    update_tickets,
+)
 
 __all__ = [
     "OWN",
@@ -39,6 +50,7 @@ __all__ = [
     "DeadGroup",
     "Dialect",
     "Given",
+    "GivenParameter",
     "Lane",
     "Line",
     "Mark",
@@ -54,6 +66,7 @@ __all__ = [
     "by_state",
     "call_all",
     "count_ahead",
+    "count_holders",
     "cut",
     "database",
     "dead_groups",
@@ -61,6 +74,7 @@ __all__ = [
     "dialect",
     "driver",
     "force_base",
+    "gates_with",
     "has_pending_input",
     "has_pooler",
     "in_lanes",
@@ -71,7 +85,10 @@ __all__ = [
     "open_connection",
     "own_connection",
     "pool_size",
+    "read_due",
+    "read_keys",
     "read_lines",
+    "read_tickets",
     "update_tickets",
     "with_key_anywhere",
 ]

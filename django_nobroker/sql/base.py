@@ -26,6 +26,7 @@ from ..models import Attempt, Job, JobQuerySet, State
 from .claims import Claim, Lane, Mark, Start
 from .moves import Row, Transition
 from .rows import LEASED
+from .selects import select
 from .sessions import Session
 
 # Seconds that a `short_transaction` may sit idle before the server ends its session.
@@ -104,8 +105,12 @@ class Dialect:
     session = Session
     # An index hint that follows the table name, with {} for the index.
     index_hint = ""
+    # The hint for the primary key, where the planner may prefer a scan to a list of ids.
+    primary_hint = ""
     # Replaces the UNION of `tickets.read_lines`. It takes the table as {} and the lines as JSON.
     ticket_lines = ""
+    # Replaces the VALUES of `tickets.insert_events`. It takes the other columns as {} and the ids.
+    event_rows = ""
     # Follows a SELECT to take shared locks on its rows.
     for_share = ""
 
@@ -258,6 +263,10 @@ class Dialect:
         """Filter the jobs by these IDs."""
         return jobs.row_by_row().filter(pk__in=ids)
 
+    def one_of(self, column: str, ids: Iterable[int]) -> tuple[str, list[Any]]:
+        """Return the SQL condition that a column has one of these IDs, and its parameters."""
+        return f"{column} IN ({', '.join(f'{pk:d}' for pk in ids) or 'NULL'})", []
+
     def read_committed(self, connection: BaseDatabaseWrapper) -> AbstractContextManager[None]:
         """Return a transaction in which jobs can be leased."""
         return transaction.atomic(using=connection.alias)
@@ -301,6 +310,25 @@ class Dialect:
         rows = self.with_ids(Job.objects.using(connection.alias), list(ids)).order_by("pk")
         return dict(rows.select_for_update(skip_locked=skip).values_list("pk", "fence"))
 
+    def read_jobs(
+        self,
+        connection: BaseDatabaseWrapper,
+        names: tuple[str, ...],
+        ids: Iterable[int],
+        *,
+        lock: bool = False,
+    ) -> list[Any]:
+        """Return columns of the jobs with these IDs.
+
+        `lock` locks the rows and leaves out those that others have locked, where supported.
+        """
+        condition, params = self.one_of("id", ids)
+        clauses, features = f"{self.primary_hint} WHERE {condition}", connection.features
+        if lock and features.has_select_for_update:
+            skip = features.has_select_for_update_skip_locked
+            clauses += f" ORDER BY id {connection.ops.for_update_sql(skip_locked=skip)}"
+        return select(connection, Job, names, clauses, params)
+
     def update(self, jobs: JobQuerySet, ids: Sequence[int], values: dict[str, Any]) -> int:
         """Update the matching jobs with these IDs and return the count."""
         return self.with_ids(jobs, ids).order_by().update(**values)
@@ -338,7 +366,10 @@ class Dialect:
         self, connection: BaseDatabaseWrapper, model: type[Model], ids: Iterable[int]
     ) -> None:
         """Delete rows by their ids, without waiting for the locks on any others."""
-        compat.raw_delete(model._default_manager.using(connection.alias).filter(pk__in=ids))
+        condition, params = self.one_of("id", ids)
+        with connection.cursor() as cursor:
+            table = connection.ops.quote_name(model._meta.db_table)
+            cursor.execute(f"DELETE FROM {table} WHERE {condition}", params)
 
     # Errors and sessions
 

@@ -59,6 +59,7 @@ class MySQL(BatchDialect):
     # The grouped query of `lanes_query` has no ID, so the due time identifies the head.
     head = "job.available_at"
     for_share = " LOCK IN SHARE MODE"
+    primary_hint = " FORCE INDEX (PRIMARY)"
     index_hint = " FORCE INDEX ({})"
     forced = " FORCE INDEX (nobroker_job_lane)"
 

@@ -6,7 +6,7 @@ would otherwise scan the table for a long list of ids.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from typing import Any
 
@@ -31,11 +31,10 @@ ISOLATION = "SHOW transaction_isolation"
 READ_COMMITTED = "read committed"
 # Tickets come and go faster than their statistics are updated, so the planner gets no choice but to
 # follow the indexes. It would compile (JIT) any plan that it considers expensive for that reason.
-SHORT_TRANSACTION = f"""SELECT
-  set_config('idle_in_transaction_session_timeout', '{IDLE_TIMEOUT}s', true),
-  set_config('enable_seqscan', 'off', true), set_config('enable_bitmapscan', 'off', true),
-  set_config('enable_sort', 'off', true), set_config('enable_incremental_sort', 'off', true),
-  set_config('jit', 'off', true)"""
+SHORT_TRANSACTION = f"""SET TRANSACTION ISOLATION LEVEL READ COMMITTED;
+SET LOCAL idle_in_transaction_session_timeout = '{IDLE_TIMEOUT}s';
+SET LOCAL enable_seqscan = off; SET LOCAL enable_bitmapscan = off;
+SET LOCAL enable_sort = off; SET LOCAL enable_incremental_sort = off; SET LOCAL jit = off"""
 
 SERIALIZATION_FAILURE = "40001"
 DEADLOCK = "40P01"
@@ -69,6 +68,8 @@ class PostgreSQL(BatchDialect):
   array_position(array_agg(attempts + 1 >= max_attempts), TRUE, %s + 1) - 1, COUNT(*)::int
 )]) FROM ({}) AS due"""
     for_share = " FOR SHARE"
+    # Each row of a VALUES list would have its expressions compiled anew.
+    event_rows = "SELECT value::bigint, {} FROM json_array_elements_text(%s::json)"
     ticket_lines = """SELECT position - 1, COALESCE(job, 0)
 FROM jsonb_array_elements(%s::jsonb) WITH ORDINALITY AS lines(line, position), LATERAL (
   SELECT job FROM {} WHERE gate = line->>0 AND kind = line->>1 AND state = {}
@@ -212,6 +213,10 @@ SELECT job.queue, job.priority, job.lease_losses, {self.due_in}, {self.begins_at
     def with_ids(self, jobs: JobQuerySet, ids: Sequence[int]) -> JobQuerySet:
         return jobs.row_by_row().filter(AmongIds(ids)) if ids else jobs.none()
 
+    def one_of(self, column: str, ids: Iterable[int]) -> Condition:
+        condition = f"{column} = ANY (ARRAY(SELECT unnest(%s::bigint[])))"
+        return condition, [array("integer", list(ids))]
+
     def change_locked(
         self, jobs: JobQuerySet, ids: Sequence[int], change: Change, *, skip_locked: bool = False
     ) -> int:
@@ -253,7 +258,6 @@ SELECT job.queue, job.priority, job.lease_losses, {self.due_in}, {self.begins_at
         is_outermost = not connection.in_atomic_block
         with transaction.atomic(using=connection.alias), connection.cursor() as cursor:
             if is_outermost:
-                cursor.execute("SET TRANSACTION ISOLATION LEVEL READ COMMITTED")
                 cursor.execute(SHORT_TRANSACTION)
             yield
 
@@ -433,6 +437,8 @@ def literal(text: str) -> str:
 def array(kind: str, values: Sequence[Any]) -> str:
     """Return an array as one text parameter: the driver converts lists slowly, quote by quote."""
     item = _quoted if kind == "text" else repr
+    if None not in values:
+        return "{" + ",".join(map(item, values)) + "}"
     return "{" + ",".join("NULL" if value is None else item(value) for value in values) + "}"
 
 

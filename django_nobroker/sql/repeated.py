@@ -7,11 +7,14 @@ from typing import Any, NamedTuple
 from django.db import connections
 from django.db.models import QuerySet
 
-from ..fields import BytewiseMixin
+from ..fields import BytewiseMixin, UTCDateTimeField
+from .moves import filled
+
+_TIME = UTCDateTimeField()
 
 
 class Repeated(NamedTuple):
-    """The SQL of a query for one column."""
+    """The SQL of a query."""
 
     alias: str
     sql: str
@@ -27,8 +30,18 @@ class Repeated(NamedTuple):
         """Run the query, and return its values as strings."""
         return [BytewiseMixin.from_raw(value) or "" for value in self.column()]
 
+    def times(self) -> list[Any]:
+        """Run the query, and return the times in its first row; none if there is no row."""
+        connection = connections[self.alias]
+        first = next(iter(self.rows()), ())
+        return [_TIME.from_db_value(value, None, connection) for value in first]
+
     def column(self) -> list[Any]:
         """Run the query, and return its values unconverted."""
+        return [value for (value,) in self.rows()]
+
+    def rows(self, **given: Any) -> Any:
+        """Run the query with a value for each `GivenParameter`, and return its rows unconverted."""
         with connections[self.alias].cursor() as cursor:
-            cursor.execute(self.sql, self.params)
-            return [value for (value,) in cursor.fetchall()]
+            cursor.execute(self.sql, filled(self.params, given))
+            return cursor.fetchall()

@@ -3,22 +3,28 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Iterable, Iterator, Mapping, Sequence
-from functools import cache
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
+from datetime import datetime
+from functools import cache, lru_cache
 from typing import Any, NamedTuple
 
+from django.db import connections
 from django.db.backends.base.base import BaseDatabaseWrapper
 
 from ..clock import Now
-from ..models import Ticket
+from ..models import KeyControl, Ticket
 from .base import Dialect
-from .moves import compile_expression
+from .moves import compile_expression, job_compiler
+from .selects import select, select_instances
 
 # SQLite allows 500 terms in a compound SELECT.
 LINES_PER_UNION = 100
 # Older versions of SQLite allow 999 parameters.
 ROWS_PER_STATEMENT = 200
 _TIMES = ("deadline", "check_at", "reached_at")
+# A result may be large.
+_TICKET_FIELDS = tuple(field.name for field in Ticket._meta.fields if field.name != "result")
+_KEY_FIELDS = tuple(field.name for field in KeyControl._meta.fields)
 
 
 class Line(NamedTuple):
@@ -32,6 +38,69 @@ class Line(NamedTuple):
     state: str
     length: int = 1
     by_rank: bool = False
+
+
+def read_tickets(
+    dialect: Dialect,
+    connection: BaseDatabaseWrapper,
+    jobs: Iterable[int],
+    *,
+    kinds: Collection[str] = (),
+    most: int | None = None,
+) -> list[Ticket]:
+    """Return the tickets of these jobs, without their results. By default, all kinds."""
+    condition, params = dialect.one_of("job", jobs)
+    if kinds:
+        condition += f" AND kind IN ({_placeholders(kinds)})"
+    clauses = f" WHERE {condition} {connection.ops.limit_offset_sql(0, most) if most else ''}"
+    params += map(str, kinds)
+    return select_instances(connection, Ticket, _TICKET_FIELDS, clauses, params)
+
+
+def read_due(
+    connection: BaseDatabaseWrapper, names: tuple[str, ...], now: datetime, most: int
+) -> list[Any]:
+    """Return columns of the tickets whose `check_at` has come, the oldest first."""
+    field: Any = Ticket._meta.get_field("check_at")
+    # The field's own lookup, because SQLite stores a time in more than one form.
+    lookup = field.get_lookup("lte")(field.get_col(Ticket._meta.db_table), now)
+    condition, params = job_compiler(connection).compile(lookup)
+    clauses = f" WHERE {condition} ORDER BY check_at, id {connection.ops.limit_offset_sql(0, most)}"
+    return select(connection, Ticket, names, clauses, params)
+
+
+def read_keys(connection: BaseDatabaseWrapper, gates: Collection[str]) -> list[KeyControl]:
+    """Return the controls of those of these gates that have one."""
+    clauses = f" WHERE gate IN ({_placeholders(gates)})"
+    return select_instances(connection, KeyControl, _KEY_FIELDS, clauses, list(gates))
+
+
+def gates_with(
+    connection: BaseDatabaseWrapper, gates: Collection[str], states: Collection[str]
+) -> set[str]:
+    """Return those of these gates that have a ticket in one of these states."""
+    clauses = f" WHERE gate IN ({_placeholders(gates)}) AND state IN ({_placeholders(states)})"
+    params = [*gates, *map(str, states)]
+    return {gate for (gate,) in select(connection, Ticket, ("gate",), clauses, params)}
+
+
+def count_holders(
+    connection: BaseDatabaseWrapper, gates: Collection[str]
+) -> list[tuple[str, str, int, int | None]]:
+    """Return each gate and mode that has holders, their number, and the last rank of a job."""
+    quote = connection.ops.quote_name
+    query = f"""SELECT gate, {quote("mode")}, COUNT(*),
+  MAX(CASE WHEN job IS NOT NULL THEN {quote("rank")} END)
+FROM {quote(Ticket._meta.db_table)}
+WHERE gate IN ({_placeholders(gates)}) AND state = '{Ticket.State.HOLDING}'
+GROUP BY gate, {quote("mode")}"""
+    with connection.cursor() as cursor:
+        cursor.execute(query, list(gates))
+        return list(cursor.fetchall())
+
+
+def _placeholders(values: Collection[str]) -> str:
+    return ", ".join(["%s"] * len(values)) or "NULL"
 
 
 def read_lines(
@@ -87,8 +156,11 @@ def update_tickets(connection: BaseDatabaseWrapper, changes: Mapping[int, dict[s
                 columns.setdefault(name, {}).setdefault(value, []).append(pk)
         sets, params = [], []
         for name, groups in columns.items():
-            cases = " ".join(f"WHEN id IN ({_listed(pks)}) THEN %s" for pks in groups.values())
-            sets.append(f"{quote(name)} = CASE {cases} ELSE {quote(name)} END")
+            if [*groups.values()] == [chunk]:
+                sets.append(f"{quote(name)} = %s")
+            else:
+                cases = " ".join(f"WHEN id IN ({_listed(pks)}) THEN %s" for pks in groups.values())
+                sets.append(f"{quote(name)} = CASE {cases} ELSE {quote(name)} END")
             field: Any = Ticket._meta.get_field(name)
             params += [field.get_db_prep_value(value, connection) for value in groups]
         table = quote(Ticket._meta.db_table)
@@ -129,13 +201,22 @@ def _listed(ids: Iterable[int]) -> str:
     return ", ".join(f"{pk:d}" for pk in ids)
 
 
-def insert_events(connection: BaseDatabaseWrapper, ids: Sequence[int], state: Ticket.State) -> None:
+def insert_events(
+    dialect: Dialect, connection: BaseDatabaseWrapper, ids: Sequence[int], state: Ticket.State
+) -> None:
     """Insert an event for each job. bulk_create() would take longer than settling the jobs."""
     quote = connection.ops.quote_name
     names = ("job", "kind", "state", "check_at", "gate", "mode", "slots", "period")
-    now, _ = compile_expression(connection, Now())
-    rest = f"'{Ticket.Kind.EVENT}', '{state}', {now}, '', '', 1, 0"
-    rows = ", ".join(f"({pk:d}, {rest})" for pk in ids)
+    rest = f"'{Ticket.Kind.EVENT}', '{state}', {_now(connection.alias)}, '', '', 1, 0"
+    if dialect.event_rows:
+        rows, params = dialect.event_rows.format(rest), [json.dumps(ids)]
+    else:
+        rows, params = "VALUES " + ", ".join(f"({pk:d}, {rest})" for pk in ids), []
     with connection.cursor() as cursor:
         columns = ", ".join(map(quote, names))
-        cursor.execute(f"INSERT INTO {quote(Ticket._meta.db_table)} ({columns}) VALUES {rows}", ())
+        cursor.execute(f"INSERT INTO {quote(Ticket._meta.db_table)} ({columns}) {rows}", params)
+
+
+@lru_cache
+def _now(alias: str) -> str:
+    return compile_expression(connections[alias], Now())[0]

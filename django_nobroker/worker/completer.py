@@ -145,6 +145,9 @@ class Completer:
         group: list[AttemptResult] = []
         with waiting():
             self._take_more(group, timeout)
+        if group and group[0].claimed.job.gated and not self._may_wait():
+            # The next job may be blocked until this one is saved.
+            return group
         while not self._stopping and 0 < len(group) < MAX_JOBS:
             # At least once, so that the claimer can lease the next job before this one is saved.
             time.sleep(STEP)

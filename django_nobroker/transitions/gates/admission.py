@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Collection
 from datetime import datetime
+from functools import lru_cache
 
 from django.db import connections
 
@@ -26,6 +27,7 @@ from .tracking import Kind, Starts, Tracker
 ROUND_SIZE = 500
 # A pass over limits and rates can free turns for the next one. The rest is left to the next round.
 SLOT_PASSES = 3
+_DUE_COLUMNS = ("id", "job", "gate", "kind", "slots", "period")
 
 
 def run_round(alias: str, ids: Collection[int] = (), starts: Starts | None = None) -> bool:
@@ -40,14 +42,20 @@ def run_round(alias: str, ids: Collection[int] = (), starts: Starts | None = Non
 
 def _lock(alias: str) -> datetime | None:
     """Take the lock and return the database's time, or None if it is taken."""
-    locks, features = GateLock.objects.using(alias), connections[alias].features
-    if not features.has_select_for_update:
+    locks = GateLock.objects.using(alias)
+    if not connections[alias].features.has_select_for_update:
         locks.update(id=1)
-    locked = locks.select_for_update(skip_locked=features.has_select_for_update_skip_locked)
-    now: datetime | None = locked.values_list(Now(), flat=True).first()
+    now: datetime | None = next(iter(_lock_query(alias).times()), None)
     if now is None and locks.get_or_create(id=1)[1]:
         return _lock(alias)
     return now
+
+
+@lru_cache
+def _lock_query(alias: str) -> sql.Repeated:
+    skip = connections[alias].features.has_select_for_update_skip_locked
+    locked = GateLock.objects.using(alias).select_for_update(skip_locked=skip)
+    return sql.Repeated.of(locked.values_list(Now()))
 
 
 class AdmissionRound:
@@ -87,13 +95,12 @@ class AdmissionRound:
 
     def _due(self) -> list[tuple[int, int | None, str, str, int, float]]:
         """Return the oldest tickets that are due. In a backlog, other gates get a turn as well."""
-        due = self.changes.tickets.filter(check_at__lte=self.changes.now)
-        rows = due.values_list("pk", "job", "gate", "kind", "slots", "period")
-        found = list(rows.order_by("check_at", "id")[:ROUND_SIZE])
-        page = found
+        changes = self.changes
+        page = found = sql.read_due(changes.connection, _DUE_COLUMNS, changes.now, ROUND_SIZE)
         for order in (("-check_at", "-id"), ("check_at", "id")):
             if len(page) >= ROUND_SIZE // 2:
-                others = rows.exclude(gate__in={gate for _, _, gate, *_ in found})
+                due = changes.tickets.filter(check_at__lte=changes.now).values_list(*_DUE_COLUMNS)
+                others = due.exclude(gate__in={gate for _, _, gate, *_ in found})
                 page = list(others.order_by(*order)[: ROUND_SIZE // 2])
                 found = found + page
         return found
@@ -116,10 +123,8 @@ def _open_ordered(tracker: Tracker, gates: list[Ticket], share: int) -> None:
     """Let the oldest waiter of each free key pass."""
     changes = tracker.changes
     changes.flush()
-    holders = changes.tickets.filter(
-        gate__in=[ticket.gate for ticket in gates], state__in=[HOLDING, Ticket.State.DEAD]
-    )
-    taken = set(holders.values_list("gate", flat=True))
+    names = [ticket.gate for ticket in gates]
+    taken = sql.gates_with(changes.connection, names, [HOLDING, Ticket.State.DEAD])
     lines = [Line(one.gate, one.kind, WAITING) for one in gates if one.gate not in taken]
     for [(entry, ticket)] in tracker.waiters(lines).values():
         tracker.let_pass(entry, ticket)

@@ -8,11 +8,13 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Callable, Iterable
+from functools import lru_cache
 
 from django.db.models import Exists, OuterRef, Subquery
 
-from ...clock import Ahead
-from ...models import Job, QueueControl, State, Ticket, WorkerProcess
+from ... import sql
+from ...clock import Ahead, Now
+from ...models import Job, KeyControl, QueueControl, State, Ticket, WorkerProcess
 from ...models.records import serves
 from ...models.tickets import QUEUE_PREFIX
 from . import controls
@@ -26,7 +28,15 @@ SET_ASIDE_FOR = 600.0
 
 def stopped_queues(alias: str) -> set[str]:
     """Return the queues whose jobs get no slots: those that are paused or set aside."""
-    return {*_set_aside(alias), *QueueControl.objects.using(alias).values_list("queue", flat=True)}
+    return {name.removeprefix(QUEUE_PREFIX) for name in _stopped(alias).texts()}
+
+
+@lru_cache
+def _stopped(alias: str) -> sql.Repeated:
+    keys = KeyControl.objects.using(alias).filter(paused_until__gt=Now())
+    set_aside = keys.filter(gate__startswith=QUEUE_PREFIX).values_list("gate")
+    paused = QueueControl.objects.using(alias).values_list("queue")
+    return sql.Repeated.of(paused.union(set_aside, all=True))
 
 
 def attend(alias: str, is_served: Callable[[str], bool]) -> None:

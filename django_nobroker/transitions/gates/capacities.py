@@ -10,6 +10,7 @@ from collections.abc import Collection, Iterable
 from datetime import timedelta
 from functools import cached_property
 
+from ... import sql
 from ...models import KeyControl, Ticket
 from .attendance import stopped_queues
 from .changes import Changes
@@ -51,7 +52,7 @@ class Capacities:
         """Read the keys of these tickets."""
         if gates := {one.gate for one in tickets if one.is_slot} - self._keys.keys():
             self._keys |= dict.fromkeys(gates)
-            self._keys |= {key.gate: key for key in self._rows.filter(gate__in=gates)}
+            self._keys |= {key.gate: key for key in sql.read_keys(self.changes.connection, gates)}
 
     def learn(self, tickets: Collection[Ticket]) -> None:
         """Read the keys of some jobs' tickets, and store the count of any newer job."""

@@ -128,21 +128,25 @@ class Changes:
         """Lock and read jobs. Tickets come last, so that no event for these rows is missed."""
         if not ids:
             return {}
-        locked = self.dialect.lock_jobs(self.connection, ids, skip_locked=True)
-        has_locks = self.connection.features.has_select_for_update
         entries = {pk: Entry(pk) for pk in sorted(ids)}
-        for row in self.dialect.with_ids(self.jobs, list(ids)).values_list(*COLUMNS):
-            entry = entries[row[0]] = Entry(*row)
-            entry.is_busy = has_locks and entry.id not in locked
+        for row in self.dialect.read_jobs(self.connection, COLUMNS, entries, lock=True):
+            entries[row[0]] = Entry(*row)
+        # The others are deleted, or locked by another transaction.
+        missing = [entry.id for entry in entries.values() if entry.state is None]
+        if missing and self.connection.features.has_select_for_update:
+            for row in self.dialect.read_jobs(self.connection, COLUMNS, missing):
+                entries[row[0]] = Entry(*row)
+                entries[row[0]].is_busy = True
         for ticket in sorted(self._read_tickets(entries), key=lambda ticket: ticket.id):
             entries[ticket.job].tickets.append(ticket)
         return entries
 
     def _read_tickets(self, entries: dict[int, Entry]) -> list[Ticket]:
-        tickets = self.tickets.filter(job__in=entries).defer("result")
         usual = MAX_MEMBERS + len(Ticket.Kind) * len(entries)
-        if len(found := list(tickets[:usual])) < usual:
+        found = sql.read_tickets(self.dialect, self.connection, entries, most=usual)
+        if len(found) < usual:
             return found
+        tickets = self.tickets.filter(job__in=entries).defer("result")
         # A parent has a ticket for each dependant. Take some of those that need a change.
         by_state = defaultdict(list)
         for entry in entries.values():

@@ -153,7 +153,9 @@ def queue_paused(alias: str, queue: str) -> None:
         Exists(admitted), state=Ticket.State.HOLDING, kind__in=Ticket.PER_ATTEMPT
     )
     if ids := sorted(set(holders.values_list("job", flat=True))):
-        sql.insert_events(connections[alias], ids, Ticket.State.PENDING)
+        sql.insert_events(
+            sql.dialect(connections[alias]), connections[alias], ids, Ticket.State.PENDING
+        )
     _wake_unique(alias)
 
 

@@ -42,11 +42,10 @@ def load_slots(alias: str, jobs: Iterable[Job]) -> None:
     """Set `slot_tickets` on the gated jobs that don't have it yet, with one query."""
     if not (missing := [job for job in jobs if job.gated and job.slot_tickets is None]):
         return
-    tickets = Ticket.objects.using(alias).filter(
-        job__in=[job.id for job in missing], kind__in=Ticket.PER_ATTEMPT
-    )
+    connection, ids = connections[alias], [job.id for job in missing]
+    tickets = sql.read_tickets(sql.dialect(connection), connection, ids, kinds=Ticket.PER_ATTEMPT)
     found = defaultdict(list)
-    for ticket in sorted(tickets.defer("result"), key=lambda ticket: ticket.id):
+    for ticket in sorted(tickets, key=lambda ticket: ticket.id):
         if ticket.is_slot:
             found[ticket.job].append(ticket)
     for job in missing:
@@ -86,7 +85,9 @@ def settled(alias: str, outcomes: Sequence[Outcome]) -> None:
         # No claim may see these jobs before a round has.
         sql.dialect(connection).move(connection, RESCHEDULE, rows)
     state = Ticket.State(ENDINGS.get(move.name, Ticket.State.PENDING))
-    sql.insert_events(connection, [each.job.id for each in outcomes], state)
+    sql.insert_events(
+        sql.dialect(connection), connection, [each.job.id for each in outcomes], state
+    )
     results = {
         each.job.id: each.values["result"]
         for each in outcomes
@@ -129,7 +130,7 @@ def operate(alias: str, gated: Gated, change: Callable[[list[int]], int], locked
     for block, some in shifted.items():
         _shift(alias, some, block=block)
     for state, some in events.items():
-        sql.insert_events(connection, some, state)
+        sql.insert_events(sql.dialect(connection), connection, some, state)
     Ticket.objects.using(alias).bulk_create(revocations)
     announce(connection, {row[1] for row in before})
     return count

@@ -9,10 +9,12 @@ from __future__ import annotations
 import math
 from collections import deque
 from collections.abc import Iterable
-from datetime import datetime
+from functools import lru_cache
+from typing import Any
 
-from django.db.models import Case, Exists, F, OuterRef, Subquery, Value, When
+from django.db.models import BigIntegerField, Case, Exists, F, OuterRef, Subquery, Value, When
 
+from ... import sql
 from ...clock import Ahead, Now, monotonic
 from ...fields import KeyField
 from ...models import BLOCKED_TIME, Job, QueueControl, State, Ticket
@@ -95,7 +97,8 @@ class Gatekeeper:
         for state, interval in SWEEPS.items():
             if not self._stale and monotonic() >= self._sweep_at[state]:
                 stale, self._cursors[state] = self._sweep(state, self._cursors[state])
-                has_backlog = len(stale) > ROUND_SIZE // 2
+                # Tickets also look stale while the events of their jobs wait for a round.
+                has_backlog = len(stale) > ROUND_SIZE // 2 and self._seconds_to_next_check() > 0
                 self._sweep_at[state] = monotonic() + (0 if has_backlog else interval * peers)
                 ids |= stale | (self._tidy_up() if state is None else set())
         starts = self._starts.copy()
@@ -171,9 +174,8 @@ class Gatekeeper:
         return {first[queue] for queue in first.keys() - stopped}
 
     def _seconds_to_next_check(self) -> float:
-        checks = Ticket.objects.using(self.alias).filter(check_at__isnull=False)
-        row = checks.order_by("check_at").values_list("check_at", Now()).first()
-        return math.inf if row is None else (row[0] - row[1]).total_seconds()
+        row = _next_check(self.alias).times()
+        return (row[0] - row[1]).total_seconds() if row else math.inf
 
     def _ended_parents(self) -> set[int]:
         if not self._ended:
@@ -184,19 +186,33 @@ class Gatekeeper:
 
     def _sweep(self, state: str | None, cursor: int) -> tuple[set[int], int]:
         """Return the jobs that disagree with a page of tickets, and the next cursor or 0."""
-        tickets = Ticket.objects.using(self.alias).filter(pk__gt=cursor)
-        if state is not None:
-            tickets = tickets.filter(state=state)
-        columns = ("pk", "job", "gate", "kind", "state", "check_at", _JOB_STATUS)
-        rows = list(tickets.order_by("pk").values_list(*columns)[:ROUND_SIZE])
-        stale = {job for _, job, *rest in rows if job is not None and _is_stale(*rest)}
+        rows = _page(self.alias, state, ROUND_SIZE).rows(cursor=cursor)
+        stale = {
+            job
+            for _, job, check_at, *texts in rows
+            if job is not None and _is_stale(check_at is not None, *map(KeyField.from_raw, texts))
+        }
         return stale, rows[-1][0] if len(rows) == ROUND_SIZE else 0
 
 
-def _is_stale(
-    gate: str, kind: str, state: str, check_at: datetime | None, status: str | None
-) -> bool:
-    if check_at is not None and kind not in Ticket.STAGES:
+@lru_cache
+def _next_check(alias: str) -> sql.Repeated:
+    checks = Ticket.objects.using(alias).filter(check_at__isnull=False)
+    return sql.Repeated.of(checks.order_by("check_at").values_list("check_at", Now())[:1])
+
+
+@lru_cache
+def _page(alias: str, state: str | None, size: int) -> sql.Repeated:
+    cursor = sql.GivenParameter("cursor", BigIntegerField())
+    tickets = Ticket.objects.using(alias).filter(pk__gt=cursor)
+    if state is not None:
+        tickets = tickets.filter(state=state)
+    columns = ("pk", "job", "check_at", "gate", "kind", "state", _JOB_STATUS)
+    return sql.Repeated.of(tickets.order_by("pk").values_list(*columns)[:size])
+
+
+def _is_stale(has_check: bool, gate: Any, kind: Any, state: Any, status: str | None) -> bool:
+    if has_check and kind not in Ticket.STAGES:
         # An event, or a member that is new or has outlived its job.
         return False
     if kind in Ticket.PER_ATTEMPT and status in ("later", "paused"):
@@ -208,7 +224,7 @@ def _is_stale(
             return False
         is_temporary = status == "parked" or (is_rate and status == State.LEASED)
         if state == Ticket.State.HOLDING and is_temporary:
-            return check_at is None
+            return not has_check
     elif kind == Ticket.Kind.LIMIT and status != "parked":
         # Only a blocked job needs a turn.
         return True

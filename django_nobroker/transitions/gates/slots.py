@@ -22,8 +22,9 @@ from collections.abc import Iterable
 from datetime import datetime, timedelta
 from typing import TYPE_CHECKING
 
-from django.db.models import Count, Exists, Max, OuterRef, Q
+from django.db.models import Exists, OuterRef
 
+from ... import sql
 from ...models import Job, State, Ticket
 from ...models.tickets import NOT_REACHED, QUEUE_PREFIX, TURN_PREFIX
 from ...sql import Line
@@ -343,9 +344,7 @@ class SlotPass:
         self.counted |= gates
         for gate in gates:
             self.used[gate] = self.kept[gate] = 0
-        holders = self.changes.tickets.filter(gate__in=gates, state=HOLDING)
-        totals = {"count": Count("pk"), "last": Max("rank", filter=Q(job__isnull=False))}
-        for gate, mode, count, rank in holders.values_list("gate", "mode").annotate(**totals):
+        for gate, mode, count, rank in sql.count_holders(self.changes.connection, gates):
             self.used[gate] += count
             self.kept[gate] += count * (mode == OVERTAKEN)
             if rank is not None and mode != OVERTAKEN:

@@ -1,0 +1,75 @@
+"""SELECTs whose conditions are written in SQL, for queries that are sent for every job.
+
+The ORM takes longer to build such a query than the database takes to answer it. Columns are still
+selected and converted by their fields.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from functools import lru_cache
+from typing import Any, TypeVar
+
+from django.db import connections
+from django.db.backends.base.base import BaseDatabaseWrapper
+from django.db.models import Model
+from django.db.models.base import ModelState
+
+from ..fields import UTCDateTimeField
+from .moves import job_compiler
+
+M = TypeVar("M", bound=Model)
+
+
+def select(
+    connection: BaseDatabaseWrapper,
+    model: type[Model],
+    names: tuple[str, ...],
+    clauses: str,
+    params: Sequence[Any] = (),
+) -> list[Any]:
+    """Return rows as `values_list(*names)` would. `clauses` follows the name of the table."""
+    head, converted = _compile(connection.alias, model, names)
+    with connection.cursor() as cursor:
+        cursor.execute(head + clauses, params)
+        rows = [*map(list, cursor.fetchall())]
+    for index, field in converted:
+        for row in rows:
+            if (value := row[index]) is not None:
+                row[index] = field.from_db_value(value, None, connection)
+    return rows
+
+
+def select_instances(
+    connection: BaseDatabaseWrapper,
+    model: type[M],
+    names: tuple[str, ...],
+    clauses: str,
+    params: Sequence[Any] = (),
+) -> list[M]:
+    """Return instances as `only(*names)` would, but without calling Model.__init__()."""
+    found = []
+    for row in select(connection, model, names, clauses, params):
+        instance, state = model.__new__(model), ModelState()
+        state.adding, state.db = False, connection.alias
+        instance.__dict__.update(zip(names, row, strict=True), _state=state)
+        found.append(instance)
+    return found
+
+
+@lru_cache
+def _compile(
+    alias: str, model: type[Model], names: tuple[str, ...]
+) -> tuple[str, list[tuple[int, Any]]]:
+    """Return the query up to its table, and the fields that convert their values, by position."""
+    connection = connections[alias]
+    compiler, quote = job_compiler(connection), connection.ops.quote_name
+    parts, converted = [], []
+    for index, name in enumerate(names):
+        field: Any = model._meta.get_field(name)
+        column = quote(field.column)
+        parts.append(field.select_format(compiler, column, ())[0])
+        # Anything else that is selected as it is needs no conversion.
+        if isinstance(field, UTCDateTimeField) or parts[-1] != column:
+            converted.append((index, field))
+    return f"SELECT {', '.join(parts)} FROM {quote(model._meta.db_table)}", converted
