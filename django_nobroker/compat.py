@@ -76,10 +76,10 @@ def raw_delete(rows: QuerySet[Any]) -> int:
     return rows.delete()[1].get(rows.model._meta.label, 0)
 
 
-def receiver_ids(signal: Signal) -> list[object]:
-    """Return the id() of each function that receives a signal, and other values for the rest."""
+def receiver_ids(*signals: Signal) -> list[object]:
+    """Return the id() of each function that receives the signals, and other values for the rest."""
     try:
-        return [entry[0][0] for entry in signal.receivers]
+        return [entry[0][0] for signal in signals for entry in signal.receivers]
     except (AttributeError, LookupError, TypeError):
         return [None]
 

@@ -69,9 +69,6 @@ SAME_TIME = {"created_at": 1, "available_at": 1}
 TWO_TIMES = {"created_at": 1, "available_at": 2}
 UNLESS_TAKEN = " ON CONFLICT (queue, job_id) WHERE job_id IS NOT NULL DO NOTHING"
 
-# Sorts leased rows into the order of their lane.
-IN_LANE = itemgetter(LEASED.index("available_at"), LEASED.index("id"))
-
 
 @lru_cache
 def shared_columns(*values: Any) -> tuple[list[str], list[str], list[Any]]:
@@ -306,7 +303,8 @@ class BatchDialect(Dialect):
 
     def lease(self, connection: BaseDatabaseWrapper, claim: Claim, move: Transition) -> list[Job]:
         sets, set_params = assignments(connection.alias, move, GivenParameter)
-        columns = layout(connection.alias, claim.columns, self.time, self.payload(claim))
+        columns = layout(connection.alias, claim.selected, self.time, self.payload(claim))
+        in_lane = itemgetter(columns.later["available_at"], columns.at_once.index("id"))
         candidates, where = self.candidates(connection, claim)
         sql = (
             f"UPDATE {self.table(connection)} SET {sets}"
@@ -314,8 +312,8 @@ class BatchDialect(Dialect):
         )
         with connection.cursor() as cursor:
             cursor.execute(sql, [*filled(set_params, claim.given), *where])
-            rows = sorted(cursor.fetchall(), key=IN_LANE)
-        return read(connection.alias, columns, rows)
+            rows = sorted(cursor.fetchall(), key=in_lane)
+        return read(connection.alias, columns, rows, **claim.known)
 
     def get_as_leased(self, connection: BaseDatabaseWrapper, pk: int) -> Job | None:
         columns = layout(connection.alias, LEASED, self.time)

@@ -90,6 +90,19 @@ class Claim:
         """The columns to load."""
         return (*LEASED, "traceparent") if self.traced else LEASED
 
+    @property
+    def known(self) -> dict[str, Any]:
+        """The columns that are the same for all leased jobs, and so need not be read."""
+        lane = self.lane
+        place = {"queue": lane.queue, "priority": lane.priority, "lease_losses": lane.lease_losses}
+        return {**place, "state": State.LEASED.value, "leased_by": self.worker}
+
+    @property
+    def selected(self) -> tuple[str, ...]:
+        """The other columns to load."""
+        known = self.known
+        return tuple(name for name in self.columns if name not in known)
+
     def startable(self, is_last: Sequence[bool]) -> int:
         """Return how many of these jobs to lease, given whether each is on its last attempt."""
         if self.free is None or True not in is_last[self.free :]:

@@ -158,13 +158,14 @@ FROM {table} WHERE state IN ('ready', ''){named} GROUP BY state, queue, priority
     def lease(self, connection: BaseDatabaseWrapper, claim: Claim, move: Transition) -> list[Job]:
         alias = connection.alias
         payload = self.payload(claim)
-        columns, column_params = future_columns(alias, claim.columns, self.time, payload, move)
+        names = claim.selected
+        columns, column_params = future_columns(alias, names, self.time, payload, move)
         wanted = self.wanted(connection, claim)
         due, where = self.due_in_lane(connection, claim.lane, columns, wanted)
         params = [*filled(column_params, claim.given), *where, claim.count]
         with self.read_committed(connection), connection.cursor() as cursor:
             cursor.execute(f"{due} FOR UPDATE SKIP LOCKED", params)
-            jobs = read(alias, layout(alias, claim.columns, self.time), cursor.fetchall())
+            jobs = read(alias, layout(alias, names, self.time), cursor.fetchall(), **claim.known)
             jobs = jobs[: claim.startable([job.attempts >= job.max_attempts for job in jobs])]
             if jobs:
                 sets, set_params = assignments(alias, move, GivenParameter)

@@ -7,7 +7,7 @@ would otherwise scan the table for a long list of ids.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, nullcontext
 from typing import Any
 
 from django.db import Error, connections, transaction
@@ -31,10 +31,11 @@ ISOLATION = "SHOW transaction_isolation"
 READ_COMMITTED = "read committed"
 # Tickets come and go faster than their statistics are updated, so the planner gets no choice but to
 # follow the indexes. It would compile (JIT) any plan that it considers expensive for that reason.
-SHORT_TRANSACTION = f"""SET TRANSACTION ISOLATION LEVEL READ COMMITTED;
-SET LOCAL idle_in_transaction_session_timeout = '{IDLE_TIMEOUT}s';
-SET LOCAL enable_seqscan = off; SET LOCAL enable_bitmapscan = off;
-SET LOCAL enable_sort = off; SET LOCAL enable_incremental_sort = off; SET LOCAL jit = off"""
+SHORT_TRANSACTION = f"""SELECT
+  set_config('idle_in_transaction_session_timeout', '{IDLE_TIMEOUT}s', true),
+  set_config('enable_seqscan', 'off', true), set_config('enable_bitmapscan', 'off', true),
+  set_config('enable_sort', 'off', true), set_config('enable_incremental_sort', 'off', true),
+  set_config('jit', 'off', true)"""
 
 SERIALIZATION_FAILURE = "40001"
 DEADLOCK = "40P01"
@@ -258,6 +259,7 @@ SELECT job.queue, job.priority, job.lease_losses, {self.due_in}, {self.begins_at
         is_outermost = not connection.in_atomic_block
         with transaction.atomic(using=connection.alias), connection.cursor() as cursor:
             if is_outermost:
+                cursor.execute("SET TRANSACTION ISOLATION LEVEL READ COMMITTED")
                 cursor.execute(SHORT_TRANSACTION)
             yield
 
@@ -283,7 +285,8 @@ SELECT job.queue, job.priority, job.lease_losses, {self.due_in}, {self.begins_at
 
     def has_one_snapshot(self, connection: BaseDatabaseWrapper) -> bool:
         # Query in a transaction, since psycopg 3 applies the OPTIONS level only there.
-        with transaction.atomic(using=connection.alias, savepoint=False):
+        is_open = connection.in_atomic_block
+        with nullcontext() if is_open else transaction.atomic(using=connection.alias):
             return bool(session_value(connection, ISOLATION) != READ_COMMITTED)
 
     def session_is_idle(self, connection: BaseDatabaseWrapper) -> bool:

@@ -24,6 +24,7 @@ AT_ONCE = (
     "id",
     "queue",
     "task",
+    "backend",
     "payload_text",
     "priority",
     "attempts",
@@ -34,12 +35,11 @@ AT_ONCE = (
     "metadata_text",
     "gated",
     "expires_at",
+    "state",
+    "leased_by",
 )
 LATER = (
-    "backend",
-    "state",
     "available_at",
-    "leased_by",
     "leased_at",
     "lease_expires_at",
     "started_at",
@@ -122,22 +122,22 @@ def future_columns(
     return ", ".join(parts), tuple(params)
 
 
-def read(alias: str, columns: Layout, rows: Iterable[Sequence[Any]]) -> list[Job]:
-    """Return the rows as Job instances; all other columns are deferred."""
-    return [instance(alias, values_of(columns, row)) for row in rows]
-
-
-def values_of(columns: Layout, row: Sequence[Any]) -> dict[str, Any]:
-    """Return the __dict__ of an instance for a row; see `fields.ReadLate` for the rest of it."""
-    # Not strict: the columns in `later` follow.
-    values = dict(zip(columns.at_once, row, strict=False))
-    for name, convert in columns.converters:
-        values[name] = convert(values[name])
-    if values.get("payload_text", "") is None:
-        # Deferred.
-        del values["payload_text"]
-    values[LATE] = (columns.later, row)
-    return values
+def read(alias: str, columns: Layout, rows: Iterable[Sequence[Any]], /, **known: Any) -> list[Job]:
+    """Return the rows as Job instances that also have the `known` values; the rest is deferred."""
+    # Copying a dictionary that has all its keys is faster than growing one.
+    blank, jobs = dict.fromkeys([*columns.at_once, LATE, FROM]) | known, []
+    for row in rows:
+        values = blank.copy()
+        # Not strict: the columns in `later` follow. See `fields.ReadLate`.
+        values.update(zip(columns.at_once, row, strict=False))
+        values[LATE] = (columns.later, row)
+        for name, convert in columns.converters:
+            values[name] = convert(values[name])
+        if values["payload_text"] is None:
+            # Deferred.
+            del values["payload_text"]
+        jobs.append(instance(alias, values))
+    return jobs
 
 
 def instance(alias: str, values: dict[str, Any]) -> Job:

@@ -10,6 +10,7 @@ from collections.abc import Sequence
 from functools import lru_cache
 from typing import Any, TypeVar
 
+from django.conf import settings
 from django.db import connections
 from django.db.backends.base.base import BaseDatabaseWrapper
 from django.db.models import Model
@@ -28,8 +29,8 @@ def select(
     clauses: str,
     params: Sequence[Any] = (),
 ) -> list[Any]:
-    """Return rows as `values_list(*names)` would. `clauses` follows the name of the table."""
-    head, converted = _compile(connection.alias, model, names)
+    """Return rows of these fields; booleans may be 0 or 1. `clauses` follows the table's name."""
+    head, converted = _compile(connection.alias, model, names, settings.USE_TZ)
     with connection.cursor() as cursor:
         cursor.execute(head + clauses, params)
         rows = [*map(list, cursor.fetchall())]
@@ -59,9 +60,12 @@ def select_instances(
 
 @lru_cache
 def _compile(
-    alias: str, model: type[Model], names: tuple[str, ...]
+    alias: str, model: type[Model], names: tuple[str, ...], use_tz: bool
 ) -> tuple[str, list[tuple[int, Any]]]:
-    """Return the query up to its table, and the fields that convert their values, by position."""
+    """Return the query up to its table, and the fields that convert their values, by position.
+
+    `use_tz` is only part of the cache key: it decides how times are selected.
+    """
     connection = connections[alias]
     compiler, quote = job_compiler(connection), connection.ops.quote_name
     parts, converted = [], []

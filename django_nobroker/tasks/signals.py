@@ -51,9 +51,9 @@ def log_state(signal: Any, job: Job, state: str) -> bool:
     return logged
 
 
-def is_received(signal: Any) -> bool:
-    """Return whether a signal has receivers other than Django's own."""
-    return not LOGGING.issuperset(compat.receiver_ids(signal))
+def is_received(*signals: Any) -> bool:
+    """Return whether any of these signals has receivers other than Django's own."""
+    return not LOGGING.issuperset(compat.receiver_ids(*signals))
 
 
 def is_logged(signal: Any, level: int) -> bool:

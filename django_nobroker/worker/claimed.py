@@ -138,7 +138,7 @@ class ClaimedJob:
     _is_past_soft_limit: bool = False
     # The earliest time at which the coroutine may be cancelled. An abort cancels it only once.
     _cancel_from: float = -math.inf
-    # Where the handler runs, for whoever has to abort it.
+    # Where the handler runs, for whoever has to abort it. Another thread may clear these.
     thread: int | None = None
     scope: Scope | None = None
     task: asyncio.Task[Any] | None = None
@@ -196,12 +196,13 @@ class ClaimedJob:
         """Start the attempt and its time limit, unless the job was released or it is too late."""
         with self._lock:
             # No lease can be renewed behind the write lock. The ack shows whether it was lost.
-            is_late = self.lapsed or monotonic() > self.start_by
+            now = monotonic()
+            is_late = self.job.lease_lost or now > self.deadline or now > self.start_by
             if self.paused_keys is not None and self.paused_keys.stops(self.job):
                 is_late = True
             if self.phase is Phase.ENDED or (self.phase is Phase.WAITING and is_late):
                 return False
-            self.phase, self.since = Phase.RUNNING, monotonic()
+            self.phase, self.since = Phase.RUNNING, now
             return True
 
     def pause(self, phase: Phase) -> None:
@@ -236,19 +237,19 @@ class ClaimedJob:
 
     def check_soft_limit(self) -> None:
         """Raise the handler's exception for a soft limit once it is due. That is no failure."""
-        limits = self.handler.limits
+        limits, scope = self.handler.limits, self.scope
         with self._lock:
-            if self.scope is None or self.aborted_by or self.elapsed < (limits.soft or math.inf):
+            if scope is None or self.aborted_by or self.elapsed < (limits.soft or math.inf):
                 return
             if not self._is_past_soft_limit:
                 self._is_past_soft_limit = True
-                self.scope.interrupt(Interruption(limits.soft_error()), kill=False)
-        self.scope.insist()
+                scope.interrupt(Interruption(limits.soft_error()), kill=False)
+        scope.insist()
 
     def insist(self) -> None:
         """Try again to interrupt an aborted attempt, wherever that has not worked yet."""
-        if self.scope is not None:
-            self.scope.insist()
+        if (scope := self.scope) is not None:
+            scope.insist()
         if monotonic() >= self._cancel_from:
             self._cancel()
 
@@ -575,9 +576,11 @@ class Prefetch:
         self._limit = 0
 
     def ran(self, seconds: float) -> None:
-        """Add a job's run time to the mean; a long one replaces it at once."""
-        if self._mean is None or (seconds > self._mean and seconds > LONG_RUN_TIME):
+        """Add a job's run time to the mean. A long one weighs at least 1 / concurrency."""
+        if self._mean is None:
             self._mean = seconds
+        elif seconds > self._mean and seconds > LONG_RUN_TIME:
+            self._mean += max(WEIGHT, 1 / self._concurrency) * (seconds - self._mean)
         else:
             self._mean += WEIGHT * (seconds - self._mean)
 

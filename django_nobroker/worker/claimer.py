@@ -258,8 +258,10 @@ class Claimer:
         if handler is None and not tasks.can_run():
             return []
         since, until = self._context.watermarks[lane], None
-        if handler is None:
-            # Only tasks can run, which may be far apart: they are searched for piece by piece.
+        # Only tasks can run, which may be far apart: they are searched for piece by piece. That is
+        # not worth a query in a lane that was empty until a notification named it.
+        is_scan = handler is None and lane.begins_at is not None
+        if is_scan:
             since, until = self._scans.window(lane, since)
         options = self._context.queue_options(lane.queue)
         deadline = monotonic() + options.visibility_timeout
@@ -286,7 +288,7 @@ class Claimer:
         elif not free and self._is_last_attempt(claim):
             self._claimed_jobs.prefetch.reset()
             raise NeedsFreeSlot
-        elif handler is None:
+        elif is_scan:
             self._scans.found_none(lane, until)
         return jobs
 

@@ -51,7 +51,8 @@ MAX_BYTES = 8 * 1024 * 1024
 # outcomes. A commit for each short job would cost a busy machine more than the job itself.
 REST = 5
 PAUSE = 0.03
-# Seconds between two polls of the outbox while outcomes wait.
+# Seconds until the first poll of the outbox while outcomes wait. Doubled each time, because each
+# poll takes the GIL from a handler.
 STEP = 0.003
 # Seconds until jobs whose rows were locked are tried again.
 LOCKED_PAUSE = 0.2
@@ -148,9 +149,11 @@ class Completer:
         if group and group[0].claimed.job.gated and not self._may_wait():
             # The next job may be blocked until this one is saved.
             return group
+        pause = STEP
         while not self._stopping and 0 < len(group) < MAX_JOBS:
             # At least once, so that the claimer can lease the next job before this one is saved.
-            time.sleep(STEP)
+            time.sleep(pause)
+            pause = max(0.0, min(2 * pause, self._next_commit_at - monotonic()))
             self._take_more(group)
             if not self._may_wait():
                 break
@@ -218,7 +221,9 @@ class Completer:
 
     def _write_batch(self, batch: Sequence[Completion], db: WorkerConnection) -> None:
         """Write outcomes; remove the jobs from the claimed jobs, count and report them."""
-        self._writer.write(batch, db)
+        # Atomic handlers have written their own.
+        if any(one.status is not WriteStatus.SETTLED for one in batch):
+            self._writer.write(batch, db)
         settled = [one for one in batch if one.status is WriteStatus.SETTLED]
         # Usually empty. A status is still OPEN only if `abandon` was called.
         others = [one for one in batch if one.status is not WriteStatus.SETTLED]

@@ -1,7 +1,8 @@
 """The search for tasks in a queue whose payload jobs this worker has no handler for.
 
 No index tells the two apart. So a lane is scanned in windows of 1,000 jobs, one for each poll:
-however many payload jobs wait there, no other queue waits for the scan.
+however many payload jobs wait there, no other queue waits for the scan. The exception is the
+first claim after a notification has woken an idle worker, which has no window.
 """
 
 from __future__ import annotations

@@ -8,7 +8,7 @@ from django.db import connection, transaction
 from django.db.backends.signals import connection_created
 from django.test import TestCase, TransactionTestCase, tag
 
-from django_nobroker import Queue, sql, tasks
+from django_nobroker import Queue, policy, sql, tasks
 from django_nobroker.models import Job
 from django_nobroker.worker import completer
 from django_nobroker.worker.claimed import Prefetch
@@ -177,6 +177,13 @@ class WorkerTests(Fast, Quiet, TransactionTestCase):
             add.get_backend().enqueue_many(add, [((number,), {}) for number in numbers])
 
         self.assert_drained_by(60, None, enqueue=enqueue, concurrency=4)
+
+    def test_atomic_attempt_adds_one_write_to_its_transaction(self):
+        Queue().enqueue_many(range(20))
+        with counted() as counter:
+            work(policy(atomic=True)(lambda job: None))
+        acks = [one for one in counter.writes if "finished_at" in one and "nobroker_job" in one]
+        self.assertEqual(len(acks), 20, str(counter))
 
     def test_deleting_done_jobs_at_most_doubles_the_statements(self):
         with self.settings(NOBROKER={"KEEP_DONE": 0}):

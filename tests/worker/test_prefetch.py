@@ -36,6 +36,18 @@ class PrefetchTests(SimpleTestCase):
         prefetch.ran(1.0)
         self.assertEqual(prefetch.count(), 0)
 
+    def test_one_slow_job_among_many_slots_only_reduces_prefetching(self):
+        prefetch = self.prefetch(concurrency=8)
+        prefetch.ran(0.002)
+        prefetch.ran(0.5)
+        self.assertEqual(prefetch.count(), 12)
+
+    def test_slow_jobs_in_several_slots_stop_prefetching(self):
+        prefetch = self.prefetch(concurrency=8)
+        for seconds in (0.002, 0.5, 0.5):
+            prefetch.ran(seconds)
+        self.assertEqual(prefetch.count(), 0)
+
     def test_quick_jobs_raise_the_prefetch_gradually(self):
         prefetch = self.prefetch()
         prefetch.ran(1.0)

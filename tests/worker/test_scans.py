@@ -1,5 +1,6 @@
 """The search for tasks among payload jobs without a handler: where each window begins."""
 
+import math
 from unittest import mock, skipUnless
 
 from django.db import connection
@@ -7,7 +8,7 @@ from django.test import TestCase
 
 from django_nobroker import Queue, sql
 from django_nobroker.tasks import SUPPORTED
-from django_nobroker.worker import scans
+from django_nobroker.worker import lanes, scans
 from tests.rows import insert
 from tests.work import Quiet
 from tests.workbench import Bench
@@ -28,6 +29,16 @@ class WindowTests(Quiet, TestCase):
             self.assertEqual(len(bench.claimer.claim()), 1)
         is_kept = sql.dialect(connection).index_keeps_leased
         self.assertEqual(claim.call_args.kwargs["since"] is not None, is_kept)
+
+    def test_task_in_a_lane_that_was_empty_is_claimed_without_a_window(self):
+        bench = Bench(None)
+        with mock.patch.multiple(lanes, NOTHING_DUE_FOR=math.inf):
+            self.assertEqual(bench.claimer.claim(), [])
+            insert(task="shop.tasks.send")
+            bench.lanes.notify([LANE])
+            with mock.patch.object(scans.TaskScans, "window") as window:
+                self.assertEqual(len(bench.claimer.claim()), 1)
+        window.assert_not_called()
 
     @mock.patch.object(scans, "WINDOW", 2)
     def test_a_lane_is_looked_through_again_soon_however_long_that_takes(self):

@@ -10,6 +10,7 @@ from collections.abc import Callable, Collection
 from datetime import datetime
 from functools import lru_cache
 
+from django.conf import settings
 from django.db import connections
 
 from ... import sql
@@ -45,14 +46,15 @@ def _lock(alias: str) -> datetime | None:
     locks = GateLock.objects.using(alias)
     if not connections[alias].features.has_select_for_update:
         locks.update(id=1)
-    now: datetime | None = next(iter(_lock_query(alias).times()), None)
+    now: datetime | None = next(iter(_lock_query(alias, settings.USE_TZ).times()), None)
     if now is None and locks.get_or_create(id=1)[1]:
         return _lock(alias)
     return now
 
 
 @lru_cache
-def _lock_query(alias: str) -> sql.Repeated:
+def _lock_query(alias: str, use_tz: bool) -> sql.Repeated:
+    # `use_tz` is only part of the cache key: it decides how the time is selected.
     skip = connections[alias].features.has_select_for_update_skip_locked
     locked = GateLock.objects.using(alias).select_for_update(skip_locked=skip)
     return sql.Repeated.of(locked.values_list(Now()))

@@ -10,7 +10,6 @@ import math
 from collections import deque
 from collections.abc import Iterable
 from functools import lru_cache
-from typing import Any
 
 from django.db.models import BigIntegerField, Case, Exists, F, OuterRef, Subquery, Value, When
 
@@ -187,11 +186,13 @@ class Gatekeeper:
     def _sweep(self, state: str | None, cursor: int) -> tuple[set[int], int]:
         """Return the jobs that disagree with a page of tickets, and the next cursor or 0."""
         rows = _page(self.alias, state, ROUND_SIZE).rows(cursor=cursor)
-        stale = {
-            job
-            for _, job, check_at, *texts in rows
-            if job is not None and _is_stale(check_at is not None, *map(KeyField.from_raw, texts))
-        }
+        stale = set()
+        for _, job, check_at, *texts in rows:
+            gate, kind, ticket_state, status = (KeyField.from_raw(text) or "" for text in texts)
+            if job is not None and _is_stale(
+                gate, kind, ticket_state, check_at is not None, status
+            ):
+                stale.add(job)
         return stale, rows[-1][0] if len(rows) == ROUND_SIZE else 0
 
 
@@ -211,7 +212,7 @@ def _page(alias: str, state: str | None, size: int) -> sql.Repeated:
     return sql.Repeated.of(tickets.order_by("pk").values_list(*columns)[:size])
 
 
-def _is_stale(has_check: bool, gate: Any, kind: Any, state: Any, status: str | None) -> bool:
+def _is_stale(gate: str, kind: str, state: str, has_check: bool, status: str) -> bool:
     if has_check and kind not in Ticket.STAGES:
         # An event, or a member that is new or has outlived its job.
         return False

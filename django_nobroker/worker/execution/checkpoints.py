@@ -62,8 +62,8 @@ class WorkerCheckpoints(Checkpoints):
     def atomic(self) -> Iterator[None]:
         claimed, connection = self._claimed, connections[self.alias]
         # Not in save(), which must record work that was finished late.
-        if claimed.scope is not None and not claimed.handler.is_async:
-            claimed.scope.runner.raise_pending()
+        if (scope := claimed.scope) is not None and not claimed.handler.is_async:
+            scope.runner.raise_pending()
         try:
             with write_turn(self.alias), transaction.atomic(using=self.alias):
                 self._suspend_if_over()

@@ -229,7 +229,7 @@ class TaskHandler(Handler):
         """
         call = read_call(claimed)
         self._check_signature(claimed, call)
-        if self.task.takes_context or is_received(task_started) or is_received(task_finished):
+        if self.task.takes_context or is_received(task_started, task_finished):
             self._send_started(claimed, call)
         elif claimed.deadline != self._unlogged and not log_state(
             task_started, claimed.job, "RUNNING"
@@ -237,8 +237,10 @@ class TaskHandler(Handler):
             self._unlogged = claimed.deadline
         # Receivers may have changed the arguments.
         source = claimed.task_result or call
+        args, kwargs = source.args, source.kwargs
         try:
-            args, kwargs = typed.load(self.task, source.args, source.kwargs)
+            if self.policy.typed:
+                args, kwargs = typed.load(self.task, args, kwargs)
         except SerializationError:
             claimed.fault = Fault.PERMANENT
             raise

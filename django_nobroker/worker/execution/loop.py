@@ -70,11 +70,11 @@ async def _await(
         asyncio.current_task(),
         threading.get_ident() if claimed.on_loop else runner,
     )
-    scope.current.set(claimed.scope)
-    own_loop = None
-    if claimed.scope is not None and not claimed.on_loop:
+    attempt, own_loop = claimed.scope, None
+    scope.current.set(attempt)
+    if attempt is not None and not claimed.on_loop:
         asyncio.get_running_loop().set_default_executor(JobExecutor())
-        own_loop = claimed.scope.enter(Sessions.of_this_thread())
+        own_loop = attempt.enter(Sessions.of_this_thread())
     try:
         if claimed.phase is not Phase.RUNNING and not claimed.begin():
             # The job is released. This only unwinds the middleware.
@@ -85,8 +85,8 @@ async def _await(
         return None, error
     finally:
         claimed.task, claimed.thread = None, runner
-        if claimed.scope is not None and own_loop is not None:
-            claimed.scope.leave(own_loop)
+        if attempt is not None and own_loop is not None:
+            attempt.leave(own_loop)
 
 
 class JobExecutor(ThreadPoolExecutor):

@@ -26,6 +26,7 @@ from ...models import Job
 from ...outcomes import Snooze
 from ...transitions.gates.controls import gates_to_pause
 from ..claimed import AttemptResult, ClaimedJob
+from ..runtime import process
 from .atomic import run_atomic
 from .checkpoints import WorkerCheckpoints
 from .loop import EventLoop, run_coroutine, run_function
@@ -36,7 +37,7 @@ UNREAD_PAUSE = 1.0
 
 def run_attempt(claimed: ClaimedJob, loop: EventLoop | None = None) -> AttemptResult:
     """Run a job that has begun. Never raises, whatever the handler or a middleware does."""
-    job, pid = claimed.job, os.getpid()
+    job, generation = claimed.job, process.generation
     claimed.thread = threading.get_ident()
     job.handler_name = claimed.handler.name
     job.checkpoints = WorkerCheckpoints(claimed)
@@ -44,7 +45,7 @@ def run_attempt(claimed: ClaimedJob, loop: EventLoop | None = None) -> AttemptRe
     claimed.handler.prepare_thread()
     # In a copy of the context, so that no other job finds its language, time zone or variables.
     error = copy_context().run(chain.run, job, partial(_attempt, claimed, loop))
-    if os.getpid() != pid:
+    if process.generation != generation:
         _exit_child(error)
     if (scope := claimed.scope) is not None and claimed.was_interrupted:
         scope.join()
@@ -52,7 +53,7 @@ def run_attempt(claimed: ClaimedJob, loop: EventLoop | None = None) -> AttemptRe
     if scope is not None:
         scope.close()
     job.checkpoints = None
-    if issubclass(type(error), Snooze):
+    if error is not None and issubclass(type(error), Snooze):
         error = _pause_keys(claimed, cast(Snooze, error))
     if is_large:
         job.unload_payload()

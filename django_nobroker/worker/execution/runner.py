@@ -151,6 +151,8 @@ class Runner:
             self.timeouts.note_limit(limit)
         sessions.before_job()
         result = self._attempt(claimed, sessions)
+        # Thousands of jobs may wait to be settled. Their scopes would slow the garbage collector.
+        claimed.scope = None
         sessions.after_job()
         if on_loop:
             sessions.close()

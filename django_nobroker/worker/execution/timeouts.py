@@ -68,8 +68,8 @@ class Timeouts:
         """Interrupt or abandon attempts. `lease` is the longest visibility timeout."""
         running = [one for one in self._context.claimed_jobs.all() if one.phase is Phase.RUNNING]
         for claimed in running:
-            if claimed.scope is not None:
-                self._check(claimed, claimed.scope)
+            if (scope := claimed.scope) is not None:
+                self._check(claimed, scope)
         limits = [one.time_limit + GRACE for one in running if one.time_limit]
         self._heartbeat(min([lease, *limits]))
 

@@ -34,6 +34,8 @@ _workers: list[Signals] = []
 _forking = threading.local()
 # In a fork, the parent's connections. Their finalizers would end the parent's sessions.
 _inherited: list[object] = []
+# How many forks separate this process from the one that first ran a worker.
+generation = 0
 
 
 def exit_on_signals() -> None:
@@ -214,6 +216,8 @@ def _after_fork() -> None:
 
 
 def _after_fork_in_child() -> None:
+    global generation
+    generation += 1
     for number, handler in _original_handlers.items():
         # As in a script, the child keeps the handlers that the job has installed.
         if signal.getsignal(number) is _own_handlers[number]:

@@ -62,22 +62,23 @@ class Interruption:
 class ScopedThread:
     """The calling thread, while it works for an attempt."""
 
+    pending: Interruption | None = None
+    # The interruption to raise again if it was swallowed, and when.
+    _raised: Interruption | None = None
+    _repeat_at = math.inf
+    _statement_at = 0.0
+    # Whether the latest statement was cancelled, and whether any was.
+    _is_cancelled = _has_cancelled = False
+
     def __init__(self, sessions: Sessions) -> None:
         self.sessions = sessions
         self.ident = threading.get_ident()
-        self.pending: Interruption | None = None
-        # The interruption to raise again if it was swallowed, and when.
-        self._raised: Interruption | None = None
-        self._repeat_at = math.inf
         if sessions.older_children is None:
             sessions.older_children = system.children(thread=sessions.native_id)
         self._older_children = sessions.older_children
         self._entered_at = monotonic()
         # Held while a cancel request is under way, so that it cannot hit a later statement.
         self._cancelling = threading.Lock()
-        self._statement_at = 0.0
-        # Whether the latest statement was cancelled, and whether any was.
-        self._is_cancelled = self._has_cancelled = False
         sessions.scoped = self
 
     def raise_pending(self) -> None:

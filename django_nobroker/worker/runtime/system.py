@@ -49,7 +49,8 @@ def children(pid: int | str = "self", thread: int | str = "*") -> set[int]:
     """Return the live children of a process, or of one of its native threads. Linux only."""
     if pid == "self" and not _has_children():
         return set()
-    files = glob(f"/proc/{pid}/task/{thread}/children")
+    path = f"/proc/{pid}/task/{thread}/children"
+    files = glob(path) if thread == "*" else [path]
     return set(filter(is_alive, (int(child) for file in files for child in _read(file).split())))
 
 

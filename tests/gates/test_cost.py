@@ -1,0 +1,39 @@
+"""How many statements a round takes. Unlike times, these counts are the same on every machine."""
+
+from django.db import connection
+from django.test import TestCase
+
+from django_nobroker import Limit, Queue
+from django_nobroker.transitions.gates.admission import run_round
+from tests.sql.test_statements import Fast, counted
+
+
+class RoundTests(Fast, TestCase):
+    queue = Queue()
+
+    def assert_round_takes(self, most, *, count=1):
+        """Finish `count` jobs; one round of few statements must admit as many successors."""
+        run_round("default")
+        for job in self.queue.lease(count):
+            self.queue.ack(job)
+        with counted() as counter:
+            run_round("default")
+        # PostgreSQL and MySQL limit the round's time. SQLite takes its lock with an UPDATE.
+        self.assert_at_most(most + (2 if connection.vendor == "mysql" else 1), counter)
+        self.assertEqual(len(self.queue.lease(2 * count)), count)
+
+    def test_successor_with_an_ordered_key(self):
+        self.queue.enqueue_many(range(3), ordered="key")
+        self.assert_round_takes(11)
+
+    def test_successors_of_fifty_keys_take_as_many_statements_as_one(self):
+        self.queue.enqueue_many([*range(50)] * 2, ordered="{payload}")
+        self.assert_round_takes(11, count=50)
+
+    def test_successor_at_a_limit(self):
+        self.queue.enqueue_many(range(3), limit=Limit(1))
+        self.assert_round_takes(13)
+
+    def test_dependant(self):
+        self.queue.enqueue("child", after=self.queue.enqueue("parent"))
+        self.assert_round_takes(15)
