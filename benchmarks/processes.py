@@ -81,3 +81,14 @@ class Workers:
         status = Path(f"/proc/{self.processes[0].pid}/status").read_text()
         [line] = [line for line in status.splitlines() if line.startswith("VmRSS:")]
         return int(line.split()[1]) / 1024
+
+    def proportional(self):
+        """Return the mebibytes that the workers and their children use, shared pages split up."""
+        pids, total = [process.pid for process in self.processes], 0
+        while pids:
+            process = Path(f"/proc/{pids.pop()}")
+            for children in process.glob("task/*/children"):
+                pids += children.read_text().split()
+            lines = (process / "smaps_rollup").read_text().splitlines()
+            total += sum(int(line.split()[1]) for line in lines if line.startswith("Pss:"))
+        return total / 1024

@@ -1,11 +1,11 @@
-"""Run realistic handlers with the servers 1 ms away, and compare each queue with bare threads.
+"""Run realistic handlers with the servers 1 ms away, and compare each queue with none.
 
 python3 -m benchmarks.realistic
 python3 -m benchmarks.realistic --workload atomic --only django-nobroker --rounds 1
+python3 -m benchmarks.realistic --processes 4 --workload orm --workload cpu
 """
 
 import os
-import sys
 import tempfile
 from contextlib import ExitStack
 from pathlib import Path
@@ -15,30 +15,34 @@ from .handlers.proxy import delayed
 from .marks import Marks
 from .processes import Workers
 
-BARE = "bare threads"
+BARE = "no queue"
 QUEUES = ("django-nobroker", "Celery", "procrastinate")
 # The functions in handlers/workloads.py, and how many threads run each.
-THREADS = {"orm": 4, "atomic": 4, "webhook": 32, "mixed": 4, "tenant": 4}
+THREADS = {"orm": 4, "atomic": 4, "webhook": 32, "mixed": 4, "tenant": 4, "cpu": 4}
+CONNECTIONS = "SELECT count(*) FROM pg_stat_activity WHERE datname = '{}' AND client_port > 0"
 
 
 def main():
-    """Print each queue's rate, and its share of the rate of bare threads."""
+    """Print each queue's rate, its share of the rate without a queue, and what it uses."""
     options = parse()
     environment.enter(options)
     names = [BARE, *(options.only or QUEUES)]
-    print("| workload | queue | jobs/s | share of bare threads |\n|---|---|---|---|")
+    print("| Workload | Queue | Jobs/s | Share | Memory (MiB) | Connections |")
+    print("|---|---|---:|---:|---:|---:|")
     for workload in options.workload or THREADS:
+        given = workload, options.jobs, options.processes
         results = [
-            {
-                name: {"drain": projects.apart(measure, name, workload, options.jobs)}
-                for name in rounds.order(names, number)
-            }
+            {name: projects.apart(measure, name, *given) for name in rounds.order(names, number)}
             for number in range(options.rounds)
         ]
         for name in names:
-            rate = rounds.figures(results, name)["drain"]
-            share = rounds.ratio(results, name, BARE, "drain")
-            print(f"| {workload} | {name} | {rate} | {share} |", flush=True)
+            rate, memory, connections = (
+                rounds.Figure.of(one[name][key] for one in results)
+                for key in ("drain", "memory", "connections")
+            )
+            share = rounds.ratio(results, name, BARE, "drain").median
+            used = f"{memory.median:.0f} | {connections.most}"
+            print(f"| {workload} | {name} | {rate} | {share:.2f} | {used} |", flush=True)
 
 
 def parse():
@@ -46,13 +50,16 @@ def parse():
     parser = environment.parser(__doc__)
     parser.add_argument("--workload", action="append", choices=THREADS, help="may be repeated")
     parser.add_argument("--only", action="append", choices=QUEUES, help="may be repeated")
+    parser.add_argument(
+        "--processes", type=environment.positive, help="run one job in each, instead of threads"
+    )
     parser.add_argument("--rounds", type=environment.positive, default=3)
     parser.add_argument("--jobs", type=environment.positive, default=1200)
     return parser.parse_args()
 
 
-def measure(name, workload, jobs):
-    """Return the jobs per second of one queue, in a new database."""
+def measure(name, workload, jobs, processes):
+    """Return the rate of one queue, and its memory and connections at the end."""
     with ExitStack() as stack:
         database = stack.enter_context(servers.fresh(servers.POSTGRESQL))
         variables = stack.enter_context(delayed("POSTGRES", 5432))
@@ -66,24 +73,33 @@ def measure(name, workload, jobs):
             BENCHMARK_DATABASE=servers.POSTGRESQL,
             BENCHMARK_NAME=database,
         )
-        command = prepare(name, workload, jobs)
+        slots = (processes, 1) if processes else (1, THREADS[workload])
+        commands = prepare(name, workload, jobs).commands(*slots)
         servers.analyze(servers.POSTGRESQL, database)
-        with Workers([command], **variables) as workers:
+        with Workers(commands, **variables) as workers:
             # Each job leaves a mark when it starts and another when it ends.
             end = workers.until(lambda: marks.total >= 2 * jobs, measuring.PATIENCE)
-        return jobs / (end - marks.first)
+            return {
+                "drain": jobs / (end - marks.first),
+                "memory": workers.proportional(),
+                "connections": servers.ask(servers.POSTGRESQL, CONNECTIONS.format(database)),
+            }
 
 
 def prepare(name, workload, jobs):
-    """Create the tables and enqueue the jobs; return the command of a worker."""
+    """Create the tables and enqueue the jobs; return the queue."""
     import django
 
     django.setup()
+    from django.db import connection
+
     from .handlers import queues, workloads
 
     workloads.create_rows(jobs)
-    queues.QUEUES[name](workload, jobs).enqueue()
-    return [sys.executable, "-m", queues.__name__, name, workload, jobs, THREADS[workload]]
+    queue = queues.QUEUES[name](workload, jobs)
+    queue.enqueue()
+    connection.close()
+    return queue
 
 
 if __name__ == "__main__":

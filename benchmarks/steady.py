@@ -1,17 +1,23 @@
-"""Does a worker stay as it is? While old jobs are pruned beside it, and over very many jobs.
+"""Does the queue stay as fast and small? Beside old jobs, and over very many jobs.
 
     python3 -m benchmarks.steady pruning
     python3 -m benchmarks.steady pruning --rows 2000000 --seconds 120 --rounds 3
     python3 -m benchmarks.steady memory --jobs 1000000
+    python3 -m benchmarks.steady history --rows 10000000
 
 `pruning` fills the table with done jobs that are past their time, and compares the jobs a second
 of a worker that deletes them meanwhile with those of one that keeps them. `memory` compares what a
-worker holds after 5 % of the jobs with what it holds at the end.
+worker holds after 5 % of the jobs with what it holds at the end. `history` compares the time of an
+enqueue and of a claim in two databases, one of which is full of done jobs.
 """
 
+import statistics
+import tempfile
 import time
+from pathlib import Path
 
-from . import environment, measuring, projects, rounds, servers
+from . import contestants, environment, measuring, projects, rounds, servers
+from .marks import Marks
 
 # Jobs that wait, so that the worker never lacks work and the queue never grows.
 BACKLOG = 5_000
@@ -36,6 +42,8 @@ def main():
     environment.enter(options)
     if options.question == "memory":
         grown(options.jobs)
+    elif options.question == "history":
+        compare_history(options.rows, options.rounds)
     else:
         compare(options)
 
@@ -50,6 +58,9 @@ def parse():
     pruning.add_argument("--rounds", type=environment.positive, default=3)
     memory = questions.add_parser("memory")
     memory.add_argument("--jobs", type=environment.positive, default=1_000_000)
+    history = questions.add_parser("history")
+    history.add_argument("--rows", type=environment.positive, default=10_000_000)
+    history.add_argument("--rounds", type=environment.positive, default=5)
     return parser.parse_args()
 
 
@@ -121,6 +132,57 @@ class Supply:
         if self._written - self._ran < BACKLOG:
             self._project.contestant.enqueue_many(1000)
             self._written += 1000
+
+
+def compare_history(rows, count):
+    """Print the milliseconds of an enqueue and of a claim, beside done jobs and beside none."""
+    kind = servers.POSTGRESQL
+    with servers.fresh(kind) as empty, servers.fresh(kind) as full:
+        for name, old in ((empty, 0), (full, rows)):
+            projects.apart(fill, name, old)
+        taken = [
+            {name: projects.apart(time_calls, name) for name in rounds.order((empty, full), number)}
+            for number in range(count)
+        ]
+    for call in ("enqueue", "claim"):
+        none, many = (rounds.Figure.of(one[name][call] for one in taken) for name in (empty, full))
+        ratio = rounds.ratio(taken, full, empty, call)
+        print(f"{call}: {none} ms beside none, {many} ms beside {rows:,}, × {ratio}")
+
+
+def load(name):
+    """Return django-nobroker's contestant, set up for an existing database."""
+    with tempfile.TemporaryDirectory() as directory:
+        Marks.create(Path(directory, "marks"), 0)
+        return contestants.named(projects.ours()).load(name)
+
+
+def fill(name, rows):
+    """Create the tables, with this many done jobs."""
+    from django.db import connection
+
+    load(name).prepare()
+    with connection.cursor() as cursor:
+        cursor.execute(OLD_ROWS.format(rows=rows))
+        cursor.execute("CHECKPOINT")
+    servers.analyze(servers.POSTGRESQL, name)
+
+
+def time_calls(name, calls=300):
+    """Return the median milliseconds of an enqueue and of a claim."""
+    load(name)
+    from django_nobroker import Queue
+
+    queue, times = Queue("noop"), {"enqueue": [], "claim": []}
+    for number in range(calls):
+        began = time.perf_counter()
+        queue.enqueue(number)
+        enqueued = time.perf_counter()
+        job = queue.lease_one()
+        times["claim"].append(time.perf_counter() - enqueued)
+        times["enqueue"].append(enqueued - began)
+        queue.ack(job)
+    return {call: 1000 * statistics.median(found) for call, found in times.items()}
 
 
 def grown(jobs):

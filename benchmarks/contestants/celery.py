@@ -35,7 +35,7 @@ class Contestant(contract.Contestant):
     """Two children, acknowledged late, without results: at least once, as the others are."""
 
     largest_call = None
-    most_jobs = 10_000
+    most_jobs = 6000
     children = 2
     pool = "prefork"
     tried = ({"children": 1}, {"children": 4}, {"pool": "threads"}, {"pool": "solo"})

@@ -11,7 +11,7 @@ from . import tasks
 class Contestant(tasks.TaskContestant):
     """Two processes of four threads; on SQLite one, where a second only waits for the lock."""
 
-    most_jobs = 4000
+    most_jobs = 2000
     threads = 4
     tried = (
         {"children": 1},

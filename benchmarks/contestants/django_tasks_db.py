@@ -12,7 +12,7 @@ class Contestant(tasks.TaskContestant):
     """Its worker runs one task at a time: two of them, and on SQLite one."""
 
     largest_call = None
-    most_jobs = 4000
+    most_jobs = 2000
     tried = ({"processes": 1}, {"processes": 2}, {"processes": 3}, {"processes": 4})
 
     def __init__(self, database, name):

@@ -34,7 +34,7 @@ async def stamp(number):
 class Contestant(contract.Contestant):
     """Twenty jobs at a time on one event loop; finished rows are kept, as by default."""
 
-    most_jobs = 10_000
+    most_jobs = 3000
     jobs = 20
     tried = ({"processes": 2}, {"jobs": 10}, {"jobs": 50})
 

@@ -3,7 +3,9 @@
 import asyncio
 import signal
 import sys
-from concurrent.futures import ThreadPoolExecutor
+from concurrent.futures import ProcessPoolExecutor, ThreadPoolExecutor
+from functools import partial
+from multiprocessing import get_context
 
 import django
 
@@ -11,7 +13,7 @@ from . import workloads
 
 
 class Bare:
-    """Threads without a queue: the limit for all the others."""
+    """Threads or processes without a queue: the limit for all the others."""
 
     def __init__(self, workload, jobs):
         self.workload = workload
@@ -20,29 +22,32 @@ class Bare:
     def enqueue(self):
         """Enqueue all jobs."""
 
-    def work(self, threads):
+    def commands(self, processes, threads):
+        """Return the command lines to start. One of the two numbers is 1."""
+        name = type(self).__name__
+        words = [name, self.workload, len(self.numbers), processes, threads]
+        return [[sys.executable, "-m", __name__, *words]]
+
+    def work(self, processes, threads):
         """Run jobs until the process is stopped."""
-        with ThreadPoolExecutor(threads) as pool:
-            list(pool.map(lambda number: workloads.run(self.workload, number), self.numbers))
-        signal.pause()
+        forks = partial(ProcessPoolExecutor, mp_context=get_context("fork"))
+        with forks(processes) if processes > 1 else ThreadPoolExecutor(threads) as pool:
+            list(pool.map(partial(workloads.run, self.workload), self.numbers, chunksize=10))
+            signal.pause()
 
 
 class Nobroker(Bare):
-    """For the atomic workload, the job's acknowledgement is part of the transaction."""
+    """Runs tasks. Several processes are forked from one that has loaded the project."""
 
     def enqueue(self):
-        from django_nobroker import Queue
+        from . import tasks
 
-        Queue().enqueue_many(self.numbers)
+        task = tasks.run_atomic if self.workload == "atomic" else tasks.run
+        task.enqueue_many(([self.workload, number], {}) for number in self.numbers)
 
-    def work(self, threads):
-        from django_nobroker import Worker, policy
-
-        @policy(atomic=self.workload == "atomic")
-        def handler(job):
-            workloads.run(self.workload, job.payload)
-
-        Worker("default", handler, concurrency=threads).run()
+    def commands(self, processes, threads):
+        forks = [f"--processes={processes}", "--preload"] if processes > 1 else []
+        return [[sys.executable, "-m", "django", "nobroker_work", f"-c{threads}", "-v0", *forks]]
 
 
 class Celery(Bare):
@@ -60,9 +65,10 @@ class Celery(Bare):
         for number in self.numbers:
             self.task.delay(self.workload, number)
 
-    def work(self, threads):
+    def work(self, processes, threads):
+        size = f"--concurrency={processes * threads}"
         without = [f"--without-{what}" for what in ("gossip", "mingle", "heartbeat")]
-        self.app.worker_main(["worker", f"--concurrency={threads}", "--loglevel=ERROR", *without])
+        self.app.worker_main(["worker", size, "--loglevel=ERROR", *without])
 
 
 class Procrastinate(Bare):
@@ -83,7 +89,10 @@ class Procrastinate(Bare):
             jobs = [{"workload": self.workload, "number": number} for number in self.numbers]
             await self.task.batch_defer_async(*jobs)
 
-    def work(self, threads):
+    def commands(self, processes, threads):
+        return super().commands(1, threads) * processes
+
+    def work(self, processes, threads):
         asyncio.run(self._work(threads))
 
     async def _work(self, threads):
@@ -93,7 +102,7 @@ class Procrastinate(Bare):
 
 
 QUEUES = {
-    "bare threads": Bare,
+    "no queue": Bare,
     "django-nobroker": Nobroker,
     "Celery": Celery,
     "procrastinate": Procrastinate,
@@ -101,5 +110,5 @@ QUEUES = {
 
 if __name__ == "__main__":
     django.setup()
-    name, workload, jobs, threads = sys.argv[1:]
-    QUEUES[name](workload, int(jobs)).work(int(threads))
+    name, workload, jobs, *slots = sys.argv[1:]
+    globals()[name](workload, int(jobs)).work(*map(int, slots))

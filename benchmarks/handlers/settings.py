@@ -4,3 +4,4 @@ from benchmarks.settings import *  # noqa: F403
 
 INSTALLED_APPS = ["django.contrib.auth", "django.contrib.contenttypes", "django_nobroker"]
 NOBROKER = {}
+TASKS = {"default": {"BACKEND": "django_nobroker.backend.NobrokerBackend"}}

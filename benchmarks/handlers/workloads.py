@@ -47,7 +47,12 @@ def tenant(number):
     orm(number)
 
 
-WORKLOADS = {function.__name__: function for function in (orm, atomic, webhook, mixed, tenant)}
+def cpu(number):
+    """Compute in Python for some milliseconds."""
+    sum(factor * number for factor in range(100_000))
+
+
+WORKLOADS = {one.__name__: one for one in (orm, atomic, webhook, mixed, tenant, cpu)}
 
 
 def run(workload, number):
