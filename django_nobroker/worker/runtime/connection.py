@@ -103,7 +103,7 @@ class Unreachable(Exception):
 
 
 class SharedConnection:
-    """One connection for all the threads of a worker with one slot, which are rarely busy at once.
+    """One connection for the threads of a worker with one slot, which are rarely busy at once.
 
     A thread that would have to wait for long opens another, so that a claim or a commit that hangs
     cannot keep leases from being renewed.
