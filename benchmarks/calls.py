@@ -1,4 +1,4 @@
-"""Count the Python calls and the statements for each job. These hardly depend on the machine.
+"""Count the Python calls and the statements for each job. Keep the machine otherwise idle.
 
 python3 -m benchmarks.calls
 python3 -m benchmarks.calls --database sqlite --only "run a task" --functions 30
