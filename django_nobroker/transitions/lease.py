@@ -64,8 +64,7 @@ def _unexpired(alias: str, claim: sql.Claim) -> Iterator[list[Job]]:
     default, was_swept = claim.policy.expires, False
     while True:
         leased = _lease(alias, claim)
-        expiring = leased if default is not None else [job for job in leased if job.expires_at]
-        expired = [job for job in expiring if expiry.seconds_left(job, default) <= 0]
+        expired = [job for job in leased if expiry.seconds_left(job, default) <= 0]
         if not expired:
             yield leased
             return

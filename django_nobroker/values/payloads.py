@@ -43,7 +43,7 @@ def encode_and_read(value: Any, where: str = "payload") -> tuple[str, Any]:
     """Return the result of `encode` and an equal copy of the value, decoded from it."""
     try:
         text = _ENCODER.encode(value)
-        if len(text) <= MAX_DEPTH or (len(text) <= MAX_BYTES and _depth(text) <= MAX_DEPTH):
+        if len(text) <= MAX_BYTES and _depth(text) <= MAX_DEPTH:
             back = _SCAN(text, 0)[0]
             if back == value:
                 return text, back
@@ -87,7 +87,7 @@ def decode(text: str, where: Callable[[], str] = lambda: "payload") -> Any:
 
 def is_too_deep(text: str) -> bool:
     """Return whether a JSON text is nested over 500 levels."""
-    return len(text) > MAX_DEPTH and _depth(text) > MAX_DEPTH
+    return _depth(text) > MAX_DEPTH
 
 
 def instead_of(value: Any) -> str:
@@ -128,7 +128,7 @@ _INSTEAD: tuple[tuple[Any, str], ...] = (
 
 def _depth(text: str) -> int:
     """Return how deep the arrays and objects of this JSON text are nested."""
-    if text.count("[") + text.count("{") <= MAX_DEPTH:
+    if len(text) <= MAX_DEPTH or text.count("[") + text.count("{") <= MAX_DEPTH:
         return 0
     deepest = level = 0
     for character in _STRING.sub("", text):

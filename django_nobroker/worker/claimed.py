@@ -196,13 +196,12 @@ class ClaimedJob:
         """Start the attempt and its time limit, unless the job was released or it is too late."""
         with self._lock:
             # No lease can be renewed behind the write lock. The ack shows whether it was lost.
-            now = monotonic()
-            is_late = self.job.lease_lost or now > self.deadline or now > self.start_by
+            is_late = self.lapsed or monotonic() > self.start_by
             if self.paused_keys is not None and self.paused_keys.stops(self.job):
                 is_late = True
             if self.phase is Phase.ENDED or (self.phase is Phase.WAITING and is_late):
                 return False
-            self.phase, self.since = Phase.RUNNING, now
+            self.phase, self.since = Phase.RUNNING, monotonic()
             return True
 
     def pause(self, phase: Phase) -> None:

@@ -53,7 +53,7 @@ def run_attempt(claimed: ClaimedJob, loop: EventLoop | None = None) -> AttemptRe
     if scope is not None:
         scope.close()
     job.checkpoints = None
-    if error is not None and issubclass(type(error), Snooze):
+    if issubclass(type(error), Snooze):
         error = _pause_keys(claimed, cast(Snooze, error))
     if is_large:
         job.unload_payload()
