@@ -1,6 +1,7 @@
 """Django's own runner, made strict, able to leave the machine to one test, and able to count."""
 
 import logging
+import multiprocessing
 import os
 import shutil
 import unittest
@@ -57,8 +58,16 @@ class CountingResult(unittest.TextTestResult):
         self.skipped_ids.add(test.id())
 
 
+def run_subsuite(args):
+    """Run tests in a process of the pool, which may not start processes while it is daemonic."""
+    multiprocessing.current_process().daemon = False
+    return ParallelTestSuite.run_subsuite(args)
+
+
 class ThenAloneSuite(ParallelTestSuite):
     """Runs what is tagged "alone" in this process, after everything else has run in parallel."""
+
+    run_subsuite = run_subsuite
 
     def __init__(self, subsuites, *args, **kwargs):
         subsuites = list(subsuites)
