@@ -1,4 +1,4 @@
-"""The uses of private APIs of Django, asgiref and logging.
+"""The uses of private APIs of Django, asgiref and the standard library.
 
 Each function has a test that fails when the API changes, and a fallback that works without it.
 
@@ -9,6 +9,7 @@ and `sql.own_sessions` and `worker.runtime.sessions` replace a connection's `con
 from __future__ import annotations
 
 import asyncio
+import atexit
 import logging
 import os
 import sys
@@ -20,7 +21,7 @@ from functools import cache
 from types import FunctionType, MethodType
 from typing import Any, TypeVar, cast
 
-from asgiref.sync import SyncToAsync
+from asgiref.sync import AsyncToSync, SyncToAsync
 from django.db.backends.base.base import BaseDatabaseWrapper
 from django.db.models import QuerySet
 from django.dispatch import Signal
@@ -149,6 +150,53 @@ def async_to_sync_on(loop: asyncio.AbstractEventLoop) -> Iterator[None]:
         yield
     finally:
         vars(local).clear()
+
+
+def async_to_sync_loops() -> list[asyncio.AbstractEventLoop]:
+    """Return the running loops that this thread has started with async_to_sync()."""
+    executors = getattr(AsyncToSync, "loop_thread_executors", {}).copy()
+    return [
+        loop
+        for loop, executor in executors.items()
+        if getattr(executor, "_work_thread", None) is threading.current_thread()
+    ]
+
+
+def fork_server_pid() -> int | None:
+    """Return the process ID of the fork server of multiprocessing, if it is running."""
+    server = getattr(sys.modules.get("multiprocessing.forkserver"), "_forkserver", None)
+    return getattr(server, "_forkserver_pid", None)
+
+
+def resource_tracker_pid() -> int | None:
+    """Return the process ID of the resource tracker of multiprocessing, if it is running."""
+    return getattr(_resource_tracker(), "_pid", None)
+
+
+def stop_resource_tracker() -> None:
+    """Have the resource tracker remove the semaphores and shared memory that are left, and exit."""
+    if resource_tracker_pid() is not None:
+        getattr(_resource_tracker(), "_stop", lambda: None)()
+
+
+def _resource_tracker() -> Any:
+    return getattr(sys.modules.get("multiprocessing.resource_tracker"), "_resource_tracker", None)
+
+
+def join_threads() -> None:
+    """End the executors and wait for all threads that aren't daemons, as Python does at exit."""
+    getattr(threading, "_shutdown", lambda: None)()
+
+
+def run_exit_functions() -> None:
+    """Call and remove the functions that were registered with atexit."""
+    if hasattr(atexit, "_clear"):  # Otherwise, a fork would call those of its parent.
+        getattr(atexit, "_run_exitfuncs", lambda: None)()
+
+
+def forget_exit_functions() -> None:
+    """Remove the functions that were registered with atexit, without calling them."""
+    getattr(atexit, "_clear", lambda: None)()
 
 
 def is_from_command_line(command: object) -> bool:

@@ -28,8 +28,28 @@ class Interrupted(NobrokerError):
         super().__init__(reason)
 
 
-class JobTimeout(NobrokerError, TimeoutError):
-    """An attempt took longer than its time limit; the traceback shows where the handler was."""
+class JobTimeout(BaseException):
+    """Raised in a job that has exceeded its time limit.
+
+    It is not an Exception, so that neither the job nor a library takes it for an error of its own.
+    """
+
+
+class _TimedOut(JobTimeout, NobrokerError, TimeoutError):
+    """The error of an attempt that has timed out, once it has left the job's code."""
+
+    def __reduce__(self) -> tuple[object, ...]:
+        # Pickle would look the class up by its name.
+        return timed_out, self.args, vars(self)
+
+
+# Errors are stored and shown under the name of their class.
+_TimedOut.__name__ = _TimedOut.__qualname__ = JobTimeout.__name__
+
+
+def timed_out(*args: object) -> JobTimeout:
+    """Return the JobTimeout that policies, middleware and receivers get. It is a TimeoutError."""
+    return _TimedOut(*args)
 
 
 class MessageTimeout(NobrokerError, TimeoutError):

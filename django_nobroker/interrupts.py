@@ -15,10 +15,16 @@ from .exceptions import JobTimeout
 T = TypeVar("T")
 
 _DATABASE = ("django.db.backends.", "django.db.utils.", "django.db.transaction.")
-_DRIVERS = ("psycopg.", "psycopg2.", "MySQLdb.", "pymysql.")
-# An exception at an arbitrary instruction of these could leave a connection unusable or a lock
-# held.
-_NO_SIGNAL = ("django_nobroker.", "logging.", "importlib._bootstrap.", *_DATABASE)
+_DRIVERS = ("psycopg.", "psycopg2.", "MySQLdb.", "pymysql.", "mysql.connector.")
+# The worker needs the connections and locks of these to save and report the job's outcome. Other
+# modules need no protection, because the process is replaced afterwards.
+_NO_SIGNAL = (
+    "django_nobroker.",
+    "logging.",
+    "importlib._bootstrap.",
+    "asgiref.local.",
+    *_DATABASE,
+)
 # The queries of these record work that is already done, or undo a failed block.
 _NO_QUERY = (
     "django_nobroker.celery.",
@@ -47,6 +53,16 @@ def may_raise_at_signal(frame: FrameType | None) -> bool:
     """Return whether an exception may be raised at whatever instruction this frame has reached."""
     # In contextlib itself, a block may have been entered that would then never be left.
     return next(_modules(frame), "") != "contextlib." and _is_interruptible(frame, _NO_SIGNAL)
+
+
+def may_suspend(frame: FrameType | None) -> bool:
+    """Return whether a greenlet that a job has started may be left at this frame."""
+    return not any(name.startswith(_NO_SIGNAL) for name in _modules(frame))
+
+
+def is_under_worker(frame: FrameType | None) -> bool:
+    """Return whether this package has called the frame. A greenlet has a stack of its own."""
+    return any(name.startswith("django_nobroker.") for name in _modules(frame))
 
 
 def may_raise_at_query(frame: FrameType | None) -> bool:

@@ -115,7 +115,7 @@ def runner_context(test, concurrency):
         options=WorkerOptions.checked(concurrency=concurrency),
         claimed_jobs=test.claimed_jobs,
         crash=test.crashes.append,
-        is_supervised=False,
+        handlers=Handlers(),
     )
 
 

@@ -10,7 +10,7 @@ from types import FrameType
 from celery.exceptions import SoftTimeLimitExceeded
 
 from ..clock import monotonic
-from ..exceptions import JobTimeout
+from ..exceptions import timed_out
 from ..interrupts import Limits, may_raise_at_signal
 from ..models import Job
 from ..worker.runtime.process import can_interrupt_this_thread
@@ -61,7 +61,7 @@ def by_alarm(job: Job) -> Iterator[None]:
     try:
         yield
     except HardTimeLimit as error:
-        raise JobTimeout(f"{job} exceeded its time limit.") from error
+        raise timed_out(f"{job} exceeded its time limit.") from error
     finally:
         signal.setitimer(signal.ITIMER_REAL, *timer)
         signal.signal(signal.SIGALRM, handler)

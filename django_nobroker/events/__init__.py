@@ -9,14 +9,13 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
 
-from ..integrations.telemetry import flush
 from ..transitions.settle import Outcome
 from .base import Event
 from .counters import Counters, count_now
 from .log import contained, record
 from .notify import notifications
 
-__all__ = ["Counters", "Event", "flush", "report", "report_and_count"]
+__all__ = ["Counters", "Event", "report", "report_and_count"]
 
 
 def report(events: Iterable[Event]) -> None:

@@ -2,20 +2,29 @@
 
 from __future__ import annotations
 
+import logging
+import time
 from argparse import ArgumentParser
+from collections.abc import Callable
 
 from django.core.management.base import CommandError
 from django.db import Error, connections
 from django.utils.connection import ConnectionDoesNotExist
 
+from django_nobroker import sql
+from django_nobroker.clock import monotonic
 from django_nobroker.exceptions import DatabaseNotReady
 from django_nobroker.models import FORMAT_VERSION
 from django_nobroker.sql import formats
+
+logger = logging.getLogger("django_nobroker")
 
 BAD_USAGE = 2
 NO_DATABASE = 3
 NOT_MIGRATED = 4
 UNKNOWN_FORMAT = 5
+# Seconds between two tries while waiting for the database.
+WAIT_INTERVAL = 0.5
 
 
 def add_database(parser: ArgumentParser) -> None:
@@ -47,6 +56,36 @@ def require_database(alias: str, *, newest: bool = True) -> None:
             "Use the release that migrated them.",
             returncode=UNKNOWN_FORMAT,
         )
+
+
+def wait_for_database(alias: str, seconds: float, on_try: Callable[[], None]) -> None:
+    """Like `require_database`, but wait up to `seconds` for the server and the migrations."""
+    until, logged = monotonic() + seconds, set()
+    while True:
+        on_try()
+        if (error := _try_database(alias)) is None:
+            return
+        if error.returncode not in (NO_DATABASE, NOT_MIGRATED) or monotonic() >= until:
+            raise error
+        if error.returncode not in logged:
+            logged.add(error.returncode)
+            logger.warning("Waiting for the database. %s", " ".join(str(error).split()))
+        connections[alias].close()
+        time.sleep(WAIT_INTERVAL)
+
+
+def _try_database(alias: str) -> CommandError | None:
+    try:
+        # With a timeout, because a server that is starting may not answer at all.
+        sql.open_connection(connections[alias], lambda session: None)
+        require_database(alias)
+    except ConnectionDoesNotExist as error:
+        return CommandError(str(error), returncode=BAD_USAGE)
+    except Error as error:
+        return unusable(alias, error)
+    except CommandError as error:
+        return error
+    return None
 
 
 def unusable(alias: str, error: Error) -> CommandError:

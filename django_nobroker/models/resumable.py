@@ -62,7 +62,7 @@ class ResumableMixin:
     def receive(self, name: str, timeout: float | timedelta | None = None) -> Any:
         """Return the value of a message. Until `send()` has sent it, the job waits without a slot.
 
-        Raises TimeoutError `timeout` seconds after the wait began. The handler may then wait for
+        Raises MessageTimeout `timeout` seconds after the wait began. The handler may then wait for
         the same name again.
         """
         return self._get_checkpoints().receive(name, timeout)

@@ -100,7 +100,7 @@ class Checkpoints(BaseCheckpoints):
             self.stored[name] = step
             raise MessageTimeout(
                 f"{self.job} did not receive the message {name!r} in time. To handle this in the "
-                "job, catch TimeoutError.",
+                "job, catch MessageTimeout.",
                 name=name,
             )
         self.job.received_texts += (f"{{{json.dumps(name)}:{step.value}}}",)

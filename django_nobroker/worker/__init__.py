@@ -5,17 +5,19 @@ Read it in this order:
 - `Worker`, below, starts the threads, watches them, and ends them. They share a `context`.
 - `claimed` has the jobs that the worker holds, each a state machine, and counts the slots.
 - Claim: `claimer` is the polling loop. It leases jobs lane by lane (`lanes`).
-- Run: `execution.pipeline` is the one path of every attempt. `execution.runner` drives it.
+- Run: `execution.pipeline` is the one path of every attempt. `execution.runner` drives it, and
+  `execution.timeouts` stops it.
 - Settle: `completer` decides what becomes of each job and writes that, in batches. `dispatcher`
   passes the outcome to `django_nobroker.events`.
 - Renew: `maintenance` renews leases and runs recurring tasks, such as ending expired leases.
 
-`runtime` has what all this runs on: connections, threads, the watchdog and the supervisor.
+`runtime` has what all this runs on: connections, threads, the process and its supervisor.
 
 Terms:
 
 - settle: write a job's outcome, which ends its lease.
 - release: put an unstarted job back, without using up an attempt.
+- retire: start no more jobs in a process, and have it replaced.
 - slot: room for one running job. A worker has `concurrency` slots.
 - lane: the ready jobs of one queue with the same priority and number of lost leases.
 - isolated job: one that has lost a lease, so may have crashed a worker. It stops prefetching while
@@ -25,10 +27,11 @@ Terms:
 from __future__ import annotations
 
 import logging
-import operator
+import math
 import os
 import platform
 import socket
+import threading
 import uuid
 from collections.abc import Callable
 from datetime import timedelta
@@ -56,8 +59,9 @@ from .context import Context
 from .dispatcher import SignalDispatcher
 from .execution.handlers import Handlers
 from .execution.inline import Inline
+from .execution.main_thread import MainThreadRunner
 from .execution.pipeline import neutral_context
-from .execution.runner import MainThreadRunner, Runner
+from .execution.runner import Runner
 from .listener import choose_listener
 from .maintenance import Maintenance, visibility_timeouts
 from .options import WorkerOptions
@@ -77,6 +81,8 @@ HARD_GRACE = 1.0
 # Seconds that the maintenance thread always gets, to flush the chart counts and remove the worker's
 # row.
 SIGN_OFF_GRACE = 1.0
+# Seconds that a retired process has to return from `run`, once its threads have ended.
+SHUTDOWN_HOOKS = 20.0
 # Seconds between two checks of the watcher: usually, and of a worker that holds no job.
 CHECK_INTERVAL = 0.1
 IDLE_CHECK_INTERVAL = 0.3
@@ -140,16 +146,20 @@ class Worker:
         self.gave_up = False
         # Whether it stopped because code of a job may have run on after its time limit.
         self.limit_was_ignored = False
+        # Whether a job was interrupted on the main thread, so that this process must run no other.
+        self.is_retired = False
         # Called once signals are listened to, before the first lease.
         self.on_start: Callable[[], None] | None = None
         # Called several times a second; see `Parent.heartbeat`.
         self.on_beat: Callable[[float, bool], None] = lambda patience, retiring: None
+        # Called several times a second while its threads make progress.
+        self.on_progress: Callable[[], None] = lambda: None
         # Called when one of its threads hangs, before that is logged and ends the run.
         self.on_standstill: Callable[[], None] = lambda: None
-        # Called on another thread if the run is over, but a handler still has the main thread.
+        # Called on another thread if the run is over, but the main thread doesn't return.
         self.on_stuck: Callable[[WorkerStats, BaseException | None], None] = lambda *end: None
-        # Whether a supervisor replaces this process when it exits.
-        self.is_supervised = False
+        # Whether the caller can replace this process. Otherwise, the worker never retires.
+        self.is_replaceable = False
         self._handlers = Handlers(handler)
         self._queue = queue
         self._is_running = False
@@ -158,8 +168,8 @@ class Worker:
     def run(self, *, inline: bool = False) -> WorkerStats:
         """Work until stopped; return what was done.
 
-        SIGINT or SIGTERM lets what runs finish and settle; a second one leaves at once. Inside a
-        test's own transaction, on an in-memory database, and where `inline` asks for it, it works
+        SIGINT or SIGTERM lets running jobs finish; another, over a second later, interrupts them.
+        Inside a test's own transaction, on an in-memory database, and with `inline`, it works
         without threads, on the caller's connection. Raises LeaseInTransaction inside any other
         transaction, and Standstill if a part of the worker makes no progress for minutes.
         """
@@ -167,6 +177,11 @@ class Worker:
         refuse_transaction(connection)
         # Unusable middleware must fail here, and not each job.
         chain.installed()
+        inline = inline or connection.in_atomic_block
+        inline = inline or sql.dialect(connection).is_private(connection)
+        if not inline and self._runs_jobs_here():
+            # A module may need the main thread, which the claimer can't wait for.
+            self._handlers.import_modules(self.options)
         if self._has_run:
             # A new identity for each run: the leases of an earlier one are not its own.
             self.identity = new_identity()
@@ -186,8 +201,7 @@ class Worker:
                 self._signals = signals
                 if self.on_start is not None:
                     self.on_start()
-                dialect = sql.dialect(connection)
-                if inline or connection.in_atomic_block or dialect.is_private(connection):
+                if inline:
                     parts = self._claimer, self._completer, self._dispatcher, self._maintenance
                     Inline(context, *parts).run()
                 else:
@@ -196,7 +210,6 @@ class Worker:
                     neutral_context().run(self._serve)
         finally:
             self._is_running = self._stop_asked = False
-            self._handlers.importer = operator.call
         if context.crashed_by is not None:
             raise context.crashed_by
         return context.counters.stats
@@ -211,6 +224,16 @@ class Worker:
     def is_running(self) -> bool:
         """Whether the worker is running."""
         return self._is_running
+
+    @property
+    def jobs_left(self) -> float:
+        """How many jobs a process that takes over from this one may still run."""
+        if self._context.stops_for_good:
+            return 0
+        return (self.options.max_jobs or math.inf) - self._context.counters.taken
+
+    def _runs_jobs_here(self) -> bool:
+        return self.options.concurrency == 1 and MainThreadRunner.is_possible()
 
     def _queue_options(self, name: str) -> conf.QueueOptions:
         if self._queue is not None and name == self._queue.name:
@@ -236,7 +259,7 @@ class Worker:
         """Create the parts of one run."""
         self._context = context
         self._runner: Runner
-        context.on_beat, context.is_supervised = self.on_beat, self.is_supervised
+        context.on_beat, context.is_replaceable = self.on_beat, self.is_replaceable
         self._dispatcher = SignalDispatcher(context)
         self._completer = Completer(context, self._dispatcher)
         self._listener = choose_listener(context)
@@ -251,14 +274,14 @@ class Worker:
         listening = WorkerThread("nobroker-listener", self._listener.run, *own)
         self._threads = (self._claiming, self._completing, self._maintaining, listening)
         self._watchdog = Watchdog(self._threads)
-        self.gave_up = self.limit_was_ignored = False
+        self.gave_up = self.limit_was_ignored = self.is_retired = False
         # When --shutdown-timeout is over, by the monotonic clock; None: no limit, or not stopping.
         self._shutdown_deadline: float | None = None
 
     def _serve(self) -> None:
         """Work with threads. The calling thread either runs the jobs or watches."""
         context = self._context
-        on_this_thread = self.options.concurrency == 1 and MainThreadRunner.is_possible()
+        on_this_thread = self._runs_jobs_here()
         with adapters.serving(
             self.alias, context.process, burst=self.options.burst, on_this_thread=on_this_thread
         ) as context.adapter_tasks:
@@ -268,7 +291,7 @@ class Worker:
                 self._work()
                 return
             self._runner = runner = MainThreadRunner(context, self._completer.put, self._signals)
-            self._handlers.importer = runner.call
+            self._watchdog.add(threading.current_thread(), runner.imports)
             watch = partial(self._work_beside, runner)
             watcher = WorkerThread("nobroker-watcher", watch, context.crash)
             watcher.start()
@@ -284,8 +307,14 @@ class Worker:
             self._work()
         except BaseException as error:
             self._context.crash(error)
+        stuck = partial(self.on_stuck, self._context.counters.stats, self._context.crashed_by)
         if not runner.has_ended(CHECK_INTERVAL):
-            self.on_stuck(self._context.counters.stats, self._context.crashed_by)
+            stuck()
+        elif self.is_retired:
+            # The shutdown hooks of another framework may wait for a lock that the job has left.
+            timer = threading.Timer(SHUTDOWN_HOOKS, stuck)
+            timer.daemon = True
+            timer.start()
         while not runner.has_ended(CHECK_INTERVAL):
             runner.interrupt_again()
 
@@ -312,6 +341,8 @@ class Worker:
             # Before crash(), which logs: logging may be what hangs.
             self.on_standstill()
             self._context.crash(standstill)
+        elif self._watchdog.is_progressing:
+            self.on_progress()
         self._dispatcher.warn_if_stuck()
         self._release_waiting()
         self._runner.timeouts.check(max(visibility_timeouts(self._context)))
@@ -357,7 +388,8 @@ class Worker:
     def _end(self) -> None:
         """End all threads. Jobs whose handlers still run are interrupted: no result counts."""
         all_finished = not self._context.claimed_jobs.unfinished
-        self.limit_was_ignored = self._runner.timeouts.is_retiring
+        self.limit_was_ignored = bool(self._runner.timeouts.abandoned)
+        self.is_retired = self._runner.timeouts.is_retiring and not self.limit_was_ignored
         self.gave_up = self.limit_was_ignored or not all_finished
         is_late = self._shutdown_deadline is not None and monotonic() > self._shutdown_deadline
         # If only settling is left when --shutdown-timeout is over, it gets no more than a moment.
@@ -370,7 +402,7 @@ class Worker:
             return max(0.0, until - monotonic())
 
         self._run_all(
-            self._context.stop,
+            self._context.stop_leasing,
             self._listener.stop,
             # The completer must outlive a claim that is under way: it releases what that leases. So
             # the claim gets half of the time.
@@ -405,7 +437,8 @@ class Worker:
                 self._context.crash(error)
 
     def _running(self) -> list[ClaimedJob]:
-        return [one for one in self._context.claimed_jobs.all() if one.phase is not Phase.ENDED]
+        jobs = self._context.claimed_jobs.all()
+        return [one for one in jobs if one.phase not in (Phase.WAITING, Phase.ENDED)]
 
     def _log_running(self) -> None:
         if running := self._running():

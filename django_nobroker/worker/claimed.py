@@ -17,7 +17,7 @@ import math
 import threading
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
-from dataclasses import dataclass, field
+from dataclasses import InitVar, dataclass, field
 from enum import Enum, auto
 from typing import TYPE_CHECKING, Any, NamedTuple, Protocol
 
@@ -25,7 +25,7 @@ from django.db import Error
 
 from ..clock import monotonic
 from ..conf import QueueOptions
-from ..exceptions import Interrupted, JobTimeout, Terminated
+from ..exceptions import Interrupted, JobTimeout, Terminated, timed_out
 from ..interrupts import Limits
 from ..models import Job
 from ..policies import Policy
@@ -121,10 +121,15 @@ class ClaimedJob:
     """One lease of a job. Times use the monotonic clock."""
 
     job: Job
-    handler: Runnable
+    # None for a task, whose handler is assigned when it is about to run.
+    payload_handler: InitVar[Runnable | None]
     options: QueueOptions
     # When the lease expires. Counted from before the claim, so never later than in the row.
     deadline: float
+    # A job that is waiting, or was released, may not have one.
+    handler: Runnable = field(init=False, repr=False)
+    # Whether the handler passes the task on to another backend.
+    is_forwarded: bool = False
     phase: Phase = Phase.WAITING
     # When the job began to wait or to run.
     since: float = field(default_factory=monotonic)
@@ -157,9 +162,12 @@ class ClaimedJob:
     # Identifies the lease: a worker may hold a job again before it has settled a lost one.
     key: tuple[int, int] = field(init=False)
 
-    def __post_init__(self) -> None:
+    def __post_init__(self, payload_handler: Runnable | None) -> None:
         self.key = self.job.id, self.job.lease_fence
-        self.start_by = self.since + seconds_left(self.job, self.handler.policy.expires)
+        expires = None
+        if payload_handler is not None:
+            self.handler, expires = payload_handler, payload_handler.policy.expires
+        self.start_by = self.since + seconds_left(self.job, expires)
 
     @property
     def lapsed(self) -> bool:
@@ -268,6 +276,8 @@ class ClaimedJob:
 
     def final_error(self, error: BaseException | None) -> BaseException | None:
         """Return the attempt's error, given what the handler raised (None if it returned)."""
+        if type(error) is JobTimeout:
+            error = timed_out(*error.args).with_traceback(error.__traceback__)
         reason = self.aborted_by
         if reason is None or self.lease is Lease.SETTLED:
             return error

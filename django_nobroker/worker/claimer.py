@@ -16,15 +16,14 @@ from django.db.models import Q
 
 from .. import sql, tasks, transitions
 from ..clock import Now, monotonic
-from ..exceptions import UnknownTask
 from ..integrations import telemetry
 from ..leasing import lease_lanes
 from ..models import Job, State
+from ..policies import Policy
 from ..sql import Lane
 from .claimed import ClaimedJob
 from .context import Context
 from .dispatcher import SignalDispatcher
-from .execution.handlers import NoHandler
 from .listener import BaseListener
 from .options import WorkerOptions
 from .runtime.connection import STATEMENT_ERRORS, Unreachable, WorkerConnection
@@ -43,8 +42,6 @@ RETRY_SCAN_LIMIT = 1000
 # times, at least a second apart: a claim that waits for a table lock may commit much later.
 ORPHAN_CHECKS = 60
 ORPHANS_EVERY = 1.0
-# The handler of a task's job until the claimer has looked the task up.
-UNASSIGNED = NoHandler("", UnknownTask("The task was not looked up."))
 
 # Seconds between two polls of an idle worker, alone and beside others, unless --poll-interval is
 # given. The second pair is for workers that something wakes when there are new jobs.
@@ -151,11 +148,10 @@ class Claimer:
             self._context.lanes.expire_after_wait()
 
     def hand_out(self, batch: Sequence[ClaimedJob], submit: Submit) -> None:
-        """Look up the handler of each job and submit it. Once stopping, leave them for release."""
+        """Submit each job. Once stopping, leave them for release."""
         for claimed in batch:
             if self._context.is_stopping:
                 return
-            self._handlers.tasks.assign(claimed)
             submit(claimed)
         if batch:
             # Release the GIL, so that a runner starts immediately.
@@ -277,11 +273,13 @@ class Claimer:
             until=until,
             free=free,
             large=False,
-            policy=(handler or UNASSIGNED).policy,
+            policy=Policy() if handler is None else handler.policy,
             traced=telemetry.is_on(),
         )
         jobs = transitions.lease(self.alias, claim)
-        claimed = [ClaimedJob(job, handler or UNASSIGNED, options, deadline) for job in jobs]
+        claimed = [
+            ClaimedJob(job, None if job.task else handler, options, deadline) for job in jobs
+        ]
         self._claimed_jobs.add(claimed, isolated=lane.isolated)
         if jobs:
             self._record(lane, jobs)

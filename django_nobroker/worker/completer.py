@@ -38,7 +38,6 @@ from ..values.failures import Failure, drop_tracebacks
 from .claimed import AttemptResult, ClaimedJob, Fault, Lease
 from .context import Context
 from .dispatcher import SignalDispatcher
-from .execution.handlers import Forwarder
 from .runtime.connection import Unreachable, WorkerConnection
 from .runtime.watchdog import waiting
 
@@ -327,7 +326,7 @@ class Completion:
     def event(self) -> Event:
         """Return what to report once the job is settled or lost."""
         claimed, is_lost = self.claimed, self.status is WriteStatus.LOST
-        facts = is_lost, isinstance(claimed.handler, Forwarder), claimed.task_result
+        facts = is_lost, claimed.is_forwarded, claimed.task_result
         return Event(claimed.job, self.outcome, self.error, self.seconds, *facts)
 
     @property

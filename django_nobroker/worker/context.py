@@ -56,11 +56,13 @@ class Context:
         # The maintenance of other frameworks; see `Adapter.serving`.
         self.adapter_tasks: Sequence[Callable[[], None]] = ()
         self.is_stopping = False
+        # Whether it was told to stop, or has reached a limit. Then no other process takes over.
+        self.stops_for_good = False
         # Whether to exit immediately, even if jobs are running.
         self.is_aborting = False
         self.on_beat: Callable[[float, bool], None] = lambda patience, retiring: None
-        # Whether a supervisor replaces this process when it exits.
-        self.is_supervised = False
+        # Whether a new process can take the place of this one.
+        self.is_replaceable = False
         self.crashed_by: BaseException | None = None
 
     def poll_now(self, lanes: Sequence[Lane] = ()) -> None:
@@ -72,6 +74,11 @@ class Context:
     def stop(self, *, at_once: bool = False) -> None:
         """Stop leasing and let running jobs finish, or exit now. Safe in a signal handler."""
         self.is_aborting = self.is_aborting or at_once
+        self.stops_for_good = True
+        self.stop_leasing()
+
+    def stop_leasing(self) -> None:
+        """End this run once the running jobs have finished."""
         self.is_stopping = True
         self.claimed_jobs.notify_stopping()
         self.work_event.wake()

@@ -71,14 +71,13 @@ def hang_in_the_log():
     """Never come back from the log of a failed attempt, as with a mail server that hangs."""
     import logging
 
-    from django_nobroker.management.commands import nobroker_work
-    from django_nobroker.worker.runtime import watchdog
+    from django_nobroker.worker.runtime import program, watchdog
 
     class Hanging(logging.Handler):
         def emit(self, record):
             time.sleep(600)
 
-    watchdog.LIMIT = nobroker_work.LEAVE_WITHIN = 1.0
+    watchdog.LIMIT = program.LEAVE_WITHIN = 1.0
     handler = Hanging(logging.WARNING)
     logging.getLogger("django_nobroker").addHandler(handler)
 

@@ -43,7 +43,7 @@ def errors_in(module):
     return {
         name
         for name, value in vars(module).items()
-        if inspect.isclass(value) and value.__module__ == module.__name__
+        if inspect.isclass(value) and value.__module__ == module.__name__ and name[0] != "_"
     }
 
 

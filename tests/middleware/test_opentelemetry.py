@@ -13,7 +13,8 @@ from opentelemetry.sdk.trace import TracerProvider
 from opentelemetry.sdk.trace.export import BatchSpanProcessor, SimpleSpanProcessor
 from opentelemetry.sdk.trace.export.in_memory_span_exporter import InMemorySpanExporter
 
-from django_nobroker import Queue, Retry, Snooze, events, policy
+from django_nobroker import Queue, Retry, Snooze, policy
+from django_nobroker.integrations import telemetry
 from django_nobroker.worker.claimer import Claimer
 from tests.events.test_deaths import SECRET, leaking_handler
 from tests.rows import HOUR, expire, insert
@@ -142,7 +143,7 @@ class TracingTests(TransactionTestCase):
         self.provider.add_span_processor(batches)
         Queue("mail").enqueue(1)
         self.assertEqual(self.spans("send mail"), [])
-        events.flush()
+        telemetry.flush()
         self.assertEqual(len(self.spans("send mail")), 1)
 
     def test_traceparent_from_other_programs_is_validated(self):

@@ -35,10 +35,9 @@ class LimitCase(Quiet, TransactionTestCase):
 
     concurrency = 1
 
-    def attempt(self, handler, *, replaced=False, supervised=False):
+    def attempt(self, handler, *, replaced=False):
         """Run one job, and return it as it has ended."""
         job, working = Queue().enqueue(1), worker(handler, concurrency=self.concurrency)
-        working.is_supervised = supervised
         run(working)
         self.assertIs(working.limit_was_ignored, replaced)
         return fresh(job)

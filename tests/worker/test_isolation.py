@@ -67,8 +67,6 @@ class ProcessTests(TransactionTestCase):
 
     @skipUnless(hasattr(signal, "pthread_sigmask"), "processes are not forked here")
     def test_process_forked_by_a_handler_can_be_terminated(self):
-        if multiprocessing.current_process().daemon:
-            self.skipTest("the suite runs in parallel, in processes that may have no children")
         codes = []
 
         def handler(job):

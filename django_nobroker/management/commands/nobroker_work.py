@@ -4,15 +4,15 @@ from __future__ import annotations
 
 import atexit
 import contextlib
-import faulthandler
 import logging
+import math
 import os
 import sys
 import threading
 import time
 import traceback
 from argparse import ArgumentParser, ArgumentTypeError
-from collections.abc import Callable
+from collections.abc import Iterator
 from contextvars import copy_context
 from functools import partial
 from typing import Any, NoReturn, TextIO
@@ -23,7 +23,7 @@ from django.core.management.base import BaseCommand, CommandError
 from django.db import Error, connections
 from django.utils import autoreload
 
-from django_nobroker import compat, events, sql
+from django_nobroker import compat, sql
 from django_nobroker.clock import monotonic
 from django_nobroker.exceptions import QueueError, Standstill
 from django_nobroker.integrations import telemetry
@@ -32,21 +32,18 @@ from django_nobroker.management.database import (
     add_database,
     require_database,
     unusable,
+    wait_for_database,
 )
 from django_nobroker.reports import stats
 from django_nobroker.worker import Worker, WorkerOptions, WorkerStats
-from django_nobroker.worker.preload import preload
-from django_nobroker.worker.runtime import sessions, system
-from django_nobroker.worker.runtime.process import exit_on_signals
+from django_nobroker.worker.preload import close_connections, preload
+from django_nobroker.worker.runtime import system
+from django_nobroker.worker.runtime.heartbeat_file import HeartbeatFile
+from django_nobroker.worker.runtime.program import STOOD_STILL, STUCK, Program
 from django_nobroker.worker.runtime.supervisor import Parent, Supervisor
 
 logger = logging.getLogger("django_nobroker")
 
-# Exit codes: a handler ignored its time limit; a part of the worker stalled.
-STUCK = 6
-STOOD_STILL = 7
-# Seconds before a stalled worker is forced to exit.
-LEAVE_WITHIN = 20.0
 # Seconds that a worker has to stop before --reload starts another.
 STOP_FOR = 5.0
 
@@ -56,9 +53,11 @@ class Command(BaseCommand):
 
     help = (
         "Runs background jobs until it is stopped. Ctrl-C or SIGTERM lets running jobs finish; a "
-        "second signal stops the worker immediately."
+        "second signal, over a second later, stops the worker immediately."
     )
     requires_system_checks: list[str] = []
+    # Whether the process's own command line is this command.
+    _is_whole_program = False
 
     def add_arguments(self, parser: ArgumentParser) -> None:
         add = parser.add_argument
@@ -132,8 +131,24 @@ class Command(BaseCommand):
             action="store_true",
             help="Restart when the code changes. For development.",
         )
+        add(
+            "--wait",
+            type=seconds_to_wait,
+            default=0.0,
+            metavar="SECONDS",
+            help="On start-up, wait this long for the database and its migrations.",
+        )
+        add(
+            "--heartbeat-file",
+            metavar="PATH",
+            help="Touch this file every few seconds, for a liveness probe.",
+        )
         add("--name", default="", help="A name to show in the list of workers.")
         add_database(parser)
+
+    def run_from_argv(self, argv: list[str]) -> None:
+        self._is_whole_program = Program.has_arguments(argv[1:])
+        super().run_from_argv(argv)
 
     def execute(self, *args: Any, **options: Any) -> str | None:
         self._unsilenced = copy_context()
@@ -149,37 +164,80 @@ class Command(BaseCommand):
             autoreload.run_with_reloader(self._work_until_reload, **options)
             return
         parent = Parent.of_this_process()
-        if parent is None and (options["processes"] is not None or options["preload"]):
-            self._supervise(options)
-        self._serve(options, parent)
+        is_whole = self._is_program and (self._is_whole_program or parent is not None)
+        self._program = Program(is_whole=is_whole)
+        self._heartbeat = HeartbeatFile(options["heartbeat_file"])
+        with self._program if self._is_program else contextlib.nullcontext():
+            if parent is None and not self._program.limits:
+                self._check_heartbeat_file()
+            if parent is None and (options["processes"] is not None or options["preload"]):
+                self._supervise(options)
+            self._serve(options, parent)
+
+    def _check_heartbeat_file(self) -> None:
+        try:
+            self._heartbeat.touch()
+        except (OSError, ValueError) as error:
+            message = f"--heartbeat-file must be a file that this user can write: {error}"
+            raise CommandError(message, returncode=BAD_USAGE) from error
 
     def _serve(self, options: dict[str, Any], parent: Parent | None) -> None:
-        if self._is_program:
-            exit_on_signals()
-        try:
+        self._heartbeat.beat()
+        if self._program.limits and not self._resume(options):
+            return
+        with bad_usage():
             worker = Worker.serving(
                 self._options(options, parent), options["handler"], using=options["database"]
             )
-        except (QueueError, ImproperlyConfigured, ImportError) as error:
-            raise CommandError(str(error), returncode=BAD_USAGE) from error
+        if parent is not None:
+            worker.on_beat = parent.heartbeat
+            parent.watch(worker.stop)
+        if not self._program.limits:
+            # A parent has waited already.
+            self._wait(worker.alias, 0.0 if parent else options["wait"])
+            warn_of_unknown_queues(worker)
         self._work(worker, parent, options["verbosity"])
+
+    def _wait(self, alias: str, seconds: float) -> None:
+        if seconds:
+            wait_for_database(alias, seconds, self._heartbeat.beat)
+        else:
+            require_database(alias)
+
+    def _resume(self, options: dict[str, Any]) -> bool:
+        """Apply what is left of the limits after a restart; return whether there is time left."""
+        options["max_jobs"], ends_at = (self._program.limits[key] for key in ("jobs", "ends_at"))
+        try:
+            # An outage ends no worker that has once started.
+            seconds = math.inf if ends_at is None else ends_at - monotonic()
+            wait_for_database(sql.database(options["database"]), seconds, self._heartbeat.beat)
+        except CommandError:
+            if ends_at is None or monotonic() < ends_at:
+                raise
+        if ends_at is not None:
+            options["max_time"] = ends_at - monotonic()
+        return ends_at is None or options["max_time"] > 0
 
     def _work(self, worker: Worker, parent: Parent | None, verbosity: int) -> None:
         if parent is not None:
-            worker.on_beat, worker.is_supervised = parent.heartbeat, True
-            parent.watch(worker.stop)
-        require_database(worker.alias)
-        warn_of_unknown_queues(worker)
-        if parent is not None:
             check_memory(worker.options)
-        # Print only once signal handlers are installed: a reader may send a signal at once.
-        worker.on_start = lambda: self._announce(worker, verbosity)
+        self._is_supervised = parent is not None
+        worker.is_replaceable = self._program.is_whole
+        worker.on_progress = self._heartbeat.beat
+        worker.on_start = lambda: self._on_start(worker, verbosity)
         # A restart of --reload ends the process while the worker is on another thread.
         atexit.register(stop_and_wait, worker)
         done = self._run(worker, verbosity)
         atexit.unregister(stop_and_wait)
         if parent is not None and not done.leased:
             check_memory(worker.options)
+
+    def _on_start(self, worker: Worker, verbosity: int) -> None:
+        self._program.has_started = True
+        max_time = worker.options.max_time
+        self._ends_at = None if max_time is None else monotonic() + max_time
+        # Print only once signal handlers are installed: a reader may send a signal at once.
+        self._announce(worker, verbosity)
 
     def _work_until_reload(self, **options: Any) -> None:
         """Run the worker in the child process of Django's autoreloader."""
@@ -203,10 +261,8 @@ class Command(BaseCommand):
                 "restart workers after a deploy.",
                 returncode=BAD_USAGE,
             )
-        try:
+        with bad_usage():
             self._options(options, None)
-        except QueueError as error:
-            raise CommandError(str(error), returncode=BAD_USAGE) from error
 
     def _supervise(self, options: dict[str, Any]) -> NoReturn:
         """Run the worker in several processes, and end with their exit code."""
@@ -217,33 +273,38 @@ class Command(BaseCommand):
                 "Elsewhere, start several workers instead.",
                 returncode=BAD_USAGE,
             )
+        if options["wait"]:
+            with bad_usage():
+                self._options(options, None)
+                self._wait(sql.database(options["database"]), options["wait"])
+            close_connections()
         finite = options["burst"] or options["idle_timeout"] is not None
         supervisor = Supervisor(
             options["processes"] or 1, finite=finite, max_time=options["max_time"]
         )
         if options["preload"]:
-            exit_on_signals()
-            try:
+            with bad_usage():
                 preload(self._options(options, None), options["handler"])
-            except (QueueError, ImproperlyConfigured, ImportError) as error:
-                raise CommandError(str(error), returncode=BAD_USAGE) from error
-            supervisor.fork_into = partial(self._serve, options)
+            supervisor.fork_into = partial(self._serve_forked, options)
         sys.exit(supervisor.run())
 
+    def _serve_forked(self, options: dict[str, Any], parent: Parent) -> NoReturn:
+        self._program.is_whole = True
+        self._program.run_forked(partial(self._serve, options, parent))
+
     def _run(self, worker: Worker, verbosity: int) -> WorkerStats:
-        # Children that no job started, such as those of an entrypoint script.
-        self._inherited = system.children()
         leave_behind = partial(self._leave_behind, worker, verbosity)
         if self._is_program:
             keep_open(sys.stdout, sys.stderr)
-            worker.on_standstill, worker.on_stuck = leave_soon, leave_behind
+            worker.on_standstill, worker.on_stuck = self._program.leave_soon, leave_behind
         try:
             done = self._unsilenced.copy().run(worker.run)
         except BaseException as error:
-            if self._is_program and (worker.gave_up or isinstance(error, Standstill)):
+            is_unsound = worker.gave_up or worker.is_retired or isinstance(error, Standstill)
+            if self._is_program and is_unsound:
                 leave_behind(None, error)
             raise
-        if self._is_program and worker.gave_up:
+        if self._is_program and (worker.gave_up or worker.is_retired):
             leave_behind(done, None)
         self._report(worker, verbosity, done)
         return done
@@ -258,13 +319,23 @@ class Command(BaseCommand):
     def _leave_behind(
         self, worker: Worker, verbosity: int, done: WorkerStats | None, error: BaseException | None
     ) -> NoReturn:
-        """Exit now, because the process would otherwise wait for abandoned handlers."""
+        """End this process without waiting for what its handlers have left behind."""
         if isinstance(error, Standstill):
-            leave(STOOD_STILL, self._inherited)
+            self._program.leave(STOOD_STILL)
         if error is not None:
-            leave(1, self._inherited, partial(traceback.print_exception, error))
+            self._program.leave(1, partial(traceback.print_exception, error))
         report = partial(self._report, worker, verbosity, done)
-        leave(STUCK if worker.limit_was_ignored else 0, self._inherited, report)
+        if worker.is_retired and not worker.gave_up:
+            atexit.unregister(stop_and_wait)
+            self._program.retire(report, self._limits_left(worker))
+        self._program.leave(STUCK if worker.limit_was_ignored else 0, report)
+
+    def _limits_left(self, worker: Worker) -> dict[str, Any] | None:
+        """Return the limits for a restart in place, or None if the process is to exit."""
+        jobs, ends_at = worker.jobs_left, self._ends_at
+        if self._is_supervised or jobs <= 0 or (ends_at is not None and monotonic() >= ends_at):
+            return None
+        return {"jobs": None if jobs == math.inf else jobs, "ends_at": ends_at}
 
     @property
     def _is_program(self) -> bool:
@@ -306,6 +377,15 @@ class Command(BaseCommand):
             f"Worker {worker.identity} serves {served}{without}, {worker.options.concurrency} at "
             f"a time, on {worker.alias!r} ({dialect.name}). Ctrl-C stops it."
         )
+
+
+@contextlib.contextmanager
+def bad_usage() -> Iterator[None]:
+    """Exit with code 2 if the block finds an invalid option, setting or handler."""
+    try:
+        yield
+    except (QueueError, ImproperlyConfigured, ImportError) as error:
+        raise CommandError(str(error), returncode=BAD_USAGE) from error
 
 
 def warn_of_unknown_queues(worker: Worker) -> None:
@@ -353,6 +433,14 @@ def number_of_processes(text: str) -> int:
     return int(text)
 
 
+def seconds_to_wait(text: str) -> float:
+    """Return the seconds of --wait."""
+    with contextlib.suppress(ValueError):
+        if 0 <= (seconds := float(text)) < math.inf:
+            return seconds
+    raise ArgumentTypeError(f"{text!r:.80} must be a number of seconds, 0 or more")
+
+
 def show_log(verbosity: int) -> None:
     """Log to stderr unless the project's LOGGING already provides a handler."""
     logger = logging.getLogger("django_nobroker")
@@ -360,8 +448,19 @@ def show_log(verbosity: int) -> None:
         return
     handler = logging.StreamHandler(sys.stderr)
     handler.setFormatter(logging.Formatter("%(asctime)s %(levelname)s %(message)s"))
+    handler.addFilter(is_not_printed_by_root)
     logger.addHandler(handler)
     logger.setLevel(logging.DEBUG if verbosity > 1 else logging.INFO)
+
+
+def is_not_printed_by_root(record: logging.LogRecord) -> bool:
+    """Avoid printing a record twice: a job's logging.info() gives the root logger a handler."""
+    return not logger.propagate or not any(
+        getattr(handler, "stream", None) in (sys.stdout, sys.stderr)
+        and record.levelno >= handler.level
+        and handler.filter(record)
+        for handler in logging.root.handlers
+    )
 
 
 def keep_open(*streams: TextIO | None) -> None:
@@ -369,42 +468,3 @@ def keep_open(*streams: TextIO | None) -> None:
     for stream in streams:
         if stream is not None:
             stream.close = stream.flush  # type: ignore[method-assign]
-
-
-def leave_soon() -> None:
-    """End the process within seconds, even if the log or the database hangs."""
-
-    def wait() -> None:
-        time.sleep(LEAVE_WITHIN)
-        try:
-            faulthandler.dump_traceback()
-            events.flush()
-        finally:
-            os._exit(STOOD_STILL)
-
-    threading.Thread(target=wait, daemon=True).start()
-
-
-def flush_output() -> None:
-    """Flush stdout and stderr."""
-    for stream in (sys.stdout, sys.stderr):
-        # A handler may have closed or replaced it.
-        with contextlib.suppress(OSError, ValueError, AttributeError):
-            stream.flush()
-
-
-def leave(code: int, spare: set[int], last_words: Callable[[], None] = lambda: None) -> NoReturn:
-    """Exit without waiting for running handlers, and stop their statements and subprocesses."""
-    # The process may have run out of threads.
-    with contextlib.suppress(RuntimeError):
-        # With a time limit: a job that hangs in a log handler or in print() holds its lock.
-        sql.call_all([last_words])
-        sql.call_all([flush_output, logging.shutdown, events.flush], telemetry.FLUSH_WITHIN)
-        # Last, so that no handler gets to start others.
-        sql.call_all(session.cancel for session in sessions.all_open().values())
-    for pid in system.children() - spare:
-        with contextlib.suppress(OSError):
-            # Daemons have their own session.
-            if os.getsid(pid) == os.getsid(0):
-                system.kill(system.freeze_trees([pid]))
-    os._exit(code)

@@ -10,9 +10,8 @@ from __future__ import annotations
 
 import inspect
 import logging
-import operator
 from collections.abc import Callable
-from contextlib import suppress
+from contextlib import AbstractContextManager, nullcontext, suppress
 from dataclasses import dataclass, field, replace
 from functools import partial
 from typing import TYPE_CHECKING, Any, NoReturn
@@ -32,6 +31,7 @@ from ...tasks.calls import mismatch
 from ...tasks.signals import is_received, log_state, send_signal
 from ...values.arguments import find_function
 from ..claimed import ClaimedJob, Fault
+from ..options import WorkerOptions
 
 logger = logging.getLogger("django_nobroker")
 
@@ -59,7 +59,7 @@ ALWAYS_FITS = 500
 # At most this many unknown paths are remembered: rows can name any number.
 MAX_UNKNOWN = 1000
 
-Importer = Callable[[Callable[[], Any]], Any]
+Importing = Callable[[], AbstractContextManager[object]]
 
 
 @dataclass(eq=False)
@@ -109,7 +109,7 @@ class Handler:
 
 
 class Handlers:
-    """The handlers of one worker, each imported when its queue first has jobs.
+    """The handlers of one worker, each looked up when its queue first has jobs.
 
     An import may take long: it is done by `import_missing`, outside of any work on the database.
     """
@@ -117,12 +117,24 @@ class Handlers:
     def __init__(self, handler: Any = None) -> None:
         self._own = None if handler is None else Handler.of(handler)
         self._found: dict[str, Handler] = {}
+        self._by_path: dict[str, Handler] = {}
         self._missing: dict[str, float] = {}
         self._wanted: set[str] = set()
         self._logged: set[str] = set()
-        # Calls a function that imports the project's code, which may need the main thread.
-        self.importer: Importer = operator.call
-        self.tasks = Tasks(lambda load: self.importer(load))
+        self.tasks = Tasks()
+
+    def import_modules(self, options: WorkerOptions) -> None:
+        """Import the HANDLER of each queue to serve. A failure is logged once a job needs it."""
+        if self._own is not None:
+            return
+        current = conf.current()
+        queues = filter(options.serves, [*current.queues, *(options.queues or ())])
+        paths = {current.options(name).handler for name in queues}
+        if options.queues is None:
+            paths.add(current.defaults.handler)
+        for path in filter(None, paths):
+            with suppress(Exception, SystemExit):
+                self._by_path[path] = Handler.of(path)
 
     def of_queue(self, queue: str) -> Handler | None:
         """Return what runs the payload jobs of a queue, or None: then they are not leased."""
@@ -165,7 +177,7 @@ class Handlers:
         if path is None:
             return None
         try:
-            self._found[queue] = self.importer(partial(Handler.of, path))
+            self._found[queue] = self._by_path.get(path) or Handler.of(path)
         except (Exception, SystemExit) as error:
             # A module may raise anything while it is imported. Only the jobs of this queue wait.
             if first:
@@ -351,16 +363,15 @@ class NoHandler(Handler):
 
 
 class Tasks:
-    """The tasks that a worker has met, each imported when the first of its jobs is leased."""
+    """The tasks that a worker has met, each imported just before the first of its jobs runs."""
 
-    def __init__(self, importer: Importer = operator.call) -> None:
-        self._importer = importer
+    def __init__(self) -> None:
         self._found: dict[str, TaskHandler] = {}
         # Why a path could not be imported, and until when it is not tried again.
         self._unknown: dict[str, tuple[str, float]] = {}
 
-    def assign(self, claimed: ClaimedJob) -> None:
-        """Assign the handler for a task's job."""
+    def assign(self, claimed: ClaimedJob, importing: Importing = nullcontext) -> None:
+        """Assign the handler for a task's job. Any import happens inside `importing()`."""
         if not (path := claimed.job.task):
             return
         try:
@@ -368,9 +379,10 @@ class Tasks:
                 claimed.handler = adapted
                 return
             if (handler := self._found.get(path)) is None:
-                handler = self._found[path] = self._look_up(path)
+                handler = self._found[path] = self._look_up(path, importing)
             claimed.handler = handler.forwarders.get(claimed.job.backend, handler)
-            if isinstance(claimed.handler, Forwarder) and claimed.options.timeout is None:
+            claimed.is_forwarded = claimed.handler is not handler
+            if claimed.is_forwarded and claimed.options.timeout is None:
                 claimed.options = replace(claimed.options, timeout=forwarding.TIMEOUT)
         except BaseException as error:
             claimed.handler = NoHandler(path, error)
@@ -393,12 +405,13 @@ class Tasks:
             self._unknown.clear()
         self._unknown[path] = (str(error), until)
 
-    def _look_up(self, path: str) -> TaskHandler:
+    def _look_up(self, path: str, importing: Importing) -> TaskHandler:
         known, until = self._unknown.get(path, (None, 0.0))
         if known is not None and monotonic() < until:
             raise UnknownTask(known)
         try:
-            task = self._importer(partial(tasks.find, path))
+            with importing():
+                task = tasks.find(path)
         except UnknownTask as error:
             self._note_unknown(path, error, until=monotonic() + TRY_TASK_AGAIN)
             raise

@@ -68,6 +68,7 @@ class Inline:
         return bool(batch)
 
     def _run(self, claimed: ClaimedJob) -> None:
+        self._context.handlers.tasks.assign(claimed)
         if not claimed.begin():
             return
         with protect_transaction(self._db.alias):

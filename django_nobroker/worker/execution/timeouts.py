@@ -22,7 +22,7 @@ from django.db import connections
 
 from ... import sql
 from ...clock import monotonic
-from ...exceptions import JobTimeout
+from ...exceptions import JobTimeout, timed_out
 from ...logs import about
 from ..claimed import ClaimedJob, Phase
 from ..context import Context
@@ -46,7 +46,7 @@ class Timeouts:
     def __init__(self, context: Context) -> None:
         self._context = context
         self.abandoned: set[ClaimedJob] = set()
-        # Whether this process must be replaced, because code of a stopped job may still run in it.
+        # Whether this process starts no more jobs, because of what a stopped job has left in it.
         self.is_retiring = False
         self._drain_ends = math.inf
         self._is_loop_blocked = False
@@ -59,9 +59,9 @@ class Timeouts:
             self._heartbeat(limit + GRACE)
 
     def retire(self) -> None:
-        """Stop the worker, and have the supervisor start its replacement now."""
+        """Start no more jobs, and have a supervisor start the replacement now."""
         self.is_retiring = True
-        self._context.stop()
+        self._context.stop_leasing()
         self._heartbeat(self._patience)
 
     def check(self, lease: float) -> None:
@@ -78,6 +78,7 @@ class Timeouts:
         jobs = {one for one in self._context.claimed_jobs.all() if one.phase is not Phase.ENDED}
         if jobs & self.abandoned:
             jobs -= self.abandoned
+            jobs = {one for one in jobs if one.phase is not Phase.WAITING}
             if self._is_loop_blocked:
                 jobs = {one for one in jobs if not one.on_loop}
             if monotonic() > self._drain_ends:
@@ -98,7 +99,7 @@ class Timeouts:
                 scope.kill_subprocesses()
         elif claimed.is_overdue:
             seconds = claimed.elapsed
-            error = JobTimeout(f"{claimed.job} exceeded its time limit after {seconds:.1f} s.")
+            error = timed_out(f"{claimed.job} exceeded its time limit after {seconds:.1f} s.")
             if claimed.task is None:
                 # Show where the thread was. A coroutine's traceback comes with its CancelledError.
                 error.__traceback__ = stack_of(claimed.thread)

@@ -5,10 +5,10 @@ A process that a job forks gets the original signal handlers and no open databas
 
 from __future__ import annotations
 
+import math
 import os
 import signal
 import socket
-import sys
 import threading
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
@@ -17,11 +17,15 @@ from types import FrameType
 from typing import Any
 
 from ... import compat, sql
+from ...clock import monotonic
 from . import sessions
 
 SignalHandler = Callable[[int, FrameType | None], None]
 
 STOP_SIGNALS = (signal.SIGINT, signal.SIGTERM)
+# Stop signals within this many seconds of the first count as one. A platform may signal every
+# process, while a launcher also forwards the signal.
+SAME_STOP_WITHIN = 1.0
 # Seconds of CPU time between two chances for other threads, once a job has used up its time limit.
 YIELD_EVERY = 0.01
 # The most seconds that every platform accepts for a timer.
@@ -36,12 +40,6 @@ _forking = threading.local()
 _inherited: list[object] = []
 # How many forks separate this process from the one that first ran a worker.
 generation = 0
-
-
-def exit_on_signals() -> None:
-    """Make SIGINT and SIGTERM exit with code 0, until a worker installs its own handlers."""
-    for number in STOP_SIGNALS:
-        _install(number, lambda number, frame: sys.exit(0))
 
 
 def is_main_thread() -> bool:
@@ -60,14 +58,27 @@ def interrupt_main_thread() -> None:
     signal.pthread_kill(threading.main_thread().ident or 0, signal.SIGURG)
 
 
+class StopSignals:
+    """Tells a second request to stop from a copy of the first."""
+
+    def __init__(self) -> None:
+        self._first_at = math.inf
+
+    def is_urgent(self) -> bool:
+        """Count a signal; return whether it asks to stop at once."""
+        self._first_at = min(self._first_at, now := monotonic())
+        return now - self._first_at > SAME_STOP_WITHIN
+
+
 class Signals:
     """The signal handlers of one worker. The first stop signal is graceful, the second is not."""
 
     def __init__(self, stop: Callable[..., None]) -> None:
         self._stop = stop
         self._handlers: dict[int, Any] = {}
+        self._older_handlers: dict[int, Any] = {}
         # Stop signals are counted in two ways, because a job can disable either.
-        self._handled = self._written = 0
+        self._handled, self._written = StopSignals(), StopSignals()
         self._sockets: tuple[socket.socket, socket.socket] | None = None
         self._older_wakeup = -1
         self._has_timer = False
@@ -136,9 +147,8 @@ class Signals:
         with suppress(BlockingIOError):
             while self._sockets:
                 numbers = self._sockets[0].recv(4096)
-                if count := sum(number in STOP_SIGNALS for number in numbers):
-                    self._written += count
-                    self._stop(at_once=self._written > 1)
+                if any(number in STOP_SIGNALS for number in numbers):
+                    self._stop(at_once=self._written.is_urgent())
 
     def close(self) -> None:
         """Restore what the process had before the worker ran."""
@@ -146,20 +156,25 @@ class Signals:
             signal.set_wakeup_fd(self._older_wakeup)
             for end in self._sockets:
                 end.close()
-        if self._handlers:
-            _restore_signals()
+        for number, handler in self._older_handlers.items():
+            signal.signal(number, handler)
+            _own_handlers[number] = handler
+            if _original_handlers.get(number) is handler:
+                del _original_handlers[number]
 
     def _handle(self, number: int, handler: Any) -> None:
         self._handlers[number] = handler
-        _install(number, handler)
+        self._older_handlers.setdefault(number, older := signal.getsignal(number) or signal.SIG_DFL)
+        _original_handlers.setdefault(number, older)
+        _own_handlers[number] = handler
+        signal.signal(number, handler)
 
     def _set_wakeup(self) -> int:
         writer = self._sockets[1].fileno() if self._sockets else -1
         return signal.set_wakeup_fd(writer, warn_on_full_buffer=False)
 
     def _on_stop_signal(self, number: int, frame: FrameType | None) -> None:
-        self._handled += 1
-        self._stop(at_once=self._handled > 1)
+        self._stop(at_once=self._handled.is_urgent())
 
 
 def _pass_on(handler: Any, fail: Callable[[BaseException], None], *args: Any) -> None:
@@ -183,16 +198,6 @@ def running(stop: Callable[..., None], *, handle_signals: bool) -> Iterator[Sign
     finally:
         _workers.remove(signals)
         signals.close()
-
-
-def _install(number: int, handler: Any) -> None:
-    _own_handlers[number] = handler
-    _original_handlers.setdefault(number, signal.signal(number, handler) or signal.SIG_DFL)
-
-
-def _restore_signals() -> None:
-    while _original_handlers:
-        signal.signal(*_original_handlers.popitem())
 
 
 @cache

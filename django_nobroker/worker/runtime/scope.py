@@ -1,7 +1,8 @@
 """Interrupts one attempt, and nothing else: its threads' queries, its handler, its subprocesses.
 
 A scope contains only what the worker knows to belong to the attempt: the thread that runs it, and
-its calls on the worker's executor. Threads and tasks that a handler starts are not tracked.
+its calls on the worker's executor. Other jobs may share the threads, tasks and multiprocessing
+processes that a handler starts, so those end with the worker's process.
 """
 
 from __future__ import annotations
@@ -18,7 +19,7 @@ from typing import Any, TypeVar
 
 from django.db import Error
 
-from ... import interrupts, sql
+from ... import compat, interrupts, sql
 from ...clock import monotonic
 from . import process, system
 from .sessions import Sessions
@@ -33,11 +34,9 @@ SHORT_QUERY = 0.25
 INSTANT = 0.0001
 # Seconds to wait for a cancel request that is under way, before the connection is closed anyway.
 CANCEL_WAIT = 2.0
-# Seconds that a handler on the main thread has to end its subprocesses itself. A multiprocessing
-# pool can never shut down once a process was killed that held its lock.
+# Seconds that a handler on the main thread has to end its subprocesses itself.
 KILL_AFTER = 0.5
-# Seconds until an exception that was swallowed on the main thread is raised again. HTTP clients
-# take JobTimeout for a timeout of their own, and retry.
+# Seconds until an exception that was swallowed on the main thread is raised again.
 REPEAT_AFTER = 1.0
 
 # The scope of the coroutine that is running.
@@ -191,10 +190,15 @@ class ScopedThread:
 class Scope:
     """The threads and subprocesses of one attempt. Create it on the thread that runs it."""
 
-    def __init__(self, sessions: Sessions, *, by_signal: bool = False) -> None:
+    def __init__(
+        self, sessions: Sessions, *, by_signal: bool = False, ends_process: bool = False
+    ) -> None:
         self.runner = ScopedThread(sessions)
         # Whether the runner is the main thread, and runs a sync handler.
         self.by_signal = by_signal
+        # Whether the process ends if the attempt is interrupted, so that no other job needs it.
+        self._ends_process = ends_process
+        self._interruptions: tuple[Interruption, ...] = ()
         # Subprocesses that were started on threads which have since left, or on the event loop.
         self.pids: set[int] = set()
         self._threads = [self.runner]
@@ -203,6 +207,11 @@ class Scope:
         self._kill_at = math.inf
         self._is_closed = False
         self._lock = threading.Lock()
+
+    @property
+    def was_interrupted(self) -> bool:
+        """Whether an interruption has reached the handler, even if only that of a soft limit."""
+        return bool(self._interruptions) and any(one.has_struck for one in self._interruptions)
 
     def enter(self, sessions: Sessions) -> ScopedThread:
         """Count the calling thread as part of the attempt, until it calls `leave`."""
@@ -232,10 +241,11 @@ class Scope:
         with self._lock:
             if self._is_closed:
                 return
-            # Listed first: a handler that reacts by killing its shell would orphan the children.
-            if kill and (doomed := system.trees(self._subprocesses())):
-                self._doomed = doomed
-                interruption.has_struck = interruption.kills = True
+            self._interruptions += (interruption,)
+            if kill:
+                # Listed first: a handler that kills its shell would orphan the children.
+                self._doomed = system.trees(self._subprocesses())
+                interruption.has_struck = interruption.kills = bool(self._doomed)
                 self._kill_at = monotonic() + (KILL_AFTER if self.by_signal else 0.0)
             for thread in self._threads:
                 thread.pending = interruption
@@ -252,7 +262,7 @@ class Scope:
     def free_runner(self, error: BaseException) -> None:
         """Make the main thread leave the attempt, whatever it runs or waits for."""
         with self._lock:
-            self.by_signal = True
+            self.by_signal = self._ends_process = True
             del self._threads[1:]
         self.interrupt(Interruption(error), kill=False)
         self.kill_subprocesses()
@@ -267,7 +277,7 @@ class Scope:
     def kill_subprocesses(self) -> None:
         """Kill the attempt's subprocesses and their descendants."""
         with self._lock:
-            system.kill(system.freeze_trees(self._subprocesses().union(self._doomed)))
+            system.kill_trees(self._subprocesses().union(self._doomed))
             self._doomed = []
 
     def take_sessions(self) -> list[sql.Session]:
@@ -279,12 +289,20 @@ class Scope:
         """Kill the subprocesses that the interruption found, but none that clean up after it."""
         with self._lock:
             if monotonic() >= self._kill_at:
-                system.kill(system.freeze_trees(self._doomed))
+                system.kill_trees(self._doomed)
                 self._doomed = []
+                if self._ends_process and self.was_interrupted:
+                    # The block of a ProcessPoolExecutor can't be left before its calls have ended.
+                    system.kill_trees(system.multiprocessing_children(daemons=False))
+                    self._kill_at = math.inf
 
     def _subprocesses(self) -> set[int]:
         others = self.pids & system.children() if self.pids else set()
-        return others.union(*(thread.subprocesses() for thread in self._threads))
+        started = others.union(*(thread.subprocesses() for thread in self._threads))
+        if started:
+            started -= {compat.fork_server_pid(), compat.resource_tracker_pid()}
+            started -= system.multiprocessing_children()
+        return started
 
     def _signal(self) -> None:
         if self.by_signal and self.runner.wants_signal:

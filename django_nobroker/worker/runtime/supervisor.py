@@ -1,8 +1,8 @@
 """Runs a worker in several processes, and replaces those that exit or freeze.
 
-The supervisor uses no database and runs no job. Each child is the same command, started afresh or
-forked, in its own session, so that Ctrl-C reaches only the supervisor. A socket connects the two:
-the child sends heartbeats, receives requests to stop, and finds it closed if the supervisor dies.
+The supervisor holds no connection and runs no job. Each child is the same command, started afresh
+or forked, in its own session, so that Ctrl-C reaches only the supervisor. A socket connects the
+two: the child sends heartbeats, receives requests to stop, and finds it closed if the parent dies.
 """
 
 from __future__ import annotations
@@ -21,9 +21,11 @@ import warnings
 from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import dataclass
-from typing import Any
+from typing import Any, NoReturn
 
 from ...clock import monotonic
+from . import system
+from .process import StopSignals
 from .threads import Waker
 
 logger = logging.getLogger("django_nobroker")
@@ -131,12 +133,12 @@ class Supervisor:
         self._waker = Waker()
         # The message that all children are to get, and the last one sent.
         self._stop = self._sent = b""
-        self._was_signalled = False
+        self._stop_signals = StopSignals()
         self._code = 0
         # Until one child has started up there is only one, so that a bad option is reported once.
         self._probe = False
         # If set, children are forked and call this, instead of running the command anew.
-        self.fork_into: Callable[[Parent], None] | None = None
+        self.fork_into: Callable[[Parent], NoReturn] | None = None
         self._older_handlers: dict[int, Any] = {}
 
     def run(self) -> int:
@@ -144,6 +146,12 @@ class Supervisor:
         numbers = [signal.SIGINT, signal.SIGTERM, signal.SIGCHLD]
         if signal.getsignal(signal.SIGHUP) != signal.SIG_IGN:  # As under nohup.
             numbers.append(signal.SIGHUP)
+        # By default, these would end the process. The project may have handlers for them.
+        numbers += [
+            number
+            for number in (signal.SIGUSR1, signal.SIGUSR2)
+            if signal.getsignal(number) == signal.SIG_DFL and not system.is_caught(number)
+        ]
         self._older_handlers = {one: signal.signal(one, self._on_signal) for one in numbers}
         elapsed = 0.0
         while self.tick(elapsed):
@@ -157,9 +165,8 @@ class Supervisor:
     def _on_signal(self, number: int, frame: object) -> None:
         if number == signal.SIGHUP:
             self._stop = self._stop or STOP
-        elif number != signal.SIGCHLD:
-            self._stop = STOP_AT_ONCE if self._was_signalled else STOP
-            self._was_signalled = True
+        elif number in (signal.SIGINT, signal.SIGTERM):
+            self._stop = STOP_AT_ONCE if self._stop_signals.is_urgent() else self._stop or STOP
         self._waker.wake()
 
     def tick(self, elapsed: float = 0.0) -> bool:
@@ -185,10 +192,13 @@ class Supervisor:
         code = child.process.poll()
         child.receive()
         self._probe |= child.is_ready
+        if child.is_retiring and not child.is_replaced and monotonic() < self._ends_at:
+            child.is_replaced = True
+            child.slot.restart()
         if code is not None:
             self._children.remove(child)
             child.socket.close()
-            if code != 0:
+            if code != 0 or child.is_retiring:
                 child.kill()
             if not child.is_replaced:
                 self._on_exit(child, code)
@@ -197,9 +207,6 @@ class Supervisor:
             child.slot.slow_starts += not child.is_ready
             child.time_left = math.inf
             child.kill()
-        elif child.is_retiring and not child.is_replaced and monotonic() < self._ends_at:
-            child.is_replaced = True
-            child.slot.restart()
 
     def _on_exit(self, child: Child, code: int) -> None:
         slot, now = child.slot, monotonic()
@@ -242,7 +249,6 @@ class Supervisor:
             for channel in (ours, *(child.socket for child in self._children)):
                 channel.close()
             self.fork_into(Parent(*place))
-            sys.exit(0)
 
     def _fork(self) -> Fork | None:
         """Return the new process, or None in that process."""

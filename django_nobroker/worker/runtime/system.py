@@ -1,10 +1,11 @@
-"""Process information from the operating system: CPUs, memory and subprocesses."""
+"""Process information from the operating system: CPUs, memory, subprocesses and sockets."""
 
 from __future__ import annotations
 
 import math
 import os
 import signal
+import stat
 import sys
 from collections.abc import Iterable, Iterator
 from contextlib import suppress
@@ -73,21 +74,56 @@ def trees(pids: Iterable[int]) -> list[int]:
     return [one for pid in pids for one in (pid, *trees(children(pid)))]
 
 
-def freeze_trees(pids: Iterable[int]) -> list[int]:
+def multiprocessing_children(*, daemons: bool = True) -> set[int]:
+    """Return the descendants that `multiprocessing` has started. Linux only.
+
+    A Pool's processes are daemons. It can never shut down once one was killed that held its lock.
+    """
+    module = sys.modules.get("multiprocessing")
+    started = module.active_children() if module else []
+    pids = {one.pid for one in started if daemons or not one.daemon}
+    # In a fork, the list also has those of the parent.
+    return pids and pids.intersection(trees(children()))
+
+
+def kill_trees(pids: Iterable[int]) -> None:
+    """Kill those of the processes that still exist, and all their descendants."""
+    for pid in _freeze_trees(pids):
+        with suppress(OSError):
+            os.kill(pid, signal.SIGKILL)
+
+
+def _freeze_trees(pids: Iterable[int]) -> list[int]:
     """Stop processes and all their descendants, so that they cannot start more; return them."""
     frozen = []
     for pid in pids:
         with suppress(OSError):
             os.kill(pid, signal.SIGSTOP)
-            frozen += [pid, *freeze_trees(children(pid))]
+            frozen += [pid, *_freeze_trees(children(pid))]
     return frozen
 
 
-def kill(pids: Iterable[int]) -> None:
-    """Kill those of the processes that still exist."""
-    for pid in pids:
+def sockets() -> list[int]:
+    """Return the file descriptors of this process's sockets, except for the standard streams."""
+    found = []
+    for path in glob("/dev/fd/*"):
+        number = int(os.path.basename(path))
         with suppress(OSError):
-            os.kill(pid, signal.SIGKILL)
+            if number > 2 and stat.S_ISSOCK(os.fstat(number).st_mode):
+                found.append(number)
+    return found
+
+
+def is_caught(number: int) -> bool:
+    """Return whether a signal has a handler, even one that was installed in C. Linux only."""
+    mask = _read("/proc/self/status").partition("SigCgt:")[2].split()[:1]
+    return bool(mask) and bool(int(mask[0], 16) >> (number - 1) & 1)
+
+
+def original_environment() -> dict[str, str]:
+    """Return the environment variables that this process was started with. Linux only."""
+    entries = (entry.partition("=") for entry in _read("/proc/self/environ").split("\0"))
+    return {name: value for name, equals, value in entries if name and equals}
 
 
 def _read(path: str | Path) -> str:

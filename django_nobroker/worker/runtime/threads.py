@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import queue
 from collections.abc import Callable
+from contextvars import Context
 
 from django.db import connections
 
@@ -36,6 +37,10 @@ class WorkerThread(WatchedThread):
             super().join(timeout)
 
     def run(self) -> None:
+        # On free-threaded Python, it would inherit the context of the thread that started it.
+        Context().run(self._run)
+
+    def _run(self) -> None:
         self.steps = own_steps()
         try:
             if self._own is None:

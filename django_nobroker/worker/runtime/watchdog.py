@@ -16,6 +16,9 @@ from ...exceptions import Standstill
 
 # Seconds without a step. No answer of a database and no pause takes as long.
 LIMIT = 300.0
+# Seconds without a step after which the heartbeat file is no longer touched. This is longer than
+# the longest query timeout.
+STALLED_AFTER = 90.0
 
 
 class Steps:
@@ -67,22 +70,31 @@ class Watchdog:
 
     def __init__(self, threads: Sequence[WatchedThread]) -> None:
         self._threads = threads
+        self._others: list[tuple[threading.Thread, Steps]] = []
+        # Whether all threads were making progress at the last check.
+        self.is_progressing = True
         # The steps of each thread, and when it was last seen to make one or to wait.
-        self._seen: dict[WatchedThread, tuple[int, float]] = {}
+        self._seen: dict[threading.Thread, tuple[int, float]] = {}
+
+    def add(self, thread: threading.Thread, steps: Steps) -> None:
+        """Also watch a thread that the worker has not started."""
+        self._others.append((thread, steps))
 
     def check(self, now: float) -> Standstill | None:
         """Return an error if a thread has made no step for too long.
 
         `now` is by a clock that stands still while the process does.
         """
-        for thread in self._threads:
-            steps = thread.steps
+        self.is_progressing = True
+        for thread, steps in [*((one, one.steps) for one in self._threads), *self._others]:
             if steps is None or not thread.is_alive():
                 continue
             count, since = self._seen.get(thread, (-1, now))
             if steps.is_waiting or steps.count != count:
                 self._seen[thread] = steps.count, now
-            elif now - since > LIMIT:
+                continue
+            self.is_progressing &= now - since <= STALLED_AFTER
+            if now - since > LIMIT:
                 return Standstill(
                     f"{thread.name} has made no progress for {LIMIT:g} s. Restart the worker. Its "
                     f"stack:\n{stack_of(thread)}"
@@ -90,7 +102,7 @@ class Watchdog:
         return None
 
 
-def stack_of(thread: WatchedThread) -> str:
+def stack_of(thread: threading.Thread) -> str:
     """Return where a thread is, as a traceback shows it."""
     frame = sys._current_frames().get(thread.ident or 0)
     return "".join(traceback.format_stack(frame)).rstrip()

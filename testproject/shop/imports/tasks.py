@@ -5,6 +5,7 @@ from datetime import timedelta
 from django.core.mail import mail_managers
 
 from django_nobroker import Batch, Rate, Snooze, task
+from django_nobroker.exceptions import MessageTimeout
 
 from . import directory
 from .models import Contact, Upload
@@ -43,7 +44,7 @@ def review(context, upload_id):
     try:
         approved = job.receive("approval", timeout=timedelta(days=7))
         status = Upload.Status.APPROVED if approved is True else Upload.Status.REJECTED
-    except TimeoutError:
+    except MessageTimeout:
         status = Upload.Status.EXPIRED
     job.step("close", set_status, upload, status)
 

@@ -230,7 +230,7 @@ class InterruptionTests(LimitCase):
         @policy(atomic=True)
         def handler(job):
             Group.objects.create(name="half")
-            with suppress(OSError):
+            with suppress(JobTimeout):
                 reach_limit(job)
                 sleep()
 
@@ -239,7 +239,7 @@ class InterruptionTests(LimitCase):
 
     def test_step_that_swallows_the_timeout_is_not_saved(self):
         def step(job):
-            with suppress(OSError):
+            with suppress(JobTimeout):
                 reach_limit(job)
                 sleep()
 
@@ -252,19 +252,19 @@ class InterruptionTests(LimitCase):
         def handler(job):
             reach_limit(job, after=0.1)
             while True:
-                with suppress(Exception):
+                with suppress(JobTimeout):
                     sleep()
 
         self.assert_times_out(handler, replaced=True)
 
     @tag("any-database")
     @mock.patch.object(scope, "REPEAT_AFTER", 0.05)
-    def test_client_that_retries_is_interrupted_again_but_its_cleanup_is_not(self):
+    def test_handler_that_swallows_it_is_interrupted_again_but_its_cleanup_is_not(self):
         steps = []
 
         def handler(job):
             try:
-                with suppress(OSError):
+                with suppress(JobTimeout):
                     reach_limit(job)
                     sleep()
                 sleep()
@@ -356,7 +356,8 @@ class ScriptTests(LimitCase):
         self.assertGreater(signal.alarm(0), 0)
 
     def test_alarm_handler_that_a_module_installs_is_kept_for_its_jobs(self):
-        before, seen = signal.getsignal(signal.SIGALRM), []
+        self.addCleanup(signal.signal, signal.SIGALRM, signal.getsignal(signal.SIGALRM))
+        seen = []
 
         def find(path):
             signal.signal(signal.SIGALRM, print)
@@ -368,7 +369,7 @@ class ScriptTests(LimitCase):
             mock.patch("django_nobroker.worker.execution.handlers.find_function", find),
         ):
             work()
-        self.assertEqual((seen, signal.getsignal(signal.SIGALRM)), ([print, print], before))
+        self.assertEqual(seen, [print, print])
 
     def test_limit_works_after_a_job_has_blocked_all_signals(self):
         def handler(job):

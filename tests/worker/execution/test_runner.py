@@ -32,7 +32,7 @@ class RunnerMixin:
         return runner
 
     def claimed(self, handler, payload="{}", deadline=float("inf")):
-        job = Job(id=next(self.numbers), queue="a", payload_text=payload)
+        job = Job(id=next(self.numbers), queue="a", task="", payload_text=payload)
         one = ClaimedJob(job, Handler.of(handler), QueueOptions(), deadline=deadline)
         self.claimed_jobs.add([one])
         return one

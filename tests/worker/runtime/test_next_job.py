@@ -170,11 +170,7 @@ class ConnectionTests(NextJobCase):
             with multiprocessing.get_context("fork").Pool(1, gc.collect) as pool:
                 return pool.apply_async(session_id).get(DEADLINE)
 
-        with (
-            warnings.catch_warnings(action="ignore", category=DeprecationWarning),
-            # The processes of a parallel test run are daemons, which may not have children.
-            mock.patch.dict(multiprocessing.current_process()._config, daemon=False),
-        ):
+        with warnings.catch_warnings(action="ignore", category=DeprecationWarning):
             before, forked, after = self.in_turn(session_id, fork, session_id)
         self.assertNotEqual(forked, before)
         self.assertEqual(after, before)

@@ -1,8 +1,10 @@
 """A time limit stops its own attempt, and nothing that other jobs may share."""
 
 import asyncio
+import multiprocessing
 import subprocess
 import threading
+from concurrent.futures import ProcessPoolExecutor
 from contextlib import suppress
 from glob import glob
 from unittest import mock, skipIf, skipUnless
@@ -224,7 +226,7 @@ class CoroutineTests(ThreadCase):
 
 @tag("any-database")
 class LeftoverTests(ThreadCase):
-    def test_thread_of_an_overdue_job_replaces_only_a_supervised_process(self):
+    def test_job_that_stops_at_a_safe_point_keeps_its_process(self):
         free = self.event()
 
         def handler(job):
@@ -232,30 +234,24 @@ class LeftoverTests(ThreadCase):
             pass_limit(job)
             Group.objects.count()
 
-        self.assert_times_out(handler)
-        with self.assertLogs("django_nobroker", "WARNING") as logs:
-            self.assert_times_out(handler, supervised=True, replaced=True)
-        self.assertIn("may have left a thread", "".join(logs.output))
+        jobs, working = Queue().enqueue_many([1, 2, 3]), worker(handler, concurrency=2)
+        working.is_replaceable = True
+        run(working)
+        self.assertEqual((states(*jobs), working.is_retired), (["dead"] * 3, False))
 
-    def test_task_of_an_overdue_job_replaces_a_supervised_process(self):
-        async def handler(job):
-            tasks.append(asyncio.create_task(asyncio.sleep(DEADLINE)))
-            reach_limit(job)
-            await asyncio.sleep(DEADLINE)
-
-        tasks = []
-        self.assert_times_out(handler, supervised=True, replaced=True)
-        tasks[0].cancel()
-        loop = tasks[0].get_loop()
-        loop.run_until_complete(asyncio.wait(tasks))
-        loop.close()
-
-    def test_overdue_job_that_left_nothing_keeps_its_process(self):
+    def test_process_pool_that_an_overdue_job_started_serves_the_next_job(self):
         def handler(job):
-            pass_limit(job)
-            Group.objects.count()
+            self.assertEqual(pool.submit(abs, -1).result(), 1)
+            if job.payload == "overdue":
+                pass_limit(job)
+                Group.objects.count()
 
-        self.assert_times_out(handler, supervised=True)
+        for self.concurrency in (1, 2):
+            with ProcessPoolExecutor(1, multiprocessing.get_context("spawn")) as pool:
+                for payload, state in (("overdue", "dead"), ("quick", "done")):
+                    job = Queue().enqueue(payload)
+                    work(handler, concurrency=self.concurrency)
+                    self.assertEqual(states(job), [state])
 
     @skipUnless(glob("/proc/self/task/*/children"), "needs Linux")
     def test_only_the_attempts_own_subprocesses_are_killed(self):

@@ -1,0 +1,209 @@
+"""Runs the jobs of a worker with one slot on the main thread, where a signal can interrupt them.
+
+Such an exception can land between any two instructions, and leave locks held or replies unread. So
+a process in which a job was interrupted retires, if it can be replaced. No other thread ever waits
+for this one.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import dis
+import logging
+import sys
+import threading
+import time
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
+from functools import partial
+from types import FrameType
+from typing import Any
+
+from ... import compat, interrupts
+from ...clock import monotonic
+from ...exceptions import Terminated
+from ...logs import about
+from ..claimed import AttemptResult, ClaimedJob, Phase
+from ..context import Context
+from ..runtime import process
+from ..runtime.scope import INSTANT, Scope
+from ..runtime.sessions import Sessions, separate_connections
+from ..runtime.watchdog import Steps
+from .loop import ScriptLoop, has_gevent
+from .pipeline import run_attempt
+from .runner import STOP_GRACE, Runner
+
+logger = logging.getLogger("django_nobroker")
+
+
+class MainThreadRunner(Runner):
+    """Runs one job at a time on the main thread, where it may do whatever a script may."""
+
+    def __init__(
+        self, context: Context, settle: Callable[[AttemptResult], None], signals: process.Signals
+    ) -> None:
+        super().__init__(context, settle)
+        # For the watchdog: a job may take any time, but an import may not.
+        self.imports = Steps()
+        self.imports.is_waiting = True
+        self._signals = signals
+        self._scope: Scope | None = None
+        self._script_loop = ScriptLoop()
+        self._has_ended = threading.Event()
+        # Puts back the trace function of a debugger, if an interruption has replaced it.
+        self._restore_trace: Callable[[], None] | None = None
+        signals.share_with_jobs(self._on_interrupt, context.fail)
+
+    @staticmethod
+    def is_possible() -> bool:
+        """Return whether the calling thread is the main thread, and free to run jobs."""
+        with suppress(RuntimeError):
+            asyncio.get_running_loop()
+            return False
+        return process.can_interrupt_this_thread() and not has_gevent()
+
+    def submit(self, claimed: ClaimedJob) -> None:
+        """Queue a job. The main thread imports its task, because the module may need that."""
+        self._pool.jobs.add(claimed)
+        self._pool.inbox.put(claimed)
+
+    def serve(self) -> None:
+        """Run jobs on the calling thread until the worker stops."""
+        try:
+            with separate_connections():
+                self._run(self._pool)
+        finally:
+            self._has_ended.set()
+
+    def has_ended(self, timeout: float) -> bool:
+        """Wait up to `timeout` seconds for `serve` to return; return whether it has."""
+        return self._has_ended.wait(timeout)
+
+    def interrupt_again(self) -> None:
+        """Raise another exception in a handler that keeps the worker's caller from going on."""
+        if (scope := self._scope) is not None:
+            scope.free_runner(Terminated("the worker stopped"))
+
+    def _join(self, timeout: float) -> None:
+        self._pool.inbox.put(None)
+        self.has_ended(timeout)
+
+    def _run_one(self, claimed: ClaimedJob, sessions: Sessions) -> None:
+        if claimed.phase is Phase.WAITING and not self.timeouts.is_retiring:
+            self._prepare(claimed, self._importing)
+        super()._run_one(claimed, sessions)
+
+    @contextmanager
+    def _importing(self) -> Iterator[None]:
+        self.imports.count += 1
+        self.imports.is_waiting = False
+        try:
+            yield
+        finally:
+            self.imports.is_waiting = True
+            self._signals.keep_job_handlers()
+            self._signals.restore()
+            self._script_loop.restore(None)
+            Sessions.of_this_thread().older_children = None
+
+    def _attempt(self, claimed: ClaimedJob, sessions: Sessions) -> AttemptResult:
+        by_signal = not claimed.handler.is_async
+        ends_process = by_signal and self._context.is_replaceable
+        scope = Scope(sessions, by_signal=by_signal, ends_process=ends_process)
+        claimed.scope = self._scope = scope
+        if limit := claimed.handler.limits.soft or claimed.time_limit:
+            self._signals.prepare_limit(limit)
+        result = run_attempt(claimed, self._loop)
+        self._signals.restore(handlers_only=(result.seconds or 0.0) < INSTANT)
+        self._script_loop.restore(result.error)
+        if self._restore_trace is not None:
+            self._restore_trace()
+            self._restore_trace = None
+        if by_signal and scope.was_interrupted:
+            _cancel_coroutines()
+            if ends_process:
+                self._retire(claimed)
+        return result
+
+    def _retire(self, claimed: ClaimedJob) -> None:
+        if not self._context.is_stopping:
+            message = "%s was interrupted, so this process will run no other job."
+            logger.info(message, claimed.job, extra=about(claimed.job))
+        self.timeouts.retire()
+
+    def _on_interrupt(self, number: int, frame: FrameType | None) -> None:
+        scope = self._scope
+        if scope is None or not scope.by_signal or not scope.runner.wants_signal or frame is None:
+            return
+        strike = scope.runner.raise_at_signal
+        if (suspended := _suspended_job(frame)) is not None:
+            is_safe = interrupts.may_suspend(frame)
+            frame, strike = suspended.gr_frame, partial(_raise_in_greenlet, suspended, strike)
+        else:
+            is_safe = True
+            if sys.version_info >= (3, 13) and _instruction(frame) == "JUMP_BACKWARD":
+                strike = partial(self._raise_after_jump, frame, strike)
+        if is_safe and interrupts.may_raise_at_signal(frame):
+            strike()
+        else:
+            # The watcher can only signal when this thread has released the GIL, which a job may
+            # never do outside of a log handler. The timer strikes anywhere.
+            self._signals.prepare_limit(0.0)
+
+    def _raise_after_jump(self, frame: FrameType, strike: Callable[[], None]) -> None:
+        """Raise at the start of a loop's next turn, with a trace function.
+
+        Python handles signals at the jump that ends a turn, but may compile that instruction as if
+        it were outside the enclosing `try` and `with` blocks, whose clean-up would be skipped.
+        """
+
+        def trace(frame: FrameType, event: str, argument: object) -> Any:
+            if event != "opcode" or _instruction(frame) == "NOP":
+                return trace
+            sys.settrace(None)
+            strike()
+            return None
+
+        self._restore_trace = self._restore_trace or partial(sys.settrace, sys.gettrace())
+        frame.f_trace, frame.f_trace_opcodes = trace, True
+        sys.settrace(lambda *call: None)
+
+
+def _instruction(frame: FrameType) -> str:
+    return dis.opname[frame.f_code.co_code[frame.f_lasti]]
+
+
+def _suspended_job(frame: FrameType | None) -> Any:
+    """Return the job's greenlet if it waits for another one, as in Playwright, or else None."""
+    if (module := sys.modules.get("greenlet")) is None or interrupts.is_under_worker(frame):
+        return None
+    found = module.getcurrent().parent
+    while found is not None and not interrupts.is_under_worker(found.gr_frame):
+        found = found.parent
+    return found
+
+
+def _raise_in_greenlet(greenlet: Any, strike: Callable[[], None]) -> None:
+    """Raise in the job, and leave the running greenlet intact: the job's clean-up may need it."""
+    try:
+        strike()
+    except BaseException as error:
+        # When the running greenlet is resumed, its event loop must not go on waiting for old I/O.
+        with suppress(RuntimeError):
+            asyncio.get_running_loop().call_soon_threadsafe(lambda: None)
+        greenlet.throw(error)
+
+
+def _cancel_coroutines() -> None:
+    """Cancel what the job was waiting for in async_to_sync(), and give it time to clean up."""
+
+    def cancel() -> None:
+        for task in asyncio.all_tasks():
+            task.cancel()
+
+    for loop in compat.async_to_sync_loops():
+        with suppress(RuntimeError):  # It has just been closed.
+            loop.call_soon_threadsafe(cancel)
+    until = monotonic() + STOP_GRACE
+    while compat.async_to_sync_loops() and monotonic() < until:
+        time.sleep(0.01)

@@ -1,0 +1,245 @@
+"""How a process that was started for the worker command ends, or starts again in place.
+
+Every way out has a time limit, whatever threads, locks and processes its jobs have left behind.
+"""
+
+from __future__ import annotations
+
+import atexit
+import faulthandler
+import json
+import logging
+import os
+import signal
+import sys
+import threading
+import time
+import traceback
+from collections.abc import Callable, Iterable
+from contextlib import suppress
+from typing import Any, NoReturn
+
+from django.core.management.base import CommandError
+
+from ... import compat, sql
+from ...clock import monotonic
+from ...integrations import telemetry
+from . import process, sessions, system
+
+logger = logging.getLogger("django_nobroker")
+
+# Passes the remaining limits, and the children to spare, to the restarted program.
+VARIABLE = "NOBROKER_WORKER_RESTART"
+# Exit codes: the worker must be started again; a part of the worker stalled.
+STUCK = 6
+STOOD_STILL = 7
+# Seconds before a stalled worker is forced to exit.
+LEAVE_WITHIN = 20.0
+# Seconds that an exit waits for the threads that jobs have started, and then for atexit functions.
+EXIT_WAIT = 5.0
+# Seconds that a retired process waits for atexit functions, and then for killed processes.
+RETIRED_WAIT = 2.0
+
+
+class Program:
+    """The current process. As a context manager, it handles stop signals outside a worker's run."""
+
+    def __init__(self, *, is_whole: bool) -> None:
+        # Whether the process does nothing but this command, so that it may be ended or run again.
+        self.is_whole = is_whole
+        # Whether a worker has started. Until then, a stop signal ends the command at once.
+        self.has_started = False
+        self.is_stopping = False
+        # Removed, so that subprocesses of jobs don't inherit it.
+        before = json.loads(os.environ.pop(VARIABLE, "{}"))
+        # What `restart` was given. Empty in the first run.
+        self.limits: dict[str, Any] = before.get("limits", {})
+        # Children that no job has started, such as those of an entrypoint script.
+        self._inherited = set(before.get("inherited", system.children()))
+        # Launchers such as opentelemetry-instrument remove their variables during start-up.
+        self._environment = os.environ | system.original_environment()
+        self._directory = os.getcwd()
+        self._signals = process.Signals(self._stop)
+
+    @staticmethod
+    def has_arguments(arguments: list[str]) -> bool:
+        """Return whether the process's own command line ends with these arguments."""
+        return sys.argv[:1] != ["-"] and sys.orig_argv[-len(arguments) :] == arguments
+
+    def __enter__(self) -> None:
+        for stream in (sys.stdout, sys.stderr):
+            with suppress(AttributeError):
+                stream.reconfigure(line_buffering=True)  # type: ignore[union-attr]
+        self._signals.handle_stop_signals()
+        if self.limits:
+            signal.pthread_sigmask(signal.SIG_UNBLOCK, process.STOP_SIGNALS)
+
+    def __exit__(self, kind: object, error: BaseException | None, frames: object) -> None:
+        if self.is_whole:
+            self._exit_soon(_exit_code(error))
+        else:
+            self._signals.close()
+
+    def run_forked(self, work: Callable[[], None]) -> NoReturn:
+        """Call `work` in a new fork, and exit without running any of the parent's finalizers."""
+        compat.forget_exit_functions()
+        code = 1
+        try:
+            try:
+                work()
+                code = 0
+            except SystemExit as error:
+                code = _exit_code(error)
+            except CommandError as error:
+                code = error.returncode
+                sys.stderr.write(f"CommandError: {error}\n")
+            except BaseException:
+                traceback.print_exc()
+            self._exit_soon(code)
+            compat.join_threads()
+            compat.run_exit_functions()
+            _flush()
+            _kill(filter(None, [*system.multiprocessing_children(), compat.fork_server_pid()]))
+        finally:
+            os._exit(code)
+
+    def leave(self, code: int, last_words: Callable[[], None] = lambda: None) -> NoReturn:
+        """Exit without waiting for running handlers, and stop their statements and subprocesses."""
+        _call_within(last_words)
+        _flush()
+        # Last, so that no handler gets to start others.
+        _cancel_queries()
+        _kill(pid for pid in system.children() - self._inherited if not _is_daemon(pid))
+        os._exit(code)
+
+    def leave_soon(self) -> None:
+        """End a stalled worker within seconds, even if the log or the database hangs."""
+
+        def wait() -> None:
+            time.sleep(LEAVE_WITHIN)
+            try:
+                faulthandler.dump_traceback()
+                telemetry.flush()
+            finally:
+                os._exit(STOOD_STILL)
+
+        threading.Thread(target=wait, daemon=True).start()
+
+    def retire(self, last_words: Callable[[], None], limits: dict[str, Any] | None) -> NoReturn:
+        """Kill all descendants. Then run the command again with these limits, or exit if None."""
+        descendants = system.trees(system.children() - self._inherited)
+        _call_within(last_words)
+        # The atexit function of multiprocessing would wait for these.
+        system.kill_trees(system.multiprocessing_children(daemons=False))
+        # Libraries may still have to send what earlier jobs gave them.
+        _call_within(compat.run_exit_functions, RETIRED_WAIT)
+        _flush()
+        _cancel_queries()
+        _kill([*descendants, *system.children() - self._inherited])
+        until = monotonic() + RETIRED_WAIT
+        while (left := system.children() - self._inherited) and monotonic() < until:
+            system.kill_trees(left)
+            time.sleep(0.01)
+        if limits is not None:
+            self._restart(limits)
+        os._exit(0)
+
+    def _restart(self, limits: dict[str, Any]) -> None:
+        """Replace the program, unless it was told to stop."""
+        with suppress(ChildProcessError):
+            while os.waitpid(-1, os.WNOHANG)[0]:
+                pass
+        # Some database drivers would leave theirs open.
+        for descriptor in system.sockets():
+            with suppress(OSError):
+                os.set_inheritable(descriptor, False)
+        # A stop signal stays pending until the new program can handle it. If another thread gets
+        # it first, it must not go to a handler that will never run.
+        signal.pthread_sigmask(signal.SIG_BLOCK, process.STOP_SIGNALS)
+        for number in process.STOP_SIGNALS if process.is_main_thread() else ():
+            signal.signal(number, signal.SIG_DFL)
+        if self.is_stopping:
+            return
+        state = json.dumps({"limits": limits, "inherited": sorted(self._inherited)})
+        try:
+            os.chdir(self._directory)
+            command = [sys.executable, *sys.orig_argv[1:]]
+            os.execve(sys.executable, command, self._environment | {VARIABLE: state})
+        except OSError as error:
+            message = f"The worker cannot restart itself: {error}. Start it again."
+            self.leave(STUCK, lambda: logger.error("%s", message))
+
+    def _stop(self, *, at_once: bool) -> None:
+        was_stopping, self.is_stopping = self.is_stopping, True
+        if not self.has_started and (at_once or not was_stopping):
+            sys.exit(0)
+
+    def _exit_soon(self, code: int) -> None:
+        """Let Python shut down as usual, but end the process if that takes too long."""
+        # Python restores the default action for its handlers, and a stop signal may come twice.
+        for number in process.STOP_SIGNALS:
+            signal.signal(number, signal.SIG_IGN)
+        threads_ended = threading.Event()
+        # The function that was registered last is called first.
+        atexit.register(threads_ended.set)
+
+        def enforce() -> None:
+            if threads_ended.wait(EXIT_WAIT):
+                time.sleep(EXIT_WAIT)
+            else:
+                _call_within(_log_threads)
+                _call_within(compat.run_exit_functions, EXIT_WAIT)
+            self.leave(code)
+
+        with suppress(RuntimeError):  # The process may have run out of threads.
+            threading.Thread(target=enforce, name="nobroker-exit", daemon=True).start()
+
+
+def _exit_code(error: BaseException | None) -> int:
+    if isinstance(error, SystemExit):
+        return error.code if isinstance(error.code, int) else int(error.code is not None)
+    return error.returncode if isinstance(error, CommandError) else int(error is not None)
+
+
+def _is_daemon(pid: int) -> bool:
+    """Return whether a process has a session of its own, or has ended."""
+    with suppress(OSError):
+        return os.getsid(pid) != os.getsid(0)
+    return True
+
+
+def _kill(pids: Iterable[int]) -> None:
+    """Kill processes and their descendants, but let the resource tracker clean up after them."""
+    system.kill_trees(set(pids) - {compat.resource_tracker_pid()})
+    _call_within(compat.stop_resource_tracker)
+
+
+def _log_threads() -> None:
+    threads = [one for one in threading.enumerate() if one is not threading.main_thread()]
+    logger.warning(
+        "Exiting without waiting for these threads: %s. Join the threads that a job starts.",
+        ", ".join(one.name for one in threads if not one.daemon),
+    )
+
+
+def _call_within(function: Callable[[], None], seconds: float = telemetry.FLUSH_WITHIN) -> None:
+    """Call a function with a time limit: a job may hold a lock that it needs, such as the log's."""
+    with suppress(RuntimeError):  # The process may have run out of threads.
+        sql.call_all([function], seconds)
+
+
+def _flush() -> None:
+    with suppress(RuntimeError):
+        sql.call_all([_flush_output, logging.shutdown, telemetry.flush], telemetry.FLUSH_WITHIN)
+
+
+def _flush_output() -> None:
+    for stream in (sys.stdout, sys.stderr):
+        # A handler may have closed or replaced it.
+        with suppress(OSError, ValueError, AttributeError):
+            stream.flush()
+
+
+def _cancel_queries() -> None:
+    with suppress(RuntimeError):
+        sql.call_all(session.cancel for session in sessions.all_open().values())
