@@ -89,6 +89,7 @@ __all__ = [
     "read_keys",
     "read_lines",
     "read_tickets",
+    "session_of",
     "update_tickets",
     "with_key_anywhere",
 ]
@@ -106,6 +107,22 @@ def database(using: str | None = None) -> str:
 def dialect(connection: BaseDatabaseWrapper) -> Dialect:
     """Return the dialect for this connection's database."""
     return _PLAIN if _forced else _DIALECTS.get(connection.vendor, _PLAIN)
+
+
+def session_of(connection: Any) -> Session:
+    """Return the handle on an open connection's session. Call it on the connection's thread.
+
+    It never fails. Third-party backends use the same vendor names with other drivers, and get a
+    handle that can only close the session.
+    """
+    session: Session | None = vars(connection).get("_nobroker_session")
+    if session is None or session.driver is not connection.connection:
+        try:
+            session = dialect(connection).session(connection.alias, connection.connection)
+        except Exception:
+            session = Session(connection.alias, connection.connection)
+        connection._nobroker_session = session
+    return session
 
 
 def is_tested(connection: BaseDatabaseWrapper) -> bool:

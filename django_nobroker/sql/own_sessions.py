@@ -90,9 +90,10 @@ def _limited(options: Mapping[str, Any], limits: Mapping[str, int]) -> dict[str,
 def descriptor(session: Any) -> int | None:
     """Return the file descriptor of a session's socket, or None if it has none."""
     try:
-        return int(compat.driver_socket(session).fileno())
+        number = int(compat.driver_socket(session).fileno())
     except Exception:
         return None
+    return number if number >= 0 else None
 
 
 def has_pending_input(session: Any) -> bool:

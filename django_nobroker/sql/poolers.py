@@ -34,11 +34,15 @@ def needed_sessions(concurrency: int) -> int:
 
 def pool_size(connection: BaseDatabaseWrapper) -> int | None:
     """Return the maximum size of Django's pool, or None if there is no pool."""
-    pool = connection.settings_dict["OPTIONS"].get("pool")
+    pool = (connection.settings_dict["OPTIONS"] or {}).get("pool")
     if not pool:
         return None
-    options = {} if pool is True else pool
-    return int(options.get("max_size") or options.get("min_size", POOL_SIZE))
+    try:
+        options = {} if pool is True else pool
+        return int(options.get("max_size") or options.get("min_size", POOL_SIZE))
+    except (AttributeError, TypeError, ValueError):
+        # A third-party backend has an option of the same name.
+        return None
 
 
 def has_pooler(connection: BaseDatabaseWrapper) -> bool:

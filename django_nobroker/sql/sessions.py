@@ -78,7 +78,9 @@ class MySQLSession(Session):
 
     def __init__(self, alias: str, driver: Any) -> None:
         super().__init__(alias, driver)
-        self._id = driver.thread_id()
+        # Connector/Python has the second. A proxy that intercepts KILL expects this ID, and not
+        # the server's CONNECTION_ID().
+        self._id = driver.thread_id() if hasattr(driver, "thread_id") else driver.connection_id
 
     def cancel(self) -> None:
         self._kill("KILL QUERY %s")

@@ -145,7 +145,8 @@ RETURNING {table}.id"""
         return not connection.connection.in_transaction
 
     def is_private(self, connection: Any) -> bool:
-        return bool(connection.is_in_memory_db())
+        # Third-party backends for hosted SQLite may lack the method.
+        return hasattr(connection, "is_in_memory_db") and bool(connection.is_in_memory_db())
 
     def data_version(self, connection: BaseDatabaseWrapper) -> int:
         connection.ensure_connection()

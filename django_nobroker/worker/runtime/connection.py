@@ -301,6 +301,7 @@ class QueryTimeout:
                 sql.open_connection(connection, wait.begin)
             else:
                 wait.begin(connection.connection)
+            wait.allow_cancel()
             with wrapped(wait.execute):
                 yield
         except (OperationalError, InterfaceError) as error:
@@ -337,10 +338,13 @@ class _Wait:
         descriptor = sql.descriptor(session)
         if descriptor is not None:
             self.session, self.descriptor = session, descriptor
-            if alias := getattr(self.connection, "alias", None):
-                self._cancel = [sql.dialect(self.connection).session(alias, session).cancel]
             self.restart()
             _watch.waits.add(self)
+
+    def allow_cancel(self) -> None:
+        """Have `cut` cancel the statement too. This may send a query, so `begin` comes first."""
+        if self in _watch.waits and hasattr(self.connection, "alias"):
+            self._cancel = [sql.session_of(self.connection).cancel]
 
     def cut(self) -> None:
         # A server that waits for a lock doesn't notice a hang-up, and would keep the session.

@@ -2,6 +2,9 @@
 
 A job may leave a transaction open, turn autocommit off, change a setting or break its connection.
 Such a connection is replaced. Only a changed search path is common enough to be reset instead.
+
+A project's other databases may use any backend and driver. If one of them fails a check made here,
+its connection is replaced too: the error reaches neither the job nor the worker.
 """
 
 from __future__ import annotations
@@ -13,7 +16,6 @@ from contextlib import contextmanager, suppress
 from typing import TYPE_CHECKING, Any
 from weakref import WeakKeyDictionary
 
-from django.core.exceptions import ImproperlyConfigured
 from django.db import Error, connections
 from django.db.backends.base.base import BaseDatabaseWrapper
 from django.db.backends.signals import connection_created
@@ -44,7 +46,7 @@ def track_connections() -> None:
 
 
 def _track(connection: BaseDatabaseWrapper, **kwargs: Any) -> None:
-    _sessions[connection] = sql.dialect(connection).session(connection.alias, connection.connection)
+    _sessions[connection] = sql.session_of(connection)
     _thread.has_connected = True
 
 
@@ -60,7 +62,7 @@ class Watch:
     def __init__(self, connection: Any, owner: Sessions, search_path: str | None) -> None:
         self.connection = connection
         # None while the connection is closed, or back in Django's pool.
-        self.session = _sessions.get(connection) if connection.connection else None
+        self.session = None if connection.connection is None else _sessions.get(connection)
         # The search path of a new session, if the database has one.
         self.search_path = search_path
         # django-tenants keeps the current tenant here, and tells the server at the next query.
@@ -94,24 +96,34 @@ class Watch:
                 "This attempt has exceeded its time limit and cannot use the database."
             )
         self._connect()
-        while sql.pool_size(self.connection) is not None and not self.ping():
-            self.connection.connection.close()
+        # Every session in a pool may be dead.
+        for _ in range(sql.pool_size(self.connection) or 0):
+            if self.ping():
+                break
+            self._close_driver()
             self._close()
             self._connect()
         if self.search_path is None and self.connection.autocommit:
-            self.search_path = sql.dialect(self.connection).search_path(self.connection)
+            with suppress(Exception):
+                self.search_path = sql.dialect(self.connection).search_path(self.connection)
         # Session setup by Django or the project is not attributed to the job.
         self.is_dirty = self.has_other_path = False
+        # A backend with its own connect() may not send connection_created.
+        _track(self.connection)
         self.session = _sessions[self.connection]
 
     def close(self) -> None:
         # The reverse order of interrupt(), so that one of the two always sees the other.
         self.session = None
-        is_pooled = self.connection.connection and sql.pool_size(self.connection)
+        is_pooled = self.connection.connection is not None and sql.pool_size(self.connection)
         if is_pooled and (self.is_dirty or not self.reset()):
             # Keep the pool from lending it to another job.
-            self.connection.connection.close()
+            self._close_driver()
         self._close()
+
+    def _close_driver(self) -> None:
+        with suppress(Exception):
+            self.connection.connection.close()
 
     def interrupt(self, *, for_good: bool) -> sql.Session | None:
         """Return the open session, which no other job will ever use. Call from any thread."""
@@ -119,13 +131,14 @@ class Watch:
         return self.session
 
     def ping(self) -> bool:
-        with self._timeout.on(self.connection):
+        with suppress(Exception), self._timeout.on(self.connection):
             return bool(self.connection.is_usable())
+        return False
 
     def reset(self) -> bool:
         """Restore the search path if it was changed; return whether it is the original now."""
         if self.has_other_path and self.search_path is not None and self.is_clean():
-            with suppress(Error), self._timeout.on(self.connection):
+            with suppress(Exception), self._timeout.on(self.connection):
                 sql.dialect(self.connection).set_search_path(self.connection, self.search_path)
                 self.has_other_path = False
         return not self.has_other_path
@@ -161,8 +174,8 @@ class Sessions:
         # Set while the thread works for an attempt.
         self.scoped: ScopedThread | None = None
         for alias in connections:
-            # The driver of an alias may not be installed on this host.
-            with suppress(ImproperlyConfigured, ImportError):
+            # The driver of an alias may not be installed on this host, or may fail to load.
+            with suppress(Exception):
                 self._watches[alias] = Watch(connections[alias], self, None)
 
     @classmethod
@@ -220,20 +233,25 @@ class Sessions:
             if watch.has_other_path:
                 self._reset(watch)
             elif sql.pool_size(connection) is not None:
-                connection.close()
+                try:
+                    connection.close()
+                except Exception:
+                    self._replace(connection.alias)
 
     def close(self) -> None:
         """Close all connections, whatever state they are in. The next use opens new ones."""
         dirty = {watch.connection for watch in self.all() if watch.is_dirty}
         for connection in connections.all(initialized_only=True):
-            if connection.connection or connection.in_atomic_block or connection in dirty:
+            is_open = connection.connection is not None
+            if is_open or connection.in_atomic_block or connection in dirty:
                 self._replace(connection.alias)
 
     def _reset(self, watch: Watch) -> None:
         """Move a session to a new Django connection: multi-tenant backends keep state on theirs."""
         old, driver = watch.connection, None
         if sql.pool_size(old) is not None:
-            old.close()
+            with suppress(Exception):
+                old.close()
         elif watch.reset():
             driver, old.connection = old.connection, None
         self._replace(old.alias)
