@@ -108,6 +108,18 @@ def has_pending_input(session: Any) -> bool:
     return bool(select.select([number], [], [], 0)[0])
 
 
+def local_port(descriptor: int) -> int | None:
+    """Return the client's port of a socket, or None unless it is an open TCP socket."""
+    with contextlib.suppress(OSError):
+        network = socket.socket(fileno=descriptor)
+        try:
+            if network.family in {socket.AF_INET, socket.AF_INET6}:
+                return int(network.getsockname()[1])
+        finally:
+            network.detach()
+    return None
+
+
 def cut(descriptor: int) -> None:
     """Shut down a socket, so that a thread that waits for it gets an error."""
     with contextlib.suppress(OSError):

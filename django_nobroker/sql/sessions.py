@@ -1,4 +1,8 @@
-"""Interrupts a database session from another thread."""
+"""Interrupts a database session from another thread.
+
+After a failover or a restart, a session's ID may belong to another client. So nothing is cancelled
+or ended by its ID alone.
+"""
 
 from __future__ import annotations
 
@@ -12,11 +16,15 @@ from functools import cache, partial
 from typing import Any
 
 from ..clock import monotonic
-from .own_sessions import cut, descriptor, own_connection
-from .poolers import has_pooler
+from .own_sessions import cut, descriptor, local_port, own_connection
 
 # Seconds to wait for the server to accept a cancel request.
 CANCEL_TIMEOUT = 1.0
+# Identifies one run of a MySQL or MariaDB server. Above a 24-bit counter, UUID_SHORT() has the
+# server's ID and start time. If the counter overflows, older sessions are no longer killed.
+MYSQL_SERVER = "SELECT @@hostname, @@port, UUID_SHORT() >> 24"
+TERMINATE = """SELECT pg_terminate_backend(pid) FROM pg_stat_activity
+WHERE pid = %s AND client_port = %s"""
 
 
 def call_all(functions: Iterable[Callable[[], object]], timeout: float = CANCEL_TIMEOUT) -> bool:
@@ -74,13 +82,17 @@ class SQLiteSession(Session):
 
 
 class MySQLSession(Session):
-    """Sends KILL on a new connection."""
+    """Sends KILL on a new connection, if that reaches the server that has the session."""
 
     def __init__(self, alias: str, driver: Any) -> None:
         super().__init__(alias, driver)
         # Connector/Python has the second. A proxy that intercepts KILL expects this ID, and not
         # the server's CONNECTION_ID().
         self._id = driver.thread_id() if hasattr(driver, "thread_id") else driver.connection_id
+        self._server = None
+        # If the session is broken, the caller's next statement reports that.
+        with suppress(Exception):
+            self._server = _mysql_server(driver)
 
     def cancel(self) -> None:
         self._kill("KILL QUERY %s")
@@ -90,11 +102,18 @@ class MySQLSession(Session):
 
     def _kill(self, statement: str) -> None:
         with closing(own_connection(self.alias)) as other, other.cursor() as cursor:
-            cursor.execute(statement, [self._id])
+            if _mysql_server(other.connection) == self._server:
+                cursor.execute(statement, [self._id])
+
+
+def _mysql_server(driver: Any) -> Any:
+    with closing(driver.cursor()) as cursor:
+        cursor.execute(MYSQL_SERVER)
+        return cursor.fetchall()[0]
 
 
 class PostgreSQLSession(Session):
-    """Uses cancel requests, which poolers forward to the right server process."""
+    """Uses cancel requests, which have a secret key, and which poolers forward."""
 
     def __init__(self, alias: str, driver: Any) -> None:
         super().__init__(alias, driver)
@@ -108,13 +127,14 @@ class PostgreSQLSession(Session):
         # Closing the socket works through any pooler, but a busy server would not notice, so cancel
         # too.
         is_cancelled = call_all([self.cancel])
-        if (number := descriptor(self.driver)) is not None:
-            cut(number)
-        if not is_cancelled:
+        if (number := descriptor(self.driver)) is None:
+            return
+        port = local_port(number)
+        cut(number)
+        if not is_cancelled and port is not None:
             with closing(own_connection(self.alias)) as other, other.cursor() as cursor:
-                # A pooler invents the pids that it gives to its clients.
-                if not has_pooler(other):
-                    cursor.execute("SELECT pg_terminate_backend(%s)", [self._pid])
+                # The pid may be another server's, or one that a pooler has invented.
+                cursor.execute(TERMINATE, [self._pid, port])
 
 
 def _canceller(driver: Any) -> Callable[[], object]:
