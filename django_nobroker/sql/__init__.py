@@ -146,3 +146,8 @@ def force_base(on: bool) -> None:
 def tune(alias: str, schema_editor: Any) -> None:
     """Set the storage of the job table; called by its migration."""
     _DIALECTS.get(connections[alias].vendor, _PLAIN).tune(schema_editor)
+
+
+def tune_vacuum(schema_editor: Any, table: str) -> None:
+    """Have a table of short-lived rows vacuumed early; called by a migration."""
+    _DIALECTS.get(schema_editor.connection.vendor, _PLAIN).tune_vacuum(schema_editor, table)

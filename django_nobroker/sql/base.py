@@ -450,6 +450,9 @@ class Dialect:
     def tune(self, schema_editor: Any) -> None:
         """Tune the job table's storage for many short-lived rows, where the database allows it."""
 
+    def tune_vacuum(self, schema_editor: Any, table: str) -> None:
+        """Have a table's dead rows removed early. Settings that the table has already are kept."""
+
     def allow_wide_rows(self, schema_editor: Any) -> None:
         """Make room for more text columns in the job table, if its row format limits them."""
 

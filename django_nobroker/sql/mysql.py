@@ -384,7 +384,7 @@ SET {sets}"""
             schema_editor.execute(f"ALTER TABLE {self.table(connection)} ROW_FORMAT=DYNAMIC")
 
     def table_bytes(self, connection: BaseDatabaseWrapper) -> int | None:
-        with connection.cursor() as cursor:
+        with uncached_statistics(connection), connection.cursor() as cursor:
             cursor.execute(
                 "SELECT data_length + index_length FROM information_schema.tables"
                 " WHERE table_schema = DATABASE() AND table_name = %s",
@@ -433,6 +433,21 @@ class _SomeLost(Exception):
 def is_read_committed(connection: BaseDatabaseWrapper) -> bool:
     """Return whether the transactions of a session are READ COMMITTED, Django's default."""
     return bool(session_value(connection, ISOLATION) == READ_COMMITTED)
+
+
+@contextmanager
+def uncached_statistics(connection: Any) -> Iterator[None]:
+    """Make information_schema report current sizes, which MySQL caches for a day."""
+    if connection.mysql_is_mariadb:
+        yield
+        return
+    usual = asked(connection, "SELECT @@information_schema_stats_expiry")
+    with connection.cursor() as cursor:
+        cursor.execute("SET information_schema_stats_expiry = 0")
+        try:
+            yield
+        finally:
+            cursor.execute("SET information_schema_stats_expiry = %s", [usual])
 
 
 def listed(ids: Iterable[int]) -> str:

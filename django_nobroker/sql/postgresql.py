@@ -10,7 +10,7 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager, nullcontext
 from typing import Any
 
-from django.db import Error, connections, transaction
+from django.db import Error, IntegrityError, OperationalError, connections, transaction
 from django.db.backends.base.base import BaseDatabaseWrapper
 from django.db.models import BooleanField, F, Func
 
@@ -21,11 +21,13 @@ from .bulk import BatchDialect, Condition, NewRow
 from .claims import Mark, time_parameter
 from .listening import CHANNEL, ListeningSession
 from .moves import GivenParameter, Transition, assignments, filled
+from .reindexing import rebuild_indexes
 from .session_values import asked, session_value
 from .sessions import PostgreSQLSession
 from .statements import REOPENS
 
 ARRAYS = {"float": "double precision[]", "integer": "bigint[]", "text": "text[]"}
+KEY_INDEX = "nobroker_job_key"
 
 ISOLATION = "SHOW transaction_isolation"
 READ_COMMITTED = "read committed"
@@ -36,6 +38,14 @@ SHORT_TRANSACTION = f"""SELECT
   set_config('enable_seqscan', 'off', true), set_config('enable_bitmapscan', 'off', true),
   set_config('enable_sort', 'off', true), set_config('enable_incremental_sort', 'off', true),
   set_config('jit', 'off', true)"""
+# Vacuum after 1,000 dead rows and 1% of the table, instead of a fifth of it, and at full speed.
+AUTOVACUUM = {
+    "autovacuum_vacuum_scale_factor": 0.01,
+    "autovacuum_vacuum_threshold": 1000,
+    "autovacuum_vacuum_insert_scale_factor": 0.05,
+    "autovacuum_analyze_scale_factor": 0.05,
+    "autovacuum_vacuum_cost_delay": 0,
+}
 
 SERIALIZATION_FAILURE = "40001"
 DEADLOCK = "40P01"
@@ -80,12 +90,18 @@ FROM jsonb_array_elements(%s::jsonb) WITH ORDINALITY AS lines(line, position), L
     # Enqueueing
 
     def insert_keyed(self, connection: BaseDatabaseWrapper, new: NewJobs, text: str) -> Job | None:
-        if not connection.in_atomic_block:
-            return super().insert_keyed(connection, new, text)
         # Above READ COMMITTED, a key written by a newer transaction is an error, which would abort
         # the caller's transaction.
-        with transaction.atomic(using=connection.alias):
-            return super().insert_keyed(connection, new, text)
+        is_open = connection.in_atomic_block
+        try:
+            with transaction.atomic(using=connection.alias) if is_open else nullcontext():
+                return super().insert_keyed(connection, new, text)
+        except IntegrityError as error:
+            # While the key's index is rebuilt, it has a copy that ON CONFLICT doesn't cover.
+            index = getattr(getattr(error.__cause__, "diag", None), "constraint_name", None)
+            if not (index or "").startswith(KEY_INDEX):
+                raise
+            return None
 
     def insert_many(
         self, connection: BaseDatabaseWrapper, new: NewJobs, texts: Sequence[str]
@@ -354,14 +370,19 @@ SELECT job.queue, job.priority, job.lease_losses, {self.due_in}, {self.begins_at
     # Storage and settings
 
     def tune(self, schema_editor: Any) -> None:
-        # A row changes state about three times in a short life. So vacuum after a fixed number of
-        # dead rows instead of a fifth of the table, and leave room on each page for lease renewals.
-        schema_editor.execute(
-            f"ALTER TABLE {self.table(schema_editor.connection)} SET ("
-            "fillfactor = 80, autovacuum_vacuum_scale_factor = 0.01,"
-            " autovacuum_vacuum_threshold = 1000, autovacuum_vacuum_insert_scale_factor = 0.05,"
-            " autovacuum_analyze_scale_factor = 0.05, autovacuum_vacuum_cost_delay = 0)"
-        )
+        # Leave room on each page for lease renewals.
+        table = self.table(schema_editor.connection)
+        schema_editor.execute(f"ALTER TABLE {table} SET (fillfactor = 80)")
+        self.tune_vacuum(schema_editor, Job._meta.db_table)
+
+    def tune_vacuum(self, schema_editor: Any, table: str) -> None:
+        table = schema_editor.quote_name(table)
+        query = "SELECT reloptions FROM pg_class WHERE oid = %s::regclass"
+        options = asked(schema_editor.connection, query, [table]) or []
+        given = {option.partition("=")[0] for option in options}
+        if new := [f"{name} = {value}" for name, value in AUTOVACUUM.items() if name not in given]:
+            # The lock that this takes blocks neither reads nor writes.
+            schema_editor.execute(f"ALTER TABLE {table} SET ({', '.join(new)})")
 
     def table_bytes(self, connection: BaseDatabaseWrapper) -> int | None:
         with connection.cursor() as cursor:
@@ -370,8 +391,15 @@ SELECT job.queue, job.priority, job.lease_losses, {self.due_in}, {self.begins_at
 
     def reclaim(self, connection: BaseDatabaseWrapper) -> None:
         # Not FULL, which locks the table until it is done.
-        with connection.cursor() as cursor:
-            cursor.execute(f"VACUUM (ANALYZE) {self.table(connection)}")
+        try:
+            with connection.cursor() as cursor:
+                cursor.execute(f"VACUUM (ANALYZE) {self.table(connection)}")
+        except OperationalError as error:
+            # After a deadlock, leave the work to the other process, which is rebuilding an index.
+            if sqlstate(error) != DEADLOCK:
+                raise
+        else:
+            rebuild_indexes(connection, self.table(connection))
 
     def server_problems(self, connection: BaseDatabaseWrapper) -> list[Problem]:
         found = []
