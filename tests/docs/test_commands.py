@@ -39,10 +39,10 @@ def own_actions(parser):
 def lines():
     """Return every line of code that calls a program, with the page it stands on."""
     for one in pages():
-        for block in one.of("console", "ini"):
+        for block in one.of("console", "ini", "yaml"):
             for line in block.text.replace("\\\n", " ").split("\n"):
                 # In a console block, the other lines are output.
-                if block.language == "ini" or line.lstrip().startswith("$ "):
+                if block.language != "console" or line.lstrip().startswith("$ "):
                     yield one, line
 
 

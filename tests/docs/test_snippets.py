@@ -58,6 +58,7 @@ class FenceTests(SimpleTestCase):
         "sql",
         "dockerfile",
         "ini",
+        "yaml",
         "text",
         "mermaid",
     }
