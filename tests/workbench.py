@@ -13,6 +13,7 @@ from django_nobroker.worker.execution.handlers import Handlers
 from django_nobroker.worker.execution.pipeline import run_attempt
 from django_nobroker.worker.maintenance import Maintenance
 from django_nobroker.worker.options import WorkerOptions
+from django_nobroker.worker.renewal import Renewer
 from django_nobroker.worker.runtime.connection import WorkerConnection
 
 from .rows import HOUR, seen_expired
@@ -50,6 +51,7 @@ class Bench:
         self.stop_conditions = StopConditions(self.options, self.claimer)
         self.completer = Completer(self.context, dispatcher)
         self.maintenance = Maintenance(self.context, dispatcher)
+        self.renewer = Renewer(self.context)
         self.db = WorkerConnection(ALIAS)
         # How often the claimer was to poll again, and how often it was woken.
         self.returns = self.wakes = 0

@@ -168,7 +168,7 @@ CANCEL = Transition("cancel", lambda given: {**_FREE, **_GIVE_BACK, **ending(Sta
 EXTEND = Transition(
     "extend", lambda given: {"lease_expires_at": Ahead(given("seconds"))}, {"seconds": "float"}
 )
-# The maintenance thread must not wait for the transaction of a handler that holds its own row.
+# A renewal must not wait for the transaction of a handler that holds its own row.
 RENEW = Transition("renew", EXTEND.sets, EXTEND.columns, skip_locked=True)
 PROGRESS = Transition(
     "progress",

@@ -9,7 +9,7 @@ Read it in this order:
   `execution.timeouts` stops it.
 - Settle: `completer` decides what becomes of each job and writes that, in batches. `dispatcher`
   passes the outcome to `django_nobroker.events`.
-- Renew: `maintenance` renews leases and runs recurring tasks, such as ending expired leases.
+- Renew: `renewal` renews leases. `maintenance` runs recurring tasks, such as ending expired ones.
 
 `runtime` has what all this runs on: connections, threads, the process and its supervisor.
 
@@ -63,8 +63,9 @@ from .execution.main_thread import MainThreadRunner
 from .execution.pipeline import neutral_context
 from .execution.runner import Runner
 from .listener import choose_listener
-from .maintenance import Maintenance, visibility_timeouts
+from .maintenance import Maintenance
 from .options import WorkerOptions
+from .renewal import Renewer, visibility_timeouts
 from .runtime import process
 from .runtime.connection import cut_overdue
 from .runtime.sessions import log_connection_needs
@@ -265,14 +266,22 @@ class Worker:
         self._listener = choose_listener(context)
         self._claimer = Claimer(context, self._dispatcher, self._listener)
         self._maintenance = Maintenance(context, self._dispatcher)
+        self._renewer = Renewer(context)
         own = (context.crash, context.alias)
         self._claiming = WorkerThread(
             "nobroker-claimer", lambda: self._claimer.run(self._runner.submit), *own
         )
         self._completing = WorkerThread("nobroker-completer", self._completer.run, *own)
         self._maintaining = WorkerThread("nobroker-maintenance", self._maintenance.run, *own)
+        self._renewing = WorkerThread("nobroker-renewer", self._renewer.run, *own)
         listening = WorkerThread("nobroker-listener", self._listener.run, *own)
-        self._threads = (self._claiming, self._completing, self._maintaining, listening)
+        self._threads = (
+            self._claiming,
+            self._completing,
+            self._maintaining,
+            self._renewing,
+            listening,
+        )
         self._watchdog = Watchdog(self._threads)
         self.gave_up = self.limit_was_ignored = self.is_retired = False
         # When --shutdown-timeout is over, by the monotonic clock; None: no limit, or not stopping.
@@ -322,8 +331,7 @@ class Worker:
         """Start the threads, watch them until the worker stops, and end them."""
         context = self._context
         try:
-            if self.options.concurrency == 1:
-                context.shared.start()
+            context.shared.start()
             for thread in self._threads:
                 thread.start()
             while not context.is_stopping:
@@ -415,6 +423,8 @@ class Worker:
             self._completer.stop,
             lambda: self._completing.join(max(left(), HARD_GRACE)),
             self._completer.abandon,
+            # After the completer: a lease is needed until its job is settled.
+            self._renewer.stop,
             self._dispatcher.stop,
             lambda: self._wait_while(
                 lambda: all_finished and self._dispatcher.is_busy, self._shutdown_deadline
@@ -422,6 +432,7 @@ class Worker:
             lambda: self._dispatcher.join(left()),
             self._maintenance.stop,
             lambda: self._maintaining.join(max(left(), SIGN_OFF_GRACE)),
+            lambda: self._renewing.join(left()),
             lambda: self._claiming.join(left()),
             # After the claimer, whose last jobs may have come too late to be released.
             self._log_abandoned,

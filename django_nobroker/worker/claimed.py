@@ -1,6 +1,6 @@
 """The jobs that a worker has leased and not yet settled, and how many more it has room for.
 
-The claimer adds a job, a runner begins it, maintenance renews its lease, and the completer removes
+The claimer adds a job, a runner begins it, the renewer renews its lease, and the completer removes
 it. Each job is a state machine:
 
     WAITING ──begin──> RUNNING ──stop──> CLEANUP ──end──> ENDED

@@ -91,7 +91,8 @@ class Claimer:
 
     def run(self, submit: Submit) -> None:
         """Poll until the worker stops, and pass each leased job to `submit`."""
-        db = WorkerConnection(self._context.alias, self._context.shared)
+        shared = self._context.shared if self._options.concurrency == 1 else None
+        db = WorkerConnection(self._context.alias, shared)
         while not self._context.is_stopping:
             self._poll(db, submit)
         db.close()

@@ -124,7 +124,8 @@ class Completer:
         # Commits overlap with claims if the listener leaves a connection to spare.
         dialect = sql.dialect(connections[self._alias])
         has_listener = dialect.has_notifications or dialect.has_data_version
-        db = WorkerConnection(self._alias, self._context.shared if has_listener else None)
+        shares = has_listener and self._context.options.concurrency == 1
+        db = WorkerConnection(self._alias, self._context.shared if shares else None)
         self._writer.skips_locked = True
         while not self._abandoned.is_set() and (self._locked or not self._stopping):
             if group := self._group():

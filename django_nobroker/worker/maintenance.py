@@ -1,8 +1,7 @@
-"""Renews the leases of this worker, and runs its recurring maintenance tasks.
+"""Runs a worker's recurring maintenance tasks, one after the other, on a thread of their own.
 
-It has a thread of its own, so no handler holds it up, except through SQLite's write lock. Each tick
-renews leases and then runs the tasks that are due. So a task must keep its statements short, and
-run them with `self.db.run`.
+No handler holds it up, except through SQLite's write lock. A slow task delays the other tasks, so
+it must keep its statements short, and run them with `self.db.run`. It never delays `renewal`.
 """
 
 from __future__ import annotations
@@ -12,6 +11,7 @@ import math
 import threading
 import time
 from collections.abc import Callable, Sequence
+from contextlib import suppress
 from functools import lru_cache, partial
 
 from django.db import connections
@@ -21,28 +21,21 @@ from ..clock import Ahead, Now, monotonic
 from ..events import Event
 from ..exceptions import Terminated
 from ..housekeeping import CLEANUPS, Cleanup
-from ..logs import about
 from ..models import GONE_AFTER, HEARTBEAT_EVERY, Schedule, WorkerProcess
-from ..reports.reasons import LONG_RUN
 from ..sql import formats
 from ..tasks.databases import is_same_database, job_databases
 from ..tasks.periodic import load_tasks, wanted
 from ..transitions import expiry, periodic, settle, termination
 from ..transitions.operate import BATCH
-from .claimed import ClaimedJob, Lease, Phase
+from .claimed import ClaimedJob, Phase
 from .context import Context
 from .dispatcher import SignalDispatcher
+from .renewal import renew, tick_interval, visibility_timeouts
 from .runtime.connection import STATEMENT_ERRORS, Unreachable, WorkerConnection
 from .runtime.watchdog import waiting
 
 logger = logging.getLogger("django_nobroker")
 
-# A lease is renewed when less than two thirds of it are left.
-RENEW_BELOW = 2 / 3
-# The maintenance thread checks all leases 4 times within the shortest visibility timeout, and at
-# least once a second.
-TICKS_PER_TIMEOUT = 4
-LONGEST_TICK = 1.0
 # Seconds spent trying to remove the worker's row, and between two tries. The first must be less
 # than the time for which the watcher waits for this thread.
 SIGN_OFF_FOR = 4.0
@@ -53,7 +46,7 @@ BUDGET = 0.5
 
 
 class Maintenance:
-    """Renews leases, and then runs the tasks that are due. Failed work is retried."""
+    """Runs the tasks that are due. Failed work is retried."""
 
     def __init__(self, context: Context, dispatcher: SignalDispatcher) -> None:
         self._context = context
@@ -61,7 +54,6 @@ class Maintenance:
         self._stopped = threading.Event()
         # The last value of `PausedQueues.refusal`, so that only changes are logged.
         self._refusal: str | None = None
-        self._long_running: set[ClaimedJob] = set()
         self.db = WorkerConnection(context.alias, context.shared)
         self.reap = Reap(context, self.db, dispatcher)
         self.schedules = RunSchedules(context, self.db, dispatcher)
@@ -99,10 +91,9 @@ class Maintenance:
             return self._stopped.wait(seconds)
 
     def tick(self) -> float:
-        """Renew leases and run the due tasks; return the seconds until the next tick."""
-        pause = min(LONGEST_TICK, min(visibility_timeouts(self._context)) / TICKS_PER_TIMEOUT)
+        """Run the due tasks; return the seconds until the next tick."""
+        pause = tick_interval(self._context)
         try:
-            self._attempt(lambda: self.db.run(self.renew))
             self._attempt(self._check_environment)
             for task in self.tasks:
                 self._attempt(task.run_if_due)
@@ -110,7 +101,7 @@ class Maintenance:
             pause = min(pause, max(0.0, self.schedules.due_at - monotonic()))
         except Unreachable:
             self.reap.connection_lost()
-            # A new connection may work at once, and leases are running out.
+            # A new connection may work at once.
             pause = min(pause, self.db.retry_delay)
         if not self._context.has_ticked:
             self._context.has_ticked = True
@@ -148,31 +139,6 @@ class Maintenance:
                 "The database %r was adopted. This worker will now run its jobs.", self._alias
             )
 
-    def renew(self) -> None:
-        """Renew the leases of all jobs held, prefetched ones too; mark those that are lost."""
-        now = monotonic()
-        due = [
-            claimed
-            for claimed in self._context.claimed_jobs.all()
-            if claimed.lease is not Lease.LOST
-            and claimed.deadline - now < claimed.options.visibility_timeout * RENEW_BELOW
-        ]
-        if not due:
-            return
-        renewed = settle.extend(
-            self._alias,
-            [(claimed.job, claimed.options.visibility_timeout) for claimed in due],
-            wait=False,
-        )
-        missing = []
-        for claimed in due:
-            if claimed.job.id in renewed:
-                claimed.renew(now)
-            else:
-                missing.append(claimed)
-        self._mark_lost(missing)
-        self._warn_of_long_runs(due)
-
     def sign_off(self) -> bool:
         """Release orphaned leases, flush the chart counts, and remove this worker's row.
 
@@ -185,42 +151,6 @@ class Maintenance:
             return False
         WorkerProcess.objects.using(self._alias).filter(pk=identity).delete()
         return True
-
-    def _mark_lost(self, missing: list[ClaimedJob]) -> None:
-        """Mark jobs as lost whose lease could not be renewed, unless only their rows are locked."""
-        if not missing:
-            return
-        kept = settle.still_held(self._alias, [claimed.job for claimed in missing])
-        for claimed in missing:
-            if (
-                claimed.job.id in kept
-                or claimed.phase is Phase.ENDED
-                or claimed.lease is Lease.SETTLED
-            ):
-                continue
-            claimed.lose()
-            logger.warning(
-                "%s: lease lost because it expired or the job was cancelled. If the handler "
-                "succeeds, its result is saved unless the job has since finished or been "
-                "cancelled or requeued.",
-                claimed.job,
-                extra=about(claimed.job),
-            )
-
-    def _warn_of_long_runs(self, renewed: list[ClaimedJob]) -> None:
-        """Log once per attempt that it has run for much longer than its visibility timeout."""
-        warned = self._long_running = {h for h in self._long_running if h.phase is Phase.RUNNING}
-        for claimed in renewed:
-            is_long = claimed.elapsed > LONG_RUN * claimed.options.visibility_timeout
-            if is_long and claimed.phase is Phase.RUNNING and claimed not in warned:
-                warned.add(claimed)
-                logger.warning(
-                    "%s has been running for %.0f s, over %s times its visibility timeout.",
-                    claimed.job,
-                    claimed.elapsed,
-                    LONG_RUN,
-                    extra=about(claimed.job),
-                )
 
 
 class MaintenanceTask:
@@ -286,6 +216,11 @@ class Reap(MaintenanceTask):
         if has_gates:
             # The claimer doesn't find out while its slots are busy or its queues are empty.
             self.context.admitter.note_gates()
+        if expired:
+            # After a short outage some may be this worker's own, which it must not end. If the
+            # database refuses the renewal, the renewer logs that.
+            with suppress(*STATEMENT_ERRORS):
+                self.db.run(partial(renew, self.context))
         now = monotonic()
         if self.first_answer_at is None:
             self.first_answer_at = now
@@ -664,12 +599,3 @@ class RunSchedules(MaintenanceTask):
             schedule.name,
             problem,
         )
-
-
-def visibility_timeouts(context: Context) -> set[float]:
-    """Return the visibility timeouts of the queues served, and of the jobs held."""
-    settings = conf.current()
-    queues = context.options.queues or tuple(settings.queues)
-    known = {context.queue_options(name).visibility_timeout for name in queues}
-    claimed = {claimed.options.visibility_timeout for claimed in context.claimed_jobs.all()[:1000]}
-    return {*known, *claimed, settings.defaults.visibility_timeout}

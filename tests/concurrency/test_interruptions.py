@@ -20,7 +20,7 @@ from django_nobroker import Job, Queue, policy
 from django_nobroker import worker as worker_module
 from django_nobroker.exceptions import JobTimeout, Terminated
 from django_nobroker.models import Attempt
-from django_nobroker.worker import maintenance
+from django_nobroker.worker import maintenance, renewal
 from django_nobroker.worker.runtime.scope import ScopedThread
 from tests.processes import alone
 from tests.rows import HOUR
@@ -36,7 +36,7 @@ SETTINGS = {"TIMEOUT": HOUR, "MAX_ATTEMPTS": 100, "BACKOFF": {"base": 0.0}}
 @alone
 @override_settings(NOBROKER=SETTINGS)
 @mock.patch.multiple(worker_module, CHECK_INTERVAL=0.001, IDLE_CHECK_INTERVAL=0.001)
-@mock.patch.object(maintenance, "LONGEST_TICK", 0.005)
+@mock.patch.object(renewal, "LONGEST_TICK", 0.005)
 @mock.patch.object(maintenance.Terminate, "every", 0.0)
 class InterruptionTests(Quiet, TransactionTestCase):
     def setUp(self):

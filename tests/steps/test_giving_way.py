@@ -7,14 +7,14 @@ from unittest import mock
 from django.test import TransactionTestCase
 
 from django_nobroker import Queue, transitions
-from django_nobroker.worker import maintenance
+from django_nobroker.worker import maintenance, renewal
 from tests.work import Background, Quiet, eventually, fresh, worker
 
 
 class GivingWayTests(Quiet, TransactionTestCase):
     def setUp(self):
         super().setUp()
-        self.enterContext(mock.patch.object(maintenance, "LONGEST_TICK", 0.02))
+        self.enterContext(mock.patch.object(renewal, "LONGEST_TICK", 0.02))
         self.enterContext(mock.patch.object(maintenance.GiveWay, "every", 0.02))
         self.runs, self.items = [], []
 

@@ -17,7 +17,7 @@ from django_nobroker import Job, Queue
 from django_nobroker.models import Total, WorkerProcess
 from django_nobroker.tasks.framework import task_finished
 from django_nobroker.testing import run_due
-from django_nobroker.worker import maintenance
+from django_nobroker.worker import maintenance, renewal
 from tests.events.test_admin_mail import ADMIN, MAILERS
 from tests.processes import finish, spawn
 from tests.rows import HOUR, expire, seen_expired
@@ -117,7 +117,7 @@ class ConformanceTests(TransactionTestCase):
         modes = MODES[:2] if connection.vendor == "sqlite" else MODES
         with (
             mock.patch.object(maintenance.Terminate, "every", 0.01),
-            mock.patch.object(maintenance, "LONGEST_TICK", 0.05),
+            mock.patch.object(renewal, "LONGEST_TICK", 0.05),
         ):
             self.check(
                 "terminate", working(terminate), "cancelled", places=CONCURRENCY, modes=modes

@@ -68,7 +68,7 @@ class LeasedAgainTests(Quiet, TestCase):
             end()
             alter(self.newer.job, lease_expires_at=Ahead(1))
             near(self.older, self.newer)
-            self.bench.maintenance.renew()
+            self.bench.renewer.tick()
             row = fresh(self.newer.job)
             self.assertGreater((row.lease_expires_at - row.leased_at).total_seconds(), 25)
             self.assertGreater(self.newer.deadline - time.monotonic(), 20)
@@ -76,7 +76,7 @@ class LeasedAgainTests(Quiet, TestCase):
 
     def test_older_lease_is_not_renewed(self):
         near(self.older, self.newer)
-        self.bench.maintenance.renew()
+        self.bench.renewer.tick()
         self.assertLess(self.older.deadline - time.monotonic(), 2)
         self.assertTrue(self.older.lapsed)
 
@@ -138,7 +138,7 @@ class ReadAgainTests(Quiet, TestCase):
         self.take_away()
         before = snapshot(self.job)
         near(self.claimed)
-        self.bench.maintenance.renew()
+        self.bench.renewer.tick()
         self.assertEqual(snapshot(self.job), before)
         self.assertIs(self.claimed.lease, Lease.LOST)
 
@@ -158,7 +158,7 @@ class ReadAgainTests(Quiet, TestCase):
     def test_refreshing_a_held_job_keeps_its_lease(self):
         self.job.refresh_from_db()
         near(self.claimed)
-        self.bench.maintenance.renew()
+        self.bench.renewer.tick()
         self.assertIs(self.claimed.lease, Lease.HELD)
         self.bench.finish(self.claimed)
         self.assertEqual(fresh(self.job).state, "done")

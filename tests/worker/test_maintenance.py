@@ -1,6 +1,5 @@
-"""Renewing leases, detecting lost ones, and registering and removing the worker."""
+"""Running maintenance tasks, and registering and removing the worker."""
 
-import time
 from datetime import UTC, datetime, timedelta
 from unittest import mock
 
@@ -9,13 +8,13 @@ from django.test import TestCase
 
 from django_nobroker import Queue, sql, transitions
 from django_nobroker.clock import Ahead, Now
-from django_nobroker.models import Job, Minute, WorkerProcess
+from django_nobroker.models import Minute, WorkerProcess
 from django_nobroker.reports.stats import is_gone
 from django_nobroker.worker import maintenance
 from django_nobroker.worker.runtime.connection import Unreachable
 from tests.rows import HOUR, alter, expire, seen_expired
 from tests.work import Quiet, fresh, states
-from tests.workbench import Bench, end_attempt, fake_task
+from tests.workbench import Bench
 
 
 class MaintenanceCase(Quiet, TestCase):
@@ -24,77 +23,6 @@ class MaintenanceCase(Quiet, TestCase):
         Queue().enqueue_many(range(count))
         bench = Bench(concurrency=count, **options)
         return bench, bench.claimer.claim()
-
-
-class RenewTests(MaintenanceCase):
-    def near(self, *claimed, left=1.0):
-        """Let the leases have run down to so many seconds."""
-        for one in claimed:
-            one.deadline = time.monotonic() + left
-            alter(one.job, lease_expires_at=Ahead(left))
-
-    def test_fresh_lease_is_not_renewed(self):
-        bench, [claimed] = self.claimed()
-        before = fresh(claimed.job).lease_expires_at
-        bench.maintenance.tick()
-        self.assertEqual(fresh(claimed.job).lease_expires_at, before)
-
-    def test_started_and_prefetched_jobs_are_renewed(self):
-        bench, claimed = self.claimed(3)
-        claimed[0].begin()
-        self.near(*claimed)
-        bench.maintenance.tick()
-        for one in claimed:
-            row = fresh(one.job)
-            self.assertGreater((row.lease_expires_at - row.leased_at).total_seconds(), 25)
-            self.assertEqual((row.state, row.fence), ("leased", one.job.fence))
-            self.assertFalse(one.lapsed)
-            self.assertGreater(one.deadline - time.monotonic(), 20)
-
-    def test_expired_but_unreaped_lease_is_renewed(self):
-        bench, [claimed] = self.claimed()
-        self.near(claimed, left=-HOUR)
-        bench.claimed_jobs.mark_lapsed()
-        bench.maintenance.renew()
-        self.assertFalse(claimed.job.lease_lost)
-        bench.finish(claimed)
-        self.assertEqual(states(claimed.job), ["done"])
-
-    def test_lost_lease_is_logged_once(self):
-        bench, (kept, lost) = self.claimed(2)
-        self.near(kept, lost)
-        cancelled = []
-        lost.task = fake_task(lambda: cancelled.append(1))
-        transitions.cancel(Job.objects.filter(pk=lost.job.pk))
-        with self.assertLogs("django_nobroker", "WARNING") as log:
-            bench.maintenance.renew()
-            bench.maintenance.renew()
-        self.assertEqual(len(log.output), 1)
-        self.assertTrue(lost.job.lease_lost)
-        self.assertFalse(kept.job.lease_lost)
-        self.assertEqual(cancelled, [1])
-        bench.finish(kept, lost)
-        self.assertEqual(bench.counters.stats.lost_leases, 1)
-
-    def test_long_running_job_is_warned_about_once(self):
-        bench, [claimed] = self.claimed()
-        claimed.begin()
-        claimed.since -= 10 * HOUR
-        with self.assertLogs("django_nobroker", "WARNING") as log:
-            for _ in range(2):
-                self.near(claimed)
-                bench.maintenance.renew()
-        self.assertEqual(len(log.output), 1)
-        self.assertIn("10 times", log.output[0])
-
-    def test_job_awaiting_completion_is_not_warned_about(self):
-        bench, [claimed] = self.claimed()
-        claimed.begin()
-        claimed.since -= 10 * HOUR
-        end_attempt(bench.claimed_jobs, claimed)
-        self.near(claimed)
-        with self.assertNoLogs("django_nobroker", "WARNING"):
-            bench.maintenance.renew()
 
 
 class MaintenanceTaskTests(MaintenanceCase):
@@ -133,13 +61,6 @@ class QuietTests(MaintenanceCase):
         self.let_pass(bench, 6)
         with self.assertRaises(AssertionError), self.assertNumQueries(0):
             bench.maintenance.tick()
-
-    def test_leases_are_renewed_between_long_polls(self):
-        bench, [claimed] = self.claimed(poll_interval=600)
-        bench.maintenance.tick()
-        claimed.deadline = time.monotonic() + 1
-        bench.maintenance.tick()
-        self.assertGreater(claimed.deadline, time.monotonic() + 20)
 
     def test_long_poll_interval_does_not_count_as_watching_the_database(self):
         Queue().enqueue(1)

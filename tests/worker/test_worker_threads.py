@@ -20,6 +20,7 @@ from django_nobroker.worker import completer
 from django_nobroker.worker.claimer import Claimer
 from django_nobroker.worker.completer import Completer
 from django_nobroker.worker.maintenance import Maintenance
+from django_nobroker.worker.renewal import Renewer
 from django_nobroker.worker.runtime.threads import WorkerThread
 from tests.work import DEADLINE, Background, Quiet, eventually, fresh, states, work, worker
 
@@ -87,6 +88,11 @@ class DeathTests(WorkerCase):
     def test_maintenance_crash_stops_the_worker(self):
         error = Death()
         with dying(Maintenance, "tick", error=error):
+            self.ends_with(error, self.hang)
+
+    def test_renewer_crash_stops_the_worker(self):
+        error = Death()
+        with dying(Renewer, "tick", error=error):
             self.ends_with(error, self.hang)
 
     def test_completer_crash_stops_the_worker(self):

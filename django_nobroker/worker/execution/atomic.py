@@ -129,7 +129,7 @@ def _call(alias: str, claimed: ClaimedJob, call: Callable[[], Any]) -> None:
 def lock_if_needed(connection: BaseDatabaseWrapper, claimed: ClaimedJob) -> None:
     """Lock the job's row first, where a renewal of its lease would make the final write fail.
 
-    The maintenance thread renews leases in transactions of its own. A transaction that sees one
+    The renewer extends leases in transactions of its own. A transaction that sees one
     snapshot from start to end cannot write to a row that has changed meanwhile.
     """
     if not sql.dialect(connection).has_one_snapshot(connection):

@@ -103,10 +103,11 @@ class Unreachable(Exception):
 
 
 class SharedConnection:
-    """One connection for the threads of a worker with one slot, which are rarely busy at once.
+    """One connection for threads of a worker that are rarely busy at once.
 
-    A thread that would have to wait for long opens another, so that a claim or a commit that hangs
-    cannot keep leases from being renewed.
+    With one slot that is all of them; with more, the claimer and the completer have their own. A
+    thread that would have to wait for long opens a spare one, so that a statement that hangs cannot
+    keep leases from being renewed.
     """
 
     def __init__(self, alias: str) -> None:
@@ -120,9 +121,9 @@ class SharedConnection:
         self._connection.inc_thread_sharing()
 
     @contextmanager
-    def borrow(self) -> Iterator[None]:
+    def borrow(self, wait: float | None = None) -> Iterator[None]:
         """Make it the calling thread's connection in this block, if it is free in time."""
-        if self._connection is None or not self._acquire():
+        if self._connection is None or not self._acquire(SHARE_WAIT if wait is None else wait):
             yield
             return
         own, shared = connections[self._alias], self._connection or connections[self._alias]
@@ -139,12 +140,17 @@ class SharedConnection:
             connections[self._alias] = own
             self._lock.release()
 
-    def _acquire(self) -> bool:
+    def close_spare(self) -> None:
+        """Close the calling thread's spare connection, if the shared one is free again."""
+        with self.borrow(0.0):
+            pass
+
+    def _acquire(self, wait: float) -> bool:
         if self._lock.acquire(blocking=False):
             return True
         # A thread that has had to open its own would otherwise wait before each statement.
         has_own = connections[self._alias].connection is not None
-        return not has_own and self._lock.acquire(timeout=SHARE_WAIT)
+        return not has_own and self._lock.acquire(timeout=wait)
 
     def close(self) -> None:
         """Stop sharing, and close the connection unless a thread hangs on it."""
@@ -158,8 +164,11 @@ class SharedConnection:
 class WorkerConnection:
     """Runs the database work of one thread of a worker, on its own or a shared connection."""
 
-    def __init__(self, alias: str, shared: SharedConnection | None = None) -> None:
+    def __init__(
+        self, alias: str, shared: SharedConnection | None = None, share_wait: float | None = None
+    ) -> None:
         self.alias = alias
+        self._share_wait = share_wait
         self._shared = shared or SharedConnection(alias)
         self._query_timeout = QueryTimeout()
         self._pause = 0.0
@@ -171,7 +180,7 @@ class WorkerConnection:
         If the database is unusable, or conflicts for 10 seconds, drop the connection and raise
         Unreachable. Errors of the statement itself pass through.
         """
-        with self._shared.borrow():
+        with self._shared.borrow(self._share_wait):
             return self._run(work)
 
     def _run(self, work: Callable[[], Result]) -> Result:
@@ -190,7 +199,7 @@ class WorkerConnection:
 
     def accepts_writes(self, work: Callable[[], Result]) -> bool:
         """Return whether the database accepts a write; log nothing if it does not."""
-        with self._shared.borrow():
+        with self._shared.borrow(self._share_wait):
             try:
                 self._once(work)
             except Error:

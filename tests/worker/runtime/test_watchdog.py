@@ -13,6 +13,7 @@ from django_nobroker.worker.claimer import Claimer
 from django_nobroker.worker.completer import Completer
 from django_nobroker.worker.listener import Listener, Watcher
 from django_nobroker.worker.maintenance import Maintenance
+from django_nobroker.worker.renewal import Renewer
 from django_nobroker.worker.runtime import watchdog
 from django_nobroker.worker.runtime.watchdog import LIMIT, Watchdog
 from tests.work import DEADLINE, Background, Quiet, eventually, states, worker
@@ -62,7 +63,8 @@ class WatchdogTests(Quiet, TransactionTestCase):
         parts = {
             "claimer": (Claimer, "claim"),
             "completer": (Completer, "_settle"),
-            "maintenance": (Maintenance, "renew"),
+            "maintenance": (Maintenance, "tick"),
+            "renewer": (Renewer, "tick"),
         }
         dialect = sql.dialect(connection)
         if dialect.has_data_version or dialect.can_listen(connection):

@@ -1,0 +1,142 @@
+"""Renews the leases of this worker, on a thread that does nothing else.
+
+A renewal uses only the job table and skips locked rows, so no lock on another table can delay it,
+and no claim, commit or maintenance task. On SQLite it waits for the write lock, like any write.
+"""
+
+from __future__ import annotations
+
+import logging
+import threading
+
+from .. import conf
+from ..clock import monotonic
+from ..logs import about
+from ..reports.reasons import LONG_RUN
+from ..transitions import settle
+from .claimed import ClaimedJob, Lease, Phase
+from .context import Context
+from .runtime.connection import STATEMENT_ERRORS, Unreachable, WorkerConnection
+from .runtime.watchdog import waiting
+
+logger = logging.getLogger("django_nobroker")
+
+# A lease is renewed when less than two thirds of it are left.
+RENEW_BELOW = 2 / 3
+# All leases are checked 4 times within the shortest visibility timeout, and at least once a second.
+TICKS_PER_TIMEOUT = 4
+LONGEST_TICK = 1.0
+# Seconds that a renewal waits for the shared connection before it opens a spare one.
+SHARE_WAIT = 0.1
+
+
+class Renewer:
+    """Renews leases until it is stopped. A renewal that fails is retried."""
+
+    def __init__(self, context: Context) -> None:
+        self._context = context
+        self._db = WorkerConnection(context.alias, context.shared, SHARE_WAIT)
+        self._stopped = threading.Event()
+        self._long_running: set[ClaimedJob] = set()
+
+    def run(self) -> None:
+        """Tick until stopped."""
+        while not self._stopped.is_set():
+            pause = self.tick()
+            with waiting():
+                self._stopped.wait(pause)
+
+    def stop(self) -> None:
+        """End after the tick that is under way."""
+        self._stopped.set()
+
+    def tick(self) -> float:
+        """Renew the leases that are due; return the seconds until the next tick."""
+        context = self._context
+        pause = tick_interval(context)
+        if not (due := due_for_renewal(context)):
+            context.shared.close_spare()
+            return pause
+        try:
+            self._db.run(lambda: renew(context))
+        except Unreachable:
+            # A new connection may work at once, and leases are running out.
+            return min(pause, self._db.retry_delay)
+        except STATEMENT_ERRORS as error:
+            logger.error("Leases could not be renewed: %s. Retrying.", type(error).__name__)
+        self._warn_of_long_runs(due)
+        return pause
+
+    def _warn_of_long_runs(self, renewed: list[ClaimedJob]) -> None:
+        """Log once per attempt that it has run for much longer than its visibility timeout."""
+        warned = self._long_running = {h for h in self._long_running if h.phase is Phase.RUNNING}
+        for claimed in renewed:
+            is_long = claimed.elapsed > LONG_RUN * claimed.options.visibility_timeout
+            if is_long and claimed.phase is Phase.RUNNING and claimed not in warned:
+                warned.add(claimed)
+                logger.warning(
+                    "%s has been running for %.0f s, over %s times its visibility timeout.",
+                    claimed.job,
+                    claimed.elapsed,
+                    LONG_RUN,
+                    extra=about(claimed.job),
+                )
+
+
+def due_for_renewal(context: Context) -> list[ClaimedJob]:
+    """Return the jobs whose leases should be renewed now, prefetched and finished ones too."""
+    now = monotonic()
+    return [
+        claimed
+        for claimed in context.claimed_jobs.all()
+        if claimed.lease is not Lease.LOST
+        and claimed.deadline - now < claimed.options.visibility_timeout * RENEW_BELOW
+    ]
+
+
+def renew(context: Context) -> None:
+    """Renew the leases that are due, on the caller's connection; mark those that are lost."""
+    now = monotonic()
+    if not (due := due_for_renewal(context)):
+        return
+    leases = [(claimed.job, claimed.options.visibility_timeout) for claimed in due]
+    renewed = settle.extend(context.alias, leases, wait=False)
+    missing = []
+    for claimed in due:
+        if claimed.job.id in renewed:
+            claimed.renew(now)
+        else:
+            missing.append(claimed)
+    if missing:
+        _mark_lost(context.alias, missing)
+
+
+def _mark_lost(alias: str, missing: list[ClaimedJob]) -> None:
+    """Mark jobs as lost whose lease could not be renewed, unless only their rows are locked."""
+    kept = settle.still_held(alias, [claimed.job for claimed in missing])
+    for claimed in missing:
+        is_over = claimed.phase is Phase.ENDED or claimed.lease in (Lease.SETTLED, Lease.LOST)
+        if is_over or claimed.job.id in kept:
+            continue
+        claimed.lose()
+        logger.warning(
+            "%s: lease lost because it expired or the job was cancelled. If the handler "
+            "succeeds, its result is saved unless the job has since finished or been "
+            "cancelled or requeued.",
+            claimed.job,
+            extra=about(claimed.job),
+        )
+
+
+def tick_interval(context: Context) -> float:
+    """Return the seconds between two checks of the leases."""
+    return min(LONGEST_TICK, min(visibility_timeouts(context)) / TICKS_PER_TIMEOUT)
+
+
+def visibility_timeouts(context: Context) -> set[float]:
+    """Return the visibility timeouts of the queues served, and of the jobs held."""
+    settings = conf.current()
+    queues = context.options.queues or tuple(settings.queues)
+    known = {context.queue_options(name).visibility_timeout for name in queues}
+    claimed = {claimed.options.visibility_timeout for claimed in context.claimed_jobs.all()[:1000]}
+    return {*known, *claimed, settings.defaults.visibility_timeout}

@@ -1,0 +1,218 @@
+"""Renewing leases and detecting lost ones, whatever the worker's other threads wait for."""
+
+import threading
+import time
+from contextlib import contextmanager, suppress
+from unittest import mock, skipIf
+
+from django.apps import apps
+from django.db import DataError, OperationalError, connection, connections
+from django.test import TestCase, TransactionTestCase, override_settings
+
+from django_nobroker import Queue, transitions
+from django_nobroker.clock import Ahead
+from django_nobroker.models import Job, WorkerProcess
+from django_nobroker.transitions import settle
+from django_nobroker.worker.completer import Completer
+from tests.rows import HOUR, alter
+from tests.work import DEADLINE, Background, Quiet, eventually, fresh, states, worker
+from tests.workbench import Bench, end_attempt, fake_task
+
+
+class RenewTests(Quiet, TestCase):
+    def claimed(self, count=1, **options):
+        """Return a bench that holds so many jobs, and these."""
+        Queue().enqueue_many(range(count))
+        bench = Bench(concurrency=count, **options)
+        return bench, bench.claimer.claim()
+
+    def near(self, *claimed, left=1.0):
+        """Let the leases have run down to so many seconds."""
+        for one in claimed:
+            one.deadline = time.monotonic() + left
+            alter(one.job, lease_expires_at=Ahead(left))
+
+    def test_fresh_lease_is_not_renewed(self):
+        bench, [claimed] = self.claimed()
+        before = fresh(claimed.job).lease_expires_at
+        bench.renewer.tick()
+        self.assertEqual(fresh(claimed.job).lease_expires_at, before)
+
+    def test_started_and_prefetched_jobs_are_renewed(self):
+        bench, claimed = self.claimed(3)
+        claimed[0].begin()
+        self.near(*claimed)
+        bench.renewer.tick()
+        for one in claimed:
+            row = fresh(one.job)
+            self.assertGreater((row.lease_expires_at - row.leased_at).total_seconds(), 25)
+            self.assertEqual((row.state, row.fence), ("leased", one.job.fence))
+            self.assertFalse(one.lapsed)
+            self.assertGreater(one.deadline - time.monotonic(), 20)
+
+    def test_expired_but_unreaped_lease_is_renewed(self):
+        bench, [claimed] = self.claimed()
+        self.near(claimed, left=-HOUR)
+        bench.claimed_jobs.mark_lapsed()
+        bench.renewer.tick()
+        self.assertFalse(claimed.job.lease_lost)
+        bench.finish(claimed)
+        self.assertEqual(states(claimed.job), ["done"])
+
+    def test_lost_lease_is_logged_once(self):
+        bench, (kept, lost) = self.claimed(2)
+        self.near(kept, lost)
+        cancelled = []
+        lost.task = fake_task(lambda: cancelled.append(1))
+        transitions.cancel(Job.objects.filter(pk=lost.job.pk))
+        with self.assertLogs("django_nobroker", "WARNING") as log:
+            bench.renewer.tick()
+            bench.renewer.tick()
+        self.assertEqual(len(log.output), 1)
+        self.assertTrue(lost.job.lease_lost)
+        self.assertFalse(kept.job.lease_lost)
+        self.assertEqual(cancelled, [1])
+        bench.finish(kept, lost)
+        self.assertEqual(bench.counters.stats.lost_leases, 1)
+
+    def test_long_running_job_is_warned_about_once(self):
+        bench, [claimed] = self.claimed()
+        claimed.begin()
+        claimed.since -= 10 * HOUR
+        with self.assertLogs("django_nobroker", "WARNING") as log:
+            for _ in range(2):
+                self.near(claimed)
+                bench.renewer.tick()
+        self.assertEqual(len(log.output), 1)
+        self.assertIn("10 times", log.output[0])
+
+    def test_job_awaiting_completion_is_not_warned_about(self):
+        bench, [claimed] = self.claimed()
+        claimed.begin()
+        claimed.since -= 10 * HOUR
+        end_attempt(bench.claimed_jobs, claimed)
+        self.near(claimed)
+        with self.assertNoLogs("django_nobroker", "WARNING"):
+            bench.renewer.tick()
+
+    def test_leases_are_renewed_between_long_polls(self):
+        bench, [claimed] = self.claimed(poll_interval=600)
+        claimed.deadline = time.monotonic() + 1
+        bench.renewer.tick()
+        self.assertGreater(claimed.deadline, time.monotonic() + 20)
+
+    def test_worker_does_not_reap_its_own_job_before_the_renewer_runs(self):
+        bench, [claimed] = self.claimed()
+        bench.be_in_touch()
+        self.near(claimed, left=-HOUR)
+        alter(claimed.job, expired_seen_at=Ahead(-60))
+        bench.maintenance.tick()
+        self.assertEqual(states(claimed.job), ["leased"])
+
+    def test_refused_renewal_is_logged_and_retried(self):
+        bench, [claimed] = self.claimed()
+        self.near(claimed, left=-1)
+        with (
+            mock.patch.object(settle, "extend", side_effect=DataError),
+            self.assertLogs("django_nobroker", "ERROR"),
+        ):
+            bench.renewer.tick()
+        bench.renewer.tick()
+        self.assertFalse(claimed.lapsed)
+
+
+@contextmanager
+def locked(tables):
+    """Keep all other connections from reading or writing these tables."""
+    other = connections.create_connection("default")
+    if other.vendor == "postgresql":
+        # A wait could deadlock with the worker.
+        statement = f"LOCK TABLE {', '.join(tables)} NOWAIT"
+    else:
+        statement = f"LOCK TABLES {', '.join(f'{name} WRITE' for name in tables)}"
+
+    def lock():
+        other.rollback()
+        with suppress(OperationalError), other.cursor() as cursor:
+            cursor.execute(statement)
+            return True
+
+    try:
+        other.set_autocommit(False)
+        eventually(lock)
+        yield
+    finally:
+        other.close()
+
+
+def sessions():
+    """Return how many other sessions the test database has."""
+    source = {
+        "postgresql": "pg_stat_activity WHERE datname = current_database()"
+        " AND backend_type = 'client backend'",
+        "mysql": "information_schema.processlist WHERE db = DATABASE()",
+    }
+    with connection.cursor() as cursor:
+        cursor.execute(f"SELECT COUNT(*) - 1 FROM {source[connection.vendor]}")
+        return cursor.fetchone()[0]
+
+
+@override_settings(NOBROKER={"VISIBILITY_TIMEOUT": 1})
+class ThreadTests(Quiet, TransactionTestCase):
+    @contextmanager
+    def running_job(self, **options):
+        """Provide a job that runs until the block ends."""
+        started, free = threading.Event(), threading.Event()
+
+        def handler(job):
+            started.set()
+            free.wait(2 * DEADLINE)
+
+        job = Queue().enqueue(1)
+        with Background(worker(handler, burst=False, **options)):
+            try:
+                self.assertTrue(started.wait(DEADLINE))
+                eventually(WorkerProcess.objects.exists)
+                yield job
+            finally:
+                free.set()
+        self.assertEqual((fresh(job).state, fresh(job).attempts), ("done", 1))
+
+    def wait_for_renewals(self, job, count):
+        deadlines = set()
+        eventually(lambda: deadlines.add(fresh(job).lease_expires_at) or len(deadlines) > count)
+
+    @skipIf(connection.vendor == "sqlite", "SQLite has no table locks")
+    def test_leases_are_renewed_while_all_other_tables_are_locked(self):
+        models = apps.get_app_config("nobroker").get_models()
+        tables = sorted({model._meta.db_table for model in models} - {Job._meta.db_table})
+        for concurrency in (1, 2):
+            with self.subTest(concurrency), self.running_job(concurrency=concurrency) as job:
+                # A statement that is cut would let a thread get to the next renewal.
+                with (
+                    mock.patch("django_nobroker.worker.runtime.connection.FIRST_TIMEOUT", HOUR),
+                    locked(tables),
+                ):
+                    self.wait_for_renewals(job, 6)
+                # No spare is left beside the shared one, the claimer's own and the listener's.
+                usual = concurrency + (connection.vendor == "postgresql")
+                eventually(lambda usual=usual: sessions() <= usual)
+
+    def test_lease_is_renewed_while_a_stopping_worker_saves_the_outcome(self):
+        saving, free, write = threading.Event(), threading.Event(), Completer._write
+
+        def write_late(*args):
+            saving.set()
+            free.wait(DEADLINE)
+            write(*args)
+
+        job = Queue().enqueue(1)
+        with (
+            mock.patch.object(Completer, "_write", write_late),
+            Background(worker(lambda job: None, burst=False)) as up,
+        ):
+            self.assertTrue(saving.wait(DEADLINE))
+            up.worker.stop()
+            self.wait_for_renewals(job, 2)
+            free.set()
+        self.assertEqual(states(job), ["done"])
