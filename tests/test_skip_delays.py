@@ -25,6 +25,12 @@ class SkipDelaysTests(Quiet, TestCase):
         self.assertEqual(order, ["retrying", "debounced", "sleeping", "scheduled"])
         self.assertEqual((stats.succeeded, stats.failed), (4, 2))
 
+    def test_only_delays_of_matching_queues_are_skipped(self):
+        jobs = [Queue(name).enqueue(None, delay=3600) for name in ("org-1", "other")]
+        run_due("org-*", lambda job: None, skip_delays=True)
+        self.assertEqual(states(*jobs), ["done", "ready"])
+        self.assertFalse(Job.objects.due().exists())
+
     def test_failing_job_uses_all_its_attempts(self):
         Queue().enqueue(None, max_attempts=6)
         stats = run_due(handler=lambda job: 1 / 0, skip_delays=True)

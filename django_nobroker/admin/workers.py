@@ -115,9 +115,7 @@ class WorkerAdmin(BaseAdmin):
     @admin.display(description=gettext_lazy("queues"))
     def served(self, worker: Any) -> str:
         """Return the queues that it serves, with `*` and `!name` spelled out."""
-        names = worker.queues.split(", ")
-        left_out = ", ".join(name[1:] for name in names if name.startswith("!"))
-        asked = ", ".join(name for name in names if not name.startswith("!"))
+        asked, left_out = ", ".join(worker.served.include), ", ".join(worker.served.exclude)
         # A worker in another environment's database serves no queues.
         asked = _("all") if asked == "*" else asked or _("none")
         if not left_out:

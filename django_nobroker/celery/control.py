@@ -19,7 +19,6 @@ from kombu import Queue
 from .. import conf, sql
 from ..clock import Now
 from ..models import Job, JobQuerySet, State, WorkerProcess
-from ..reports.stats import serves
 from . import commands, messages, revocations
 from .app import app_with_tasks, get_app, is_serial, queue_of
 from .records import DAY, Kind, Records
@@ -126,8 +125,8 @@ class Node:
         known = get_app().amqp.queues
         names = {*known, *conf.current().queues}
         for process, record in zip(self.processes, self._records, strict=True):
-            names.update(record.get("queues", ()), process.queues.split(", "))
-        served = [name for name in sorted(names) if name[0] not in "*!" and self._serves(name)]
+            names.update(record.get("queues", ()), process.served.named)
+        served = [name for name in sorted(names) if self._serves(name)]
         queues = [known[name] if name in known else known.new_missing(name) for name in served]
         return [Queue.as_dict(queue, recurse=True) for queue in queues]
 
@@ -160,7 +159,7 @@ class Node:
         return [Records(Kind.WORKER, process.identity).read() for process in self.processes]
 
     def _serves(self, queue: str) -> bool:
-        return any(serves(process.queues.split(", "), queue) for process in self.processes)
+        return any(process.served.serves(queue) for process in self.processes)
 
     def _leased(self, safe: bool | None) -> list[tuple[bool, dict[str, Any]]]:
         """Return the leased jobs, and whether each is running. The rest were prefetched."""

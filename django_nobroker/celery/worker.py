@@ -75,7 +75,8 @@ def running(app: Celery, process: WorkerProcess, *, on_this_thread: bool) -> Ite
     """
     global consumer, hostname
     hostname = node_name(process)
-    names = process.queues.split(", ")
+    # For Celery, no names stand for all queues.
+    names = [] if process.queues == "*" else process.served.among(app.amqp.queues)
     # The task modules are imported already.
     app.loader.worker_initialized = True
     app.loader.on_worker_init()

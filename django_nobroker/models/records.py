@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
 from functools import reduce
 from operator import and_
 
@@ -13,6 +12,7 @@ from django.utils.translation import gettext_lazy as _
 from ..clock import Ahead, Now
 from ..constraints import Between, ValidName, ValidTime
 from ..fields import KeyField, RawTextField, UncheckedTimeField, UTCDateTimeField
+from ..values.queue_filter import QueueFilter
 from .base import PinnedModel
 from .job import KEY_LENGTH, QUEUE_LENGTH, Job
 
@@ -81,17 +81,16 @@ class QueueControl(PinnedModel):
         return f"queue {self.queue}"
 
 
-def serves(names: Iterable[str], queue: str) -> bool:
-    """Return whether a worker with these names serves a queue: `*, !slow` is all but `slow`."""
-    return f"!{queue}" not in names and ("*" in names or queue in names)
-
-
 class WorkerQuerySet(models.QuerySet["WorkerProcess"]):
     """Workers, for reading."""
 
     def up(self) -> WorkerQuerySet:
         """Return the workers with a recent heartbeat, or whose next one is not due yet."""
         return self.filter(Q(heartbeat_at__gte=Ahead(-GONE_AFTER)) | Q(quiet_until__gte=Now()))
+
+    def served(self) -> list[QueueFilter]:
+        """Return which queues these workers serve, once for all that serve the same."""
+        return [QueueFilter.parse(text) for text in set(self.values_list("queues", flat=True))]
 
 
 class WorkerProcess(PinnedModel):
@@ -133,6 +132,11 @@ class WorkerProcess(PinnedModel):
 
     def __str__(self) -> str:
         return f"worker {self.identity}"
+
+    @property
+    def served(self) -> QueueFilter:
+        """The queues that it serves."""
+        return QueueFilter.parse(self.queues)
 
     @property
     def is_http(self) -> bool:

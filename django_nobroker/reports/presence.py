@@ -18,7 +18,6 @@ from ..clock import Now
 from ..conf import current
 from ..indexes import WrittenOut
 from ..models import HEARTBEAT_EVERY, Job, State, WorkerProcess
-from .stats import serves
 
 
 @dataclass
@@ -56,7 +55,7 @@ class Presence:
 
     def count(self, queue: str) -> int:
         """Return how many workers are up that serve a queue."""
-        return sum(serves(worker.queues.split(", "), queue) for worker in self._up)
+        return sum(worker.served.serves(queue) for worker in self._up)
 
     def serves(self, queue: str) -> bool:
         """Return whether a worker may be running that serves a queue."""

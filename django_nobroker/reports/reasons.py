@@ -14,9 +14,9 @@ from django.utils.translation import gettext, ngettext
 from django.utils.translation import gettext_lazy as _
 
 from .. import conf, sql, tasks
-from ..models import Job, QueueControl, State
+from ..models import Job, QueueControl, State, WorkerProcess
 from ..texts import JobTexts
-from . import figures, gates, stats, steps
+from . import figures, gates, steps
 from .figures import Moment
 from .presence import Presence
 
@@ -76,8 +76,8 @@ def obstacles(job: Job, now: datetime) -> list[Wait]:
 
 def is_served(job: Job) -> bool:
     """Return whether a worker that is up serves the queue of a job."""
-    served = stats.served_now(job._state.db or "")
-    return any(stats.serves(names, job.queue) for names in served)
+    served = WorkerProcess.objects.using(job._state.db).up().served()
+    return any(one.serves(job.queue) for one in served)
 
 
 def runs_long(job: Job, now: datetime) -> bool:

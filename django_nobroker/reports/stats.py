@@ -22,7 +22,6 @@ from ..clock import Now
 from ..conf import current
 from ..indexes import WrittenOut
 from ..models import GONE_AFTER, Job, JobQuerySet, QueueControl, State, WorkerProcess
-from ..models.records import serves as serves
 from ..values.arguments import QUEUE_NAME
 from . import activity
 from .activity import Activity
@@ -162,7 +161,7 @@ def hindrances(
     alias: str, waiting: dict[str, Waiting], paused: Collection[str]
 ) -> dict[str, list[QueueWaitReason]]:
     """Return what keeps the ready jobs of each queue from running, if anything."""
-    served = served_now(alias)
+    served = WorkerProcess.objects.using(alias).up().served()
     found = {}
     for queue, jobs in waiting.items():
         is_handled = not current().lacks_handler(queue)
@@ -170,18 +169,12 @@ def hindrances(
             hindrance
             for hindrance, is_so in (
                 (QueueWaitReason.PAUSED, queue in paused),
-                (QueueWaitReason.UNSERVED, not any(serves(names, queue) for names in served)),
+                (QueueWaitReason.UNSERVED, not any(one.serves(queue) for one in served)),
                 (QueueWaitReason.UNHANDLED, jobs.needs_handler and not is_handled),
             )
             if is_so
         ]
     return found
-
-
-def served_now(alias: str) -> list[list[str]]:
-    """Return the queue names of each worker that is up; see `serves`."""
-    workers = WorkerProcess.objects.using(alias).up()
-    return [names.split(", ") for names in workers.values_list("queues", flat=True)]
 
 
 def _waiting(alias: str) -> dict[str, datetime]:

@@ -9,7 +9,16 @@ from django.db.models import Exists, Max, Min, OuterRef, Q
 from .. import transitions
 from ..clock import Now
 from ..exceptions import QueueError
-from ..models import BLOCKED_OFFSET, BLOCKED_TIME, NOT_DUE, Job, KeyControl, State, Step
+from ..models import (
+    BLOCKED_OFFSET,
+    BLOCKED_TIME,
+    NOT_DUE,
+    Job,
+    JobQuerySet,
+    KeyControl,
+    State,
+    Step,
+)
 from ..worker import WorkerOptions
 
 # Jobs that are due within this time of each other become due together.
@@ -23,11 +32,10 @@ class Delays:
         self, alias: str, options: WorkerOptions, limit: int, *, delays: bool, timeouts: bool
     ) -> None:
         self._all = Job.objects.using(alias).all()
+        self._served = options.served
         self._limit = limit
         # Workers postpone an unknown task again and again.
         jobs = self._all.filter(NOT_DUE, state=State.READY, unknown_since=None)
-        if options.queues is not None:
-            jobs = jobs.filter(queue__in=options.queues)
         waits = Step.objects.using(alias).filter(job=OuterRef("pk")).awaited()
         self._jobs = jobs.filter(~Exists(waits)) if delays else jobs.none()
         if timeouts:
@@ -45,7 +53,9 @@ class Delays:
         new = self._all.filter(pk__gt=self._last_id)
         self._skipped |= dict.fromkeys(new.values_list("pk", flat=True), self._latest)
         self._last_id = new.aggregate(pk=Max("pk"))["pk"] or self._last_id
-        until = self._next_time()
+        queues = self._jobs.order_by().values_list("queue", flat=True).distinct()
+        delayed = self._jobs.filter(queue__in=self._served.among(queues))
+        until = self._next_time(delayed)
         if until is None:
             return False
         for gate in self._pauses.filter(paused_until__lte=until).values_list("pk", flat=True):
@@ -53,7 +63,7 @@ class Delays:
         is_next = Q(available_at__lte=until) | Q(
             available_at__range=(BLOCKED_TIME, until + BLOCKED_OFFSET)
         )
-        jobs = self._jobs.filter(is_next).order_by("available_at", "pk")
+        jobs = delayed.filter(is_next).order_by("available_at", "pk")
         if ids := list(jobs.values_list("pk", flat=True)[:500]):
             self._make_due(ids)
         return True
@@ -72,9 +82,9 @@ class Delays:
         transitions.steps.wake(jobs, Step.Kind.MESSAGE)
         transitions.edit(jobs, run_now=True)
 
-    def _next_time(self) -> datetime | None:
+    def _next_time(self, delayed: JobQuerySet) -> datetime | None:
         """Return the time to skip to, if anything is delayed."""
-        jobs = self._jobs.order_by("available_at")
+        jobs = delayed.order_by("available_at")
         heads = [jobs.first(), jobs.filter(available_at__gte=BLOCKED_TIME).first()]
         times = [job.due_at for job in heads if job is not None]
         times += filter(None, self._pauses.aggregate(Min("paused_until")).values())

@@ -242,13 +242,12 @@ class Worker:
         return conf.current().options(name)
 
     def _process(self) -> WorkerProcess:
-        served = [*(self.options.queues or ["*"]), *(f"!{name}" for name in self.options.exclude)]
         return WorkerProcess(
             identity=self.identity,
             name=clean(self.options.name, 190),
             host=clean(socket.gethostname(), 250),
             pid=os.getpid(),
-            queues=", ".join(served),
+            queues=str(self.options.served),
             concurrency=self.options.concurrency,
             versions=(
                 f"django-nobroker {__version__}, Django {django.__version__}, "

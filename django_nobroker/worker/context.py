@@ -46,7 +46,7 @@ class Context:
         self.peers = Peers()
         self.watermarks = Watermarks()
         self.paused = PausedQueues(alias)
-        reader = LaneReader(alias, options.queues, self.paused, self.watermarks)
+        reader = LaneReader(alias, options.served, self.paused, self.watermarks)
         cache = LaneCache(reader.read_all, reader.read_some)
         self.lanes = Lanes(options, cache, self.peers)
         self.admitter = Admitter(alias, self.paused, self.lanes, self.peers, self.work_event.wake)

@@ -19,6 +19,7 @@ from ..clock import monotonic
 from ..leasing import Controls, read_controls
 from ..models import BLOCKED_TIME, Job
 from ..sql import Lane, formats
+from ..values.queue_filter import QueueFilter
 from .options import WorkerOptions
 from .peers import Peers
 
@@ -221,19 +222,19 @@ class LaneReader:
     def __init__(
         self,
         alias: str,
-        queues: Sequence[str] | None,
+        served: QueueFilter,
         paused: PausedQueues,
         watermarks: Watermarks,
     ) -> None:
         self._alias = alias
-        self._queues = queues
+        self._served = served
         self._paused = paused
         self._watermarks = watermarks
 
     def read_all(self) -> list[Lane]:
         """Return all lanes of the queues to serve that have jobs, due or not."""
         connection = connections[self._alias]
-        return self._usable(sql.dialect(connection).lanes(connection, self._queues))
+        return self._usable(sql.dialect(connection).lanes(connection, self._served.scope))
 
     def read_some(self, lanes: Sequence[Lane]) -> list[Lane]:
         """Return those of the given lanes that have jobs."""
@@ -242,6 +243,7 @@ class LaneReader:
         return self._usable(sql.dialect(connection).heads(connection, starts))
 
     def _usable(self, lanes: list[Lane]) -> list[Lane]:
+        lanes = [lane for lane in lanes if self._served.serves(lane.queue)]
         self._watermarks.seen(lanes)
         return self._paused.leave_out(lanes)
 
@@ -249,8 +251,8 @@ class LaneReader:
 class Lanes:
     """The lanes of a worker's queues that have jobs, as of the last scan.
 
-    Queues that are named are served in strict order. If all queues are served they take turns, one
-    claim each, so that a flood in one never starves another.
+    Queues are served in strict order of their rank. Those of equal rank take turns, one claim each,
+    so that a flood in one never starves another.
     """
 
     def __init__(self, options: WorkerOptions, cache: LaneCache, peers: Peers) -> None:
@@ -265,7 +267,8 @@ class Lanes:
         # Due lanes that gave no job: the first job there, when the lane is polled again, and after
         # how many seconds that is.
         self._empty: dict[Lane, tuple[object, float, float]] = {}
-        self._last_queue = ""
+        # For each rank, the turn of the queue that was served last.
+        self._last_turn: dict[int, tuple[int, str]] = {}
         # Lanes that were leased from since the last scan: another job is now the first there.
         self._served: set[Lane] = set()
 
@@ -310,8 +313,8 @@ class Lanes:
         return min(ahead) - now if ahead else None
 
     def mark_served(self, lane: Lane) -> None:
-        """Remember what was leased from: the other queues come before this one next time."""
-        self._last_queue = lane.queue
+        """Remember what was leased from: the other queues of its rank come first next time."""
+        self._last_turn[self._options.rank(lane.queue)] = self._turn(lane.queue)
         self._served.add(lane)
 
     def notify(self, lanes: Iterable[Lane]) -> None:
@@ -357,7 +360,7 @@ class Lanes:
             lane: seen for lane, seen in self._empty.items() if heads.get(lane) == seen[0]
         }
         self._served.clear()
-        self._lanes = [lane for lane in lanes if lane.queue not in self._options.exclude]
+        self._lanes = lanes
         self._read_at = self._clock()
 
     def _due(self) -> list[Lane]:
@@ -368,11 +371,14 @@ class Lanes:
     def _in_order(self, lanes: Iterable[Lane]) -> list[Lane]:
         return sorted(lanes, key=lambda lane: (self._rank(lane.queue), -lane.priority, lane.due_in))
 
-    def _rank(self, queue: str) -> tuple[int, str]:
-        if self._options.queues is not None:
-            return self._options.queues.index(queue), ""
-        # In turn, by name: the queues after the one that was served last come first.
-        return (0 if queue > self._last_queue else 1), queue
+    def _rank(self, queue: str) -> tuple[int, bool, tuple[int, str]]:
+        rank, turn = self._options.rank(queue), self._turn(queue)
+        # The queues after the one that was served last come first.
+        return rank, turn <= self._last_turn.get(rank, (0, "")), turn
+
+    def _turn(self, queue: str) -> tuple[int, str]:
+        """Return a key that sorts queues as they are listed, and those of a pattern by name."""
+        return self._options.served.position(queue), queue
 
 
 def number_of(lane: Lane) -> int:

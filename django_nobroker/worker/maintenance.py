@@ -211,8 +211,9 @@ class Reap(MaintenanceTask):
 
     def run(self) -> None:
         alias = self.context.alias
-        queues = self.context.options.queues
-        expired, has_gates = self.db.run(lambda: transitions.expired_and_gates(alias, queues))
+        served = self.context.options.served
+        found, has_gates = self.db.run(lambda: transitions.expired_and_gates(alias, served.scope))
+        expired = [queue for queue in found if served.serves(queue)]
         if has_gates:
             # The claimer doesn't find out while its slots are busy or its queues are empty.
             self.context.admitter.note_gates()
@@ -364,8 +365,7 @@ class CancelExpired(MaintenanceTask):
                 self._lanes.insert(0, lane)
 
     def _read_lanes(self) -> list[sql.Lane]:
-        connection = connections[self.context.alias]
-        lanes = sql.dialect(connection).lanes(connection, self.context.options.queues)
+        lanes = served_lanes(self.context)
         paused = self.context.paused
         return [lane for lane in lanes if lane.queue in paused or lane.due_in < -self.every]
 
@@ -391,24 +391,23 @@ class GiveWay(MaintenanceTask):
             one.gives_way = one is chosen
 
     def _is_outranked(self, loop: ClaimedJob) -> bool:
-        context, connection = self.context, connections[self.context.alias]
+        context = self.context
         context.paused.renew()
         rank = self._rank(loop.job.queue, loop.job.priority)
         return any(
             lane.due_in <= -self.every
             and self._rank(lane.queue, lane.priority) < rank
             and self._can_run(lane)
-            for lane in sql.dialect(connection).lanes(connection, context.options.queues)
+            for lane in served_lanes(context)
         )
 
     def _rank(self, queue: str, priority: int) -> tuple[int, int]:
-        """Return a key that sorts the most urgent first. Named queues are served in order."""
-        queues = self.context.options.queues
-        return 0 if queues is None else queues.index(queue), -priority
+        """Return a key that sorts the most urgent first."""
+        return self.context.options.rank(queue), -priority
 
     def _can_run(self, lane: sql.Lane) -> bool:
         context = self.context
-        if lane.queue in context.paused or not context.options.serves(lane.queue):
+        if lane.queue in context.paused:
             return False
         task = lane.jobs(context.alias).values_list("task", flat=True).first()
         return tasks.can_run() if task else context.handlers.is_served(lane.queue)
@@ -599,3 +598,10 @@ class RunSchedules(MaintenanceTask):
             schedule.name,
             problem,
         )
+
+
+def served_lanes(context: Context) -> list[sql.Lane]:
+    """Return the lanes that have jobs, of the queues that a worker serves, paused ones too."""
+    connection, served = connections[context.alias], context.options.served
+    lanes = sql.dialect(connection).lanes(connection, served.scope)
+    return [lane for lane in lanes if served.serves(lane.queue)]

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from functools import partial
 from importlib.util import find_spec
 from typing import Any
@@ -12,6 +12,7 @@ from typing import Any
 from .. import conf
 from ..exceptions import QueueError
 from ..values.arguments import seconds_of, whole_number
+from ..values.queue_filter import ALL, QueueFilter, checked_patterns
 
 MAX_CONCURRENCY = 100_000
 
@@ -20,9 +21,11 @@ MAX_CONCURRENCY = 100_000
 class WorkerOptions:
     """The options of one worker. Durations are seconds; None is no limit."""
 
-    # The queues to serve in strict order, or None for all of them in turn.
+    # Names or patterns of the queues to serve, in strict order. None is the same as `*`.
     queues: tuple[str, ...] | None = None
     exclude: tuple[str, ...] = ()
+    # Whether all of those queues take turns. Those of one pattern always do.
+    round_robin: bool = False
     concurrency: int = 1
     # None: depends on whether this database can wake a worker.
     poll_interval: float | None = None
@@ -36,26 +39,35 @@ class WorkerOptions:
     burst: bool = False
     handle_signals: bool = True
     name: str = ""
+    # Derived from `queues` and `exclude`.
+    served: QueueFilter = field(init=False, repr=False, compare=False)
+
+    def __post_init__(self) -> None:
+        include = ALL if self.queues is None else tuple(self.queues)
+        object.__setattr__(self, "served", QueueFilter(include, tuple(self.exclude)))
 
     def serves(self, queue: str) -> bool:
         """Return whether a queue is among those to serve."""
-        return queue not in self.exclude and (self.queues is None or queue in self.queues)
+        return self.served.serves(queue)
+
+    def rank(self, queue: str) -> int:
+        """Return a queue's place in the strict order. Queues of equal rank take turns."""
+        return 0 if self.round_robin else self.served.position(queue)
 
     @classmethod
     def checked(
         cls, *, queues: Sequence[str] | None = None, exclude: Sequence[str] = (), **given: Any
     ) -> WorkerOptions:
         """Return the options; raise QueueError for invalid values."""
-        names = None if queues is None else tuple(map(conf.checked_queue_name, queues))
-        if names == ():
-            raise QueueError("A worker needs at least one queue to serve, or '*' for all.")
+        include = ALL if queues is None else checked_patterns(queues, "queues")
+        exclude = checked_patterns(exclude, "exclude", excluding=True)
         given["concurrency"] = whole_number(
             given.get("concurrency", 1), "concurrency", least=1, most=MAX_CONCURRENCY
         )
         for name, check in _OPTIONAL.items():
             if given.get(name) is not None:
                 given[name] = check(given[name], name)
-        return cls(queues=names, exclude=tuple(map(conf.checked_queue_name, exclude)), **given)
+        return cls(queues=None if include == ALL else include, exclude=exclude, **given)
 
 
 def _mebibytes(value: Any, name: str) -> float:

@@ -136,7 +136,7 @@ def tick_interval(context: Context) -> float:
 def visibility_timeouts(context: Context) -> set[float]:
     """Return the visibility timeouts of the queues served, and of the jobs held."""
     settings = conf.current()
-    queues = context.options.queues or tuple(settings.queues)
+    queues = context.options.served.among(settings.queues)
     known = {context.queue_options(name).visibility_timeout for name in queues}
     claimed = {claimed.options.visibility_timeout for claimed in context.claimed_jobs.all()[:1000]}
     return {*known, *claimed, settings.defaults.visibility_timeout}

@@ -69,6 +69,13 @@ class InspectTests(BridgeMixin, TestCase):
         names = {node: [queue["name"] for queue in queues] for node, queues in found.items()}
         self.assertEqual(names, {"celery@one": ["celery", "mail"], "celery@two": ["other", "slow"]})
 
+    def test_active_queues_are_those_that_match_a_pattern(self):
+        self.configure(task_routes={"echo": "org-1", "flaky": "org-test"})
+        add_worker("a", queues="org-*, !*-test")
+        control.describe_worker(self.app, "a")
+        [queues] = self.app.control.inspect().active_queues().values()
+        self.assertEqual([queue["name"] for queue in queues], ["org-1"])
+
     def test_registered_tasks_are_those_of_the_worker(self):
         add_worker("a")
         control.describe_worker(self.app, "a")

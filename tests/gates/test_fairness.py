@@ -8,11 +8,12 @@ from django.test.utils import CaptureQueriesContext
 
 from django_nobroker import Job, Limit, Queue, Rate, transitions
 from django_nobroker.events.counters import waited
-from django_nobroker.models import QueueControl, Ticket
+from django_nobroker.models import QueueControl, Ticket, WorkerProcess
 from django_nobroker.transitions.gates import attendance
 from django_nobroker.transitions.gates.admission import run_round
 from django_nobroker.transitions.gates.changes import Changes
 from django_nobroker.transitions.gates.gatekeeper import Gatekeeper
+from django_nobroker.values.queue_filter import QueueFilter
 
 from .base import HOUR, GatesMixin, admit, elapse, rows
 
@@ -221,6 +222,21 @@ class PausedQueueTests(GatesMixin, TestCase):
             attendance.set_aside_unserved("default")
         self.finish("reset")
         self.assertEqual([job.payload for job in Queue("news").lease(9)], [0])
+
+    def test_queue_that_a_worker_serves_by_a_pattern_keeps_its_slots(self):
+        elapse(60)
+        self.queue.enqueue("reset", rate=self.rate)
+        admit()
+        WorkerProcess.objects.create(identity="w", queues="ne*")
+        attendance.set_aside_unserved("default")
+        self.assertEqual(attendance.stopped_queues("default"), set())
+        WorkerProcess.objects.update(queues="*, !ne*")
+        with self.assertLogs("django_nobroker", "WARNING"):
+            attendance.set_aside_unserved("default")
+        self.assertEqual(attendance.stopped_queues("default"), {"news"})
+        # A release without patterns sets it aside in the first case too. Its worker undoes that.
+        attendance.attend("default", QueueFilter(("ne*",)).serves)
+        self.assertEqual(attendance.stopped_queues("default"), set())
 
 
 class RateTests(GatesMixin, TestCase):

@@ -59,6 +59,8 @@ class WorkTests(Quiet, TestCase):
             ({"queue": "*"}, "abc", "serves all queues,"),
             ({"exclude": "a,c"}, "b", "serves all queues except a, c,"),
             ({"queue": "a,b", "exclude": "b"}, "a", "serves a, b except b,"),
+            ({"queue": ["b", "c,a*"]}, "abc", "serves b, c, a*,"),
+            ({"queue": "b,a", "round_robin": True}, "ab", "serves b, a, in turn,"),
         ):
             with self.subTest(**options):
                 jobs = {name: Queue(name).enqueue(1) for name in "abc"}
@@ -67,6 +69,19 @@ class WorkTests(Quiet, TestCase):
                 self.assertEqual(done, served)
                 self.assertIn(words, said)
                 transitions.delete(Queue("a").jobs | Queue("b").jobs | Queue("c").jobs)
+
+    def test_queue_and_exclude_can_be_repeated(self):
+        jobs = [Queue(name).enqueue(1) for name in ("a", "b-1", "b-2", "b-30", "c")]
+        options = ("-q", "a", "--queue", "b-*", "--exclude", "b-2", "--exclude", "b-3*")
+        nobroker_work(f"{__name__}.nothing", *options)
+        self.assertEqual(states(*jobs), ["done", "done", "ready", "ready", "ready"])
+
+    def test_invalid_pattern_exits_with_2_and_names_the_option(self):
+        for option in ("--queue", "--exclude"):
+            with self.subTest(option):
+                error = self.refused(f"{__name__}.nothing", option, "a", option, "org-[*")
+                self.assertEqual(error.returncode, 2)
+                self.assertIn(f"{option}: 'org-[*' is not a valid", str(error))
 
     def test_verbosity_zero_prints_nothing(self):
         self.assertEqual(nobroker_work(f"{__name__}.nothing", verbosity=0), "")
@@ -128,7 +143,7 @@ class WorkTests(Quiet, TestCase):
             self.settings(TASKS=tasks),
             self.assertLogs("django_nobroker", "WARNING") as log,
         ):
-            nobroker_work(f"{__name__}.nothing", queue="known,unknwon,reports")
+            nobroker_work(f"{__name__}.nothing", queue="known,unknwon,reports,future-*")
         self.assertEqual(len(log.output), 1)
         self.assertIn("unknwon", log.output[0])
 

@@ -31,7 +31,12 @@ class GivingWayTests(Quiet, TransactionTestCase):
         return Background(worker(self.handler, queues, burst=False))
 
     def test_loop_resumes_after_each_urgent_job(self):
-        for queues, name, priority in [(["b"], "b", 1), (None, "c", 1), (["a", "b"], "a", -1)]:
+        for queues, name, priority in [
+            (["b"], "b", 1),
+            (None, "c", 1),
+            (["a", "b"], "a", -1),
+            (["a*", "*"], "a1", -1),
+        ]:
             self.runs, self.items = [], []
             with self.subTest(queues), self.looping(queues):
                 eventually(lambda: self.items)

@@ -42,6 +42,27 @@ class LanesTests(SimpleTestCase):
             lanes.mark_served(first)
         self.assertEqual(served, ["a", "b", "c", "a", "b"])
 
+    def turns(self, lanes, count):
+        served = []
+        for _ in range(count):
+            lanes.mark_served(first := lanes.due()[0])
+            served.append(first.queue)
+        return served
+
+    def test_round_robin_serves_each_queue_in_the_listed_order(self):
+        found = [Lane(name, 0, 0, -1) for name in ("a", "b1", "b2", "c")]
+        lanes = self.lanes(*found, queues=["c", "b*", "a"], round_robin=True)
+        self.assertEqual(self.turns(lanes, 6), ["c", "b1", "b2", "a", "c", "b1"])
+
+    def test_queues_of_a_pattern_keep_their_turns_across_claims_from_other_queues(self):
+        found = [Lane(name, 0, 0, -1) for name in ("a", "b1", "b2", "b3")]
+        lanes = self.lanes(*found, queues=["urgent", "b*", "a"])
+        served = []
+        for _ in range(4):
+            served += self.turns(lanes, 1)
+            lanes.mark_served(Lane("urgent", 0, 0))
+        self.assertEqual(served, ["b1", "b2", "b3", "b1"])
+
     def test_notified_lane_is_claimed_without_a_scan(self):
         lanes = self.lanes()
         self.assertEqual(self.order(lanes), [])
@@ -123,11 +144,6 @@ class LanesTests(SimpleTestCase):
         lanes = self.lanes(Lane("a", 0, 0, -1), queues=["a"])
         self.assertIsNone(lanes.next_due())
         lanes.due()
-        self.assertIsNone(lanes.next_due())
-
-    def test_excluded_queues_are_ignored(self):
-        lanes = self.lanes(Lane("a", 0, 0, -1), Lane("b", 0, 0, 9), exclude=["a", "b"])
-        self.assertEqual(lanes.due(), [])
         self.assertIsNone(lanes.next_due())
 
     def test_expired_lanes_are_read_again(self):

@@ -29,12 +29,19 @@ class OptionsTests(SimpleTestCase):
             WorkerOptions.checked(queues=[])
 
     def test_invalid_queue_names_are_refused(self):
-        for name in ("", "a b", "a,b", "*", "x" * 129, "é", "a\n", None, 5):
+        for name in ("", "a b", "a,b", "a?", "a[1]*", "!a", "x" * 129, "é", "a\n", None, 5):
             with self.subTest(name=name):
                 with self.assertRaises(QueueError):
                     WorkerOptions.checked(queues=[name])
                 with self.assertRaises(QueueError):
                     WorkerOptions.checked(exclude=[name])
+
+    def test_star_alone_is_the_same_as_no_queues(self):
+        self.assertEqual(WorkerOptions.checked(queues=["*"]), WorkerOptions())
+
+    def test_excluding_all_queues_is_refused(self):
+        with self.assertRaisesMessage(QueueError, "exclude: '*' would leave no queue"):
+            WorkerOptions.checked(exclude=["*"])
 
     def test_timedeltas_are_converted_to_seconds(self):
         options = WorkerOptions.checked(

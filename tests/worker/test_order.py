@@ -85,6 +85,29 @@ class OrderTests(Quiet, TestCase):
         work(self.see, ["a"], exclude=["a"])
         self.assertEqual(self.seen, [])
 
+    def test_pattern_is_served_at_its_position(self):
+        for name in ("bulk", "org-1", "org-2", "org-test", "other", "urgent"):
+            self.fill(name, 1)
+        work(self.see, ["urgent", "org-*", "bulk"], exclude=["*-test"])
+        self.assertEqual(self.seen, ["urgent0", "org-10", "org-20", "bulk0"])
+
+    def test_pattern_matches_a_queue_that_is_created_later(self):
+        self.fill("org-a", 1)
+
+        def handler(job):
+            self.see(job)
+            if job.queue == "org-a":
+                self.fill("org-b", 1)
+
+        work(handler, ["org-*"])
+        self.assertEqual(self.seen, ["org-a0", "org-b0"])
+
+    def test_round_robin_keeps_a_flood_from_starving_a_later_queue(self):
+        self.fill("bulk", 50)
+        self.fill("mail", 1)
+        work(self.see, ["bulk", "mail"], round_robin=True)
+        self.assertEqual(self.seen[:2], ["bulk0", "mail0"])
+
     def test_unknown_queue_does_not_block_the_others(self):
         self.fill("a", 1)
         work(self.see, ["nosuch", "a"])

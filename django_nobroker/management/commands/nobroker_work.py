@@ -12,7 +12,7 @@ import threading
 import time
 import traceback
 from argparse import ArgumentParser, ArgumentTypeError
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from contextvars import copy_context
 from functools import partial
 from typing import Any, NoReturn, TextIO
@@ -35,6 +35,7 @@ from django_nobroker.management.database import (
     wait_for_database,
 )
 from django_nobroker.reports import stats
+from django_nobroker.values.queue_filter import checked_patterns
 from django_nobroker.worker import Worker, WorkerOptions, WorkerStats
 from django_nobroker.worker.preload import close_connections, preload
 from django_nobroker.worker.runtime import system
@@ -69,12 +70,22 @@ class Command(BaseCommand):
         add(
             "-q",
             "--queue",
-            default="*",
+            action="append",
             metavar="QUEUES",
-            help="Comma-separated queues to serve, in order of priority. Default: all "
-            "queues, in turn.",
+            help="Comma-separated queues to serve, or patterns such as 'org-*', in order of "
+            "priority. Can be repeated. Default: all queues, in turn.",
         )
-        add("--exclude", default="", metavar="QUEUES", help="Comma-separated queues to skip.")
+        add(
+            "--exclude",
+            action="append",
+            metavar="QUEUES",
+            help="Comma-separated queues or patterns to skip. Can be repeated.",
+        )
+        add(
+            "--round-robin",
+            action="store_true",
+            help="Serve the listed queues in turn, instead of in order of priority.",
+        )
         add(
             "-c",
             "--concurrency",
@@ -358,13 +369,15 @@ class Command(BaseCommand):
                 "idle_timeout",
                 "shutdown_timeout",
                 "burst",
+                "round_robin",
                 "name",
             )
         }
         if parent is not None:
             parent.stagger(limits)
-        queues = None if options["queue"] == "*" else names(options["queue"])
-        return WorkerOptions.checked(queues=queues, exclude=names(options["exclude"]), **limits)
+        queues = checked_patterns(names(options["queue"], default="*"), "--queue")
+        exclude = checked_patterns(names(options["exclude"]), "--exclude", excluding=True)
+        return WorkerOptions.checked(queues=queues, exclude=exclude, **limits)
 
     def _announce(self, worker: Worker, verbosity: int) -> None:
         worker.on_beat(0, False)
@@ -372,10 +385,12 @@ class Command(BaseCommand):
             return
         served = ", ".join(worker.options.queues or ("all queues",))
         without = f" except {', '.join(worker.options.exclude)}" if worker.options.exclude else ""
+        order = ", in turn" if worker.options.round_robin else ""
         dialect = sql.dialect(connections[worker.alias])
         self.stdout.write(
-            f"Worker {worker.identity} serves {served}{without}, {worker.options.concurrency} at "
-            f"a time, on {worker.alias!r} ({dialect.name}). Ctrl-C stops it."
+            f"Worker {worker.identity} serves {served}{without}{order}, "
+            f"{worker.options.concurrency} at a time, on {worker.alias!r} ({dialect.name}). "
+            "Ctrl-C stops it."
         )
 
 
@@ -389,9 +404,9 @@ def bad_usage() -> Iterator[None]:
 
 
 def warn_of_unknown_queues(worker: Worker) -> None:
-    """Log which queues may be misspelled."""
+    """Log which queues may be misspelled. A pattern may be meant for future queues."""
     try:
-        unknown = stats.unknown_queues(worker.alias, worker.options.queues or ())
+        unknown = stats.unknown_queues(worker.alias, worker.options.served.named)
     except Error as error:
         raise unusable(worker.alias, error) from error
     for name in unknown:
@@ -411,8 +426,10 @@ def check_memory(options: WorkerOptions) -> None:
         )
 
 
-def names(text: str) -> list[str]:
-    """Return the queue names of a comma-separated list."""
+def names(given: str | Sequence[str] | None, default: str = "") -> list[str]:
+    """Return the entries of one or more comma-separated lists. call_command() may pass a string."""
+    given = default if given is None else given
+    text = given if isinstance(given, str) else ",".join(given)
     return [name.strip() for name in text.split(",") if name.strip()]
 
 

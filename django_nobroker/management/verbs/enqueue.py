@@ -25,7 +25,7 @@ from django_nobroker.management.database import BAD_USAGE
 from django_nobroker.management.files import FORMATS, Source
 from django_nobroker.management.files.sheet import NO_SEPARATOR
 from django_nobroker.management.files.text import copy
-from django_nobroker.models import Job
+from django_nobroker.models import Job, WorkerProcess
 from django_nobroker.reports import stats
 from django_nobroker.tasks import calls, typed
 from django_nobroker.tasks.calls import check_arguments, signature_of
@@ -123,9 +123,8 @@ class Command(Verb):
             self.say(text, id=pk, queue=queue, created=created)
 
     def _warn_if_unknown(self, alias: str, queue: str) -> None:
-        if not any(
-            queue in names for names in [stats.configured_queues(), *stats.served_now(alias)]
-        ):
+        served = WorkerProcess.objects.using(alias).up().served()
+        if queue not in stats.configured_queues() and not any(one.lists(queue) for one in served):
             self.warn(
                 f"Queue {queue} is not in the settings, and no running worker lists it. Check the "
                 "spelling."

@@ -15,7 +15,6 @@ from django.db.models import Exists, OuterRef, Subquery
 from ... import sql
 from ...clock import Ahead, Now
 from ...models import Job, KeyControl, QueueControl, State, Ticket, WorkerProcess
-from ...models.records import serves
 from ...models.tickets import QUEUE_PREFIX
 from . import controls
 
@@ -54,9 +53,8 @@ def set_aside_unserved(alias: str) -> None:
     held = {*holders.filter(job__isnull=False).values_list(unclaimed, "gate")}
     if not (queues := {queue for queue, _ in held if queue is not None}):
         return
-    workers = WorkerProcess.objects.using(alias).up().values_list("queues", flat=True)
-    served = [names.split(", ") for names in workers]
-    queues = {queue for queue in queues if not any(serves(names, queue) for names in served)}
+    served = WorkerProcess.objects.using(alias).up().served()
+    queues = {queue for queue in queues if not any(one.serves(queue) for one in served)}
     for queue in sorted(queues):
         gates = [gate for name, gate in held if name == queue]
         waiters = tickets.filter(gate__in=gates, state=Ticket.State.WAITING)

@@ -128,9 +128,8 @@ class Handlers:
         if self._own is not None:
             return
         current = conf.current()
-        queues = filter(options.serves, [*current.queues, *(options.queues or ())])
-        paths = {current.options(name).handler for name in queues}
-        if options.queues is None:
+        paths = {current.options(name).handler for name in options.served.among(current.queues)}
+        if options.served.scope is None:
             paths.add(current.defaults.handler)
         for path in filter(None, paths):
             with suppress(Exception, SystemExit):
