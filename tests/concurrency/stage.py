@@ -80,6 +80,14 @@ class Program:
         self.send(signal.SIGTERM)
         return self.wait()
 
+    def force(self, number=signal.SIGTERM):
+        """Signal a stopping worker until one counts as a second signal; return all output."""
+        until = time.monotonic() + DEADLINE
+        while not self.has_ended and time.monotonic() < until:
+            self.send(number)
+            time.sleep(0.1)
+        return self.wait()
+
     def kill(self):
         """End it as a power cut would."""
         self.process.kill()

@@ -49,8 +49,7 @@ class SignalTests(ProcessTestCase):
                 worker = self.busy_worker()
                 worker.send(first)
                 self.wait_until_said(worker, "Waiting for 1 running job")
-                worker.send(second)
-                worker.wait()
+                worker.force(second)
                 job = Job.objects.get()
                 self.assertEqual((job.state, job.attempts), ("ready", 0))
                 self.assertIn("Interrupting 1 running job", worker.said)
@@ -66,7 +65,7 @@ class SignalTests(ProcessTestCase):
         [child] = map(int, self.marks("child"))
         worker.send(TERM)
         self.wait_until_said(worker, "Waiting for 1 running job")
-        worker.stop()
+        worker.force()
         self.wait_for(lambda: not system.is_alive(child), "the end of the subprocess")
         self.assertEqual(self.states(), {"ready": 1})
 

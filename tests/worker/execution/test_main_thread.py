@@ -5,6 +5,7 @@ import ctypes
 import logging
 import multiprocessing
 import os
+import pickle
 import re
 import signal
 import socket
@@ -14,17 +15,21 @@ import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
-from unittest import mock, skipIf
+from importlib.util import find_spec
+from unittest import mock, skipIf, skipUnless
 
+from asgiref.sync import async_to_sync
 from django.contrib.auth.models import Group
 from django.db import connection, connections, transaction
 from django.test import TransactionTestCase, override_settings, tag
 from django.utils import translation
 
 from django_nobroker import Queue, policy, task
-from django_nobroker.exceptions import JobTimeout, Terminated
+from django_nobroker.exceptions import JobTimeout, NobrokerError, Terminated
+from django_nobroker.signals import job_failed
 from django_nobroker.worker.execution import timeouts
 from django_nobroker.worker.runtime import scope
+from tests.task_samples import add
 from tests.work import DEADLINE, Background, Quiet, eventually, fresh, run, states, work, worker
 from tests.worker.execution.test_timeouts import ENDLESS, IS_PLAIN, WHY, wait_for_the_database
 from tests.worker.limits import LimitCase, reach_limit
@@ -120,6 +125,16 @@ class ThreadChoiceTests(Quiet, TransactionTestCase):
         ):
             work()
         self.assertEqual(self.threads, [True, True])
+
+    def test_task_is_imported_on_the_main_thread(self):
+        def find(path):
+            self.handler(None)
+            return add
+
+        add.enqueue(1, 2)
+        with mock.patch("django_nobroker.tasks.find", find):
+            work()
+        self.assertEqual(self.threads, [True])
 
     def test_job_sees_neither_the_callers_connection_nor_its_language(self):
         own, seen = connections["default"], []
@@ -296,6 +311,42 @@ class InterruptionTests(LimitCase):
         self.assertEqual((states(*jobs), continued), (["dead", "done"], []))
 
     @tag("any-database")
+    def test_coroutine_under_async_to_sync_ends_with_its_job(self):
+        ended = []
+
+        async def wait(job):
+            try:
+                reach_limit(job, after=0.1)
+                await asyncio.sleep(DEADLINE)
+            finally:
+                ended.append(job.id)
+
+        job = self.assert_times_out(lambda job: async_to_sync(wait)(job))
+        eventually(lambda: ended == [job.id])
+
+    @skipUnless(find_spec("greenlet"), "needs greenlet")
+    def test_job_that_waits_for_a_greenlet_is_interrupted_and_can_use_it_to_clean_up(self):
+        from greenlet import getcurrent, greenlet
+
+        loop, answers = asyncio.new_event_loop(), []
+        self.addCleanup(loop.close)
+
+        def handler(job):
+            # This is how the sync API of Playwright waits.
+            own, dispatcher = getcurrent(), greenlet(loop.run_forever)
+            try:
+                reach_limit(job, after=0.1)
+                dispatcher.switch()
+            finally:
+                loop.call_soon(own.switch, "closed")
+                answers.append(dispatcher.switch())
+                loop.stop()
+                dispatcher.switch()
+
+        self.assert_times_out(handler)
+        self.assertEqual(answers, ["closed"])
+
+    @tag("any-database")
     def test_standard_library_is_not_patched(self):
         def functions():
             loop = asyncio.BaseEventLoop
@@ -311,6 +362,62 @@ class InterruptionTests(LimitCase):
         self.assert_times_out(coroutine)
         self.assertEqual(functions(), before)
         self.assertEqual(vars(threading.Thread)["start"].__module__, "threading")
+
+
+@tag("any-database")
+class ErrorTests(LimitCase):
+    """What the job catches, and what everything else gets."""
+
+    def overrun(self, job):
+        reach_limit(job)
+        query_in_a_loop()
+
+    def test_job_catches_it_only_as_job_timeout(self):
+        caught = []
+
+        def handler(job):
+            try:
+                with suppress(Exception):
+                    self.overrun(job)
+            except JobTimeout:
+                caught.append(self.concurrency)
+                raise
+
+        for self.concurrency in (1, 2):
+            self.assert_times_out(handler)
+        self.assertEqual(caught, [1, 2])
+
+    def test_policy_treats_it_as_a_timeout_error(self):
+        def raise_own(job):
+            raise JobTimeout("own")
+
+        cases = (
+            ({"retry_on": TimeoutError}, "ready"),
+            ({"retry_on": NobrokerError}, "ready"),
+            ({"retry_on": KeyError}, "dead"),
+            ({"dead_on": JobTimeout}, "dead"),
+            ({"dead_on": TimeoutError}, "dead"),
+        )
+        for options, state in cases:
+            for fail in (self.overrun, raise_own):
+                with self.subTest(options=options, fail=fail.__name__):
+                    job = Queue(max_attempts=2).enqueue(1)
+                    work(policy(backoff={"base": 300}, **options)(lambda job, f=fail: f(job)))
+                    self.assertEqual(states(job), [state])
+                    self.assertEqual(fresh(job).error_class, f"{JobTimeout.__module__}.JobTimeout")
+
+    def test_receivers_get_a_timeout_error_that_can_be_pickled(self):
+        errors = []
+
+        def receiver(error, **kwargs):
+            errors.extend([error, pickle.loads(pickle.dumps(error))])
+
+        job_failed.connect(receiver)
+        self.addCleanup(job_failed.disconnect, receiver)
+        self.assert_times_out(self.overrun)
+        self.assertEqual(errors[0].args, errors[1].args)
+        for kind in (JobTimeout, TimeoutError, NobrokerError):
+            self.assertEqual([isinstance(error, kind) for error in errors], [True, True])
 
 
 @tag("any-database")

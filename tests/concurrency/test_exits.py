@@ -1,0 +1,188 @@
+"""How a worker's process is replaced after an interruption, and that it always ends."""
+
+import os
+import signal
+import sys
+from pathlib import Path
+from unittest import skipUnless
+
+from django.db import connection, transaction
+from django.test import tag
+
+from django_nobroker import Job
+from django_nobroker.models import Attempt
+from django_nobroker.worker.runtime import system
+from tests.task_samples import add
+
+from .lasting import ignore_limit
+from .stage import ProcessTestCase
+
+ACT = "tests.concurrency.lasting:act"
+STARTED = "Ctrl-C stops it"
+on_linux = skipUnless(sys.platform == "linux", "needs /proc")
+
+
+class ExitCase(ProcessTestCase):
+    forks = False
+    nobroker = {"MAX_ATTEMPTS": 1}
+
+    def setUp(self):
+        super().setUp()
+        self.enterContext(self.settings(NOBROKER=self.nobroker))
+
+    def work(self, *options, handler=ACT):
+        return self.start("worker", "-m", "django", "nobroker_work", handler, *options)
+
+
+@tag("any-database")
+class RestartTests(ExitCase):
+    def test_burst_goes_on_after_an_interruption(self):
+        for options in ((), ("--processes", 1), ("--preload",)):
+            with self.subTest(options):
+                self.queue.enqueue_many([["overrun"], []])
+                said = self.work("--burst", *options).wait()
+                self.assertEqual(self.states(), {"dead": 1, "done": 1})
+                self.assertEqual(said.count(STARTED), 2)
+                self.assertNotIn("restarting", said)
+            Job.objects.all().delete()
+
+    def test_restart_keeps_the_pid_and_undoes_changes_of_directory_and_environment(self):
+        self.queue.enqueue_many([["chdir", "setenv", "overrun"], []])
+        worker = self.work("--burst")
+        worker.wait()
+        self.assertEqual(self.marks("started"), [str(worker.process.pid)] * 2)
+
+    def test_restart_keeps_what_is_left_of_max_jobs(self):
+        self.queue.enqueue_many([[], ["overrun"], [], ["overrun"], [], []])
+        said = self.work("--max-jobs", 4).wait()
+        self.assertEqual(self.states(), {"dead": 2, "done": 2, "ready": 2})
+        self.assertEqual(said.count(STARTED), 2)
+
+    def test_restarts_do_not_extend_max_time(self):
+        self.queue.enqueue_many([["overrun"]] * 500)
+        self.work("--max-time", 3).wait()
+        self.assertEqual(set(self.states()), {"dead", "ready"})
+
+    def test_worker_that_was_told_to_stop_does_not_restart(self):
+        self.queue.enqueue_many([["wait", "overrun"], []])
+        worker = self.work()
+        self.wait_for_mark("started")
+        worker.send(signal.SIGTERM)
+        self.wait_until_said(worker, "Waiting for 1 running job")
+        self.mark("go")
+        self.assertEqual(worker.wait().count(STARTED), 1)
+        self.assertEqual(self.states(), {"dead": 1, "ready": 1})
+
+    def test_stop_signal_before_the_restart_is_not_lost(self):
+        self.queue.enqueue(["hanging atexit", "overrun"])
+        worker = self.work()
+        self.wait_until_said(worker, "ended:")
+        worker.stop()
+
+    @on_linux
+    def test_stop_signal_during_the_restart_is_not_lost(self):
+        self.queue.enqueue(["overrun"])
+        worker = self.work()
+        environment = Path(f"/proc/{worker.process.pid}/environ")
+        self.wait_for(lambda: b"NOBROKER_WORKER_RESTART" in environment.read_bytes(), "a restart")
+        worker.stop()
+
+    def test_restarted_worker_waits_for_the_database(self):
+        def rename(old, new):
+            with connection.cursor() as cursor:
+                cursor.execute(f"ALTER TABLE {old} RENAME TO {new}")
+
+        self.queue.enqueue_many([["wait", "overrun"], []])
+        worker = self.work("--burst")
+        self.wait_for_mark("started")
+        rename("nobroker_step", "missing")
+        try:
+            self.mark("go")
+            self.wait_until_said(worker, "Waiting for the database")
+        finally:
+            rename("missing", "nobroker_step")
+        worker.wait()
+        self.assertEqual(self.states(), {"dead": 1, "done": 1})
+
+    @on_linux
+    def test_descendants_of_earlier_jobs_are_killed_and_leave_no_semaphores(self):
+        for options in ((), ("--preload",)):
+            with self.subTest(options):
+                self.queue.enqueue_many([["helper", "pool", "atexit"], ["overrun"]])
+                self.work("--burst", *options).wait()
+                self.assertFalse(system.is_alive(int(self.marks("helper")[-1])))
+                self.assertTrue(self.marks("semaphores"))
+                self.assertEqual(list(filter(os.path.exists, self.marks("semaphores"))), [])
+        self.assertEqual(len(self.marks("atexit")), 2)
+
+    @on_linux
+    def test_child_of_an_entrypoint_script_survives_restarts(self):
+        entrypoint = f"""import os, sys
+print("sidecar", os.posix_spawnp("sleep", ["sleep", "600"], os.environ), flush=True)
+os.execv(sys.executable, [sys.executable, "-m", "django", "nobroker_work", "{ACT}", "--burst"])"""
+        self.queue.enqueue_many([["overrun"]] * 2)
+        pid = int(self.start("worker", "-c", entrypoint).wait().split()[1])
+        self.addCleanup(os.kill, pid, signal.SIGKILL)
+        self.assertEqual((self.states(), system.is_alive(pid)), ({"dead": 2}, True))
+
+    def test_program_that_calls_the_command_is_neither_restarted_nor_ended(self):
+        program = f"""import django, signal
+from django.core.management import call_command, execute_from_command_line
+django.setup()
+print("began")
+call_command("nobroker_work", "{ACT}", max_jobs=2)
+execute_from_command_line(["manage.py", "nobroker_work", "{ACT}", "--burst"])
+print("went on with", signal.getsignal(signal.SIGTERM).name)"""
+        self.queue.enqueue_many([["overrun"], []] * 2)
+        said = self.start("program", "-c", program).wait()
+        self.assertEqual(self.states(), {"dead": 2, "done": 2})
+        self.assertEqual(said.count("began"), 1)
+        self.assertIn("went on with SIG_DFL", said)
+
+
+@tag("any-database")
+class ExitTests(ExitCase):
+    def test_thread_of_a_job_does_not_prevent_the_exit_or_atexit_functions(self):
+        workers = []
+        for options in ((), ("--preload",)):
+            self.queue.enqueue(["thread", "atexit"])
+            workers.append(self.work("--burst", *options))
+            self.wait_until_said(workers[-1], "ended:")
+        for worker in workers:
+            self.assertIn("these threads: refresh", worker.wait())
+        self.assertEqual(len(self.marks("atexit")), 2)
+
+    def test_atexit_function_that_hangs_does_not_prevent_the_exit(self):
+        self.queue.enqueue(["hanging atexit"])
+        self.work("--burst").wait()
+        self.assertEqual(self.states(), {"done": 1})
+
+    def test_job_that_ignores_its_limit_ends_the_worker_beside_a_task_to_import(self):
+        worker = self.work()
+        # Quick jobs make the worker prefetch.
+        ignore_limit.enqueue_many([((False,), {})] * 30)
+        self.wait_for_states(done=30)
+        with transaction.atomic():
+            ignore_limit.enqueue(True)
+            add.enqueue(1, 2)
+        worker.wait(code=6)
+        self.assertEqual(self.states(), {"done": 30, "dead": 1, "ready": 1})
+        self.assertEqual(Attempt.objects.get().error_class, "django_nobroker.exceptions.JobTimeout")
+
+    def test_forked_worker_runs_its_own_finalizers_and_not_its_parents(self):
+        self.queue.enqueue_many([1, 2, 3])
+        handler = "tests.concurrency.opening:read_certificate"
+        parent = self.work("--preload", "--max-jobs", 1, handler=handler)
+        self.wait_for_states(done=3)
+        parent.stop()
+        self.assertEqual(len(self.marks("child's atexit")), 3)
+        self.assertEqual(len(self.marks("parent's atexit")), 1)
+        self.assert_calm()
+
+    def test_preload_warns_of_what_the_workers_would_share_or_lack(self):
+        self.mark("careless")
+        handler = "tests.concurrency.opening:read_certificate"
+        said = self.work("--preload", "--burst", handler=handler).wait()
+        self.assertIn(f"connections to 127.0.0.1:{self.marks('port')[0]}. ", said)
+        self.assertIn("a ProcessPoolExecutor", said)
+        self.assertIn("worker processes: refresher. ", said)
