@@ -14,6 +14,8 @@ import logging
 import os
 import sys
 import threading
+import traceback
+import weakref
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import fields
@@ -197,6 +199,12 @@ def run_exit_functions() -> None:
 def forget_exit_functions() -> None:
     """Remove the functions that were registered with atexit, without calling them."""
     getattr(atexit, "_clear", lambda: None)()
+    # weakref.finalize has one such function for all its objects, and registers it only once.
+    finalize: Any = weakref.finalize
+    for finalizer in list(getattr(finalize, "_registry", ())):
+        finalizer.atexit = False
+    if hasattr(finalize, "_exitfunc"):
+        atexit.register(finalize._exitfunc)
 
 
 def is_from_command_line(command: object) -> bool:
@@ -230,6 +238,21 @@ def detach_pools() -> list[object]:
 
 
 def forget_running_loop() -> None:
-    """Unmark the event loop that a suspended greenlet has left running on this thread."""
-    if forget := getattr(asyncio, "_set_running_loop", None):
-        forget(None)
+    """Unmark the event loop that a suspended greenlet has left running on this thread.
+
+    Django refuses queries while it is marked. It is marked again when the greenlet is resumed, as
+    when a later job uses the same Playwright browser.
+    """
+    forget = getattr(asyncio, "_set_running_loop", None)
+    if forget is None or asyncio._get_running_loop() is None:
+        return
+    forget(None)
+    if (greenlet := sys.modules.get("greenlet")) and greenlet.gettrace() is None:
+        greenlet.settrace(_mark_resumed_loop)
+
+
+def _mark_resumed_loop(event: str, greenlets: object) -> None:
+    if asyncio._get_running_loop() is None:
+        for frame, _ in traceback.walk_stack(sys._getframe()):
+            if frame.f_code is asyncio.BaseEventLoop.run_forever.__code__:
+                asyncio._set_running_loop(frame.f_locals["self"])

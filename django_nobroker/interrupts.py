@@ -17,7 +17,7 @@ T = TypeVar("T")
 _DATABASE = ("django.db.backends.", "django.db.utils.", "django.db.transaction.")
 _DRIVERS = ("psycopg.", "psycopg2.", "MySQLdb.", "pymysql.", "mysql.connector.")
 # The worker needs the connections and locks of these to save and report the job's outcome. Other
-# modules need no protection, because the process is replaced afterwards.
+# modules aren't protected: the command replaces the process instead.
 _NO_SIGNAL = (
     "django_nobroker.",
     "logging.",

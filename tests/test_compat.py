@@ -2,10 +2,11 @@
 
 import asyncio
 import logging
+import sys
 from types import SimpleNamespace
 from unittest import mock, skipUnless
 
-from asgiref.sync import async_to_sync
+from asgiref.sync import AsyncToSync, async_to_sync, sync_to_async
 from django.contrib.admin import ModelAdmin
 from django.core.management import BaseCommand
 from django.db import connection, transaction
@@ -14,6 +15,7 @@ from django.http import Http404
 from django.test import SimpleTestCase, TestCase
 
 from django_nobroker import Job, Queue, compat
+from tests.processes import finish, spawn
 from tests.task_samples import add
 
 
@@ -155,6 +157,59 @@ class MissingObjectTests(SimpleTestCase):
     def test_fallback_raises_404(self):
         with self.assertRaises(Http404):
             compat.missing_object_redirect(object(), None, "1")
+
+
+class AsyncToSyncLoopTests(SimpleTestCase):
+    def loops(self):
+        async def look():
+            return asyncio.get_running_loop(), await sync_to_async(compat.async_to_sync_loops)()
+
+        return async_to_sync(look)()
+
+    def test_loop_is_found_while_it_runs(self):
+        loop, found = self.loops()
+        self.assertEqual((found, compat.async_to_sync_loops()), ([loop], []))
+
+    def test_fallback_finds_none(self):
+        with mock.patch.object(compat, AsyncToSync.__name__, object):
+            self.assertEqual(compat.async_to_sync_loops(), [])
+
+
+@skipUnless(sys.platform == "linux", "needs a fork server")
+class ExitTests(SimpleTestCase):
+    """In a process of their own, which they take apart."""
+
+    def output(self, program):
+        prelude = "import atexit, os, threading\nfrom django_nobroker import compat\n"
+        return finish(spawn("-c", f"{prelude}{program}\nos._exit(0)")).split()
+
+    def test_threads_are_joined_and_only_later_exit_functions_run(self):
+        program = """import weakref
+atexit.register(print, "earlier")
+weakref.finalize(os, print, "earlier")
+compat.forget_exit_functions()
+weakref.finalize(os, print, "finalizer")
+atexit.register(print, "later")
+threading.Timer(0.1, print, ["thread"]).start()
+compat.join_threads()
+compat.run_exit_functions()"""
+        self.assertEqual(self.output(program), ["thread", "later", "finalizer"])
+
+    def test_servers_of_multiprocessing_are_found(self):
+        program = """from multiprocessing import forkserver, resource_tracker
+print(compat.fork_server_pid(), compat.resource_tracker_pid())
+resource_tracker.ensure_running()
+compat.stop_resource_tracker()
+print(compat.resource_tracker_pid())
+forkserver.ensure_running()
+print(compat.fork_server_pid() > 0, compat.resource_tracker_pid() > 0)"""
+        self.assertEqual(self.output(program), ["None", "None", "None", "True", "True"])
+
+    def test_fallbacks_do_nothing(self):
+        program = """atexit.register(print, "never")
+del atexit._clear, threading._shutdown
+compat.forget_exit_functions(), compat.join_threads(), compat.run_exit_functions()"""
+        self.assertEqual(self.output(program), [])
 
 
 class LoggingRestorerTests(SimpleTestCase):

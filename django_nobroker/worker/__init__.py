@@ -27,7 +27,6 @@ Terms:
 from __future__ import annotations
 
 import logging
-import math
 import os
 import platform
 import socket
@@ -62,6 +61,7 @@ from .execution.inline import Inline
 from .execution.main_thread import MainThreadRunner
 from .execution.pipeline import neutral_context
 from .execution.runner import Runner
+from .handover import Handover
 from .listener import choose_listener
 from .maintenance import Maintenance
 from .options import WorkerOptions
@@ -83,7 +83,7 @@ HARD_GRACE = 1.0
 # row.
 SIGN_OFF_GRACE = 1.0
 # Seconds that a retired process has to return from `run`, once its threads have ended.
-SHUTDOWN_HOOKS = 20.0
+SHUTDOWN_HOOKS_GRACE = 20.0
 # Seconds between two checks of the watcher: usually, and of a worker that holds no job.
 CHECK_INTERVAL = 0.1
 IDLE_CHECK_INTERVAL = 0.3
@@ -159,8 +159,10 @@ class Worker:
         self.on_standstill: Callable[[], None] = lambda: None
         # Called on another thread if the run is over, but the main thread doesn't return.
         self.on_stuck: Callable[[WorkerStats, BaseException | None], None] = lambda *end: None
-        # Whether the caller can replace this process. Otherwise, the worker never retires.
+        # Whether the caller can replace this process. Otherwise, an interruption doesn't end it.
         self.is_replaceable = False
+        # The queue whose turn it was when the previous process was replaced.
+        self.resumes_after: str | None = None
         self._handlers = Handlers(handler)
         self._queue = queue
         self._is_running = False
@@ -227,11 +229,14 @@ class Worker:
         return self._is_running
 
     @property
-    def jobs_left(self) -> float:
-        """How many jobs a process that takes over from this one may still run."""
-        if self._context.stops_for_good:
-            return 0
-        return (self.options.max_jobs or math.inf) - self._context.counters.taken
+    def handover(self) -> Handover | None:
+        """What the next process continues with, or None if no job has retired this one."""
+        context, options = self._context, self.options
+        if context.last_queue is None:
+            return None
+        jobs = options.max_jobs and max(0, options.max_jobs - context.started_on_main)
+        ends_at = None if options.max_time is None else self._began_at + options.max_time
+        return Handover(context.last_queue, 0 if context.stops_for_good else jobs, ends_at)
 
     def _runs_jobs_here(self) -> bool:
         return self.options.concurrency == 1 and MainThreadRunner.is_possible()
@@ -259,6 +264,9 @@ class Worker:
         """Create the parts of one run."""
         self._context = context
         self._runner: Runner
+        self._began_at = monotonic()
+        if self.resumes_after is not None:
+            context.lanes.end_turn(self.resumes_after)
         context.on_beat, context.is_replaceable = self.on_beat, self.is_replaceable
         self._dispatcher = SignalDispatcher(context)
         self._completer = Completer(context, self._dispatcher)
@@ -320,7 +328,7 @@ class Worker:
             stuck()
         elif self.is_retired:
             # The shutdown hooks of another framework may wait for a lock that the job has left.
-            timer = threading.Timer(SHUTDOWN_HOOKS, stuck)
+            timer = threading.Timer(SHUTDOWN_HOOKS_GRACE, stuck)
             timer.daemon = True
             timer.start()
         while not runner.has_ended(CHECK_INTERVAL):
@@ -369,28 +377,32 @@ class Worker:
 
     def _drain(self) -> None:
         """Wait until all handlers have ended and are settled, up to --shutdown-timeout."""
-        timeout = self._context.options.shutdown_timeout
-        until = self._shutdown_deadline = None if timeout is None else monotonic() + timeout
+        jobs = self._context.claimed_jobs
         # A claim may be under way. What it leases has to be released again.
-        self._wait_while(self._claiming.is_alive, until)
+        self._wait_while(self._claiming.is_alive)
         self._release_waiting()
-        if running := self._context.claimed_jobs.running:
+        if running := jobs.running:
             logger.info("Waiting for %s running job(s).", running)
-        self._wait_while(self._runner.timeouts.is_draining, until)
+        self._wait_while(self._runner.timeouts.is_draining)
         # Wait for the completer. Jobs with locked rows count only if a timeout bounds the wait.
         self._wait_while(
-            lambda: (
-                len(self._context.claimed_jobs.all() if until else self._context.claimed_jobs)
-                > self._context.claimed_jobs.unfinished
-            ),
-            until,
+            lambda: len(jobs.all() if self._shutdown_deadline else jobs) > jobs.unfinished
         )
 
-    def _wait_while(self, condition: Callable[[], bool], until: float | None) -> None:
-        while condition() and not self._context.is_aborting:
-            if until is not None and monotonic() > until:
-                return
+    def _wait_while(self, condition: Callable[[], bool]) -> None:
+        while condition() and not self._context.is_aborting and not self._is_late():
             self._watch()
+
+    def _is_late(self) -> bool:
+        """Start --shutdown-timeout if it applies; return whether it is over.
+
+        It doesn't apply to a process that is only being replaced.
+        """
+        timeout = self.options.shutdown_timeout
+        if timeout is None or not (self._context.stops_for_good or self._runner.timeouts.abandoned):
+            return False
+        self._shutdown_deadline = self._shutdown_deadline or monotonic() + timeout
+        return monotonic() > self._shutdown_deadline
 
     def _end(self) -> None:
         """End all threads. Jobs whose handlers still run are interrupted: no result counts."""
@@ -398,7 +410,7 @@ class Worker:
         self.limit_was_ignored = bool(self._runner.timeouts.abandoned)
         self.is_retired = self._runner.timeouts.is_retiring and not self.limit_was_ignored
         self.gave_up = self.limit_was_ignored or not all_finished
-        is_late = self._shutdown_deadline is not None and monotonic() > self._shutdown_deadline
+        is_late = self._is_late()
         # If only settling is left when --shutdown-timeout is over, it gets no more than a moment.
         grace = (
             HARD_GRACE if self._context.is_aborting or (is_late and all_finished) else THREAD_GRACE
@@ -425,9 +437,7 @@ class Worker:
             # After the completer: a lease is needed until its job is settled.
             self._renewer.stop,
             self._dispatcher.stop,
-            lambda: self._wait_while(
-                lambda: all_finished and self._dispatcher.is_busy, self._shutdown_deadline
-            ),
+            lambda: self._wait_while(lambda: all_finished and self._dispatcher.is_busy),
             lambda: self._dispatcher.join(left()),
             self._maintenance.stop,
             lambda: self._maintaining.join(max(left(), SIGN_OFF_GRACE)),

@@ -63,6 +63,9 @@ class Context:
         self.on_beat: Callable[[float, bool], None] = lambda patience, retiring: None
         # Whether a new process can take the place of this one.
         self.is_replaceable = False
+        # How many jobs the main thread has started, and the queue of the one that retired it.
+        self.started_on_main = 0
+        self.last_queue: str | None = None
         self.crashed_by: BaseException | None = None
 
     def poll_now(self, lanes: Sequence[Lane] = ()) -> None:

@@ -314,8 +314,12 @@ class Lanes:
 
     def mark_served(self, lane: Lane) -> None:
         """Remember what was leased from: the other queues of its rank come first next time."""
-        self._last_turn[self._options.rank(lane.queue)] = self._turn(lane.queue)
+        self.end_turn(lane.queue)
         self._served.add(lane)
+
+    def end_turn(self, queue: str) -> None:
+        """Let the queues that take turns with this one come first."""
+        self._last_turn[self._options.rank(queue)] = self._turn(queue)
 
     def notify(self, lanes: Iterable[Lane]) -> None:
         """Add lanes in which a job has just become due. From any thread."""

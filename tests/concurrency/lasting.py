@@ -11,6 +11,7 @@ from concurrent.futures import ProcessPoolExecutor
 from functools import cache
 
 from django_nobroker import Reject, policy, task
+from django_nobroker.worker.runtime.caches import ThreadCaches
 from tests.rows import HOUR
 from tests.worker.limits import reach_limit
 
@@ -54,6 +55,11 @@ def use_pool(job):
         scene.mark("semaphores", path)
 
 
+def use_slow_cache(job):
+    """Keep the job in the worker for a moment after its attempt, while its caches are closed."""
+    ThreadCaches.close = lambda self: time.sleep(0.5)
+
+
 def log_and_fail(job):
     logging.info("from the job")  # noqa: LOG015
     raise Reject("no")
@@ -61,9 +67,11 @@ def log_and_fail(job):
 
 ACTIONS = {
     "overrun": overrun,
+    "queue": lambda job: scene.mark("queue", job.queue),
     "wait": lambda job: scene.wait("go"),
     "helper": lambda job: scene.mark("helper", helper().pid),
     "pool": use_pool,
+    "slow cache": use_slow_cache,
     "chdir": lambda job: os.chdir("/"),
     "setenv": lambda job: os.environ.update(DJANGO_SETTINGS_MODULE="nosuch"),
     "atexit": lambda job: atexit.register(scene.mark, "atexit"),

@@ -23,6 +23,10 @@ if scene.path("careless").exists():
     for name in ("refresher", "OtelBatchSpanProcessor"):
         threading.Thread(target=threading.Event().wait, name=name, daemon=True).start()
 
+if scene.path("slow").exists():
+    scene.mark("importing")
+    scene.wait("never")
+
 
 def read_certificate(job):
     open(certificate.name).close()

@@ -20,6 +20,9 @@ class OptionTests(SimpleTestCase):
         for value in ("-1", "soon", "nan", "inf", ""):
             with self.subTest(value), self.assertRaisesMessage(CommandError, "--wait"):
                 call_command("nobroker_work", f"--wait={value}", verbosity=0)
+        with self.assertRaisesMessage(CommandError, "--wait") as raised:
+            call_command("nobroker_work", wait="soon", verbosity=0)
+        self.assertEqual(raised.exception.returncode, 2)
 
     def test_invalid_heartbeat_file_exits_with_2(self):
         for value in ("/nonexistent/alive", os.path.dirname(__file__), "", "a\0b"):

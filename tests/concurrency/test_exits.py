@@ -9,9 +9,10 @@ from unittest import skipUnless
 from django.db import connection, transaction
 from django.test import tag
 
-from django_nobroker import Job
+from django_nobroker import Job, Queue
 from django_nobroker.models import Attempt
 from django_nobroker.worker.runtime import system
+from tests.processes import ROOT
 from tests.task_samples import add
 
 from .lasting import ignore_limit
@@ -53,10 +54,35 @@ class RestartTests(ExitCase):
         self.assertEqual(self.marks("started"), [str(worker.process.pid)] * 2)
 
     def test_restart_keeps_what_is_left_of_max_jobs(self):
-        self.queue.enqueue_many([[], ["overrun"], [], ["overrun"], [], []])
-        said = self.work("--max-jobs", 4).wait()
-        self.assertEqual(self.states(), {"dead": 2, "done": 2, "ready": 2})
-        self.assertEqual(said.count(STARTED), 2)
+        for options in ((), ("--burst", "--processes", 1), ("--burst", "--preload")):
+            with self.subTest(options):
+                self.queue.enqueue_many([[], ["overrun"], [], ["overrun"], [], []])
+                said = self.work("--max-jobs", 4, *options).wait()
+                self.assertEqual(self.states(), {"dead": 2, "done": 2, "ready": 2})
+                self.assertEqual(said.count(STARTED), 2)
+            Job.objects.all().delete()
+
+    def test_timeouts_in_one_queue_do_not_starve_the_next(self):
+        for options in ((), ("--preload",)):
+            for name in "ab":
+                Queue(name).enqueue_many([["queue", "overrun"]] * 2)
+            self.work("--burst", *options).wait()
+        self.assertEqual("".join(self.marks("queue")), "abab" * 2)
+
+    def test_shutdown_timeout_does_not_apply_to_a_restart(self):
+        self.queue.enqueue_many([["slow cache", "overrun"], []])
+        self.work("--burst", "--shutdown-timeout", 0).wait()
+        self.assertEqual(self.states(), {"dead": 1, "done": 1})
+
+    def test_script_that_changes_its_directory_is_restarted(self):
+        script = self.scene / "manage.py"
+        script.write_text("""import os
+from django.core.management import execute_from_command_line
+os.chdir(os.path.dirname(__file__))
+execute_from_command_line()""")
+        self.queue.enqueue_many([["overrun"], []])
+        self.start("worker", os.path.relpath(script, ROOT), "nobroker_work", ACT, "--burst").wait()
+        self.assertEqual(self.states(), {"dead": 1, "done": 1})
 
     def test_restarts_do_not_extend_max_time(self):
         self.queue.enqueue_many([["overrun"]] * 500)
@@ -151,6 +177,16 @@ class ExitTests(ExitCase):
         for worker in workers:
             self.assertIn("these threads: refresh", worker.wait())
         self.assertEqual(len(self.marks("atexit")), 2)
+
+    def test_stop_signal_while_a_handler_is_imported_starts_no_job(self):
+        self.nobroker = {"HANDLER": "tests.concurrency.opening.read_certificate"}
+        self.mark("slow")
+        self.queue.enqueue(1)
+        for options in ((), ("--preload",)):
+            worker = self.worker(None, *options)
+            self.wait_for_mark("importing", len(self.programs))
+            worker.stop()
+        self.assertEqual(self.states(), {"ready": 1})
 
     def test_atexit_function_that_hangs_does_not_prevent_the_exit(self):
         self.queue.enqueue(["hanging atexit"])

@@ -10,8 +10,8 @@ from django.core.management import load_command_class
 from django.core.management.base import BaseCommand
 from django.test import SimpleTestCase
 
-from django_nobroker.management import base, commands, database
-from django_nobroker.management.commands import nobroker_check, nobroker_work
+from django_nobroker.management import base, commands, database, working
+from django_nobroker.management.commands import nobroker_check
 from django_nobroker.management.commands.nobroker import found
 
 from .pages import page, pages
@@ -122,7 +122,7 @@ class ReferenceTests(SimpleTestCase):
 
     def test_every_exit_code_is_described_and_exists(self):
         for heading, command in (
-            ("Exit codes", nobroker_work),
+            ("Exit codes", working),
             ("`nobroker_check`", nobroker_check),
             ("Exit codes of verbs", base),
         ):

@@ -134,7 +134,11 @@ class OrderTests(DrainMixin, TestCase):
 
     def test_backlog_behind_a_shared_key_is_not_read(self):
         self.queue.enqueue_many(["a"] * 300, limit=SHOP, rate=Rate(1, per=HOUR))
-        with mock.patch.object(Changes, "read", autospec=True, side_effect=Changes.read) as read:
+        with (
+            mock.patch.object(Changes, "read", autospec=True, side_effect=Changes.read) as read,
+            # On a slow machine, sweeps would come due.
+            mock.patch("django_nobroker.transitions.gates.gatekeeper.monotonic", return_value=1.0),
+        ):
             self.drain(2)
         self.assertLess(len({pk for call in read.call_args_list for pk in call.args[1]}), 20)
 

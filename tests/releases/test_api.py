@@ -16,6 +16,12 @@ from . import RELEASES, extract
 # Differences that break no program, each with its reason.
 ACCEPTED = {
     "django_nobroker.exceptions.Interrupted: default of reason changed": "a reworded message",
+    **{
+        f"django_nobroker.exceptions.JobTimeout is a {base}: removed": (
+            "libraries took it for their own error; outside the job it still is one"
+        )
+        for base in ("Exception", "NobrokerError", "TimeoutError")
+    },
 }
 POSITIONAL = ("POSITIONAL_ONLY", "POSITIONAL_OR_KEYWORD")
 

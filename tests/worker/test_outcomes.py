@@ -39,7 +39,7 @@ class Outcomes(Quiet):
         self.due_at = self.job.available_at
 
     def test_failed_job_is_retried_later(self):
-        stats = work(self.raising(ValueError("no luck")))
+        stats = work(self.raising(ValueError("no luck"), backoff={"base": 300}))
         job = fresh(self.job)
         self.assertEqual((job.state, job.attempts), ("ready", 1))
         self.assertGreater(job.available_at, self.due_at)

@@ -171,10 +171,6 @@ class EventLoop:
         self._thread.join(timeout)
         self._loop.background.shutdown(wait=False)
 
-    def tasks(self) -> set[asyncio.Task[Any]]:
-        """Return the tasks that have not finished."""
-        return asyncio.all_tasks(self._loop)
-
     def _stop(self) -> None:
         self._is_stopping = True
         self._loop.stop()

@@ -1,25 +1,21 @@
 """Runs the jobs of a worker with one slot on the main thread, where a signal can interrupt them.
 
 Such an exception can land between any two instructions, and leave locks held or replies unread. So
-a process in which a job was interrupted retires, if it can be replaced. No other thread ever waits
-for this one.
+a process in which a job was interrupted retires, if it can be replaced. Claiming, renewing and
+settling never wait for this thread.
 """
 
 from __future__ import annotations
 
 import asyncio
-import dis
 import logging
-import sys
 import threading
 import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
-from functools import partial
 from types import FrameType
-from typing import Any
 
-from ... import compat, interrupts
+from ... import compat
 from ...clock import monotonic
 from ...exceptions import Terminated
 from ...logs import about
@@ -31,6 +27,7 @@ from ..runtime.sessions import Sessions, separate_connections
 from ..runtime.watchdog import Steps
 from .loop import ScriptLoop, has_gevent
 from .pipeline import run_attempt
+from .raising import Raiser
 from .runner import STOP_GRACE, Runner
 
 logger = logging.getLogger("django_nobroker")
@@ -50,8 +47,7 @@ class MainThreadRunner(Runner):
         self._scope: Scope | None = None
         self._script_loop = ScriptLoop()
         self._has_ended = threading.Event()
-        # Puts back the trace function of a debugger, if an interruption has replaced it.
-        self._restore_trace: Callable[[], None] | None = None
+        self._raiser = Raiser()
         signals.share_with_jobs(self._on_interrupt, context.fail)
 
     @staticmethod
@@ -107,6 +103,7 @@ class MainThreadRunner(Runner):
             Sessions.of_this_thread().older_children = None
 
     def _attempt(self, claimed: ClaimedJob, sessions: Sessions) -> AttemptResult:
+        self._context.started_on_main += 1
         by_signal = not claimed.handler.is_async
         ends_process = by_signal and self._context.is_replaceable
         scope = Scope(sessions, by_signal=by_signal, ends_process=ends_process)
@@ -116,9 +113,7 @@ class MainThreadRunner(Runner):
         result = run_attempt(claimed, self._loop)
         self._signals.restore(handlers_only=(result.seconds or 0.0) < INSTANT)
         self._script_loop.restore(result.error)
-        if self._restore_trace is not None:
-            self._restore_trace()
-            self._restore_trace = None
+        self._raiser.restore()
         if by_signal and scope.was_interrupted:
             _cancel_coroutines()
             if ends_process:
@@ -127,71 +122,19 @@ class MainThreadRunner(Runner):
 
     def _retire(self, claimed: ClaimedJob) -> None:
         if not self._context.is_stopping:
-            message = "%s was interrupted, so this process will run no other job."
+            message = "%s was interrupted, so this process will be replaced."
             logger.info(message, claimed.job, extra=about(claimed.job))
+        self._context.last_queue = claimed.job.queue
         self.timeouts.retire()
 
     def _on_interrupt(self, number: int, frame: FrameType | None) -> None:
         scope = self._scope
         if scope is None or not scope.by_signal or not scope.runner.wants_signal or frame is None:
             return
-        strike = scope.runner.raise_at_signal
-        if (suspended := _suspended_job(frame)) is not None:
-            is_safe = interrupts.may_suspend(frame)
-            frame, strike = suspended.gr_frame, partial(_raise_in_greenlet, suspended, strike)
-        else:
-            is_safe = True
-            if sys.version_info >= (3, 13) and _instruction(frame) == "JUMP_BACKWARD":
-                strike = partial(self._raise_after_jump, frame, strike)
-        if is_safe and interrupts.may_raise_at_signal(frame):
-            strike()
-        else:
+        if not self._raiser.raise_at(frame, scope.runner.raise_at_signal):
             # The watcher can only signal when this thread has released the GIL, which a job may
-            # never do outside of a log handler. The timer strikes anywhere.
+            # never do outside of a log handler. The timer's signal arrives even then.
             self._signals.prepare_limit(0.0)
-
-    def _raise_after_jump(self, frame: FrameType, strike: Callable[[], None]) -> None:
-        """Raise at the start of a loop's next turn, with a trace function.
-
-        Python handles signals at the jump that ends a turn, but may compile that instruction as if
-        it were outside the enclosing `try` and `with` blocks, whose clean-up would be skipped.
-        """
-
-        def trace(frame: FrameType, event: str, argument: object) -> Any:
-            if event != "opcode" or _instruction(frame) == "NOP":
-                return trace
-            sys.settrace(None)
-            strike()
-            return None
-
-        self._restore_trace = self._restore_trace or partial(sys.settrace, sys.gettrace())
-        frame.f_trace, frame.f_trace_opcodes = trace, True
-        sys.settrace(lambda *call: None)
-
-
-def _instruction(frame: FrameType) -> str:
-    return dis.opname[frame.f_code.co_code[frame.f_lasti]]
-
-
-def _suspended_job(frame: FrameType | None) -> Any:
-    """Return the job's greenlet if it waits for another one, as in Playwright, or else None."""
-    if (module := sys.modules.get("greenlet")) is None or interrupts.is_under_worker(frame):
-        return None
-    found = module.getcurrent().parent
-    while found is not None and not interrupts.is_under_worker(found.gr_frame):
-        found = found.parent
-    return found
-
-
-def _raise_in_greenlet(greenlet: Any, strike: Callable[[], None]) -> None:
-    """Raise in the job, and leave the running greenlet intact: the job's clean-up may need it."""
-    try:
-        strike()
-    except BaseException as error:
-        # When the running greenlet is resumed, its event loop must not go on waiting for old I/O.
-        with suppress(RuntimeError):
-            asyncio.get_running_loop().call_soon_threadsafe(lambda: None)
-        greenlet.throw(error)
 
 
 def _cancel_coroutines() -> None:

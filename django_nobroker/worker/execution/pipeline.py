@@ -132,7 +132,6 @@ def _pause_keys(claimed: ClaimedJob, snooze: Snooze) -> BaseException:
 
 def _exit_child(error: BaseException | None) -> NoReturn:
     """End a process that the handler forked, without closing the worker's connections."""
-    code = error.code if isinstance(error, SystemExit) else error is not None
     if error is not None and not isinstance(error, SystemExit):
         sys.excepthook(type(error), error, error.__traceback__)
-    os._exit(code if isinstance(code, int) else bool(code))
+    os._exit(process.exit_code(error))

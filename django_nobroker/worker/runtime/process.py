@@ -16,6 +16,8 @@ from functools import cache, partial
 from types import FrameType
 from typing import Any
 
+from django.core.management.base import CommandError
+
 from ... import compat, sql
 from ...clock import monotonic
 from . import sessions
@@ -40,6 +42,13 @@ _forking = threading.local()
 _inherited: list[object] = []
 # How many forks separate this process from the one that first ran a worker.
 generation = 0
+
+
+def exit_code(error: BaseException | None) -> int:
+    """Return the code that a program exits with if it ends with this error, or with none."""
+    if isinstance(error, SystemExit):
+        return error.code if isinstance(error.code, int) else int(error.code is not None)
+    return error.returncode if isinstance(error, CommandError) else int(error is not None)
 
 
 def is_main_thread() -> bool:
@@ -71,7 +80,7 @@ class StopSignals:
 
 
 class Signals:
-    """The signal handlers of one worker. The first stop signal is graceful, the second is not."""
+    """The signal handlers of one worker. Only a later, second stop signal isn't graceful."""
 
     def __init__(self, stop: Callable[..., None]) -> None:
         self._stop = stop

@@ -17,19 +17,20 @@ import time
 import traceback
 from collections.abc import Callable, Iterable
 from contextlib import suppress
-from typing import Any, NoReturn
+from typing import NoReturn
 
 from django.core.management.base import CommandError
 
 from ... import compat, sql
 from ...clock import monotonic
 from ...integrations import telemetry
+from ..handover import Handover
 from . import process, sessions, system
 
 logger = logging.getLogger("django_nobroker")
 
-# Passes the remaining limits, and the children to spare, to the restarted program.
-VARIABLE = "NOBROKER_WORKER_RESTART"
+# Passes the handover, and the children to spare, to the restarted program.
+RESTART_VARIABLE = "NOBROKER_WORKER_RESTART"
 # Exit codes: the worker must be started again; a part of the worker stalled.
 STUCK = 6
 STOOD_STILL = 7
@@ -44,21 +45,21 @@ RETIRED_WAIT = 2.0
 class Program:
     """The current process. As a context manager, it handles stop signals outside a worker's run."""
 
-    def __init__(self, *, is_whole: bool) -> None:
+    def __init__(self, *, is_replaceable: bool) -> None:
         # Whether the process does nothing but this command, so that it may be ended or run again.
-        self.is_whole = is_whole
+        self.is_replaceable = is_replaceable
         # Whether a worker has started. Until then, a stop signal ends the command at once.
         self.has_started = False
         self.is_stopping = False
         # Removed, so that subprocesses of jobs don't inherit it.
-        before = json.loads(os.environ.pop(VARIABLE, "{}"))
-        # What `restart` was given. Empty in the first run.
-        self.limits: dict[str, Any] = before.get("limits", {})
+        before = json.loads(os.environ.pop(RESTART_VARIABLE, "{}"))
+        # None unless this program was restarted in place.
+        self.handover = Handover(*before["handover"]) if before else None
         # Children that no job has started, such as those of an entrypoint script.
         self._inherited = set(before.get("inherited", system.children()))
         # Launchers such as opentelemetry-instrument remove their variables during start-up.
         self._environment = os.environ | system.original_environment()
-        self._directory = os.getcwd()
+        self._directory = _start_directory()
         self._signals = process.Signals(self._stop)
 
     @staticmethod
@@ -71,17 +72,18 @@ class Program:
             with suppress(AttributeError):
                 stream.reconfigure(line_buffering=True)  # type: ignore[union-attr]
         self._signals.handle_stop_signals()
-        if self.limits:
+        if self.handover is not None:
             signal.pthread_sigmask(signal.SIG_UNBLOCK, process.STOP_SIGNALS)
 
     def __exit__(self, kind: object, error: BaseException | None, frames: object) -> None:
-        if self.is_whole:
-            self._exit_soon(_exit_code(error))
+        if self.is_replaceable:
+            self._exit_soon(process.exit_code(error))
         else:
             self._signals.close()
 
     def run_forked(self, work: Callable[[], None]) -> NoReturn:
         """Call `work` in a new fork, and exit without running any of the parent's finalizers."""
+        self.is_replaceable = True
         compat.forget_exit_functions()
         code = 1
         try:
@@ -89,7 +91,7 @@ class Program:
                 work()
                 code = 0
             except SystemExit as error:
-                code = _exit_code(error)
+                code = process.exit_code(error)
             except CommandError as error:
                 code = error.returncode
                 sys.stderr.write(f"CommandError: {error}\n")
@@ -103,13 +105,13 @@ class Program:
         finally:
             os._exit(code)
 
-    def leave(self, code: int, last_words: Callable[[], None] = lambda: None) -> NoReturn:
+    def leave(self, code: int, report: Callable[[], None] = lambda: None) -> NoReturn:
         """Exit without waiting for running handlers, and stop their statements and subprocesses."""
-        _call_within(last_words)
+        _call_within(report)
         _flush()
         # Last, so that no handler gets to start others.
         _cancel_queries()
-        _kill(pid for pid in system.children() - self._inherited if not _is_daemon(pid))
+        _kill(pid for pid in system.children() - self._inherited if not _has_own_session(pid))
         os._exit(code)
 
     def leave_soon(self) -> None:
@@ -125,10 +127,10 @@ class Program:
 
         threading.Thread(target=wait, daemon=True).start()
 
-    def retire(self, last_words: Callable[[], None], limits: dict[str, Any] | None) -> NoReturn:
-        """Kill all descendants. Then run the command again with these limits, or exit if None."""
+    def retire(self, report: Callable[[], None], handover: Handover | None) -> NoReturn:
+        """Kill all descendants. Then run the command again, or exit if there is no handover."""
         descendants = system.trees(system.children() - self._inherited)
-        _call_within(last_words)
+        _call_within(report)
         # The atexit function of multiprocessing would wait for these.
         system.kill_trees(system.multiprocessing_children(daemons=False))
         # Libraries may still have to send what earlier jobs gave them.
@@ -140,16 +142,16 @@ class Program:
         while (left := system.children() - self._inherited) and monotonic() < until:
             system.kill_trees(left)
             time.sleep(0.01)
-        if limits is not None:
-            self._restart(limits)
+        if handover is not None:
+            self._restart(handover)
         os._exit(0)
 
-    def _restart(self, limits: dict[str, Any]) -> None:
+    def _restart(self, handover: Handover) -> None:
         """Replace the program, unless it was told to stop."""
         with suppress(ChildProcessError):
             while os.waitpid(-1, os.WNOHANG)[0]:
                 pass
-        # Some database drivers would leave theirs open.
+        # Some database drivers open sockets that would survive the exec.
         for descriptor in system.sockets():
             with suppress(OSError):
                 os.set_inheritable(descriptor, False)
@@ -160,11 +162,11 @@ class Program:
             signal.signal(number, signal.SIG_DFL)
         if self.is_stopping:
             return
-        state = json.dumps({"limits": limits, "inherited": sorted(self._inherited)})
+        state = json.dumps({"handover": handover, "inherited": sorted(self._inherited)})
         try:
-            os.chdir(self._directory)
+            os.chdir(self._directory or os.curdir)
             command = [sys.executable, *sys.orig_argv[1:]]
-            os.execve(sys.executable, command, self._environment | {VARIABLE: state})
+            os.execve(sys.executable, command, self._environment | {RESTART_VARIABLE: state})
         except OSError as error:
             message = f"The worker cannot restart itself: {error}. Start it again."
             self.leave(STUCK, lambda: logger.error("%s", message))
@@ -195,13 +197,17 @@ class Program:
             threading.Thread(target=enforce, name="nobroker-exit", daemon=True).start()
 
 
-def _exit_code(error: BaseException | None) -> int:
-    if isinstance(error, SystemExit):
-        return error.code if isinstance(error.code, int) else int(error.code is not None)
-    return error.returncode if isinstance(error, CommandError) else int(error is not None)
+def _start_directory() -> str | None:
+    """Return the directory that the command line is relative to. The script may have left it."""
+    script, given = getattr(sys.modules["__main__"], "__file__", None) or "", sys.argv[0]
+    if script.endswith(os.sep + given):
+        return script.removesuffix(given)
+    with suppress(FileNotFoundError):
+        return os.getcwd()
+    return None
 
 
-def _is_daemon(pid: int) -> bool:
+def _has_own_session(pid: int) -> bool:
     """Return whether a process has a session of its own, or has ended."""
     with suppress(OSError):
         return os.getsid(pid) != os.getsid(0)

@@ -150,6 +150,7 @@ class ScopedThread:
     def leave(self) -> None:
         """Make sure that no interruption reaches this thread's next job."""
         self.pending = self._raised = self.sessions.scoped = None
+        self._repeat_at = math.inf
         if monotonic() - self._entered_at > INSTANT:
             self.sessions.older_children = None
         if self._cancelling.locked() and self._cancelling.acquire(timeout=CANCEL_WAIT):
@@ -211,7 +212,7 @@ class Scope:
     @property
     def was_interrupted(self) -> bool:
         """Whether an interruption has reached the handler, even if only that of a soft limit."""
-        return bool(self._interruptions) and any(one.has_struck for one in self._interruptions)
+        return any(one.has_struck for one in self._interruptions)
 
     def enter(self, sessions: Sessions) -> ScopedThread:
         """Count the calling thread as part of the attempt, until it calls `leave`."""

@@ -24,13 +24,14 @@ from dataclasses import dataclass
 from typing import Any, NoReturn
 
 from ...clock import monotonic
+from ..handover import Handover
 from . import system
 from .process import StopSignals
 from .threads import Waker
 
 logger = logging.getLogger("django_nobroker")
 
-# Gives a child its socket's descriptor, its index and the number of children.
+# Gives a child its socket's descriptor, its index, the number of children and any handover.
 VARIABLE = "NOBROKER_WORKER_CHILD"
 # Start-up errors that a restart cannot fix: bad usage, missing tables, unknown format.
 FATAL = (2, 4, 5)
@@ -48,7 +49,8 @@ ORPHANED_FOR = 5.0
 # Messages to a child. Not signals: a service manager may also signal every process, and a second
 # signal interrupts running jobs.
 STOP, STOP_AT_ONCE = b".", b"!"
-# Message from a child that takes no more jobs and wants to be replaced while it drains.
+# Message from a child that takes no more jobs and wants to be replaced while it drains. A
+# handover may follow it.
 RETIRING = b"R"
 
 
@@ -62,6 +64,8 @@ class ProcessSlot:
     pause: float = 0.0
     # Each child that is killed during start-up doubles the time that the next one gets.
     slow_starts: int = 0
+    # From the child that has retired, for the next one.
+    handover: Handover | None = None
 
     def restart(self, *, back_off: bool = False) -> None:
         self.pause = min(max(2 * self.pause, FIRST_PAUSE), LONGEST_PAUSE) if back_off else 0.0
@@ -96,12 +100,15 @@ class Child:
         # Whether start-up is over. From then on, a job may have chosen its exit code.
         self.is_ready = False
         self.is_retiring = self.is_replaced = False
+        self.handover: Handover | None = None
 
     def receive(self) -> None:
         with suppress(OSError):
             while data := self.socket.recv(65536):
                 self.is_ready = True
                 self.is_retiring |= RETIRING in data
+                if found := re.search(RETIRING + rb"(\[.*?\])", data):
+                    self.handover = Handover.loads(found[1].decode())
                 asked = re.findall(rb"<(\d+)>", data)
                 self.time_left = SILENT_FOR + (int(asked[-1]) if asked else 0)
 
@@ -194,7 +201,9 @@ class Supervisor:
         self._probe |= child.is_ready
         if child.is_retiring and not child.is_replaced and monotonic() < self._ends_at:
             child.is_replaced = True
-            child.slot.restart()
+            if not (self._finite and child.handover and child.handover.is_used_up):
+                child.slot.handover = child.handover
+                child.slot.restart()
         if code is not None:
             self._children.remove(child)
             child.socket.close()
@@ -228,10 +237,11 @@ class Supervisor:
 
     def _start(self, slot: ProcessSlot) -> None:
         slot.starts_at = math.inf
+        handover, slot.handover = slot.handover, None
         try:
             ours, theirs = socket.socketpair()
             with theirs:
-                place = theirs.fileno(), slot.index, len(self._slots)
+                place = theirs.fileno(), slot.index, len(self._slots), handover
                 process = self._fork() if self.fork_into else _spawn(*place)
                 if process is None:
                     theirs.detach()
@@ -279,10 +289,13 @@ class Supervisor:
                 os.waitpid(exited.si_pid, 0)
 
 
-def _spawn(descriptor: int, index: int, count: int) -> subprocess.Popen[bytes]:
+def _spawn(
+    descriptor: int, index: int, count: int, handover: Handover | None
+) -> subprocess.Popen[bytes]:
+    place = f"{descriptor} {index} {count} {handover.dumps() if handover else ''}"
     return subprocess.Popen(
         [sys.executable, *sys.orig_argv[1:]],
-        env={**os.environ, VARIABLE: f"{descriptor} {index} {count}"},
+        env={**os.environ, VARIABLE: place.strip()},
         pass_fds=[descriptor],
         start_new_session=True,
     )
@@ -291,7 +304,11 @@ def _spawn(descriptor: int, index: int, count: int) -> subprocess.Popen[bytes]:
 class Parent:
     """The supervisor, as a child sees it."""
 
-    def __init__(self, descriptor: int, index: int, count: int) -> None:
+    def __init__(
+        self, descriptor: int, index: int, count: int, handover: Handover | None = None
+    ) -> None:
+        # From the process that this one replaces.
+        self.handover = handover
         self._socket = socket.socket(fileno=descriptor)
         self._socket.set_inheritable(False)
         self._share = 1 - 0.2 * index / count
@@ -299,12 +316,18 @@ class Parent:
     @classmethod
     def of_this_process(cls) -> Parent | None:
         # Removed, so that subprocesses of jobs don't inherit it.
-        given = os.environ.pop(VARIABLE, None)
-        return None if given is None else cls(*map(int, given.split()))
+        if (given := os.environ.pop(VARIABLE, None)) is None:
+            return None
+        descriptor, index, count, *rest = given.split()
+        return cls(int(descriptor), int(index), int(count), *map(Handover.loads, rest))
 
-    def heartbeat(self, patience: float = 0.0, retiring: bool = False) -> None:
+    def heartbeat(
+        self, patience: float = 0.0, retiring: bool = False, handover: Handover | None = None
+    ) -> None:
         """Report that this process is alive, and may be silent for `patience` seconds."""
         message = b"<%d>" % max(0, patience - SILENT_FOR) + (RETIRING if retiring else b"")
+        if retiring and handover is not None:
+            message += handover.dumps().encode()
         with suppress(OSError):
             self._socket.send(message, socket.MSG_DONTWAIT)
 

@@ -1,7 +1,7 @@
 """Detects a stalled worker thread, whatever the cause: a lock, a driver or a bug.
 
 Each thread counts its steps, which are turns of its loop and statements, and says when it only
-waits. The main thread compares the counts.
+waits. The watcher compares the counts.
 """
 
 from __future__ import annotations
@@ -66,7 +66,7 @@ class WatchedThread(threading.Thread):
 
 
 class Watchdog:
-    """Compares the steps of some threads. For the main thread."""
+    """Compares the steps of some threads. For the watcher."""
 
     def __init__(self, threads: Sequence[WatchedThread]) -> None:
         self._threads = threads

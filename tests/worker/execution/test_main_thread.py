@@ -346,6 +346,26 @@ class InterruptionTests(LimitCase):
         self.assert_times_out(handler)
         self.assertEqual(answers, ["closed"])
 
+    @skipUnless(find_spec("greenlet"), "needs greenlet")
+    def test_jobs_can_share_a_loop_that_runs_in_a_greenlet(self):
+        from greenlet import getcurrent, greenlet
+
+        loop = asyncio.new_event_loop()
+        self.addCleanup(loop.close)
+        dispatcher = greenlet(loop.run_forever)
+
+        def handler(job):
+            Group.objects.count()
+            own = getcurrent()
+            loop.call_soon(lambda: own.switch(asyncio._get_running_loop()))
+            self.assertIs(dispatcher.switch(), loop)
+
+        jobs = Queue().enqueue_many([1, 2])
+        work(handler)
+        loop.stop()
+        dispatcher.switch()
+        self.assertEqual(states(*jobs), ["done", "done"])
+
     @tag("any-database")
     def test_standard_library_is_not_patched(self):
         def functions():

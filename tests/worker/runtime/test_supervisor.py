@@ -19,7 +19,8 @@ class SupervisorTests(Quiet, SimpleTestCase):
         self.enterContext(mock.patch.object(supervisor.subprocess, "Popen", self.popen))
         self.enterContext(mock.patch.object(supervisor, "monotonic", lambda: self.now))
         self.killpg = self.enterContext(mock.patch.object(os, "killpg"))
-        for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP, signal.SIGCHLD):
+        for name in ("INT", "TERM", "HUP", "CHLD", "USR1", "USR2"):
+            number = getattr(signal, f"SIG{name}")
             self.addCleanup(signal.signal, number, signal.getsignal(number))
 
     def popen(self, args, pass_fds, **kwargs):
@@ -134,6 +135,17 @@ class SupervisorTests(Quiet, SimpleTestCase):
         self.killpg.assert_called_once_with(first.pid, signal.SIGKILL)
         self.exit(6, 1)
         self.assertEqual(len(self.started), 3)
+
+    def test_stop_signal_that_arrives_twice_interrupts_no_job(self):
+        child = self.start()
+        with mock.patch("django_nobroker.worker.runtime.process.monotonic", lambda: self.now):
+            for seconds in (0.05, 2.0):
+                self.supervisor._on_signal(signal.SIGTERM, None)
+                self.tick(seconds)
+            self.assertEqual(child.db._socket.recv(9), supervisor.STOP)
+            self.supervisor._on_signal(signal.SIGTERM, None)
+            self.tick()
+        self.assertEqual(child.db._socket.recv(9), supervisor.STOP_AT_ONCE)
 
     def test_sighup_never_interrupts_jobs(self):
         child = self.start()

@@ -15,7 +15,8 @@ from django_nobroker.worker.listener import Listener, Watcher
 from django_nobroker.worker.maintenance import Maintenance
 from django_nobroker.worker.renewal import Renewer
 from django_nobroker.worker.runtime import watchdog
-from django_nobroker.worker.runtime.watchdog import LIMIT, Watchdog
+from django_nobroker.worker.runtime.watchdog import LIMIT, STALLED_AFTER, Watchdog
+from tests.task_samples import add
 from tests.work import DEADLINE, Background, Quiet, eventually, states, worker
 
 
@@ -95,19 +96,17 @@ class WatchdogTests(Quiet, TransactionTestCase):
 
     def test_import_that_hangs_on_the_main_thread_is_a_standstill(self):
         def find(path):
-            if threading.current_thread() is threading.main_thread():
-                with mock.patch.object(watchdog, "LIMIT", 0.5):
-                    self.hang()
-            return print
+            with mock.patch.object(watchdog, "LIMIT", 0.5):
+                self.hang()
+            return add
 
         working = worker()
         working.on_standstill = self.free.set
-        Queue().enqueue(1)
+        add.enqueue(1)
         with (
-            self.settings(NOBROKER={"HANDLER": "shop.handle"}),
-            mock.patch("django_nobroker.worker.execution.handlers.find_function", find),
-            mock.patch("django_nobroker.worker.Watchdog", lambda threads: Watchdog(threads[:1])),
-            self.assertRaisesMessage(Standstill, "nobroker-claimer"),
+            mock.patch("django_nobroker.tasks.find", find),
+            mock.patch("django_nobroker.worker.Watchdog", lambda threads: Watchdog([])),
+            self.assertRaisesMessage(Standstill, "MainThread"),
         ):
             working.run()
 
@@ -136,6 +135,15 @@ class WatchdogTests(Quiet, TransactionTestCase):
             self.wait_for_steps(up)
             is_away.clear()
             eventually(lambda: states(job) == ["done"])
+
+    def test_stalled_thread_ends_the_progress_before_it_is_a_standstill(self):
+        watch, steps = Watchdog([]), watchdog.Steps()
+        watch.add(threading.current_thread(), steps)
+        seen = []
+        for now, count in ((0, 0), (STALLED_AFTER + 1, 0), (STALLED_AFTER + 2, 1)):
+            steps.count = count
+            seen.append((watch.check(now), watch.is_progressing))
+        self.assertEqual(seen, [(None, True), (None, False), (None, True)])
 
     @skipUnless(sql.dialect(connection).has_single_writer, "others have more than one writer")
     def test_handler_holding_the_write_lock_is_not_a_standstill(self):

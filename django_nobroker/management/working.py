@@ -1,0 +1,279 @@
+"""Runs one worker for `nobroker_work`, from waiting for the database to the exit or restart."""
+
+from __future__ import annotations
+
+import atexit
+import contextlib
+import logging
+import math
+import sys
+import time
+import traceback
+from collections.abc import Iterator, Sequence
+from contextvars import Context
+from dataclasses import replace
+from functools import partial
+from typing import Any, NoReturn, TextIO
+
+from django.core.exceptions import ImproperlyConfigured
+from django.core.management.base import CommandError, OutputWrapper
+from django.db import Error, connections
+
+from django_nobroker import sql
+from django_nobroker.clock import monotonic
+from django_nobroker.exceptions import QueueError, Standstill
+from django_nobroker.reports import stats
+from django_nobroker.values.arguments import seconds_of
+from django_nobroker.values.queue_filter import checked_patterns
+from django_nobroker.worker import Worker, WorkerOptions, WorkerStats
+from django_nobroker.worker.handover import Handover
+from django_nobroker.worker.runtime import system
+from django_nobroker.worker.runtime.heartbeat_file import HeartbeatFile
+from django_nobroker.worker.runtime.program import STOOD_STILL, STUCK, Program
+from django_nobroker.worker.runtime.supervisor import Parent
+
+from .database import BAD_USAGE, require_database, unusable, wait_for_database
+
+logger = logging.getLogger("django_nobroker")
+
+# Seconds that a worker has to stop before --reload starts another.
+STOP_FOR = 5.0
+
+
+class Work:
+    """The command's options, and the process that they apply to.
+
+    `program` is None under call_command() and --reload, where the process belongs to someone else.
+    `context` is the one that the worker runs in.
+    """
+
+    def __init__(
+        self,
+        options: dict[str, Any],
+        stdout: OutputWrapper,
+        program: Program | None,
+        context: Context,
+    ) -> None:
+        self._options = options
+        self._stdout = stdout
+        self._program = program
+        self._context = context
+        self._heartbeat = HeartbeatFile(options["heartbeat_file"])
+        # Set if this process has restarted in place.
+        self._restart = program.handover if program else None
+        self._parent: Parent | None = None
+
+    def check(self) -> None:
+        """Exit with code 2 if an option is invalid. Nothing is checked again after a restart."""
+        if self._restart is not None:
+            return
+        with bad_usage():
+            worker_options(self._options)
+        try:
+            self._heartbeat.touch()
+        except (OSError, ValueError) as error:
+            message = f"--heartbeat-file must be a file that this user can write: {error}"
+            raise CommandError(message, returncode=BAD_USAGE) from error
+
+    def wait(self, seconds: float) -> None:
+        """Wait for the database and its migrations, or exit with code 3 or 4."""
+        with bad_usage():
+            alias = sql.database(self._options["database"])
+        wait_for_database(alias, seconds, self._heartbeat.beat)
+
+    def serve(self, parent: Parent | None) -> None:
+        """Run a worker until it stops."""
+        self._parent = parent
+        self._heartbeat.beat()
+        if self._restart is not None and not self._wait_again(self._restart):
+            return
+        options = self._options
+        with bad_usage():
+            worker = self._worker(parent.handover if parent else self._restart)
+        if parent is not None:
+            worker.on_beat = lambda wait, retiring: parent.heartbeat(
+                wait, retiring, worker.handover
+            )
+            parent.watch(worker.stop)
+        if self._restart is None:
+            # A parent has waited already.
+            if options["wait"] and parent is None:
+                self.wait(options["wait"])
+            require_database(worker.alias)
+            warn_of_unknown_queues(worker)
+        if parent is not None:
+            check_memory(worker.options)
+        done = self._run(worker)
+        if parent is not None and not done.leased:
+            check_memory(worker.options)
+
+    def _wait_again(self, handover: Handover) -> bool:
+        """Wait out an outage, which ends no worker that has started; return if time is left."""
+        try:
+            self.wait(math.inf if handover.seconds is None else handover.seconds)
+        except CommandError:
+            if not handover.is_used_up:
+                raise
+        return not handover.is_used_up
+
+    def _worker(self, handover: Handover | None) -> Worker:
+        given = self._options
+        options = worker_options(given, self._parent)
+        # A parent that runs for ever uses the limits only to recycle its processes.
+        if handover and (self._parent is None or is_finite(given)):
+            options = replace(options, max_jobs=handover.jobs, max_time=handover.seconds)
+        worker = Worker.serving(options, given["handler"], using=given["database"])
+        worker.resumes_after = handover.queue if handover else None
+        return worker
+
+    def _run(self, worker: Worker) -> WorkerStats:
+        worker.on_progress = self._heartbeat.beat
+        worker.on_start = partial(self._on_start, worker)
+        if (program := self._program) is not None:
+            keep_open(sys.stdout, sys.stderr)
+            worker.is_replaceable = program.is_replaceable
+            worker.on_standstill = program.leave_soon
+            worker.on_stuck = partial(self._leave, program, worker)
+        # A restart of --reload ends the process while the worker is on another thread.
+        atexit.register(stop_and_wait, worker)
+        try:
+            done = self._context.copy().run(worker.run)
+        except BaseException as error:
+            if program and (worker.gave_up or worker.is_retired or isinstance(error, Standstill)):
+                self._leave(program, worker, None, error)
+            raise
+        atexit.unregister(stop_and_wait)
+        if program and (worker.gave_up or worker.is_retired):
+            self._leave(program, worker, done, None)
+        self._report(worker, done)
+        return done
+
+    def _on_start(self, worker: Worker) -> None:
+        """Announce the worker. Its signal handlers are installed, so a reader may send a signal."""
+        options = worker.options
+        if self._program is not None:
+            self._program.has_started = True
+            if self._program.is_stopping:
+                # The project's code has caught the SystemExit of a stop signal.
+                worker.stop()
+        worker.on_beat(0, False)
+        if not self._options["verbosity"]:
+            return
+        served = ", ".join(options.queues or ("all queues",))
+        without = f" except {', '.join(options.exclude)}" if options.exclude else ""
+        order = ", in turn" if options.round_robin else ""
+        dialect = sql.dialect(connections[worker.alias])
+        self._stdout.write(
+            f"Worker {worker.identity} serves {served}{without}{order}, {options.concurrency} at a "
+            f"time, on {worker.alias!r} ({dialect.name}). Ctrl-C stops it."
+        )
+
+    def _report(self, worker: Worker, done: WorkerStats | None) -> None:
+        if self._options["verbosity"] and done:
+            told = ", ".join(f"{name.replace('_', ' ')} {n}" for name, n in done._asdict().items())
+            # A handler may have closed it.
+            with contextlib.suppress(OSError, ValueError):
+                self._stdout.write(f"Worker {worker.identity} ended: {told}.")
+
+    def _leave(
+        self,
+        program: Program,
+        worker: Worker,
+        done: WorkerStats | None,
+        error: BaseException | None,
+    ) -> NoReturn:
+        """End or restart the process, without waiting for what its handlers have left behind."""
+        if isinstance(error, Standstill):
+            program.leave(STOOD_STILL)
+        if error is not None:
+            program.leave(1, partial(traceback.print_exception, error))
+        report = partial(self._report, worker, done)
+        if worker.is_retired and not worker.gave_up:
+            handover = worker.handover
+            restarts = self._parent is None and handover is not None and not handover.is_used_up
+            program.retire(report, handover if restarts else None)
+        program.leave(STUCK if worker.limit_was_ignored else 0, report)
+
+
+def is_finite(options: dict[str, Any]) -> bool:
+    """Return whether the command ends by itself, even with --processes."""
+    return bool(options["burst"]) or options["idle_timeout"] is not None
+
+
+def worker_options(options: dict[str, Any], parent: Parent | None = None) -> WorkerOptions:
+    """Return the command's options as those of a worker; raise QueueError if one is invalid."""
+    seconds_of(options["wait"], "--wait", at_least=0.0)
+    limits = {
+        name: options[name]
+        for name in (
+            "concurrency",
+            "poll_interval",
+            "max_jobs",
+            "max_time",
+            "max_memory",
+            "idle_timeout",
+            "shutdown_timeout",
+            "burst",
+            "round_robin",
+            "name",
+        )
+    }
+    if parent is not None:
+        parent.stagger(limits)
+    queues = checked_patterns(names(options["queue"], default="*"), "--queue")
+    exclude = checked_patterns(names(options["exclude"]), "--exclude", excluding=True)
+    return WorkerOptions.checked(queues=queues, exclude=exclude, **limits)
+
+
+@contextlib.contextmanager
+def bad_usage() -> Iterator[None]:
+    """Exit with code 2 if the block finds an invalid option, setting or handler."""
+    try:
+        yield
+    except (QueueError, ImproperlyConfigured, ImportError) as error:
+        raise CommandError(str(error), returncode=BAD_USAGE) from error
+
+
+def warn_of_unknown_queues(worker: Worker) -> None:
+    """Log which queues may be misspelled. A pattern may be meant for future queues."""
+    try:
+        unknown = stats.unknown_queues(worker.alias, worker.options.served.named)
+    except Error as error:
+        raise unusable(worker.alias, error) from error
+    for name in unknown:
+        logger.warning(
+            "Queue %s is not in NOBROKER['QUEUES'] and has no jobs. Check its name.", name
+        )
+
+
+def check_memory(options: WorkerOptions) -> None:
+    """Refuse a --max-memory under which the supervisor would restart idle workers forever."""
+    used = system.resident_bytes() / 2**20
+    if options.max_memory is not None and used > options.max_memory:
+        raise CommandError(
+            f"--max-memory is {options.max_memory:g} MiB, but a worker uses {used:.0f} MiB before "
+            "its first job. Raise the limit.",
+            returncode=BAD_USAGE,
+        )
+
+
+def names(given: str | Sequence[str] | None, default: str = "") -> list[str]:
+    """Return the entries of one or more comma-separated lists. call_command() may pass a string."""
+    given = default if given is None else given
+    text = given if isinstance(given, str) else ",".join(given)
+    return [name.strip() for name in text.split(",") if name.strip()]
+
+
+def stop_and_wait(worker: Worker) -> None:
+    """Stop the worker and release its jobs, so that they need not wait for lease expiry."""
+    worker.stop(at_once=True)
+    until = monotonic() + STOP_FOR
+    while worker.is_running and monotonic() < until:
+        time.sleep(0.05)
+
+
+def keep_open(*streams: TextIO | None) -> None:
+    """Keep job handlers from closing the streams that the whole process logs to."""
+    for stream in streams:
+        if stream is not None:
+            stream.close = stream.flush  # type: ignore[method-assign]
