@@ -82,7 +82,8 @@ class Timeouts:
             if self._is_loop_blocked:
                 jobs = {one for one in jobs if not one.on_loop}
             if monotonic() > self._drain_ends:
-                jobs = {one for one in jobs if one.time_limit}
+                # A job with a single attempt would be lost, and not repeated.
+                jobs = {one for one in jobs if one.time_limit or one.job.max_attempts == 1}
         return bool(jobs)
 
     def _heartbeat(self, patience: float) -> None:

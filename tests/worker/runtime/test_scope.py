@@ -14,7 +14,7 @@ from django.contrib.auth.models import Group
 from django.db import Error, connection, transaction
 from django.test import override_settings, tag
 
-from django_nobroker import Queue, Snooze, policy
+from django_nobroker import Job, Queue, Snooze, policy
 from django_nobroker.exceptions import JobTimeout
 from django_nobroker.worker.execution import timeouts
 from django_nobroker.worker.runtime import system
@@ -305,6 +305,14 @@ class DrainTests(ThreadCase):
         run(self.worker)
         self.assertEqual(states(*self.jobs), ["dead", "ready"])
         self.assertEqual(fresh(self.jobs[1]).attempts, 0)
+
+    @mock.patch.object(timeouts, "DRAIN", 0.0)
+    def test_drain_waits_for_a_job_that_could_not_run_again(self):
+        Job.objects.update(max_attempts=1)
+        with Background(self.worker):
+            eventually(lambda: sum(retiring for _, retiring in self.beats) > 5)
+            self.free["default"].set()
+        self.assertEqual(states(*self.jobs), ["dead", "done"])
 
     def test_supervisor_tolerates_silence_for_the_lease_or_the_limit(self):
         queues = {"limited": {"TIMEOUT": 100}}
