@@ -66,7 +66,7 @@ class StalledTests(NetworkCase):
         self.proxy.stall()
         worker.send(signal.SIGTERM)
         self.wait_until_said(worker, "Waiting for 1 running job")
-        worker.stop()
+        worker.force()
         self.assertEqual(self.states(), {"leased": 1})
         self.worker("note")
         self.wait_for_states(done=1)
