@@ -576,12 +576,14 @@ class ScriptTests(LimitCase):
 
     def test_own_alarm_of_a_job_works_beside_the_limit(self):
         def ring(*args):
+            signal.setitimer(signal.ITIMER_REAL, 0)
             raise JobTimeout("own")
 
         def handler(job):
             signal.signal(signal.SIGALRM, ring)
             with self.assertRaisesMessage(JobTimeout, "own"):
-                signal.setitimer(signal.ITIMER_REAL, 0.01)
+                # Repeated, because a signal just before the sleep doesn't end it.
+                signal.setitimer(signal.ITIMER_REAL, 0.01, 0.5)
                 sleep()
             connection.ensure_connection()
 
