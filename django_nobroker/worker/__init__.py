@@ -378,6 +378,8 @@ class Worker:
     def _drain(self) -> None:
         """Wait until all handlers have ended and are settled, up to --shutdown-timeout."""
         jobs = self._context.claimed_jobs
+        # Starts the timeout. The waits below don't, if their conditions are false at once.
+        self._is_late()
         # A claim may be under way. What it leases has to be released again.
         self._wait_while(self._claiming.is_alive)
         self._release_waiting()
