@@ -71,6 +71,17 @@ def is_pending_on_commit(connection: BaseDatabaseWrapper, callback: object) -> b
         return False
 
 
+@contextmanager
+def health_check_due(connection: BaseDatabaseWrapper) -> Iterator[None]:
+    """Ping an open connection at its first use in the block, as CONN_HEALTH_CHECKS does."""
+    was_enabled = getattr(connection, "health_check_enabled", False)
+    vars(connection).update(health_check_enabled=True, health_check_done=False)
+    try:
+        yield
+    finally:
+        vars(connection).update(health_check_enabled=was_enabled, health_check_done=True)
+
+
 def raw_delete(rows: QuerySet[Any]) -> int:
     """Delete rows with one statement, without loading them; return how many."""
     if delete := getattr(rows, "_raw_delete", None):

@@ -9,10 +9,10 @@ from unittest import mock, skipUnless
 from asgiref.sync import AsyncToSync, async_to_sync, sync_to_async
 from django.contrib.admin import ModelAdmin
 from django.core.management import BaseCommand
-from django.db import connection, transaction
+from django.db import connection, connections, transaction
 from django.dispatch import Signal
 from django.http import Http404
-from django.test import SimpleTestCase, TestCase
+from django.test import SimpleTestCase, TestCase, TransactionTestCase
 
 from django_nobroker import Job, Queue, compat
 from tests.processes import finish, spawn
@@ -33,6 +33,21 @@ class AtomicBlockTests(TestCase):
             plain = SimpleNamespace(in_atomic_block=is_open)
             self.assertIs(compat.in_atomic_block(plain), is_open)
             self.assertFalse(compat.in_test_case(plain))
+
+
+class HealthCheckTests(TransactionTestCase):
+    def test_connection_is_pinged_at_its_first_use_in_the_block(self):
+        connection = connections["default"]
+        connection.ensure_connection()
+        with mock.patch.object(connection, "is_usable", return_value=True) as ping:
+            with compat.health_check_due(connection):
+                ping.assert_not_called()
+                Job.objects.exists()
+                Job.objects.exists()
+            with compat.health_check_due(connection):
+                pass
+            Job.objects.exists()
+        ping.assert_called_once()
 
 
 class OnCommitTests(TestCase):

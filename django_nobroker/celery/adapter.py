@@ -5,7 +5,7 @@ from __future__ import annotations
 import logging
 import sys
 from collections.abc import Callable, Container, Iterator, Mapping, Sequence
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack, contextmanager, nullcontext
 from typing import Any
 
 from celery import Celery
@@ -14,6 +14,7 @@ from django import db
 
 from .. import sql
 from ..clock import monotonic
+from ..integrations import adapters
 from ..interrupts import Limits
 from ..models import HEARTBEAT_EVERY, Job, JobQuerySet, WorkerProcess
 from ..policies import Policy
@@ -84,25 +85,31 @@ class CeleryAdapter:
         return scheduler.problems(is_expected=beat.has_own_scheduler(app))
 
     @contextmanager
-    def serving(
-        self, alias: str, process: WorkerProcess, *, burst: bool, on_this_thread: bool
-    ) -> Iterator[Callable[[], None]]:
+    def supervising(self, alias: str, process: WorkerProcess) -> Iterator[Callable[[], None]]:
+        app = _loaded_app(alias)
+        with worker.supervising(app, process) if app else nullcontext(lambda: None) as on_ready:
+            yield on_ready
+
+    @contextmanager
+    def serving(self, run: adapters.Run) -> Iterator[Callable[[], None]]:
         with ExitStack() as stack:
             worker.is_serving = True
             stack.callback(setattr, worker, "is_serving", False)
             maintain: Callable[[], None] = lambda: None  # noqa: E731
-            if is_same_database(alias, sql.database(None)) and (app := _loaded_app()):
-                stack.enter_context(worker.running(app, process, on_this_thread=on_this_thread))
+            if app := _loaded_app(run.alias):
+                stack.enter_context(worker.running(app, run))
                 thread = scheduler.BeatThread(app) if beat.needs_scheduler() else None
                 if thread:
                     stack.callback(thread.stop)
-                    if burst:
+                    if run.burst:
                         thread.run_once()
-                maintain = _Maintenance(app, process.identity, thread).run
+                maintain = _Maintenance(app, run.process.identity, thread).run
             yield maintain
 
 
-def _loaded_app() -> Celery | None:
+def _loaded_app(alias: str) -> Celery | None:
+    if not is_same_database(alias, sql.database(None)):
+        return None
     try:
         app = app_with_tasks()
         _ = app.backend

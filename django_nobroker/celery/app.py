@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import logging
 import os
-from collections.abc import Mapping
+import sys
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager
 from functools import cache
 from itertools import takewhile
 from typing import Any
@@ -43,6 +45,12 @@ def _load(path: str | None) -> Celery:
     return app
 
 
+def is_own(app: Celery) -> bool:
+    """Return whether CELERY_APP names this application. This imports nothing."""
+    module, _, name = (conf.current().celery_app or "").rpartition(".")
+    return getattr(sys.modules.get(module), name, None) is app
+
+
 def app_with_tasks() -> Celery:
     """Return the application, with every module imported that a Celery worker would import."""
     return _import_tasks(get_app())
@@ -50,19 +58,32 @@ def app_with_tasks() -> Celery:
 
 @cache
 def _import_tasks(app: Celery) -> Celery:
-    # Celery would run the system checks, one of which calls this function, and django.setup(),
-    # which resets logging and the script prefix of the current request.
-    DjangoWorkerFixup.validate_models = lambda self: None
-    # Those checks import the URLconf, and with it the tasks that are defined next to views.
+    # Celery's system checks import the URLconf, and with it the tasks that are defined there.
     if getattr(settings, "ROOT_URLCONF", None) and not os.environ.get("CELERY_SKIP_CHECKS"):
         try:
             _ = get_resolver().url_patterns
         except Exception as error:
             message = "The URLconf cannot be imported, so Celery tasks in it are unknown: %s"
             logger.warning(message, Failure.of(error).message)
-    app.loader.import_default_modules()
+    # Celery would run the system checks, one of which calls this function, and django.setup(),
+    # which resets logging and the script prefix of the current request.
+    with without_fixup("validate_models"):
+        app.loader.import_default_modules()
     app.finalize()
     return app
+
+
+@contextmanager
+def without_fixup(*methods: str) -> Iterator[None]:
+    """Skip methods of Celery's Django integration in the block."""
+    originals = {name: getattr(DjangoWorkerFixup, name) for name in methods}
+    for name in methods:
+        setattr(DjangoWorkerFixup, name, lambda self: self)
+    try:
+        yield
+    finally:
+        for name, method in originals.items():
+            setattr(DjangoWorkerFixup, name, method)
 
 
 def get_task(name: str) -> Task:

@@ -7,6 +7,7 @@ signals and a custom `apply_async()` all apply.
 from __future__ import annotations
 
 from copy import copy
+from functools import partial
 from itertools import groupby
 from typing import Any
 
@@ -22,6 +23,7 @@ from ..tasks import calls
 from ..tasks.periodic import columns_of
 from . import outbox, scheduler
 from .app import app_with_tasks, get_app, get_task, is_bridged, queue_of
+from .continuations import Continuation
 
 # The only argument of such a job. The task's own arguments need not be JSON, and stay in the code.
 ENTRY = "beat_schedule_entry"
@@ -118,18 +120,17 @@ def _field(values: set[int], size: int) -> str:
 def publish(job: Job) -> None:
     """Publish the task of a periodic job, from `beat_schedule`, PERIODIC or the admin."""
     app, call = get_app(), calls.read(job.payload_text, lambda: f"payload of {job}")
-    messages: list[outbox.Message] = []
-    name = call.kwargs.get(ENTRY)
-    with outbox.holding(messages.append):
+    name, continuation = call.kwargs.get(ENTRY), Continuation(job)
+    with outbox.holding(continuation.messages.append):
         if name is None:
             options = {"queue": job.queue, "priority": job.priority}
             get_task(job.task).apply_async(call.args, call.kwargs, **options)
         else:
             _apply_entry(app, name, job)
-    with outbox.finishing(job, messages):
-        if name is not None:
-            # A scheduler that takes over must not repeat this slot.
-            scheduler.note_runs({name: app.now()})
+    if name is not None:
+        # A scheduler that takes over must not repeat this slot.
+        continuation.records.append(partial(scheduler.note_runs, {name: app.now()}))
+    continuation.attach()
 
 
 def _apply_entry(app: Celery, name: str, job: Job) -> None:

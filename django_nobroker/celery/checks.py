@@ -48,7 +48,6 @@ SETTINGS = {
     "broker_*": "There is no broker to configure.",
     "control_*": "Remote control reads the job tables.",
     "task_*queue_type": "There is no broker to configure.",
-    "task_publish_retry*": "A database error is raised in the caller, without a retry.",
     "task_default_delivery_mode": "Jobs are always persistent.",
     "task_queue_max_priority": "Priorities range from -100 to 100.",
 }

@@ -10,8 +10,8 @@ chord is also kept in the result backend, which is used whenever the records are
 from __future__ import annotations
 
 from base64 import b64decode, b64encode
-from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from collections.abc import Callable
+from functools import partial
 from typing import Any
 
 import celery
@@ -21,12 +21,13 @@ from celery.result import AsyncResult, GroupResult, result_from_tuple
 from celery.worker.request import Request
 from django.db import transaction
 from django.utils.encoding import force_bytes
+from kombu import serialization
 
 from .. import sql
-from ..models import Job
 from ..outcomes import Skip
-from . import outbox
+from . import continuations, outbox
 from .app import route_of
+from .connections import retrying
 from .records import DAY, Kind, Records
 
 JOIN = "celery.chord_unlock"
@@ -54,13 +55,7 @@ def _forget_count(backend: Any, group_id: str) -> None:
 def start(backend: Any, header: tuple[str, Any], body: Any, **options: Any) -> None:
     """Record a new chord. Celery sets its size before it publishes the last part."""
     backend.ensure_chords_allowed()
-    outbox.call(_start, backend, *header)
-    if _counts_parts(backend):
-        _forget_count(backend, header[0])
-        type(backend).apply_chord(backend, header, body, **options)
-
-
-def _start(backend: Any, group_id: str, results: Any) -> None:
+    group_id, results = header
     chord: dict[str, Any] = {"id": celery.uuid()}
     # With such a backend, a generator of parts is consumed while they are published.
     if type(results) in (list, tuple) or not _counts_parts(backend):
@@ -68,7 +63,15 @@ def _start(backend: Any, group_id: str, results: Any) -> None:
         if any(isinstance(part, GroupResult) for part in results):
             chord["shape"] = parts
         if not _counts_parts(backend):
-            backend.store_result(_legacy_key(group_id), {**chord, "parts": parts}, "CHORD")
+            legacy = {**chord, "parts": parts}
+            outbox.call(backend.store_result, _legacy_key(group_id), legacy, "CHORD")
+    continuations.record(partial(_start, group_id, chord))
+    if _counts_parts(backend):
+        _forget_count(backend, group_id)
+        type(backend).apply_chord(backend, header, body, **options)
+
+
+def _start(group_id: str, chord: dict[str, Any]) -> None:
     # The same signature may be applied again.
     for kind in (Kind.CHORD, Kind.PART, Kind.ADDED_PART):
         Records(kind, group_id).rows.delete()
@@ -77,14 +80,14 @@ def _start(backend: Any, group_id: str, results: Any) -> None:
 
 def set_size(backend: Any, group_id: str, size: int) -> None:
     """Record how many parts a chord has."""
-    Records(Kind.CHORD, group_id).put({"size": size}, KEEP_OPEN)
+    continuations.record(partial(Records(Kind.CHORD, group_id).put, {"size": size}, KEEP_OPEN))
     if _counts_parts(backend):
         type(backend).set_chord_size(backend, group_id, size)
 
 
 def add_part(backend: Any, group_id: str, result: AsyncResult) -> None:
     """Make a running chord wait for one more part."""
-    Records(Kind.ADDED_PART, group_id).put({result.id: None}, KEEP_OPEN)
+    retrying(partial(Records(Kind.ADDED_PART, group_id).put, {result.id: None}, KEEP_OPEN))
     if _counts_parts(backend):
         type(backend).add_to_chord(backend, group_id, result)
     else:
@@ -92,11 +95,20 @@ def add_part(backend: Any, group_id: str, result: AsyncResult) -> None:
 
 
 def end_part(
+    backend: Any, original: Callable[..., Any], request: Any, *args: Any, **kw: Any
+) -> None:
+    """Record the result of a part, and enqueue the join if it was the last.
+
+    A part must commit its record before it counts the others, so this precedes its job's outcome.
+    """
+    if request.id and request.group:
+        step = partial(_end_part, backend, original, request, *args, **kw)
+        continuations.outside_transactions(step)
+
+
+def _end_part(
     backend: Any, original: Callable[..., Any], request: Any, state: str, result: Any, **kwargs: Any
 ) -> None:
-    """Record the result of a part, and enqueue the join if it was the last."""
-    if not (request.id and request.group):
-        return
     chord = Records(Kind.CHORD, request.group).read()
     if "done" in chord:
         return
@@ -167,6 +179,9 @@ def _join(app: celery.Celery, request: Any, chord_id: str, parts: Any, *, succee
             (request.group, callback),
             {"result": parts},
             task_id=f"{chord_id}-{outcome}",
+            root_id=request.root_id,
+            parent_id=request.id,
+            serializer=_serializer(app, request, callback),
             **route_of(app, callback),
         )
     with transaction.atomic(using=sql.database(None)):
@@ -174,9 +189,16 @@ def _join(app: celery.Celery, request: Any, chord_id: str, parts: Any, *, succee
             outbox.write(messages)
 
 
-@contextmanager
-def joining(job: Job, request: Request) -> Iterator[None]:
-    """Let Celery's joining task read the recorded results, and publish the callback once."""
+def _serializer(app: celery.Celery, request: Any, callback: Any) -> str:
+    """Return a serializer for the callback's arguments, preferably the one they have come in."""
+    if content_type := (request.get("properties") or {}).get("content_type"):
+        return str(serialization.registry.type_to_name[content_type])
+    default = getattr(app.tasks.get(callback.task), "serializer", app.conf.task_serializer)
+    return str(callback.options.get("serializer") or default)
+
+
+def prepare_join(request: Request) -> Callable[[], None] | None:
+    """Let Celery's joining task read the recorded results; return what then removes them."""
     group_id, (chord_id, _, outcome) = request.args[0], request.id.rpartition("-")
     chord = Records(Kind.CHORD, group_id).read()
     if outcome == "failed" and "done" in chord:
@@ -185,13 +207,10 @@ def joining(job: Job, request: Request) -> Iterator[None]:
     recorded = _Recorded(request.task.backend, group_id)
     if recorded.parts:
         request.kwargs["result_from_tuple"] = recorded.from_tuple
-    messages: list[outbox.Message] = []
-    with outbox.holding(messages.append):
-        yield
-    with outbox.finishing(job, messages):
-        # The records are those of a newer chord if the signature was applied again.
-        if outcome in chord and chord.get("header", {"id": chord_id})["id"] == chord_id:
-            _expire(group_id, is_done=outcome == "done")
+    # The records are those of a newer chord if the signature was applied again.
+    if outcome in chord and chord.get("header", {"id": chord_id})["id"] == chord_id:
+        return partial(_expire, group_id, is_done=outcome == "done")
+    return None
 
 
 def _expire(group_id: str, *, is_done: bool) -> None:

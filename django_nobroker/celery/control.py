@@ -21,7 +21,7 @@ from ..clock import Now
 from ..models import Job, JobQuerySet, State, WorkerProcess
 from . import commands, messages, revocations
 from .app import app_with_tasks, get_app, is_serial, queue_of
-from .records import DAY, Kind, Records
+from .records import DAY, Kind, Records, keys
 from .worker import node_name
 
 # A worker rewrites its record more often than this.
@@ -48,9 +48,7 @@ def execute(command: dict[str, Any]) -> list[dict[str, Any]]:
     """Carry out a command and return each node's reply, or raise NotImplementedError."""
     method, arguments, wants_reply = command["method"], command["arguments"], "reply_to" in command
     if is_revoke := method in ("revoke", "terminate"):
-        terminate = method == "terminate" or bool(arguments.get("terminate"))
-        for task_id in maybe_list(arguments["task_id"]) or ():
-            revocations.revoke(task_id, terminate=terminate)
+        _revoke(command)
     elif not (wants_reply or commands.is_builtin(method)):
         commands.broadcast(command)
     elif method not in QUESTIONS:
@@ -65,10 +63,38 @@ def execute(command: dict[str, Any]) -> list[dict[str, Any]]:
     return [{node.name: getattr(node, method)(**arguments)} for node in nodes]
 
 
+def _revoke(command: dict[str, Any]) -> None:
+    arguments = command["arguments"]
+    terminate = command["method"] == "terminate" or arguments.get("terminate")
+    signal = revocations.signal_named(arguments.get("signal")) if terminate else None
+    ids = maybe_list(arguments["task_id"]) or ()
+    if command.get("destination") or (command.get("pattern") and command.get("matcher")):
+        _refuse_partial_revocation(command, ids)
+    for task_id in ids:
+        revocations.revoke(task_id, signal)
+
+
+def _refuse_partial_revocation(command: dict[str, Any], ids: Any) -> None:
+    """Raise if a node that isn't addressed could run one of the tasks."""
+    nodes = _nodes()
+    named = [node for node in nodes if commands.is_addressed(node.name, command)]
+    if nodes and named == nodes:
+        return
+    holders = [process.identity for node in named for process in node.processes]
+    for task_id in ids:
+        jobs = revocations.jobs_of(task_id)
+        if not jobs.filter(leased_by__in=holders).exclude(state=State.READY).exists():
+            raise NotImplementedError(
+                f"Nothing was revoked: nobroker:// revokes a task for all workers, but the task "
+                f"{task_id} hasn't started on the given destination. Omit the destination."
+            )
+
+
 def _nodes() -> list[Node]:
     up: Any = WorkerProcess.objects.using(sql.database(None)).up().annotate(now=Now())
-    # A worker without queues belongs to another ENVIRONMENT.
-    up = up.exclude(identity__startswith=WorkerProcess.HTTP).exclude(queues="")
+    # Only a worker that has loaded the tasks has described itself. One without queues belongs to
+    # another ENVIRONMENT.
+    up = up.filter(identity__in=keys(Kind.WORKER)).exclude(queues="")
     nodes: dict[str, Node] = {}
     for process in up.order_by("started_at", "identity"):
         if (name := node_name(process)) not in nodes:

@@ -6,7 +6,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager, nullcontext
 from datetime import UTC, datetime
 from functools import partial
-from typing import Any
+from typing import Any, cast
 
 from billiard.einfo import ExceptionInfo
 from celery import exceptions, signals, states
@@ -28,9 +28,11 @@ from ..exceptions import (
 from ..integrations import telemetry
 from ..interrupts import interruptible
 from ..models import Job
-from ..outcomes import Retry, Skip, Suspend
-from . import chords, limits, logs, messages, outbox, revocations, transport, worker
+from ..outcomes import Retry, Skip, Snooze, Suspend
+from . import chords, limits, logs, messages, revocations, transport, worker
 from .app import acks_early, get_app, is_serial
+from .connections import checked_at_first_use, close_broken
+from .continuations import Continuation
 
 # Set on a job whose outcome the tracer has handled.
 REPORTED = "_reported_to_celery"
@@ -40,6 +42,30 @@ def run(job: Job) -> None:
     """Run a Celery task; raise its exception if it fails. A retry is a job of its own."""
     get_app().set_current()
     request = messages.to_request(job, worker.hostname)
+    continuation = Continuation(job)
+    try:
+        is_due = _prepare(job, request, continuation)
+    except db.Error as problem:
+        if close_broken():
+            # The task has not started, so this costs no attempt.
+            raise Snooze(1) from problem
+        raise
+    error = _trace(job, request, continuation) if is_due else None
+    if job.lease_lost and revocations.was_signalled(job):
+        # Its job is cancelled, but the task has handled the signal and ended in its own way.
+        continuation.write_now()
+    else:
+        continuation.attach()
+    if isinstance(error, exceptions.Reject) and error.requeue:
+        raise Retry(error.reason, delay=1) from error
+    if isinstance(error, db.Error) and job.task == chords.JOIN:
+        raise Retry(error, delay=1) from error
+    if error is not None:
+        raise error
+
+
+def _prepare(job: Job, request: Request, continuation: Continuation) -> bool:
+    """Raise if a task must not run; return False if another job will run it instead."""
     expired = bool(request.expires and request.expires < datetime.now(UTC))
     if expired or revocations.is_revoked(job, request):
         revocations.report_revoked(
@@ -50,36 +76,32 @@ def run(job: Job) -> None:
     if job.attempts > 1 and job.lease_losses and acks_early(request.task):
         raise exceptions.WorkerLostError(f"The worker of {job} was lost, and acks_late is False.")
     if not job.gated and (message := transport.with_rate_limit(job)):
-        with outbox.finishing(job, [message]):
-            return
-    signals.task_received.send(sender=worker.consumer, request=request)
-    try:
-        with chords.joining(job, request) if job.task == chords.JOIN else nullcontext():
-            _trace(job, request)
-    except exceptions.Reject as error:
-        # retry() rejects a task whose next message cannot be written.
-        if error.requeue or isinstance(error.reason, db.Error):
-            raise Retry(error.reason, delay=1) from error
-        raise
-    except db.Error as error:
-        if job.task == chords.JOIN:
-            raise Retry(error, delay=1) from error
-        raise
+        continuation.messages.append(message)
+        return False
+    if job.task == chords.JOIN and (clean_up := chords.prepare_join(request)):
+        continuation.records.append(clean_up)
+    return True
 
 
-def _trace(job: Job, request: Request) -> None:
+def _trace(job: Job, request: Request, continuation: Continuation) -> BaseException | None:
+    """Call the task and its hooks; return the exception that has failed or rejected it."""
     call = (request.task, request.id, request.args, request.kwargs, request.request_dict)
     traced = partial(trace.trace_task, *call, app=request.app, hostname=request.hostname)
+    signals.task_received.send(sender=worker.consumer, request=request)
     worker_state.task_accepted(request)
     try:
         with (
+            continuation.collecting(),
             _failing_on_exit(),
             logs.masking(job),
             # A serial task that waits for another would wait forever.
             denied_join_result() if is_serial() else nullcontext(),
-            nullcontext() if worker.is_serving else limits.by_alarm(job),
+            checked_at_first_use() if worker.is_serving else limits.by_alarm(job),
         ):
             _, outcome, runtime, _ = interruptible(traced)
+    except exceptions.Reject as error:
+        # A hook has raised it.
+        return cast(Exception, error)
     finally:
         worker_state.task_ready(request)
     state = outcome.state if outcome else states.SUCCESS
@@ -87,8 +109,7 @@ def _trace(job: Job, request: Request) -> None:
     setattr(job, REPORTED, state != states.REJECTED and (state, runtime) != (states.FAILURE, 0))
     if state == states.FAILURE and runtime != 0 and sentry_has_integration():
         job.traces["sentry_captured"] = True
-    if state in (states.FAILURE, states.REJECTED):
-        raise outcome.retval
+    return outcome.retval if state in (states.FAILURE, states.REJECTED) else None
 
 
 @contextmanager

@@ -10,6 +10,7 @@ from base64 import b64decode, b64encode
 from contextlib import suppress
 from typing import Any
 
+from celery import Celery
 from celery.app.amqp import AMQP
 from celery.app.task import Context
 from celery.worker.request import Request
@@ -24,10 +25,14 @@ from ..integrations import adapters
 from ..models import Job
 from ..values import payloads
 from ..values.masks import OPAQUE
-from .app import get_app, get_task, is_bridged
+from .app import get_app, get_task, is_bridged, setting
+from .connections import NEVER
 
 BACKEND = f"{adapters.PREFIX}celery"
 REPRS = ("argsrepr", "kwargsrepr")
+# A property for the transport, which doesn't store it.
+RETRY_POLICY = "nobroker_retry_policy"
+TIMES = ("max_retries", "interval_start", "interval_step", "interval_max")
 
 _as_task_v2 = AMQP.as_task_v2
 
@@ -37,16 +42,26 @@ class _Given(str):
 
 
 def install() -> None:
-    """Mark what callers pass as `argsrepr` and `kwargsrepr`, which a message does not tell."""
+    """Add the arguments of `apply_async()` to a message that a transport is not told of."""
     AMQP.as_task_v2 = _as_marked_task
 
 
 def _as_marked_task(*args: Any, **kwargs: Any) -> Any:
-    given = {name: _Given(kwargs[name]) for name in REPRS if kwargs.get(name) is not None}
     message = _as_task_v2(*args, **kwargs)
-    if is_bridged(args[0].app):
-        message.headers.update(given)
+    if is_bridged(app := args[0].app):
+        message.headers.update(
+            {name: _Given(kwargs[name]) for name in REPRS if kwargs.get(name) is not None}
+        )
+        message.properties[RETRY_POLICY] = _retry_policy(app, kwargs)
     return message
+
+
+def _retry_policy(app: Celery, options: dict[str, Any]) -> dict[str, Any]:
+    retry = options.get("retry")
+    if not (setting(app, "task_publish_retry") if retry is None else retry):
+        return NEVER
+    policy = {**setting(app, "task_publish_retry_policy"), **(options.get("retry_policy") or {})}
+    return {name: policy[name] for name in TIMES if name in policy}
 
 
 def subject(task_id: str) -> str:
@@ -143,7 +158,7 @@ def _to_message(job: Job, payload: Any) -> Message:
         content_type=envelope["content-type"],
         content_encoding=envelope["content-encoding"],
         headers={**headers, **opaque, "task": job.task},
-        properties=properties,
+        properties={**properties, "content_type": envelope["content-type"]},
         delivery_info={
             "exchange": exchange,
             "routing_key": routing_key,

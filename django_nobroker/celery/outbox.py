@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 import atexit
 import logging
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Mapping
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 from contextvars import ContextVar, copy_context
@@ -22,9 +22,9 @@ from django.db import Error, connections, transaction
 from .. import sql, transitions
 from ..middleware import chain
 from ..models import Job
-from ..queue import Queue
 from ..transitions.enqueue import EnqueueOptions
 from ..values import payloads
+from .connections import retrying
 
 logger = logging.getLogger("django_nobroker")
 
@@ -38,53 +38,50 @@ class Message(NamedTuple):
     options: EnqueueOptions
 
 
-_holder: ContextVar[Callable[[Message], None] | None] = ContextVar("holder", default=None)
+class _Holder(NamedTuple):
+    hold: Callable[[Message], None]
+    applies: Callable[[], bool] = lambda: True
+
+
+_holder: ContextVar[_Holder | None] = ContextVar("holder", default=None)
 # What data migrations have published while the job tables were missing or outdated.
 _from_migrations: list[Message] = []
 
 
-def publish(payload: Any, options: EnqueueOptions) -> None:
+def publish(payload: Any, options: EnqueueOptions, retry_policy: Mapping[str, Any]) -> None:
     """Write a job in the caller's transaction, unless messages are being held."""
     message = Message(payloads.encode(payload), options)
-    if (hold := _holder.get()) is None:
-        call(write, [message])
+    if (holder := _holder.get()) is None or not holder.applies():
+        call(retrying, partial(write, [message]), retry_policy)
         return
     # Raise for invalid options now, and record the caller's context, such as its tenant.
     _ = options.new
-    hold(message._replace(options=replace(options, metadata=chain.collect_metadata())))
+    holder.hold(message._replace(options=replace(options, metadata=chain.collect_metadata())))
 
 
-def write(messages: list[Message]) -> None:
-    """Write messages as jobs."""
-    for text, options in messages:
-        transitions.enqueue_text(sql.database(None), text, options)
+def write(messages: list[Message], *, signal: bool = True) -> list[Job]:
+    """Write messages as jobs. Without `signal`, the caller sends `job_enqueued`."""
+    alias = sql.database(None)
+    return [transitions.enqueue_text(alias, *message, signal=signal) for message in messages]
 
 
 @contextmanager
-def holding(hold: Callable[[Message], None]) -> Iterator[None]:
+def holding(
+    hold: Callable[[Message], None], only_if: Callable[[], bool] = lambda: True
+) -> Iterator[None]:
     """Pass what the block publishes to `hold`, instead of writing it."""
-    token = _holder.set(hold)
+    token = _holder.set(_Holder(hold, only_if))
     try:
         yield
     finally:
         _holder.reset(token)
 
 
-@contextmanager
-def finishing(job: Job, messages: list[Message]) -> Iterator[None]:
-    """Write messages, run the block and settle a running job as done, in one transaction."""
-    alias = sql.database(job._state.db)
-    with transaction.atomic(using=alias):
-        Queue(job.queue, using=alias).ack(job)
-        write(messages)
-        yield
-
-
 def before_migrate(*, using: str, plan: Any = (), **kwargs: Any) -> None:
     """Hold messages if the job tables are about to change: other apps may migrate first."""
     labels = {migration.app_label for migration, backwards in plan or () if not backwards}
     if "nobroker" in labels and using == sql.database(None):
-        _holder.set(partial(_hold_once_committed, using))
+        _holder.set(_Holder(partial(_hold_once_committed, using)))
         atexit.register(_write_at_exit)
 
 

@@ -93,6 +93,11 @@ def _table() -> QuerySet[CeleryRecord]:
     return CeleryRecord.objects.using(sql.database(None))
 
 
+def keys(kind: Kind) -> QuerySet[CeleryRecord, Any]:
+    """Return a subquery for the keys that have records of a kind."""
+    return _table().filter(kind=kind.value).values("key")
+
+
 def prune() -> None:
     """Delete a batch of expired records. An expired lease stays: the health check reports it."""
     expired = _table().filter(expires_at__lte=Now()).exclude(kind=Kind.LEASE.value)

@@ -14,8 +14,9 @@ from django.db.transaction import TransactionManagementError
 
 from .. import sql
 from ..models import Job, State
-from . import chords, messages, outbox
-from .app import is_bridged
+from . import chords, messages, outbox, worker
+from .app import is_bridged, is_own
+from .connections import patiently
 
 # How many of a workflow's tasks are looked up before a wait.
 LOOKED_UP = 100
@@ -24,22 +25,30 @@ _get_backend = Celery._get_backend
 
 
 def install() -> None:
-    """Extend every result backend. Celery creates one per thread, and has no hook for that."""
+    """Extend the project's result backends. Celery creates one per thread, and has no hook."""
     Celery._get_backend = _get_extended_backend
 
 
 def _get_extended_backend(app: Celery) -> Any:
     backend = _get_backend(app)
-    # Also with a broker: chords that were started on the bridge must still end.
-    backend.on_chord_part_return = partial(chords.end_part, backend, backend.on_chord_part_return)
+    # Also after moving back to a broker: chords that were started on the bridge must still end.
+    if is_bridged(app) or is_own(app):
+        original = backend.on_chord_part_return
+        backend.on_chord_part_return = partial(chords.end_part, backend, original)
     if is_bridged(app):
+        backend.store_result = partial(_store, backend.store_result)
         backend.apply_chord = partial(chords.start, backend)
-        backend.set_chord_size = partial(outbox.call, chords.set_size, backend)
+        backend.set_chord_size = partial(chords.set_size, backend)
         backend.add_to_chord = partial(chords.add_part, backend)
         for name in ("wait_for_pending", "iter_native"):
             if hasattr(backend, name):
                 setattr(backend, name, partial(_wait, getattr(backend, name)))
     return backend
+
+
+def _store(store: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
+    # The backend may use the connection of a task that has run for hours.
+    return patiently(store, *args, **kwargs) if worker.is_serving else store(*args, **kwargs)
 
 
 def _wait(wait: Callable[..., Any], result: Any, *args: Any, **kwargs: Any) -> Any:

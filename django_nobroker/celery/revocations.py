@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-import signal
 from contextlib import suppress
 from functools import partial
+from signal import Signals
 
-from celery import signals, states
+from celery import platforms, signals, states
 from celery.app.task import Context
 from celery.backends.base import DisabledBackend
 from celery.exceptions import TaskRevokedError
@@ -21,8 +21,10 @@ from ..exceptions import SerializationError, UnknownTask
 from ..models import Job, JobQuerySet, State
 from ..sql import formats
 from ..transitions import termination
+from ..transitions.repeats import repeated
 from . import messages
 from .app import get_app, get_task
+from .connections import patiently
 from .records import Kind, Records
 
 # The task of the cancelled jobs with which earlier releases recorded a revocation.
@@ -46,14 +48,23 @@ def revoked_ids() -> list[str]:
     return list(_revoked.live.values_list("name", flat=True))
 
 
-def revoke(task_id: str, *, terminate: bool) -> None:
-    """Cancel the waiting jobs of a task id, and with `terminate` its running job too."""
-    affected = (State.READY, State.LEASED) if terminate else (State.READY,)
+def signal_named(name: str | int | None) -> Signals:
+    """Return the signal that `revoke()` was given, or raise ValueError."""
+    try:
+        return Signals(platforms.signals.signum(name or "SIGTERM"))
+    except (AttributeError, TypeError, ValueError):
+        raise ValueError(
+            f"Nothing was revoked, because {name!r} is not a signal. Use a name such as 'SIGTERM'."
+        ) from None
+
+
+def revoke(task_id: str, signal: Signals | None) -> None:
+    """Cancel the waiting jobs of a task id, and with a signal its running job too."""
+    affected = (State.READY, State.LEASED) if signal else (State.READY,)
     jobs = jobs_of(task_id).filter(state__in=affected)
     found = list(jobs)
     _revoked.put({task_id: []}, worker_state.REVOKE_EXPIRES)
-    # A job that was cancelled in the admin may still be running.
-    count = transitions.cancel(jobs_of(task_id) if terminate else jobs, terminate=terminate)
+    count = _terminate(task_id, signal) if signal else transitions.cancel(jobs)
     # Not `found`: a worker may have leased one of those meanwhile.
     if ids := list(jobs_of(task_id).filter(state=State.CANCELLED).values_list("pk", flat=True)):
         _revoked.put({task_id: ids}, worker_state.REVOKE_EXPIRES)
@@ -66,6 +77,25 @@ def revoke(task_id: str, *, terminate: bool) -> None:
             with suppress(SerializationError, UnknownTask):
                 context = Context(messages.to_request(job).request_dict)
                 transaction.on_commit(partial(_store_revoked, context), using=jobs.db)
+
+
+def _terminate(task_id: str, signal: Signals) -> int:
+    # All states, because a job that was cancelled in the admin may still be running.
+    jobs = jobs_of(task_id)
+
+    def cancel() -> int:
+        with transaction.atomic(using=jobs.db):
+            count = transitions.cancel(jobs, terminate=True)
+            termination.name_signal(jobs, signal)
+            return count
+
+    return repeated(jobs.db, cancel)
+
+
+def was_signalled(job: Job) -> bool:
+    """Return whether `revoke()` has asked for a signal to this attempt."""
+    requests = patiently(termination.requested, sql.database(None), [job])
+    return bool((request := requests.get((job.pk, job.lease_fence))) and request.signal)
 
 
 def _store_if_unpublished(task_id: str) -> None:
@@ -100,7 +130,7 @@ def is_revoked(job: Job, request: Request) -> bool:
 def _follows_cancelled_job(job: Job, request: Request) -> bool:
     """Return whether a cancelled job stops this one, which another task has published.
 
-    That job is a MARKER, or the run that was cancelled before it published this retry.
+    That job is a MARKER, or a cancelled run that an earlier release has published a retry of.
     """
     if not request.parent_id:
         return False
@@ -117,35 +147,34 @@ def report_cancelled(jobs: JobQuerySet) -> None:
     if formats.guard(jobs.db):
         return
     for job in jobs.exclude(task=MARKER):
-        stopped = termination.requested(jobs.db, [job]) if job.leased_by else set()
-        terminated = (job.pk, job.fence - 1) in stopped
-        report_revoked(messages.to_context(job), "terminated" if terminated else "revoked")
+        requests = termination.requested(jobs.db, [job]) if job.leased_by else {}
+        if stop := requests.get((job.pk, job.fence - 1)):
+            report_revoked(messages.to_context(job), "terminated", stop.signal or Signals.SIGTERM)
+        else:
+            report_revoked(messages.to_context(job), "revoked")
 
 
-def report_revoked(request: Context, reason: str) -> None:
+def report_revoked(request: Context, reason: str, signal: Signals | None = None) -> None:
     """Store the state REVOKED and send `task_revoked`. `reason`: revoked, terminated or expired."""
     _store_revoked(request, reason)
     if not signals.task_revoked.receivers:
         return
-    task, terminated = None, reason == "terminated"
+    task = None
     with suppress(UnknownTask):
         task = get_app().tasks.get(request.task) or get_task(request.task)
     signals.task_revoked.send(
-        task,
-        request=request,
-        terminated=terminated,
-        signum=signal.SIGTERM if terminated else None,
-        expired=reason == "expired",
+        task, request=request, terminated=bool(signal), signum=signal, expired=reason == "expired"
     )
 
 
 def _store_revoked(request: Context, reason: str = "revoked") -> None:
     task = get_app().tasks.get(request.task)
     backend = (task or get_app()).backend
-    # A job can still be cancelled for a moment after its task has succeeded.
-    if isinstance(backend, DisabledBackend) or backend.get_state(request.id) == states.SUCCESS:
+    if isinstance(backend, DisabledBackend):
         return
     store = not task or not request.ignore_result or task.store_errors_even_if_ignored
+    # A job can still be cancelled for a moment after its task has succeeded.
+    store = store and backend.get_state(request.id) != states.SUCCESS
     # Unlike mark_as_revoked(), this also ends the rest of a chain, which a chord may wait for.
     error, options = TaskRevokedError(reason), {"call_errbacks": False, "state": states.REVOKED}
     backend.mark_as_failure(request.id, error, request=request, store_result=store, **options)

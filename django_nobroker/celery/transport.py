@@ -8,6 +8,7 @@ import threading
 from collections import deque
 from collections.abc import Callable, Sequence
 from contextlib import suppress
+from functools import partial
 from types import SimpleNamespace
 from typing import Any, NoReturn
 
@@ -23,6 +24,7 @@ from ..models import Job, JobQuerySet, State
 from ..transitions.enqueue import EnqueueOptions
 from . import chords, control, messages, outbox
 from .app import acks_early, get_app
+from .connections import NEVER, retrying
 
 MAILBOX = ".pidbox"
 CANNOT_CONSUME = "Celery cannot consume nobroker://; run manage.py nobroker_work."
@@ -51,9 +53,10 @@ class Channel(virtual.Channel):
         self, message: dict[str, Any], exchange: str, routing_key: str, **kwargs: Any
     ) -> None:
         if "task" in message["headers"]:
+            policy = message["properties"].pop(messages.RETRY_POLICY, NEVER)
             payload = messages.to_payload(message, exchange, routing_key)
             for queue in self._queues(exchange, routing_key):
-                outbox.publish(payload, _options(queue, message))
+                outbox.publish(payload, _options(queue, message), policy)
         elif exchange.endswith(MAILBOX) and "ticket" in message["headers"]:
             self._inplace_augment_message(message, exchange, routing_key)
             _replies.waiting.append(message)
@@ -137,7 +140,7 @@ def _execute(command: dict[str, Any]) -> list[dict[str, Any]]:
     connection = connections[sql.database(None)]
     was_closed = connection.connection is None
     try:
-        return control.execute(command)
+        return retrying(partial(control.execute, command))
     finally:
         if was_closed:
             connection.close()

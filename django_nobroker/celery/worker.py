@@ -10,7 +10,7 @@ import atexit
 import logging
 import os
 import threading
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from functools import cache
 from typing import TYPE_CHECKING, Any
@@ -19,15 +19,16 @@ from celery import Celery, bootsteps, signals
 from celery.app import trace
 from celery.apps.worker import Worker
 from celery.concurrency.base import BasePool
-from celery.fixups.django import DjangoWorkerFixup
 from celery.utils.imports import symbol_by_name
 from celery.utils.nodenames import gethostname
 from celery.worker.consumer import Consumer, Tasks
 from kombu import Connection
 
-from .app import is_serial, source_of
+from ..worker.preload import close_connections
+from .app import is_serial, source_of, without_fixup
 
 if TYPE_CHECKING:
+    from ..integrations.adapters import Run
     from ..models import WorkerProcess
 
 logger = logging.getLogger("django_nobroker")
@@ -38,6 +39,8 @@ is_serving = False
 # The node name and the consumer of the running worker.
 hostname = gethostname()
 consumer: Consumer | None = None
+# With --preload, the processes inherit what it has set up, as those of Celery's pool do.
+_of_supervisor: _Worker | None = None
 
 
 def node_name(process: WorkerProcess) -> str:
@@ -68,20 +71,64 @@ def needs_broker(step: Any) -> bool:
 
 
 @contextmanager
-def running(app: Celery, process: WorkerProcess, *, on_this_thread: bool) -> Iterator[None]:
-    """Run the block between Celery's start-up and shutdown.
+def supervising(app: Celery, process: WorkerProcess) -> Iterator[Callable[[], None]]:
+    """Be the main process of a node in the block; provide the function that announces it."""
+    global _of_supervisor
+    worker = _of_supervisor = _create(app, process)
 
-    `on_this_thread`: whether tasks will run on the calling thread.
-    """
-    global consumer, hostname
+    def announce() -> None:
+        worker.consumer.on_ready()
+        close_connections()
+
+    close_connections()
+    try:
+        yield announce
+    finally:
+        _announce_stop()
+        signals.worker_shutdown.send(sender=worker)
+
+
+@contextmanager
+def running(app: Celery, run: Run) -> Iterator[None]:
+    """Run the block between Celery's start-up and shutdown."""
+    global consumer
+    if (worker := _of_supervisor) is None:
+        worker = _create(app, run.process)
+    else:
+        worker.recreate_steps()
+    consumer = worker.consumer
+    worker.pool.runs_tasks_here = run.on_this_thread
+    # Not start(), which would log an error in a bootstep and carry on.
+    worker.blueprint.start(worker)
+    if run.is_first:
+        worker.consumer.on_ready()
+    try:
+        yield
+    finally:
+        if is_last := run.is_last():
+            _announce_stop()
+        worker.signal_consumer_close()
+        worker.blueprint.stop(worker)
+        if is_last:
+            signals.worker_shutdown.send(sender=worker)
+
+
+def _announce_stop() -> None:
+    signals.worker_shutting_down.send(sender=hostname, sig="SIGTERM", how="Warm", exitcode=0)
+
+
+def _create(app: Celery, process: WorkerProcess) -> _Worker:
+    """Return a worker that has not started. This sends `celeryd_init` and `worker_init`."""
+    global hostname
     hostname = node_name(process)
     # For Celery, no names stand for all queues.
     names = [] if process.queues == "*" else process.served.among(app.amqp.queues)
     # The task modules are imported already.
     app.loader.worker_initialized = True
     app.loader.on_worker_init()
-    with _without_django_fixup():
-        worker = _Worker(
+    # The fixup would close the sockets of live connections, and reconnect for each task.
+    with without_fixup("install", "validate_models"):
+        return _Worker(
             app=app,
             hostname=hostname,
             quiet=True,
@@ -96,27 +143,6 @@ def running(app: Celery, process: WorkerProcess, *, on_this_thread: bool) -> Ite
             without_heartbeat=True,
             queues=[name for name in names if name in app.amqp.queues],
         )
-    consumer = worker.consumer
-    worker.pool.runs_tasks_here = on_this_thread
-    # Not start(), which would log an error in a bootstep and carry on.
-    worker.blueprint.start(worker)
-    try:
-        yield
-    finally:
-        signals.worker_shutting_down.send(sender=hostname, sig="SIGTERM", how="Warm", exitcode=0)
-        worker.signal_consumer_close()
-        worker.blueprint.stop(worker)
-        signals.worker_shutdown.send(sender=worker)
-
-
-@contextmanager
-def _without_django_fixup() -> Iterator[None]:
-    """Keep Celery from closing the sockets of live connections, and reconnecting for each task."""
-    install, DjangoWorkerFixup.install = DjangoWorkerFixup.install, lambda self: self
-    try:
-        yield
-    finally:
-        DjangoWorkerFixup.install = install
 
 
 class _Pool(BasePool):
@@ -143,7 +169,6 @@ class _Consumer(Consumer):
 
     def start(self) -> None:
         self.blueprint.start(self)
-        self.on_ready()
 
     def connect(self) -> Connection:
         # Not the configured broker, which a project that is moving back has already restored.
@@ -183,6 +208,13 @@ class _Worker(Worker):
             signals.after_setup_logger.send(logger=root, format=log.format, **options)
             signals.after_setup_task_logger.send(logger=tasks, format=log.task_format, **options)
         return handled
+
+    def recreate_steps(self) -> None:
+        """Replace the bootsteps, the timer and the consumer of the process that has forked this."""
+        self.steps: list[Any] = []
+        hooks = {name: getattr(self, name) for name in ("on_start", "on_close", "on_stopped")}
+        self.blueprint = self.Blueprint(steps=self.app.steps["worker"], **hooks)
+        self.blueprint.apply(self, **self.options)
 
     def install_platform_tweaks(self, worker: Any) -> None:
         """Leave the signal handlers to our worker."""

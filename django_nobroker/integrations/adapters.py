@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Container, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, ExitStack, contextmanager
-from typing import TYPE_CHECKING, Any, Protocol
+from typing import TYPE_CHECKING, Any, NamedTuple, Protocol
 
 from ..exceptions import UnknownTask
 
@@ -19,6 +19,19 @@ if TYPE_CHECKING:
 
 # An adapter's key begins with this, to tell it from an alias in TASKS.
 PREFIX = "@"
+
+
+class Run(NamedTuple):
+    """One run of a worker. A command has several if it has --processes, or replaces its process."""
+
+    alias: str
+    process: WorkerProcess
+    burst: bool
+    # Whether jobs run on the thread that calls `Adapter.serving`.
+    on_this_thread: bool
+    # Whether it begins its command and, once it is over, whether it ends it.
+    is_first: bool
+    is_last: Callable[[], bool]
 
 
 class Adapter(Protocol):
@@ -46,13 +59,13 @@ class Adapter(Protocol):
     def periodic(self) -> Mapping[str, Any]:
         """Return entries to add to NOBROKER["PERIODIC"]."""
 
-    def serving(
-        self, alias: str, process: WorkerProcess, *, burst: bool, on_this_thread: bool
-    ) -> AbstractContextManager[Callable[[], None]]:
-        """Start and stop the framework around a worker's run; provide its maintenance task.
+    def serving(self, run: Run) -> AbstractContextManager[Callable[[], None]]:
+        """Start and stop the framework around a worker's run; provide its maintenance task."""
 
-        `on_this_thread`: whether jobs will run on the calling thread.
-        """
+    def supervising(
+        self, alias: str, process: WorkerProcess
+    ) -> AbstractContextManager[Callable[[], None]]:
+        """Surround the run of a supervisor; provide a function to call once workers are ready."""
 
     def prepare_thread(self) -> None:
         """Set up the calling thread before it runs a task."""
@@ -68,17 +81,12 @@ registry: dict[str, Adapter] = {}
 
 
 @contextmanager
-def serving(
-    alias: str, process: WorkerProcess, *, burst: bool, on_this_thread: bool
+def entered(
+    context: Callable[[Adapter], AbstractContextManager[Callable[[], None]]],
 ) -> Iterator[list[Callable[[], None]]]:
-    """Enter `Adapter.serving` of every adapter."""
+    """Enter `serving` or `supervising` of every adapter."""
     with ExitStack() as stack:
-        yield [
-            stack.enter_context(
-                adapter.serving(alias, process, burst=burst, on_this_thread=on_this_thread)
-            )
-            for adapter in registry.values()
-        ]
+        yield [stack.enter_context(context(adapter)) for adapter in registry.values()]
 
 
 def is_traced(tool: str, task: str, backend: str) -> bool:

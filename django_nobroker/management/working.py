@@ -9,7 +9,7 @@ import math
 import sys
 import time
 import traceback
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextvars import Context
 from dataclasses import replace
 from functools import partial
@@ -22,6 +22,7 @@ from django.db import Error, connections
 from django_nobroker import sql
 from django_nobroker.clock import monotonic
 from django_nobroker.exceptions import QueueError, Standstill
+from django_nobroker.integrations import adapters
 from django_nobroker.reports import stats
 from django_nobroker.values.arguments import seconds_of
 from django_nobroker.values.queue_filter import checked_patterns
@@ -124,6 +125,8 @@ class Work:
             options = replace(options, max_jobs=handover.jobs, max_time=handover.seconds)
         worker = Worker.serving(options, given["handler"], using=given["database"])
         worker.resumes_after = handover.queue if handover else None
+        worker.is_first = self._parent is None and handover is None
+        worker.is_last = lambda: self._parent is None and self._next_restart(worker) is None
         return worker
 
     def _run(self, worker: Worker) -> WorkerStats:
@@ -189,10 +192,21 @@ class Work:
             program.leave(1, partial(traceback.print_exception, error))
         report = partial(self._report, worker, done)
         if worker.is_retired and not worker.gave_up:
-            handover = worker.handover
-            restarts = self._parent is None and handover is not None and not handover.is_used_up
-            program.retire(report, handover if restarts else None)
+            program.retire(report, self._next_restart(worker))
         program.leave(STUCK if worker.limit_was_ignored else 0, report)
+
+    def _next_restart(self, worker: Worker) -> Handover | None:
+        """Return what this process continues with after a run, if it restarts in place."""
+        if self._parent is not None or worker.gave_up or (handover := worker.handover) is None:
+            return None
+        return None if handover.is_used_up else handover
+
+    def supervising(self) -> contextlib.AbstractContextManager[list[Callable[[], None]]]:
+        """Return the block in which this process supervises the workers; see `Adapter`."""
+        with bad_usage():
+            worker = Worker.serving(worker_options(self._options), using=self._options["database"])
+        process = worker.describe()
+        return adapters.entered(lambda adapter: adapter.supervising(worker.alias, process))
 
 
 def is_finite(options: dict[str, Any]) -> bool:

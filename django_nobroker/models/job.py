@@ -298,6 +298,9 @@ class Job(ResumableMixin, PinnedModel):
     _payload_hash: int | None = None
     # The outcome by which a handler settled its own job, with Queue.ack() or Queue.nack().
     manual_outcome: Any = None
+    # Writes and returns the jobs that continue this one, in the transaction that makes it done or
+    # dead. It runs on a thread of the worker, so it must call no code of the project.
+    follow_up: Callable[[], list[Job]] | None = None
 
     class Meta:
         db_table = "nobroker_job"

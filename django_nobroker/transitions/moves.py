@@ -5,6 +5,7 @@ Values only: `settle` decides when, and for which rows.
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from dataclasses import dataclass, field, replace
 from functools import lru_cache
 from typing import Any
@@ -201,6 +202,8 @@ class Outcome:
     values: dict[str, Any] = field(default_factory=dict)
     # Whether to delete the job instead of keeping it as done.
     forget: bool = False
+    # Called in the same transaction, if the job is still held.
+    follow_up: Callable[[], object] | None = None
 
     @property
     def has_attempt(self) -> bool:

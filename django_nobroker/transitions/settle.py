@@ -110,7 +110,9 @@ def apply(alias: str, outcomes: Iterable[Outcome], *, skip_locked: bool = False)
     groups: dict[str, list[Outcome]] = defaultdict(list)
     for outcome in outcomes:
         groups[outcome.move.name].append(outcome)
-    if list(groups) == [ACK.name] and not any(v.forget or v.job.gated for v in groups[ACK.name]):
+    if list(groups) == [ACK.name] and not any(
+        v.forget or v.job.gated or v.follow_up for v in groups[ACK.name]
+    ):
         # One statement needs no transaction.
         return _apply(alias, groups[ACK.name], skip_locked)
     settled: set[int] = set()
@@ -137,6 +139,9 @@ def _apply(alias: str, outcomes: list[Outcome], skip_locked: bool) -> set[int]:
     if outcomes[0].move is SNOOZE:
         controls.pause_for(alias, gated)
         messages.suspended(alias, [v for v in outcomes if v.job.id in moved])
+    for outcome in outcomes:
+        if outcome.follow_up and outcome.job.id in moved:
+            outcome.follow_up()
     forgotten = [v.job.id for v in outcomes if v.forget and v.job.id in moved]
     if forgotten:
         sql.dialect(connections[alias]).delete(Job.objects.using(alias), forgotten)

@@ -1,17 +1,21 @@
 """Asks workers to stop the handlers of cancelled jobs.
 
 The request is an Attempt with the fence of the cancelled lease, so it cannot affect a later run.
+Its message may name a signal. A later request replaces it.
 """
 
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import Any
+from datetime import datetime
+from signal import Signals
+from typing import Any, NamedTuple
 
 from django.db import connections
-from django.db.models import Exists, OuterRef
+from django.db.models import Exists, OuterRef, QuerySet
 
 from .. import sql
+from ..clock import Now
 from ..exceptions import Terminated
 from ..models import FENCE_LIMIT, Attempt, Job, JobQuerySet, State, WorkerProcess
 from ..values.failures import Failure
@@ -21,6 +25,15 @@ REASON = "the job was cancelled and told to stop"
 # Seconds for which a job that was cancelled while running is kept, so that its worker can find out.
 KEEP_REQUEST = 10.0
 _FAILURE = Failure.of(Terminated(REASON))
+_WITH_SIGNAL = {number: f"{_FAILURE.message} with {number.name}" for number in Signals}
+_SIGNALS: dict[str | None, Signals] = {text: number for number, text in _WITH_SIGNAL.items()}
+
+
+class Request(NamedTuple):
+    """A request to stop a handler."""
+
+    signal: Signals | None
+    at: datetime
 
 
 def cancel(jobs: JobQuerySet, ids: Sequence[int], **values: Any) -> int:
@@ -41,11 +54,28 @@ def request(jobs: JobQuerySet) -> None:
     _record(jobs.filter(Exists(worker), state=State.CANCELLED))
 
 
-def requested(alias: str, jobs: Sequence[Job]) -> set[tuple[int, int]]:
-    """Return the id and fence of each lease of these jobs whose termination was requested."""
-    attempts = Attempt.objects.using(alias).filter(job__in=[job.id for job in jobs])
-    requests = attempts.filter(error_class=_FAILURE.error_class)
-    return set(requests.values_list("job_id", "fence"))
+def name_signal(jobs: JobQuerySet, number: Signals) -> None:
+    """Ask for a signal. Call it in the transaction that requests the termination."""
+    for pk, fence in jobs.filter(state=State.CANCELLED).values_list("pk", "fence"):
+        _replace(jobs.db, pk, fence, _WITH_SIGNAL[number])
+
+
+def requested(alias: str, jobs: Sequence[Job]) -> dict[tuple[int, int], Request]:
+    """Return the requests for these jobs, by the id and fence of their leases."""
+    rows = _requests(alias).filter(job__in=[job.id for job in jobs])
+    return {
+        (pk, fence): Request(_SIGNALS.get(message), at)
+        for pk, fence, message, at in rows.values_list("job_id", "fence", "message", "ended_at")
+    }
+
+
+def _requests(alias: str) -> QuerySet[Attempt]:
+    return Attempt.objects.using(alias).filter(error_class=_FAILURE.error_class)
+
+
+def _replace(alias: str, pk: int, fence: int, message: str) -> int:
+    rows = _requests(alias).filter(job=pk, fence=(fence - 1) % FENCE_LIMIT)
+    return rows.update(message=message, ended_at=Now())
 
 
 def _record(cancelled: JobQuerySet) -> None:
@@ -54,4 +84,6 @@ def _record(cancelled: JobQuerySet) -> None:
     for pk, fence, number, worker, started_at in rows:
         facts = {"number": number, "worker": worker, "started_at": started_at}
         error = {"error_class": _FAILURE.error_class, "message": _FAILURE.message}
-        attempts.get_or_create(job_id=pk, fence=(fence - 1) % FENCE_LIMIT, defaults=facts | error)
+        lease = {"job_id": pk, "fence": (fence - 1) % FENCE_LIMIT}
+        if not attempts.get_or_create(**lease, defaults=facts | error)[1]:
+            _replace(cancelled.db, pk, fence, _FAILURE.message)

@@ -161,6 +161,9 @@ class Worker:
         self.on_stuck: Callable[[WorkerStats, BaseException | None], None] = lambda *end: None
         # Whether the caller can replace this process. Otherwise, an interruption doesn't end it.
         self.is_replaceable = False
+        # See `adapters.Run`.
+        self.is_first = True
+        self.is_last: Callable[[], bool] = lambda: True
         # The queue whose turn it was when the previous process was replaced.
         self.resumes_after: str | None = None
         self._handlers = Handlers(handler)
@@ -190,7 +193,7 @@ class Worker:
             self.identity = new_identity()
         self._has_run = True
         context = Context(
-            self.alias, self._process(), self.options, self._handlers, self._queue_options
+            self.alias, self.describe(), self.options, self._handlers, self._queue_options
         )
         with telemetry.silence():
             self._assemble(context)
@@ -246,7 +249,8 @@ class Worker:
             return self._queue.options
         return conf.current().options(name)
 
-    def _process(self) -> WorkerProcess:
+    def describe(self) -> WorkerProcess:
+        """Return the worker's row, unsaved."""
         return WorkerProcess(
             identity=self.identity,
             name=clean(self.options.name, 190),
@@ -298,9 +302,15 @@ class Worker:
         """Work with threads. The calling thread either runs the jobs or watches."""
         context = self._context
         on_this_thread = self._runs_jobs_here()
-        with adapters.serving(
-            self.alias, context.process, burst=self.options.burst, on_this_thread=on_this_thread
-        ) as context.adapter_tasks:
+        run = adapters.Run(
+            self.alias,
+            context.process,
+            self.options.burst,
+            on_this_thread,
+            self.is_first,
+            self.is_last,
+        )
+        with adapters.entered(lambda adapter: adapter.serving(run)) as context.adapter_tasks:
             connections[self.alias].close()
             if not on_this_thread:
                 self._runner = Runner(context, self._completer.put)

@@ -29,8 +29,10 @@ from ..exceptions import Interrupted, JobTimeout, Terminated, timed_out
 from ..interrupts import Limits
 from ..models import Job
 from ..policies import Policy
+from ..transitions import termination
 from ..transitions.expiry import seconds_left
 from ..values.failures import drop_tracebacks
+from .runtime import process
 from .runtime.scope import Interruption, Scope
 
 if TYPE_CHECKING:
@@ -141,6 +143,8 @@ class ClaimedJob:
     aborted_at: float = 0.0
     _interruption: Interruption | None = None
     _is_past_soft_limit: bool = False
+    # The latest request whose signal the handler was given.
+    _request: termination.Request | None = None
     # The earliest time at which the coroutine may be cancelled. An abort cancels it only once.
     _cancel_from: float = -math.inf
     # Where the handler runs, for whoever has to abort it. Another thread may clear these.
@@ -242,6 +246,24 @@ class ClaimedJob:
         self._cancel()
         return True
 
+    def terminate(self, request: termination.Request) -> None:
+        """Stop an attempt whose job was cancelled, unless it handles the request's signal."""
+        if request == self._request or (scope := self.scope) is None:
+            return
+        if request.signal and scope.by_signal and process.has_job_handler(request.signal):
+            interruption = Interruption(request.signal)
+        elif request.signal and request.signal.name == "SIGUSR1":
+            interruption = Interruption(self.handler.limits.soft_error())
+        else:
+            if self.abort(Terminated(termination.REASON)):
+                self.lose()
+            return
+        self._request = request
+        self.lose()
+        with self._lock:
+            if self.aborted_by is None:
+                scope.interrupt(interruption, kill=False)
+
     def check_soft_limit(self) -> None:
         """Raise the handler's exception for a soft limit once it is due. That is no failure."""
         limits, scope = self.handler.limits, self.scope
@@ -251,7 +273,6 @@ class ClaimedJob:
             if not self._is_past_soft_limit:
                 self._is_past_soft_limit = True
                 scope.interrupt(Interruption(limits.soft_error()), kill=False)
-        scope.insist()
 
     def insist(self) -> None:
         """Try again to interrupt an aborted attempt, wherever that has not worked yet."""

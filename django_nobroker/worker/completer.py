@@ -241,10 +241,12 @@ class Completer:
             drop_tracebacks(one.error)
         # Before they are removed: the worker may end as soon as it holds no job.
         self._dispatcher.put([one.event() for one in (*settled, *lost)])
+        successors = [job for one in settled for job in one.successors]
+        self._dispatcher.put_enqueued(successors)
         self._context.admitter.note_settled([one.claimed.job for one in settled])
         self._claimed_jobs.remove([one.claimed for one in (*settled, *lost, *refused)])
         made = {one.outcome.move for one in settled}
-        if not made.isdisjoint(BACK_TO_READY):
+        if successors or not made.isdisjoint(BACK_TO_READY):
             self._context.poll_now()
         if not made.isdisjoint(DUE_AT_ONCE):
             self._notify_released(settled, db)
@@ -285,7 +287,10 @@ class Completer:
             outcome = settle.nacked(claimed.job, Failure.of(problem), delay)
         # For an atomic handler its own transaction has written the outcome.
         status = WriteStatus.SETTLED if claimed.lease is Lease.SETTLED else WriteStatus.OPEN
-        return Completion(claimed, outcome, error, seconds, status)
+        completion = Completion(claimed, outcome, error, seconds, status)
+        if claimed.job.follow_up and outcome.move in (moves.ACK, moves.BURY):
+            outcome.follow_up = completion.follow_up
+        return completion
 
 
 def named(claimed: Sequence[ClaimedJob]) -> str:
@@ -323,6 +328,13 @@ class Completion:
     in_doubt: bool = False
     # When the row was first found locked, by the monotonic clock.
     locked_since: float = math.inf
+    # The jobs that were written with the outcome.
+    successors: Sequence[Job] = ()
+
+    def follow_up(self) -> None:
+        """Write the jobs that continue this one."""
+        if write := self.claimed.job.follow_up:
+            self.successors = write()
 
     def event(self) -> Event:
         """Return what to report once the job is settled or lost."""
@@ -367,6 +379,7 @@ class CompletionWriter:
             extra=about(job),
         )
         one.outcome = _refused(one, Failure.of(f"its outcome could not be stored: {name}"))
+        one.successors = ()
         error = self._write_or_refuse(group, db)
         if error is not None:
             one.status = WriteStatus.REFUSED
@@ -485,8 +498,8 @@ class CompletionWriter:
 def _refused(one: Completion, failure: Failure) -> settle.Outcome:
     """Return what becomes of a job whose outcome the database refuses: a failed attempt."""
     claimed = one.claimed
-    if one.outcome.move is moves.ACK and claimed.result is not None:
-        # Don't retry: the handler would return the same result, which the database refuses.
+    if one.outcome.follow_up or (one.outcome.move is moves.ACK and claimed.result is not None):
+        # Don't retry: the handler would leave the same values, which the database refuses.
         return settle.rejected(claimed.job, failure)
     return settle.nacked(
         claimed.job, failure, wait_after(claimed.options.backoff, claimed.job.attempts)

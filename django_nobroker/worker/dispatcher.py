@@ -76,7 +76,7 @@ class SignalDispatcher:
         self._queue(worker_notifications(events, self._result))
 
     def put_enqueued(self, jobs: Sequence[Job]) -> None:
-        """Send `job_enqueued` for periodic jobs."""
+        """Send `job_enqueued` for jobs that the worker has written."""
         for job in jobs:
             if job.created and job_enqueued.has_listeners(Job):
                 send = partial(job_enqueued.send_robust, Job, job=job)

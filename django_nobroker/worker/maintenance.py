@@ -19,7 +19,6 @@ from django.db import connections
 from .. import conf, sql, tasks, transitions
 from ..clock import Ahead, Now, monotonic
 from ..events import Event
-from ..exceptions import Terminated
 from ..housekeeping import CLEANUPS, Cleanup
 from ..models import GONE_AFTER, HEARTBEAT_EVERY, Schedule, WorkerProcess
 from ..sql import formats
@@ -323,10 +322,10 @@ class Terminate(MaintenanceTask):
         for start in range(0, len(running), BATCH):
             batch = running[start : start + BATCH]
             jobs = [claimed.job for claimed in batch]
-            keys = self.db.run(partial(termination.requested, self.context.alias, jobs))
+            requests = self.db.run(partial(termination.requested, self.context.alias, jobs))
             for claimed in batch:
-                if claimed.key in keys and claimed.abort(Terminated(termination.REASON)):
-                    claimed.lose()
+                if request := requests.get(claimed.key):
+                    claimed.terminate(request)
 
 
 class CleanUp(MaintenanceTask):

@@ -98,6 +98,25 @@ def hang():
     threading.Event().wait()
 
 
+@app.task(name="stubborn", base=Hooks)
+def stubborn():
+    signal.signal(signal.SIGINT, lambda *args: record("SIGINT"))
+    record("handling")
+    threading.Event().wait()
+
+
+@app.task(name="spin")
+def spin():
+    from django_nobroker import Job
+
+    record("spinning")
+    try:
+        while True:
+            Job.objects.exists()
+    except SoftTimeLimitExceeded:
+        record("cleaned up")
+
+
 @app.task(name="crash", bind=True, acks_late=True, reject_on_worker_lost=True)
 def crash(self, value):
     if not Path(SCENE, self.request.id).exists():
@@ -118,3 +137,4 @@ def meet(self):
 
 
 threaded_app = make_app(worker_pool="threads")
+broken_app = make_app(imports=[f"{__package__}.needs_library"])

@@ -2,11 +2,13 @@
 
 import json
 from datetime import UTC, datetime
+from functools import partial
 
 from django.test import TestCase
 
 from django_nobroker import Job
 from django_nobroker.celery import control
+from django_nobroker.celery.records import DAY, Kind, Records
 from django_nobroker.models import WorkerProcess
 
 from .base import BridgeMixin
@@ -14,7 +16,9 @@ from .base import BridgeMixin
 LONG_AGO = datetime(2000, 1, 1, tzinfo=UTC)
 
 
-def add_worker(identity, host="one", queues="*", **columns):
+def add_worker(identity, host="one", queues="*", has_tasks=True, **columns):
+    if has_tasks:
+        Records(Kind.WORKER, identity).put({"tasks": []}, DAY)
     return WorkerProcess.objects.create(identity=identity, host=host, queues=queues, **columns)
 
 
@@ -25,7 +29,7 @@ class InspectTests(BridgeMixin, TestCase):
 
     def test_nobody_answers_without_a_live_worker(self):
         add_worker("gone", heartbeat_at=LONG_AGO)
-        add_worker("http:client")
+        add_worker("http:client", has_tasks=False)
         self.assertEqual((self.app.control.ping(), self.inspect().active()), ([], None))
 
     def test_processes_of_one_host_and_name_are_one_node(self):
@@ -59,6 +63,25 @@ class InspectTests(BridgeMixin, TestCase):
         scheduled = inspect.scheduled()
         self.assertEqual([one["request"]["id"] for one in scheduled["celery@one"]], [later.id])
         self.assertEqual(scheduled["celery@two"], [])
+
+    def test_revoke_with_a_destination_is_honored_or_refused(self):
+        add_worker("a")
+        add_worker("b", host="two")
+        running, waiting = (self.task("echo").delay(n) for n in (1, 2))
+        jobs = Job.objects.about(f"celery:{running.id}")
+        jobs.update(state="leased", leased_by="a", lease_expires_at=LONG_AGO)
+        revoke = partial(self.app.control.revoke, terminate=True)
+        for ids, options in [
+            (running.id, {"destination": ["celery@two"]}),
+            (waiting.id, {"pattern": "*one", "matcher": "glob"}),
+            ([running.id, waiting.id], {"destination": ["celery@one"]}),
+        ]:
+            with self.subTest(options), self.assertRaisesMessage(NotImplementedError, "Omit the"):
+                revoke(ids, **options)
+        self.assertEqual(self.inspect().revoked()["celery@one"], [])
+        revoke(running.id, destination=["celery@one"])
+        revoke(waiting.id, destination=["celery@one", "celery@two"])
+        self.assertEqual(Job.objects.filter(state="cancelled").count(), 2)
 
     def test_active_queues_follow_the_workers_options(self):
         self.configure(task_routes={"echo": "mail", "flaky": "slow"})

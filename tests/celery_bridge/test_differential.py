@@ -27,9 +27,10 @@ from . import differential
 from .base import BridgeMixin
 from .project import calls
 
-APP = f"{differential.__name__}.project"
+# The modules with scenarios, and those of their applications.
+APPS = {"scenarios": "project", "crossed": "surroundings"}
 WORKERS = {
-    "celery": f"-m celery -A {APP} worker -B -c 1 -X unserved --without-mingle --without-gossip",
+    "celery": "-m celery -A {} worker -B -c 1 -X unserved --without-mingle --without-gossip",
     "bridge": "-m django nobroker_work --processes 1 --exclude unserved",
 }
 
@@ -40,18 +41,18 @@ def statuses():
     return dict(re.findall(r"^\| (.+?) \| (Same|Differs|Unsupported) \|", text, re.MULTILINE))
 
 
-def declared():
+def declared(*modules):
     """Return each scenario's row and known differences. Importing them would connect signals."""
     code = (
-        f"import json; from {differential.__name__}.scenarios import SCENARIOS as S; "
-        "print(json.dumps({function.__name__: found for function, found in S.items()}))"
+        f"import json; from {differential.__name__} import running, {', '.join(modules)}; "
+        "print(json.dumps({name: found[1:] for name, found in running.SCENARIOS.items()}))"
     )
     return json.loads(finish(spawn("-c", code)))
 
 
 class TableTests(SimpleTestCase):
     def test_compatibility_table_agrees_with_the_scenarios(self):
-        scenarios, covered = declared(), set()
+        scenarios, covered = declared(*APPS), set()
         for cell, status in statuses().items():
             with self.subTest(cell):
                 found = {name for name, (row, _) in scenarios.items() if cell.startswith(row)}
@@ -98,21 +99,23 @@ class RedisChordTests(BridgeMixin, RedisTestCase):
                 self.assertEqual(calls, ["a", "b", ["a", "b"]])
 
 
-@tag("any-database")
 class DifferentialTests(RedisTestCase):
-    def start_side(self, side, broker, results):
+    def start_side(self, module, side, broker, results):
+        app = f"{differential.__name__}.{APPS[module]}"
         notes = self.scene / side
         notes.mkdir()
-        nobroker = QUICK | {"CELERY_APP": f"{APP}.app"} if side == "bridge" else {}
+        nobroker = QUICK | {"CELERY_APP": f"{app}.app"} if side == "bridge" else {}
         env = environment() | {
             "DJANGO_SETTINGS_MODULE": "tests.concurrency.settings",
             "NOBROKER_TEST_CHANGES": json.dumps({"NOBROKER": nobroker}),
             "DIFFERENTIAL_BROKER": broker,
             "DIFFERENTIAL_RESULTS": results,
             "DIFFERENTIAL_NOTES": str(notes),
+            # Otherwise, Celery's worker refuses pickle in a container that runs as root.
+            "C_FORCE_ROOT": "1",
             "PYTHONWARNINGS": "ignore",
         }
-        command = ["-m", f"{differential.__name__}.scenarios", *WORKERS[side].split()]
+        command = ["-m", f"{differential.__name__}.{module}", *WORKERS[side].format(app).split()]
         with (notes / "log").open("w") as log:
             process = spawn(*command, env=env, stdout=log, start_new_session=True)
         self.addCleanup(self.kill_group, process)
@@ -127,15 +130,22 @@ class DifferentialTests(RedisTestCase):
         self.assertEqual(process.wait(300), 0, (notes / "log").read_text()[-6000:])
         return json.loads((notes / "results").read_text())
 
-    def test_results_are_equal_or_differ_as_documented(self):
+    @tag("any-database")
+    def test_features_are_equal_or_differ_as_documented(self):
+        self.compare("scenarios")
+
+    def test_features_in_django_code_are_equal_or_differ_as_documented(self):
+        self.compare("crossed")
+
+    def compare(self, module):
         redis = self.start_redis()
         sides = [
-            self.start_side("celery", redis, f"{redis}?virtual_host=1"),
-            self.start_side("bridge", "nobroker://", f"{redis}?virtual_host=2"),
+            self.start_side(module, "celery", redis, f"{redis}?virtual_host=1"),
+            self.start_side(module, "bridge", "nobroker://", f"{redis}?virtual_host=2"),
         ]
         celery, bridge = (self.results_of(*side) for side in sides)
         self.maxDiff = None
-        for name, (_, differences) in declared().items():
+        for name, (_, differences) in declared(module).items():
             with self.subTest(name):
                 if differences:
                     self.assertEqual({"celery": celery[name], "bridge": bridge[name]}, differences)

@@ -51,7 +51,6 @@ class CheckTests(BridgeMixin, SimpleTestCase):
             ({"worker_max_tasks_per_child": 1}, "W081", "worker_max_tasks_per_child"),
             ({"task_send_sent_event": True}, "W081", "task_send_sent_event"),
             ({"broker_read_url": "memory://"}, "W081", "broker_read_url"),
-            ({"task_publish_retry_policy": {"max_retries": 9}}, "W081", "task_publish_retry"),
             ({"task_default_delivery_mode": 1}, "W081", "task_default_delivery_mode"),
             ({"beat_scheduler": "my.Scheduler"}, "W084", "beat_scheduler"),
             ({"task_annotations": {"echo": {"Request": "my.Request"}}}, "W082", "echo"),

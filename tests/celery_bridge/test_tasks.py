@@ -10,7 +10,8 @@ from unittest import mock
 from uuid import uuid4
 
 from celery import Task, chord, exceptions, group, signals
-from celery.fixups.django import DjangoFixup
+from celery.app.task import Context
+from celery.fixups.django import DjangoFixup, DjangoWorkerFixup
 from django.db import close_old_connections, transaction
 from django.db.transaction import TransactionManagementError
 from django.test import TestCase, TransactionTestCase
@@ -22,6 +23,7 @@ from kombu.common import Broadcast
 from django_nobroker import Job, Queue, QueueError, transitions
 from django_nobroker.celery import chords, outbox, records
 from django_nobroker.celery.app import app_with_tasks
+from django_nobroker.clock import Now
 from django_nobroker.integrations import adapters
 from django_nobroker.models import CeleryRecord, Schedule
 from django_nobroker.reports.readiness import unrunnable
@@ -32,7 +34,7 @@ from tests.admin.test_job_page import page
 from tests.admin.test_pages import staff
 
 from .base import SETTINGS, BridgeMixin
-from .project import calls
+from .project import calls, make_app
 
 
 def states():
@@ -148,6 +150,20 @@ class PublishTests(BridgeMixin, JobAssertions, TestCase):
         self.app.send_task("limited")
         run_due()
         self.assertEqual(states(), ["done", "ready"])
+
+
+class OtherApplicationTests(BridgeMixin, TestCase):
+    def test_chord_of_another_application_uses_no_table(self):
+        other = make_app(broker_url="memory://localhost")
+        request = Context(id="part", group="group", chord=other.signature("echo"))
+        with self.assertNumQueries(0), self.assertLogs("celery.backends.base"):
+            other.backend.mark_as_done("part", 1, request)
+
+    def test_django_integration_is_left_intact(self):
+        validate = DjangoWorkerFixup.validate_models
+        app_with_tasks()
+        self.assertIs(DjangoWorkerFixup.validate_models, validate)
+        self.assertEqual(validate.__module__, "celery.fixups.django")
 
 
 class AsyncTests(BridgeMixin, TransactionTestCase):
@@ -504,6 +520,24 @@ class ControlTests(BridgeMixin, TestCase):
             result.revoke()
         run_due()
         self.assertEqual((calls, result.state), ([], "REVOKED"))
+
+    def test_unknown_signal_revokes_nothing(self):
+        result = self.task("echo").delay(1)
+        with self.assertRaisesMessage(ValueError, "'STOP IT' is not a signal"):
+            result.revoke(terminate=True, signal="STOP IT")
+        self.assertEqual(states(), ["ready"])
+
+    def test_task_revoked_names_the_signal(self):
+        receiver = signals.task_revoked.connect(lambda signum, **kwargs: calls.append(signum))
+        self.addCleanup(signals.task_revoked.disconnect, receiver)
+        for name in ("INT", 10, None):
+            result = self.task("echo").delay(1)
+            Job.objects.filter(state="ready").update(
+                state="leased", leased_by="a", lease_expires_at=Now()
+            )
+            with self.captureOnCommitCallbacks(execute=True):
+                result.revoke(terminate=True, signal=name)
+        self.assertEqual(calls, [2, 10, 15])
 
     def test_other_commands_raise(self):
         for call in (self.app.control.shutdown, self.app.control.inspect().conf):

@@ -7,6 +7,7 @@ from django.db import transaction
 from django.test import tag
 
 from django_nobroker import Job
+from django_nobroker.models import WorkerProcess
 from tests.concurrency.stage import QUICK, ProcessTestCase
 
 from .base import SETTINGS, BridgeMixin
@@ -79,9 +80,72 @@ class WorkerTests(WorkerTestCase):
         self.assertEqual((self.marks("calls"), result.state), (["call", "1"], "REVOKED"))
         self.assertEqual(str(result.result), "terminated")
 
+    def test_handled_signal_can_be_repeated_and_overruled(self):
+        result = self.task("stubborn").delay()
+        self.task("echo").delay(1)
+        worker = self.worker(None, "--burst")
+        for count in (2, 3):
+            self.wait_for_mark("calls", count)
+            result.revoke(terminate=True, signal="SIGINT")
+        self.wait_for_mark("calls", 4)
+        Job.objects.filter(task="stubborn").cancel(terminate=True)
+        worker.wait()
+        self.assertEqual(self.marks("calls"), ["call", "handling", "SIGINT", "SIGINT", "1"])
+
+    def test_sigusr1_is_the_soft_limit_with_several_slots(self):
+        result = self.task("spin").delay()
+        worker = self.worker(None, "--burst", "--concurrency=2")
+        self.wait_for_mark("calls")
+        result.revoke(terminate=True, signal="SIGUSR1")
+        worker.wait()
+        self.assertEqual(self.marks("calls"), ["spinning", "cleaned up"])
+
+    def test_only_a_worker_that_has_loaded_the_tasks_answers_ping(self):
+        self.worker(
+            None, "--name=broken", nobroker={"CELERY_APP": f"{__package__}.project.broken_app"}
+        )
+        self.worker(None, "--name=whole")
+        self.wait_for(lambda: WorkerProcess.objects.count() == 2, "both workers")
+        [reply] = self.wait_for(self.app.control.ping, "a reply")
+        self.assertRegex(*reply, "^whole@")
+
     def test_lost_worker_calls_the_errback(self):
         with self.settings(NOBROKER={**SETTINGS, "MAX_ATTEMPTS": 1}):
             errback = self.task("echo").si("errback")
             result = self.task("crash").apply_async([1], link_error=errback)
         self.work_until(lambda: self.marks("calls") == ["errback"])
         self.assertIsInstance(result.result, WorkerLostError)
+
+
+@tag("any-database")
+class NodeSignalTests(WorkerTestCase):
+    nobroker = QUICK | {"CELERY_APP": f"{__package__}.node.app"}
+
+    def assert_sent_once_across_a_replacement(self, *options):
+        worker = self.worker(None, *options)
+        self.wait_for_states(dead=1, done=1)
+        worker.stop()
+        calls = self.marks("calls")
+        self.assertEqual(calls.count("worker_process_init"), 2)
+        self.assertEqual(
+            [call for call in calls if call != "worker_process_init"],
+            [
+                "worker_ready after 1 worker_init",
+                "task after 1 worker_init",
+                "worker_shutting_down",
+                "worker_shutdown",
+            ],
+        )
+
+    def test_worker_that_restarts_in_place(self):
+        self.assert_sent_once_across_a_replacement()
+
+    def test_processes(self):
+        self.assert_sent_once_across_a_replacement("--processes=1")
+
+    def test_preloaded_processes(self):
+        self.assert_sent_once_across_a_replacement("--preload")
+
+    def test_burst_runs_what_worker_ready_enqueues(self):
+        self.worker(None, "--preload", "--burst").wait()
+        self.assertEqual(self.states()["dead"], 1)

@@ -204,12 +204,14 @@ class Command(BaseCommand):
         supervisor = Supervisor(
             options["processes"] or 1, finite=is_finite(options), max_time=options["max_time"]
         )
-        if options["preload"]:
-            with bad_usage():
-                preload(worker_options(options), options["handler"])
-            supervisor.fork_into = lambda parent: program.run_forked(partial(work.serve, parent))
-        # The project's code may have caught the SystemExit of a stop signal.
-        sys.exit(0 if program.is_stopping else supervisor.run())
+        with work.supervising() as supervisor.on_ready:
+            if options["preload"]:
+                with bad_usage():
+                    preload(worker_options(options), options["handler"])
+                supervisor.fork_into = lambda one: program.run_forked(partial(work.serve, one))
+            # The project's code may have caught the SystemExit of a stop signal.
+            code = 0 if program.is_stopping else supervisor.run()
+        sys.exit(code)
 
     @property
     def _owns_process(self) -> bool:

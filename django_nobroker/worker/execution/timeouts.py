@@ -105,8 +105,11 @@ class Timeouts:
                 # Show where the thread was. A coroutine's traceback comes with its CancelledError.
                 error.__traceback__ = stack_of(claimed.thread)
             claimed.abort(error)
-        elif claimed.handler.limits.soft is not None:
-            claimed.check_soft_limit()
+        else:
+            if claimed.handler.limits.soft is not None:
+                claimed.check_soft_limit()
+            if scope.runner.pending is not None:
+                scope.insist()
 
     def _abandon(self, claimed: ClaimedJob, scope: Scope, error: BaseException) -> None:
         self.abandoned.add(claimed)

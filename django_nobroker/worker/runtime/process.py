@@ -9,6 +9,7 @@ import math
 import os
 import signal
 import socket
+import sys
 import threading
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
@@ -20,6 +21,8 @@ from django.core.management.base import CommandError
 
 from ... import compat, sql
 from ...clock import monotonic
+from ...exceptions import Terminated
+from ...interrupts import interruptible
 from . import sessions
 
 SignalHandler = Callable[[int, FrameType | None], None]
@@ -67,6 +70,25 @@ def interrupt_main_thread() -> None:
     signal.pthread_kill(threading.main_thread().ident or 0, signal.SIGURG)
 
 
+def has_job_handler(number: int) -> bool:
+    """Return whether the project, rather than the worker, decides what a signal does."""
+    if (handler := signal.getsignal(number)) is _own_handlers.get(number):
+        return False
+    return callable(handler) or (handler is signal.SIG_IGN and number in STOP_SIGNALS)
+
+
+def raise_for_job(number: int) -> None:
+    """Give a signal to the job on the main thread, without stopping the worker."""
+    if not has_job_handler(number):
+        raise Terminated(f"the job no longer handles signal {number}")
+    signal.set_wakeup_fd(wakeup := signal.set_wakeup_fd(-1), warn_on_full_buffer=False)
+    if all(wakeup != one.wakeup for one in _workers):
+        # The job's event loop only learns of a real signal.
+        interruptible(partial(signal.raise_signal, number))
+    elif callable(handler := signal.getsignal(number)):
+        interruptible(partial(handler, number, sys._getframe()))
+
+
 class StopSignals:
     """Tells a second request to stop from a copy of the first."""
 
@@ -93,6 +115,11 @@ class Signals:
         self._has_timer = False
         # Whether the program has set an alarm for itself, as a test runner may.
         self._has_older_alarm = False
+
+    @property
+    def wakeup(self) -> int:
+        """The descriptor through which `poll` learns of signals, or -1."""
+        return self._sockets[1].fileno() if self._sockets else -1
 
     def handle_stop_signals(self) -> None:
         """Stop the worker at SIGINT and SIGTERM."""
@@ -179,8 +206,7 @@ class Signals:
         signal.signal(number, handler)
 
     def _set_wakeup(self) -> int:
-        writer = self._sockets[1].fileno() if self._sockets else -1
-        return signal.set_wakeup_fd(writer, warn_on_full_buffer=False)
+        return signal.set_wakeup_fd(self.wakeup, warn_on_full_buffer=False)
 
     def _on_stop_signal(self, number: int, frame: FrameType | None) -> None:
         self._stop(at_once=self._handled.is_urgent())

@@ -15,6 +15,7 @@ from asyncio import CancelledError
 from collections.abc import Callable
 from contextvars import ContextVar
 from copy import copy
+from signal import Signals
 from typing import Any, TypeVar
 
 from django.db import Error
@@ -44,9 +45,9 @@ current: ContextVar[Scope | None] = ContextVar("nobroker_scope", default=None)
 
 
 class Interruption:
-    """An exception for each thread of an attempt to raise."""
+    """An exception for each thread of an attempt to raise, or a signal that its handler handles."""
 
-    def __init__(self, error: BaseException, *, repeats: bool = False) -> None:
+    def __init__(self, error: BaseException | Signals, *, repeats: bool = False) -> None:
         self.error = error
         # Whether a handler on the main thread gets it again if it carries on.
         self.repeats = repeats
@@ -84,6 +85,9 @@ class ScopedThread:
         """Raise the pending exception, if there is one. Call it on this thread."""
         if (pending := self.pending) is not None:
             self.pending, pending.has_struck = None, True
+            if isinstance(pending.error, Signals):
+                process.raise_for_job(pending.error)
+                return
             if pending.repeats:
                 self._raised, self._repeat_at = pending, monotonic() + REPEAT_AFTER
             pending.raised.append(error := copy(pending.error))
@@ -171,7 +175,10 @@ class ScopedThread:
         return self._has_cancelled and issubclass(type(sys.exception()), Error)
 
     def _is_query_overdue(self) -> bool:
-        return self.pending is not None and monotonic() - self._statement_at >= SHORT_QUERY
+        # The handler of a signal may only take note of it, and let the job go on.
+        if (pending := self.pending) is None or isinstance(pending.error, Signals):
+            return False
+        return monotonic() - self._statement_at >= SHORT_QUERY
 
     def _cancel(self) -> None:
         with self._cancelling:

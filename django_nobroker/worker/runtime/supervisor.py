@@ -52,6 +52,8 @@ STOP, STOP_AT_ONCE = b".", b"!"
 # Message from a child that takes no more jobs and wants to be replaced while it drains. A
 # handover may follow it.
 RETIRING = b"R"
+# Message from a child that has run its start-up hooks, and takes jobs.
+WORKING = b"W"
 
 
 @dataclass
@@ -99,13 +101,14 @@ class Child:
         self.time_left: float = SILENT_FOR * 2**slot.slow_starts
         # Whether start-up is over. From then on, a job may have chosen its exit code.
         self.is_ready = False
-        self.is_retiring = self.is_replaced = False
+        self.is_working = self.is_retiring = self.is_replaced = False
         self.handover: Handover | None = None
 
     def receive(self) -> None:
         with suppress(OSError):
             while data := self.socket.recv(65536):
                 self.is_ready = True
+                self.is_working |= WORKING in data
                 self.is_retiring |= RETIRING in data
                 if found := re.search(RETIRING + rb"(\[.*?\])", data):
                     self.handover = Handover.loads(found[1].decode())
@@ -146,6 +149,8 @@ class Supervisor:
         self._probe = False
         # If set, children are forked and call this, instead of running the command anew.
         self.fork_into: Callable[[Parent], NoReturn] | None = None
+        # Each is called once, when the first child is working.
+        self.on_ready: list[Callable[[], None]] = []
         self._older_handlers: dict[int, Any] = {}
 
     def run(self) -> int:
@@ -187,6 +192,9 @@ class Supervisor:
                 child.stop(self._sent)
         if self._stop:
             return bool(self._children)
+        if self._finite:
+            # These children wouldn't wait for the jobs that a callback enqueues.
+            self._announce()
         slots = self._slots if self._probe else self._slots[:1]
         for slot in slots:
             # Retiring children must not pile up.
@@ -194,11 +202,17 @@ class Supervisor:
                 self._start(slot)
         return bool(self._children) or any(slot.starts_at < math.inf for slot in slots)
 
+    def _announce(self) -> None:
+        while self.on_ready:
+            self.on_ready.pop(0)()
+
     def _check(self, child: Child) -> None:
         # In this order, so that the last messages of a child that has exited are read.
         code = child.process.poll()
         child.receive()
         self._probe |= child.is_ready
+        if child.is_working:
+            self._announce()
         if child.is_retiring and not child.is_replaced and monotonic() < self._ends_at:
             child.is_replaced = True
             if not (self._finite and child.handover and child.handover.is_used_up):
@@ -324,8 +338,12 @@ class Parent:
     def heartbeat(
         self, patience: float = 0.0, retiring: bool = False, handover: Handover | None = None
     ) -> None:
-        """Report that this process is alive, and may be silent for `patience` seconds."""
-        message = b"<%d>" % max(0, patience - SILENT_FOR) + (RETIRING if retiring else b"")
+        """Report that this process is alive, and may be silent for `patience` seconds.
+
+        That is 0 until it takes jobs.
+        """
+        message = b"<%d>" % max(0, patience - SILENT_FOR) + (WORKING if patience else b"")
+        message += RETIRING if retiring else b""
         if retiring and handover is not None:
             message += handover.dumps().encode()
         with suppress(OSError):

@@ -1,19 +1,20 @@
-"""The application of both sides. DIFFERENTIAL_BROKER and DIFFERENTIAL_RESULTS tell them apart."""
+"""The application of both sides, for `scenarios`."""
 
+import asyncio
 import contextvars
+import json
 import os
 import signal
 import time
-import warnings
 from functools import partial
-from pathlib import Path
 
 from celery import Celery, Task, beat, bootsteps, schedules, signals
-from celery.exceptions import Ignore, SecurityWarning, SoftTimeLimitExceeded
+from celery.exceptions import Ignore, SoftTimeLimitExceeded
 from celery.worker.control import control_command
 from kombu import Exchange, Queue
 
-NOTES = Path(os.environ.get("DIFFERENTIAL_NOTES", ""))
+from .scene import SETTINGS, note, notes, wait_for
+
 START_SIGNALS = (
     *("import_modules", "celeryd_init", "worker_init", "after_setup_logger"),
     *("after_setup_task_logger", "celeryd_after_setup", "worker_ready"),
@@ -21,8 +22,8 @@ START_SIGNALS = (
 
 app = Celery("differential")
 app.conf.update(
-    broker_url=os.environ.get("DIFFERENTIAL_BROKER"),
-    result_backend=os.environ.get("DIFFERENTIAL_RESULTS"),
+    **SETTINGS,
+    accept_content=["json", "pickle"],
     beat_scheduler=f"{__name__}:PerTenant",
     task_queues=[
         Queue("celery"),
@@ -31,27 +32,8 @@ app.conf.update(
         Queue("unserved", Exchange("unserved"), "unserved"),
     ],
     task_routes={"route": "mail"},
-    worker_prefetch_multiplier=1,
 )
 region = contextvars.ContextVar("region", default=None)
-
-
-def note(topic, value=""):
-    with (NOTES / topic).open("a") as file:
-        file.write(f"{value}\n")
-
-
-def notes(topic):
-    return (NOTES / topic).read_text().splitlines() if (NOTES / topic).exists() else []
-
-
-def wait_for(condition):
-    until = time.monotonic() + 50
-    while not (found := condition()):
-        if time.monotonic() > until:
-            raise TimeoutError
-        time.sleep(0.02)
-    return found
 
 
 def note_start(name, **kwargs):
@@ -60,12 +42,6 @@ def note_start(name, **kwargs):
 
 for name in START_SIGNALS:
     getattr(signals, name).connect(partial(note_start, name), weak=False)
-
-
-@signals.celeryd_init.connect
-def allow_root(**kwargs):
-    # The suite's settings turn warnings into errors.
-    warnings.simplefilter("ignore", SecurityWarning)
 
 
 @signals.worker_process_init.connect
@@ -185,6 +161,67 @@ def describe(self, *args):
         "limits": request.timelimit,
         "region": region.get(),
     }
+
+
+@app.task(name="request", bind=True)
+def show_request(self, *args, **kwargs):
+    found = {name: repr(value) for name, value in vars(self.request).items()}
+    found["properties"] = self.request.properties.get("shop")
+    found["delivery_info"] = self.request.delivery_info["routing_key"]
+    note("request", json.dumps(found))
+
+
+@app.task(name="again", bind=True)
+def again(self, **options):
+    if not self.request.retries:
+        raise self.retry(args=[], kwargs={}, countdown=0, max_retries=1, **options)
+    request = self.request
+    return request.delivery_info["routing_key"], request.timelimit, request.headers.get("shop")
+
+
+@app.task(name="pickled", serializer="pickle")
+def pickled(*args):
+    return repr(args)
+
+
+class Cancelled(Exception):
+    pass
+
+
+class Tidy(Task):
+    def on_failure(self, error, task_id, args, *rest):
+        record.delay(args[0], f"on_failure {type(error).__name__}")
+
+    def after_return(self, state, value, task_id, args, *rest):
+        record.delay(args[0], f"after_return {state}")
+
+
+@app.task(name="build", base=Tidy)
+def build(topic, name, handling):
+    """Handle a signal by raising an exception, by setting a flag, or on an event loop."""
+    seen = []
+
+    def handle(number, frame):
+        if handling == "raise":
+            raise Cancelled
+        seen.append(number)
+
+    async def wait():
+        asyncio.get_running_loop().add_signal_handler(signal.Signals[name], seen.append, 1)
+        note(topic, "started")
+        while not seen:  # noqa: ASYNC110
+            await asyncio.sleep(0.02)
+
+    older = signal.getsignal(signal.Signals[name])
+    try:
+        if handling == "loop":
+            return asyncio.run(wait())
+        if handling:
+            signal.signal(signal.Signals[name], handle)
+        note(topic, "started")
+        return wait_for(lambda: seen or "go on" in notes(topic))
+    finally:
+        signal.signal(signal.Signals[name], older)
 
 
 @app.task(name="route", bind=True)

@@ -1,11 +1,6 @@
-"""What a program can observe. Each scenario belongs to a row of the compatibility table.
-
-`python -m tests.celery_bridge.differential.scenarios COMMAND...` starts a worker with the command,
-runs the scenarios in order, and writes their results to the file "results".
-"""
+"""What a program can observe of each feature. The arguments are the command of the worker."""
 
 import json
-import subprocess
 import sys
 from datetime import UTC, datetime, timedelta
 from decimal import Decimal
@@ -16,24 +11,11 @@ from celery import chord, group
 from django.db import transaction
 
 from . import project as tasks
-from .project import NOTES, add, app, echo, fail, note, notes, record, wait_for
+from .project import add, app, echo, fail, record
+from .running import outcome, run, scenario
+from .scene import NOTES, note, notes, wait_for
 
-# For each function, the start of its row's first cell, and the results if they are known to differ.
-SCENARIOS = {}
-
-
-def scenario(row, **differences):
-    def register(function):
-        SCENARIOS[function] = row, differences
-        return function
-
-    return register
-
-
-def outcome(result):
-    wait_for(result.ready)
-    value = result.result
-    return [result.state, type(value).__name__ if isinstance(value, BaseException) else value]
+LATER = datetime(2100, 1, 1, tzinfo=UTC)
 
 
 def drain():
@@ -54,7 +36,7 @@ def priority():
 
 @scenario("Start-up")
 def start_up():
-    wait_for(lambda: notes("timer"))
+    wait_for(lambda: notes("timer") and "worker_ready" in notes("start"))
     return [*dict.fromkeys(notes("start"))], [outcome(tasks.describe.delay()) for _ in range(2)]
 
 
@@ -80,6 +62,46 @@ def arguments():
 
 
 @scenario("`delay`")
+def every_option():
+    options = {
+        "task_id": "own",
+        "shadow": "alias",
+        "root_id": "root",
+        "parent_id": "parent",
+        "group_id": "group",
+        "group_index": 2,
+        "retries": 1,
+        "reply_to": "caller",
+        "eta": datetime(2000, 1, 1, tzinfo=UTC),
+        "expires": LATER,
+        "ignore_result": True,
+        "time_limit": 30,
+        "soft_time_limit": 20,
+        "priority": 0,
+        "queue": "mail",
+        "serializer": "pickle",
+        "compression": "zlib",
+        "argsrepr": "a",
+        "kwargsrepr": "k",
+        "headers": {"region": "eu"},
+        "shop": 7,
+        "origin": "web",
+        "add_to_parent": False,
+        "link": echo.si(1),
+        "link_error": echo.si(2),
+        "delivery_mode": 1,
+        "mandatory": True,
+        "retry": True,
+        "retry_policy": {"max_retries": 1},
+        "timeout": 5,
+        "confirm_timeout": 5,
+    }
+    with app.connection_for_write() as connection:
+        tasks.show_request.apply_async([{1}], {"b": 2}, connection=connection, **options)
+    return json.loads(wait_for(lambda: notes("request"))[0])
+
+
+@scenario("`delay`")
 def expires():
     return outcome(echo.apply_async([1], countdown=0.3, expires=0.1))
 
@@ -94,6 +116,11 @@ def hooks():
 @scenario("`retry`")
 def retries():
     return [outcome(tasks.flaky.delay(failures)) for failures in (2, 9)]
+
+
+@scenario("`retry`")
+def retry_options():
+    return outcome(tasks.again.delay(queue="mail", time_limit=30, headers={"shop": 7}))
 
 
 @scenario("`retry`")
@@ -115,6 +142,12 @@ def canvas():
             chord([echo.s(1), echo.s(2)], tasks.describe.s().set(priority=3, time_limit=30)),
         )
     ]
+
+
+@scenario("Chains")
+def pickled_chord():
+    pickled = tasks.pickled
+    return outcome(chord([pickled.s(1), pickled.s(2)])(pickled.s({1}, (2,)) | pickled.s({3})))
 
 
 @scenario("Chains")
@@ -213,6 +246,47 @@ def terminate():
     return outcome(result)
 
 
+def signal_task(name, handling):
+    topic = f"{name} {handling}"
+    links = {"link": record.si(topic, "link"), "link_error": record.si(topic, "link_error")}
+    result = tasks.build.apply_async([topic, name, handling], **links)
+    wait_for(lambda: notes(topic))
+    app.control.revoke(result.id, terminate=True, signal=name, reply=True, limit=1, timeout=30)
+    return topic
+
+
+@scenario("`revoke`")
+def handled_signals():
+    found = {}
+    for case in (("SIGINT", "raise"), ("SIGTERM", "flag"), ("SIGTERM", "loop"), ("SIGUSR1", "")):
+        topic = signal_task(*case)
+        wait_for(lambda topic=topic: any("after_return" in line for line in notes(topic)))
+        wait_for(lambda topic=topic: any("link" in line for line in notes(topic)))
+        found[topic] = sorted(notes(topic))
+    return found
+
+
+@scenario("A signal", celery="ignored", bridge="ends the task")
+def unhandled_signal():
+    topic = signal_task("SIGINT", "")
+    following = echo.delay(0)
+    # On Celery, the signal has been sent by now.
+    if app.conf.broker_url != "nobroker://":
+        note(topic, "go on")
+    outcome(following)
+    drain()
+    return "ignored" if "after_return SUCCESS" in notes(topic) else "ends the task"
+
+
+@scenario("A `destination`", celery="accepted", bridge="NotImplementedError")
+def revoke_on_one_node():
+    try:
+        app.control.revoke("elsewhere", destination=["other@host"])
+    except NotImplementedError as error:
+        return type(error).__name__
+    return "accepted"
+
+
 @scenario("Time limits")
 def time_limits():
     soft = tasks.sleep.apply_async(["soft"], soft_time_limit=1)
@@ -259,20 +333,8 @@ def crash():
     return outcome(tasks.crash.delay())
 
 
-def main(*command):
+if __name__ == "__main__":
     django.setup()
     before_the_worker_starts()
     (NOTES / "start").unlink(missing_ok=True)
-    results = {}
-    with subprocess.Popen([sys.executable, *command]) as worker:
-        try:
-            for function in SCENARIOS:
-                print("Scenario:", function.__name__, flush=True)  # noqa: T201
-                results[function.__name__] = function()
-        finally:
-            worker.terminate()
-    (NOTES / "results").write_text(json.dumps(results))
-
-
-if __name__ == "__main__":
-    main(*sys.argv[1:])
+    run(*sys.argv[1:])

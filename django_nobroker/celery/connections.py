@@ -1,0 +1,93 @@
+"""Keeps a dropped database connection from failing what would succeed on Celery's own worker.
+
+That worker opens a new connection for each task, and its messages and results don't use it.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import ExitStack, contextmanager
+from functools import partial
+from typing import Any, TypeVar
+
+from django.db import InterfaceError, OperationalError, connections
+from kombu.utils.functional import retry_over_time
+
+from .. import compat, sql
+from ..interrupts import interruptible
+
+Result = TypeVar("Result")
+
+# Retry policies, as Celery has them for publishing.
+NEVER = {"max_retries": 0}
+AT_ONCE = {"max_retries": 1, "interval_start": 0}
+# For up to 30 seconds, which is enough for a restart or a failover.
+PATIENT = {"max_retries": 32, "interval_start": 0, "interval_step": 0.25, "interval_max": 1}
+
+
+def retrying(function: Callable[[], Result], policy: Mapping[str, Any] = AT_ONCE) -> Result:
+    """Call a function, and again on a new connection if one breaks outside a transaction."""
+    errors = (InterfaceError, OperationalError)
+    call = partial(retry_over_time, function, errors, errback=_pause, **policy)
+    # A time limit may end the wait.
+    result: Result = interruptible(call)
+    return result
+
+
+def patiently(function: Callable[..., Result], *args: Any, **kwargs: Any) -> Result:
+    """Call a function on behalf of a task, and wait out a short outage of the database."""
+    return retrying(partial(function, *args, **kwargs), PATIENT)
+
+
+def _pause(error: Exception, pauses: Iterator[float], retries: int) -> float:
+    if not close_broken():
+        raise error
+    return next(pauses)
+
+
+def close_broken() -> bool:
+    """Close the connections that have broken outside a transaction; return whether any has."""
+    broken = [
+        connection
+        for connection in connections.all(initialized_only=True)
+        if connection.errors_occurred
+        and not _is_in_transaction(connection)
+        and (connection.connection is None or not connection.is_usable())
+    ]
+    for connection in broken:
+        connection.close()
+    return bool(broken)
+
+
+def open_transactions() -> set[str]:
+    """Return the aliases on which this thread has a transaction open. This sends no query."""
+    return {
+        connection.alias
+        for connection in connections.all(initialized_only=True)
+        if _is_in_transaction(connection) or _has_raw_transaction(connection)
+    }
+
+
+def _is_in_transaction(connection: Any) -> bool:
+    is_manual = connection.connection is not None and not connection.autocommit
+    return bool(connection.in_atomic_block or is_manual)
+
+
+def _has_raw_transaction(connection: Any) -> bool:
+    if connection.connection is None or connection.alias != sql.database(None):
+        return False
+    return not sql.dialect(connection).session_is_idle(connection)
+
+
+@contextmanager
+def checked_at_first_use() -> Iterator[None]:
+    """Replace a connection that has died by the time that the block first uses it."""
+    with ExitStack() as stack:
+        for connection in connections.all(initialized_only=True):
+            if connection.connection is None or _is_in_transaction(connection):
+                continue
+            if sql.pool_size(connection) is None:
+                stack.enter_context(compat.health_check_due(connection))
+            else:
+                connection.close()
+        yield

@@ -1,0 +1,124 @@
+"""What continues a task: a retry, a replacement, the next step of a chain, a link or a callback.
+
+The worker writes these in the transaction that ends the job. So nothing that the task does to its
+own connection can lose them, and an attempt that is repeated doesn't publish them twice.
+"""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
+from contextvars import ContextVar, copy_context
+from functools import partial
+from types import FrameType
+
+from celery import Task
+from django.db import Error, transaction
+
+from .. import sql
+from ..models import Job
+from ..outcomes import Retry
+from ..transitions.enqueue import signal_enqueued
+from ..worker.runtime.connection import discard
+from . import outbox
+from .connections import open_transactions, patiently, retrying
+
+# A message doesn't tell why it was published, and Celery has no hook for that. The call stack does:
+# it has one of these methods, or one of these modules has applied a signature.
+_METHODS = (Task.retry.__code__, Task.replace.__code__)
+_MODULES = ("celery.app.trace", "celery.app.amqp", "celery.app.builtins", "celery.backends.base")
+
+Step = Callable[[], object]
+
+
+class Continuation:
+    """What one attempt leaves to be written when its job is done or dead."""
+
+    def __init__(self, job: Job) -> None:
+        self.messages: list[outbox.Message] = []
+        # Writes that belong with the messages. They must run no code of the project.
+        self.records: list[Step] = []
+        self._job = job
+        self._postponed: list[Step] = []
+        self._outer_transactions = open_transactions()
+
+    @contextmanager
+    def collecting(self) -> Iterator[None]:
+        """Keep what continues the task in the block. Other messages are written at once."""
+        token = _current.set(self)
+        try:
+            with outbox.holding(self.messages.append, only_if=_is_continuing):
+                yield
+        finally:
+            _current.reset(token)
+        self._run_postponed()
+
+    def attach(self) -> None:
+        """Have the worker write it with the job's outcome."""
+        if self.messages or self.records:
+            # The context has the attempt's trace.
+            self._job.follow_up = partial(copy_context().run, self._write)
+
+    def write_now(self) -> None:
+        """Write it without an outcome, for a job that has been cancelled."""
+        alias = sql.database(None)
+        jobs = patiently(transaction.atomic(using=alias)(self._write))
+        signal_enqueued(alias, jobs)
+
+    def run_outside_transactions(self, step: Step) -> None:
+        """Call a repeatable step now, or after the task if that has a transaction open."""
+        if open_transactions() <= self._outer_transactions:
+            with suppress(Error):
+                patiently(step)
+                return
+        self._postponed.append(step)
+
+    def _run_postponed(self) -> None:
+        if not self._postponed:
+            return
+        # The worker would roll these back before the next job anyway.
+        for alias in open_transactions() - self._outer_transactions:
+            discard(alias)
+        try:
+            for step in self._postponed:
+                patiently(step)
+        except Error as error:
+            raise Retry(error, delay=1) from error
+
+    def _write(self) -> list[Job]:
+        for record in self.records:
+            record()
+        return outbox.write(self.messages, signal=False)
+
+
+_current: ContextVar[Continuation | None] = ContextVar("continuation", default=None)
+
+
+def record(step: Step) -> None:
+    """Write to the job database together with the messages that are about to be published."""
+    if (current := _current.get()) is not None and _is_continuing():
+        current.records.append(step)
+    else:
+        outbox.call(retrying, step)
+
+
+def outside_transactions(step: Step) -> None:
+    """Call a repeatable step, such that the running task's transactions cannot undo it."""
+    if (current := _current.get()) is None:
+        retrying(step)
+    else:
+        current.run_outside_transactions(step)
+
+
+def _is_continuing() -> bool:
+    """Return whether Celery is continuing a task, rather than the project calling one."""
+    frame: FrameType | None = sys._getframe(1)
+    is_applying = False
+    while frame is not None:
+        code, module = frame.f_code, frame.f_globals.get("__name__")
+        if code in _METHODS or (is_applying and module in _MODULES):
+            return True
+        is_applying = module == "celery.canvas" and code.co_name in ("apply_async", "delay")
+        frame = frame.f_back
+    return False

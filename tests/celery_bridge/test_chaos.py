@@ -1,0 +1,69 @@
+"""Workflows complete while workers are killed and their database sessions are ended.
+
+CELERY_TASKS=1000 enlarges the test. With CHAOS_PREVIOUS, a worker of that release takes part.
+"""
+
+import math
+import os
+import random
+import time
+
+from django.db import connection
+
+from django_nobroker import Job, transitions
+from tests.concurrency.stage import PREVIOUS, QUICK, ProcessTestCase, cut_other_sessions
+
+from . import workflows
+
+COUNT = math.ceil(int(os.environ.get("CELERY_TASKS", "90")) / workflows.TASKS)
+SETTINGS = f"--settings={__package__}.settings"
+# A fault happens whenever this many more jobs are done.
+FAULT_EVERY = 20
+
+
+class ChaosTests(ProcessTestCase):
+    nobroker = QUICK | {"CELERY_APP": f"{workflows.__name__}.app", "MAX_ATTEMPTS": 50}
+    forks = False
+
+    def manage(self, *command):
+        return self.start(command[0], "-m", "django", *command, SETTINGS)
+
+    def start_worker(self, place):
+        if PREVIOUS and place == 0:
+            # It would lose a retry inside atomic(), whichever release has published the task.
+            return self.start_previous("nobroker_work", "--exclude=atomic", SETTINGS)
+        return self.manage("nobroker_work", *["--concurrency=2"] * (place == 2))
+
+    def done(self):
+        if PREVIOUS:
+            # That worker fails a task if its connection is dropped. An operator would retry it.
+            pids = {str(one.process.pid) for one in self.programs if "previous" in one.log.name}
+            dead = [job.pk for job in Job.objects.dead() if job.leased_by.split(":")[-2] in pids]
+            transitions.requeue(Job.objects.filter(pk__in=dead))
+        return Job.objects.filter(state="done").count()
+
+    def is_over(self):
+        return self.done() and set(self.states()) <= {"done", "dead"}
+
+    def test_every_workflow_completes(self):
+        self.manage("migrate", "django_celery_results").wait()
+        self.addCleanup(lambda: self.manage("migrate", "django_celery_results", "zero").wait())
+        self.manage("shell", "-c", f"import {workflows.__name__} as w; w.start({COUNT})").wait()
+        workers = [self.start_worker(place) for place in range(3)]
+        self.addCleanup(lambda: [worker.kill() for worker in workers])
+        chance, faults = random.Random(1), 0
+        while not self.is_over():
+            enough = self.done() + FAULT_EVERY
+            self.wait_for(lambda n=enough: self.done() >= n or self.is_over(), "progress")
+            time.sleep(chance.random() / 20)
+            if (faults := faults + 1) % 2 and connection.vendor != "sqlite":
+                cut_other_sessions()
+            else:
+                workers[place := chance.randrange(3)].kill()
+                workers[place] = self.start_worker(place)
+        errors = [job.last_error for job in Job.objects.dead()]
+        self.assertEqual(errors, [], self.everything_said())
+        self.assertEqual(set(self.marks("calls")), {f"{number} 7" for number in range(COUNT)})
+        self.assertGreater(faults, 3)
+        if not PREVIOUS:
+            self.assertEqual(Job.objects.filter(task=workflows.finish.name).count(), COUNT)
