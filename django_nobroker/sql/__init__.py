@@ -24,7 +24,15 @@ from .counting import (
 )
 from .moves import Given, GivenParameter, Row, Transition
 from .mysql import MySQL
-from .own_sessions import adopt, cut, descriptor, has_pending_input, open_connection, own_connection
+from .own_sessions import (
+    adopt,
+    cut,
+    descriptor,
+    has_pending_input,
+    on_new_session,
+    open_connection,
+    own_connection,
+)
 from .poolers import OWN, has_pooler, is_crowded, needed_sessions, pool_size
 from .postgresql import PostgreSQL
 from .repeated import Repeated
@@ -82,6 +90,7 @@ __all__ = [
     "insert_tickets",
     "is_crowded",
     "needed_sessions",
+    "on_new_session",
     "open_connection",
     "own_connection",
     "pool_size",

@@ -397,6 +397,10 @@ class Dialect:
         """Return whether the session is outside any transaction, as far as the driver knows."""
         return True
 
+    def is_held_by_cursor(self, connection: BaseDatabaseWrapper) -> bool:
+        """Return whether an unfinished query keeps this session, and no other, from writing."""
+        return False
+
     def session_is_sound(self, connection: BaseDatabaseWrapper) -> bool:
         """Return whether the session accepts statements, as far as the driver knows."""
         return True

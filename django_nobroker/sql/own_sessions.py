@@ -5,7 +5,7 @@ from __future__ import annotations
 import contextlib
 import select
 import socket
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from typing import Any
 
 from django.db import connections
@@ -43,6 +43,19 @@ def own_connection(alias: str) -> Any:
 
     connection.connect = connect_and_set
     return connection
+
+
+@contextlib.contextmanager
+def on_new_session(connection: Any) -> Iterator[None]:
+    """Send the block's queries on a new session. The connection must be in autocommit mode."""
+    with contextlib.closing(connections.create_connection(connection.alias)) as other:
+        other.settings_dict = connection.settings_dict
+        other.ensure_connection()
+        session, connection.connection = connection.connection, other.connection
+        try:
+            yield
+        finally:
+            connection.connection = session
 
 
 def adopt(connection: Any, driver: Any) -> bool:

@@ -34,6 +34,10 @@ def microseconds() -> int:
     return time.time_ns() // 1000
 
 
+def _pragma(driver: Any, name: str) -> Any:
+    return driver.execute(f"PRAGMA {name}").fetchall()[0][0]
+
+
 class SQLite(BatchDialect):
     """One writer at a time, and batches as JSON."""
 
@@ -143,6 +147,21 @@ RETURNING {table}.id"""
 
     def session_is_idle(self, connection: BaseDatabaseWrapper) -> bool:
         return not connection.connection.in_transaction
+
+    def is_held_by_cursor(self, connection: BaseDatabaseWrapper) -> bool:
+        # Such a query keeps its snapshot. A write on that can't wait for the lock, and fails if
+        # another connection has written since.
+        driver = connection.connection
+        if driver is None or not connection.autocommit or connection.in_atomic_block:
+            return False
+        try:
+            # Without WAL, the query blocks the commits of all other connections.
+            if self.session_is_idle(connection) and _pragma(driver, "journal_mode") == "wal":
+                # The driver can't tell, but SQLite refuses a checkpoint during a query.
+                _pragma(driver, "wal_checkpoint(PASSIVE)")
+        except Exception as error:
+            return getattr(error, "sqlite_errorname", "") == "SQLITE_LOCKED"
+        return False
 
     def is_private(self, connection: Any) -> bool:
         # Third-party backends for hosted SQLite may lack the method.

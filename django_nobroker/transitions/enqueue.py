@@ -17,7 +17,7 @@ from functools import cached_property, lru_cache, partial
 from types import NoneType
 from typing import TYPE_CHECKING, Any
 
-from django.db import DatabaseError, connections, models, transaction
+from django.db import DatabaseError, OperationalError, connections, models, transaction
 from django.db.backends.base.base import BaseDatabaseWrapper
 
 from .. import compat, conf, sql
@@ -198,6 +198,7 @@ def enqueue_texts(
         insert = partial(_insert_and_load_times, insert)
     if gates := resolve(options.gates, new, texts):
         insert = partial(_insert_gated, insert, gates)
+    insert = partial(_insert_despite_cursor, insert)
 
     if telemetry.is_on() and not adapters.is_traced("opentelemetry", options.task, options.backend):
         jobs = telemetry.send(
@@ -237,6 +238,24 @@ def _insert(
     jobs = sql.dialect(connection).insert(connection, new, texts)
     announce(connection, [options.notification])
     return jobs
+
+
+def _insert_despite_cursor(
+    insert: Insert,
+    connection: BaseDatabaseWrapper,
+    options: EnqueueOptions,
+    new: sql.NewJobs,
+    texts: list[str],
+) -> list[Job]:
+    """Repeat on a new session what failed because the caller is looping over iterator()."""
+    try:
+        return insert(connection, options, new, texts)
+    except (OperationalError, QueueError):
+        # The QueueError may be about a parent that is newer than the loop's snapshot.
+        if not sql.dialect(connection).is_held_by_cursor(connection):
+            raise
+    with sql.on_new_session(connection):
+        return insert(connection, options, new, texts)
 
 
 def _insert_and_load_times(

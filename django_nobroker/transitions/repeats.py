@@ -28,7 +28,9 @@ def repeated(
         try:
             return work()
         except Error as error:
-            if not sql.dialect(connection).is_conflict(error) or monotonic() > until:
+            dialect = sql.dialect(connection)
+            is_final = not dialect.is_conflict(error) or monotonic() > until
+            if is_final or dialect.is_held_by_cursor(connection):
                 raise
         time.sleep(random.random() * 0.1 * attempt / tries)
     return work()
