@@ -128,6 +128,7 @@ class _Maintenance:
         self._describe_at = self._prune_at = 0.0
         self._started = 0
         self._commands = commands.Listener()
+        self._invalid_entries = beat.log_invalid_entries()
 
     def run(self) -> None:
         if self._thread:
@@ -144,5 +145,6 @@ class _Maintenance:
             control.record_totals(self._identity)
             self._started = started
         records.prune()
+        scheduler.note_failures(self._invalid_entries, 3 * HEARTBEAT_EVERY)
         if not self._thread:
             scheduler.forget_lease()

@@ -58,6 +58,13 @@ def periodic() -> tuple[dict[str, Any], dict[str, Exception]]:
     return found or {}, errors
 
 
+def log_invalid_entries() -> list[str]:
+    """Log the entries of `beat_schedule` that cannot run, and return their names."""
+    for name, error in (errors := periodic()[1]).items():
+        scheduler.log_failure(name, error)
+    return list(errors)
+
+
 def _plan() -> tuple[dict[str, Any] | None, dict[str, Exception]]:
     app = app_with_tasks()
     if not is_bridged(app):
@@ -147,6 +154,7 @@ def _apply_entry(app: Celery, name: str, job: Job) -> None:
     entry.options = {key: copy(value) for key, value in entry.options.items()}
     publisher.apply_entry(entry)
     if publisher.error is not None:
+        scheduler.note_failures([name])
         raise publisher.error
 
 

@@ -197,13 +197,18 @@ def _options(queue: str, message: dict[str, Any]) -> EnqueueOptions:
         subject=messages.subject(headers["id"]),
         job_id=headers["id"] if is_join else None,
         # Otherwise a chord's callback would wait behind a backlog twice.
-        priority=100 if is_join else message["properties"].get("priority") or 0,
+        priority=100 if is_join else _clamped(message["properties"].get("priority") or 0),
         run_after=maybe_make_aware(maybe_iso8601(eta), get_app().timezone) if eta else None,
         max_attempts=1 if task and acks_early(task) else attempts,
         gates=_gates(name),
         # A worker needs them before it loads the payload.
         system_metadata={"time_limits": limits} if any(limits) else None,
     )
+
+
+def _clamped(priority: Any) -> Any:
+    # Celery's priorities go up to 255. Other types raise an error later.
+    return max(-100, min(priority, 100)) if isinstance(priority, int) else priority
 
 
 def with_rate_limit(job: Job) -> outbox.Message | None:

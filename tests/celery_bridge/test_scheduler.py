@@ -6,10 +6,11 @@ from unittest import mock
 
 from celery import beat as celery_beat
 from celery.schedules import schedule
+from django.db import OperationalError
 from django.test import TransactionTestCase
 
 from django_nobroker import Job
-from django_nobroker.celery import scheduler
+from django_nobroker.celery import adapter, outbox, scheduler
 from django_nobroker.models import CeleryRecord, Schedule
 from django_nobroker.reports import health
 from django_nobroker.testing import run_due
@@ -47,6 +48,25 @@ class Saving(celery_beat.Scheduler):
         self.saved.update(ran)
 
 
+class Locking(Saving):
+    """Holds a lock from its start until it is closed, as RedBeat does."""
+
+    holders = []
+
+    def setup_schedule(self):
+        super().setup_schedule()
+        self.holders.append(self)
+
+    def close(self):
+        self.holders.remove(self)
+        super().close()
+
+
+class Undecided(Hourly):
+    def is_due(self, last_run_at):
+        raise ValueError("no such holiday")
+
+
 def expire_lease():
     CeleryRecord.objects.filter(kind="lease").update(value="null", expires_at=LONG_AGO)
 
@@ -60,6 +80,8 @@ class SchedulerTests(BridgeMixin, TransactionTestCase):
         super().setUp()
         self.enterContext(mock.patch.object(Hourly, "time", LONG_AGO))
         self.enterContext(mock.patch.dict(Saving.saved))
+        self.enterContext(mock.patch.object(Locking, "holders", []))
+        self.enterContext(mock.patch.object(celery_beat.logger, "disabled", True))
         self.configure(beat_schedule={"bill": {"task": "echo", "schedule": Hourly(), "args": [1]}})
 
     def take_over(self, cls="celery.beat:PersistentScheduler"):
@@ -127,30 +149,152 @@ class SchedulerTests(BridgeMixin, TransactionTestCase):
         self.assertFalse(scheduler.is_running())
         self.assertIn("KeyError", problems()[0])
 
-    def test_entry_that_cannot_be_sent_fails_the_health_check(self):
-        self.app.conf.beat_schedule["bill"]["options"] = {"queue": "a b"}
+    def test_scheduler_that_is_given_up_is_closed_without_its_unwritten_runs(self):
+        for error in (KeyError, scheduler._LeaseLost):
+            with self.subTest(error):
+                beat = self.take_over(Locking)
+                Hourly.time += HOUR
+                with (
+                    mock.patch.object(outbox, "write", side_effect=error),
+                    self.assertLogs("django_nobroker", "WARNING"),
+                ):
+                    self.tick(beat)
+                self.assertEqual((beat.is_held, Locking.holders, Saving.saved), (False, [], {}))
+                CeleryRecord.objects.all().delete()
+
+    def test_scheduler_that_fails_to_start_is_closed(self):
+        with (
+            mock.patch.object(scheduler, "_restore", side_effect=OperationalError),
+            self.assertLogs("django_nobroker", "ERROR"),
+        ):
+            self.take_over(Locking)
+        self.assertEqual(Locking.holders, [])
+
+    def test_scheduler_waits_during_an_outage(self):
+        beat = self.take_over(Saving)
+        Hourly.time += HOUR
+        with (
+            mock.patch.object(beat, "_renew", side_effect=OperationalError),
+            mock.patch.object(Saving, "tick") as tick,
+        ):
+            self.tick(beat)
+        tick.assert_not_called()
+        self.tick(beat)
+        self.assertEqual((Job.objects.count(), problems()), (1, []))
+
+    def test_tick_whose_connection_is_lost_is_written_once(self):
+        beat = self.take_over(Saving)
+        write = beat._write
+        for count, is_committed in enumerate((False, True), 1):
+
+            def fail(is_committed=is_committed):
+                if is_committed:
+                    write()
+                raise OperationalError
+
+            Hourly.time += HOUR
+            with mock.patch.object(beat, "_write", fail), self.assertLogs("django_nobroker"):
+                self.tick(beat)
+            self.tick(beat)
+            self.assertEqual((Job.objects.count(), problems()), (count, []))
+            self.assertEqual(Saving.saved, {"bill": Hourly.time})
+
+    def test_entry_that_cannot_be_sent_fails_the_health_check_until_it_is_sent(self):
+        options = {"queue": "a b"}
+        entry = {"task": "echo", "schedule": Hourly(), "args": [2], "options": options}
+        self.app.conf.beat_schedule["report"] = entry
+        beat = self.take_over(celery_beat.Scheduler)
+        with self.assertLogs("django_nobroker", "ERROR") as logs:
+            for _ in range(2):
+                Hourly.time += HOUR
+                self.tick(beat)
+                self.tick(beat)
+        [line] = logs.output
+        self.assertIn("'a b' is not a valid queue name", line)
+        self.assertIn("cannot publish 'report'", problems()[0])
+        self.assertEqual(Job.objects.count(), 2)
+        options.clear()
+        Hourly.time += HOUR
+        self.tick(beat)
+        self.tick(beat)
+        self.assertEqual((Job.objects.count(), problems()), (4, []))
+
+    def test_entry_whose_schedule_raises_does_not_stop_the_others(self):
+        self.app.conf.beat_schedule["report"] = {"task": "echo", "schedule": Undecided()}
+        with self.assertLogs("django_nobroker", "ERROR") as logs:
+            beat = self.take_over(celery_beat.Scheduler)
+            Hourly.time += HOUR
+            for _ in range(3):
+                self.tick(beat)
+        [line] = logs.output
+        self.assertIn("no such holiday", line)
+        self.assertIn("cannot publish 'report'", problems()[0])
+        self.assertEqual(Job.objects.count(), 1)
+
+    def test_invalid_entry_is_reported_and_does_not_stop_the_others(self):
+        self.app.conf.beat_schedule["report"] = {"task": "echo", "schedule": 5, "enabled": False}
         beat = self.take_over()
         Hourly.time += HOUR
-        with self.assertLogs("celery.beat", "ERROR"):
-            self.tick(beat)
-        self.assertTrue(beat.is_held)
-        self.assertIn("an entry was not sent", problems()[0])
+        self.tick(beat)
+        with self.assertLogs("django_nobroker", "ERROR") as logs:
+            adapter._Maintenance(self.app, "worker", None).run()
+        self.assertIn("'enabled'", logs.output[0])
+        self.assertIn("cannot publish 'report'", problems()[0])
+        self.assertEqual(Job.objects.count(), 1)
 
-    def test_scheduler_that_hangs_is_reported(self):
-        self.app.conf.beat_scheduler = Saving
-        hangs, released = threading.Event(), threading.Event()
-        self.enterContext(
-            mock.patch.object(Saving, "tick", lambda _: hangs.set() or released.wait())
+    def test_periodic_job_that_cannot_publish_fails_the_health_check(self):
+        self.configure(beat_schedule={"bill": {"task": "echo", "schedule": 10**8, "args": [id]}})
+        run_due()
+        Schedule.objects.update(next_at=datetime.now(UTC) - timedelta(seconds=5))
+        run_due()
+        self.assertIn("cannot publish 'bill'", problems()[0])
+
+    def test_priority_is_clamped(self):
+        self.app.conf.beat_schedule["bill"]["options"] = {"priority": 255}
+        beat = self.take_over()
+        Hourly.time += HOUR
+        self.tick(beat)
+        self.task("echo").apply_async([1], priority=-101)
+        self.assertEqual({job.priority for job in Job.objects.all()}, {100, -100})
+
+    def start_blocking_scheduler(self):
+        """Return a BeatThread whose ticks release `self.ticks` and wait for `self.released`."""
+        self.ticks, self.released = threading.Semaphore(0), threading.Event()
+        tick = mock.patch.object(
+            Locking, "tick", lambda _: self.ticks.release() or self.released.wait()
         )
-        thread = scheduler.BeatThread(self.app)
+        self.enterContext(tick)
+        thread = scheduler.BeatThread(self.app, Locking)
         self.addCleanup(thread.stop)
-        self.addCleanup(released.set)
+        self.addCleanup(self.released.set)
         thread.maintain()
-        self.assertTrue(hangs.wait(30))
-        thread._beat.renewed_at -= scheduler.lease_seconds()
-        with self.assertLogs("django_nobroker", "ERROR"):
+        self.assertTrue(self.ticks.acquire(timeout=30))
+        return thread
+
+    def test_lease_is_renewed_during_a_slow_tick(self):
+        thread = self.start_blocking_scheduler()
+        thread._beat._renewed_at = thread._beat.active_at = (
+            thread._beat.active_at - scheduler.lease_seconds() - 1
+        )
+        CeleryRecord.objects.filter(kind="lease").update(expires_at=LONG_AGO)
+        thread.maintain()
+        self.assertEqual((scheduler.is_running(), problems()), (True, []))
+
+    def test_scheduler_that_hangs_is_reported_replaced_and_closed(self):
+        thread = self.start_blocking_scheduler()
+        for count in range(1, scheduler.MOST_HUNG + 1):
+            self.assertEqual(len(Locking.holders), count)
+            thread._beat.active_at -= scheduler.hang_seconds() + 1
+            with self.assertLogs("django_nobroker", "ERROR"):
+                thread.maintain()
+            self.assertIn("has not returned", problems()[0])
             thread.maintain()
-        self.assertIn("has not returned", problems()[0])
+            self.assertEqual(scheduler.is_running(), count < scheduler.MOST_HUNG)
+            self.assertTrue(count == scheduler.MOST_HUNG or self.ticks.acquire(timeout=30))
+        self.released.set()
+        for hung in thread._hung:
+            hung.join(30)
+        self.assertEqual(Locking.holders, [])
 
     def test_burst_worker_publishes_what_is_due_and_releases_the_lease(self):
         self.take_over().close()
@@ -171,6 +315,7 @@ class SchedulerTests(BridgeMixin, TransactionTestCase):
         with self.assertLogs("django_nobroker", "WARNING"):
             celery_beat.signals.beat_init.send(sender=service)
         service.scheduler.tick()
+        self.addCleanup(service.scheduler.close)
         return service
 
     def test_celery_beat_waits_for_the_lease(self):
@@ -182,7 +327,15 @@ class SchedulerTests(BridgeMixin, TransactionTestCase):
         self.assertEqual(Job.objects.count(), 0)
         worker.close()
         service.scheduler.tick()
+        service.scheduler.close.__self__._stopped.set()
+        service.scheduler.close.__self__._thread.join(30)
         self.assertEqual(Job.objects.count(), 1)
+
+    def test_celery_beat_closes_the_scheduler_that_it_does_not_run(self):
+        self.app.conf.beat_scheduler = Locking
+        self.take_over(Saving)
+        self.start_celery_beat(Locking)
+        self.assertEqual(Locking.holders, [])
 
     def test_celery_beat_leaves_a_plain_schedule_to_the_workers(self):
         entries = {"bill": {"task": "echo", "schedule": 10**8, "args": [1]}}
