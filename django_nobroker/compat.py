@@ -98,6 +98,12 @@ def receiver_ids(*signals: Signal) -> list[object]:
         return [None]
 
 
+def logger_names() -> list[str]:
+    """Return the names of the loggers that exist; none if that is unknown."""
+    loggers = getattr(getattr(logging.root, "manager", None), "loggerDict", {})
+    return [name for name, one in list(loggers.items()) if isinstance(one, logging.Logger)]
+
+
 def logging_restorer(*names: str) -> Callable[[], None]:
     """Return a function that undoes any later logging.disable(), and disabling of these loggers."""
     manager = getattr(logging.root, "manager", None)

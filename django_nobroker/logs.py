@@ -1,8 +1,18 @@
-"""The `extra` keys of every log record about a job."""
+"""The package's logger, and the `extra` keys of every log record about a job."""
 
 from __future__ import annotations
 
+import logging
+
 from .models import Job
+
+
+def enable() -> None:
+    """Undo `disable_existing_loggers` for our logger. Call it after loading the project's code.
+
+    That option is on by default, and hits whichever loggers happen to be imported by then.
+    """
+    logging.getLogger("django_nobroker").disabled = False
 
 
 def about(job: Job) -> dict[str, object]:

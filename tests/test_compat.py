@@ -235,6 +235,13 @@ class LoggingRestorerTests(SimpleTestCase):
         restore()
         self.assertTrue(logging.root.isEnabledFor(logging.CRITICAL))
 
+    def test_logger_names_omit_parents_that_nobody_has_created(self):
+        logging.getLogger("no_parent.child")
+        self.assertIn("no_parent.child", compat.logger_names())
+        self.assertNotIn("no_parent", compat.logger_names())
+        with mock.patch.object(logging.root, "manager", None):
+            self.assertEqual(compat.logger_names(), [])
+
     def test_fallback_still_restores_loggers(self):
         with mock.patch.object(logging.root, "manager", None):
             restore = compat.logging_restorer(__name__)

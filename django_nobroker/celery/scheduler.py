@@ -28,7 +28,7 @@ from celery.utils.time import maybe_make_aware
 from django.db import Error, connections, transaction
 from django.utils.translation import gettext as _
 
-from .. import conf, sql
+from .. import conf, logs, sql
 from ..clock import Ahead, Now, monotonic
 from ..reports.presence import Presence
 from ..sql import formats
@@ -529,6 +529,7 @@ def join_lease(service: Service, *, workers_run_it: bool) -> None:
     """
     if isinstance(service, _Service):
         return
+    logs.enable()
     own, configured = map(scheduler_class, (service.scheduler_cls, service.app.conf.beat_scheduler))
     if own is configured:
         logger.warning("nobroker_work runs Celery's schedules, so you can stop celery beat.")

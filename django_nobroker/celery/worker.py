@@ -24,6 +24,7 @@ from celery.utils.nodenames import gethostname
 from celery.worker.consumer import Consumer, Tasks
 from kombu import Connection
 
+from .. import compat, logs
 from ..worker.preload import close_connections
 from .app import is_serial, source_of, without_fixup
 
@@ -189,6 +190,14 @@ class _Worker(Worker):
         super().on_after_init(**kwargs)
 
     def setup_logging(self, colorize: bool | None = None) -> Any:
+        """Set up logging, but disable no logger: receivers often apply LOGGING a second time."""
+        restore = compat.logging_restorer(*compat.logger_names())
+        handled = self._set_up_handlers(colorize)
+        restore()
+        logs.enable()
+        return handled
+
+    def _set_up_handlers(self, colorize: bool | None) -> Any:
         """Let Celery set up logging, but replace the project's handlers only on request."""
         root, tasks = logging.getLogger(), logging.getLogger("celery.task")
         hijack = "worker_hijack_root_logger"

@@ -40,7 +40,7 @@ from typing import Any
 import django
 from django.db import connections
 
-from .. import __version__, conf, sql
+from .. import __version__, conf, logs, sql
 from ..clock import monotonic
 from ..events.counters import WorkerStats
 from ..exceptions import Interrupted
@@ -188,6 +188,7 @@ class Worker:
         if not inline and self._runs_jobs_here():
             # A module may need the main thread, which the claimer can't wait for.
             self._handlers.import_modules(self.options)
+        logs.enable()
         if self._has_run:
             # A new identity for each run: the leases of an earlier one are not its own.
             self.identity = new_identity()
@@ -311,6 +312,7 @@ class Worker:
             self.is_last,
         )
         with adapters.entered(lambda adapter: adapter.serving(run)) as context.adapter_tasks:
+            logs.enable()
             connections[self.alias].close()
             if not on_this_thread:
                 self._runner = Runner(context, self._completer.put)

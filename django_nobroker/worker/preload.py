@@ -19,6 +19,7 @@ from django.conf import settings
 from django.core.cache import caches
 from django.db import connections
 
+from .. import logs
 from ..integrations import adapters
 from ..middleware import chain
 from .execution.handlers import Handlers
@@ -43,6 +44,7 @@ def preload(options: WorkerOptions, handler: str | None) -> None:
     for adapter in adapters.registry.values():
         # This loads the framework and its tasks.
         adapter.periodic()
+    logs.enable()
     close_connections()
     _warn_of_threads()
     # A client or pool that is no longer used may not have been closed yet.

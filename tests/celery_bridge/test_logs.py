@@ -1,4 +1,4 @@
-"""What Celery's tracer logs."""
+"""What Celery's tracer and a worker log."""
 
 from unittest import mock
 from uuid import uuid4
@@ -8,6 +8,7 @@ from django.test import TestCase, tag
 from django_nobroker.testing import run_due
 
 from .base import BridgeMixin
+from .test_workers import WorkerTestCase
 
 
 @tag("any-database")
@@ -25,3 +26,13 @@ class LogTests(BridgeMixin, TestCase):
         self.assertIn("ConnectionError: ann cannot log in", text)
         self.assertIn("succeeded", text)
         self.assertNotIn(secret, text)
+
+
+@tag("any-database")
+class WorkerLogTests(WorkerTestCase):
+    def test_receiver_that_configures_logging_again_disables_no_logger(self):
+        self.app.send_task("greet")
+        nobroker = {"CELERY_APP": "tests.celery_bridge.relogging.app"}
+        worker = self.worker(None, nobroker=nobroker)
+        for text in ("schedule 'report' cannot be published", "Message Error", "Hello from"):
+            self.wait_until_said(worker, text)

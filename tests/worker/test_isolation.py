@@ -65,6 +65,13 @@ class ProcessTests(TransactionTestCase):
             work(handler)
         self.assertIn("ended with ValueError", "".join(logs.output))
 
+    def test_logger_that_was_disabled_before_the_start_is_enabled(self):
+        self.enterContext(mock.patch.object(logging.getLogger("django_nobroker"), "disabled", True))
+        Queue(max_attempts=2).enqueue(1)
+        with mock.patch.object(logging.Logger, "callHandlers") as handle:
+            work(lambda job: 1 / 0)
+        self.assertIn("ZeroDivisionError", str([c.args[0].getMessage() for c in handle.mock_calls]))
+
     @skipUnless(hasattr(signal, "pthread_sigmask"), "processes are not forked here")
     def test_process_forked_by_a_handler_can_be_terminated(self):
         codes = []

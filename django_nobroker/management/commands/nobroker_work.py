@@ -16,7 +16,7 @@ from django.conf import settings
 from django.core.management.base import BaseCommand, CommandError
 from django.utils import autoreload
 
-from django_nobroker import compat
+from django_nobroker import compat, logs
 from django_nobroker.exceptions import QueueError
 from django_nobroker.integrations import telemetry
 from django_nobroker.management.database import BAD_USAGE, add_database
@@ -234,6 +234,7 @@ def number_of_processes(text: str) -> int:
 
 def show_log(verbosity: int) -> None:
     """Log to stderr unless the project's LOGGING already provides a handler."""
+    logs.enable()
     if logger.hasHandlers() or verbosity == 0:
         return
     handler = logging.StreamHandler(sys.stderr)
