@@ -22,7 +22,7 @@ from ..tasks import secrets
 from ..tasks.databases import is_same_database
 from ..values.failures import Failure
 from . import beat, commands, control, execution, limits, records, revocations, scheduler, worker
-from .app import app_with_tasks, get_app, get_task, is_bridged, is_serial, queue_of
+from .app import app_with_tasks, get_app, get_task, is_bridged, is_serial, known_queues, queue_of
 
 logger = logging.getLogger("django_nobroker")
 
@@ -39,6 +39,12 @@ class CeleryAdapter:
 
     def queue(self, name: str) -> str:
         return queue_of(app_with_tasks(), {"task": name})
+
+    def queues(self) -> Container[str]:
+        try:
+            return known_queues(app_with_tasks())
+        except Exception:  # The application cannot be loaded, which a system check reports.
+            return ()
 
     def secret_positions(self, name: str, keys: Sequence[str]) -> Container[int]:
         if name.startswith("celery."):

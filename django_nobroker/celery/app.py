@@ -6,7 +6,7 @@ import logging
 import os
 import sys
 from collections.abc import Iterator, Mapping
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from functools import cache
 from itertools import takewhile
 from typing import Any
@@ -158,6 +158,29 @@ def route_of(app: Celery, call: Mapping[str, Any]) -> dict[str, Any]:
 def queue_of(app: Celery, call: Mapping[str, Any]) -> str:
     """Return the queue that Celery routes a signature or an entry of `beat_schedule` to."""
     return str(route_of(app, call).get("queue", app.amqp.default_queue).name)
+
+
+def named_queues(app: Celery) -> set[str]:
+    """Return the queues that the settings and the tasks name. This calls no router."""
+    named = [app.conf.task_default_queue, *app.amqp.queues]
+    named += [getattr(task, "queue", None) for task in app.tasks.values()]
+    routes = [
+        entry.get("options") for entry in app.conf.beat_schedule.values() if type(entry) is dict
+    ]
+    for router in app.amqp.routes:
+        routes += [*getattr(router, "map", {}).values(), *getattr(router, "patterns", {}).values()]
+    named += [route.get("queue") if isinstance(route, Mapping) else route for route in routes]
+    return {str(getattr(queue, "name", queue)) for queue in named if queue}
+
+
+def known_queues(app: Celery) -> set[str]:
+    """Return the named queues, and those that routers choose for a call without arguments."""
+    queues = named_queues(app)
+    for name in app.tasks:
+        # A router may need the arguments.
+        with suppress(Exception):
+            queues.add(queue_of(app, {"task": name}))
+    return queues
 
 
 @cache

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator
 from fnmatch import fnmatch
 from typing import Any
 from weakref import ref
@@ -19,7 +19,7 @@ from .. import conf
 from ..exceptions import QueueError
 from ..values.failures import Failure
 from . import beat, scheduler, worker
-from .app import app_with_tasks, get_app, is_bridged, source_of, spelling_of
+from .app import app_with_tasks, get_app, is_bridged, named_queues, source_of, spelling_of
 
 VERSIONS = ("5.5", "5.6", "5.7")
 EVENTS = "No events are sent. Use the admin and the metrics instead of Flower."
@@ -49,7 +49,7 @@ SETTINGS = {
     "control_*": "Remote control reads the job tables.",
     "task_*queue_type": "There is no broker to configure.",
     "task_default_delivery_mode": "Jobs are always persistent.",
-    "task_queue_max_priority": "Priorities range from -100 to 100.",
+    "task_queue_max_priority": "Priorities are clamped to the range from -100 to 100.",
 }
 # The options of a task, the values that are honored, and advice for other values.
 TASK_OPTIONS = {
@@ -160,25 +160,12 @@ def _check_queues(app: Celery) -> Iterator[CheckMessage]:
             message = f"Celery queue {queue.alias or name!r} uses {', '.join(unsupported)}."
             hint = "This is not supported. To drop tasks that wait too long, give them `expires`."
             yield Warning(message, hint, id="nobroker.W081")
-    for name in sorted(_queue_names(app)):
+    for name in sorted(named_queues(app)):
         try:
             conf.checked_queue_name(name)
         except QueueError as error:
             message = f"Publishing to the Celery queue {name!r} raises an error: {error}"
             yield Warning(message, "Rename the queue.", id="nobroker.W081")
-
-
-def _queue_names(app: Celery) -> set[str]:
-    """Return the queues that the settings and the tasks name."""
-    named = [app.conf.task_default_queue, *app.amqp.queues]
-    named += [getattr(task, "queue", None) for task in app.tasks.values()]
-    routes = [
-        entry.get("options") for entry in app.conf.beat_schedule.values() if type(entry) is dict
-    ]
-    for router in app.amqp.routes:
-        routes += [*getattr(router, "map", {}).values(), *getattr(router, "patterns", {}).values()]
-    named += [route.get("queue") if isinstance(route, Mapping) else route for route in routes]
-    return {str(getattr(queue, "name", queue)) for queue in named if queue}
 
 
 def _check_tasks(app: Celery) -> Iterator[CheckMessage]:

@@ -47,6 +47,9 @@ class Adapter(Protocol):
     def queue(self, name: str) -> str:
         """Return the default queue of a task."""
 
+    def queues(self) -> Container[str]:
+        """Return the queues that the framework's configuration names."""
+
     def secret_positions(self, name: str, keys: Sequence[str]) -> Container[int]:
         """Return the indexes of the positional arguments of a task that must be masked."""
 

@@ -21,6 +21,7 @@ from .. import sql
 from ..clock import Now
 from ..conf import current
 from ..indexes import WrittenOut
+from ..integrations import adapters
 from ..models import GONE_AFTER, Job, JobQuerySet, QueueControl, State, WorkerProcess
 from ..values.arguments import QUEUE_NAME
 from . import activity
@@ -132,7 +133,10 @@ def unknown_queues(alias: str, names: Sequence[str]) -> list[str]:
     unknown = [name for name in names if name not in given]
     found = Job.objects.using(alias).filter(queue__in=unknown).order_by()
     known = set(found.values_list("queue", flat=True).distinct()) if unknown else set()
-    return [name for name in unknown if name not in known]
+    unknown = [name for name in unknown if name not in known]
+    # Last, because an adapter imports its tasks.
+    adapted = [adapter.queues() for adapter in adapters.registry.values() if unknown]
+    return [name for name in unknown if not any(name in queues for queues in adapted)]
 
 
 def waiting(alias: str, most: int = 1) -> dict[str, Waiting]:

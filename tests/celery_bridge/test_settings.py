@@ -15,6 +15,7 @@ from kombu import Exchange, Queue
 from django_nobroker import Job
 from django_nobroker.celery import app, beat
 from django_nobroker.models import Schedule
+from django_nobroker.reports import stats
 from django_nobroker.testing import run_due
 
 from . import project
@@ -113,6 +114,17 @@ class CheckTests(BridgeMixin, SimpleTestCase):
                 app._load.cache_clear()
                 [message] = run_checks(databases=[])
                 self.assertIn(f" {name} to", message.hint)
+
+
+class QueueNameTests(BridgeMixin, TestCase):
+    def test_queue_that_only_celery_names_is_not_taken_for_a_typo(self):
+        def router(name, *args, **kwargs):
+            return {"queue": "chosen"} if name == "echo" else None
+
+        routes = [router, {"other.*": {"queue": "mail"}}]
+        self.configure(task_routes=routes, task_queues=[Queue("declared")])
+        names = ["celery", "chosen", "declared", "mail", "mial"]
+        self.assertEqual(stats.unknown_queues("default", names), ["mial"])
 
 
 class BeatTests(BridgeMixin, TestCase):
