@@ -1,6 +1,7 @@
 """A migration bridge: Celery publishes its messages as jobs, and `nobroker_work` runs them.
 
-Read `transport`, `messages` and `execution` first. Only the AppConfig imports this package.
+Read `transport`, `messages` and `execution` first. Only the AppConfig and the `celery` program
+import this package.
 """
 
 from __future__ import annotations
@@ -20,7 +21,7 @@ def install() -> None:
     if find_spec("celery") is None:
         register(_report_missing)
         return
-    from celery.signals import beat_init
+    from celery.signals import beat_init, celeryd_init
     from kombu.transport import TRANSPORT_ALIASES
 
     from . import adapter, beat, checks, execution, messages, outbox, results
@@ -30,10 +31,22 @@ def install() -> None:
     results.install()
     adapters.registry[messages.BACKEND] = adapter.CeleryAdapter()
     beat_init.connect(beat.on_beat_init)
+    celeryd_init.connect(_refuse_celery_worker)
     job_dead.connect(execution.report_death)
     pre_migrate.connect(outbox.before_migrate)
     post_migrate.connect(outbox.after_migrate)
     register(checks.check_celery)
+
+
+def _refuse_celery_worker(instance: Any = None, **kwargs: Any) -> None:
+    """End a worker of Celery's that a script has created, before it redirects its output."""
+    from .transport import CANNOT_CONSUME
+
+    app: Any = getattr(instance, "app", None)
+    is_celerys = app is not None and isinstance(instance, app.Worker)
+    if is_celerys and str(app.conf.broker_read_url).startswith("nobroker://"):
+        # Celery would catch an Exception.
+        raise SystemExit(CANNOT_CONSUME)
 
 
 def _report_missing(**kwargs: Any) -> list[CheckMessage]:
