@@ -195,6 +195,8 @@ class _Worker(Worker):
         handled = self._set_up_handlers(colorize)
         restore()
         logs.enable()
+        # Schedulers report through this logger, which exists before Django applies LOGGING.
+        logging.getLogger("celery.beat").disabled = False
         return handled
 
     def _set_up_handlers(self, colorize: bool | None) -> Any:

@@ -6,6 +6,8 @@ from datetime import UTC, datetime
 from celery import Celery, signals
 
 logger = logging.getLogger(__name__)
+# As the first dictConfig() does if the project has imported Celery by then.
+logging.getLogger("celery.beat").disabled = True
 entry = {"task": "greet", "schedule": 0.5, "last_run_at": datetime(2000, 1, 1, tzinfo=UTC)}
 app = Celery()
 app.conf.update(broker_url="nobroker://", beat_schedule={"report": {**entry, "args": [1]}})
