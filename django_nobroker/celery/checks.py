@@ -124,7 +124,7 @@ def _check_settings(app: Celery) -> Iterator[CheckMessage]:
         yield _no_effect(app, "task_acks_late", fix)
     for name, default in DEFAULTS.items():
         hint = next((hint for pattern, hint in SETTINGS.items() if fnmatch(name, pattern)), None)
-        honored = (default, "threads", "solo") if name == "worker_pool" else (default,)
+        honored = (default, "threads", "solo") if name == "worker_pool" else (default, None)
         is_used = name == "beat_cron_starting_deadline" and beat.has_own_scheduler(app)
         if hint and app.conf.get(name) not in honored and not is_used:
             yield _no_effect(app, name, hint)

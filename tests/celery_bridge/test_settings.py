@@ -31,6 +31,7 @@ class CheckTests(BridgeMixin, SimpleTestCase):
 
     def test_supported_settings_pass_the_checks(self):
         self.configure(task_acks_late=True, task_time_limit=5, worker_pool="threads")
+        self.app.conf.broker_use_ssl = None
         self.assertEqual(run_checks(databases=[]), [])
 
     def test_unsupported_settings_are_reported(self):
