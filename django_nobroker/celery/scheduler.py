@@ -308,7 +308,7 @@ class Beat:
         cls = _adapted(scheduler_class(self._name))
         service = _Service(self.app, max_interval=self._max_interval, scheduler_cls=cls)
         self._scheduler = scheduler = service.scheduler
-        signals.beat_init.send(sender=service)
+        _send_beat_init(service)
         # A receiver may have waited for a lock.
         self._renew()
         scheduler.sync_every_tasks = None
@@ -366,6 +366,18 @@ def _adapted(cls: Any) -> Any:
         in_memory = SimpleNamespace(open=lambda *args, **kwargs: shelve.Shelf({}, None, True))
         cls = type(cls.__name__, (cls,), {"persistence": in_memory})
     return cls
+
+
+def _send_beat_init(service: Service) -> None:
+    # RedBeat's receiver polls for its lock at max_interval, 5 minutes by default. A predecessor
+    # that has lost the lease during an outage releases that lock within seconds.
+    scheduler = service.scheduler
+    interval = scheduler.max_interval
+    if has_lock := bool(getattr(scheduler, "lock_key", None)):
+        scheduler.max_interval = POLL
+    signals.beat_init.send(sender=service)
+    if has_lock:
+        scheduler.max_interval = interval
 
 
 def _catch_due_errors(scheduler: Any, fail: Callable[[str, Exception], None]) -> None:

@@ -170,6 +170,18 @@ class SchedulerTests(BridgeMixin, TransactionTestCase):
             self.take_over(Locking)
         self.assertEqual(Locking.holders, [])
 
+    def test_receiver_polls_often_for_the_lock_of_a_predecessor(self):
+        sleeps = []
+
+        def acquire(sender, **kwargs):
+            sleeps.append(sender.scheduler.max_interval)
+
+        celery_beat.signals.beat_init.connect(acquire)
+        self.addCleanup(celery_beat.signals.beat_init.disconnect, acquire)
+        with mock.patch.object(Locking, "lock_key", "redbeat::lock", create=True):
+            self.take_over(Locking)
+        self.assertEqual((sleeps, Locking.holders[0].max_interval), ([scheduler.POLL], 300))
+
     def test_scheduler_waits_during_an_outage(self):
         beat = self.take_over(Saving)
         Hourly.time += HOUR
