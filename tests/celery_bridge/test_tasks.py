@@ -105,7 +105,7 @@ class PublishTests(BridgeMixin, JobAssertions, TestCase):
         self.assertEqual((calls, states().count("ready")), (["limited"], 2))
 
     def test_invalid_options_raise(self):
-        for options in ({"queue": "a b"}, {"priority": 255}, {"time_limit": "soon"}):
+        for options in ({"queue": "a b"}, {"priority": "high"}, {"time_limit": "soon"}):
             with self.subTest(options), self.assertRaises(ValueError):
                 self.task("echo").apply_async([1], **options)
         self.assertNothingEnqueued()
