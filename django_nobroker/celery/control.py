@@ -5,7 +5,6 @@ The processes that share a host and a --name are one node, like the pool of a Ce
 
 from __future__ import annotations
 
-from contextlib import suppress
 from functools import cached_property
 from types import SimpleNamespace
 from typing import Any
@@ -20,7 +19,7 @@ from .. import conf, sql
 from ..clock import Now
 from ..models import Job, JobQuerySet, State, WorkerProcess
 from . import commands, messages, revocations
-from .app import app_with_tasks, get_app, is_serial, queue_of
+from .app import app_with_tasks, get_app, is_serial, known_queues
 from .records import DAY, Kind, Records, keys
 from .worker import node_name
 
@@ -30,11 +29,7 @@ KEEP_WORKER = DAY
 
 def describe_worker(app: Celery, identity: str) -> None:
     """Record what only a worker knows: its tasks, and their queues."""
-    queues = set(app.amqp.queues)
-    for name in app.tasks:
-        # A router may need the arguments.
-        with suppress(Exception):
-            queues.add(queue_of(app, {"task": name}))
+    queues = known_queues(app)
     tasks = panel.registered(SimpleNamespace(app=app))
     Records(Kind.WORKER, identity).put({"tasks": tasks, "queues": sorted(queues)}, KEEP_WORKER)
 
