@@ -15,6 +15,8 @@ from django.db.models.signals import post_migrate, pre_migrate
 from ..integrations import adapters
 from ..signals import job_dead
 
+CANNOT_CONSUME = "Celery cannot consume nobroker://. Run manage.py nobroker_work instead."
+
 
 def install() -> None:
     """Register the transport with Celery, and the adapter with workers."""
@@ -40,8 +42,6 @@ def install() -> None:
 
 def _refuse_celery_worker(instance: Any = None, **kwargs: Any) -> None:
     """End a worker of Celery's that a script has created, before it redirects its output."""
-    from .transport import CANNOT_CONSUME
-
     app: Any = getattr(instance, "app", None)
     is_celerys = app is not None and isinstance(instance, app.Worker)
     if is_celerys and str(app.conf.broker_read_url).startswith("nobroker://"):

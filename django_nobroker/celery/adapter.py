@@ -21,7 +21,18 @@ from ..policies import Policy
 from ..tasks import secrets
 from ..tasks.databases import is_same_database
 from ..values.failures import Failure
-from . import beat, commands, control, execution, limits, records, revocations, scheduler, worker
+from . import (
+    beat,
+    beat_records,
+    commands,
+    control,
+    execution,
+    limits,
+    records,
+    revocations,
+    scheduler,
+    worker,
+)
 from .app import app_with_tasks, get_app, get_task, is_bridged, is_serial, known_queues, queue_of
 
 logger = logging.getLogger("django_nobroker")
@@ -88,7 +99,7 @@ class CeleryAdapter:
             return [f"NOBROKER['CELERY_APP'] cannot be loaded: {Failure.of(error).message}"]
         if not (is_same_database(alias, sql.database(None)) and is_bridged(app)):
             return []
-        return scheduler.problems(is_expected=beat.has_own_scheduler(app))
+        return beat_records.problems(is_expected=beat.has_own_scheduler(app))
 
     @contextmanager
     def supervising(self, alias: str, process: WorkerProcess) -> Iterator[Callable[[], None]]:
@@ -151,6 +162,6 @@ class _Maintenance:
             control.record_totals(self._identity)
             self._started = started
         records.prune()
-        scheduler.note_failures(self._invalid_entries, 3 * HEARTBEAT_EVERY)
+        beat_records.note_failures(self._invalid_entries, 3 * HEARTBEAT_EVERY)
         if not self._thread:
-            scheduler.forget_lease()
+            beat_records.forget_lease()

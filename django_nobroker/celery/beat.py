@@ -21,7 +21,7 @@ from ..outcomes import Reject, Skip
 from ..periodic import checked_name
 from ..tasks import calls
 from ..tasks.periodic import columns_of
-from . import outbox, scheduler
+from . import beat_records, outbox, scheduler, schedulers
 from .app import app_with_tasks, get_app, get_task, is_bridged, queue_of
 from .continuations import Continuation
 
@@ -41,7 +41,7 @@ def entries(app: Celery) -> dict[str, Any]:
 def has_own_scheduler(app: Celery) -> bool:
     """Return whether `beat_scheduler` names anything but one of Celery's own."""
     try:
-        cls = scheduler.scheduler_class(app.conf.beat_scheduler)
+        cls = schedulers.scheduler_class(app.conf.beat_scheduler)
     except Exception:
         return True  # Running it reports the error.
     return cls not in (PersistentScheduler, Scheduler)
@@ -61,7 +61,7 @@ def periodic() -> tuple[dict[str, Any], dict[str, Exception]]:
 def log_invalid_entries() -> list[str]:
     """Log the entries of `beat_schedule` that cannot run, and return their names."""
     for name, error in (errors := periodic()[1]).items():
-        scheduler.log_failure(name, error)
+        beat_records.log_failure(name, error)
     return list(errors)
 
 
@@ -136,7 +136,7 @@ def publish(job: Job) -> None:
             _apply_entry(app, name, job)
     if name is not None:
         # A scheduler that takes over must not repeat this slot.
-        continuation.records.append(partial(scheduler.note_runs, {name: app.now()}))
+        continuation.records.append(partial(beat_records.note_runs, {name: app.now()}))
     continuation.attach()
 
 
@@ -146,7 +146,7 @@ def _apply_entry(app: Celery, name: str, job: Job) -> None:
             f"beat_schedule has no entry {name!r} in this process. Discard {job} if the entry was "
             "removed."
         )
-    if job.scheduled_for and scheduler.is_running():
+    if job.scheduled_for and beat_records.is_running():
         # A celery beat with another --scheduler, or a worker with newer settings, runs it.
         raise Skip(expired=False)
     publisher = _Publisher(app, lazy=True)
@@ -154,7 +154,7 @@ def _apply_entry(app: Celery, name: str, job: Job) -> None:
     entry.options = {key: copy(value) for key, value in entry.options.items()}
     publisher.apply_entry(entry)
     if publisher.error is not None:
-        scheduler.note_failures([name])
+        beat_records.note_failures([name])
         raise publisher.error
 
 

@@ -18,7 +18,7 @@ from django.core.checks import CheckMessage, Error, Warning
 from .. import conf
 from ..exceptions import QueueError
 from ..values.failures import Failure
-from . import beat, scheduler, worker
+from . import beat, schedulers, worker
 from .app import app_with_tasks, get_app, is_bridged, named_queues, source_of, spelling_of
 
 VERSIONS = ("5.5", "5.6", "5.7")
@@ -213,7 +213,7 @@ def _check_hooks(app: Celery) -> Iterator[CheckMessage]:
 def _check_beat(app: Celery) -> Iterator[CheckMessage]:
     setting = spelling_of(app, "beat_scheduler")
     try:
-        scheduler.scheduler_class(app.conf.beat_scheduler)
+        schedulers.scheduler_class(app.conf.beat_scheduler)
     except Exception as error:
         message = f"No schedule will run: {setting} cannot be loaded: {Failure.of(error).message}"
         yield Warning(message, "Correct its path.", id="nobroker.W084")

@@ -197,7 +197,7 @@ def _serializer(app: celery.Celery, request: Any, callback: Any) -> str:
     return str(callback.options.get("serializer") or default)
 
 
-def prepare_join(request: Request) -> Callable[[], None] | None:
+def prepare_join(request: Request) -> list[continuations.Step]:
     """Let Celery's joining task read the recorded results; return what then removes them."""
     group_id, (chord_id, _, outcome) = request.args[0], request.id.rpartition("-")
     chord = Records(Kind.CHORD, group_id).read()
@@ -209,8 +209,8 @@ def prepare_join(request: Request) -> Callable[[], None] | None:
         request.kwargs["result_from_tuple"] = recorded.from_tuple
     # The records are those of a newer chord if the signature was applied again.
     if outcome in chord and chord.get("header", {"id": chord_id})["id"] == chord_id:
-        return partial(_expire, group_id, is_done=outcome == "done")
-    return None
+        return [partial(_expire, group_id, is_done=outcome == "done")]
+    return []
 
 
 def _expire(group_id: str, *, is_done: bool) -> None:

@@ -6,11 +6,11 @@ That worker opens a new connection for each task, and its messages and results d
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Mapping
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack, contextmanager, suppress
 from functools import partial
 from typing import Any, TypeVar
 
-from django.db import InterfaceError, OperationalError, connections
+from django.db import Error, InterfaceError, OperationalError, connections
 from kombu.utils.functional import retry_over_time
 
 from .. import compat, sql
@@ -27,16 +27,23 @@ PATIENT = {"max_retries": 32, "interval_start": 0, "interval_step": 0.25, "inter
 
 def retrying(function: Callable[[], Result], policy: Mapping[str, Any] = AT_ONCE) -> Result:
     """Call a function, and again on a new connection if one breaks outside a transaction."""
-    errors = (InterfaceError, OperationalError)
-    call = partial(retry_over_time, function, errors, errback=_pause, **policy)
-    # A time limit may end the wait.
-    result: Result = interruptible(call)
-    return result
+    return _retry(
+        function, NEVER if _is_in_transaction(connections[sql.database(None)]) else policy
+    )
 
 
 def patiently(function: Callable[..., Result], *args: Any, **kwargs: Any) -> Result:
     """Call a function on behalf of a task, and wait out a short outage of the database."""
-    return retrying(partial(function, *args, **kwargs), PATIENT)
+    return _retry(partial(function, *args, **kwargs), PATIENT)
+
+
+def _retry(function: Callable[[], Result], policy: Mapping[str, Any]) -> Result:
+    errors = (InterfaceError, OperationalError)
+    # A time limit may end the wait.
+    result: Result = interruptible(
+        partial(retry_over_time, function, errors, errback=_pause, **policy)
+    )
+    return result
 
 
 def _pause(error: Exception, pauses: Iterator[float], retries: int) -> float:
@@ -46,16 +53,18 @@ def _pause(error: Exception, pauses: Iterator[float], retries: int) -> float:
 
 
 def close_broken() -> bool:
-    """Close the connections that have broken outside a transaction; return whether any has."""
+    """Close the connections that have broken outside atomic(); return whether any has."""
+    # Autocommit tells nothing: it stays off if a connection breaks at the end of atomic().
     broken = [
         connection
         for connection in connections.all(initialized_only=True)
         if connection.errors_occurred
-        and not _is_in_transaction(connection)
+        and not connection.in_atomic_block
         and (connection.connection is None or not connection.is_usable())
     ]
     for connection in broken:
-        connection.close()
+        with suppress(Error):
+            connection.close()
     return bool(broken)
 
 

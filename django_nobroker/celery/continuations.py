@@ -46,12 +46,8 @@ class Continuation:
     @contextmanager
     def collecting(self) -> Iterator[None]:
         """Keep what continues the task in the block. Other messages are written at once."""
-        token = _current.set(self)
-        try:
-            with outbox.holding(self.messages.append, only_if=_is_continuing):
-                yield
-        finally:
-            _current.reset(token)
+        with _set(self), outbox.holding(self.messages.append, only_if=_is_continuing):
+            yield
         self._run_postponed()
 
     def attach(self) -> None:
@@ -67,10 +63,11 @@ class Continuation:
         signal_enqueued(alias, jobs)
 
     def run_outside_transactions(self, step: Step) -> None:
-        """Call a repeatable step now, or after the task if that has a transaction open."""
+        """Call a repeatable step now or, if a transaction or an outage prevents it, later."""
         if open_transactions() <= self._outer_transactions:
-            with suppress(Error):
-                patiently(step)
+            # The step decides itself when to write: it may change a result backend for good.
+            with _set(None), suppress(Error):
+                retrying(step)
                 return
         self._postponed.append(step)
 
@@ -95,6 +92,15 @@ class Continuation:
 _current: ContextVar[Continuation | None] = ContextVar("continuation", default=None)
 
 
+@contextmanager
+def _set(continuation: Continuation | None) -> Iterator[None]:
+    token = _current.set(continuation)
+    try:
+        yield
+    finally:
+        _current.reset(token)
+
+
 def record(step: Step) -> None:
     """Write to the job database together with the messages that are about to be published."""
     if (current := _current.get()) is not None and _is_continuing():
@@ -113,7 +119,7 @@ def outside_transactions(step: Step) -> None:
 
 def _is_continuing() -> bool:
     """Return whether Celery is continuing a task, rather than the project calling one."""
-    frame: FrameType | None = sys._getframe(1)
+    frame: FrameType | None = sys._getframe(1) if _current.get() else None
     is_applying = False
     while frame is not None:
         code, module = frame.f_code, frame.f_globals.get("__name__")

@@ -30,7 +30,7 @@ from ..interrupts import interruptible
 from ..models import Job
 from ..outcomes import Retry, Skip, Snooze, Suspend
 from . import chords, limits, logs, messages, revocations, transport, worker
-from .app import acks_early, get_app, is_serial
+from .app import acks_early, get_app, is_serial, setting
 from .connections import checked_at_first_use, close_broken
 from .continuations import Continuation
 
@@ -44,28 +44,43 @@ def run(job: Job) -> None:
     request = messages.to_request(job, worker.hostname)
     continuation = Continuation(job)
     try:
-        is_due = _prepare(job, request, continuation)
+        _raise_unless_due(job, request)
+        clean_up = chords.prepare_join(request) if job.task == chords.JOIN else []
     except db.Error as problem:
         if close_broken():
             # The task has not started, so this costs no attempt.
             raise Snooze(1) from problem
         raise
-    error = _trace(job, request, continuation) if is_due else None
-    if job.lease_lost and revocations.was_signalled(job):
+    if not job.gated and (message := transport.with_rate_limit(job)):
+        continuation.messages.append(message)
+        continuation.attach()
+        return
+    if (error := _attempt(job, request, continuation)) is None:
+        continuation.records += clean_up
+    if job.was_signalled:
         # Its job is cancelled, but the task has handled the signal and ended in its own way.
         continuation.write_now()
     else:
         continuation.attach()
-    if isinstance(error, exceptions.Reject) and error.requeue:
-        raise Retry(error.reason, delay=1) from error
-    if isinstance(error, db.Error) and job.task == chords.JOIN:
-        raise Retry(error, delay=1) from error
     if error is not None:
         raise error
 
 
-def _prepare(job: Job, request: Request, continuation: Continuation) -> bool:
-    """Raise if a task must not run; return False if another job will run it instead."""
+def _attempt(job: Job, request: Request, continuation: Continuation) -> BaseException | None:
+    """Return the error that ends the job, if any. Raise if it is to run again."""
+    try:
+        error = _trace(job, request, continuation)
+    except (limits.HardTimeLimit, exceptions.WorkerLostError, JobTimeout) as ending:
+        # It may have ended a hook, after the task was continued.
+        return ending
+    if isinstance(error, exceptions.Reject) and error.requeue:
+        raise Retry(error.reason, delay=1) from error
+    if isinstance(error, db.Error) and job.task == chords.JOIN:
+        raise Retry(error, delay=1) from error
+    return error
+
+
+def _raise_unless_due(job: Job, request: Request) -> None:
     expired = bool(request.expires and request.expires < datetime.now(UTC))
     if expired or revocations.is_revoked(job, request):
         revocations.report_revoked(
@@ -75,16 +90,14 @@ def _prepare(job: Job, request: Request, continuation: Continuation) -> bool:
     # The publisher may not have known the task's options.
     if job.attempts > 1 and job.lease_losses and acks_early(request.task):
         raise exceptions.WorkerLostError(f"The worker of {job} was lost, and acks_late is False.")
-    if not job.gated and (message := transport.with_rate_limit(job)):
-        continuation.messages.append(message)
-        return False
-    if job.task == chords.JOIN and (clean_up := chords.prepare_join(request)):
-        continuation.records.append(clean_up)
-    return True
 
 
 def _trace(job: Job, request: Request, continuation: Continuation) -> BaseException | None:
     """Call the task and its hooks; return the exception that has failed or rejected it."""
+    is_continued = any(map(request.request_dict.get, ("chain", "callbacks", "chord")))
+    if is_continued and setting(request.app, "worker_deduplicate_successful_tasks"):
+        # Celery would skip a task whose result is stored, although its next step was not written.
+        request.delivery_info["redelivered"] = False
     call = (request.task, request.id, request.args, request.kwargs, request.request_dict)
     traced = partial(trace.trace_task, *call, app=request.app, hostname=request.hostname)
     signals.task_received.send(sender=worker.consumer, request=request)

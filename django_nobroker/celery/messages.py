@@ -32,6 +32,7 @@ BACKEND = f"{adapters.PREFIX}celery"
 REPRS = ("argsrepr", "kwargsrepr")
 # A property for the transport, which doesn't store it.
 RETRY_POLICY = "nobroker_retry_policy"
+# Kombu itself applies the other keys of the policy, such as `retry_errors`.
 TIMES = ("max_retries", "interval_start", "interval_step", "interval_max")
 
 _as_task_v2 = AMQP.as_task_v2

@@ -24,7 +24,6 @@ from ..transitions import termination
 from ..transitions.repeats import repeated
 from . import messages
 from .app import get_app, get_task
-from .connections import patiently
 from .records import Kind, Records
 
 # The task of the cancelled jobs with which earlier releases recorded a revocation.
@@ -90,12 +89,6 @@ def _terminate(task_id: str, signal: Signals) -> int:
             return count
 
     return repeated(jobs.db, cancel)
-
-
-def was_signalled(job: Job) -> bool:
-    """Return whether `revoke()` has asked for a signal to this attempt."""
-    requests = patiently(termination.requested, sql.database(None), [job])
-    return bool((request := requests.get((job.pk, job.lease_fence))) and request.signal)
 
 
 def _store_if_unpublished(task_id: str) -> None:

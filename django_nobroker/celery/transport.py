@@ -22,12 +22,11 @@ from ..exceptions import QueueError, SerializationError
 from ..gates import Gates, Rate
 from ..models import Job, JobQuerySet, State
 from ..transitions.enqueue import EnqueueOptions
-from . import chords, control, messages, outbox
+from . import CANNOT_CONSUME, chords, control, messages, outbox
 from .app import acks_early, get_app
 from .connections import NEVER, retrying
 
 MAILBOX = ".pidbox"
-CANNOT_CONSUME = "Celery cannot consume nobroker://; run manage.py nobroker_work."
 
 
 class _Replies(threading.local):

@@ -159,7 +159,8 @@ class Work:
             if self._program.is_stopping:
                 # The project's code has caught the SystemExit of a stop signal.
                 worker.stop()
-        worker.on_beat(0, False)
+        if self._parent is not None:
+            self._parent.report_start()
         if not self._options["verbosity"]:
             return
         served = ", ".join(options.queues or ("all queues",))

@@ -301,6 +301,8 @@ class Job(ResumableMixin, PinnedModel):
     # Writes and returns the jobs that continue this one, in the transaction that makes it done or
     # dead. It runs on a thread of the worker, so it must call no code of the project.
     follow_up: Callable[[], list[Job]] | None = None
+    # Whether it was cancelled with a signal that its handler may handle.
+    was_signalled = False
 
     class Meta:
         db_table = "nobroker_job"

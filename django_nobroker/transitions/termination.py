@@ -1,7 +1,7 @@
 """Asks workers to stop the handlers of cancelled jobs.
 
 The request is an Attempt with the fence of the cancelled lease, so it cannot affect a later run.
-Its message may name a signal. A later request replaces it.
+The last word of its message may name a signal. A later request replaces it.
 """
 
 from __future__ import annotations
@@ -25,8 +25,6 @@ REASON = "the job was cancelled and told to stop"
 # Seconds for which a job that was cancelled while running is kept, so that its worker can find out.
 KEEP_REQUEST = 10.0
 _FAILURE = Failure.of(Terminated(REASON))
-_WITH_SIGNAL = {number: f"{_FAILURE.message} with {number.name}" for number in Signals}
-_SIGNALS: dict[str | None, Signals] = {text: number for number, text in _WITH_SIGNAL.items()}
 
 
 class Request(NamedTuple):
@@ -57,14 +55,14 @@ def request(jobs: JobQuerySet) -> None:
 def name_signal(jobs: JobQuerySet, number: Signals) -> None:
     """Ask for a signal. Call it in the transaction that requests the termination."""
     for pk, fence in jobs.filter(state=State.CANCELLED).values_list("pk", "fence"):
-        _replace(jobs.db, pk, fence, _WITH_SIGNAL[number])
+        _replace(jobs.db, pk, fence, f"{_FAILURE.message} with {number.name}")
 
 
 def requested(alias: str, jobs: Sequence[Job]) -> dict[tuple[int, int], Request]:
     """Return the requests for these jobs, by the id and fence of their leases."""
     rows = _requests(alias).filter(job__in=[job.id for job in jobs])
     return {
-        (pk, fence): Request(_SIGNALS.get(message), at)
+        (pk, fence): Request(Signals.__members__.get(str(message).rpartition(" ")[2]), at)
         for pk, fence, message, at in rows.values_list("job_id", "fence", "message", "ended_at")
     }
 

@@ -258,7 +258,7 @@ class ClaimedJob:
             if self.abort(Terminated(termination.REASON)):
                 self.lose()
             return
-        self._request = request
+        self._request, self.job.was_signalled = request, True
         self.lose()
         with self._lock:
             if self.aborted_by is None:

@@ -10,7 +10,7 @@ from click.testing import CliRunner
 from django.test import TestCase, tag
 
 from django_nobroker import Job
-from django_nobroker.management import celery_commands  # noqa: F401
+from django_nobroker.celery import cli  # noqa: F401
 from tests.processes import ROOT
 
 from .base import BridgeMixin

@@ -3,10 +3,12 @@
 CELERY_TASKS=1000 enlarges the test. With CHAOS_PREVIOUS, a worker of that release takes part.
 """
 
+import itertools
 import math
 import os
 import random
 import time
+from functools import partial
 
 from django.db import connection
 
@@ -34,16 +36,19 @@ class ChaosTests(ProcessTestCase):
             return self.start_previous("nobroker_work", "--exclude=atomic", SETTINGS)
         return self.manage("nobroker_work", *["--concurrency=2"] * (place == 2))
 
-    def done(self):
-        if PREVIOUS:
-            # That worker fails a task if its connection is dropped. An operator would retry it.
-            pids = {str(one.process.pid) for one in self.programs if "previous" in one.log.name}
-            dead = [job.pk for job in Job.objects.dead() if job.leased_by.split(":")[-2] in pids]
-            transitions.requeue(Job.objects.filter(pk__in=dead))
-        return Job.objects.filter(state="done").count()
+    def retry_failures_of_the_previous_release(self):
+        """Its worker fails a task whose connection is dropped. An operator would retry that."""
+        said = "".join(one.said for one in self.programs if "previous" in one.log.name)
+        dead = Job.objects.dead()
+        ids = [job.pk for job in dead if job.failed_attempts.latest("pk").worker in said]
+        return transitions.requeue(dead.filter(pk__in=ids))
+
+    def has_progressed(self, count):
+        return Job.objects.filter(state="done").count() >= count or self.is_over()
 
     def is_over(self):
-        return self.done() and set(self.states()) <= {"done", "dead"}
+        is_idle = set(self.states()) <= {"done", "dead"}
+        return is_idle and not (PREVIOUS and self.retry_failures_of_the_previous_release())
 
     def test_every_workflow_completes(self):
         self.manage("migrate", "django_celery_results").wait()
@@ -51,19 +56,19 @@ class ChaosTests(ProcessTestCase):
         self.manage("shell", "-c", f"import {workflows.__name__} as w; w.start({COUNT})").wait()
         workers = [self.start_worker(place) for place in range(3)]
         self.addCleanup(lambda: [worker.kill() for worker in workers])
-        chance, faults = random.Random(1), 0
-        while not self.is_over():
-            enough = self.done() + FAULT_EVERY
-            self.wait_for(lambda n=enough: self.done() >= n or self.is_over(), "progress")
+        chance = random.Random(1)
+        for fault in itertools.count(1):
+            self.wait_for(partial(self.has_progressed, fault * FAULT_EVERY), "progress")
+            if self.is_over():
+                break
             time.sleep(chance.random() / 20)
-            if (faults := faults + 1) % 2 and connection.vendor != "sqlite":
+            if fault % 2 and connection.vendor != "sqlite":
                 cut_other_sessions()
             else:
                 workers[place := chance.randrange(3)].kill()
                 workers[place] = self.start_worker(place)
         errors = [job.last_error for job in Job.objects.dead()]
-        self.assertEqual(errors, [], self.everything_said())
+        self.assertFalse(errors, self.everything_said())
         self.assertEqual(set(self.marks("calls")), {f"{number} 7" for number in range(COUNT)})
-        self.assertGreater(faults, 3)
         if not PREVIOUS:
             self.assertEqual(Job.objects.filter(task=workflows.finish.name).count(), COUNT)

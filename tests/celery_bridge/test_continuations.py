@@ -1,5 +1,6 @@
 """What continues a task is written with its job's outcome. See also the differential test."""
 
+import sys
 from contextlib import suppress
 from unittest import mock, skipIf
 
@@ -9,11 +10,13 @@ from django.test import TestCase, TransactionTestCase
 
 from django_nobroker import Job, Queue, transitions
 from django_nobroker.celery import chords, revocations
+from django_nobroker.celery.connections import patiently
 from django_nobroker.models import CeleryRecord
 from django_nobroker.signals import job_enqueued
 from django_nobroker.testing import run_due
 
 from .base import SETTINGS, BridgeMixin
+from .dropping import drop_connection
 from .project import calls
 from .test_tasks import states
 
@@ -75,7 +78,29 @@ class ContinuationTests(BridgeMixin, TestCase):
 
         self.define(replace_and_reject).delay()
         run_due()
-        self.assertEqual((states(), CeleryRecord.objects.count()), (["ready"], 0))
+        with self.settings(NOBROKER={**SETTINGS, "MAX_ATTEMPTS": 1}):
+            self.task("replace_and_reject").delay()
+        run_due()
+        self.assertEqual((states(), CeleryRecord.objects.count()), (["ready", "dead"], 0))
+
+    def test_chain_goes_on_if_a_hook_exits(self):
+        base = type("Base", (Task,), {"on_success": lambda *args: sys.exit()})
+
+        def first(task):
+            return 1
+
+        (self.define(first, base=base).s() | self.task("echo").s()).delay()
+        run_due()
+        self.assertEqual((calls, states()), ([1], ["dead", "done"]))
+
+    def test_chain_goes_on_if_a_stored_result_would_skip_its_step(self):
+        self.configure(worker_deduplicate_successful_tasks=True, task_acks_late=True)
+        result = (self.task("echo").s(1) | self.task("echo").s()).delay()
+        self.app.backend.store_result(result.parent.id, 1, "SUCCESS")
+        Job.objects.update(attempts=1, lease_losses=1)
+        with mock.patch.object(self.app.backend, "persistent", True):
+            run_due()
+        self.assertEqual(calls, [1, 1])
 
     def test_chain_goes_on_if_done_jobs_are_not_kept(self):
         with self.settings(NOBROKER={**SETTINGS, "KEEP_DONE": 0}):
@@ -113,7 +138,7 @@ class ContinuationTests(BridgeMixin, TestCase):
 class ReconnectionTests(BridgeMixin, TransactionTestCase):
     def break_connection(self):
         connection.ensure_connection()
-        connection.connection.close()
+        drop_connection()
         self.addCleanup(connection.close)
 
     def test_publishing_follows_the_retry_policy(self):
@@ -135,10 +160,15 @@ class ReconnectionTests(BridgeMixin, TransactionTestCase):
     def test_publishing_reconnects_only_outside_a_transaction(self):
         self.break_connection()
         self.task("echo").delay(1)
-        with self.assertRaises(Exception), transaction.atomic():  # noqa: B017 (differs by driver)
+        with self.assertRaises(OperationalError), transaction.atomic():
             self.break_connection()
             self.task("echo").delay(2)
         self.assertEqual([job.payload["args"] for job in Job.objects.all()], [[1]])
+
+    def test_result_is_stored_after_a_break_at_the_end_of_atomic(self):
+        connection.set_autocommit(False)
+        self.break_connection()
+        self.assertEqual(patiently(Job.objects.count), 0)
 
     def test_connection_that_breaks_before_the_task_starts_costs_no_attempt(self):
         def is_revoked(*args):

@@ -17,6 +17,7 @@ from unittest import mock, skipUnless
 
 from celery import VERSION, chord
 from celery.backends.redis import RedisBackend
+from django.db import connection
 from django.test import SimpleTestCase, tag
 
 from django_nobroker.testing import run_due
@@ -30,7 +31,7 @@ from .project import calls
 # The modules with scenarios, and those of their applications.
 APPS = {"scenarios": "project", "crossed": "surroundings"}
 WORKERS = {
-    "celery": "-m celery -A {} worker -B -c 1 -X unserved --without-mingle --without-gossip",
+    "celery": "-m celery -A {} worker -B -s {} -c 1 -X unserved --without-mingle --without-gossip",
     "bridge": "-m django nobroker_work --processes 1 --exclude unserved",
 }
 
@@ -115,7 +116,11 @@ class DifferentialTests(RedisTestCase):
             "C_FORCE_ROOT": "1",
             "PYTHONWARNINGS": "ignore",
         }
-        command = ["-m", f"{differential.__name__}.{module}", *WORKERS[side].format(app).split()]
+        command = [
+            "-m",
+            f"{differential.__name__}.{module}",
+            *WORKERS[side].format(app, notes / "beat").split(),
+        ]
         with (notes / "log").open("w") as log:
             process = spawn(*command, env=env, stdout=log, start_new_session=True)
         self.addCleanup(self.kill_group, process)
@@ -147,6 +152,8 @@ class DifferentialTests(RedisTestCase):
         self.maxDiff = None
         for name, (_, differences) in declared(module).items():
             with self.subTest(name):
+                if "dropped" in name and connection.vendor == "sqlite":
+                    continue  # There is no server.
                 if differences:
                     self.assertEqual({"celery": celery[name], "bridge": bridge[name]}, differences)
                 else:

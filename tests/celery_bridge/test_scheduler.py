@@ -10,7 +10,7 @@ from django.db import OperationalError
 from django.test import TransactionTestCase
 
 from django_nobroker import Job
-from django_nobroker.celery import adapter, outbox, scheduler
+from django_nobroker.celery import adapter, beat_records, outbox, scheduler, schedulers
 from django_nobroker.models import CeleryRecord, Schedule
 from django_nobroker.reports import health
 from django_nobroker.testing import run_due
@@ -146,7 +146,7 @@ class SchedulerTests(BridgeMixin, TransactionTestCase):
             self.assertLogs("django_nobroker", "ERROR"),
         ):
             self.tick(beat)
-        self.assertFalse(scheduler.is_running())
+        self.assertFalse(beat_records.is_running())
         self.assertIn("KeyError", problems()[0])
 
     def test_scheduler_that_is_given_up_is_closed_without_its_unwritten_runs(self):
@@ -164,7 +164,7 @@ class SchedulerTests(BridgeMixin, TransactionTestCase):
 
     def test_scheduler_that_fails_to_start_is_closed(self):
         with (
-            mock.patch.object(scheduler, "_restore", side_effect=OperationalError),
+            mock.patch.object(schedulers, "restore", side_effect=OperationalError),
             self.assertLogs("django_nobroker", "ERROR"),
         ):
             self.take_over(Locking)
@@ -180,7 +180,7 @@ class SchedulerTests(BridgeMixin, TransactionTestCase):
         self.addCleanup(celery_beat.signals.beat_init.disconnect, acquire)
         with mock.patch.object(Locking, "lock_key", "redbeat::lock", create=True):
             self.take_over(Locking)
-        self.assertEqual((sleeps, Locking.holders[0].max_interval), ([scheduler.POLL], 300))
+        self.assertEqual((sleeps, Locking.holders[0].max_interval), ([beat_records.POLL], 300))
 
     def test_scheduler_waits_during_an_outage(self):
         beat = self.take_over(Saving)
@@ -199,7 +199,9 @@ class SchedulerTests(BridgeMixin, TransactionTestCase):
         write = beat._write
         for count, is_committed in enumerate((False, True), 1):
 
-            def fail(is_committed=is_committed):
+            def fail(*, is_retry, is_committed=is_committed):
+                if is_retry:
+                    return
                 if is_committed:
                     write()
                 raise OperationalError
@@ -286,11 +288,11 @@ class SchedulerTests(BridgeMixin, TransactionTestCase):
     def test_lease_is_renewed_during_a_slow_tick(self):
         thread = self.start_blocking_scheduler()
         thread._beat._renewed_at = thread._beat.active_at = (
-            thread._beat.active_at - scheduler.lease_seconds() - 1
+            thread._beat.active_at - beat_records.lease_seconds() - 1
         )
         CeleryRecord.objects.filter(kind="lease").update(expires_at=LONG_AGO)
         thread.maintain()
-        self.assertEqual((scheduler.is_running(), problems()), (True, []))
+        self.assertEqual((beat_records.is_running(), problems()), (True, []))
 
     def test_scheduler_that_hangs_is_reported_replaced_and_closed(self):
         thread = self.start_blocking_scheduler()
@@ -301,7 +303,7 @@ class SchedulerTests(BridgeMixin, TransactionTestCase):
                 thread.maintain()
             self.assertIn("has not returned", problems()[0])
             thread.maintain()
-            self.assertEqual(scheduler.is_running(), count < scheduler.MOST_HUNG)
+            self.assertEqual(beat_records.is_running(), count < scheduler.MOST_HUNG)
             self.assertTrue(count == scheduler.MOST_HUNG or self.ticks.acquire(timeout=30))
         self.released.set()
         for hung in thread._hung:
@@ -312,7 +314,7 @@ class SchedulerTests(BridgeMixin, TransactionTestCase):
         self.take_over().close()
         Hourly.time += HOUR
         scheduler.BeatThread(self.app).run_once()
-        self.assertEqual((Job.objects.count(), scheduler.is_running()), (1, False))
+        self.assertEqual((Job.objects.count(), beat_records.is_running()), (1, False))
 
     def test_health_check_fails_if_no_scheduler_runs(self):
         self.app.conf.beat_scheduler = Saving
@@ -353,7 +355,7 @@ class SchedulerTests(BridgeMixin, TransactionTestCase):
         entries = {"bill": {"task": "echo", "schedule": 10**8, "args": [1]}}
         self.configure(beat_schedule=entries, beat_scheduler=celery_beat.Scheduler)
         self.start_celery_beat(celery_beat.Scheduler)
-        self.assertFalse(scheduler.is_running())
+        self.assertFalse(beat_records.is_running())
 
     def test_periodic_jobs_give_way_to_celery_beat_with_another_scheduler(self):
         self.configure(beat_schedule={"bill": {"task": "echo", "schedule": 10**8, "args": [1]}})

@@ -149,7 +149,7 @@ class Supervisor:
         self._probe = False
         # If set, children are forked and call this, instead of running the command anew.
         self.fork_into: Callable[[Parent], NoReturn] | None = None
-        # Each is called once, when the first child is working.
+        # Each is called once, when the first child is working or, with `finite`, before it starts.
         self.on_ready: list[Callable[[], None]] = []
         self._older_handlers: dict[int, Any] = {}
 
@@ -338,14 +338,18 @@ class Parent:
     def heartbeat(
         self, patience: float = 0.0, retiring: bool = False, handover: Handover | None = None
     ) -> None:
-        """Report that this process is alive, and may be silent for `patience` seconds.
-
-        That is 0 until it takes jobs.
-        """
-        message = b"<%d>" % max(0, patience - SILENT_FOR) + (WORKING if patience else b"")
+        """Report that this process takes jobs, and may be silent for `patience` seconds."""
+        message = b"<%d>" % max(0, patience - SILENT_FOR) + WORKING
         message += RETIRING if retiring else b""
         if retiring and handover is not None:
             message += handover.dumps().encode()
+        self._send(message)
+
+    def report_start(self) -> None:
+        """Report that start-up is over, except for the hooks of other frameworks."""
+        self._send(b"<0>")
+
+    def _send(self, message: bytes) -> None:
         with suppress(OSError):
             self._socket.send(message, socket.MSG_DONTWAIT)
 

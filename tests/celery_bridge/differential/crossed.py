@@ -72,6 +72,11 @@ def logging_after_dict_config():
     return [line for line in notes("logged") if line.startswith("Shop")]
 
 
+@scenario("`disable_existing_loggers`", celery=[], bridge=["Warehouse: empty."])
+def existing_logger_after_dict_config():
+    return [line for line in notes("logged") if line.startswith("Warehouse")]
+
+
 if __name__ == "__main__":
     django.setup()
     run(*sys.argv[1:])

@@ -2,17 +2,19 @@
 
 import logging
 import logging.config
-from contextlib import closing, suppress
+from contextlib import suppress
 from functools import partial
 
 from celery import Celery, Task, group, signals
 from celery.utils.log import get_task_logger
-from django.db import IntegrityError, close_old_connections, connection, connections, transaction
+from django.db import IntegrityError, close_old_connections, connection, transaction
 
+from ..dropping import drop_connection
 from .scene import NOTES, SETTINGS, note
 
 app = Celery("surroundings")
 app.conf.update(SETTINGS)
+logger = logging.getLogger("warehouse")
 
 
 @signals.setup_logging.connect
@@ -33,17 +35,6 @@ def fail_a_query():
 
     with suppress(IntegrityError):
         Group.objects.create(name=None)
-
-
-def drop_connection():
-    """Have the server end this thread's session, if it has one."""
-    if (driver := connection.connection) is None or connection.vendor == "sqlite":
-        return
-    with closing(connections.create_connection("default")) as other, other.cursor() as cursor:
-        if connection.vendor == "mysql":
-            cursor.execute("KILL %s", [driver.thread_id()])
-        else:
-            cursor.execute("SELECT pg_terminate_backend(%s, 30000)", [driver.info.backend_pid])
 
 
 def committed(action):
@@ -158,3 +149,4 @@ def record(topic):
 def log():
     get_task_logger("shop").info("Shop: opened.")
     logging.getLogger("shop.orders").warning("Shop: no orders.")
+    logger.warning("Warehouse: empty.")

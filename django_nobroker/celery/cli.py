@@ -16,10 +16,11 @@ from celery.bin import amqp, call, control, events, graph, migrate, purge, resul
 from celery.bin.list import list_
 
 from ..exceptions import NobrokerError
+from . import CANNOT_CONSUME
 
 NO_BROKER = "nobroker:// has no broker to ask. Use the admin or manage.py nobroker_stats."
 REFUSED = {
-    worker.worker: "Celery cannot consume nobroker://. Run manage.py nobroker_work instead.",
+    worker.worker: CANNOT_CONSUME,
     events.events: "nobroker:// sends no events. Use the admin or manage.py nobroker_stats.",
     amqp.amqp: NO_BROKER,
     list_: NO_BROKER,
@@ -57,12 +58,15 @@ def _run_with_django(callback: Callable[..., Any], /, *args: Any, **kwargs: Any)
     try:
         if not apps.ready:
             django.setup()
-        from ..celery.app import get_app
+        from .app import get_app
 
         get_app()
         return callback(*args, **kwargs)
-    except (ImproperlyConfigured, NobrokerError, NotImplementedError, Error) as error:
+    except (ImproperlyConfigured, NobrokerError, NotImplementedError) as error:
         raise click.ClickException(str(error)) from error
+    except Error as error:
+        hint = "Check DATABASES, and run manage.py migrate."
+        raise click.ClickException(f"The job tables cannot be used: {error}\n{hint}") from error
 
 
 for _command in (*REFUSED, *NEED_DJANGO):
