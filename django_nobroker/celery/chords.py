@@ -63,8 +63,8 @@ def start(backend: Any, header: tuple[str, Any], body: Any, **options: Any) -> N
         if any(isinstance(part, GroupResult) for part in results):
             chord["shape"] = parts
         if not _counts_parts(backend):
-            legacy = {**chord, "parts": parts}
-            outbox.call(backend.store_result, _legacy_key(group_id), legacy, "CHORD")
+            legacy = _legacy_key(group_id), {**chord, "parts": parts}, "CHORD"
+            outbox.call(retrying, partial(backend.store_result, *legacy))
     continuations.record(partial(_start, group_id, chord))
     if _counts_parts(backend):
         _forget_count(backend, group_id)

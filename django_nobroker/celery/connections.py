@@ -15,6 +15,7 @@ from kombu.utils.functional import retry_over_time
 
 from .. import compat, sql
 from ..interrupts import interruptible
+from ..transitions.repeats import despite_cursor
 
 Result = TypeVar("Result")
 
@@ -26,10 +27,11 @@ PATIENT = {"max_retries": 32, "interval_start": 0, "interval_step": 0.25, "inter
 
 
 def retrying(function: Callable[[], Result], policy: Mapping[str, Any] = AT_ONCE) -> Result:
-    """Call a function, and again on a new connection if one breaks outside a transaction."""
-    return _retry(
-        function, NEVER if _is_in_transaction(connections[sql.database(None)]) else policy
-    )
+    """Call a function, and again on a new connection if one fails outside a transaction."""
+    connection = connections[sql.database(None)]
+    if _is_in_transaction(connection):
+        return function()
+    return _retry(partial(despite_cursor, lambda _: function(), connection), policy)
 
 
 def patiently(function: Callable[..., Result], *args: Any, **kwargs: Any) -> Result:

@@ -17,8 +17,10 @@ from celery import Task
 from django.db import Error, transaction
 
 from .. import sql
+from ..exceptions import LeaseLost
 from ..models import Job
 from ..outcomes import Retry
+from ..queue import Queue
 from ..transitions.enqueue import signal_enqueued
 from ..worker.runtime.connection import discard
 from . import outbox
@@ -55,6 +57,14 @@ class Continuation:
         if self.messages or self.records:
             # The context has the attempt's trace.
             self._job.follow_up = partial(copy_context().run, self._write)
+
+    def acknowledge(self) -> None:
+        """Try to settle the job with it now, because a crash in the next job would lose both."""
+        alias, job = sql.database(None), self._job
+        if job.follow_up:
+            with suppress(Error, LeaseLost), transaction.atomic(using=alias):
+                Queue(job.queue, using=alias).ack(job)
+                signal_enqueued(alias, self._write())
 
     def write_now(self) -> None:
         """Write it without an outcome, for a job that has been cancelled."""

@@ -21,6 +21,7 @@ from ..exceptions import (
     Interrupted,
     JobTimeout,
     LeaseLost,
+    NobrokerError,
     SerializationError,
     Terminated,
     UnknownTask,
@@ -64,6 +65,8 @@ def run(job: Job) -> None:
         continuation.attach()
     if error is not None:
         raise error
+    if job.attempts >= job.max_attempts:
+        continuation.acknowledge()
 
 
 def _attempt(job: Job, request: Request, continuation: Continuation) -> BaseException | None:
@@ -146,7 +149,9 @@ def sentry_has_integration() -> bool:
 
 def report_death(job: Job, error: BaseException, **kwargs: Any) -> None:
     """Tell Celery about a failure that its tracer did not see, such as a killed worker."""
-    if job.backend != messages.BACKEND or getattr(job, REPORTED, False):
+    # The worker raises a plain NobrokerError if the database has refused the task's outcome.
+    is_reported = getattr(job, REPORTED, False) and type(error) is not NobrokerError
+    if job.backend != messages.BACKEND or is_reported:
         return
     try:
         request = messages.to_request(job)

@@ -78,6 +78,7 @@ def supervising(app: Celery, process: WorkerProcess) -> Iterator[Callable[[], No
     worker = _of_supervisor = _create(app, process)
 
     def announce() -> None:
+        worker.consumer.connection = worker.consumer.connect()
         worker.consumer.on_ready()
         close_connections()
 

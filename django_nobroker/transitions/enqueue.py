@@ -17,7 +17,7 @@ from functools import cached_property, lru_cache, partial
 from types import NoneType
 from typing import TYPE_CHECKING, Any
 
-from django.db import DatabaseError, OperationalError, connections, models, transaction
+from django.db import DatabaseError, connections, models, transaction
 from django.db.backends.base.base import BaseDatabaseWrapper
 
 from .. import compat, conf, sql
@@ -36,7 +36,7 @@ from ..values.arguments import Expires, checked_expires, checked_time, seconds_o
 from ..values.keys import checked_key, subject_of
 from .gates.issuing import Issuer, resolve
 from .notifications import announce, lane_name
-from .repeats import repeated
+from .repeats import despite_cursor, repeated
 
 if TYPE_CHECKING:
     from ..tasks.framework import Task
@@ -198,7 +198,7 @@ def enqueue_texts(
         insert = partial(_insert_and_load_times, insert)
     if gates := resolve(options.gates, new, texts):
         insert = partial(_insert_gated, insert, gates)
-    insert = partial(_insert_despite_cursor, insert)
+    insert = partial(despite_cursor, insert)
 
     if telemetry.is_on() and not adapters.is_traced("opentelemetry", options.task, options.backend):
         jobs = telemetry.send(
@@ -238,24 +238,6 @@ def _insert(
     jobs = sql.dialect(connection).insert(connection, new, texts)
     announce(connection, [options.notification])
     return jobs
-
-
-def _insert_despite_cursor(
-    insert: Insert,
-    connection: BaseDatabaseWrapper,
-    options: EnqueueOptions,
-    new: sql.NewJobs,
-    texts: list[str],
-) -> list[Job]:
-    """Repeat on a new session what failed because the caller is looping over iterator()."""
-    try:
-        return insert(connection, options, new, texts)
-    except (OperationalError, QueueError):
-        # The QueueError may be about a parent that is newer than the loop's snapshot.
-        if not sql.dialect(connection).is_held_by_cursor(connection):
-            raise
-    with sql.on_new_session(connection):
-        return insert(connection, options, new, texts)
 
 
 def _insert_and_load_times(

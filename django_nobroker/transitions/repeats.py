@@ -6,12 +6,14 @@ import math
 import random
 import time
 from collections.abc import Callable
-from typing import TypeVar
+from typing import Any, TypeVar
 
-from django.db import Error, connections
+from django.db import Error, OperationalError, connections
+from django.db.backends.base.base import BaseDatabaseWrapper
 
 from .. import sql
 from ..clock import monotonic
+from ..exceptions import QueueError
 
 Result = TypeVar("Result")
 
@@ -34,3 +36,17 @@ def repeated(
                 raise
         time.sleep(random.random() * 0.1 * attempt / tries)
     return work()
+
+
+def despite_cursor(
+    write: Callable[..., Result], connection: BaseDatabaseWrapper, *args: Any
+) -> Result:
+    """Return `write(connection, *args)`, on a new session if a loop over iterator() prevents it."""
+    try:
+        return write(connection, *args)
+    except (OperationalError, QueueError):
+        # The QueueError may be about a parent that is newer than the loop's snapshot.
+        if not sql.dialect(connection).is_held_by_cursor(connection):
+            raise
+    with sql.on_new_session(connection):
+        return write(connection, *args)

@@ -105,6 +105,13 @@ def stubborn():
     threading.Event().wait()
 
 
+@app.task(name="polite")
+def polite():
+    older = signal.signal(signal.SIGTERM, lambda *args: (record("SIGTERM"), older(*args)))
+    record("handling")
+    threading.Event().wait()
+
+
 @app.task(name="spin")
 def spin():
     from django_nobroker import Job

@@ -14,6 +14,7 @@ from django_nobroker.celery.connections import patiently
 from django_nobroker.models import CeleryRecord
 from django_nobroker.signals import job_enqueued
 from django_nobroker.testing import run_due
+from django_nobroker.worker.completer import Completer
 
 from .base import SETTINGS, BridgeMixin
 from .dropping import drop_connection
@@ -102,6 +103,25 @@ class ContinuationTests(BridgeMixin, TestCase):
             run_due()
         self.assertEqual(calls, [1, 1])
 
+    def test_last_attempt_is_settled_before_the_next_job_can_crash(self):
+        def once(task):
+            return 1
+
+        (self.define(once, acks_late=False).s() | self.task("echo").s()).delay()
+        with (
+            mock.patch.object(Completer, "settle_group", side_effect=SystemError),
+            self.assertRaises(SystemError),
+        ):
+            run_due()
+        self.assertEqual(states(), ["done", "ready"])
+
+    def test_last_attempt_continues_once(self):
+        with self.settings(NOBROKER={**SETTINGS, "MAX_ATTEMPTS": 1}):
+            (self.task("echo").s(1) | self.task("echo").s()).delay()
+            with self.assertNoLogs("django_nobroker", "WARNING"):
+                run_due()
+        self.assertEqual((calls, states()), ([1, 1], ["done", "done"]))
+
     def test_chain_goes_on_if_done_jobs_are_not_kept(self):
         with self.settings(NOBROKER={**SETTINGS, "KEEP_DONE": 0}):
             (self.task("echo").s(1) | self.task("echo").s()).delay()
@@ -120,6 +140,7 @@ class ContinuationTests(BridgeMixin, TestCase):
         with refusing, self.assertLogs("django_nobroker", "ERROR"):
             run_due()
         self.assertEqual((calls, states()), ([1], ["dead"]))
+        self.assertEqual(self.app.AsyncResult(result.id).state, "FAILURE")
         Queue("celery").requeue_dead()
         run_due()
         self.assertEqual(result.result, 1)

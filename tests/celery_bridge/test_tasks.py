@@ -4,6 +4,7 @@ import asyncio
 import json
 import math
 import sys
+from contextlib import closing
 from datetime import UTC, datetime, timedelta
 from decimal import Decimal
 from unittest import mock
@@ -198,6 +199,17 @@ class TransactionTests(BridgeMixin, TransactionTestCase):
         result = self.task("echo").delay(1)
         with transaction.atomic(), self.assertRaises(exceptions.TimeoutError):
             result.get(timeout=0.01, interval=0.01)
+
+    def test_chord_and_revoke_in_a_loop_over_iterator(self):
+        echo = self.task("echo")
+        Queue("other").enqueue_many(range(5))
+        with closing(Job.objects.iterator(chunk_size=2)) as rows:
+            next(rows)
+            outbox.call_on_new_connection(Queue("other").enqueue, 5)
+            chord([echo.s(1), echo.s(2)])(echo.s())
+            echo.delay(3).revoke()
+        run_due("celery")
+        self.assertEqual(calls, [1, 2, [1, 2]])
 
     def test_receivers_may_close_the_connection(self):
         def tidy(**kwargs):

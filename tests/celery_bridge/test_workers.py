@@ -92,6 +92,15 @@ class WorkerTests(WorkerTestCase):
         worker.wait()
         self.assertEqual(self.marks("calls"), ["call", "handling", "SIGINT", "SIGINT", "1"])
 
+    def test_signal_that_is_passed_on_stops_the_task_and_not_its_worker(self):
+        result = self.task("polite").delay()
+        self.task("echo").delay(1)
+        worker = self.worker(None, "--burst")
+        self.wait_for_mark("calls")
+        result.revoke(terminate=True)
+        worker.wait()
+        self.assertEqual(self.marks("calls"), ["handling", "SIGTERM", "1"])
+
     def test_sigusr1_is_the_soft_limit_with_several_slots(self):
         result = self.task("spin").delay()
         worker = self.worker(None, "--burst", "--concurrency=2")

@@ -10,7 +10,7 @@ import tempfile
 import time
 from pathlib import Path
 
-from django.db import connection
+from django.db import OperationalError, connection
 from django.test import TransactionTestCase
 
 from django_nobroker import Job, Queue
@@ -228,7 +228,7 @@ def cut_other_sessions():
         try:
             with connection.cursor() as cursor:
                 cursor.execute(end, [number])
-        except connection.Database.OperationalError as error:  # it ended by itself
+        except OperationalError as error:  # it ended by itself
             if error.args[0] != 1094:
                 raise
 

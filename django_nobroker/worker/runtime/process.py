@@ -14,6 +14,7 @@ import threading
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from functools import cache, partial
+from traceback import walk_stack
 from types import FrameType
 from typing import Any
 
@@ -209,6 +210,9 @@ class Signals:
         return signal.set_wakeup_fd(self.wakeup, warn_on_full_buffer=False)
 
     def _on_stop_signal(self, number: int, frame: FrameType | None) -> None:
+        if any(one.f_code is raise_for_job.__code__ for one, _ in walk_stack(sys._getframe())):
+            # The job's handler has passed its signal on to the one that it replaced.
+            raise Terminated(f"the job was sent signal {number}")
         self._stop(at_once=self._handled.is_urgent())
 
 

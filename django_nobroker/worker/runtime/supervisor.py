@@ -151,6 +151,7 @@ class Supervisor:
         self.fork_into: Callable[[Parent], NoReturn] | None = None
         # Each is called once, when the first child is working or, with `finite`, before it starts.
         self.on_ready: list[Callable[[], None]] = []
+        self._is_announcing = False
         self._older_handlers: dict[int, Any] = {}
 
     def run(self) -> int:
@@ -179,22 +180,21 @@ class Supervisor:
             self._stop = self._stop or STOP
         elif number in (signal.SIGINT, signal.SIGTERM):
             self._stop = STOP_AT_ONCE if self._stop_signals.is_urgent() else self._stop or STOP
+        if self._is_announcing:
+            self._pass_stop_on()
         self._waker.wake()
 
     def tick(self, elapsed: float = 0.0) -> bool:
         """Check, stop and start children; return whether any runs or will be started."""
-        for child in list(self._children):
-            child.time_left -= elapsed
-            self._check(child)
-        if self._sent != self._stop:
-            self._sent = self._stop
-            for child in self._children:
-                child.stop(self._sent)
-        if self._stop:
-            return bool(self._children)
         if self._finite:
             # These children wouldn't wait for the jobs that a callback enqueues.
             self._announce()
+        for child in list(self._children):
+            child.time_left -= elapsed
+            self._check(child)
+        self._pass_stop_on()
+        if self._stop:
+            return bool(self._children)
         slots = self._slots if self._probe else self._slots[:1]
         for slot in slots:
             # Retiring children must not pile up.
@@ -202,9 +202,18 @@ class Supervisor:
                 self._start(slot)
         return bool(self._children) or any(slot.starts_at < math.inf for slot in slots)
 
+    def _pass_stop_on(self) -> None:
+        if self._sent != self._stop:
+            self._sent = self._stop
+            for child in self._children:
+                child.stop(self._sent)
+
     def _announce(self) -> None:
+        # Not on a thread, whose locks a fork would inherit.
+        self._is_announcing = True
         while self.on_ready:
             self.on_ready.pop(0)()
+        self._is_announcing = False
 
     def _check(self, child: Child) -> None:
         # In this order, so that the last messages of a child that has exited are read.
