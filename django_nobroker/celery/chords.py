@@ -95,15 +95,15 @@ def add_part(backend: Any, group_id: str, result: AsyncResult) -> None:
 
 
 def end_part(
-    backend: Any, original: Callable[..., Any], request: Any, *args: Any, **kw: Any
+    backend: Any, original: Callable[..., Any], request: Any, state: str, result: Any, **kwargs: Any
 ) -> None:
     """Record the result of a part, and enqueue the join if it was the last.
 
     A part must commit its record before it counts the others, so this precedes its job's outcome.
     """
     if request.id and request.group:
-        step = partial(_end_part, backend, original, request, *args, **kw)
-        continuations.outside_transactions(step)
+        step = partial(_end_part, backend, original, request, state, result, **kwargs)
+        continuations.outside_transactions(step, is_success=state == states.SUCCESS)
 
 
 def _end_part(

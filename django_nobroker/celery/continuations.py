@@ -18,7 +18,7 @@ from django.db import Error, transaction
 
 from .. import sql
 from ..exceptions import LeaseLost
-from ..models import Job
+from ..models import Job, State
 from ..outcomes import Retry
 from ..queue import Queue
 from ..transitions.enqueue import signal_enqueued
@@ -81,6 +81,12 @@ class Continuation:
                 return
         self._postponed.append(step)
 
+    def unless_cancelled(self, step: Step) -> None:
+        """Call a step, unless the job's workflow has ended because the job was cancelled."""
+        row = Job.objects.using(sql.database(None)).filter(pk=self._job.pk)
+        if row.values_list("state", flat=True).first() != State.CANCELLED:
+            step()
+
     def _run_postponed(self) -> None:
         if not self._postponed:
             return
@@ -119,10 +125,12 @@ def record(step: Step) -> None:
         outbox.call(retrying, step)
 
 
-def outside_transactions(step: Step) -> None:
+def outside_transactions(step: Step, *, is_success: bool) -> None:
     """Call a repeatable step, such that the running task's transactions cannot undo it."""
     if (current := _current.get()) is None:
         retrying(step)
+    elif is_success:
+        current.run_outside_transactions(partial(current.unless_cancelled, step))
     else:
         current.run_outside_transactions(step)
 

@@ -58,8 +58,8 @@ def run(job: Job) -> None:
         return
     if (error := _attempt(job, request, continuation)) is None:
         continuation.records += clean_up
-    if job.was_signalled:
-        # Its job is cancelled, but the task has handled the signal and ended in its own way.
+    if job.was_signalled and error is not None:
+        # Its job is cancelled, so nothing continues it. But its errbacks may have to clean up.
         continuation.write_now()
     else:
         continuation.attach()

@@ -11,7 +11,7 @@ import logging
 import os
 import threading
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from functools import cache
 from typing import TYPE_CHECKING, Any
 
@@ -20,7 +20,7 @@ from celery.app import trace
 from celery.apps.worker import Worker
 from celery.concurrency.base import BasePool
 from celery.utils.imports import symbol_by_name
-from celery.utils.nodenames import gethostname
+from celery.utils.nodenames import gethostname, host_format
 from celery.worker.consumer import Consumer, Tasks
 from kombu import Connection
 
@@ -46,7 +46,10 @@ _of_supervisor: _Worker | None = None
 
 def node_name(process: WorkerProcess) -> str:
     """Return a worker's name in Celery. Processes with the same --name and host share it."""
-    return process.name if "@" in process.name else f"{process.name or 'celery'}@{process.host}"
+    name = process.name if "@" in process.name else f"{process.name or 'celery'}@{process.host}"
+    with suppress(ValueError):  # It has a % that isn't one of Celery's %h, %n and %d.
+        name = host_format(name, host=process.host)
+    return name
 
 
 def init_process(app: Celery) -> None:
@@ -204,7 +207,9 @@ class _Worker(Worker):
         """Let Celery set up logging, but replace the project's handlers only on request."""
         root, tasks = logging.getLogger(), logging.getLogger("celery.task")
         hijack = "worker_hijack_root_logger"
-        if tasks.hasHandlers() and not (source_of(self.app, hijack) and self.app.conf[hijack]):
+        handlers = [*tasks.handlers, *logging.getLogger("celery").handlers, *root.handlers]
+        is_configured = any(type(handler) is not logging.NullHandler for handler in handlers)
+        if is_configured and not (source_of(self.app, hijack) and self.app.conf[hijack]):
             return self._send_logging_signals(root, tasks)
         handled = super().setup_logging(colorize)
         if not handled and logger.handlers:

@@ -9,6 +9,7 @@ from pathlib import Path
 
 from celery import Celery, Task
 from celery.exceptions import Ignore, Reject, SoftTimeLimitExceeded
+from celery.utils.log import get_task_logger
 
 calls = []
 SCENE = os.environ.get("NOBROKER_TEST_SCENE")
@@ -103,6 +104,11 @@ def stubborn():
     signal.signal(signal.SIGINT, lambda *args: record("SIGINT"))
     record("handling")
     threading.Event().wait()
+
+
+@app.task(name="complain")
+def complain():
+    get_task_logger(__name__).error("The shop is closed.")
 
 
 @app.task(name="polite")

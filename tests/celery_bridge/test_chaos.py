@@ -47,7 +47,7 @@ class ChaosTests(ProcessTestCase):
         return Job.objects.filter(state="done").count() >= count or self.is_over()
 
     def is_over(self):
-        is_idle = set(self.states()) <= {"done", "dead"}
+        is_idle = set(self.states()) <= {"done", "dead", "cancelled"}
         return is_idle and not (PREVIOUS and self.retry_failures_of_the_previous_release())
 
     def test_every_workflow_completes(self):

@@ -71,6 +71,17 @@ class ContinuationTests(BridgeMixin, TestCase):
             run_due()
         self.assertEqual(calls, [1, 1, 2, 3, [2, 3]])
 
+    def test_part_that_succeeds_after_it_was_cancelled_does_not_complete_its_chord(self):
+        def export(task):
+            with self.captureOnCommitCallbacks(execute=True):
+                self.app.control.revoke(task.request.id, terminate=True)
+
+        echo = self.task("echo")
+        result = chord([self.define(export).s()])(echo.s().on_error(echo.si("errback")))
+        with self.assertLogs("django_nobroker", "WARNING"):
+            run_due()
+        self.assertEqual((calls, result.state), (["errback"], "FAILURE"))
+
     def test_rejected_attempt_starts_no_chord(self):
         def replace_and_reject(task):
             with suppress(exceptions.Ignore):

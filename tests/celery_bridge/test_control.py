@@ -41,6 +41,11 @@ class InspectTests(BridgeMixin, TestCase):
         pool = self.inspect().stats()["celery@one"]["pool"]
         self.assertEqual((pool["processes"], pool["max-concurrency"]), ([1, 2], 2))
 
+    def test_name_may_have_celerys_placeholders(self):
+        add_worker("a", host="one.example.com", name="mail@%n")
+        add_worker("b", name="100%sure")
+        self.assertCountEqual(self.inspect().ping(), ["mail@one", "100%sure@one"])
+
     def test_destination_pattern_and_limit_select_nodes(self):
         add_worker("a")
         add_worker("b", host="two")

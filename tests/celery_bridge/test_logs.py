@@ -30,6 +30,11 @@ class LogTests(BridgeMixin, TestCase):
 
 @tag("any-database")
 class WorkerLogTests(WorkerTestCase):
+    def test_task_logger_is_printed_once_without_logging_settings(self):
+        self.task("complain").delay()
+        said = self.worker(None, "--burst").wait()
+        self.assertEqual((said.count("The shop is closed."), said.count("Worker stopping")), (1, 1))
+
     def test_receiver_that_configures_logging_again_disables_no_logger(self):
         self.app.send_task("greet")
         nobroker = {"CELERY_APP": "tests.celery_bridge.relogging.app"}

@@ -156,7 +156,7 @@ class PublishTests(BridgeMixin, JobAssertions, TestCase):
 class OtherApplicationTests(BridgeMixin, TestCase):
     def test_chord_of_another_application_uses_no_table(self):
         other = make_app(broker_url="memory://localhost")
-        request = Context(id="part", group="group", chord=other.signature("echo"))
+        request = Context(id="part", group="group", chord=other.signature("echo", task_id="body"))
         with self.assertNumQueries(0), self.assertLogs("celery.backends.base"):
             other.backend.mark_as_done("part", 1, request)
 

@@ -7,7 +7,7 @@ from decimal import Decimal
 from uuid import UUID
 
 import django
-from celery import chord, group
+from celery import VERSION, chord, group
 from django.db import transaction
 
 from . import project as tasks
@@ -126,7 +126,9 @@ def retry_options():
 @scenario("`retry`")
 def failures():
     ignored = tasks.ignore.delay()
-    return outcome(fail.delay()), outcome(tasks.leave.delay()), ignored.state
+    # Earlier versions of Celery can't store SystemExit.
+    left = VERSION >= (5, 7) and outcome(tasks.leave.delay())
+    return outcome(fail.delay()), left, ignored.state
 
 
 @scenario("Chains")
@@ -261,9 +263,16 @@ def handled_signals():
     for case in (("SIGINT", "raise"), ("SIGTERM", "flag"), ("SIGTERM", "loop"), ("SIGUSR1", "")):
         topic = signal_task(*case)
         wait_for(lambda topic=topic: any("after_return" in line for line in notes(topic)))
-        wait_for(lambda topic=topic: any("link" in line for line in notes(topic)))
-        found[topic] = sorted(notes(topic))
+        drain()
+        if "after_return FAILURE" in notes(topic):
+            wait_for(lambda topic=topic: "link_error" in notes(topic))
+        found[topic] = sorted(line for line in notes(topic) if line != "link")
     return found
+
+
+@scenario("A task that returns after", celery=True, bridge=False)
+def link_after_handled_signal():
+    return "link" in notes("SIGTERM flag")
 
 
 @scenario("A signal", celery="ignored", bridge="ends the task")

@@ -115,7 +115,7 @@ def act(task, action):
         case "replace":
             return task.replace(echo.s(1) | echo.s())
         case "replace with group":
-            return task.replace(group(echo.s(1), echo.s(2)))
+            return task.replace(group(echo.s(1), echo.s(1)))
         case "call":
             record.delay(task.request.id)
         case "add":
