@@ -146,8 +146,13 @@ class Ticket(PinnedModel):
     # reached the gate. Once the job is admitted, `reached_at` is its new `available_at`.
     rank = models.SmallIntegerField(default=0, db_default=0)
     reached_at = UTCDateTimeField(default=NOT_REACHED, db_default=NOT_REACHED)
-    # When the job was due before it was admitted.
+    # When the job was due before it was admitted. For a unique key, when a job that has run before
+    # took it again, until that job starts.
     due_at = UTCDateTimeField(null=True, blank=True)
+    # The queue of its job, for a limit, a rate or a unique key. Earlier releases leave it empty.
+    queue = KeyField(max_length=128, default="", db_default="", blank=True)
+    # For a ticket without a job: the lease that it is reserved for, or the jobs that it holds back.
+    held_for = RawTextField(null=True, blank=True)
 
     objects = TicketQuerySet.as_manager()
 
@@ -168,6 +173,12 @@ class Ticket(PinnedModel):
                 fields=["gate", "rank", "reached_at", "job"],
                 where=Q(state="waiting"),
                 instead=["gate", "state", "rank", "reached_at", "job"],
+            ),
+            PartialIndex(
+                name="nobroker_ticket_queue",
+                fields=["gate", "queue", "rank", "reached_at", "job"],
+                where=Q(state="waiting"),
+                instead=["gate", "state", "queue", "rank", "reached_at", "job"],
             ),
         )
 

@@ -22,8 +22,8 @@ LINES_PER_UNION = 100
 # Older versions of SQLite allow 999 parameters.
 ROWS_PER_STATEMENT = 200
 _TIMES = ("deadline", "check_at", "reached_at")
-# A result may be large.
-_TICKET_FIELDS = tuple(field.name for field in Ticket._meta.fields if field.name != "result")
+_LARGE = ("result", "held_for")
+_TICKET_FIELDS = tuple(field.name for field in Ticket._meta.fields if field.name not in _LARGE)
 _KEY_FIELDS = tuple(field.name for field in KeyControl._meta.fields)
 
 
@@ -172,7 +172,7 @@ def update_tickets(connection: BaseDatabaseWrapper, changes: Mapping[int, dict[s
 def insert_tickets(connection: BaseDatabaseWrapper, tickets: Sequence[Ticket]) -> None:
     """Insert tickets without setting their ids, several times faster than bulk_create()."""
     quote = connection.ops.quote_name
-    names = ("job", "gate", "kind", "state", "mode", "slots", "period", "rank", *_TIMES)
+    names = ("job", "gate", "queue", "kind", "state", "mode", "slots", "period", "rank", *_TIMES)
     head = f"INSERT INTO {quote(Ticket._meta.db_table)} ({', '.join(map(quote, names))}) VALUES "
     field: Any = Ticket._meta.get_field("check_at")
 
@@ -189,10 +189,10 @@ def insert_tickets(connection: BaseDatabaseWrapper, tickets: Sequence[Ticket]) -
         for one in tickets[start : start + ROWS_PER_STATEMENT]:
             times = [time(getattr(one, name)) for name in _TIMES]
             rows.append(
-                f"({one.job:d}, %s, '{one.kind}', '{one.state}', '{one.mode}', {one.slots:d},"
+                f"({one.job:d}, %s, %s, '{one.kind}', '{one.state}', '{one.mode}', {one.slots:d},"
                 f" {one.period:.6f}, {one.rank:d}, {', '.join(part for part, _ in times)})"
             )
-            params += [one.gate, *(value for _, values in times for value in values)]
+            params += [one.gate, one.queue, *(value for _, values in times for value in values)]
         with connection.cursor() as cursor:
             cursor.execute(head + ", ".join(rows), params)
 

@@ -21,7 +21,7 @@ from ..models import FENCE_LIMIT, Attempt, Job, State, Step
 from ..sql import Transition
 from ..values.failures import Failure
 from . import endings, messages
-from .gates import controls, events
+from .gates import controls, events, reservations
 from .moves import (
     ACK,
     ACK_WITH_METADATA,
@@ -179,6 +179,8 @@ def apply_one(alias: str, outcome: Outcome) -> None:
     Raises LeaseLost if the job is no longer held, and marks the caller's block for rollback.
     """
     if outcome.job.id not in repeated(alias, lambda: apply(alias, [outcome])):
+        if not compat.in_transaction(connections[alias]):
+            repeated(alias, lambda: reservations.end(alias, [outcome.job]))
         raise lease_lost(alias, outcome.job)
 
 

@@ -33,6 +33,7 @@ from ..sql.bulk import parts
 from ..tasks import FRAMEWORK
 from ..texts import without_message_secrets
 from ..transitions import announce, moves, settle
+from ..transitions.gates import reservations
 from ..values.arguments import seconds_of
 from ..values.failures import Failure, drop_tracebacks
 from .claimed import AttemptResult, ClaimedJob, Fault, Lease
@@ -239,11 +240,15 @@ class Completer:
         for one in refused:
             self._claimed_jobs.leave_to_expire(one.claimed)
             drop_tracebacks(one.error)
+        if gated := [one.claimed.job for one in lost if one.claimed.job.gated]:
+            # If this fails, the reservations expire.
+            with contextlib.suppress(Unreachable):
+                db.run(lambda: reservations.end(self._alias, gated))
         # Before they are removed: the worker may end as soon as it holds no job.
         self._dispatcher.put([one.event() for one in (*settled, *lost)])
         successors = [job for one in settled for job in one.successors]
         self._dispatcher.put_enqueued(successors)
-        self._context.admitter.note_settled([one.claimed.job for one in settled])
+        self._context.admitter.note_settled([*(one.claimed.job for one in settled), *gated])
         self._claimed_jobs.remove([one.claimed for one in (*settled, *lost, *refused)])
         made = {one.outcome.move for one in settled}
         if successors or not made.isdisjoint(BACK_TO_READY):

@@ -25,8 +25,9 @@ from ..sql import formats
 from ..tasks.databases import is_same_database, job_databases
 from ..tasks.periodic import load_tasks, wanted
 from ..transitions import expiry, periodic, settle, termination
+from ..transitions.gates import reservations
 from ..transitions.operate import BATCH
-from .claimed import ClaimedJob, Phase
+from .claimed import ClaimedJob, Lease, Phase
 from .context import Context
 from .dispatcher import SignalDispatcher
 from .renewal import renew, tick_interval, visibility_timeouts
@@ -58,6 +59,7 @@ class Maintenance:
         self.schedules = RunSchedules(context, self.db, dispatcher)
         self.tasks = (
             self.reap,
+            KeepKeys(context, self.db),
             Terminate(context, self.db),
             CancelExpired(context, self.db),
             GiveWay(context, self.db),
@@ -302,6 +304,24 @@ class Reap(MaintenanceTask):
         now = monotonic()
         timeouts = visibility_timeouts(self.context)
         self.outage_ended |= {timeout: now for timeout in timeouts if timeout <= seconds}
+
+
+class KeepKeys(MaintenanceTask):
+    """Renews the reservations of cancelled jobs that are still running. Others cost no query."""
+
+    @property
+    def interval(self) -> float:
+        return 0.0
+
+    def run(self) -> None:
+        lost = [
+            claimed
+            for claimed in self.context.claimed_jobs.all()
+            if claimed.lease is Lease.LOST and claimed.job.gated
+        ]
+        for seconds in {claimed.options.visibility_timeout for claimed in lost}:
+            jobs = [one.job for one in lost if one.options.visibility_timeout == seconds]
+            self.db.run(partial(reservations.renew, self.context.alias, jobs, seconds))
 
 
 class Terminate(MaintenanceTask):

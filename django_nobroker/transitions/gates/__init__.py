@@ -8,6 +8,7 @@ In reading order:
 
 - `issuing` and `keys`: the tickets of new jobs.
 - `events`: how other transitions report that a job has changed.
+- `reservations`: the keys of jobs that were cancelled while they ran.
 - `gatekeeper`: when a round runs, and the sweep for changes that nobody reported.
 - `admission`: a round. Its rules are in `dependencies`, `merging` and `slots`.
 - `tracking`: keeps tickets in step with their jobs.

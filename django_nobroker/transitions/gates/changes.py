@@ -205,7 +205,7 @@ class Changes:
     def reissue(self, ticket: Ticket) -> None:
         """Give a ticket that has no result a higher id than those created so far."""
         self.delete(ticket)
-        ticket.pk = ticket.result = None
+        ticket.pk = ticket.result = ticket.held_for = None
         self.create(ticket)
 
     def update(self, ticket: Ticket, **values: Any) -> None:

@@ -1,7 +1,7 @@
 """Reports a change to a gated job to the next round, in the transaction that makes the change.
 
-An event also preserves what the change erases: how a deleted job ended, and until when the handler
-of a cancelled job may still be running.
+An event also preserves what the change erases: how a deleted job ended, and that a cancelled job
+was running.
 """
 
 from __future__ import annotations
@@ -20,6 +20,7 @@ from ...models import BLOCKED_OFFSET, BLOCKED_TIME, FENCE_LIMIT, SETTLED, Job, S
 from ...values.arguments import CENTURY, EARLIEST
 from ..moves import ENDINGS, RELEASE, RESCHEDULE, SNOOZE, Outcome
 from ..notifications import announce
+from . import reservations
 
 # The `gated` column of some jobs, by id.
 Gated = dict[int, bool | None]
@@ -109,19 +110,22 @@ def operate(alias: str, gated: Gated, change: Callable[[list[int]], int], locked
         # SQLite may refuse a transaction that reads before it writes.
         dialect.update(jobs, ids, {"gated": True})
     rows = dialect.with_ids(jobs, ids).annotate(is_blocked_time=_IS_BLOCKED_TIME)
-    before = list(rows.values_list("pk", "queue", "state", "is_blocked_time", "lease_expires_at"))
+    columns = ("pk", "queue", "state", "is_blocked_time", "fence", "leased_at", "lease_expires_at")
+    before = list(rows.values_list(*columns))
     count = change(locked)
     after = {pk: rest for pk, *rest in rows.values_list("pk", "state", "is_blocked_time")}
     ready = [pk for pk, (state, _) in after.items() if state == State.READY]
     with_gates = _with_tickets(alias, ready, Ticket.STAGES)
-    events, revocations = defaultdict(list), []
+    events, revocations, revoked = defaultdict(list), [], {}
     # The jobs whose due time has to be made a blocked time (True), or a real one again (False).
     shifted = defaultdict(list)
-    for pk, _, old, was_blocked, lease_end in before:
+    for pk, _, old, was_blocked, fence, leased_at, lease_end in before:
         new, is_blocked = after.get(pk, (None, False))
         state = _event_state(old, new)
         if lease_end is not None and new != State.LEASED:
-            revocations.append(_event(pk, state, deadline=lease_end))
+            # With a deadline in the past, no round reserves the keys a second time.
+            revocations.append(_event(pk, state, deadline=leased_at or EARLIEST))
+            revoked[pk] = fence, lease_end
         else:
             events[state].append(pk)
         was_admitted = old == State.READY and not was_blocked
@@ -132,6 +136,7 @@ def operate(alias: str, gated: Gated, change: Callable[[list[int]], int], locked
     for state, some in events.items():
         sql.insert_events(sql.dialect(connection), connection, some, state)
     Ticket.objects.using(alias).bulk_create(revocations)
+    reservations.reserve(alias, revoked)
     announce(connection, {row[1] for row in before})
     return count
 

@@ -218,7 +218,8 @@ def keyed_tickets(gates: Gates, new: sql.NewJobs, texts: Sequence[str]) -> Keyed
     found: Keyed = []
 
     def add(kind: str, key: str | None, **values: Any) -> None:
-        found.append(({"kind": kind, **values}, [keys.gate(kind, key, text) for text in texts]))
+        values |= {"kind": kind, "queue": new.columns["queue"]}
+        found.append((values, [keys.gate(kind, key, text) for text in texts]))
 
     unique = gates.unique
     if _is_delayed(new) and (gates.ordered or (unique and unique.debounce)):
@@ -241,6 +242,7 @@ def _slot_tickets(gates: Gates, new: sql.NewJobs, keys: Keys, texts: Sequence[st
     slots: Keyed = []
     for option in options:
         values: dict[str, Any] = {"kind": Kind.LIMIT, "slots": option.count}
+        values["queue"] = new.columns["queue"]
         if isinstance(option, Rate):
             values |= {"kind": Kind.RATE, "period": seconds_of(option.per, "per")}
         slots.append((values, [keys.gate(values["kind"], option.key, text) for text in texts]))

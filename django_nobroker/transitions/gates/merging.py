@@ -1,7 +1,9 @@
 """Unique keys: merges duplicates, and lets one job with each key run at a time.
 
-Merging loses nothing. Only jobs that do the same work are merged, and the survivor runs as early,
-as urgently and for as long as any of them asked.
+Merging loses nothing. Only jobs that do the same work in the same queue are merged, and the
+survivor runs as early, as urgently and for as long as any of them asked.
+
+A job that has started keeps its key until it ends, also while it sleeps or waits for a retry.
 """
 
 from __future__ import annotations
@@ -36,7 +38,8 @@ def open_unique(tracker: Tracker, gates: list[Ticket], share: int) -> None:
             continue
         if holder is not None and holder.is_busy:
             tracker.changes.touch_at(left[0][1], tracker.now + RETRY_AFTER)
-        elif holder is not None or holder_id is None:
+        elif holder_id is None or (holder is not None and _has_key(holder)):
+            # If loading the holder has freed the key, it may be reserved: the next round looks.
             _pass_next(tracker, left, holder)
 
 
@@ -62,12 +65,15 @@ def _pass_next(tracker: Tracker, waiters: list[Waiter], holder: Entry | None) ->
     tracker.let_pass(*candidates[0])
 
 
+def _has_key(entry: Entry) -> bool:
+    return any(ticket.state == HOLDING for ticket in entry.of_kind(Kind.UNIQUE))
+
+
 def _may_displace(tracker: Tracker, entry: Entry, holder: Entry) -> bool:
-    # The successor of a job that has started waits for its retries too.
-    is_successor = holder.started_at is not None and _work(holder) == _work(entry)
-    if holder.state != State.READY or is_successor:
+    [held] = holder.of_kind(Kind.UNIQUE)
+    if holder.state != State.READY or (holder.started_at is not None and held.due_at is None):
         return False
-    is_more_urgent = holder.started_at is None and entry.priority > holder.priority
+    is_more_urgent = entry.priority > holder.priority
     return _can_run(tracker, entry) and (is_more_urgent or not _can_run(tracker, holder))
 
 
@@ -76,8 +82,8 @@ def _can_run(tracker: Tracker, entry: Entry) -> bool:
 
 
 def _work(entry: Entry) -> tuple[str, str]:
-    """Return what a job runs: its task, or the handler of its queue."""
-    return entry.task, "" if entry.task else entry.queue
+    """Return what a job runs, and where."""
+    return entry.task, entry.queue
 
 
 def _group(tracker: Tracker, entry: Entry) -> tuple[object, ...]:

@@ -232,7 +232,7 @@ class Slots:
             is_kept = ticket.mode == OVERTAKEN and any(one.state != HOLDING for one in entry.slots)
             if not is_kept:
                 self._reserve_start(entry, ticket)
-        elif running_until is not None:
+        elif running_until is not None and running_until > self.now:
             self.changes.touch_at(ticket, running_until, hold=True)
         self.changes.set_state(ticket, IDLE)
 

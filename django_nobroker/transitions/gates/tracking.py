@@ -72,6 +72,8 @@ class Tracker:
     def let_pass(self, entry: Entry, ticket: Ticket) -> None:
         """Move a job through a gate, to its next gate or into its lane."""
         self._take(ticket)
+        if ticket.kind == Kind.UNIQUE and entry.started_at is not None:
+            self.changes.update(ticket, due_at=self.now)
         self.advance(entry)
 
     def cancel(self, entry: Entry, reason: Exception, merged_into: int | None = None) -> None:
@@ -127,6 +129,9 @@ class Tracker:
         """Have this round look at the gates that a change to a job may concern."""
         is_new = has_events or not entry.is_blocked or any(map(self.changes.is_due, stages))
         for ticket in stages:
+            if ticket.kind == Kind.UNIQUE and (has_events or entry.state != State.READY):
+                # It may have started since it took the key.
+                self.changes.update(ticket, due_at=None)
             # The holder of a unique key may have to give way if it cannot run now.
             may_yield = has_events and ticket.kind == Kind.UNIQUE and entry.state == State.READY
             if may_yield or (is_new and ticket.state == WAITING):
@@ -144,7 +149,7 @@ class Tracker:
         elif entry.state != State.READY or running_until:
             if entry.state == State.DONE and ticket.mode == Ticket.Mode.FINISHED:
                 self.finished[ticket.gate] = entry
-            if ticket.state == HOLDING and running_until:
+            if ticket.state == HOLDING and running_until and running_until > self.now:
                 self.changes.touch_at(ticket, running_until, hold=True)
             if ticket.state != Ticket.State.PASSED:
                 self.changes.set_state(ticket, IDLE)
@@ -164,7 +169,10 @@ class Tracker:
         self.changes.update(ticket, state=state, check_at=None)
 
     def _running_until(self, entry: Entry, events: list[Ticket]) -> datetime | None:
-        """Return when the lease would have ended if the job was cancelled while it ran."""
+        """Return until when to reserve the keys of a job that was cancelled while it ran.
+
+        That is in the past if `reservations` has them, which earlier releases and SQL don't use.
+        """
         ends = [event.deadline for event in events if event.deadline]
         if not ends and entry.state == State.CANCELLED and entry.leased_at and entry.finished_at:
             timeout = conf.current().options(entry.queue).visibility_timeout

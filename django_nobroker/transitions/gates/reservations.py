@@ -1,0 +1,65 @@
+"""Keeps the keys of a job that is cancelled or deleted while it runs, until its function returns.
+
+The lease ends at once, so tickets without a job take the place of its own. Like the lease, they
+expire unless the worker renews them.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping
+from datetime import datetime
+from typing import Any
+
+from django.db import connections
+
+from ... import sql
+from ...clock import Ahead, Now
+from ...models import Job, Ticket
+from ..notifications import EVERY_QUEUE, announce
+
+# A rate counts starts, however long the jobs run.
+KINDS = (Ticket.Kind.UNIQUE, Ticket.Kind.ORDERED, Ticket.Kind.LIMIT)
+
+
+def reserve(alias: str, leases: Mapping[int, tuple[int, datetime]]) -> None:
+    """Reserve the keys of locked jobs, given the fence and the end of each revoked lease."""
+    if not leases:
+        return
+    connection = connections[alias]
+    tickets = sql.read_tickets(sql.dialect(connection), connection, leases, kinds=KINDS)
+    Ticket.objects.using(alias).bulk_create(
+        Ticket(
+            gate=ticket.gate,
+            kind=ticket.kind,
+            slots=ticket.slots,
+            state=Ticket.State.HOLDING,
+            check_at=leases[ticket.job][1],
+            held_for=_name(ticket.job, leases[ticket.job][0]),
+        )
+        for ticket in tickets
+        if ticket.is_slot or ticket.kind != Ticket.Kind.LIMIT
+    )
+
+
+def renew(alias: str, jobs: Iterable[Job], seconds: float) -> None:
+    """Extend the reservations of jobs that have lost their leases and are still running."""
+    _update(alias, jobs, check_at=Ahead(seconds))
+
+
+def end(alias: str, jobs: Iterable[Job]) -> None:
+    """Free the keys of jobs that have lost their leases and have returned."""
+    if _update(alias, jobs, state=Ticket.State.IDLE, check_at=Now()):
+        announce(connections[alias], [EVERY_QUEUE])
+
+
+def _update(alias: str, jobs: Iterable[Job], **values: Any) -> int:
+    if not (names := [_name(job.id, job.lease_fence) for job in jobs if job.gated]):
+        return 0
+    held = Ticket.objects.using(alias).filter(state=Ticket.State.HOLDING)
+    # By id: on MySQL, the UPDATE would lock every row that it reads.
+    ids = list(held.filter(job=None, held_for__in=names).values_list("pk", flat=True))
+    return held.filter(pk__in=ids).update(**values) if ids else 0
+
+
+def _name(job: int, fence: int) -> str:
+    return f"{job}:{fence}"
