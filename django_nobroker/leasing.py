@@ -24,13 +24,13 @@ from .events import report_and_count
 from .models import Job, QueueControl, Ticket
 from .models.tickets import split_marker
 from .sql import Lane, formats
-from .transitions.gates import attendance
 from .transitions.gates.controls import paused_gates
 from .transitions.gates.events import load_slots
 from .transitions.gates.gatekeeper import Gatekeeper
 from .transitions.repeats import repeated
 from .transitions.settle import Outcome, apply, released
 from .values.failures import clean
+from .values.queue_filter import QueueFilter
 
 # How often a Leaser scans for expired leases, as a fraction of the visibility timeout.
 SCAN_EVERY = 0.25
@@ -113,8 +113,7 @@ class Leaser:
             return []
         self.maintain(alias, options)
         if controls.has_gates:
-            attendance.attend(alias, lambda queue: queue == self.queue)
-            shared_gatekeeper(alias).catch_up(GATES_BUDGET)
+            self._admit(alias)
         if self.queue in controls.paused:
             return []
         jobs: list[Job] = []
@@ -141,10 +140,26 @@ class Leaser:
                 raise
         with suppress(Error):
             jobs = _without_paused(alias, jobs)
+        if controls.has_gates:
+            self._tell_gatekeeper(alias, jobs, count)
+        return jobs
+
+    def _admit(self, alias: str) -> None:
+        gatekeeper, connection = shared_gatekeeper(alias), connections[alias]
+        try:
+            gatekeeper.catch_up(GATES_BUDGET)
+        except Error:
+            # Jobs without gates go on, if need be after reconnecting.
+            if connection.connection and not (connection.in_atomic_block or connection.is_usable()):
+                connection.close()
+
+    def _tell_gatekeeper(self, alias: str, jobs: list[Job], count: int) -> None:
+        gatekeeper = shared_gatekeeper(alias)
+        if len(jobs) < count:
+            gatekeeper.note_free(QueueFilter((self.queue,)))
         for job in jobs:
             if job.gated:
-                shared_gatekeeper(alias).note_started(job)
-        return jobs
+                gatekeeper.note_started(job)
 
     def runs_in(self, alias: str, environments: Sequence[str]) -> bool:
         """Return whether this process may use a database that belongs to these environments."""

@@ -20,8 +20,8 @@ from .base import PinnedModel
 GATE_LENGTH = 190
 BATCH_PREFIX = "batch:"
 SLOT_PREFIXES = ("limit:", "rate:")
-# Two gates of the kind "limit" that no user names: see `transitions.gates.slots`. Jobs with several
-# keys take turns at the first, and those of a paused queue wait at the second.
+# Two gates of the kind "limit" that no user names. Jobs with several keys take turns at the first:
+# see `transitions.gates.slots`. Release 0.4 has the jobs of a paused queue wait at the second.
 TURN_PREFIX = "turn:"
 QUEUE_PREFIX = "queue:"
 # The `reached_at` of a ticket that hasn't been in line, or that an earlier release has written.
@@ -122,6 +122,8 @@ class Ticket(PinnedModel):
     PER_ATTEMPT = (Kind.LIMIT, Kind.RATE)
     PER_JOB = (*DEPENDENT, Kind.UNIQUE, Kind.ORDERED)
     STAGES = (*PER_JOB, *PER_ATTEMPT)
+    # The kinds whose holders give way to other jobs until they start.
+    YIELDING = (Kind.UNIQUE, *PER_ATTEMPT)
 
     id = models.BigAutoField(primary_key=True)
     # Not a foreign key: tickets outlive jobs, and other programs delete jobs without knowing of
@@ -135,8 +137,9 @@ class Ticket(PinnedModel):
     slots = models.IntegerField(default=1)
     # The window of a rate, in seconds.
     period = models.FloatField(default=0)
-    # The end of a debounce's `at_most`. For an event, the end of a lease that was revoked. For a
-    # rate, when its running job has started.
+    # The end of a debounce's `at_most`. For an event, until when to reserve the keys of a revoked
+    # lease. For a rate, when its running job has started. For the first slot of a job that has
+    # given way, the place in its queue.
     deadline = UTCDateTimeField(null=True, blank=True)
     # When a round has to look at this ticket.
     check_at = UTCDateTimeField(null=True, blank=True)

@@ -39,7 +39,9 @@ from .repeated import Repeated
 from .sessions import Session, call_all
 from .sqlite import SQLite
 from .tickets import (
+    Holders,
     Line,
+    Waiting,
     count_holders,
     gates_with,
     insert_events,
@@ -48,7 +50,9 @@ from .tickets import (
     read_keys,
     read_lines,
     read_tickets,
+    read_waiters,
     update_tickets,
+    waiting_queues,
 )
 
 __all__ = [
@@ -59,6 +63,7 @@ __all__ = [
     "Dialect",
     "Given",
     "GivenParameter",
+    "Holders",
     "Lane",
     "Line",
     "Mark",
@@ -68,6 +73,7 @@ __all__ = [
     "Session",
     "Start",
     "Transition",
+    "Waiting",
     "adopt",
     "by_queue",
     "by_queue_and_state",
@@ -98,8 +104,10 @@ __all__ = [
     "read_keys",
     "read_lines",
     "read_tickets",
+    "read_waiters",
     "session_of",
     "update_tickets",
+    "waiting_queues",
     "with_key_anywhere",
 ]
 

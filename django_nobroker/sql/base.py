@@ -107,8 +107,10 @@ class Dialect:
     index_hint = ""
     # The hint for the primary key, where the planner may prefer a scan to a list of ids.
     primary_hint = ""
-    # Replaces the UNION of `tickets.read_lines`. It takes the table as {} and the lines as JSON.
+    # Replaces the UNION that reads lines of tickets. It takes a SELECT as {} and the lines as JSON.
     ticket_lines = ""
+    # Whether it takes a recursive query to skip from one value in an index to the next.
+    skips_by_recursion = False
     # Replaces the VALUES of `tickets.insert_events`. It takes the other columns as {} and the ids.
     event_rows = ""
     # Follows a SELECT to take shared locks on its rows.

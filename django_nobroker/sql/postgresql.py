@@ -81,11 +81,10 @@ class PostgreSQL(BatchDialect):
     for_share = " FOR SHARE"
     # Each row of a VALUES list would have its expressions compiled anew.
     event_rows = "SELECT value::bigint, {} FROM json_array_elements_text(%s::json)"
-    ticket_lines = """SELECT position - 1, COALESCE(job, 0)
-FROM jsonb_array_elements(%s::jsonb) WITH ORDINALITY AS lines(line, position), LATERAL (
-  SELECT job FROM {} WHERE gate = line->>0 AND kind = line->>1 AND state = {}
-  ORDER BY {} LIMIT (line->>3)::int
-) AS first"""
+    ticket_lines = """SELECT position - 1, first.*
+FROM jsonb_array_elements(%s::jsonb) WITH ORDINALITY AS lines(line, position),
+  LATERAL ({} LIMIT (line->>3)::int) AS first"""
+    skips_by_recursion = True
 
     # Enqueueing
 

@@ -54,6 +54,7 @@ class SQLite(BatchDialect):
     now = "STRFTIME('%%Y-%%m-%%d %%H:%%M:%%f', 'NOW')"
     due_in = "(julianday(job.available_at) - julianday('now')) * 86400.0"
     index_hint = " INDEXED BY {}"
+    skips_by_recursion = True
     row_columns = "id, payload"
     row_values = f"{NEXT_ID}, %s"
 

@@ -3,16 +3,18 @@
 from __future__ import annotations
 
 import json
+from collections import defaultdict
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from datetime import datetime
 from functools import cache, lru_cache
-from typing import Any, NamedTuple
+from string import Formatter
+from typing import Any, Literal, NamedTuple
 
 from django.db import connections
 from django.db.backends.base.base import BaseDatabaseWrapper
 
 from ..clock import Now
-from ..models import KeyControl, Ticket
+from ..models import Job, KeyControl, State, Ticket
 from .base import Dialect
 from .moves import compile_expression, job_compiler
 from .selects import select, select_instances
@@ -22,22 +24,45 @@ LINES_PER_UNION = 100
 # Older versions of SQLite allow 999 parameters.
 ROWS_PER_STATEMENT = 200
 _TIMES = ("deadline", "check_at", "reached_at")
+# A literal, or the partial indexes wouldn't apply.
+_IS_WAITING = f"state = '{Ticket.State.WAITING}'"
 _LARGE = ("result", "held_for")
 _TICKET_FIELDS = tuple(field.name for field in Ticket._meta.fields if field.name not in _LARGE)
 _KEY_FIELDS = tuple(field.name for field in KeyControl._meta.fields)
 
 
 class Line(NamedTuple):
-    """The first `length` tickets of a gate that have this kind and state, ordered by job.
-
-    With `by_rank`, they are waiting tickets, ordered by priority and arrival.
-    """
+    """The first `length` tickets of a gate that have this kind and state."""
 
     gate: str
     kind: str
     state: str
     length: int = 1
-    by_rank: bool = False
+    # For `read_waiters`: only the tickets of this queue.
+    queue: str | None = None
+
+
+class Waiting(NamedTuple):
+    """A place in the line of a limit or rate."""
+
+    queue: str
+    rank: int
+    reached_at: datetime
+    job: int
+
+
+class Holders(NamedTuple):
+    """The holders of a gate that are alike."""
+
+    gate: str
+    mode: str
+    queue: str
+    rank: int
+    period: float
+    # Whether their jobs are ready, or None for reservations.
+    is_ready: bool | None
+    size: int
+    newest: int | None
 
 
 def read_tickets(
@@ -84,19 +109,47 @@ def gates_with(
     return {gate for (gate,) in select(connection, Ticket, ("gate",), clauses, params)}
 
 
-def count_holders(
-    connection: BaseDatabaseWrapper, gates: Collection[str]
-) -> list[tuple[str, str, int, int | None]]:
-    """Return each gate and mode that has holders, their number, and the last rank of a job."""
+def count_holders(connection: BaseDatabaseWrapper, gates: Collection[str]) -> list[Holders]:
+    """Return the holders of these gates."""
     quote = connection.ops.quote_name
-    query = f"""SELECT gate, {quote("mode")}, COUNT(*),
-  MAX(CASE WHEN job IS NOT NULL THEN {quote("rank")} END)
-FROM {quote(Ticket._meta.db_table)}
+    query = f"""SELECT gate, {quote("mode")}, queue, {quote("rank")}, {quote("period")},
+  CASE WHEN job IS NOT NULL THEN COALESCE((
+    SELECT j.state = '{State.READY}' FROM {quote(Job._meta.db_table)} j WHERE j.id = t.job
+  ), FALSE) END, COUNT(*), MAX(job)
+FROM {quote(Ticket._meta.db_table)} t
 WHERE gate IN ({_placeholders(gates)}) AND state = '{Ticket.State.HOLDING}'
-GROUP BY gate, {quote("mode")}"""
+GROUP BY 1, 2, 3, 4, 5, 6"""
     with connection.cursor() as cursor:
         cursor.execute(query, list(gates))
-        return list(cursor.fetchall())
+        return list(map(Holders._make, cursor.fetchall()))
+
+
+def waiting_queues(
+    dialect: Dialect, connection: BaseDatabaseWrapper, gates: Collection[str]
+) -> dict[str, list[str]]:
+    """Return the queues that have waiters at each gate, without reading every waiter."""
+    found: dict[str, list[str]] = defaultdict(list)
+    if not gates:
+        return found
+    waiters = f"FROM {_table(dialect, connection, 'nobroker_ticket_queue')} WHERE {_IS_WAITING}"
+    query = f"SELECT gate, queue {waiters} AND gate IN ({_placeholders(gates)})"
+    query += " GROUP BY gate, state, queue"
+    if dialect.skips_by_recursion:
+        first = f"SELECT queue {waiters} AND gate = name {{}} ORDER BY queue LIMIT 1"
+        query = f"""WITH RECURSIVE gates(name) AS (VALUES {", ".join(["(%s)"] * len(gates))}),
+found(name, head) AS (
+  SELECT name, ({first.format("")}) FROM gates UNION ALL
+  SELECT name, ({first.format("AND queue > head")}) FROM found WHERE head IS NOT NULL
+) SELECT name, head FROM found WHERE head IS NOT NULL"""
+    with connection.cursor() as cursor:
+        cursor.execute(query, list(gates))
+        for gate, queue in cursor.fetchall():
+            found[gate].append(queue)
+    return found
+
+
+def _table(dialect: Dialect, connection: BaseDatabaseWrapper, index: str) -> str:
+    return connection.ops.quote_name(Ticket._meta.db_table) + dialect.index_hint.format(index)
 
 
 def _placeholders(values: Collection[str]) -> str:
@@ -106,43 +159,68 @@ def _placeholders(values: Collection[str]) -> str:
 def read_lines(
     dialect: Dialect, connection: BaseDatabaseWrapper, lines: Sequence[Line]
 ) -> dict[Line, list[int]]:
-    """Return the job ids of each line that isn't empty; 0 stands for a ticket without a job.
+    """Return the lowest job ids of each line that isn't empty; 0 is a ticket without a job."""
+    table = _table(dialect, connection, "nobroker_ticket_gate")
+    select = f"SELECT job FROM {table} WHERE gate = {{0}} AND kind = {{1}} AND state = {{2}}"
+    found = _read_each(dialect, connection, lines, f"{select} ORDER BY job, id")
+    return {line: sorted(job or 0 for (job,) in rows) for line, rows in found.items()}
 
-    All lines must have the same order. The cost doesn't depend on how many more jobs wait.
+
+def read_waiters(
+    dialect: Dialect, connection: BaseDatabaseWrapper, lines: Sequence[Line]
+) -> dict[str, list[Waiting]]:
+    """Return the first waiters of these lines by priority and arrival, grouped by gate."""
+    found: dict[str, list[Waiting]] = defaultdict(list)
+    field: Any = Ticket._meta.get_field("reached_at")
+    place = f"{connection.ops.quote_name('rank')}, reached_at, job"
+    for is_by_queue, index, rest in (
+        (False, "nobroker_ticket_line", "ORDER BY"),
+        # With an equality, PostgreSQL may scan the whole line for a queue that it takes for large.
+        (True, "nobroker_ticket_queue", "AND queue BETWEEN {4} AND {4} ORDER BY queue,"),
+    ):
+        select = f"SELECT queue, {place} FROM {_table(dialect, connection, index)}"
+        select += f" WHERE gate = {{0}} AND {_IS_WAITING} {rest} {place}"
+        some = [line for line in lines if (line.queue is not None) == is_by_queue]
+        for line, rows in _read_each(dialect, connection, some, select).items():
+            for queue, rank, time, job in rows:
+                reached_at = field.from_db_value(time, None, connection)
+                found[line.gate].append(Waiting(queue, rank, reached_at, job))
+    return found
+
+
+def _read_each(
+    dialect: Dialect, connection: BaseDatabaseWrapper, lines: Sequence[Line], select: str
+) -> dict[Line, list[Any]]:
+    """Run a SELECT for each line, whose fields it has as {0} and so on. Rows come in any order.
+
+    The cost doesn't depend on how many more jobs wait.
     """
-    if not lines:
-        return {}
-    index, state, order = "nobroker_ticket_gate", "{}", "job, id"
-    if lines[0].by_rank:
-        # A literal, or the partial index wouldn't apply.
-        index, state = "nobroker_ticket_line", f"'{Ticket.State.WAITING}'"
-        order = f"{connection.ops.quote_name('rank')}, reached_at, job"
-    table = connection.ops.quote_name(Ticket._meta.db_table) + dialect.index_hint.format(index)
-    queries: Iterable[tuple[str, list[str]]] = _unions(connection, table, state, order, lines)
-    if dialect.ticket_lines:
-        query = dialect.ticket_lines.format(table, state.format("line->>2"), order)
-        queries = [(query, [json.dumps(lines)])]
-    found: dict[Line, list[int]] = {}
+    queries: Iterable[tuple[str, list[str]]] = _unions(connection, select, lines)
+    if dialect.ticket_lines and lines:
+        fields = (f"line->>{index}" for index in range(len(Line._fields)))
+        queries = [(dialect.ticket_lines.format(select.format(*fields)), [json.dumps(lines)])]
+    found: dict[Line, list[Any]] = {}
     for query, params in queries:
         with connection.cursor() as cursor:
             cursor.execute(query, params)
-            for position, job in sorted(cursor.fetchall()):
-                found.setdefault(lines[position], []).append(job)
+            for position, *row in sorted(cursor.fetchall(), key=lambda row: row[0]):
+                found.setdefault(lines[position], []).append(row)
     return found
 
 
 def _unions(
-    connection: BaseDatabaseWrapper, table: str, state: str, order: str, lines: Sequence[Line]
+    connection: BaseDatabaseWrapper, select: str, lines: Sequence[Line]
 ) -> Iterator[tuple[str, list[str]]]:
+    fields = [int(name) for _, name, _, _ in Formatter().parse(select) if name]
+    select = select.format(*["%s"] * len(Line._fields))
     for start in range(0, len(lines), LINES_PER_UNION):
         chunk = lines[start : start + LINES_PER_UNION]
         query = " UNION ALL ".join(
-            f"SELECT {index}, COALESCE(job, 0) FROM (SELECT job FROM {table}"
-            f" WHERE gate = %s AND kind = %s AND state = {state.format('%s')}"
-            f" ORDER BY {order} {connection.ops.limit_offset_sql(0, line.length)}) line"
+            f"SELECT {index}, line.* FROM"
+            f" ({select} {connection.ops.limit_offset_sql(0, line.length)}) line"
             for index, line in enumerate(chunk, start)
         )
-        yield query, [str(value) for line in chunk for value in line[: 3 - line.by_rank]]
+        yield query, [str(line[field]) for line in chunk for field in fields]
 
 
 def update_tickets(connection: BaseDatabaseWrapper, changes: Mapping[int, dict[str, Any]]) -> None:
@@ -202,12 +280,16 @@ def _listed(ids: Iterable[int]) -> str:
 
 
 def insert_events(
-    dialect: Dialect, connection: BaseDatabaseWrapper, ids: Sequence[int], state: Ticket.State
+    dialect: Dialect,
+    connection: BaseDatabaseWrapper,
+    ids: Sequence[int],
+    state: Ticket.State,
+    gate: Literal["", "operator"] = "",
 ) -> None:
     """Insert an event for each job. bulk_create() would take longer than settling the jobs."""
     quote = connection.ops.quote_name
     names = ("job", "kind", "state", "check_at", "gate", "mode", "slots", "period")
-    rest = f"'{Ticket.Kind.EVENT}', '{state}', {_now(connection.alias)}, '', '', 1, 0"
+    rest = f"'{Ticket.Kind.EVENT}', '{state}', {_now(connection.alias)}, '{gate}', '', 1, 0"
     if dialect.event_rows:
         rows, params = dialect.event_rows.format(rest), [json.dumps(ids)]
     else:

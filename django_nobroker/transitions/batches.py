@@ -16,6 +16,7 @@ from ..models.tickets import BATCH_PREFIX
 from . import dependants, operate
 from .gates import members
 from .gates.joining import save as save
+from .gates.withholding import Withholding
 from .repeats import repeated
 
 # Seconds for which a batch without tickets is kept.
@@ -40,14 +41,11 @@ def cancel(batch: Batch, *, terminate: bool = False) -> int:
 
 def _cancel(batch: Batch, terminate: bool) -> tuple[int, int]:
     """Return how many members there were at first, and how many jobs were cancelled."""
-
-    def cancel_waiting() -> tuple[int, int]:
-        with members.without_rounds(batch.alias):
-            size, count = _size(batch), operate.cancel(batch.jobs.blocked())
-            return size, count + dependants.cancel(batch, terminate=terminate)
-
-    size, count = repeated(batch.alias, cancel_waiting)
-    return size, count + operate.cancel(batch.jobs, terminate=terminate)
+    size = _size(batch)
+    with Withholding(batch.alias) as withholding:
+        withholding.add(batch.jobs)
+        count = dependants.cancel(batch, withholding, terminate=terminate)
+        return size, count + operate.cancel(batch.jobs, terminate=terminate, tell=withholding.tell)
 
 
 def _size_after_joins(batch: Batch) -> int:

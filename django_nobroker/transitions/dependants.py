@@ -15,6 +15,7 @@ from ..models.tickets import BATCH_PREFIX
 from ..values.failures import Failure
 from . import endings, operate, termination
 from .gates import members
+from .gates.withholding import Withholding
 from .repeats import repeated
 
 # Part of the error of each job that `cancel` has cancelled.
@@ -52,17 +53,20 @@ def downstream(alias: str, gates: Collection[str]) -> Iterator[list[int]]:
                 seen |= found
 
 
-def cancel(batch: Batch, *, terminate: bool = False) -> int:
+def cancel(batch: Batch, withholding: Withholding, *, terminate: bool = False) -> int:
     """Cancel the jobs that wait for a batch or its members, directly or not; return how many."""
     reason = Failure.of(DependencyCancelled(f"{_BATCH_CANCELLED} {batch.id}, which was cancelled"))
     error: dict[str, Any] = {"error_class": reason.error_class, "last_error": reason.message}
     count, end = 0, termination.cancel if terminate else endings.cancel
-    for ids in downstream(batch.alias, gates_of(batch)):
+    # All of them first: cancelling one lets those pass that only wait for its end.
+    chunks = list(downstream(batch.alias, gates_of(batch)))
+    withholding.add_ids([pk for ids in chunks for pk in ids])
+    for ids in chunks:
         # Members may depend on each other. Skip them here, because they are cancelled as members.
         own = batch.tickets.filter(state__in=Ticket.MEMBER_STATES, job__in=ids)
         others = set(ids) - set(own.values_list("job", flat=True))
         jobs = _with_ids(batch.alias, others).filter(state__in=UNFINISHED)
-        count += operate.by_ids(jobs, partial(end, jobs, **error))
+        count += operate.by_ids(jobs, partial(end, jobs, **error), withholding.tell)
     return count
 
 

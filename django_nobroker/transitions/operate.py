@@ -25,7 +25,8 @@ from ..values.arguments import seconds_of
 from . import endings, steps, termination
 from .enqueue import EnqueueOptions
 from .gates import events, members
-from .gates.controls import queue_paused, queue_resumed
+from .gates.controls import queue_changed
+from .gates.withholding import Withholding
 from .notifications import EVERY_QUEUE, announce
 from .repeats import repeated
 
@@ -81,24 +82,16 @@ def cancel(jobs: JobQuerySet, *, terminate: bool = False, tell: Tell | None = No
 def _end(jobs: JobQuerySet, end: Callable[[JobQuerySet, list[int]], int], tell: Tell | None) -> int:
     """Cancel or delete jobs; return how many.
 
-    If it takes several batches, the blocked jobs go first, in one transaction that keeps rounds
-    out. Otherwise, each batch would make way for the jobs that wait behind it.
+    If it takes several batches, the blocked jobs are withheld meanwhile. Otherwise, each batch
+    would make way for the jobs that wait behind it.
     """
     change, found = partial(end, jobs), batches(jobs)
     if (first := next(found, None)) is None:
         return 0
-    if first[1]:
-        return _change_batches(jobs, chain([first], found), change, tell)
-
-    def end_blocked() -> int:
-        with members.without_rounds(jobs.db):
-            return by_ids(blocked, partial(end, blocked))
-
-    blocked = jobs.blocked()
-    count = repeated(jobs.db, end_blocked) if blocked.exists() else 0
-    if count and tell is not None:
-        tell(count)
-    return _change_batches(jobs, batches(jobs), change, tell, count)
+    with Withholding(jobs.db, tell) as withholding:
+        if not first[1]:
+            withholding.add(jobs)
+        return _change_batches(jobs, chain([first], found), change, withholding.tell)
 
 
 def requeue(
@@ -243,7 +236,7 @@ def pause(alias: str, queue: str, *, by: str = "") -> bool:
     """
     controls = QueueControl.objects.using(alias)
     _, is_new = controls.get_or_create(queue=queue, defaults={"paused_by": by})
-    queue_paused(alias, queue)
+    queue_changed(alias, queue)
     return is_new
 
 
@@ -251,7 +244,7 @@ def resume(alias: str, queue: str) -> bool:
     """Let workers lease from a queue again; return whether it was paused."""
     resumed = bool(QueueControl.objects.using(alias).filter(queue=queue).delete()[0])
     if resumed:
-        queue_resumed(alias, queue)
+        queue_changed(alias, queue)
         announce(connections[alias], [queue])
     return resumed
 

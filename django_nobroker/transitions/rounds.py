@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Sequence
-from contextlib import nullcontext
 from functools import partial
 from typing import Any, NamedTuple
 
@@ -18,7 +17,7 @@ from .. import sql
 from ..clock import monotonic
 from ..models import Job, JobQuerySet, State
 from . import operate
-from .gates import members
+from .gates.withholding import Withholding
 from .repeats import repeated
 
 # The columns that a witness gets.
@@ -35,8 +34,8 @@ WITNESSED = (
     "unknown_since",
 )
 
-# How many times the usual length a round may take to cancel blocked jobs.
-BLOCKED_FACTOR = 4
+# Seconds within which a browser usually asks for the next round.
+NEXT_ROUND_WITHIN = 3.0
 
 Change = Callable[[JobQuerySet], Any]
 Witness = Callable[[Sequence[Job]], None]
@@ -70,31 +69,14 @@ def change_for(
 def cancel_for(
     seconds: float, jobs: JobQuerySet, change: Change, witness: Witness, *, after: int = 0
 ) -> Round:
-    """Cancel jobs as `change_for` would, but the blocked ones first, as `operate.cancel` does.
-
-    They get more time, because one of them may start between two rounds. They go from the highest
-    id down, so that none has lost its predecessors if that time is up too.
-    """
-    until, blocked_until = monotonic() + seconds, monotonic() + seconds * BLOCKED_FACTOR
-    blocked = jobs.blocked().filter(pk__gt=after)
-    newest = blocked.order_by("-pk").values_list("pk", flat=True)
-
-    def cancel_blocked() -> Round:
-        changed, ids = 0, first
-        with members.without_rounds(jobs.db) if len(ids) > operate.BATCH else nullcontext():
-            while ids:
-                batch, ids = ids[: operate.BATCH], ids[operate.BATCH :]
-                changed += change_batch(blocked, batch, change, witness)
-                ids = ids or list(newest.filter(pk__lt=batch[-1])[: operate.READ_AHEAD])
-                if ids and monotonic() >= blocked_until:
-                    break
-        return Round(changed, after, is_over=not ids)
-
-    first = list(newest[: operate.READ_AHEAD])
-    if not (step := repeated(jobs.db, cancel_blocked)).is_over:
-        return step
-    rest = change_for(until - monotonic(), jobs, change, witness, after=after)
-    return rest._replace(changed=step.changed + rest.changed)
+    """Cancel jobs as `change_for` would, and withhold the blocked ones until the next round."""
+    left = jobs.for_write().filter(pk__gt=after)
+    with Withholding(left.db) as withholding:
+        if left[operate.BATCH :].exists():
+            withholding.add(left)
+        step = change_for(seconds, jobs, change, witness, after=after)
+        withholding.linger = 0.0 if step.is_over else NEXT_ROUND_WITHIN
+    return step
 
 
 def requeue_for(

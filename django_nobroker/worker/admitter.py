@@ -5,25 +5,19 @@ It sends no query unless some job has gates.
 
 from __future__ import annotations
 
-import logging
 import math
 from collections.abc import Callable, Sequence
+from contextlib import suppress
 
 from ..clock import monotonic
 from ..models import Job, Ticket
-from ..transitions.gates import attendance, controls, events
+from ..transitions.gates import controls, events
 from ..transitions.gates.gatekeeper import Gatekeeper
 from .claimed import ClaimedJob, Phase
 from .lanes import Lanes, PausedQueues
 from .peers import Peers
 from .runtime.connection import STATEMENT_ERRORS
 
-logger = logging.getLogger("django_nobroker")
-
-# Seconds until the next round after the database has refused one.
-RETRY_AFTER = 5.0
-# Seconds between two checks that none of the worker's queues counts as unserved.
-ATTEND_EVERY = 2.0
 # Seconds between two checks for paused keys while claimed jobs wait for a runner.
 WATCH_EVERY = 0.02
 # The start of a job that runs for longer than this is reported to the next round. For a shorter
@@ -72,9 +66,7 @@ class Admitter:
         self._peers = peers
         self._wake = wake
         self._gatekeeper = Gatekeeper(alias)
-        self._retry_at = 0.0
         self._alias = alias
-        self._attend_at = 0.0
         self._keys = PausedKeys()
         # Claimed jobs with limits or rates that have yet to start, and when each was asked for.
         self._watched: dict[ClaimedJob, float] = {}
@@ -92,7 +84,7 @@ class Admitter:
     @property
     def is_active(self) -> bool:
         """Whether any job has gates, and this worker may run rounds."""
-        return self.has_gates and self._paused.refusal is None and monotonic() >= self._retry_at
+        return self.has_gates and self._paused.refusal is None
 
     def admit(self) -> None:
         """Run one round, if it is needed."""
@@ -102,19 +94,14 @@ class Admitter:
         if not self.is_active:
             self._gatekeeper.due_at = 0.0
             return
-        try:
-            self._attend()
+        # After any other error, the poll is repeated on a new connection, without a round.
+        with suppress(*STATEMENT_ERRORS):
             if self._gatekeeper.step(self._peers.count):
                 self._lanes.expire()
-        except STATEMENT_ERRORS as error:
-            # Jobs without gates must go on. The error's text may show a whole row.
-            self._retry_at = monotonic() + RETRY_AFTER
-            logger.error("Blocked jobs could not be admitted: %s. Retrying.", type(error).__name__)
 
-    def _attend(self) -> None:
-        if monotonic() >= self._attend_at:
-            self._attend_at = monotonic() + ATTEND_EVERY
-            attendance.attend(self._alias, self._lanes.options.serves)
+    def note_free(self) -> None:
+        """Record that a poll has left a slot of this worker free."""
+        self._gatekeeper.note_free(self._lanes.options.served)
 
     def watch(self, claimed: Sequence[ClaimedJob]) -> None:
         """Load the keys of jobs that were just claimed, and find out which keys are paused."""

@@ -171,6 +171,8 @@ class Claimer:
         lanes = self._context.paused.leave_out(self.lanes.due()) if room else []
         if self._lease_from(lanes, room):
             self._claimed_jobs.end_poll()
+        if room and self._claimed_jobs.unfinished < self._options.concurrency:
+            self._context.admitter.note_free()
         self._context.admitter.watch(self._claimed_jobs.new)
         return self._claimed_jobs.take_new()
 

@@ -8,24 +8,45 @@ from django_nobroker import Job, Queue
 from django_nobroker.models import KeyControl, Ticket
 from django_nobroker.models.tickets import NOT_REACHED
 from django_nobroker.transitions.gates.gatekeeper import Gatekeeper
+from django_nobroker.values.queue_filter import QueueFilter
 
 HOUR = 3600
 
 
-def admit():
-    """Run rounds and sweeps until there is nothing left to do."""
+def admit(*free):
+    """Run rounds and sweeps until there is nothing left to do, with a free worker for `free`."""
     gatekeeper = Gatekeeper("default")
     for _ in range(200):
+        if free:
+            gatekeeper.note_free(QueueFilter(free))
         if not gatekeeper.has_work([None]):
             return
         gatekeeper.step()
-    raise AssertionError(f"Rounds don't end: {list(Ticket.objects.values())}")
+    raise AssertionError(f"Rounds don't end: {list(Ticket.objects.all())}")
+
+
+def free_worker(*queues, lease=True):
+    """Run one job of the first queue as a worker would that has been free for three seconds."""
+    admit()
+    elapse(3)
+    admit(*queues)
+    jobs = Queue(queues[0]).lease() if lease else []
+    for job in jobs:
+        Queue(job.queue).ack(job)
+    return [job.payload for job in jobs]
 
 
 def elapse(seconds):
     """Move the times of all jobs and tickets into the past."""
     times = {
-        Job: ("available_at", "created_at", "leased_at", "finished_at", "expires_at"),
+        Job: (
+            "available_at",
+            "created_at",
+            "leased_at",
+            "finished_at",
+            "expires_at",
+            "progress_at",
+        ),
         Ticket: ("check_at", "deadline", "due_at"),
         KeyControl: ("paused_until", "used_at"),
     }

@@ -6,16 +6,18 @@ from django.db import connection
 from django.test import TestCase
 from django.test.utils import CaptureQueriesContext
 
-from django_nobroker import Job, Limit, Queue, Rate, transitions
+from django_nobroker import Job, Limit, Queue, Rate, Unique, transitions
+from django_nobroker.clock import Ahead
 from django_nobroker.events.counters import waited
 from django_nobroker.models import QueueControl, Ticket, WorkerProcess
-from django_nobroker.transitions.gates import attendance
+from django_nobroker.transitions.gates import admission
 from django_nobroker.transitions.gates.admission import run_round
 from django_nobroker.transitions.gates.changes import Changes
 from django_nobroker.transitions.gates.gatekeeper import Gatekeeper
-from django_nobroker.values.queue_filter import QueueFilter
+from django_nobroker.transitions.gates.withholding import Withholding
+from tests.work import Quiet
 
-from .base import HOUR, GatesMixin, admit, elapse, rows
+from .base import HOUR, GatesMixin, admit, elapse, free_worker, rows
 
 SHOP = Limit(2, key="shop:{payload[0]}")
 
@@ -194,7 +196,7 @@ class ListTests(DrainMixin, TestCase):
             self.assertFalse(self.queue.enqueue("b", limit=[]).gated)
 
 
-class PausedQueueTests(GatesMixin, TestCase):
+class PausedQueueTests(Quiet, GatesMixin, TestCase):
     def setUp(self):
         super().setUp()
         self.rate = Rate(2, per=HOUR, key="mail")
@@ -208,39 +210,159 @@ class PausedQueueTests(GatesMixin, TestCase):
         transitions.resume("default", "news")
         self.assertEqual([job.payload for job in Queue("news").lease(9)], [0])
 
-    def test_pause_and_resume_by_another_program_are_noticed(self):
+    def test_pause_by_another_program_is_noticed(self):
+        self.queue.enqueue("reset", rate=self.rate)
+        admit()
         QueueControl.objects.create(queue="news")
+        self.assertEqual(free_worker("default"), ["reset"])
+
+    def test_jobs_that_the_previous_release_has_parked_return_when_their_queue_does(self):
+        transitions.pause("default", "news")
+        self.queue.enqueue_many("ab", rate=self.rate)
+        self.finish("a", "b")
+        Ticket.objects.filter(state="waiting").update(state="idle", queue="")
+        Ticket.objects.bulk_create(
+            Ticket(job=job.id, gate="queue:news", kind="limit", state="waiting")
+            for job in Job.objects.blocked()
+        )
+        transitions.resume("default", "news")
+        elapse(HOUR + 2)
+        self.assertEqual([job.payload for job in Queue("news").lease(9)], [0, 1])
+        self.assertFalse(Ticket.objects.filter(gate="queue:news").exists())
+
+
+class UnclaimedTests(Quiet, GatesMixin, TestCase):
+    ERP = Limit(1, key="erp")
+
+    def test_job_keeps_its_slot_for_a_moment_and_while_no_other_queue_waits(self):
+        first, _ = Queue("bulk").enqueue_many("ab", limit=self.ERP)
+        admit()
+        self.assertEqual(free_worker("bulk", "default", lease=False), [])
+        self.assertEqual([*Job.objects.due()], [first])
+        self.assertFalse(Ticket.objects.filter(gate__startswith="aside:").exists())
+        rows(first).update(progress_at=Ahead(HOUR))
+        self.queue.enqueue("urgent", limit=self.ERP)
+        self.assertEqual(free_worker("default"), [])
+
+    def test_free_worker_gets_the_key_behind_any_number_of_other_queues(self):
+        rate = Rate(1, HOUR, key="erp")
+        for gates in ({"limit": self.ERP}, {"rate": rate}, {"unique": Unique("erp")}):
+            with self.subTest(gates):
+                for number in range(20):
+                    Queue(f"org-{number}").enqueue_many(range(3), priority=5, **gates)
+                admit()
+                self.queue.enqueue("urgent", **gates)
+                self.assertEqual(free_worker("default"), ["urgent"])
+                transitions.delete(Job.objects.all())
+                elapse(2 * HOUR)
+
+    def test_further_jobs_do_not_wait_for_the_unclaimed_queue_again(self):
+        Queue("bulk").enqueue_many(range(5), limit=self.ERP)
+        admit()
+        self.queue.enqueue_many("abc", limit=self.ERP)
+        self.assertEqual(free_worker("default"), ["a"])
+        self.finish("b")
+        self.finish("c")
+        self.assertEqual(Queue("bulk").lease_one().payload, 0)
+
+    def test_job_that_has_given_way_keeps_its_place_in_its_queue(self):
+        bulk = Queue("bulk")
+        bulk.enqueue("before")
+        bulk.enqueue("limited", limit=self.ERP)
+        admit()
+        elapse(1)
+        bulk.enqueue("after")
+        self.queue.enqueue("urgent", limit=self.ERP)
+        self.assertEqual(free_worker("default"), ["urgent"])
+        admit()
+        self.assertEqual([job.payload for job in bulk.lease(9)], ["before", "limited", "after"])
+
+    def test_queue_that_was_set_aside_comes_first_again(self):
+        Queue("bulk").enqueue("bulk", limit=self.ERP)
+        admit()
+        self.queue.enqueue_many("abc", limit=self.ERP)
+        self.assertEqual(free_worker("default"), ["a"])
+        [running] = self.lease("b")
+        elapse(31)
+        self.queue.ack(running)
+        self.assertEqual(Queue("bulk").lease_one().payload, "bulk")
+
+    def test_waiter_that_needs_a_running_jobs_key_does_not_hide_the_next(self):
+        other = Limit(1, key="other")
+        Queue("bulk").enqueue("bulk", limit=self.ERP)
+        self.queue.enqueue("running", limit=other)
+        self.lease("running")
+        self.queue.enqueue("both", limit=[self.ERP, other])
+        self.queue.enqueue("next", limit=self.ERP)
+        self.assertEqual(free_worker("default"), ["next"])
+
+    def test_queue_of_a_program_that_uses_sql_gets_the_key_too(self):
+        Queue("bulk").enqueue("bulk", limit=self.ERP)
+        waiter = Queue("sql").enqueue("waiter", limit=self.ERP)
+        admit()
+        elapse(6)
+        self.assert_states([waiter], "ready")
+
+    def test_jobs_of_the_previous_release_give_way_too(self):
+        Queue("bulk").enqueue_many(range(3), limit=self.ERP)
+        self.queue.enqueue("urgent", limit=self.ERP)
+        admit()
+        Ticket.objects.update(queue="")
+        self.assertEqual(free_worker("default"), ["urgent"])
+
+    def test_only_a_queue_without_a_worker_is_logged(self):
+        WorkerProcess.objects.create(identity="w", queues="bu*")
+        for name in ("bulk", "news"):
+            for queue in (Queue(name), self.queue):
+                queue.enqueue(name, limit=Limit(1, key=name))
+        admit()
+        elapse(6)
+        with self.assertLogs("django_nobroker", "WARNING") as logs:
+            admit()
+        self.assertEqual([record.queue for record in logs.records], ["news"])
+
+
+class BoundTests(GatesMixin, TestCase):
+    def setUp(self):
+        super().setUp()
+        self.enterContext(mock.patch.object(admission, "ROUND_SIZE", 4))
+
+    def test_key_admits_a_page_ahead_of_claims_that_report_nothing(self):
+        self.queue.enqueue_many(range(20), limit=Limit(10))
+        for admitted in (4, 4, 2, 0):
+            admit()
+            due = Job.objects.due()
+            self.assertEqual(due.update(state="leased", lease_expires_at=Ahead(HOUR)), admitted)
+            elapse(1)
+
+    def test_pause_takes_back_what_the_previous_release_has_admitted_page_by_page(self):
+        self.queue.enqueue_many(range(20), rate=Rate(100, HOUR, key="mail"))
+        with mock.patch.object(admission, "ROUND_SIZE", 100):
+            admit()
+        transitions.pause_key("default", "mail")
+        run_round("default")
+        self.assertGreaterEqual(Job.objects.due().count(), 12)
         admit()
         self.assertFalse(Job.objects.due().exists())
-        QueueControl.objects.all().delete()
-        Gatekeeper("default").catch_up(HOUR)
-        self.assertEqual(Job.objects.due().count(), 2)
 
-    def test_unserved_queue_gives_up_shared_slots_until_its_next_lease(self):
-        elapse(60)
-        attendance.set_aside_unserved("default")
+    def test_new_period_reaches_more_starts_than_a_page(self):
+        self.queue.enqueue_many(range(20), rate=Rate(20, HOUR))
+        while jobs := self.queue.lease(20):
+            for job in jobs:
+                self.queue.ack(job)
+        self.queue.enqueue("new", rate=Rate(1, per=60))
         admit()
-        self.assertEqual(Job.objects.due().count(), 2, "Nobody else needs the slots.")
-        self.queue.enqueue("reset", rate=self.rate)
-        with self.assertLogs("django_nobroker", "WARNING"):
-            attendance.set_aside_unserved("default")
-        self.finish("reset")
-        self.assertEqual([job.payload for job in Queue("news").lease(9)], [0])
+        self.lease()
+        elapse(62)
+        self.finish("new")
 
-    def test_queue_that_a_worker_serves_by_a_pattern_keeps_its_slots(self):
-        elapse(60)
-        self.queue.enqueue("reset", rate=self.rate)
-        admit()
-        WorkerProcess.objects.create(identity="w", queues="ne*")
-        attendance.set_aside_unserved("default")
-        self.assertEqual(attendance.stopped_queues("default"), set())
-        WorkerProcess.objects.update(queues="*, !ne*")
-        with self.assertLogs("django_nobroker", "WARNING"):
-            attendance.set_aside_unserved("default")
-        self.assertEqual(attendance.stopped_queues("default"), {"news"})
-        # A release without patterns sets it aside in the first case too. Its worker undoes that.
-        attendance.attend("default", QueueFilter(("ne*",)).serves)
-        self.assertEqual(attendance.stopped_queues("default"), set())
+    def test_jobs_that_a_killed_cancel_has_left_run_after_a_while(self):
+        jobs = self.queue.enqueue_many("ab", ordered="key")
+        self.queue.enqueue("other", ordered="other")
+        Withholding("default").add(rows(*jobs).using("default"))
+        self.finish("other")
+        elapse(31)
+        self.finish("a")
 
 
 class RateTests(GatesMixin, TestCase):

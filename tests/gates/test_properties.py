@@ -7,13 +7,11 @@ import random
 from collections import Counter
 from contextlib import suppress
 from types import SimpleNamespace
-from unittest import mock
 
 from django.test import TestCase
 
 from django_nobroker import Job, Limit, Queue, QueueError, Rate, Unique, transitions
 from django_nobroker.models import KeyControl, QueueControl, Ticket
-from django_nobroker.transitions.gates import attendance
 from tests.work import Quiet
 
 from .base import HOUR, admit, elapse
@@ -34,8 +32,6 @@ def options_for(gates):
 
 class HistoryTestCase(Quiet, TestCase):
     def for_each_seed(self, history):
-        # It runs on a timer, and would take a queue that a history leaves alone for unserved.
-        self.enterContext(mock.patch.object(attendance, "set_aside_unserved"))
         for seed in range(SEEDS):
             with self.subTest(seed=seed):
                 for model in (Job, Ticket, KeyControl, QueueControl):

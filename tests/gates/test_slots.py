@@ -94,7 +94,10 @@ class LimitTests(GatesMixin, TestCase):
     def test_slots_and_keys_beyond_one_round_are_admitted(self):
         self.queue.enqueue_many([*range(6)] * 10, limit=Limit(8, key="{payload}"))
         admit()
-        self.lease(*[*range(6)] * 8)
+        # Each key stops a page ahead of the claims.
+        self.lease(*[*range(6)] * 4)
+        self.lease(*[*range(6)] * 4)
+        self.lease()
 
     def test_a_blocked_job_expires(self):
         jobs = self.queue.enqueue_many("abc", limit=Limit(1), expires=HOUR)

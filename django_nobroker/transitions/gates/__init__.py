@@ -10,9 +10,10 @@ In reading order:
 - `events`: how other transitions report that a job has changed.
 - `reservations`: the keys of jobs that were cancelled while they ran.
 - `gatekeeper`: when a round runs, and the sweep for changes that nobody reported.
-- `admission`: a round. Its rules are in `dependencies`, `merging` and `slots`.
+- `admission`: a round. Its rules are in `dependencies`, `merging`, `slots` and `slot_pass`.
+- `attendance`: queues whose jobs go unclaimed give way to others.
 - `tracking`: keeps tickets in step with their jobs.
-- `members`: what operators change between rounds.
+- `members` and `withholding`: what operators change between rounds.
 - `capacities` and `controls`: the count of each key, and how it is paused or resized.
 - `changes`: the reads and writes of a round, in bulk.
 """

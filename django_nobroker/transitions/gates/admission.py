@@ -9,19 +9,33 @@ from __future__ import annotations
 from collections.abc import Callable, Collection
 from datetime import datetime
 from functools import lru_cache
+from typing import Any
 
 from django.conf import settings
 from django.db import connections
 
 from ... import sql
 from ...clock import Now
+from ...fields import UTCDateTimeField
 from ...models import GateLock, Ticket
 from ...sql import Line
 from .. import messages
+from .attendance import (
+    ASIDE_QUEUE,
+    SET_ASIDE_FOR,
+    WANTED_FOR,
+    WANTED_QUEUE,
+    Aside,
+    Idleness,
+    anything_aside,
+    marker,
+    read_aside,
+)
 from .changes import Changes
 from .dependencies import open_dependencies
 from .merging import open_unique
-from .slots import HOLDING, WAITING, SlotPass
+from .slot_pass import SlotPass
+from .slots import HOLDING, WAITING
 from .tracking import Kind, Starts, Tracker
 
 # About how many jobs a round handles in each of its steps.
@@ -31,25 +45,37 @@ SLOT_PASSES = 3
 _DUE_COLUMNS = ("id", "job", "gate", "kind", "slots", "period")
 
 
-def run_round(alias: str, ids: Collection[int] = (), starts: Starts | None = None) -> bool:
+def run_round(
+    alias: str,
+    ids: Collection[int] = (),
+    starts: Starts | None = None,
+    idleness: Idleness | None = None,
+) -> bool:
     """Run a round that also looks at these jobs; return False if another one is running."""
-    connection = connections[alias]
+    connection, idleness = connections[alias], idleness or Idleness()
     with sql.dialect(connection).short_transaction(connection):
-        now = _lock(alias)
-        if now is not None:
-            AdmissionRound(Changes(alias, now), starts or {}).run(ids)
-    return now is not None
+        if (locked := _lock(alias)) is None:
+            return False
+        now, has_aside = locked
+        changes = Changes(alias, now)
+        for queue in sorted(idleness.unclaimed):
+            changes.create(marker(ASIDE_QUEUE + queue, now + SET_ASIDE_FOR))
+        changes.flush()
+        aside = read_aside(alias) if has_aside or idleness.gates else Aside()
+        aside.wanted |= idleness.wanted
+        AdmissionRound(Tracker(changes, ROUND_SIZE, starts or {}, aside)).run(ids, idleness)
+    return True
 
 
-def _lock(alias: str) -> datetime | None:
-    """Take the lock and return the database's time, or None if it is taken."""
-    locks = GateLock.objects.using(alias)
-    if not connections[alias].features.has_select_for_update:
+def _lock(alias: str) -> tuple[datetime, bool] | None:
+    """Take the lock; return the database's time and whether anything is set aside, or None."""
+    connection, locks = connections[alias], GateLock.objects.using(alias)
+    if not connection.features.has_select_for_update:
         locks.update(id=1)
-    now: datetime | None = next(iter(_lock_query(alias, settings.USE_TZ).times()), None)
-    if now is None and locks.get_or_create(id=1)[1]:
-        return _lock(alias)
-    return now
+    for now, has_aside in _lock_query(alias, settings.USE_TZ).rows():
+        time: Any = UTCDateTimeField().from_db_value(now, None, connection)
+        return time, bool(has_aside)
+    return _lock(alias) if locks.get_or_create(id=1)[1] else None
 
 
 @lru_cache
@@ -57,18 +83,42 @@ def _lock_query(alias: str, use_tz: bool) -> sql.Repeated:
     # `use_tz` is only part of the cache key: it decides how the time is selected.
     skip = connections[alias].features.has_select_for_update_skip_locked
     locked = GateLock.objects.using(alias).select_for_update(skip_locked=skip)
-    return sql.Repeated.of(locked.values_list(Now()))
+    columns = locked.annotate(now=Now(), has_aside=anything_aside())
+    return sql.Repeated.of(columns.values_list("now", "has_aside"))
 
 
 class AdmissionRound:
     """Applies the rule of each gate that has changed."""
 
-    def __init__(self, changes: Changes, starts: Starts) -> None:
-        self.changes = changes
-        self.tracker = Tracker(changes, ROUND_SIZE, starts)
+    def __init__(self, tracker: Tracker) -> None:
+        self.changes = tracker.changes
+        self.tracker = tracker
 
-    def run(self, ids: Collection[int]) -> None:
-        """Look at the tickets that are due and at these jobs, then at their gates."""
+    def run(self, ids: Collection[int], idleness: Idleness) -> None:
+        """Look at the tickets that are due, at these jobs and idle keys, then at their gates."""
+        changes = self.changes
+        for gate in sorted(idleness.gates):
+            changes.touch(Ticket(gate=gate, kind=gate.partition(":")[0]))
+        self._load(ids)
+        self._open(open_dependencies, Kind.MEMBER, *Ticket.DEPENDENT)
+        self._open(open_unique, Kind.UNIQUE)
+        self._open(_open_ordered, Kind.ORDERED)
+        clogged: set[str] = set()
+        for _ in range(SLOT_PASSES):
+            if gates := self._take_touched(*Ticket.PER_ATTEMPT):
+                SlotPass(self.tracker).run(gates, _share(gates), clogged)
+            if len(self.tracker.entries) >= 2 * ROUND_SIZE:
+                break
+        self.tracker.members.delete_outdated()
+        admitted = {entry.queue for entry in self.tracker.entries.values() if entry.is_admitted}
+        for queue in sorted(admitted & idleness.wanted):
+            changes.create(marker(WANTED_QUEUE + queue, changes.now + WANTED_FOR))
+        for ticket in changes.touched.values():
+            changes.touch_at(ticket, changes.now)
+        changes.flush()
+        messages.hand_over(changes.alias, changes.merged)
+
+    def _load(self, ids: Collection[int]) -> None:
         changes, jobs = self.changes, [*ids, *(pk for pk, _ in self.tracker.starts)]
         for pk, job, gate, kind, slots, period in self._due():
             if job is None:
@@ -82,18 +132,6 @@ class AdmissionRound:
             for ticket in self.tracker.entries[pk].tickets:
                 if ticket.state == WAITING:
                     changes.touch(ticket)
-        self._open(open_dependencies, Kind.MEMBER, *Ticket.DEPENDENT)
-        self._open(open_unique, Kind.UNIQUE)
-        self._open(_open_ordered, Kind.ORDERED)
-        clogged: set[str] = set()
-        for _ in range(SLOT_PASSES):
-            if gates := self._take_touched(*Ticket.PER_ATTEMPT):
-                SlotPass(self.tracker).run(gates, _share(gates), clogged)
-        self.tracker.members.delete_outdated()
-        for ticket in changes.touched.values():
-            changes.touch_at(ticket, changes.now)
-        changes.flush()
-        messages.hand_over(changes.alias, changes.merged)
 
     def _due(self) -> list[tuple[int, int | None, str, str, int, float]]:
         """Return the oldest tickets that are due. In a backlog, other gates get a turn as well."""
@@ -113,7 +151,8 @@ class AdmissionRound:
 
     def _take_touched(self, *kinds: str) -> list[Ticket]:
         touched = self.changes.touched
-        return [touched.pop(ticket.gate) for ticket in [*touched.values()] if ticket.kind in kinds]
+        gates = [gate for gate, ticket in touched.items() if ticket.kind in kinds]
+        return [touched.pop(gate) for gate in gates[:ROUND_SIZE]]
 
 
 def _share(gates: list[Ticket]) -> int:

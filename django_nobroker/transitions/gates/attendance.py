@@ -1,75 +1,166 @@
-"""Keeps a queue that nobody serves from holding the slots of keys that it shares with others.
+"""Keeps a queue whose jobs go unclaimed from holding keys that other queues need.
 
-Such a queue counts as paused at the gates until somebody leases from it. Programs that use plain
-SQL don't announce themselves, so it gets another try after ten minutes in any case.
+It doesn't matter why nobody claims them: the queue may be behind, or lack a worker or a handler.
+Such a queue is *set aside* for a while, and a paused one for as long as it is paused. Its jobs then
+come last at every key, and give the slots that they haven't used to the jobs before them.
 """
 
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable, Iterable
+import math
+from collections.abc import Callable, Collection
+from dataclasses import dataclass, field
+from datetime import timedelta
 from functools import lru_cache
+from typing import Any
 
-from django.db.models import Exists, OuterRef, Subquery
+from django.db import connections
+from django.db.models import BigIntegerField, Exists, F, OuterRef, Q, Subquery, Value
 
 from ... import sql
 from ...clock import Ahead, Now
-from ...models import Job, KeyControl, QueueControl, State, Ticket, WorkerProcess
-from ...models.tickets import QUEUE_PREFIX
-from . import controls
+from ...fields import KeyField
+from ...indexes import WrittenOut
+from ...models import Job, QueueControl, State, Ticket, WorkerProcess
 
 logger = logging.getLogger("django_nobroker")
 
-# Seconds for which an admitted job has to go unclaimed, and for which its queue is then set aside.
-UNCLAIMED_FOR = 5.0
-SET_ASIDE_FOR = 600.0
+# Seconds for which an admitted job may go unclaimed while a free worker serves a waiter of another
+# queue, and while any other queue has a waiter.
+UNCLAIMED_FOR = 2.0
+UNCLAIMED_AT_MOST = 5.0
+SET_ASIDE_FOR = timedelta(seconds=30)
+# For how long the queue of that free worker comes first, so that it can claim what it was given.
+WANTED_FOR = timedelta(seconds=1)
+# The gates of tickets that apply until their `check_at`, followed by a queue or a name for the jobs
+# of a `Withholding`.
+ASIDE_QUEUE, WANTED_QUEUE, ASIDE_JOBS = "aside:queue:", "aside:for:", "aside:jobs:"
 
 
-def stopped_queues(alias: str) -> set[str]:
-    """Return the queues whose jobs get no slots: those that are paused or set aside."""
-    return {name.removeprefix(QUEUE_PREFIX) for name in _stopped(alias).texts()}
+@dataclass
+class Aside:
+    """What is set aside, and for which queues."""
+
+    # Each queue with a number that is higher the later it was set aside.
+    queues: dict[str, float] = field(default_factory=dict)
+    wanted: set[str] = field(default_factory=set)
+    jobs: list[str] = field(default_factory=list)
+
+
+@dataclass
+class Idleness:
+    """Keys that stand idle, for a round to act on."""
+
+    gates: set[str] = field(default_factory=set)
+    # The queues of their holders.
+    unclaimed: set[str] = field(default_factory=set)
+    # The queues of their waiters that have a free worker.
+    wanted: set[str] = field(default_factory=set)
+
+
+def marker(gate: str, until: Any, **values: Any) -> Ticket:
+    """Return a ticket that sets something aside. A round of any release deletes it in the end."""
+    kind, state = Ticket.Kind.AFTER, Ticket.State.IDLE
+    return Ticket(gate=gate, kind=kind, state=state, check_at=until, **values)
+
+
+def anything_aside() -> Q:
+    """Return the condition that `read_aside` finds something."""
+    return Q(Exists(QueueControl.objects.all())) | Q(Exists(_markers()))
+
+
+def read_aside(alias: str) -> Aside:
+    """Return the queues and jobs that are set aside."""
+    aside = Aside()
+    for raw, number in _aside(alias).rows():
+        if (name := KeyField.from_raw(raw) or "").startswith(ASIDE_JOBS):
+            aside.jobs.append(name)
+        elif name.startswith(WANTED_QUEUE):
+            aside.wanted.add(name.removeprefix(WANTED_QUEUE))
+        else:
+            queue = name.removeprefix(ASIDE_QUEUE)
+            aside.queues[queue] = max(number or math.inf, aside.queues.get(queue, 0))
+    return aside
+
+
+def _markers() -> Any:
+    # A range, which every database looks up in the index. ";" follows ":".
+    markers = Ticket.objects.filter(gate__gt="aside:", gate__lt="aside;")
+    # As an expression, so that the planner doesn't scan the index of all timers.
+    return markers.alias(is_over=Q(check_at__lte=Now())).exclude(is_over=Value(True))
 
 
 @lru_cache
-def _stopped(alias: str) -> sql.Repeated:
-    keys = KeyControl.objects.using(alias).filter(paused_until__gt=Now())
-    set_aside = keys.filter(gate__startswith=QUEUE_PREFIX).values_list("gate")
-    paused = QueueControl.objects.using(alias).values_list("queue")
-    return sql.Repeated.of(paused.union(set_aside, all=True))
+def _aside(alias: str) -> sql.Repeated:
+    paused = QueueControl.objects.using(alias).values_list("queue", Value(0, BigIntegerField()))
+    return sql.Repeated.of(
+        _markers().using(alias).values_list("gate", "pk").union(paused, all=True)
+    )
 
 
-def attend(alias: str, is_served: Callable[[str], bool]) -> None:
-    """Give slots again to the queues that the caller is about to lease from."""
-    for queue in filter(is_served, _set_aside(alias)):
-        controls.change(alias, [QUEUE_PREFIX + queue], paused_until=None)
+def contested() -> Any:
+    """Return the tickets of admitted jobs that hold a key at which another queue has a waiter."""
+    line = Ticket.objects.filter(WrittenOut("state", ("waiting",)), gate=OuterRef("gate"))
+    first, last = (Subquery(line.order_by(by).values("queue")[:1]) for by in ("queue", "-queue"))
+    holders = Ticket.objects.filter(
+        state=Ticket.State.HOLDING, kind__in=Ticket.YIELDING, queue__gt=""
+    )
+    return holders.alias(first=first, last=last).filter(
+        Q(first__lt=F("queue")) | Q(last__gt=F("queue"))
+    )
 
 
-def set_aside_unserved(alias: str) -> None:
-    """Take back the slots of queues that no worker serves, if jobs of other queues need them."""
-    jobs, tickets = Job.objects.using(alias), Ticket.objects.using(alias)
-    job = jobs.filter(pk=OuterRef("job"), state=State.READY)
-    unclaimed = Subquery(job.filter(available_at__lt=Ahead(-UNCLAIMED_FOR)).values("queue"))
-    holders = tickets.filter(state=Ticket.State.HOLDING, kind__in=Ticket.PER_ATTEMPT)
-    held = {*holders.filter(job__isnull=False).values_list(unclaimed, "gate")}
-    if not (queues := {queue for queue, _ in held if queue is not None}):
-        return
+def _unclaimed(seconds: float) -> Any:
+    """Return the job of a ticket if it has been waiting for a worker for this long."""
+    since = Ahead(-seconds)
+    # An admitted job may keep an earlier `available_at`. See `moves.PLACE`.
+    jobs = Job.objects.filter(Q(progress_at=None) | Q(progress_at__lte=since), pk=OuterRef("job"))
+    return jobs.filter(state=State.READY, available_at__lte=since)
+
+
+@lru_cache
+def _idle_holders(alias: str, most: int) -> sql.Repeated:
+    jobs = _unclaimed(UNCLAIMED_FOR)
+    # A job that has started keeps its unique key.
+    may_yield = ~Q(kind=Ticket.Kind.UNIQUE, due_at=None) | Exists(jobs.filter(started_at=None))
+    holders = contested().using(alias).filter(Exists(jobs), may_yield)
+    page = holders.filter(pk__gt=sql.GivenParameter("cursor", BigIntegerField())).order_by("pk")
+    is_overdue = Exists(_unclaimed(UNCLAIMED_AT_MOST))
+    return sql.Repeated.of(page.values_list("pk", "gate", "queue", is_overdue)[:most])
+
+
+def find_idleness(
+    alias: str, has_free_worker: Callable[[str], bool], cursor: int, most: int
+) -> tuple[Idleness, int]:
+    """Return the idle keys among the next `most` that may be, and the next cursor or 0."""
+    found, connection = Idleness(), connections[alias]
+    if not (rows := _idle_holders(alias, most).rows(cursor=cursor)):
+        return found, 0
+    text: Any = KeyField.from_raw
+    holders = {(text(gate), text(queue), overdue) for _, gate, queue, overdue in rows}
+    gates = {gate for gate, _, _ in holders}
+    waiting = sql.waiting_queues(sql.dialect(connection), connection, gates)
+    aside = read_aside(alias).queues
+    for gate, queue, is_overdue in holders:
+        others = {one for one in waiting[gate] if one and aside.get(one) != math.inf} - {queue}
+        wanted = set(filter(has_free_worker, others))
+        if wanted or (is_overdue and others - aside.keys()):
+            found.gates.add(gate)
+            found.unclaimed.add(queue)
+            found.wanted |= wanted
+    return found, rows[-1][0] if len(rows) == most else 0
+
+
+def warn_of_unserved(alias: str, queues: Collection[str]) -> None:
+    """Log those of these queues that have no worker: the health check sees only their due jobs."""
     served = WorkerProcess.objects.using(alias).up().served()
-    queues = {queue for queue in queues if not any(one.serves(queue) for one in served)}
-    for queue in sorted(queues):
-        gates = [gate for name, gate in held if name == queue]
-        waiters = tickets.filter(gate__in=gates, state=Ticket.State.WAITING)
-        is_leased_from = jobs.filter(queue=queue, state=State.LEASED).exists()
-        if not is_leased_from and waiters.filter(Exists(job.exclude(queue__in=queues))).exists():
-            controls.change(alias, [QUEUE_PREFIX + queue], paused_until=Ahead(SET_ASIDE_FOR))
-            controls.queue_paused(alias, queue)
+    paused = QueueControl.objects.using(alias).values_list("queue", flat=True)
+    for queue in sorted(set(queues) - set(paused)):
+        if not any(one.serves(queue) for one in served):
             logger.warning(
-                "No worker serves queue %s, so its jobs give their slots at %s to other queues. "
-                "Start a worker for it.",
-                *(queue, min(gates)),
+                "No worker serves queue %s, so its jobs give their slots to other queues. Start a "
+                "worker for it.",
+                queue,
                 extra={"queue": queue},
             )
-
-
-def _set_aside(alias: str) -> Iterable[str]:
-    gates = controls.paused_gates(alias)
-    return [gate.removeprefix(QUEUE_PREFIX) for gate in gates if gate.startswith(QUEUE_PREFIX)]

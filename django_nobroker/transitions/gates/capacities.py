@@ -1,4 +1,4 @@
-"""The count and period of each limit and rate, and what is paused, as one round sees them.
+"""The count, period and pause of each limit and rate, as one round sees them.
 
 A key has one count: that of its newest job, unless an operator has set another. The round stores
 it in a `KeyControl`, so that it outlasts that job.
@@ -8,11 +8,10 @@ from __future__ import annotations
 
 from collections.abc import Collection, Iterable
 from datetime import timedelta
-from functools import cached_property
 
 from ... import sql
 from ...models import KeyControl, Ticket
-from .attendance import stopped_queues
+from ...models.tickets import TicketQuerySet
 from .changes import Changes
 
 # `used_at` is only written if it is older than this.
@@ -23,15 +22,12 @@ _LEARNED = ("count", "period", "newest_job", "used_at")
 class Capacities:
     """The keys of the tickets that a round has loaded."""
 
-    def __init__(self, changes: Changes) -> None:
+    def __init__(self, changes: Changes, size: int) -> None:
         self.changes = changes
+        # How many unclaimed jobs a key may have, so that one round can take all of them back.
+        self.ahead = self._size = size
         self._rows = KeyControl.objects.using(changes.alias)
         self._keys: dict[str, KeyControl | None] = {}
-
-    @cached_property
-    def paused_queues(self) -> Collection[str]:
-        """The queues whose jobs cannot start, and so get no slot."""
-        return stopped_queues(self.changes.alias)
 
     def count(self, ticket: Ticket) -> int:
         """Return the number of slots at the gate of a ticket."""
@@ -75,7 +71,10 @@ class Capacities:
         if updated:
             self._rows.bulk_update(updated, _LEARNED)
         if retimed:
-            self._retime(retimed)
+            self.changes.flush()
+            running = self._held(retimed).filter(job__isnull=False, check_at__isnull=False)
+            for ticket in running[: self._size]:
+                self.changes.update(ticket, check_at=self.changes.now)
 
     def _update(self, key: KeyControl, ticket: Ticket) -> bool:
         """Apply what a ticket says to its key; return whether that is worth writing."""
@@ -90,18 +89,23 @@ class Capacities:
             key.used_at = now
         return is_changed
 
-    def _retime(self, gates: list[str]) -> None:
-        """Apply a new period to the slots that earlier starts have taken."""
-        changes = self.changes
-        changes.flush()
-        held = changes.tickets.filter(gate__in=gates, state=Ticket.State.HOLDING).defer("result")
-        for ticket in held.filter(check_at__isnull=False):
-            period = self.period(ticket)
-            if ticket.job is not None:
-                changes.update(ticket, check_at=changes.now)
-            elif not ticket.period:
-                # Reserved by an earlier release, which didn't store the period.
-                changes.remind(ticket, changes.now + period)
-            else:
-                start = ticket.check_at - timedelta(seconds=ticket.period)
-                changes.update(ticket, check_at=start + period, period=period.total_seconds())
+    def retime(self, holders: Iterable[sql.Holders]) -> None:
+        """Apply a new period to a page of the slots that earlier starts have taken."""
+        changes, left = self.changes, self._size
+        for group in holders:
+            key = self._keys.get(group.gate)
+            period = timedelta(seconds=(key and key.period) or group.period)
+            if group.is_ready is not None or abs(period.total_seconds() - group.period) < 0.001:
+                continue
+            changes.touch(Ticket(gate=group.gate, kind=Ticket.Kind.RATE))
+            reserved = self._held([group.gate]).filter(job=None, period=group.period)
+            for ticket in reserved[:left]:
+                # An earlier release didn't store the period.
+                end = ticket.check_at - timedelta(seconds=ticket.period) + period
+                end = end if ticket.period else min(ticket.check_at, changes.now + period)
+                changes.update(ticket, check_at=end, period=period.total_seconds())
+                left -= 1
+
+    def _held(self, gates: list[str]) -> TicketQuerySet:
+        held = self.changes.tickets.filter(gate__in=gates, state=Ticket.State.HOLDING)
+        return held.defer("result", "held_for")

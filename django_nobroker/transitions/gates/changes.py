@@ -63,6 +63,11 @@ class Entry:
         return self.available_at >= BLOCKED_TIME
 
     @property
+    def is_admitted(self) -> bool:
+        """Whether the job only waits for a worker, and this round may block it again."""
+        return self.state == State.READY and not (self.is_busy or self.is_blocked)
+
+    @property
     def due_at(self) -> datetime:
         """When the job is due, gates aside."""
         return self.available_at - BLOCKED_OFFSET if self.is_blocked else self.available_at

@@ -14,11 +14,12 @@ from ... import sql
 from ...clock import Ahead, Now
 from ...exceptions import QueueError
 from ...gates import MAX_COUNT
-from ...models import BLOCKED_TIME, Job, KeyControl, State, Ticket
+from ...models import BLOCKED_TIME, Job, KeyControl, QueueControl, Ticket
 from ...models.tickets import QUEUE_PREFIX
 from ...values.arguments import seconds_of, whole_number
 from ..moves import Outcome
 from ..notifications import EVERY_QUEUE, announce
+from .attendance import contested
 from .events import MAX_DELAY, load_slots
 from .keys import gate_name, slot_gates
 
@@ -47,7 +48,7 @@ def pause_key(
     if seconds is not None:
         until = Ahead(min(seconds_of(seconds, "The length of a pause", at_least=0.001), MAX_DELAY))
     gates = find_keys(alias, key)
-    change(alias, gates, paused_until=until, paused_by=by)
+    _change(alias, gates, paused_until=until, paused_by=by)
     _wake_unique(alias)
     return gates
 
@@ -57,7 +58,7 @@ def resume_key(alias: str, key: str) -> list[str]:
     paused = KeyControl.objects.using(alias).filter(paused_until__gt=Now())
     gates = sorted(paused.filter(pk__in=find_keys(alias, key)).values_list("pk", flat=True))
     if gates:
-        change(alias, gates, paused_until=None, paused_by="")
+        _change(alias, gates, paused_until=None, paused_by="")
         _wake_unique(alias)
     return gates
 
@@ -67,7 +68,7 @@ def resize_key(alias: str, key: str, count: int | None) -> list[str]:
     if count is not None:
         whole_number(count, "The count of a key", least=1, most=MAX_COUNT)
     gates = find_keys(alias, key)
-    change(alias, gates, override=count)
+    _change(alias, gates, override=count)
     return gates
 
 
@@ -98,7 +99,7 @@ def pause_for(alias: str, outcomes: Sequence[Outcome]) -> None:
     for gate, (seconds, job) in sorted(longest.items()):
         until = Ahead(min(seconds, MAX_DELAY))
         shorter = Q(paused_until=None) | Q(paused_until__lt=until)
-        change(alias, [gate], shorter, paused_until=until, paused_by=f"job {job}")
+        _change(alias, [gate], shorter, paused_until=until, paused_by=f"job {job}")
 
 
 def paused_gates(alias: str) -> list[str]:
@@ -112,7 +113,7 @@ def _paused(alias: str) -> sql.Repeated:
     return sql.Repeated.of(paused.values_list("gate", flat=True))
 
 
-def change(alias: str, gates: Sequence[str], only: Q | None = None, **values: Any) -> None:
+def _change(alias: str, gates: Sequence[str], only: Q | None = None, **values: Any) -> None:
     """Write the controls of some gates, or `only` of some, and have rounds act on them."""
     keys = KeyControl.objects.using(alias)
     with transaction.atomic(using=alias):
@@ -146,25 +147,14 @@ def _wake_unique(alias: str) -> None:
         _wake(alias, [(gate, Now()) for gate in gates])
 
 
-def queue_paused(alias: str, queue: str) -> None:
-    """Have the next round take back the slots of a queue's jobs that haven't started."""
-    admitted = Job.objects.filter(pk=OuterRef("job"), queue=queue, state=State.READY)
-    holders = Ticket.objects.using(alias).filter(
-        Exists(admitted), state=Ticket.State.HOLDING, kind__in=Ticket.PER_ATTEMPT
-    )
-    if ids := sorted(set(holders.values_list("job", flat=True))):
-        sql.insert_events(
-            sql.dialect(connections[alias]), connections[alias], ids, Ticket.State.PENDING
-        )
-    _wake_unique(alias)
-
-
-def queue_resumed(alias: str, queue: str) -> None:
-    """Have the next round put a queue's jobs back in line at their limits and rates."""
-    gate = f"{QUEUE_PREFIX}{queue}"
-    if Ticket.objects.using(alias).filter(gate=gate).exists():
-        _wake(alias, [(gate, Now())])
-    _wake_unique(alias)
+def queue_changed(alias: str, queue: str) -> None:
+    """After a queue was paused or resumed, have paused queues give way in the next round."""
+    paused = QueueControl.objects.using(alias).values("queue")
+    held = contested().using(alias).filter(queue__in=paused)
+    left = Ticket.objects.using(alias).filter(gate=QUEUE_PREFIX + queue)
+    gates = {*held.values_list("gate", flat=True), *left.values_list("gate", flat=True)[:1]}
+    if gates:
+        _wake(alias, [(gate, Now()) for gate in gates])
 
 
 def forget_keys(alias: str, most: int) -> int:

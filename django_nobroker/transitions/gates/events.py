@@ -134,7 +134,8 @@ def operate(alias: str, gated: Gated, change: Callable[[list[int]], int], locked
     for block, some in shifted.items():
         _shift(alias, some, block=block)
     for state, some in events.items():
-        sql.insert_events(sql.dialect(connection), connection, some, state)
+        # With a gate of their own, so that a million of them don't delay the events of workers.
+        sql.insert_events(dialect, connection, some, state, "operator")
     Ticket.objects.using(alias).bulk_create(revocations)
     reservations.reserve(alias, revoked)
     announce(connection, {row[1] for row in before})

@@ -6,44 +6,54 @@ did by comparing tickets with their jobs, a page at a time.
 
 from __future__ import annotations
 
+import logging
 import math
 from collections import deque
 from collections.abc import Iterable
 from functools import lru_cache
 
+from django.db import Error, InterfaceError, OperationalError, connections
 from django.db.models import BigIntegerField, Case, Exists, F, OuterRef, Subquery, Value, When
 
 from ... import sql
 from ...clock import Ahead, Now, monotonic
 from ...fields import KeyField
-from ...models import BLOCKED_TIME, Job, QueueControl, State, Ticket
+from ...models import BLOCKED_TIME, Job, State, Ticket
 from ...models.tickets import QUEUE_PREFIX, SLOT_PREFIXES, TURN_PREFIX
+from ...values.queue_filter import QueueFilter
 from ..repeats import repeated
 from . import attendance
 from .admission import ROUND_SIZE, run_round
 from .controls import forget_keys, paused_gates
 from .slots import DUE_SOON
 
+logger = logging.getLogger("django_nobroker")
+
+# Seconds without rounds after one has failed: doubled each time, and at least FAILURE_REST times as
+# long as it took, because the same thread claims jobs.
+FIRST_REST, DOUBLINGS = 0.1, 6
+FAILURE_REST, LONGEST_REST = 5, 30.0
 # Seconds until the next try while another process runs a round.
 LOCKED_INTERVAL = 0.01
 # Seconds between two pages of each sweep. Holders and members are swept apart from all tickets
 # (None), so that a backlog doesn't delay them.
 SWEEPS = {Ticket.State.HOLDING: 0.25, Ticket.State.PENDING: 0.25, None: 1.0}
+# Seconds between two searches for idle keys, and at least this many times the last one's duration.
+IDLENESS_INTERVAL, IDLENESS_REST = 0.5, 20
 # Seconds between two searches for keys to forget.
 FORGET_INTERVAL = 60.0
 # The tickets that keep other jobs waiting if they are stale.
 BLOCKING = (Ticket.State.HOLDING, Ticket.State.PENDING, Ticket.State.DEAD)
 
-_IS_PAUSED = Exists(QueueControl.objects.filter(queue=OuterRef("queue")))
 _STATUS = Case(
     When(state=State.READY, available_at__gte=BLOCKED_TIME, then=Value("parked")),
     When(state=State.READY, available_at__gt=Ahead(DUE_SOON.total_seconds()), then=Value("later")),
-    When(_IS_PAUSED, state=State.READY, then=Value("paused")),
     default=F("state"),
     output_field=KeyField(),
 )
 _JOB_STATUS = Subquery(Job.objects.filter(pk=OuterRef("job")).values_list(_STATUS))
-_UNFINISHED = {"parked", "later", "paused", State.READY, State.LEASED}
+_WITH_QUEUE = tuple(f"{kind}:" for kind in Ticket.YIELDING)
+_UNFINISHED = {"parked", "later", State.READY, State.LEASED}
 # The statuses of a job that agree with each state of its ticket.
 _EXPECTED: dict[str, set[str]] = {
     Ticket.State.IDLE: {"parked", State.DEAD, State.CANCELLED},
@@ -66,6 +76,7 @@ class Gatekeeper:
         self._ended: deque[int] = deque(maxlen=ROUND_SIZE)
         # When to call `step` again at the latest, by the monotonic clock.
         self.due_at = 0.0
+        self._failures, self._retry_at = 0, 0.0
         self._sweep_at = dict.fromkeys(SWEEPS, -math.inf)
         self._cursors = dict.fromkeys(SWEEPS, 0)
         self._stale: set[int] = set()
@@ -73,8 +84,16 @@ class Gatekeeper:
         self._has_orphans = True
         self._line_cursor = 0
         self._forget_at = -math.inf
-        # Delay the first check, so that workers that start together have time to register.
-        self._attendance_at = monotonic() + attendance.UNCLAIMED_FOR / 2
+        # What the workers serve that have found no job since the last search for idle keys.
+        self._free_workers: set[QueueFilter] = set()
+        self._idleness = self._last_idleness = attendance.Idleness()
+        self._idleness_at = -math.inf
+        self._idleness_cursor = 0
+        self._ever_unclaimed: set[str] = set()
+
+    def note_free(self, served: QueueFilter) -> None:
+        """Remember that a worker for these queues has found fewer jobs than it could run."""
+        self._free_workers.add(served)
 
     def note_started(self, job: Job, seconds: float = 0.0) -> None:
         """Remember that a job has started within `seconds` of its lease, for its rates."""
@@ -91,7 +110,42 @@ class Gatekeeper:
             pass
 
     def step(self, peers: int = 1) -> bool:
-        """Run a round if one is needed; return whether one was. `peers` share the sweeping."""
+        """Run a round if one is needed; return whether one was. `peers` share the sweeping.
+
+        After a failure it does nothing for a while. Errors of the database are also raised,
+        because the connection may be broken.
+        """
+        if (began := monotonic()) < self._retry_at:
+            return False
+        try:
+            was_needed = self._step(peers)
+        except Exception as error:
+            self._rest(error, monotonic() - began)
+            if isinstance(error, Error):
+                raise
+            return False
+        self._failures = 0
+        return was_needed
+
+    def _rest(self, error: Exception, seconds: float) -> None:
+        dialect = sql.dialect(connections[self.alias])
+        if isinstance(error, Error) and dialect.has_single_writer and dialect.is_conflict(error):
+            # No claim would succeed either.
+            return
+        self._failures += 1
+        rest = FIRST_REST * 2 ** min(self._failures - 1, DOUBLINGS)
+        # A single broken connection or deadlock is no fault of the round.
+        if self._failures > 1 or not isinstance(error, InterfaceError | OperationalError):
+            rest = max(rest, min(FAILURE_REST * seconds, LONGEST_REST))
+            # The text of a database's error may show a whole row.
+            logger.error(
+                "Blocked jobs could not be admitted: %s. Retrying.",
+                type(error).__name__,
+                exc_info=not isinstance(error, Error),
+            )
+        self.due_at = self._retry_at = monotonic() + rest
+
+    def _step(self, peers: int) -> bool:
         ids = self._stale | self._ended_parents()
         for state, interval in SWEEPS.items():
             if not self._stale and monotonic() >= self._sweep_at[state]:
@@ -100,11 +154,17 @@ class Gatekeeper:
                 has_backlog = len(stale) > ROUND_SIZE // 2 and self._seconds_to_next_check() > 0
                 self._sweep_at[state] = monotonic() + (0 if has_backlog else interval * peers)
                 ids |= stale | (self._tidy_up() if state is None else set())
-        starts = self._starts.copy()
-        if not (ids or starts) and (seconds := self._seconds_to_next_check()) > 0:
+        if monotonic() >= self._idleness_at:
+            self._find_idleness()
+        starts, idleness = self._starts.copy(), self._idleness
+        is_needed = ids or starts or idleness.gates
+        if not is_needed and (seconds := self._seconds_to_next_check()) > 0:
             self.due_at = monotonic() + seconds
             return False
-        has_run = run_round(self.alias, ids, starts)
+        self._stale = ids
+        has_run = run_round(self.alias, ids, starts, idleness)
+        if has_run and idleness.gates:
+            self._idleness, self._last_idleness = attendance.Idleness(), idleness
         for key in starts if has_run else ():
             self._starts.pop(key, None)
         self._stale = set() if has_run else ids
@@ -113,6 +173,9 @@ class Gatekeeper:
 
     def has_work(self, states: Iterable[str | None] = BLOCKING) -> bool:
         """Return whether a round is needed now, after sweeping all tickets in these states."""
+        if self._failures > 1:
+            # Rounds keep failing.
+            return False
         if self._stale or self._seconds_to_next_check() <= 0:
             return True
         if self._has_orphans:
@@ -123,16 +186,31 @@ class Gatekeeper:
                 self._stale, cursor = self._sweep(state, cursor)
             if self._stale:
                 return True
-        return bool(self._stale)
+        return bool(self._stale) or self._find_idleness()
+
+    def _find_idleness(self) -> bool:
+        """Search for keys whose holders go unclaimed; return whether there is news."""
+        began, free = monotonic(), self._free_workers.copy()
+        self._free_workers.clear()
+        self._idleness, self._idleness_cursor = attendance.find_idleness(
+            self.alias,
+            lambda queue: any(served.serves(queue) for served in free),
+            self._idleness_cursor,
+            ROUND_SIZE,
+        )
+        rest = IDLENESS_REST * (monotonic() - began)
+        self._idleness_at = monotonic() + max(IDLENESS_INTERVAL, rest)
+        if new := self._idleness.unclaimed - self._ever_unclaimed:
+            self._ever_unclaimed |= new
+            attendance.warn_of_unserved(self.alias, new)
+        # If the last round has changed nothing, no waiter can use the keys.
+        return bool(self._idleness.gates) and self._idleness != self._last_idleness
 
     def _tidy_up(self) -> set[int]:
         """Do the rare chores, and return jobs that the sweeps would take too long to reach."""
         if monotonic() >= self._forget_at and forget_keys(self.alias, ROUND_SIZE) < ROUND_SIZE:
             self._forget_at = monotonic() + FORGET_INTERVAL
-        if monotonic() >= self._attendance_at:
-            self._attendance_at = monotonic() + attendance.UNCLAIMED_FOR / 2
-            attendance.set_aside_unserved(self.alias)
-        return self._orphans() | self._resumed() | self._overlooked()
+        return self._orphans() | self._overlooked()
 
     def _orphans(self) -> set[int]:
         """Return pruned jobs that still have tickets, until none are left from before the start.
@@ -155,22 +233,13 @@ class Gatekeeper:
         page = tickets.filter(state=Ticket.State.WAITING, pk__gt=self._line_cursor).order_by("pk")
         rows = list(page.values_list("pk", "gate", "job")[:ROUND_SIZE])
         self._line_cursor = rows[-1][0] if len(rows) == ROUND_SIZE else 0
-        prefixes = (*SLOT_PREFIXES, TURN_PREFIX)
+        prefixes = (*SLOT_PREFIXES, TURN_PREFIX, QUEUE_PREFIX)
         if not (waiters := {gate: job for _, gate, job in rows if gate.startswith(prefixes)}):
             return set()
         held = tickets.filter(gate__in=waiters, state=Ticket.State.HOLDING)
         closed = {*held.values_list("gate", flat=True).distinct(), *paused_gates(self.alias)}
+        closed |= {QUEUE_PREFIX + queue for queue in attendance.read_aside(self.alias).queues}
         return {waiters[gate] for gate in waiters.keys() - closed}
-
-    def _resumed(self) -> set[int]:
-        """Return a job of each queue that was resumed without an event."""
-        tickets = Ticket.objects.using(self.alias).filter(gate__lt=f"{QUEUE_PREFIX[:-1]};")
-        rows = tickets.filter(job__isnull=False).order_by("gate").values_list("gate", "job")
-        first, gate = {}, QUEUE_PREFIX
-        while row := rows.filter(gate__gt=gate).first():
-            gate, first[row[0].removeprefix(QUEUE_PREFIX)] = row
-        stopped = attendance.stopped_queues(self.alias) if first else set()
-        return {first[queue] for queue in first.keys() - stopped}
 
     def _seconds_to_next_check(self) -> float:
         row = _next_check(self.alias).times()
@@ -188,9 +257,13 @@ class Gatekeeper:
         rows = _page(self.alias, state, ROUND_SIZE).rows(cursor=cursor)
         stale = set()
         for _, job, check_at, *texts in rows:
-            gate, kind, ticket_state, status = (KeyField.from_raw(text) or "" for text in texts)
-            if job is not None and _is_stale(
-                gate, kind, ticket_state, check_at is not None, status
+            gate, kind, ticket_state, queue, status = (
+                KeyField.from_raw(one) or "" for one in texts
+            )
+            # An earlier release has issued it.
+            lacks_queue = not queue and status in _UNFINISHED and gate.startswith(_WITH_QUEUE)
+            if job is not None and (
+                lacks_queue or _is_stale(gate, kind, ticket_state, check_at is not None, status)
             ):
                 stale.add(job)
         return stale, rows[-1][0] if len(rows) == ROUND_SIZE else 0
@@ -208,7 +281,7 @@ def _page(alias: str, state: str | None, size: int) -> sql.Repeated:
     tickets = Ticket.objects.using(alias).filter(pk__gt=cursor)
     if state is not None:
         tickets = tickets.filter(state=state)
-    columns = ("pk", "job", "check_at", "gate", "kind", "state", _JOB_STATUS)
+    columns = ("pk", "job", "check_at", "gate", "kind", "state", "queue", _JOB_STATUS)
     return sql.Repeated.of(tickets.order_by("pk").values_list(*columns)[:size])
 
 
@@ -216,7 +289,7 @@ def _is_stale(gate: str, kind: str, state: str, has_check: bool, status: str) ->
     if has_check and kind not in Ticket.STAGES:
         # An event, or a member that is new or has outlived its job.
         return False
-    if kind in Ticket.PER_ATTEMPT and status in ("later", "paused"):
+    if kind in Ticket.PER_ATTEMPT and status == "later":
         return True
     if gate.startswith(SLOT_PREFIXES):
         is_rate = kind == Ticket.Kind.RATE

@@ -12,7 +12,7 @@ from ...exceptions import JobMerged
 from ...models import State, Ticket
 from ...sql import Line
 from .changes import RETRY_AFTER, Entry, Waiter
-from .slots import DUE_SOON, HOLDING, START_DELAY, WAITING
+from .slots import DUE_SOON, HOLDING, START_DELAY, WAITING, Urgency
 from .tracking import Tracker
 
 Kind, Mode = Ticket.Kind, Ticket.Mode
@@ -54,13 +54,12 @@ def _pass_next(tracker: Tracker, waiters: list[Waiter], holder: Entry | None) ->
             candidates.append((entry, ticket))
     if not candidates:
         return
-    if len(candidates) > 1:
-        candidates.sort(key=lambda one: (not _can_run(tracker, one[0]), -one[0].priority))
+    candidates.sort(key=lambda one: _order(tracker, one[0]))
     if holder is not None:
         [held] = holder.of_kind(Kind.UNIQUE)
         tracker.changes.set_state(held, WAITING)
         if holder.slots:
-            tracker.slots.release(holder)
+            tracker.slots.withdraw(holder)
         tracker.advance(holder)
     tracker.let_pass(*candidates[0])
 
@@ -73,8 +72,11 @@ def _may_displace(tracker: Tracker, entry: Entry, holder: Entry) -> bool:
     [held] = holder.of_kind(Kind.UNIQUE)
     if holder.state != State.READY or (holder.started_at is not None and held.due_at is None):
         return False
-    is_more_urgent = entry.priority > holder.priority
-    return _can_run(tracker, entry) and (is_more_urgent or not _can_run(tracker, holder))
+    return _can_run(tracker, entry) and _order(tracker, entry) < _order(tracker, holder)
+
+
+def _order(tracker: Tracker, entry: Entry) -> tuple[bool, Urgency]:
+    return not _can_run(tracker, entry), tracker.urgency(entry.queue, entry.priority)
 
 
 def _can_run(tracker: Tracker, entry: Entry) -> bool:
@@ -87,7 +89,7 @@ def _work(entry: Entry) -> tuple[str, str]:
 
 
 def _group(tracker: Tracker, entry: Entry) -> tuple[object, ...]:
-    """Return what jobs must share to be merged: a job that may run doesn't join a paused one."""
+    """Return what jobs must share to be merged: one that may run joins none with a paused key."""
     return *_work(entry), tracker.slots.is_paused(entry)
 
 

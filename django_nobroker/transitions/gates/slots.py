@@ -1,8 +1,9 @@
 """Limits and rates: a job takes the slots of all its keys at once, or none.
 
 Until then it waits in the line of one gate that is full, and holds nothing that another job could
-use. Lines are ordered by priority, then by when each job reached the gate. An admitted job gives
-its slots to one of a higher priority, until it is leased.
+use. Lines are ordered by urgency, then by when each job reached the gate. Urgency is priority,
+except that the queues which `attendance` has set aside come last. Until it is leased, an admitted
+job gives its slots to a more urgent one, and keeps its place both in the line and in its queue.
 
 A job with several keys first needs a *turn*, which it shares with the jobs that have the same keys.
 Only a few of them have one at a time. So a customer's backlog waits for turns, and not in the line
@@ -16,29 +17,19 @@ waited for another keeps that slot the next time, unless that could close a cycl
 
 from __future__ import annotations
 
-import heapq
-from collections import Counter, defaultdict
-from collections.abc import Iterable
+from collections.abc import Collection
 from datetime import datetime, timedelta
-from typing import TYPE_CHECKING
 
-from django.db.models import Exists, OuterRef
-
-from ... import sql
-from ...models import Job, State, Ticket
-from ...models.tickets import NOT_REACHED, QUEUE_PREFIX, TURN_PREFIX
-from ...sql import Line
+from ...models import State, Ticket
+from ...models.tickets import NOT_REACHED, TURN_PREFIX
 from .capacities import Capacities
 from .changes import Changes, Entry
 from .keys import turn_gates, turns_for
 
-if TYPE_CHECKING:
-    from .tracking import Tracker
-
+# See `Tracker.urgency`.
+Urgency = tuple[bool, float, int]
 IDLE, WAITING, HOLDING = Ticket.State.IDLE, Ticket.State.WAITING, Ticket.State.HOLDING
 OVERTAKEN = Ticket.Mode.OVERTAKEN
-# At most this many jobs with the same keys have a turn, and no more than can run at once.
-MAX_TURNS = 16
 # A job that is due within this time may hold slots: giving them up for less isn't worth it.
 DUE_SOON = timedelta(seconds=0.5)
 # A worker starts a job within this time of claiming it, or gives it back.
@@ -60,8 +51,9 @@ def path_of(entry: Entry) -> list[Ticket]:
 class Slots:
     """Derives the tickets for a job's limits and rates from its row."""
 
-    def __init__(self, changes: Changes, capacities: Capacities) -> None:
+    def __init__(self, changes: Changes, capacities: Capacities, aside: Collection[str]) -> None:
         self.changes = changes
+        self.aside = aside
         self.capacities = capacities
         self.now = changes.now
 
@@ -80,6 +72,8 @@ class Slots:
             else:
                 self.changes.set_state(ticket, IDLE)
                 self.changes.update(ticket, check_at=None)
+            if self.capacities.count(ticket) > self.capacities.ahead:
+                self.changes.touch(ticket)
 
     def correct_ready(self, entry: Entry) -> None:
         """Leave an admitted job its slots if it can use them, and free those of any other."""
@@ -107,30 +101,39 @@ class Slots:
             self.changes.update(ticket, reached_at=NOT_REACHED, due_at=None)
             for other in entry.slots:
                 self.changes.touch(other)
-        elif self.is_paused(entry):
+        elif not self.may_keep(entry):
             self.changes.set_state(ticket, IDLE)
         else:
             self.changes.remind(ticket, self.now + KEEP_FOR)
 
     def is_paused(self, entry: Entry) -> bool:
-        """Return whether the queue of a job, or one of its keys, is paused."""
-        capacities = self.capacities
-        return entry.queue in capacities.paused_queues or any(
-            map(capacities.is_paused, entry.slots)
-        )
+        """Return whether one of the keys of a job is paused."""
+        return any(map(self.capacities.is_paused, entry.slots))
+
+    def may_keep(self, entry: Entry) -> bool:
+        """Return whether a job is likely to use a slot that it keeps while it waits for another."""
+        return entry.queue not in self.aside and not self.is_paused(entry)
 
     def admit(self, entry: Entry) -> None:
-        """Make a job ready that has all its slots, behind the others in its queue."""
+        """Make a job ready that has all its slots: at its old place, or at the end of its queue."""
         self._set_helpers(entry, [])
-        available_at = max(entry.due_at, self.now)
-        self.changes.update(entry.slots[0], due_at=entry.due_at, reached_at=available_at)
+        first = entry.slots[0]
+        available_at = max(entry.due_at, first.deadline or self.now)
+        self.changes.update(first, due_at=entry.due_at, reached_at=available_at, deadline=None)
         self.changes.reschedule(entry, available_at, block=False)
 
-    def recall(self, entry: Entry) -> None:
-        """Block an admitted job again that hasn't used its slots, and give it its place back."""
-        due = entry.slots[0].blocked_since(entry.available_at) or entry.due_at
+    def withdraw(self, entry: Entry) -> None:
+        """Block a job that hasn't used its slots, free them, and remember its place."""
+        first = entry.slots[0]
+        due = first.blocked_since(entry.available_at) or entry.due_at
+        place = first.deadline if entry.is_blocked else entry.available_at
         self.release(entry, is_unused=True)
+        self.changes.update(first, deadline=place)
         self.changes.reschedule(entry, due, block=True)
+
+    def recall(self, entry: Entry) -> None:
+        """Put an admitted job back in line."""
+        self.withdraw(entry)
         self.line_up(entry)
         for ticket in entry.of_kind(Ticket.Kind.UNIQUE):
             self.changes.touch(ticket)
@@ -155,12 +158,6 @@ class Slots:
 
     def line_up(self, entry: Entry) -> None:
         """Make sure that a blocked job which is due waits in exactly one line."""
-        if entry.queue in self.capacities.paused_queues:
-            [ticket] = self._set_helpers(entry, [f"{QUEUE_PREFIX}{entry.queue}"])
-            for slot in entry.slots:
-                self.changes.set_state(slot, IDLE)
-            self.wait_at(entry, ticket, self._arrival(entry))
-            return
         gates = turn_gates(entry.queue, entry.priority, [one.gate for one in entry.slots])
         turns = self._set_helpers(entry, gates)
         counts = [self.capacities.count(one) for one in entry.slots]
@@ -204,7 +201,7 @@ class Slots:
         return max(entry.due_at, entry.created_at)
 
     def _set_helpers(self, entry: Entry, gates: list[str]) -> list[Ticket]:
-        """Give a job tickets for exactly these turns, or for its paused queue; return them."""
+        """Give a job tickets for exactly these turns; return them."""
         helpers = [one for one in entry.of_kind(Ticket.Kind.LIMIT) if not one.is_slot]
         if [one.gate for one in helpers] == gates:
             return helpers
@@ -220,7 +217,7 @@ class Slots:
         for ticket in helpers:
             self.changes.create(ticket)
         entry.tickets += helpers
-        if any(gate.startswith(TURN_PREFIX) for gate in gates):
+        if gates:
             # The previous release takes tickets by id, and could deadlock if turns came last.
             for ticket in entry.slots:
                 self.changes.reissue(ticket)
@@ -259,242 +256,6 @@ class Slots:
         return start
 
 
-def _is_admitted(entry: Entry) -> bool:
-    """Return whether a job only waits for a worker, and this round may block it again."""
-    return entry.state == State.READY and not (entry.is_busy or entry.is_blocked)
-
-
 def _ends_attempt(event: Ticket) -> bool:
     """Return False for the event of a job that was cancelled or deleted while it waited."""
     return event.state != Ticket.State.CANCELLED or event.deadline is not None
-
-
-class SlotPass:
-    """One pass over some gates: their first waiters try to start, in order of priority and age."""
-
-    def __init__(self, tracker: Tracker) -> None:
-        self.tracker = tracker
-        self.changes = tracker.changes
-        self.capacities = tracker.capacities
-        # By gate: the slots in use, and how many of them blocked jobs keep.
-        self.used: Counter[str] = Counter()
-        self.kept: Counter[str] = Counter()
-        self.counted: set[str] = set()
-        # By gate: the lowest priority among the jobs that held a slot when it was counted.
-        self.lowest: dict[str, int] = {}
-        # The gates with more waiters than were read, and how far each line was read.
-        self.unread: dict[str, tuple[int, datetime]] = {}
-        # The gates at which this pass has left a job waiting.
-        self.refused: set[str] = set()
-        # The gates at which it has admitted a job or handed out a turn.
-        self.served: set[str] = set()
-        self.heap: list[tuple[int, datetime, int]] = []
-
-    def run(self, gates: list[Ticket], share: int, clogged: set[str]) -> None:
-        """Admit jobs at these gates, reading up to `share` waiters of each.
-
-        Only as many are read as there are free slots, unless the gate is `clogged`: its first
-        waiters were of no use in an earlier pass. This pass adds to that set.
-        """
-        self.capacities.load(gates)
-        self._count(gates)
-        self._recall([gate for gate in gates if gate.is_slot and self._is_overbooked(gate)])
-        lines = {}
-        for gate in gates:
-            if (free := self._free(gate)) > 0:
-                length = share if gate.gate in clogged else min(free, share)
-                lines[Line(gate.gate, gate.kind, WAITING, length, by_rank=True)] = gate
-        found = self.changes.read_lines(list(lines))
-        self.tracker.load(pk for ids in found.values() for pk in ids)
-        if self.changes.vacated & self.changes.touched.keys() & self.counted:
-            # Loading the jobs has freed slots, so count them again.
-            self.counted.clear()
-        waiters = [entry for line, ids in found.items() for entry in self._enter(line, ids)]
-        self._count(ticket for entry in waiters for ticket in path_of(entry))
-        heapq.heapify(self.heap)
-        while self.heap:
-            rank, reached_at, pk = heapq.heappop(self.heap)
-            self._walk(self.tracker.entries[pk], (rank, reached_at))
-        for gate in lines.values():
-            if gate.gate in self.unread and self._free(gate) > 0:
-                self.changes.touch(gate)
-                if gate.gate not in self.served:
-                    clogged.add(gate.gate)
-        self._make_way()
-
-    def _enter(self, line: Line, ids: list[int]) -> list[Entry]:
-        """Add the jobs that still wait in a line to the heap, and return them."""
-        entries = [self.tracker.entries[pk] for pk in ids]
-        waiters = {
-            entry: (ticket.rank, ticket.reached_at)
-            for entry in entries
-            if not entry.is_busy
-            for ticket in path_of(entry)
-            if (ticket.gate, ticket.state) == (line.gate, WAITING)
-        }
-        self.heap += [(*place, entry.id) for entry, place in waiters.items()]
-        if len(ids) == line.length:
-            self.unread[line.gate] = max(waiters.values(), default=(-1000, NOT_REACHED))
-        return list(waiters)
-
-    def _count(self, tickets: Iterable[Ticket]) -> None:
-        if not (gates := {ticket.gate for ticket in tickets} - self.counted):
-            return
-        self.changes.flush()
-        self.counted |= gates
-        for gate in gates:
-            self.used[gate] = self.kept[gate] = 0
-        for gate, mode, count, rank in sql.count_holders(self.changes.connection, gates):
-            self.used[gate] += count
-            self.kept[gate] += count * (mode == OVERTAKEN)
-            if rank is not None and mode != OVERTAKEN:
-                self.lowest[gate] = -rank
-
-    def _free(self, ticket: Ticket) -> int:
-        if ticket.gate.startswith(QUEUE_PREFIX):
-            return 0 if ticket.key in self.capacities.paused_queues else self.tracker.size
-        if not ticket.is_slot:
-            return min(int(ticket.slots), MAX_TURNS) - self.used[ticket.gate]
-        count = 0 if self.capacities.is_paused(ticket) else self.capacities.count(ticket)
-        return count - self.used[ticket.gate]
-
-    def _is_overbooked(self, gate: Ticket) -> bool:
-        return self._free(gate) < 0
-
-    def _recall(self, gates: list[Ticket]) -> None:
-        """Take back the slots of jobs that haven't started, at keys that are paused or smaller."""
-        if not gates:
-            return
-        names = [gate.gate for gate in gates]
-        holders = self.changes.tickets.filter(gate__in=names, state=HOLDING, job__isnull=False)
-        if not (ids := list(holders.order_by("-rank", "-job").values_list("job", flat=True))):
-            return
-        self.tracker.load(ids)
-        self.counted.clear()
-        self._count(gates)
-        for entry in map(self.tracker.entries.__getitem__, ids):
-            slots = [ticket for ticket in entry.slots if ticket.gate in self.counted]
-            if _is_admitted(entry) and any(map(self._is_overbooked, slots)):
-                self._take_back(entry)
-        self.counted.clear()
-        self._count(gates)
-
-    def _take_back(self, entry: Entry) -> None:
-        self.used.subtract(ticket.gate for ticket in entry.slots)
-        self.tracker.slots.recall(entry)
-        self.tracker.advance(entry)
-
-    def _make_way(self) -> None:
-        """Take back the slots that urgent waiters need from jobs of a lower priority.
-
-        Such a job may wait for a worker for as long as its queue has more urgent work.
-        """
-        if not (urgent := [one for one in self.tracker.entries.values() if self._outranks(one)]):
-            return
-        urgent.sort(key=lambda entry: -entry.priority)
-        slots = [ticket for entry in urgent for ticket in entry.slots]
-        holders = self._admitted(slots, below=urgent[0].priority)
-        self.counted.clear()
-        self._count(slots)
-        for entry in urgent:
-            needed = [ticket for ticket in entry.slots if ticket.state != HOLDING]
-            full = [holders[ticket.gate] for ticket in needed if self._free(ticket) <= 0]
-            # All or nothing, or the slots would go back and forth.
-            if not all(line and line[-1].priority < entry.priority for line in full):
-                continue
-            for ticket in needed:
-                if self._free(ticket) <= 0 and holders[ticket.gate]:
-                    holder = holders[ticket.gate][-1]
-                    for held in holder.slots:
-                        holders[held.gate].remove(holder)
-                    self._take_back(holder)
-                self.used[ticket.gate] += 1
-
-    def _outranks(self, entry: Entry) -> bool:
-        """Return whether a job waits for a slot that one of a lower priority holds."""
-        return any(
-            ticket.state == WAITING
-            and entry.priority > self.lowest.get(ticket.gate, entry.priority)
-            for ticket in entry.slots
-        ) and not (entry.is_busy or self.tracker.slots.is_paused(entry))
-
-    def _admitted(self, slots: list[Ticket], *, below: int) -> dict[str, list[Entry]]:
-        """Return the admitted jobs below a priority at each gate, the least urgent last."""
-        self.changes.flush()
-        ready = Job.objects.filter(pk=OuterRef("job"), state=State.READY, priority__lt=below)
-        held = self.changes.tickets.filter(gate__in={one.gate for one in slots}, state=HOLDING)
-        ids = set(held.filter(Exists(ready)).values_list("job", flat=True))
-        self.tracker.load(ids)
-        entries = filter(_is_admitted, map(self.tracker.entries.__getitem__, ids))
-        found = defaultdict(list)
-        for entry in sorted(entries, key=lambda entry: (-entry.priority, entry.id)):
-            for ticket in entry.slots:
-                found[ticket.gate].append(entry)
-        return found
-
-    def _walk(self, entry: Entry, place: tuple[int, datetime]) -> None:
-        """Take a job as far as it gets while all jobs before this place have had their try."""
-        path = path_of(entry)
-        current = next(ticket for ticket in path if ticket.state == WAITING)
-        if self._free(current) <= 0:
-            self._stop(entry, path, current, current)
-            return
-        arrival = self.changes.now if current.gate in self.changes.vacated else current.reached_at
-        for ticket in path:
-            if ticket.state == HOLDING:
-                continue
-            if ticket is not current and not ticket.has_reached:
-                self.changes.update(ticket, reached_at=arrival)
-            own = (-entry.priority, ticket.reached_at)
-            is_behind = ticket is not current and own > self.unread.get(ticket.gate, own)
-            if self._free(ticket) <= 0 or is_behind:
-                self._stop(entry, path, current, ticket)
-                return
-            if own > place:
-                # Other jobs may have reached this gate earlier. This one keeps its slots until they
-                # have been tried.
-                self._move(entry, current, ticket)
-                heapq.heappush(self.heap, (*own, entry.id))
-                return
-            self.used[ticket.gate] += 1
-            if not ticket.is_slot:
-                self.served.add(ticket.gate)
-            self.kept[ticket.gate] += ticket.mode == OVERTAKEN
-            self.changes.update(ticket, state=HOLDING)
-        self._admit(entry, path)
-
-    def _move(self, entry: Entry, current: Ticket, ticket: Ticket) -> None:
-        if current.state == WAITING:
-            self.changes.update(current, state=IDLE)
-        self.changes.update(ticket, state=WAITING, rank=-entry.priority)
-
-    def _stop(self, entry: Entry, path: list[Ticket], current: Ticket, blocker: Ticket) -> None:
-        """Have a job wait at a gate, and give back what it may not keep meanwhile."""
-        index = path.index(blocker)
-        if blocker.is_slot and index < path.index(current):
-            self.changes.update(blocker, mode=OVERTAKEN)
-        self._move(entry, current, blocker)
-        self.tracker.slots.recheck(entry, blocker)
-        self.refused.add(blocker.gate)
-        # Never wait for a slot that a blocked job keeps while keeping one: that may be a cycle.
-        may_keep = not any(self.kept[one.gate] for one in path if one.state != HOLDING)
-        may_keep = may_keep and not self.tracker.slots.is_paused(entry)
-        for position, ticket in enumerate(path):
-            if ticket.state != HOLDING or (position < index and not ticket.is_slot):
-                continue
-            if position < index and may_keep and ticket.mode == OVERTAKEN:
-                self.changes.remind(ticket, self.changes.now + KEEP_FOR)
-                continue
-            self.used[ticket.gate] -= 1
-            self.kept[ticket.gate] -= ticket.mode == OVERTAKEN
-            self.changes.update(ticket, state=IDLE)
-            if ticket.gate in self.refused or ticket.mode == OVERTAKEN or not ticket.is_slot:
-                self.changes.touch(ticket)
-
-    def _admit(self, entry: Entry, path: list[Ticket]) -> None:
-        for ticket in path:
-            self.kept[ticket.gate] -= ticket.mode == OVERTAKEN
-            self.used[ticket.gate] -= not ticket.is_slot
-            self.served.add(ticket.gate)
-            self.changes.update(ticket, mode="", check_at=None, rank=-entry.priority)
-        self.tracker.slots.admit(entry)

@@ -14,29 +14,35 @@ from ... import conf
 from ...exceptions import JobExpired
 from ...models import UNFINISHED, State, Ticket
 from ...sql import Line
+from .attendance import Aside
 from .capacities import Capacities
 from .changes import RETRY_AFTER, Changes, Entry, Waiter
 from .dependencies import Members
-from .slots import DUE_SOON, HOLDING, IDLE, WAITING, Slots
+from .slots import DUE_SOON, HOLDING, IDLE, WAITING, Slots, Urgency
+from .withholding import withheld
 
 Kind = Ticket.Kind
 # Within how many seconds of its lease a running job has started, by its id and fence.
 Starts = Mapping[tuple[int, int], float]
+# When to return to a job that is about to be cancelled, in case it isn't.
+WITHHELD_RETRY = timedelta(seconds=1)
 
 
 class Tracker:
     """The jobs that a round has loaded. Their tickets are always up to date, unless `is_busy`."""
 
-    def __init__(self, changes: Changes, size: int, starts: Starts) -> None:
+    def __init__(self, changes: Changes, size: int, starts: Starts, aside: Aside) -> None:
         self.changes = changes
         self.now = changes.now
         # About how many jobs the round handles in each of its steps.
         self.size = size
         self.starts = starts
-        self.capacities = Capacities(changes)
-        self.slots = Slots(changes, self.capacities)
+        self.aside = aside
+        self.capacities = Capacities(changes, size)
+        self.slots = Slots(changes, self.capacities, aside.queues)
         self.members = Members(changes)
         self.entries: dict[int, Entry] = {}
+        self.withheld: set[int] = set()
         # The holders of Unique(until="finished") keys that this round found done, by gate.
         self.finished: dict[str, Entry] = {}
 
@@ -45,19 +51,32 @@ class Tracker:
         entries = self.changes.read(set(ids) - self.entries.keys() - {0})
         self.entries |= entries
         self.capacities.learn([ticket for entry in entries.values() for ticket in entry.slots])
+        blocked = [pk for pk, one in entries.items() if one.state == State.READY and one.is_blocked]
+        self.withheld |= withheld(self.changes.alias, self.aside.jobs, blocked)
         for entry in entries.values():
+            entry.is_busy |= entry.id in self.withheld
             if not entry.is_busy:
                 self._correct(entry)
                 continue
+            retry_at = self.now + (WITHHELD_RETRY if entry.id in self.withheld else RETRY_AFTER)
             for ticket in entry.tickets:
-                self.changes.update(ticket, check_at=self.now + RETRY_AFTER)
+                self.changes.update(ticket, check_at=retry_at)
                 if ticket.kind == Kind.MEMBER and entry.state in UNFINISHED:
                     # It may have been requeued: its dependants must not act on the old outcome.
                     self.changes.set_state(ticket, Ticket.State.PENDING)
 
+    def urgency(self, queue: str, priority: int) -> Urgency:
+        """Return a key that sorts the jobs first that others have to give way to."""
+        return queue not in self.aside.wanted, self.aside.queues.get(queue, 0), -priority
+
     def waiters(self, lines: list[Line]) -> dict[Line, list[Waiter]]:
         """Return the jobs that still wait in each line. Nobody overtakes a locked job."""
-        found = self.changes.read_lines(lines)
+        found, left = {}, self.size
+        for line, ids in self.changes.read_lines(lines).items():
+            if left > 0:
+                found[line], left = ids, left - len(ids)
+            else:
+                self.changes.touch(Ticket(gate=line.gate, kind=line.kind))
         self.load(chain(*found.values()))
         waiters: dict[Line, list[Waiter]] = {}
         for line, ids in found.items():
@@ -129,6 +148,8 @@ class Tracker:
         """Have this round look at the gates that a change to a job may concern."""
         is_new = has_events or not entry.is_blocked or any(map(self.changes.is_due, stages))
         for ticket in stages:
+            if entry.state in UNFINISHED and (ticket.is_slot or ticket.kind == Kind.UNIQUE):
+                self.changes.update(ticket, queue=entry.queue)
             if ticket.kind == Kind.UNIQUE and (has_events or entry.state != State.READY):
                 # It may have started since it took the key.
                 self.changes.update(ticket, due_at=None)

@@ -1,0 +1,325 @@
+"""Hands out the slots of limits and rates, by the rules in `slots`.
+
+A pass reads only the waiters that can get a slot, and only the holders that have to give way.
+"""
+
+from __future__ import annotations
+
+import heapq
+from collections import Counter, defaultdict
+from collections.abc import Iterable
+from datetime import datetime, timedelta
+
+from django.db.models import Exists, OuterRef
+
+from ... import sql
+from ...models import Job, State, Ticket
+from ...models.tickets import QUEUE_PREFIX, SLOT_PREFIXES
+from ...sql import Line
+from .changes import Entry
+from .slots import HOLDING, IDLE, KEEP_FOR, OVERTAKEN, WAITING, Urgency, path_of
+from .tracking import Tracker
+
+# At most this many jobs with the same keys have a turn, and no more than can run at once.
+MAX_TURNS = 16
+# Claims cause no round. A key that has stopped ahead of them looks again after this time.
+TOP_UP_AFTER = timedelta(seconds=0.5)
+# A place in a line.
+Place = tuple[Urgency, datetime]
+
+
+class SlotPass:
+    """One pass over some gates: their first waiters try to start, in order of urgency and age."""
+
+    def __init__(self, tracker: Tracker) -> None:
+        self.tracker = tracker
+        self.changes = tracker.changes
+        self.capacities = tracker.capacities
+        # By gate: the slots in use, and how many of them blocked jobs keep.
+        self.used: Counter[str] = Counter()
+        self.kept: Counter[str] = Counter()
+        # By gate that has been counted: how many slots may be in use before more jobs are claimed.
+        self.ceiling: dict[str, int] = {}
+        # By gate: the urgency and the id of one admitted job from each queue and priority.
+        self.admitted: dict[str, list[tuple[Urgency, int]]] = defaultdict(list)
+        # By gate: those of them that this round has locked, the least urgent last.
+        self.yielding: dict[str, list[Entry]] = defaultdict(list)
+        # The gates with more waiters than were read, and how far each line was read.
+        self.unread: dict[str, Place] = {}
+        # The gates at which this pass has left a job waiting.
+        self.refused: set[str] = set()
+        # The gates at which it has admitted a job or handed out a turn.
+        self.served: set[str] = set()
+        self.heap: list[tuple[Place, int]] = []
+
+    def run(self, gates: list[Ticket], share: int, clogged: set[str]) -> None:
+        """Admit jobs at these gates, reading up to `share` waiters of each.
+
+        Only as many are read as can get a slot, unless the gate is `clogged`: its first waiters
+        were of no use in an earlier pass. This pass adds to that set.
+        """
+        self.capacities.load(gates)
+        self.capacities.retime(self._count(gates))
+        self._recall(gates)
+        heads = self._read_heads(gates, share, clogged)
+        self.tracker.load(pk for ids in heads.values() for pk in ids)
+        if self.changes.vacated & self.changes.touched.keys() & self.ceiling.keys():
+            # Loading the jobs has freed slots, so count them again.
+            self.ceiling.clear()
+        entered = {gate: self._enter(gate, ids) for gate, ids in heads.items()}
+        waiters = [entry for entries in entered.values() for entry in entries]
+        self._count([*gates, *(ticket for entry in waiters for ticket in path_of(entry))])
+        self._load_yielding(waiters)
+        heapq.heapify(self.heap)
+        while self.heap:
+            place, pk = heapq.heappop(self.heap)
+            self._walk(self.tracker.entries[pk], place)
+        for gate in gates:
+            if (name := gate.gate) not in self.unread:
+                continue
+            # Jobs that are withheld or locked have timers of their own.
+            is_held_up = not entered[name] and (
+                name in clogged or self.tracker.withheld.issuperset(heads[name])
+            )
+            if self._free(gate) > 0 and not is_held_up:
+                self.changes.touch(gate)
+                clogged |= {name} - self.served
+            elif name in self.served and self._is_ahead(gate):
+                self.changes.touch(gate)
+
+    def _read_heads(
+        self, gates: list[Ticket], share: int, clogged: set[str]
+    ) -> dict[str, list[int]]:
+        """Return the waiters that may get a slot: a free one, or that of a less urgent job."""
+        lengths = {}
+        for gate in gates:
+            free = share if gate.gate in clogged else self._free(gate)
+            if length := min(max(free, 0) + len(self.admitted[gate.gate]), share):
+                lengths[gate.gate] = length
+        lines, partial = self._lines(lengths)
+        self.changes.flush()
+        found = sql.read_waiters(self.changes.dialect, self.changes.connection, lines)
+        partial |= {line.gate for line in lines if len(found[line.gate]) >= line.length}
+        heads, left = {}, self.tracker.size
+        for gate in gates:
+            line = sorted(
+                ((self.tracker.urgency(one.queue, -one.rank), one.reached_at), one.job)
+                for one in found[gate.gate]
+            )
+            free = self._free(gate)
+            # At a gate that waits for claims, one waiter has to ask for the next round.
+            usable = share if free > 0 and gate.gate in clogged else max(free, self._is_ahead(gate))
+            last = max(self.admitted[gate.gate], default=None)
+            usable = max(usable, sum(place[0] < last[0] for place, _ in line) if last else 0)
+            if not (head := line[: min(usable, lengths.get(gate.gate, 0))]):
+                continue
+            if left <= 0:
+                self.changes.touch(gate)
+                continue
+            heads[gate.gate], left = [pk for _, pk in head], left - len(head)
+            if len(head) < len(line) or gate.gate in partial:
+                self.unread[gate.gate] = head[-1][0]
+        return heads
+
+    def _lines(self, lengths: dict[str, int]) -> tuple[list[Line], set[str]]:
+        """Return the lines to read, and the gates at which they leave out some queues."""
+        tracker, changes = self.tracker, self.changes
+        waiting: dict[str, list[str]] = {}
+        if tracker.aside.queues or tracker.aside.wanted:
+            changes.flush()
+            waiting = sql.waiting_queues(changes.dialect, changes.connection, lengths)
+        lines, partial = [], set()
+        for gate, length in lengths.items():
+            urgencies = {queue: tracker.urgency(queue, 0) for queue in waiting.get(gate, ())}
+            best = min(urgencies.values(), default=None)
+            first = [queue for queue, urgency in urgencies.items() if urgency == best]
+            if len(first) == len(urgencies):
+                lines.append(Line(gate, "", WAITING, length))
+                continue
+            each = min(length, max(tracker.size // len(first), 1))
+            lines += [Line(gate, "", WAITING, each, queue) for queue in first]
+            partial.add(gate)
+        return lines, partial
+
+    def _enter(self, gate: str, ids: list[int]) -> list[Entry]:
+        """Add the jobs that still wait in a line to the heap, and return them."""
+        places = {
+            entry: (self._urgency(entry), ticket.reached_at)
+            for entry in map(self.tracker.entries.__getitem__, ids)
+            if not entry.is_busy
+            for ticket in path_of(entry)
+            if (ticket.gate, ticket.state) == (gate, WAITING)
+        }
+        self.heap += [(place, entry.id) for entry, place in places.items()]
+        return list(places)
+
+    def _urgency(self, entry: Entry) -> Urgency:
+        return self.tracker.urgency(entry.queue, entry.priority)
+
+    def _count(self, tickets: Iterable[Ticket]) -> list[sql.Holders]:
+        if not (gates := {ticket.gate for ticket in tickets} - self.ceiling.keys()):
+            return []
+        self.changes.flush()
+        for gate in gates:
+            self.used[gate] = self.kept[gate] = 0
+            self.admitted[gate] = []
+        unclaimed: Counter[str] = Counter()
+        holders = sql.count_holders(self.changes.connection, gates)
+        for group in holders:
+            self.used[group.gate] += group.size
+            if group.mode == OVERTAKEN:
+                self.kept[group.gate] += group.size
+            elif group.is_ready and group.newest and group.gate.startswith(SLOT_PREFIXES):
+                unclaimed[group.gate] += group.size
+                urgency = self.tracker.urgency(group.queue, -group.rank)
+                self.admitted[group.gate].append((urgency, group.newest))
+        for gate in gates:
+            self.ceiling[gate] = self.used[gate] + max(self.capacities.ahead - unclaimed[gate], 0)
+        return holders
+
+    def _capacity(self, ticket: Ticket) -> int:
+        if ticket.gate.startswith(QUEUE_PREFIX):
+            # Loading its waiters puts them back in their own lines.
+            return 0 if ticket.key in self.tracker.aside.queues else self.tracker.size
+        if not ticket.is_slot:
+            return min(int(ticket.slots), MAX_TURNS)
+        return 0 if self.capacities.is_paused(ticket) else self.capacities.count(ticket)
+
+    def _free(self, ticket: Ticket) -> int:
+        return min(self._capacity(ticket), self.ceiling[ticket.gate]) - self.used[ticket.gate]
+
+    def _is_ahead(self, ticket: Ticket) -> bool:
+        """Return whether a key has slots left, but enough jobs that nobody has claimed yet."""
+        return self.ceiling[ticket.gate] <= self.used[ticket.gate] < self._capacity(ticket)
+
+    def _has_room(self, entry: Entry, ticket: Ticket) -> bool:
+        """Return whether a job can have a slot, if need be that of a less urgent job."""
+        own = self._urgency(entry)
+        spare = sum(own < self._urgency(other) for other in self.yielding[ticket.gate])
+        return self._free(ticket) + spare > 0
+
+    def _recall(self, gates: list[Ticket]) -> None:
+        """Take back a page of unused slots at keys that have been paused or made smaller."""
+        overbooked = {one.gate: one for one in gates if one.is_slot and self._free(one) < 0}
+        if not (names := [name for name in overbooked if self.admitted[name]]):
+            return
+        is_ready = Exists(Job.objects.filter(pk=OuterRef("job"), state=State.READY))
+        held = self.changes.tickets.filter(is_ready, gate__in=names, state=HOLDING)
+        newest = held.filter(job__isnull=False).order_by("-rank", "-job")
+        ids = list(newest.values_list("job", flat=True)[: self.tracker.size])
+        self.tracker.load(ids)
+        self.ceiling.clear()
+        self._count(gates)
+        for entry in map(self.tracker.entries.__getitem__, ids):
+            slots = [ticket for ticket in entry.slots if ticket.gate in overbooked]
+            if entry.is_admitted and any(self._free(ticket) < 0 for ticket in slots):
+                self._take_back(entry)
+        self.ceiling.clear()
+        self._count(gates)
+        if len(ids) == self.tracker.size:
+            for gate in overbooked.values():
+                self.changes.touch(gate)
+
+    def _load_yielding(self, waiters: list[Entry]) -> None:
+        """Lock the admitted jobs whose slots these waiters may need."""
+        asking = defaultdict(list)
+        for entry in waiters:
+            for ticket in entry.slots:
+                asking[ticket.gate].append((self._urgency(entry), ticket))
+        needed: dict[int, Ticket] = {}
+        for gate, asked in asking.items():
+            first, ticket = min(asked, key=lambda one: one[0])
+            if len(asked) > self._free(ticket):
+                last = sorted(self.admitted[gate], reverse=True)[: len(asked)]
+                needed |= {pk: ticket for urgency, pk in last if first < urgency}
+        self.tracker.load(needed)
+        for entry in sorted(map(self.tracker.entries.__getitem__, needed), key=self._urgency):
+            if entry.is_admitted:
+                for ticket in entry.slots:
+                    self.yielding[ticket.gate].append(entry)
+            else:
+                # It is being claimed, and there may be others.
+                self.changes.touch_at(needed[entry.id], self.changes.now + TOP_UP_AFTER)
+
+    def _take_back(self, entry: Entry) -> None:
+        for ticket in entry.slots:
+            self.used[ticket.gate] -= 1
+            if entry in self.yielding[ticket.gate]:
+                self.yielding[ticket.gate].remove(entry)
+        self.tracker.slots.recall(entry)
+        self.tracker.advance(entry)
+
+    def _walk(self, entry: Entry, place: Place) -> None:
+        """Take a job as far as it gets while all jobs before this place have had their try."""
+        path = path_of(entry)
+        current = next(ticket for ticket in path if ticket.state == WAITING)
+        if not self._has_room(entry, current):
+            self._stop(entry, path, current, current)
+            return
+        arrival = self.changes.now if current.gate in self.changes.vacated else current.reached_at
+        for ticket in path:
+            if ticket.state == HOLDING:
+                continue
+            if ticket is not current and not ticket.has_reached:
+                self.changes.update(ticket, reached_at=arrival)
+            own = (self._urgency(entry), ticket.reached_at)
+            is_behind = ticket is not current and own > self.unread.get(ticket.gate, own)
+            if is_behind or not self._has_room(entry, ticket):
+                self._stop(entry, path, current, ticket)
+                return
+            if own > place:
+                # Other jobs may have reached this gate earlier. This one keeps its slots until they
+                # have been tried.
+                self._move(entry, current, ticket)
+                heapq.heappush(self.heap, (own, entry.id))
+                return
+            self.used[ticket.gate] += 1
+            if not ticket.is_slot:
+                self.served.add(ticket.gate)
+            self.kept[ticket.gate] += ticket.mode == OVERTAKEN
+            self.changes.update(ticket, state=HOLDING)
+        self._admit(entry, path)
+
+    def _move(self, entry: Entry, current: Ticket, ticket: Ticket) -> None:
+        if current.state == WAITING:
+            self.changes.update(current, state=IDLE)
+        self.changes.update(ticket, state=WAITING, rank=-entry.priority)
+
+    def _stop(self, entry: Entry, path: list[Ticket], current: Ticket, blocker: Ticket) -> None:
+        """Have a job wait at a gate, and give back what it may not keep meanwhile."""
+        index = path.index(blocker)
+        if blocker.is_slot and index < path.index(current):
+            self.changes.update(blocker, mode=OVERTAKEN)
+        self._move(entry, current, blocker)
+        self.tracker.slots.recheck(entry, blocker)
+        self.refused.add(blocker.gate)
+        if self._is_ahead(blocker):
+            self.changes.remind(blocker, self.changes.now + TOP_UP_AFTER)
+        if blocker is not current and self.yielding[current.gate]:
+            # The next waiter there may be able to use the slot of a less urgent job.
+            self.changes.touch(current)
+        # Never wait for a slot that a blocked job keeps while keeping one: that may be a cycle.
+        may_keep = not any(self.kept[one.gate] for one in path if one.state != HOLDING)
+        may_keep = may_keep and self.tracker.slots.may_keep(entry)
+        for position, ticket in enumerate(path):
+            if ticket.state != HOLDING or (position < index and not ticket.is_slot):
+                continue
+            is_own = self._free(ticket) >= 0
+            if position < index and may_keep and is_own and ticket.mode == OVERTAKEN:
+                self.changes.remind(ticket, self.changes.now + KEEP_FOR)
+                continue
+            self.used[ticket.gate] -= 1
+            self.kept[ticket.gate] -= ticket.mode == OVERTAKEN
+            self.changes.update(ticket, state=IDLE)
+            if ticket.gate in self.refused or ticket.mode == OVERTAKEN or not ticket.is_slot:
+                self.changes.touch(ticket)
+
+    def _admit(self, entry: Entry, path: list[Ticket]) -> None:
+        for ticket in path:
+            while self._free(ticket) < 0 and self.yielding[ticket.gate]:
+                self._take_back(self.yielding[ticket.gate][-1])
+            self.kept[ticket.gate] -= ticket.mode == OVERTAKEN
+            self.used[ticket.gate] -= not ticket.is_slot
+            self.served.add(ticket.gate)
+            self.changes.update(ticket, mode="", check_at=None, rank=-entry.priority)
+        self.tracker.slots.admit(entry)

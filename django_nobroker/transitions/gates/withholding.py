@@ -1,0 +1,105 @@
+"""Keeps blocked jobs from being admitted while they are cancelled or deleted, page by page.
+
+Rounds go on meanwhile, and treat these jobs as if their rows were locked. The ids are stored in
+tickets that expire, so a process that dies halfway leaves nothing stuck.
+"""
+
+from __future__ import annotations
+
+import json
+import secrets
+from bisect import bisect_right
+from collections.abc import Callable, Iterable, Sequence
+from functools import lru_cache, partial
+from types import TracebackType
+
+from django.db import Error, connections
+
+from ... import compat, sql
+from ...clock import Ahead, monotonic
+from ...models import JobQuerySet, Ticket
+from ..repeats import repeated
+from .attendance import ASIDE_JOBS, marker
+
+# Seconds for which jobs are withheld after the last sign of progress.
+WITHHOLD_FOR = 30.0
+IDS_PER_TICKET = 10_000
+
+
+class Withholding:
+    """Withholds the jobs that are added to it until its `with` block ends."""
+
+    def __init__(self, alias: str, tell: Callable[[int], None] | None = None) -> None:
+        self.alias = alias
+        # Seconds for which they stay withheld after that.
+        self.linger = 0.0
+        self._tell = tell
+        self._ids: list[int] = []
+        self._renewed_at = monotonic()
+
+    def __enter__(self) -> Withholding:
+        return self
+
+    def __exit__(self, kind: object, error: object, traceback: TracebackType | None) -> None:
+        if self._ids and not isinstance(error, Error):
+            self._set_end(Ahead(self.linger))
+
+    def add(self, jobs: JobQuerySet) -> None:
+        """Withhold those of these jobs that are blocked."""
+        blocked, last = jobs.blocked().order_by("pk").values_list("pk", flat=True), 0
+        while ids := list(blocked.filter(pk__gt=last)[:IDS_PER_TICKET]):
+            self.add_ids(ids)
+            last = ids[-1]
+
+    def add_ids(self, ids: Sequence[int]) -> None:
+        """Withhold the jobs with these ids for as long as they are blocked."""
+        connection, ids = connections[self.alias], sorted(set(ids))
+        for start in range(0, len(ids), IDS_PER_TICKET):
+            some = ids[start : start + IDS_PER_TICKET]
+            if compat.in_transaction(connection):
+                # Rounds would not see a ticket before the commit.
+                sql.dialect(connection).lock_jobs(connection, some)
+                continue
+            gate, text = ASIDE_JOBS + secrets.token_hex(16), json.dumps(_bounds(some))
+            ticket = marker(gate, Ahead(WITHHOLD_FOR), held_for=text)
+            repeated(self.alias, partial(ticket.save, using=self.alias))
+            self._ids.append(ticket.pk)
+            self._renew()
+
+    def tell(self, count: int) -> None:
+        """Report progress, and pass it on."""
+        self._renew()
+        if self._tell is not None:
+            self._tell(count)
+
+    def _renew(self) -> None:
+        if self._ids and monotonic() - self._renewed_at > WITHHOLD_FOR / 3:
+            self._renewed_at = monotonic()
+            self._set_end(Ahead(WITHHOLD_FOR))
+
+    def _set_end(self, end: object) -> None:
+        tickets = Ticket.objects.using(self.alias).filter(pk__in=self._ids)
+        repeated(self.alias, partial(tickets.update, check_at=end))
+
+
+def withheld(alias: str, gates: Iterable[str], ids: Iterable[int]) -> set[int]:
+    """Return those of these jobs that the tickets at these gates withhold."""
+    stored = [_read_bounds(alias, gate) for gate in gates]
+    return {pk for pk in ids if any(bisect_right(bounds, pk) % 2 for bounds in stored)}
+
+
+def _bounds(ids: Iterable[int]) -> list[int]:
+    """Return the start and the end of each range of consecutive ids."""
+    bounds: list[int] = []
+    for pk in ids:
+        if bounds[-1:] == [pk]:
+            bounds[-1] += 1
+        else:
+            bounds += pk, pk + 1
+    return bounds
+
+
+@lru_cache(maxsize=256)
+def _read_bounds(alias: str, gate: str) -> list[int]:
+    text = Ticket.objects.using(alias).filter(gate=gate).values_list("held_for", flat=True).first()
+    return list(json.loads(text or "[]"))
