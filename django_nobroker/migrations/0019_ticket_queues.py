@@ -30,4 +30,13 @@ class Migration(RepeatableMigration):
                 where=models.Q(("state", "waiting")),
             ),
         ),
+        migrations.AddIndex(
+            model_name="ticket",
+            index=django_nobroker.indexes.PartialIndex(
+                fields=["queue"],
+                instead=["state", "queue"],
+                name="nobroker_ticket_holder",
+                where=models.Q(("state", "holding")),
+            ),
+        ),
     ]

@@ -183,6 +183,12 @@ class Ticket(PinnedModel):
                 where=Q(state="waiting"),
                 instead=["gate", "state", "queue", "rank", "reached_at", "job"],
             ),
+            PartialIndex(
+                name="nobroker_ticket_holder",
+                fields=["queue"],
+                where=Q(state="holding"),
+                instead=["state", "queue"],
+            ),
         )
 
     def __str__(self) -> str:

@@ -58,11 +58,11 @@ class Holders(NamedTuple):
     mode: str
     queue: str
     rank: int
-    period: float
-    # Whether their jobs are ready, or None for reservations.
     is_ready: bool | None
     size: int
+    # The id of the newest job, or for reservations the period of the oldest.
     newest: int | None
+    period: float | None
 
 
 def read_tickets(
@@ -109,18 +109,22 @@ def gates_with(
     return {gate for (gate,) in select(connection, Ticket, ("gate",), clauses, params)}
 
 
-def count_holders(connection: BaseDatabaseWrapper, gates: Collection[str]) -> list[Holders]:
-    """Return the holders of these gates."""
+def count_holders(
+    dialect: Dialect, connection: BaseDatabaseWrapper, gates: Collection[str]
+) -> list[Holders]:
+    """Return the holders of these gates. Reservations can be many, so only their index is read."""
     quote = connection.ops.quote_name
-    query = f"""SELECT gate, {quote("mode")}, queue, {quote("rank")}, {quote("period")},
-  CASE WHEN job IS NOT NULL THEN COALESCE((
-    SELECT j.state = '{State.READY}' FROM {quote(Job._meta.db_table)} j WHERE j.id = t.job
-  ), FALSE) END, COUNT(*), MAX(job)
-FROM {quote(Ticket._meta.db_table)} t
-WHERE gate IN ({_placeholders(gates)}) AND state = '{Ticket.State.HOLDING}'
-GROUP BY 1, 2, 3, 4, 5, 6"""
+    tickets, jobs = (quote(model._meta.db_table) for model in (Ticket, Job))
+    held = f"FROM {_table(dialect, connection, 'nobroker_ticket_gate')}"
+    held += f" WHERE gate IN ({_placeholders(gates)}) AND state = '{Ticket.State.HOLDING}'"
+    query = f"""SELECT gate, {quote("mode")}, queue, {quote("rank")},
+  (SELECT j.state = '{State.READY}' FROM {jobs} j WHERE j.id = job), COUNT(*), MAX(job), NULL
+{held} AND job > 0 GROUP BY 1, 2, 3, 4, 5
+UNION ALL SELECT gate, '', '', 0, NULL, size, NULL,
+  (SELECT t.{quote("period")} FROM {tickets} t WHERE t.id = oldest)
+FROM (SELECT gate, COUNT(*) AS size, MIN(id) AS oldest {held} AND job IS NULL GROUP BY gate) r"""
     with connection.cursor() as cursor:
-        cursor.execute(query, list(gates))
+        cursor.execute(query, [*gates, *gates])
         return list(map(Holders._make, cursor.fetchall()))
 
 

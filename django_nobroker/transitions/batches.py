@@ -43,7 +43,7 @@ def _cancel(batch: Batch, terminate: bool) -> tuple[int, int]:
     """Return how many members there were at first, and how many jobs were cancelled."""
     size = _size(batch)
     with Withholding(batch.alias) as withholding:
-        withholding.add(batch.jobs)
+        withholding.add_members(batch)
         count = dependants.cancel(batch, withholding, terminate=terminate)
         return size, count + operate.cancel(batch.jobs, terminate=terminate, tell=withholding.tell)
 

@@ -103,9 +103,8 @@ def contested() -> Any:
     """Return the tickets of admitted jobs that hold a key at which another queue has a waiter."""
     line = Ticket.objects.filter(WrittenOut("state", ("waiting",)), gate=OuterRef("gate"))
     first, last = (Subquery(line.order_by(by).values("queue")[:1]) for by in ("queue", "-queue"))
-    holders = Ticket.objects.filter(
-        state=Ticket.State.HOLDING, kind__in=Ticket.YIELDING, queue__gt=""
-    )
+    # Only the holders of limits, rates and unique keys have a queue.
+    holders = Ticket.objects.filter(WrittenOut("state", ("holding",)), queue__gt="")
     return holders.alias(first=first, last=last).filter(
         Q(first__lt=F("queue")) | Q(last__gt=F("queue"))
     )
@@ -120,36 +119,34 @@ def _unclaimed(seconds: float) -> Any:
 
 
 @lru_cache
-def _idle_holders(alias: str, most: int) -> sql.Repeated:
+def _idle_holders(alias: str) -> sql.Repeated:
     jobs = _unclaimed(UNCLAIMED_FOR)
     # A job that has started keeps its unique key.
     may_yield = ~Q(kind=Ticket.Kind.UNIQUE, due_at=None) | Exists(jobs.filter(started_at=None))
     holders = contested().using(alias).filter(Exists(jobs), may_yield)
-    page = holders.filter(pk__gt=sql.GivenParameter("cursor", BigIntegerField())).order_by("pk")
     is_overdue = Exists(_unclaimed(UNCLAIMED_AT_MOST))
-    return sql.Repeated.of(page.values_list("pk", "gate", "queue", is_overdue)[:most])
+    return sql.Repeated.of(holders.values_list("gate", "queue", is_overdue))
 
 
-def find_idleness(
-    alias: str, has_free_worker: Callable[[str], bool], cursor: int, most: int
-) -> tuple[Idleness, int]:
-    """Return the idle keys among the next `most` that may be, and the next cursor or 0."""
+def find_idleness(alias: str, has_free_worker: Callable[[str], bool], most: int) -> Idleness:
+    """Return a page of about `most` keys whose holders should give way."""
     found, connection = Idleness(), connections[alias]
-    if not (rows := _idle_holders(alias, most).rows(cursor=cursor)):
-        return found, 0
     text: Any = KeyField.from_raw
-    holders = {(text(gate), text(queue), overdue) for _, gate, queue, overdue in rows}
-    gates = {gate for gate, _, _ in holders}
-    waiting = sql.waiting_queues(sql.dialect(connection), connection, gates)
-    aside = read_aside(alias).queues
-    for gate, queue, is_overdue in holders:
-        others = {one for one in waiting[gate] if one and aside.get(one) != math.inf} - {queue}
-        wanted = set(filter(has_free_worker, others))
-        if wanted or (is_overdue and others - aside.keys()):
-            found.gates.add(gate)
-            found.unclaimed.add(queue)
-            found.wanted |= wanted
-    return found, rows[-1][0] if len(rows) == most else 0
+    holders = [
+        (text(gate), text(queue), late) for gate, queue, late in {*_idle_holders(alias).rows()}
+    ]
+    aside = read_aside(alias).queues if holders else {}
+    while holders and len(found.gates) < most:
+        some, holders = holders[:most], holders[most:]
+        waiting = sql.waiting_queues(sql.dialect(connection), connection, {one[0] for one in some})
+        for gate, queue, is_overdue in some:
+            others = {one for one in waiting[gate] if one and aside.get(one) != math.inf} - {queue}
+            wanted = set(filter(has_free_worker, others))
+            if wanted or (is_overdue and others - aside.keys()):
+                found.gates.add(gate)
+                found.unclaimed.add(queue)
+                found.wanted |= wanted
+    return found
 
 
 def warn_of_unserved(alias: str, queues: Collection[str]) -> None:

@@ -90,16 +90,20 @@ class Capacities:
         return is_changed
 
     def retime(self, holders: Iterable[sql.Holders]) -> None:
-        """Apply a new period to a page of the slots that earlier starts have taken."""
+        """Apply a new period to a page of the slots that earlier starts have taken.
+
+        The oldest goes last, because its period shows whether any are left.
+        """
         changes, left = self.changes, self._size
         for group in holders:
             key = self._keys.get(group.gate)
-            period = timedelta(seconds=(key and key.period) or group.period)
-            if group.is_ready is not None or abs(period.total_seconds() - group.period) < 0.001:
+            if group.period is None or key is None or not key.period:
+                continue
+            if (period := timedelta(seconds=key.period)) == timedelta(seconds=group.period):
                 continue
             changes.touch(Ticket(gate=group.gate, kind=Ticket.Kind.RATE))
-            reserved = self._held([group.gate]).filter(job=None, period=group.period)
-            for ticket in reserved[:left]:
+            reserved = self._held([group.gate]).filter(job=None).order_by("-pk")
+            for ticket in reserved.exclude(period=period.total_seconds())[:left]:
                 # An earlier release didn't store the period.
                 end = ticket.check_at - timedelta(seconds=ticket.period) + period
                 end = end if ticket.period else min(ticket.check_at, changes.now + period)

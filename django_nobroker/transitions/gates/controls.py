@@ -141,7 +141,7 @@ def _wake(alias: str, timers: list[tuple[str, Any]]) -> None:
 def _wake_unique(alias: str) -> None:
     """Have a round look at the unique keys with waiters: a holder that is paused gives way."""
     waiters = Ticket.objects.using(alias).filter(
-        kind=Ticket.Kind.UNIQUE, state=Ticket.State.WAITING
+        gate__gt="unique:", gate__lt="unique;", state=Ticket.State.WAITING
     )
     if gates := list(waiters.values_list("gate", flat=True).distinct()):
         _wake(alias, [(gate, Now()) for gate in gates])

@@ -88,7 +88,6 @@ class Gatekeeper:
         self._free_workers: set[QueueFilter] = set()
         self._idleness = self._last_idleness = attendance.Idleness()
         self._idleness_at = -math.inf
-        self._idleness_cursor = 0
         self._ever_unclaimed: set[str] = set()
 
     def note_free(self, served: QueueFilter) -> None:
@@ -192,11 +191,8 @@ class Gatekeeper:
         """Search for keys whose holders go unclaimed; return whether there is news."""
         began, free = monotonic(), self._free_workers.copy()
         self._free_workers.clear()
-        self._idleness, self._idleness_cursor = attendance.find_idleness(
-            self.alias,
-            lambda queue: any(served.serves(queue) for served in free),
-            self._idleness_cursor,
-            ROUND_SIZE,
+        self._idleness = attendance.find_idleness(
+            self.alias, lambda queue: any(served.serves(queue) for served in free), ROUND_SIZE
         )
         rest = IDLENESS_REST * (monotonic() - began)
         self._idleness_at = monotonic() + max(IDLENESS_INTERVAL, rest)

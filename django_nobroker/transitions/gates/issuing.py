@@ -218,8 +218,7 @@ def keyed_tickets(gates: Gates, new: sql.NewJobs, texts: Sequence[str]) -> Keyed
     found: Keyed = []
 
     def add(kind: str, key: str | None, **values: Any) -> None:
-        values |= {"kind": kind, "queue": new.columns["queue"]}
-        found.append((values, [keys.gate(kind, key, text) for text in texts]))
+        found.append(({"kind": kind, **values}, [keys.gate(kind, key, text) for text in texts]))
 
     unique = gates.unique
     if _is_delayed(new) and (gates.ordered or (unique and unique.debounce)):
@@ -228,7 +227,7 @@ def keyed_tickets(gates: Gates, new: sql.NewJobs, texts: Sequence[str]) -> Keyed
     if unique:
         mode = Ticket.Mode.DEBOUNCE if unique.debounce else unique.until
         deadline = Ahead(seconds_of(unique.at_most, "at_most")) if unique.at_most else None
-        add(Kind.UNIQUE, unique.key, mode=mode, deadline=deadline)
+        add(Kind.UNIQUE, unique.key, mode=mode, deadline=deadline, queue=new.columns["queue"])
     if gates.ordered:
         add(Kind.ORDERED, gates.ordered)
     return found + _slot_tickets(gates, new, keys, texts)

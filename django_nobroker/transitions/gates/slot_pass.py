@@ -164,7 +164,7 @@ class SlotPass:
             self.used[gate] = self.kept[gate] = 0
             self.admitted[gate] = []
         unclaimed: Counter[str] = Counter()
-        holders = sql.count_holders(self.changes.connection, gates)
+        holders = sql.count_holders(self.changes.dialect, self.changes.connection, gates)
         for group in holders:
             self.used[group.gate] += group.size
             if group.mode == OVERTAKEN:

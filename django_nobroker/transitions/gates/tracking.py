@@ -51,8 +51,7 @@ class Tracker:
         entries = self.changes.read(set(ids) - self.entries.keys() - {0})
         self.entries |= entries
         self.capacities.learn([ticket for entry in entries.values() for ticket in entry.slots])
-        blocked = [pk for pk, one in entries.items() if one.state == State.READY and one.is_blocked]
-        self.withheld |= withheld(self.changes.alias, self.aside.jobs, blocked)
+        self.withheld |= withheld(self.changes.alias, self.aside.jobs, entries.values())
         for entry in entries.values():
             entry.is_busy |= entry.id in self.withheld
             if not entry.is_busy:

@@ -9,7 +9,7 @@ from __future__ import annotations
 import json
 import secrets
 from bisect import bisect_right
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Collection, Iterable, Sequence
 from functools import lru_cache, partial
 from types import TracebackType
 
@@ -17,9 +17,10 @@ from django.db import Error, connections
 
 from ... import compat, sql
 from ...clock import Ahead, monotonic
-from ...models import JobQuerySet, Ticket
+from ...models import Batch, JobQuerySet, State, Ticket
 from ..repeats import repeated
 from .attendance import ASIDE_JOBS, marker
+from .changes import Entry
 
 # Seconds for which jobs are withheld after the last sign of progress.
 WITHHOLD_FOR = 30.0
@@ -59,12 +60,21 @@ class Withholding:
             if compat.in_transaction(connection):
                 # Rounds would not see a ticket before the commit.
                 sql.dialect(connection).lock_jobs(connection, some)
-                continue
-            gate, text = ASIDE_JOBS + secrets.token_hex(16), json.dumps(_bounds(some))
-            ticket = marker(gate, Ahead(WITHHOLD_FOR), held_for=text)
-            repeated(self.alias, partial(ticket.save, using=self.alias))
-            self._ids.append(ticket.pk)
-            self._renew()
+            else:
+                self._store(secrets.token_hex(16), json.dumps(_bounds(some)))
+
+    def add_members(self, batch: Batch) -> None:
+        """Withhold the blocked members of a batch at once, without reading their ids."""
+        if compat.in_transaction(connections[self.alias]):
+            self.add(batch.jobs)
+        else:
+            self._store(batch.gate, None)
+
+    def _store(self, name: str, text: str | None) -> None:
+        ticket = marker(ASIDE_JOBS + name, Ahead(WITHHOLD_FOR), held_for=text)
+        repeated(self.alias, partial(ticket.save, using=self.alias))
+        self._ids.append(ticket.pk)
+        self._renew()
 
     def tell(self, count: int) -> None:
         """Report progress, and pass it on."""
@@ -82,10 +92,16 @@ class Withholding:
         repeated(self.alias, partial(tickets.update, check_at=end))
 
 
-def withheld(alias: str, gates: Iterable[str], ids: Iterable[int]) -> set[int]:
-    """Return those of these jobs that the tickets at these gates withhold."""
+def withheld(alias: str, gates: Collection[str], entries: Iterable[Entry]) -> set[int]:
+    """Return the ids of those of these jobs that the tickets at these gates withhold."""
     stored = [_read_bounds(alias, gate) for gate in gates]
-    return {pk for pk in ids if any(bisect_right(bounds, pk) % 2 for bounds in stored)}
+    return {
+        entry.id
+        for entry in entries
+        if gates and entry.state == State.READY and entry.is_blocked
+        if any(bisect_right(bounds, entry.id) % 2 for bounds in stored)
+        or any(ASIDE_JOBS + one.gate in gates for one in entry.of_kind(Ticket.Kind.MEMBER))
+    }
 
 
 def _bounds(ids: Iterable[int]) -> list[int]:
