@@ -36,7 +36,7 @@ class Migration(RepeatableMigration):
                 fields=["queue"],
                 instead=["state", "queue"],
                 name="nobroker_ticket_holder",
-                where=models.Q(("state", "holding")),
+                where=models.Q(("queue__gt", ""), ("state", "holding")),
             ),
         ),
     ]

@@ -186,7 +186,7 @@ class Ticket(PinnedModel):
             PartialIndex(
                 name="nobroker_ticket_holder",
                 fields=["queue"],
-                where=Q(state="holding"),
+                where=Q(state="holding", queue__gt=""),
                 instead=["state", "queue"],
             ),
         )

@@ -20,11 +20,12 @@ import django_nobroker
 from . import scene
 
 
-def attempt(pk, leased_at, by):
+def attempt(pk, leased_at, by, seconds=0.0):
     """Record a run; return whether it succeeds."""
     run = {"job": pk, "by": by, "leased": leased_at, "start": time.time()}
+    run["package"] = django_nobroker.__file__
     scene.mark("runs", json.dumps(run | {"end": run["start"], "ok": False}))
-    time.sleep(random.uniform(0, 0.04))
+    time.sleep(seconds + random.uniform(0, 0.04))
     ok = random.random() > 0.1
     scene.mark("runs", json.dumps(run | {"end": time.time(), "ok": ok}))
     return ok
@@ -32,8 +33,14 @@ def attempt(pk, leased_at, by):
 
 def handle(job):
     by = "current" if hasattr(django_nobroker, "send") else "previous"
-    if not attempt(job.id, job.leased_at.timestamp(), by):
-        raise random.choice([ValueError, ValueError, django_nobroker.Reject])("bad luck")
+    if job.payload.get("cancels"):
+        django_nobroker.Queue(job.queue).cancel(id=job.id)
+    if not attempt(job.id, job.leased_at.timestamp(), by, job.payload.get("seconds", 0.0)):
+        # A dead job gives up its unique key.
+        errors = [ValueError, ValueError, *[django_nobroker.Reject] * ("sleeps" not in job.payload)]
+        raise random.choice(errors)("bad luck")
+    if job.payload.get("sleeps"):
+        job.sleep("nap", 0.7)
     if job.payload.get("grows") and by == "current":
         django_nobroker.Queue(job.queue).enqueue({"member": job.payload["member"]}, batch=job.batch)
 

@@ -14,13 +14,14 @@ import sys
 import time
 from collections import Counter, defaultdict
 from contextlib import suppress
-from itertools import accumulate, count, pairwise
+from itertools import accumulate, count, groupby, pairwise
 from types import SimpleNamespace
 
 from django.contrib.auth.models import User
 
-from django_nobroker import Batch, Job, Limit, QueueError, Rate, Unique, transitions
+from django_nobroker import Batch, Job, Limit, Queue, QueueError, Rate, Unique, transitions
 from django_nobroker.models import UNFINISHED, Ticket
+from django_nobroker.transitions.gates.admission import ROUND_SIZE
 
 from .stage import DEADLINE, PREVIOUS, QUICK, ProcessTestCase
 
@@ -34,6 +35,9 @@ GATES = {
     "ordered": "{ordered}",
     "unique": Unique("{unique}"),
 }
+# Beside "work": a queue without a worker, and one that only this release serves.
+UNSERVED, CURRENT = "unserved", "current"
+QUOTA = Rate(10 * ROUND_SIZE, per=0.5, key="quota")
 
 
 class UniqueTests(ProcessTestCase):
@@ -60,42 +64,62 @@ class ChaosTests(ProcessTestCase):
         self.start("sql", "-m", "tests.concurrency.gated", "sql")
         if PREVIOUS:
             self.forks = False
-            self.wait_until_said(self.start_previous(*WORK), "Ctrl-C")
+            self.wait_until_said(self.start_previous(*WORK, "-q", "work"), "Ctrl-C")
             self.forks = True
+        self.most_admitted = 0
+        self.enqueue_unserved()
         kills = self.enqueue_and_kill()
-        unfinished = Job.objects.filter(state__in=[*UNFINISHED, "dead"])
+        unfinished = Job.objects.filter(state__in=[*UNFINISHED, "dead"]).exclude(queue=UNSERVED)
         until, least = math.inf, math.inf
         while (left := unfinished.count()) and time.monotonic() < until:
             if left < least:
                 until, least = time.monotonic() + DEADLINE, left
-            self.queue.requeue_dead()
+            transitions.requeue(Job.objects.filter(state="dead"))
             time.sleep(0.1)
         history = History(self.marks("runs"))
+        previous = [run for run in history.runs if PREVIOUS and run.package.startswith(PREVIOUS)]
         by = Counter(run.by for run in history.runs)
         sys.stderr.write(f"\n{len(history.jobs)} jobs, {kills} kills, runs by {dict(by)}\n")
+        sys.stderr.write(f"{len(previous)} of them by the earlier release\n" * bool(PREVIOUS))
         sys.stderr.write(f"{len(self.controls)} keys paused or resized\n")
         violations = dict(history.violations())
-        if not PREVIOUS:
-            # An earlier release admits jobs without regard to the controls.
+        if not by["previous"]:
+            # Release 0.3 admits jobs without regard to the controls.
             violations.update(history.ignored_controls(self.controls))
+        if not PREVIOUS:
+            # The rounds of earlier releases don't have these properties.
+            violations.update(history.interleaved())
+            self.assertLessEqual(self.most_admitted, ROUND_SIZE)
         self.assertFalse(violations, self.everything_said())
-        self.assertTrue(by["previous"] or not PREVIOUS)
+        self.assertTrue(previous or not PREVIOUS)
+
+    def enqueue_unserved(self):
+        """Have jobs that nobody claims come first at keys that the others need."""
+        queue = Queue(UNSERVED)
+        queue.enqueue_many([{}] * (ROUND_SIZE + 100), rate=QUOTA, priority=9)
+        queue.enqueue_many([{"limit": 0}] * 5, limit=LIMITS, priority=9)
+        queue.enqueue({"unique": 0}, unique=GATES["unique"], priority=9)
 
     def enqueue_and_kill(self):
         size = 0 if WITHOUT == "admission" else 2
-        workers = [self.start("worker", "-m", "django", *WORK) for _ in range(size)]
+        work = ("worker", "-m", "django", *WORK, "--exclude", UNSERVED)
+        workers = [self.start(*work) for _ in range(size)]
         until, kills = time.monotonic() + SECONDS, 0
         for step in count(1):
             if time.monotonic() > until:
                 break
-            if Job.objects.blocked().count() < 150:
+            if self.queue.jobs.blocked().count() < 150:
                 self.enqueue_workflow(step)
+            if Queue(CURRENT).jobs.blocked().count() < 3:
+                self.enqueue_exclusive()
+            admitted = Queue(UNSERVED).jobs.due().filter(payload_text="{}").count()
+            self.most_admitted = max(self.most_admitted, admitted)
             self.queue.requeue_dead()
             self.operate_key()
             time.sleep(self.random.uniform(0.1, 0.5))
             if workers and step % 6 == 0:
                 workers.pop(0).kill()
-                workers.append(self.start("worker", "-m", "django", *WORK))
+                workers.append(self.start(*work))
                 kills += 1
         self.end_controls(force=True)
         return kills
@@ -141,6 +165,14 @@ class ChaosTests(ProcessTestCase):
         options.pop(WITHOUT, None)
         return self.queue.enqueue_many([keys | dict(payload)] * number, **options)
 
+    def enqueue_exclusive(self):
+        """Enqueue a job that outlives its cancelled lease, and unique jobs that sleep."""
+        queue, limit = Queue(CURRENT), Limit(1, key="lock")
+        queue.enqueue({"lock": 0, "cancels": True, "seconds": 3.5}, limit=limit)
+        queue.enqueue({"lock": 0}, limit=limit)
+        for each in (queue, self.queue):
+            each.enqueue({"order": 0, "sleeps": True}, unique=Unique("order"), max_attempts=99)
+
     def enqueue_workflow(self, step):
         with Batch() as batch:
             self.enqueue(4, ["limit"], {"member": step}, batch=batch)
@@ -148,6 +180,7 @@ class ChaosTests(ProcessTestCase):
             self.queue.enqueue({"batch": step}, after=batch)
         parents = [
             *self.enqueue(1),
+            *self.enqueue(1, rate=QUOTA),
             *self.enqueue(3, ["rate"]),
             *self.enqueue(2, ["limit", "rate"], priority=self.random.randrange(2)),
             *self.enqueue(3, ["ordered"]),
@@ -180,7 +213,8 @@ class History:
         return [runs for key, runs in groups.items() if key is not None]
 
     def violations(self):
-        for name, slots in (("limit", 2), ("shared", 4), ("ordered", 1), ("unique", 1)):
+        counts = {"limit": 2, "shared": 4, "ordered": 1, "unique": 1, "lock": 1, "order": 1}
+        for name, slots in counts.items():
             for runs in self.by_key(name):
                 if (most := most_at_once(runs)) > slots:
                     yield name, f"{most} at once"
@@ -193,9 +227,21 @@ class History:
                 if last - first < rate.per - 0.002:
                     yield "rate", (first, last)
         yield from self.early_starts()
+        yield from self.wrong_ends()
+
+    def wrong_ends(self):
         for job in self.jobs.values():
-            if job.survivor().state != "done":
+            survivor, end = job.survivor(), "cancelled" if "cancels" in job.payload else "done"
+            if survivor.queue != job.queue:
+                yield "merged", (job.id, survivor.id)
+            if survivor.state != end and job.queue != UNSERVED:
                 yield "stuck", (job.id, job.state, job.payload)
+
+    def interleaved(self):
+        """Yield the jobs that ran while another with their unique key slept."""
+        for runs in self.by_key("order"):
+            turns = Counter(job for job, _ in groupby(run.job for run in runs))
+            yield from (("interleaved", job) for job, count in turns.items() if count > 1)
 
     def ignored_controls(self, controls):
         """Yield the keys with too many runs of jobs that were first claimed under a control."""

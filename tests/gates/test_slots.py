@@ -3,9 +3,10 @@
 from datetime import UTC, datetime, timedelta
 from unittest import mock
 
+from django.db import transaction
 from django.test import TestCase, override_settings
 
-from django_nobroker import Job, Limit, Queue, Rate, transitions
+from django_nobroker import Job, LeaseLost, Limit, Queue, Rate, transitions
 from django_nobroker.clock import Now
 from django_nobroker.models import Ticket
 from tests.rows import alter, bring_forward, expire
@@ -77,6 +78,14 @@ class LimitTests(GatesMixin, TestCase):
                 self.lease()
                 elapse(31)
                 self.finish("b")
+
+    def test_a_revoked_lease_frees_its_slot_when_its_holder_reports_back(self):
+        self.queue.enqueue_many("ab", limit=Limit(1))
+        [running] = self.lease("a")
+        transitions.cancel(rows(running))
+        self.assertRaises(LeaseLost, self.queue.ack, running)
+        transaction.set_rollback(False)
+        self.finish("b")
 
     def test_a_killed_worker_leaves_no_slot_taken(self):
         self.queue.enqueue_many("ab", limit=Limit(1), max_attempts=1)

@@ -3,6 +3,7 @@
 import threading
 from unittest import mock, skipUnless
 
+from django.db import IntegrityError, OperationalError
 from django.test import TestCase, TransactionTestCase, override_settings
 
 from django_nobroker import (
@@ -19,10 +20,13 @@ from django_nobroker import (
 )
 from django_nobroker.clock import Ahead
 from django_nobroker.exceptions import DependencyCancelled
+from django_nobroker.leasing import shared_gatekeeper
 from django_nobroker.models import Schedule, Ticket, WorkerProcess
 from django_nobroker.reports.readiness import unrunnable
 from django_nobroker.tasks import SUPPORTED
 from django_nobroker.testing import run_due
+from django_nobroker.transitions.gates import attendance
+from django_nobroker.transitions.gates.admission import AdmissionRound
 from tests.rows import SELDOM
 from tests.work import DEADLINE, Background, Quiet, eventually, states, work, worker
 
@@ -187,7 +191,7 @@ class InlineTests(GatesMixin, TestCase):
             Worker(self.queue, policy(limit=Limit(1))(lambda job: None))
 
 
-class ThreadTests(GatesMixin, TransactionTestCase):
+class ThreadTests(Quiet, GatesMixin, TransactionTestCase):
     def test_burst_runs_everything_that_becomes_due(self):
         for atomic in (False, True):
             seen = []
@@ -223,6 +227,62 @@ class ThreadTests(GatesMixin, TransactionTestCase):
         work(handle, concurrency=1)
         self.assertEqual(started, [*range(31)])
         self.assertEqual(Job.objects.blocked().filter(attempts=0).count(), 50)
+
+    @override_settings(NOBROKER={"VISIBILITY_TIMEOUT": 1})
+    def test_cancelled_job_keeps_its_keys_while_it_runs(self):
+        finish, reserved = threading.Event(), Ticket.objects.filter(job=None, state="holding")
+        first, second = self.queue.enqueue_many("ab", limit=Limit(1), ordered="key")
+        with Background(worker(lambda job: finish.wait(DEADLINE), burst=False, concurrency=2)):
+            try:
+                eventually(lambda: states(first) == ["leased"])
+                self.queue.cancel(id=first.id)
+                end = max(ticket.check_at for ticket in reserved.all())
+                eventually(lambda: reserved.filter(check_at__gt=end).count() == 2)
+                self.assertEqual(states(second), ["ready"])
+            finally:
+                finish.set()
+            eventually(lambda: states(second) == ["done"])
+
+    @override_settings(NOBROKER={"VISIBILITY_TIMEOUT": HOUR})
+    def test_keys_of_a_cancelled_job_are_free_when_it_returns(self):
+        def handle(job):
+            if job.payload == "a":
+                self.queue.cancel(id=job.id)
+
+        jobs = self.queue.enqueue_many("ab", limit=Limit(1), ordered="key")
+        work(handle)
+        self.assertEqual(states(*jobs), ["cancelled", "done"])
+
+    def test_failing_rounds_do_not_stop_jobs_without_gates(self):
+        self.queue.enqueue("gated", limit=Limit(1))
+        for error in (OperationalError, IntegrityError, ValueError):
+            with (
+                self.subTest(error),
+                mock.patch.object(AdmissionRound, "run", side_effect=error),
+                self.assertLogs("django_nobroker", "ERROR"),
+            ):
+                job = self.queue.enqueue("plain")
+                work(lambda job: None)
+                self.assertEqual(states(job), ["done"])
+
+    def test_failing_round_does_not_stop_a_lease(self):
+        self.addCleanup(shared_gatekeeper.cache_clear)
+        self.queue.enqueue("gated", limit=Limit(1))
+        self.queue.enqueue("plain")
+        with mock.patch.object(AdmissionRound, "run", side_effect=OperationalError):
+            self.lease("plain")
+
+    def test_free_worker_gets_the_slot_of_a_queue_that_it_does_not_serve(self):
+        limit = Limit(1, key="erp")
+        Queue("other").enqueue(0, limit=limit)
+        job = self.queue.enqueue(0, limit=limit)
+        with (
+            mock.patch.multiple(attendance, UNCLAIMED_FOR=0.05, UNCLAIMED_AT_MOST=HOUR),
+            mock.patch.object(attendance, "_idle_holders", attendance._idle_holders.__wrapped__),
+            self.assertLogs("django_nobroker", "WARNING"),
+            Background(worker(lambda job: None, burst=False)),
+        ):
+            eventually(lambda: states(job) == ["done"])
 
     def test_all_slots_are_used(self):
         barrier = threading.Barrier(3, timeout=DEADLINE)
