@@ -83,13 +83,19 @@ def read_tickets(
 
 
 def read_due(
-    connection: BaseDatabaseWrapper, names: tuple[str, ...], now: datetime, most: int
+    connection: BaseDatabaseWrapper,
+    names: tuple[str, ...],
+    since: datetime,
+    now: datetime,
+    most: int,
 ) -> list[Any]:
-    """Return columns of the tickets whose `check_at` has come, the oldest first."""
+    """Return columns of the tickets whose `check_at` is between two times, the oldest first."""
     field: Any = Ticket._meta.get_field("check_at")
     # The field's own lookup, because SQLite stores a time in more than one form.
-    lookup = field.get_lookup("lte")(field.get_col(Ticket._meta.db_table), now)
-    condition, params = job_compiler(connection).compile(lookup)
+    column, compiler = field.get_col(Ticket._meta.db_table), job_compiler(connection)
+    after, first = compiler.compile(field.get_lookup("gte")(column, since))
+    before, last = compiler.compile(field.get_lookup("lte")(column, now))
+    condition, params = f"{after} AND {before}", [*first, *last]
     clauses = f" WHERE {condition} ORDER BY check_at, id {connection.ops.limit_offset_sql(0, most)}"
     return select(connection, Ticket, names, clauses, params)
 
@@ -115,14 +121,18 @@ def count_holders(
     """Return the holders of these gates. Reservations can be many, so only their index is read."""
     quote = connection.ops.quote_name
     tickets, jobs = (quote(model._meta.db_table) for model in (Ticket, Job))
-    held = f"FROM {_table(dialect, connection, 'nobroker_ticket_gate')}"
-    held += f" WHERE gate IN ({_placeholders(gates)}) AND state = '{Ticket.State.HOLDING}'"
-    query = f"""SELECT gate, {quote("mode")}, queue, {quote("rank")},
+    # The order keeps PostgreSQL from reading the holders of all gates by their state.
+    held = f"""(SELECT {{}} FROM {_table(dialect, connection, "nobroker_ticket_gate")}
+  WHERE gate IN ({_placeholders(gates)}) AND state = '{Ticket.State.HOLDING}' AND {{}}
+  ORDER BY gate, job, id) held"""
+    alike = f"gate, {quote('mode')}, queue, {quote('rank')}"
+    query = f"""SELECT {alike},
   (SELECT j.state = '{State.READY}' FROM {jobs} j WHERE j.id = job), COUNT(*), MAX(job), NULL
-{held} AND job > 0 GROUP BY 1, 2, 3, 4, 5
+FROM {held.format(f"{alike}, job", "job > 0")} GROUP BY 1, 2, 3, 4, 5
 UNION ALL SELECT gate, '', '', 0, NULL, size, NULL,
   (SELECT t.{quote("period")} FROM {tickets} t WHERE t.id = oldest)
-FROM (SELECT gate, COUNT(*) AS size, MIN(id) AS oldest {held} AND job IS NULL GROUP BY gate) r"""
+FROM (SELECT gate, COUNT(*) AS size, MIN(id) AS oldest
+  FROM {held.format("gate, id", "job IS NULL")} GROUP BY gate) reserved"""
     with connection.cursor() as cursor:
         cursor.execute(query, [*gates, *gates])
         return list(map(Holders._make, cursor.fetchall()))

@@ -117,8 +117,9 @@ def _skip(jobs: JobQuerySet, ids: list[int]) -> int:
         operate.by_ids(dead, partial(endings.cancel, dead))
         ids = list(_with_ids(alias, ids).filter(state=State.CANCELLED).values_list("pk", flat=True))
         tickets = Ticket.objects.using(alias).filter(job__in=ids, kind=Ticket.Kind.MEMBER)
-        # Clearing away dead letters must not undo the cancellation of their batch.
-        revive(alias, members.skip(tickets), of_cancelled_batches=not only_dead)
+        gates = members.skip(tickets)
+    # Clearing away dead letters must not undo the cancellation of their batch.
+    revive(alias, gates, of_cancelled_batches=not only_dead)
     return len(ids)
 
 

@@ -11,6 +11,7 @@ from contextlib import suppress
 
 from ..clock import monotonic
 from ..models import Job, Ticket
+from ..sql import Lane
 from ..transitions.gates import controls, events
 from ..transitions.gates.gatekeeper import Gatekeeper
 from .claimed import ClaimedJob, Phase
@@ -65,7 +66,7 @@ class Admitter:
         self._lanes = lanes
         self._peers = peers
         self._wake = wake
-        self._gatekeeper = Gatekeeper(alias)
+        self._gatekeeper = Gatekeeper(alias, polls=True)
         self._alias = alias
         self._keys = PausedKeys()
         # Claimed jobs with limits or rates that have yet to start, and when each was asked for.
@@ -98,6 +99,8 @@ class Admitter:
         with suppress(*STATEMENT_ERRORS):
             if self._gatekeeper.step(self._peers.count):
                 self._lanes.expire()
+                serves, admitted = self._lanes.options.serves, self._gatekeeper.admitted
+                self._lanes.notify(Lane(*lane, 0) for lane in admitted if serves(lane[0]))
 
     def note_free(self) -> None:
         """Record that a poll has left a slot of this worker free."""

@@ -4,8 +4,12 @@ from django.db import connection
 from django.test import TestCase
 
 from django_nobroker import Limit, Queue
+from django_nobroker.clock import Ahead
+from django_nobroker.models import Ticket
 from django_nobroker.transitions.gates.admission import run_round
+from django_nobroker.transitions.gates.gatekeeper import Gatekeeper
 from tests.sql.test_statements import Fast, counted
+from tests.work import eventually, fresh
 
 
 class RoundTests(Fast, TestCase):
@@ -32,8 +36,18 @@ class RoundTests(Fast, TestCase):
 
     def test_successor_at_a_limit(self):
         self.queue.enqueue_many(range(3), limit=Limit(1))
-        self.assert_round_takes(13)
+        self.assert_round_takes(12)
 
     def test_dependant(self):
         self.queue.enqueue("child", after=self.queue.enqueue("parent"))
         self.assert_round_takes(15)
+
+
+class SearchTests(TestCase):
+    def test_worker_finds_a_ticket_from_before_its_last_search(self):
+        queue, gatekeeper = Queue(), Gatekeeper("default", polls=True)
+        queue.enqueue("first", ordered="a")
+        gatekeeper.step()
+        late = queue.enqueue("committed late", ordered="b")
+        Ticket.objects.filter(job=late.id).update(check_at=Ahead(-60))
+        eventually(lambda: gatekeeper.step() and not fresh(late).is_blocked)

@@ -19,6 +19,7 @@ from ...clock import Now
 from ...fields import UTCDateTimeField
 from ...models import GateLock, Ticket
 from ...sql import Line
+from ...values.arguments import EARLIEST
 from .. import messages
 from .attendance import (
     ASIDE_QUEUE,
@@ -50,8 +51,13 @@ def run_round(
     ids: Collection[int] = (),
     starts: Starts | None = None,
     idleness: Idleness | None = None,
+    since: datetime = EARLIEST,
+    lanes: set[tuple[str, int]] | None = None,
 ) -> bool:
-    """Run a round that also looks at these jobs; return False if another one is running."""
+    """Run a round for the tickets due `since`, and these jobs; return False if one is running.
+
+    The queues and priorities of the jobs that it admits are added to `lanes`.
+    """
     connection, idleness = connections[alias], idleness or Idleness()
     with sql.dialect(connection).short_transaction(connection):
         if (locked := _lock(alias)) is None:
@@ -63,7 +69,10 @@ def run_round(
         changes.flush()
         aside = read_aside(alias) if has_aside or idleness.gates else Aside()
         aside.wanted |= idleness.wanted
-        AdmissionRound(Tracker(changes, ROUND_SIZE, starts or {}, aside)).run(ids, idleness)
+        tracker = Tracker(changes, ROUND_SIZE, starts or {}, aside)
+        AdmissionRound(tracker, since).run(ids, idleness)
+    if lanes is not None:
+        lanes |= {(one.queue, one.priority) for one in tracker.entries.values() if one.is_admitted}
     return True
 
 
@@ -90,7 +99,8 @@ def _lock_query(alias: str, use_tz: bool) -> sql.Repeated:
 class AdmissionRound:
     """Applies the rule of each gate that has changed."""
 
-    def __init__(self, tracker: Tracker) -> None:
+    def __init__(self, tracker: Tracker, since: datetime) -> None:
+        self.since = since
         self.changes = tracker.changes
         self.tracker = tracker
 
@@ -136,7 +146,8 @@ class AdmissionRound:
     def _due(self) -> list[tuple[int, int | None, str, str, int, float]]:
         """Return the oldest tickets that are due. In a backlog, other gates get a turn as well."""
         changes = self.changes
-        page = found = sql.read_due(changes.connection, _DUE_COLUMNS, changes.now, ROUND_SIZE)
+        times = self.since, changes.now
+        page = found = sql.read_due(changes.connection, _DUE_COLUMNS, *times, ROUND_SIZE)
         for order in (("-check_at", "-id"), ("check_at", "id")):
             if len(page) >= ROUND_SIZE // 2:
                 due = changes.tickets.filter(check_at__lte=changes.now).values_list(*_DUE_COLUMNS)

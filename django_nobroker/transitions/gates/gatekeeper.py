@@ -10,16 +10,19 @@ import logging
 import math
 from collections import deque
 from collections.abc import Iterable
+from datetime import datetime, timedelta
 from functools import lru_cache
+from typing import Any
 
 from django.db import Error, InterfaceError, OperationalError, connections
 from django.db.models import BigIntegerField, Case, Exists, F, OuterRef, Subquery, Value, When
 
 from ... import sql
 from ...clock import Ahead, Now, monotonic
-from ...fields import KeyField
+from ...fields import KeyField, UTCDateTimeField
 from ...models import BLOCKED_TIME, Job, State, Ticket
 from ...models.tickets import QUEUE_PREFIX, SLOT_PREFIXES, TURN_PREFIX
+from ...values.arguments import EARLIEST
 from ...values.queue_filter import QueueFilter
 from ..repeats import repeated
 from . import attendance
@@ -35,6 +38,10 @@ FIRST_REST, DOUBLINGS = 0.1, 6
 FAILURE_REST, LONGEST_REST = 5, 30.0
 # Seconds until the next try while another process runs a round.
 LOCKED_INTERVAL = 0.01
+# An old snapshot, such as that of a backup, keeps the index entries of past events. So a worker
+# searches from a little before the last one it has found, and only now and then from the beginning.
+LOOK_BACK = timedelta(seconds=0.5)
+SEARCH_ALL_INTERVAL = 0.5
 # Seconds between two pages of each sweep. Holders and members are swept apart from all tickets
 # (None), so that a backlog doesn't delay them.
 SWEEPS = {Ticket.State.HOLDING: 0.25, Ticket.State.PENDING: 0.25, None: 1.0}
@@ -45,6 +52,7 @@ FORGET_INTERVAL = 60.0
 # The tickets that keep other jobs waiting if they are stale.
 BLOCKING = (Ticket.State.HOLDING, Ticket.State.PENDING, Ticket.State.DEAD)
 
+_TIME: Any = UTCDateTimeField()
 _STATUS = Case(
     When(state=State.READY, available_at__gte=BLOCKED_TIME, then=Value("parked")),
     When(state=State.READY, available_at__gt=Ahead(DUE_SOON.total_seconds()), then=Value("later")),
@@ -71,8 +79,18 @@ _EXPECTED: dict[str, set[str]] = {
 class Gatekeeper:
     """Runs the rounds of one worker, or of a process that leases by hand. Threads can share one."""
 
-    def __init__(self, alias: str) -> None:
+    def __init__(self, alias: str, *, polls: bool = False) -> None:
+        """`polls`: `step` is called again by `due_at`, so it may leave a search to a later call."""
         self.alias = alias
+        self._polls = polls
+        # Whether this process has reported an event since its last round.
+        self._has_events = False
+        # The queue and priority of the jobs that the last round has left ready for a claim.
+        self.admitted: set[tuple[str, int]] = set()
+        # From which `check_at` on to search, and when to search from the beginning again.
+        self._since, self._search_all_at = EARLIEST, 0.0
+        # The database's time, and when it was read.
+        self._clock = EARLIEST, monotonic()
         self._ended: deque[int] = deque(maxlen=ROUND_SIZE)
         # When to call `step` again at the latest, by the monotonic clock.
         self.due_at = 0.0
@@ -99,8 +117,12 @@ class Gatekeeper:
         self._starts[job.id, job.lease_fence] = seconds
 
     def note_settled(self, jobs: Iterable[Job]) -> None:
-        """Remember the jobs without gates: one may have become a parent after it was leased."""
-        self._ended.extend([job.id for job in jobs if not job.gated])
+        """Remember jobs that have ended. One without gates may have become a parent meanwhile."""
+        for job in jobs:
+            if job.gated:
+                self._has_events = self._polls
+            else:
+                self._ended.append(job.id)
 
     def catch_up(self, seconds: float) -> None:
         """Run rounds until none is needed, another process runs one, or the time is up."""
@@ -156,12 +178,15 @@ class Gatekeeper:
         if monotonic() >= self._idleness_at:
             self._find_idleness()
         starts, idleness = self._starts.copy(), self._idleness
-        is_needed = ids or starts or idleness.gates
-        if not is_needed and (seconds := self._seconds_to_next_check()) > 0:
-            self.due_at = monotonic() + seconds
+        is_needed = ids or starts or idleness.gates or self._has_events
+        if is_needed and self._polls and monotonic() >= self._search_all_at:
+            # For the tickets that were committed late, even if every step has other work.
+            self._is_due()
+        elif not (is_needed or self._is_due()):
             return False
-        self._stale = ids
-        has_run = run_round(self.alias, ids, starts, idleness)
+        self._stale, self._has_events = ids, False
+        self.admitted = set()
+        has_run = run_round(self.alias, ids, starts, idleness, self._since, self.admitted)
         if has_run and idleness.gates:
             self._idleness, self._last_idleness = attendance.Idleness(), idleness
         for key in starts if has_run else ():
@@ -169,6 +194,17 @@ class Gatekeeper:
         self._stale = set() if has_run else ids
         self.due_at = monotonic() + (0 if has_run else LOCKED_INTERVAL)
         return True
+
+    def _is_due(self) -> bool:
+        """Return whether a ticket needs a round, and set `due_at` if none does."""
+        if self._polls and monotonic() < self._search_all_at:
+            seconds = self._seconds_to_next_check(self._since)
+            self.due_at = min(monotonic() + seconds, self._search_all_at)
+        else:
+            self._search_all_at = monotonic() + SEARCH_ALL_INTERVAL
+            seconds = self._seconds_to_next_check()
+            self.due_at = monotonic() + seconds
+        return seconds <= 0
 
     def has_work(self, states: Iterable[str | None] = BLOCKING) -> bool:
         """Return whether a round is needed now, after sweeping all tickets in these states."""
@@ -237,9 +273,18 @@ class Gatekeeper:
         closed |= {QUEUE_PREFIX + queue for queue in attendance.read_aside(self.alias).queues}
         return {waiters[gate] for gate in waiters.keys() - closed}
 
-    def _seconds_to_next_check(self) -> float:
-        row = _next_check(self.alias).times()
-        return (row[0] - row[1]).total_seconds() if row else math.inf
+    def _seconds_to_next_check(self, since: datetime = EARLIEST) -> float:
+        connection = connections[self.alias]
+        rows = _next_check(self.alias).rows(since=_TIME.get_db_prep_value(since, connection))
+        first = None
+        if rows:
+            first, now = (_TIME.from_db_value(value, None, connection) for value in rows[0])
+            self._clock = now, monotonic()
+        else:
+            now = self._clock[0] + timedelta(seconds=monotonic() - self._clock[1])
+        if self._polls:
+            self._since = max(min(first or now, now), EARLIEST + LOOK_BACK) - LOOK_BACK
+        return float((first - now).total_seconds()) if first else math.inf
 
     def _ended_parents(self) -> set[int]:
         if not self._ended:
@@ -267,7 +312,7 @@ class Gatekeeper:
 
 @lru_cache
 def _next_check(alias: str) -> sql.Repeated:
-    checks = Ticket.objects.using(alias).filter(check_at__isnull=False)
+    checks = Ticket.objects.using(alias).filter(check_at__gte=sql.GivenParameter("since", _TIME))
     return sql.Repeated.of(checks.order_by("check_at").values_list("check_at", Now())[:1])
 
 
