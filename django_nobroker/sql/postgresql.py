@@ -209,11 +209,11 @@ SELECT job.queue, job.priority, job.lease_losses, {self.due_in}, {self.begins_at
         skip = " SKIP LOCKED" if move.skip_locked else ""
         # Lock the rows in ID order, so that two batches cannot deadlock: on a small table, the
         # UPDATE alone would lock them in physical order. IDs are returned only if some jobs were
-        # not held.
+        # not held. Without the + 0, a round would avoid the sort by reading all jobs in order.
         sql = f"""WITH given AS MATERIALIZED (
   SELECT batch.* FROM unnest({arrays}) AS batch({names})
   JOIN {table} AS held ON held.id = batch.given_id AND held.fence = batch.given_fence
-  ORDER BY held.id FOR UPDATE OF held{skip}
+  ORDER BY held.id + 0 FOR UPDATE OF held{skip}
 ), changed AS (
   UPDATE {table} SET {sets} FROM given WHERE {table}.id = given.given_id RETURNING {table}.id
 ) SELECT CASE WHEN count(*) < %s THEN COALESCE(array_agg(id), '{{}}') END FROM changed"""

@@ -1,12 +1,14 @@
 """How many statements a round takes. Unlike times, these counts are the same on every machine."""
 
+from unittest import mock, skipUnless
+
 from django.db import connection
-from django.test import TestCase
+from django.test import TestCase, TransactionTestCase
 
 from django_nobroker import Limit, Queue
 from django_nobroker.clock import Ahead
 from django_nobroker.models import Ticket
-from django_nobroker.transitions.gates.admission import run_round
+from django_nobroker.transitions.gates.admission import AdmissionRound, run_round
 from django_nobroker.transitions.gates.gatekeeper import Gatekeeper
 from tests.sql.test_statements import Fast, counted
 from tests.work import eventually, fresh
@@ -51,3 +53,28 @@ class SearchTests(TestCase):
         late = queue.enqueue("committed late", ordered="b")
         Ticket.objects.filter(job=late.id).update(check_at=Ahead(-60))
         eventually(lambda: gatekeeper.step() and not fresh(late).is_blocked)
+
+
+@skipUnless(connection.vendor == "postgresql", "only its rounds change the planner's settings")
+class PlanTests(Fast, TransactionTestCase):
+    def test_round_reads_no_more_jobs_than_it_admits(self):
+        Queue("other").enqueue_many(range(5000))
+        for key in "abc":
+            Queue().enqueue(key, ordered=key)
+        run = AdmissionRound.run
+
+        def rows_read():
+            with connection.cursor() as cursor:
+                cursor.execute(
+                    "SELECT pg_stat_get_xact_tuples_returned('nobroker_job_pkey'::regclass)"
+                )
+                return cursor.fetchone()[0]
+
+        def counted_run(*args):
+            before = rows_read()
+            run(*args)
+            self.assertLess(rows_read() - before, 100)
+
+        with mock.patch.object(AdmissionRound, "run", counted_run):
+            run_round("default")
+        self.assertEqual(Queue().jobs.due().count(), 3)

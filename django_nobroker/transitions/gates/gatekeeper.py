@@ -262,11 +262,17 @@ class Gatekeeper:
     def _overlooked(self) -> set[int]:
         """Return a waiter of each idle limit or rate on a page: an older round can miss them."""
         tickets = Ticket.objects.using(self.alias)
-        page = tickets.filter(state=Ticket.State.WAITING, pk__gt=self._line_cursor).order_by("pk")
-        rows = list(page.values_list("pk", "gate", "job")[:ROUND_SIZE])
+        # Not filtered by state: without statistics, PostgreSQL would sort all waiters.
+        page = tickets.filter(pk__gt=self._line_cursor).order_by("pk")
+        rows = list(page.values_list("pk", "gate", "job", "state")[:ROUND_SIZE])
         self._line_cursor = rows[-1][0] if len(rows) == ROUND_SIZE else 0
-        prefixes = (*SLOT_PREFIXES, TURN_PREFIX, QUEUE_PREFIX)
-        if not (waiters := {gate: job for _, gate, job in rows if gate.startswith(prefixes)}):
+        waiters = {
+            gate: job
+            for _, gate, job, state in rows
+            if state == Ticket.State.WAITING
+            and gate.startswith((*SLOT_PREFIXES, TURN_PREFIX, QUEUE_PREFIX))
+        }
+        if not waiters:
             return set()
         held = tickets.filter(gate__in=waiters, state=Ticket.State.HOLDING)
         closed = {*held.values_list("gate", flat=True).distinct(), *paused_gates(self.alias)}
