@@ -1,4 +1,4 @@
-"""The deletion of rows that were kept long enough. Workers and the HTTP API run the same list."""
+"""The deletion of old rows, and the delivery of messages. Workers and the HTTP API run both."""
 
 from __future__ import annotations
 
@@ -15,9 +15,9 @@ FORGOTTEN_AFTER = 60 * HEARTBEAT_EVERY
 
 
 class Cleanup(NamedTuple):
-    """One kind of row to delete."""
+    """One kind of row to clear away."""
 
-    # Deletes a batch in a database, and returns something true if there may be more.
+    # Handles a batch in a database, and returns something true if there may be more.
     run: Callable[[str], object]
     # Seconds between two runs.
     every: float
@@ -38,6 +38,8 @@ def _forget_workers(alias: str) -> None:
 CLEANUPS = (
     Cleanup(_prune_jobs, every=10.0),
     Cleanup(transitions.steps.delete_orphans, every=60.0),
+    Cleanup(transitions.messages.deliver, every=1.0),
+    Cleanup(transitions.messages.prune, every=600.0),
     Cleanup(transitions.batches.prune, every=3600.0),
     Cleanup(_forget_workers, every=60.0, any_environment=True),
     Cleanup(forget_minutes, every=60.0),

@@ -24,14 +24,16 @@ if TYPE_CHECKING:
 Recipient: TypeAlias = "Job | TaskResult[..., Any] | int | str | QuerySet[Job]"
 
 
-def send(to: Recipient, name: str, value: Any = None, *, using: str | None = None) -> int:
+def send(
+    to: Recipient, name: str, value: Any = None, *, replace: bool = False, using: str | None = None
+) -> int:
     """Send a JSON value to a job, or to a queryset of jobs; return how many took it.
 
     Only unfinished jobs count, and only the first value for a name. A dead job keeps the message
-    for its retry. The jobs stay locked until the caller's transaction ends.
+    for its retry. `replace` corrects the message of a dead or retrying job; dead jobs count then.
 
-    Raises JobNotFound, SerializationError, and QueueError if a step has this name. Nothing is
-    sent then.
+    Raises JobNotFound, SerializationError, and QueueError if a step has this name or the message
+    cannot be replaced. Nothing is sent then.
     """
     from .models import UNFINISHED
     from .transitions import messages
@@ -41,14 +43,17 @@ def send(to: Recipient, name: str, value: Any = None, *, using: str | None = Non
         to = _immediate_result(to) or to
     backend: Any = to.task.get_backend() if hasattr(to, "is_finished") else None  # type: ignore[union-attr]
     if hasattr(backend, "deliver_message"):
-        return int(backend.deliver_message(to, name, text))
+        return int(backend.deliver_message(to, name, text, replace=replace))
     alias, ids = _recipients(to, backend, using)
-    return sum(state in UNFINISHED for state in messages.send(alias, ids, name, text).values())
+    reached = messages.send(alias, ids, name, text, replace=replace)
+    return sum(replace or state in UNFINISHED for state in reached.values())
 
 
-async def asend(to: Recipient, name: str, value: Any = None, *, using: str | None = None) -> int:
+async def asend(
+    to: Recipient, name: str, value: Any = None, *, replace: bool = False, using: str | None = None
+) -> int:
     """Like send(), from async code."""
-    return await sync_to_async(send)(to, name, value, using=using)
+    return await sync_to_async(send)(to, name, value, replace=replace, using=using)
 
 
 def checked_name(name: Any) -> str:
@@ -75,7 +80,7 @@ def _immediate_result(result_id: str) -> Any:
 
 
 def _recipients(to: Any, backend: Any, using: str | None) -> tuple[str, set[int]]:
-    """Return the database and the ids of the jobs. A merged duplicate stands for its survivor."""
+    """Return the database and the ids of the jobs."""
     from . import sql
     from .models import Job, JobQuerySet
 
@@ -87,14 +92,13 @@ def _recipients(to: Any, backend: Any, using: str | None) -> tuple[str, set[int]
         pk, home = _identify(to, backend)
         alias = sql.database(using or home)
         jobs = Job.objects.using(alias).filter(pk=pk)
-    merged = dict(jobs.values_list("pk", "merged_into"))
-    if not merged and not is_many:
+    ids = set(jobs.values_list("pk", flat=True))
+    if not ids and not is_many:
         raise JobNotFound(
             f"Cannot send to job {pk}, which is not in database {alias!r}. Finished jobs are "
             "deleted after KEEP_DONE."
         )
-    duplicates = Job.objects.using(alias).in_bulk([pk for pk, into in merged.items() if into])
-    return alias, {duplicates[pk].survivor().pk if pk in duplicates else pk for pk in merged}
+    return alias, ids
 
 
 def _primary_of(alias: str) -> str:

@@ -179,8 +179,8 @@ RERUN = Operation(
     done=RETRY.done,
     question=ngettext_lazy("Run the job again?", "Run %(count)s jobs again?", "number"),
     explanation=_(
-        "A finished job repeats all its work, and its result is replaced. It waits for the "
-        "limits of its task or queue, but not for any that were passed when it was enqueued."
+        "A finished job repeats all its work, and its result is replaced. It waits at its "
+        "gates again."
     ),
     loses=True,
     starts=True,

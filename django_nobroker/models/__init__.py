@@ -33,7 +33,7 @@ from .records import (
     WorkerProcess,
 )
 from .schedules import PeriodicSetting, Schedule
-from .steps import Step
+from .steps import Message, Step
 from .tickets import GateLock, KeyControl, Ticket
 
 __all__ = [
@@ -63,6 +63,7 @@ __all__ = [
     "Job",
     "JobQuerySet",
     "KeyControl",
+    "Message",
     "Minute",
     "PeriodicSetting",
     "QueueControl",

@@ -7,7 +7,7 @@ from typing import Any
 from django.db import models
 from django.db.models import Q
 
-from ..fields import KeyField, RawTextField, UncheckedTimeField
+from ..fields import AsciiField, KeyField, RawTextField, UncheckedTimeField
 from .base import PinnedModel
 from .job import KEY_LENGTH, Job
 
@@ -28,7 +28,7 @@ class StepQuerySet(models.QuerySet["Step"]):
 class Step(PinnedModel):
     """How far one call of `job.step()`, `each()`, `sleep()` or `receive()` has got.
 
-    The row of a message is created by its sender or by its job, whichever is first. It is
+    The row of a message is created when it is delivered or asked for, whichever is first. It is
     finished once the job has received the value, or while its last wait has timed out.
     """
 
@@ -47,6 +47,8 @@ class Step(PinnedModel):
     kind = KeyField(max_length=10, choices=Kind.choices)
     # JSON: the result of a step, the cursor of a loop, or a message.
     value = RawTextField(null=True, blank=True)
+    # For a loop over an iterable: a position, and the checksum of all items before it.
+    checksum = AsciiField(max_length=32, null=True, blank=True)
     # The fence of the lease that last saved this row.
     fence = models.BigIntegerField(default=0)
     # The rows that a loop has processed. For a message, the number of waits that have timed out.
@@ -61,6 +63,9 @@ class Step(PinnedModel):
     finished_at = UncheckedTimeField(null=True, blank=True)
 
     objects = StepQuerySet.as_manager()
+
+    # The `rows_done` that is stored while a checkpoint's transaction is open.
+    rows_before = 0
 
     class Meta:
         db_table = "nobroker_step"
@@ -77,3 +82,26 @@ class Step(PinnedModel):
         if self.finished_at is not None or not (self.rows_done and self.rows_total):
             return None
         return (self.rows_total - self.rows_done) * self.seconds / self.rows_done
+
+
+class Message(PinnedModel):
+    """A message on its way to a job. Delivery moves its value to a Step."""
+
+    id = models.BigAutoField(primary_key=True)
+    # Not a foreign key, whose check would lock the job's row.
+    job: models.BigIntegerField[Any, Any] = models.BigIntegerField()
+    name = KeyField(max_length=KEY_LENGTH)
+    # JSON, or null once it is delivered.
+    value = RawTextField(null=True, blank=True)
+    delivered_at = UncheckedTimeField(null=True, blank=True)
+
+    class Meta:
+        db_table = "nobroker_message"
+        default_permissions = ()
+        indexes = (models.Index(name="nobroker_message_delivered", fields=["delivered_at", "job"]),)
+        constraints = (
+            models.UniqueConstraint(fields=["job", "name"], name="nobroker_message_name"),
+        )
+
+    def __str__(self) -> str:
+        return f"message {self.name!r} for job {self.job}"

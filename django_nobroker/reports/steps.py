@@ -13,6 +13,7 @@ from ..exceptions import SerializationError
 from ..fields import RawTextField
 from ..models import NOT_DUE, Job, State, Step
 from ..texts import JobTexts, pretty_json
+from ..transitions.messages import may_replace
 from ..values import payloads
 from ..values.failures import in_a_line
 from .figures import duration, instant, number
@@ -79,7 +80,12 @@ def describe(step: Any) -> str:
 
 def outcome_of_send(job: Job, name: str, state: str | None) -> str:
     """Say what became of a message, given the state in which the job took it, if it did."""
-    if state is None:
+    if state is None and may_replace(job):
+        text = _(
+            "Nothing was sent, because %(job)s already has a message named “%(name)s”. To correct "
+            "it, send it again with the option to replace it."
+        )
+    elif state is None:
         text = _(
             "Nothing was sent, because %(job)s is done or cancelled, or already has a message "
             "named “%(name)s”."

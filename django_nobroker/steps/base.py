@@ -13,9 +13,9 @@ from functools import cached_property
 from django.db import IntegrityError, connections, transaction
 
 from .. import compat, sql
-from ..exceptions import QueueError, SerializationError, StepError
+from ..exceptions import LeaseLost, QueueError, SerializationError, StepError
 from ..models import Job, Step
-from ..transitions import settle, steps
+from ..transitions import messages, settle, steps
 from ..values.keys import checked_key
 
 
@@ -61,14 +61,27 @@ class BaseCheckpoints:
     @contextmanager
     def transaction(self, step: Step) -> Iterator[None]:
         """Commit the block's writes together with the step."""
-        with self.atomic():
-            # Before the handler's own hooks, which may raise.
-            transaction.on_commit(self._reset_counts, using=self.alias)
-            connection = connections[self.alias]
-            with sql.dialect(connection).same_transaction(connection):
-                yield
-                connection.validate_no_broken_transaction()
-            self.save(step)
+        step.rows_before, is_saving = step.rows_done, False
+        try:
+            with self.atomic():
+                # Before the handler's own hooks, which may raise.
+                transaction.on_commit(self._reset_counts, using=self.alias)
+                connection = connections[self.alias]
+                with sql.dialect(connection).same_transaction(connection):
+                    yield
+                    connection.validate_no_broken_transaction()
+                is_saving = True
+                self.save(step)
+        except LeaseLost:
+            if is_saving and settle.still_held(self.alias, [self.job]):
+                # The rollback has given the lease back, so this transaction had ended it.
+                raise self.error(
+                    f"{step.name!r} cancelled, deleted or settled its own job, and was rolled "
+                    "back. Do that after the step or the each() block."
+                ) from None
+            if is_saving:
+                self.lost()
+            raise
         # A TestCase runs no hooks.
         self._reset_counts()
 
@@ -107,13 +120,20 @@ class BaseCheckpoints:
         try:
             steps.save(self.alias, self.job, step, self.lease_seconds)
         except IntegrityError:
-            # A message with this name has arrived since the steps were read.
-            raise self._name_taken(step.name) from None
+            self.outdated(step)
+
+    def outdated(self, step: Step) -> None:
+        """Raise, because a message or an earlier attempt has written a step since it was read."""
+        raise self._name_taken(step.name) from None
+
+    def lost(self) -> None:
+        """Called when a checkpoint has found that the job is no longer held."""
 
     def lock_message(self, step: Step) -> datetime:
-        """Keep senders out of this transaction, and reload a message; return the current time."""
+        """Lock the job against deliveries, and reload a message; return the current time."""
         if not settle.lock(self.alias, self.job):
             raise settle.lease_lost(self.alias, self.job)
+        messages.deliver_to(self.alias, {self.job.id: self.job.id})
         return steps.reload(self.alias, step)
 
     def committed(self, *, is_early_exit: bool = False, has_more_rows: bool = False) -> None:

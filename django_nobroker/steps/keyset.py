@@ -14,6 +14,7 @@ from typing import Any
 from django.db.models import F, Manager, Model, Q, QuerySet
 
 from ..exceptions import QueueError
+from ..models import Step
 
 
 class Keyset:
@@ -42,20 +43,21 @@ class Keyset:
         """Return the number of rows."""
         return self._queryset.count()
 
-    def page(self, cursor: str | None, size: int) -> tuple[list[Any], str | None]:
-        """Return the next rows and the cursor after them, which is None after the last page."""
-        rows = self._remaining(cursor)
+    def advance(self, step: Step, size: int) -> list[Any]:
+        """Return the next rows, and move the step's cursor, which is None after the last page."""
+        rows = self._remaining(step.value)
         # A query of its own, because the rows of values() need not include their keys.
         keys = rows.prefetch_related(None).values_list(*self._names)
         keys.query.select_for_update = False
         if (last := next(iter(keys[size - 1 : size]), None)) is None:
-            return _unique(rows), None
+            step.value = None
+            return _unique(rows)
         texts = [
             field.value_to_string(SimpleNamespace(**{field.attname: value}))
             for field, value in zip(self._fields, last, strict=True)
         ]
-        page = rows.filter(self._compare(last, self._before, or_equal=True))
-        return _unique(page), json.dumps([self.label, self._after, texts])
+        step.value = json.dumps([self.label, self._after, texts])
+        return _unique(rows.filter(self._compare(last, self._before, or_equal=True)))
 
     def _remaining(self, cursor: str | None) -> QuerySet[Any]:
         if cursor is None:

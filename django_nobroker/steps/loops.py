@@ -158,8 +158,7 @@ class Loop(Generic[Row]):
 
     def _read_page(self) -> list[Row]:
         with self._checkpoints.validating():
-            rows, self._step.value = self._pages.page(self._step.value, self._size)
-        return rows
+            return self._pages.advance(self._step, self._size)
 
     def _refuse_open_block(self) -> None:
         if self._depth() != self._expected_depth:

@@ -1,28 +1,47 @@
 """Pages through any iterable by position.
 
-The cursor counts items, not chunks, so the chunk size may change between attempts. It also has a
-checksum of the last item, so that a changed input fails instead of skipping or repeating items.
+The cursor counts items, not chunks, so the chunk size may change between attempts. A checksum of
+the keys of all items before it makes a changed input fail instead of skipping or repeating items.
 """
 
 from __future__ import annotations
 
 import json
+import os
 import zlib
-from collections.abc import AsyncIterable, AsyncIterator, Generator, Iterable, Iterator, Sized
+from collections.abc import (
+    AsyncIterable,
+    AsyncIterator,
+    Generator,
+    Iterable,
+    Iterator,
+    Mapping,
+    Sequence,
+    Set,
+    Sized,
+)
+from datetime import date, time, timedelta
+from enum import Enum
 from functools import partial
-from itertools import islice
+from itertools import chain, islice
+from numbers import Number
+from types import FunctionType, MethodType, NoneType
 from typing import Any
+from uuid import UUID
 
 from asgiref.sync import async_to_sync
 from django.db.models import Model
 
 from ..exceptions import QueueError
 from ..interrupts import interruptible
+from ..models import Step
 
 # Takes the place of the model label in the cursor of an iterable.
 LABEL = "items"
 # Items read at once while skipping to the cursor.
 SKIP = 1000
+# The types that are their own key.
+_PLAIN = (str, bytes, Number, UUID, date, time, timedelta, Enum, NoneType)
 
 
 class Positions:
@@ -46,33 +65,40 @@ class Positions:
         self.is_async = not isinstance(items, Iterable)
         self._count = len(items) if isinstance(items, Sized) else None
         self._items: Any = iter(items) if isinstance(items, Iterable) else aiter(items)
-        self._position = 0
+        self._position = self._crc = 0
 
     def count(self) -> int | None:
         """Return the number of items, if the iterable knows it."""
         return self._count
 
-    def page(self, cursor: str | None, size: int) -> tuple[list[Any], str | None]:
-        """Return the next items and the cursor after them, which is None after the last page."""
-        if cursor is not None and not self._position:
-            self._skip_to(cursor)
+    def advance(self, step: Step, size: int) -> list[Any]:
+        """Return the next items, and move the step's cursor, which is None after the last page."""
+        if step.value is not None and not self._position:
+            self._skip_to(step.value, step.checksum or "")
         items = self._take(size)
-        if len(items) < size:
-            return items, None
-        return items, json.dumps([LABEL, self._position, _checksum(items[-1])])
+        step.value, step.checksum = None, self._checksum
+        if len(items) == size:
+            step.value = json.dumps([LABEL, self._position, _last_checksum(items[-1])])
+        return items
+
+    @property
+    def _checksum(self) -> str:
+        return f"{self._position}:{self._crc}"
 
     def abandon(self) -> None:
         """Close a generator now: the collector might close its database cursor in another job."""
         if isinstance(self._items, Generator):
             self._items.close()
 
-    def _skip_to(self, cursor: str) -> None:
-        label, position, checksum = json.loads(cursor)
+    def _skip_to(self, cursor: str, checksum: str) -> None:
+        label, position, last = json.loads(cursor)
         items: list[Any] = []
         while label == LABEL and self._position < position:
             if not (items := self._take(min(position - self._position, SKIP))):
                 break
-        if not items or _checksum(items[-1]) != checksum:
+        # An earlier release moves the cursor without updating the checksum.
+        has_changed = checksum.startswith(f"{position}:") and checksum != self._checksum
+        if has_changed or self._position != position or _last_checksum(items[-1]) != last:
             raise QueueError(
                 "each() cannot resume, because the items that it has already processed have "
                 "changed or moved. Restore them, or restart the job from the beginning."
@@ -82,6 +108,13 @@ class Positions:
         take = async_to_sync(_atake) if self.is_async else _take
         items = take(self._items, count)
         self._position += len(items)
+        for item in items:
+            if (key := _key(item)) is None:
+                raise QueueError(
+                    f"each() cannot tell whether items of type {type(item).__name__} have changed "
+                    "when it resumes. Pass pairs of a key and an item."
+                )
+            self._crc = zlib.crc32(ascii(key).encode(), self._crc)
         return items
 
 
@@ -99,11 +132,44 @@ async def _atake(items: AsyncIterator[Any], count: int) -> list[Any]:
     return taken
 
 
-def _checksum(item: Any) -> int | None:
-    """Return a number for an item's key: a model's primary key, or a row's first value.
+def _key(item: Any, depth: int = 3) -> str | None:
+    """Return what identifies an item in any process: its `pk` or `id`, or else its first value.
 
     The other values are left out, because the loop itself may have changed them at their source.
     """
+    if isinstance(item, Model):
+        return str(item.pk)
+    if isinstance(item, os.PathLike):
+        return os.fsdecode(item)
+    if isinstance(item, _PLAIN):
+        return ascii(item) if isinstance(item, bytes) else str(item)
+    if isinstance(item, type | FunctionType | MethodType):
+        return f"{item.__module__}.{item.__qualname__}"
+    if not depth:
+        return None
+    if isinstance(item, Set):
+        return str(sorted(_key(one, depth - 1) or "" for one in item))
+    row = item if isinstance(item, Mapping | Sequence) else _attributes(item)
+    values: Iterable[Any] = row
+    if isinstance(row, Mapping):
+        values = chain((row[name] for name in ("pk", "id") if name in row), row.values())
+    for value in values:
+        if (key := _key(value, depth - 1)) is not None:
+            return key
+    # An empty row, or an object of an extension module. An address differs between processes.
+    return None if " at 0x" in (text := repr(item)) else text
+
+
+def _attributes(item: Any) -> dict[str, Any]:
+    state: Any = object.__getstate__(item)
+    parts = state if isinstance(state, tuple) else [state]
+    named = {name: value for part in parts for name, value in (part or {}).items()}
+    # Private attributes last: they tend to be clients and caches that all items share.
+    return dict(sorted(named.items(), key=lambda pair: pair[0].startswith("_")))
+
+
+def _last_checksum(item: Any) -> int | None:
+    """Return the number in a cursor by which earlier releases check its last item."""
     if isinstance(item, Model):
         item = str(item.pk)
     elif isinstance(item, dict | list | tuple):

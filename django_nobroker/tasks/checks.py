@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import re
 import sys
-from collections.abc import Iterator
+from collections import defaultdict
+from collections.abc import Iterator, Mapping
 from importlib import import_module
 from types import FunctionType
 from typing import Any
@@ -13,6 +15,8 @@ from django.core.checks import CheckMessage, Error, Warning
 
 from .. import conf, policies
 from ..exceptions import QueueError
+from ..gates import Gates, Limit, Rate
+from ..values.arguments import seconds_of
 from . import SUPPORTED, typed, why_unfindable
 from .calls import check_arguments
 
@@ -21,20 +25,24 @@ if SUPPORTED:
 
 
 def check_policies(**kwargs: Any) -> list[CheckMessage]:
-    """Check `typed` and `on_dead` of tasks and handlers."""
+    """Check `typed`, `on_dead` and the keys of tasks and handlers."""
     if conf.problems():
         return []
     found = [*_discover()]
+    settings = conf.current()
+    gates = {f"queue {name}": options.gates for name, options in settings.queues.items()}
+    gates["the GATES setting"] = settings.defaults.gates
     for function, task in dict(_functions()).items():
         policy = policies.policy_of(function)
         name = f"{function.__module__}.{function.__qualname__}"
+        gates[name] = policy.gates
         if policy.typed:
             found += _check_typed(name, task)
         if isinstance(policy.on_dead, str):
             found += _check_queue(name, policy.on_dead)
         elif policy.on_dead is not None:
             found += _check_hook(name, policy.on_dead)
-    return found
+    return [*found, *_check_counts(gates)]
 
 
 def _discover() -> Iterator[CheckMessage]:
@@ -99,3 +107,29 @@ def _check_queue(name: str, queue: str) -> Iterator[CheckMessage]:
             hint="Add the queue. For a task, pass the task itself instead of its dotted path.",
             id="nobroker.W050",
         )
+
+
+def _check_counts(gates: Mapping[str, Gates | None]) -> Iterator[CheckMessage]:
+    """Report the keys to which different tasks or queues give different counts."""
+    found: dict[tuple[str, str], dict[str, tuple[str, str]]] = defaultdict(dict)
+    for owner, own in gates.items():
+        options: list[Limit | Rate] = [*own.limits, *own.rates] if own else []
+        for option in options:
+            if option.key is None:
+                continue
+            count = str(option.count)
+            if isinstance(option, Rate):
+                count += f" per {seconds_of(option.per, 'per'):g} s"
+            # "shop:{id}" and "shop:{shop_id}" are the same keys.
+            pattern = re.sub(r"\{[^{}]*\}", "{}", option.key)
+            found[type(option).__name__.lower(), pattern].setdefault(count, (owner, option.key))
+    for (kind, _), counts in found.items():
+        if len(counts) > 1:
+            (_, key), *_ = counts.values()
+            listed = ", ".join(f"{count} in {owner}" for count, (owner, _) in counts.items())
+            yield Warning(
+                f"The {kind} with the key {key!r} has different counts: {listed}.",
+                hint="A key has one count, that of its newest job, so the others are ignored. Use "
+                "the same count everywhere, or add a second key for the stricter one.",
+                id="nobroker.W051",
+            )

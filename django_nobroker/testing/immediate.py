@@ -30,7 +30,7 @@ from ..steps import Checkpoints
 from ..tasks import calls, typed
 from ..transitions.enqueue import EnqueueOptions
 from ..transitions.gates.issuing import keyed_tickets
-from ..transitions.messages import name_taken
+from ..transitions.messages import name_taken, not_replaceable
 from ..transitions.moves import EXPIRED
 from ..transitions.on_dead import DEAD_JOB
 from ..values import metadata
@@ -160,7 +160,7 @@ class ImmediateBackend(NobrokerBackend):
                 parents = self._parents(gates.after), self._parents(gates.after_ended)
                 self._start(self._results[result_id], *parents)
 
-    def deliver_message(self, recipient: Any, name: str, text: str) -> bool:
+    def deliver_message(self, recipient: Any, name: str, text: str, *, replace: bool) -> bool:
         """Implement `send()` for a result of this backend; return whether it took the message."""
         if (result := self._results.get(recipient.id)) is None:
             raise JobNotFound(f"Cannot send to job {recipient.id}, which this backend has not run.")
@@ -172,6 +172,8 @@ class ImmediateBackend(NobrokerBackend):
         if step.kind != Step.Kind.MESSAGE:
             raise name_taken(self._jobs[result.id], step)
         if step.value is not None:
+            if replace:
+                raise not_replaceable(self._jobs[result.id], name)
             return False
         step.value, step.finished_at = text, None
         if is_awaited:

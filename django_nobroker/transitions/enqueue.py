@@ -127,6 +127,8 @@ def task_options(task: Task[..., Any], /, **overrides: Any) -> EnqueueOptions:
         attempts = forwarding.attempts(task, forwarding.target(task, task.backend, option))
     # A Task that was made for another backend lacks the fields of JobTask.
     expires = getattr(task, "expires", None)
+    own_gates = getattr(task, "gates", None)
+    system = {ON_DEAD: policy.hook} if policy.on_dead else None
     given = {
         "queue": queue,
         "task": task.module_path,
@@ -137,8 +139,8 @@ def task_options(task: Task[..., Any], /, **overrides: Any) -> EnqueueOptions:
         "expires": policy.expires if expires is None else expires,
         "job_id": getattr(task, "job_id", None),
         "subject": getattr(task, "subject", None),
-        "gates": override(policy.gates, getattr(task, "gates", None)),
-        "system_metadata": {ON_DEAD: policy.hook} if policy.on_dead else None,
+        "gates": override(policy.gates, own_gates),
+        "system_metadata": _with_gates(system, own_gates),
     }
     return options_of(**(given | overrides))
 
@@ -220,6 +222,8 @@ def enqueue_texts(
 def _with_metadata(new: sql.NewJobs, options: EnqueueOptions) -> sql.NewJobs:
     values = chain.collect_metadata() if options.metadata is None else options.metadata
     system = options.system_metadata
+    if not options.task:
+        system = _with_gates(system, options.gates)
     if metadata.marks_unmailed.get():
         system = {**(system or {}), metadata.UNMAILED: True}
     if not (values or system):
@@ -230,6 +234,12 @@ def _with_metadata(new: sql.NewJobs, options: EnqueueOptions) -> sql.NewJobs:
         raise SerializationError(
             f"Nothing was enqueued in queue {options.queue}: {error}"
         ) from None
+
+
+def _with_gates(system: Mapping[str, Any] | None, gates: Gates | None) -> Mapping[str, Any] | None:
+    if gates is None or not (stored := gates.as_json()):
+        return system
+    return {**(system or {}), metadata.GATES: stored}
 
 
 def _insert(

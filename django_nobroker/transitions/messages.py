@@ -1,91 +1,134 @@
-"""Stores messages for jobs, and wakes the jobs that wait for them.
+"""Sends messages to jobs, and wakes the jobs that wait for them.
 
-Three transactions touch a message: its sender's, the checkpoint of `job.receive()`, and the one
-that suspends the job. Each locks the job's row before it reads the message's, so the later of
-the send and the suspension sees the other, and wakes the job.
+A sender only inserts a `Message`, so its transaction locks nothing that a running job needs. After
+the commit, the message is delivered: it becomes a step of its job. The sender tries that first.
+If it fails, the job's next `receive()` or any worker's maintenance does it.
+
+Three transactions touch that step: the delivery, the checkpoint of `job.receive()`, and the one
+that suspends the job. Each locks the job's row first, so the later of the delivery and the
+suspension sees the other, and wakes the job.
 """
 
 from __future__ import annotations
 
-from collections.abc import Collection, Mapping, Sequence
+import logging
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from contextlib import suppress
-from functools import partial
+from functools import lru_cache, partial
 from typing import Any
 
-from django.db import connections, transaction
-from django.db.models import F
+from django.db import Error, IntegrityError, connections, transaction
+from django.db.models import F, Subquery
 
-from .. import sql
-from ..clock import Now
+from .. import compat, sql
+from ..clock import Ahead, Now
 from ..exceptions import QueueError
-from ..models import UNFINISHED, Job, State, Step
+from ..models import UNFINISHED, Job, Message, State, Step
+from . import duplicates
 from .gates import events
 from .moves import Outcome
 from .notifications import announce
 from .repeats import repeated
+
+logger = logging.getLogger("django_nobroker")
 
 BATCH = 500
 # The characters of messages per INSERT: MySQL limits the size of a statement.
 INSERT_SIZE = 250_000
 # A dead job keeps a message for its retry.
 RECIPIENTS = (*UNFINISHED, State.DEAD)
+# Seconds for which a delivered row stops a second sender, whose snapshot may not show the step.
+KEEP_DELIVERED = 3600.0
+_READ = ("queue", "job_id", "state", "attempts", "unknown_since", "merged_into")
 
 
-def send(alias: str, ids: Collection[int], name: str, text: str) -> dict[int, str]:
-    """Store a message for these jobs, for all or none; return the state of each that took it.
+def send(
+    alias: str, ids: Collection[int], name: str, text: str, *, replace: bool = False
+) -> dict[int, str]:
+    """Send a message to these jobs, to all or none; return the state of each that took it.
 
     A merged duplicate stands for its survivor. A job does not take it if it is done or cancelled,
-    or has a message of this name. Raises QueueError if a job has a step of this name.
+    or, without `replace`, has a message of this name. Raises QueueError if a job has a step of
+    this name, or a message that cannot be replaced.
     """
     connection = connections[alias]
-    sql.dialect(connection).refuse_large(connection, text, f"Message {name!r}")
+    dialect = sql.dialect(connection)
+    dialect.refuse_large(connection, text, f"Message {name!r}")
 
     def send_all() -> dict[int, str]:
         reached: dict[int, str] = {}
-        seen, todo = set(ids), sorted(ids)
         with transaction.atomic(using=alias):
-            while todo:
-                jobs, todo = _lock(alias, todo[:BATCH]), todo[BATCH:]
-                recipients = {job.pk: job for job in jobs if job.state in RECIPIENTS}
-                reached |= _send(alias, recipients, name, text)
-                # A round may have merged them since the caller looked.
-                merged = {job.merged_into for job in jobs if job.state == State.CANCELLED}
-                todo += sorted(survivors := {pk for pk in merged if pk} - seen)
-                seen |= survivors
+            if dialect.has_single_writer:
+                # SQLite may refuse a transaction that reads before it writes.
+                Message.objects.using(alias).filter(pk=0).update(value=None)
+            for jobs in _recipients(alias, ids):
+                reached |= {pk: jobs[pk].state for pk in _send(alias, jobs, name, text, replace)}
+            if reached and compat.in_test_case(connection):
+                _deliver_sent(alias, reached)
+            elif reached:
+                transaction.on_commit(lambda: _deliver_sent(alias, reached), using=alias)
         return reached
 
     return repeated(alias, send_all)
 
 
-def _lock(alias: str, ids: Sequence[int]) -> list[Job]:
-    """Lock jobs, and return them as they are now."""
-    connection = connections[alias]
-    dialect, jobs = sql.dialect(connection), Job.objects.using(alias).all()
-    dialect.lock_jobs(connection, ids)
-    # A write, because a lock alone lets a REPEATABLE READ transaction that waited for it go on
-    # with a snapshot that lacks the message. It also takes SQLite's lock before any read.
-    dialect.update(jobs, ids, {"fence": F("fence")})
-    rows = dialect.with_ids(jobs, ids).only("queue", "job_id", "state", "merged_into")
-    if dialect.has_one_snapshot(connection):
-        rows = rows.select_for_update()
-    return list(rows)
+def _recipients(alias: str, ids: Collection[int]) -> Iterator[dict[int, Job]]:
+    """Yield, in chunks, those of these jobs that take messages, then the survivors of the rest."""
+    dialect = sql.dialect(connections[alias])
+    rows = Job.objects.using(alias).only(*_READ)
+    seen = set(ids)
+    while ids:
+        merged = []
+        for some in _chunks(ids):
+            jobs = list(dialect.with_ids(rows, some))
+            yield {job.pk: job for job in jobs if job.state in RECIPIENTS}
+            merged += [job.pk for job in jobs if job.merged_into]
+        ids = {*duplicates.survivors(alias, merged).values()} - seen
+        seen |= ids
 
 
-def _send(alias: str, jobs: Mapping[int, Job], name: str, text: str) -> dict[int, str]:
-    steps = Step.objects.using(alias)
-    found = _steps(alias, jobs, [name])
-    for step in found:
+def may_replace(job: Job) -> bool:
+    """Return whether a job is dead or retrying, so that its messages can be corrected."""
+    has_failed = bool(job.attempts or job.unknown_since)
+    return bool(job.state == State.DEAD or (job.state == State.READY and has_failed))
+
+
+def _send(alias: str, jobs: Mapping[int, Job], name: str, text: str, replace: bool) -> set[int]:
+    rows = Message.objects.using(alias)
+    # Before the steps, so that a message which is delivered in between is seen at least once.
+    sent = list(rows.filter(job__in=list(jobs), name=name).defer("value"))
+    steps = Step.objects.using(alias).filter(job__in=list(jobs), name=name).without_values()
+    for step in steps:
         if step.kind != Step.Kind.MESSAGE:
             raise name_taken(jobs[step.job_id], step)
-    awaited = [step for step in found if not step.has_message]
-    steps.filter(pk__in=[step.pk for step in awaited]).update(value=text, finished_at=None)
-    early = sorted(jobs.keys() - {step.job_id for step in found})
-    steps.bulk_create(
-        [Step(job_id=pk, name=name, kind=Step.Kind.MESSAGE, value=text) for pk in early],
-        batch_size=max(INSERT_SIZE // len(text), 1),
-    )
-    _wake(alias, [step.job_id for step in awaited if step.finished_at is None])
-    return {pk: jobs[pk].state for pk in (*early, *(step.job_id for step in awaited))}
+    taken = {step.job_id for step in steps if step.has_message}
+    taken |= {message.job for message in sent if message.delivered_at is None}
+    # These jobs have been restarted since.
+    if outdated := [message.pk for message in sent if message.job not in taken]:
+        sql.dialect(connections[alias]).delete_rows(connections[alias], Message, outdated)
+    new = _insert(alias, sorted(jobs.keys() - taken), name, text)
+    if not replace:
+        return new
+    for pk in sorted(jobs.keys() - new):
+        if not may_replace(jobs[pk]):
+            raise not_replaceable(jobs[pk], name)
+        # In place, so that a retry in the same transaction cannot get the old value.
+        rows.filter(job=pk, name=name, delivered_at=None).update(value=text)
+        Step.objects.using(alias).filter(job=pk, name=name).exclude(value=None).update(value=text)
+    return set(jobs)
+
+
+def _insert(alias: str, ids: Sequence[int], name: str, text: str) -> set[int]:
+    """Insert a message for each job; return those for which no other sender was first."""
+    if not ids:
+        return set()
+    with suppress(IntegrityError), transaction.atomic(using=alias):
+        Message.objects.using(alias).bulk_create(
+            [Message(job=pk, name=name, value=text) for pk in ids],
+            batch_size=max(INSERT_SIZE // len(text), 1),
+        )
+        return set(ids)
+    return {pk for pk in ids if len(ids) > 1 and _insert(alias, [pk], name, text)}
 
 
 def name_taken(job: Job, step: Step) -> QueueError:
@@ -96,6 +139,107 @@ def name_taken(job: Job, step: Step) -> QueueError:
     )
 
 
+def not_replaceable(job: Job, name: str) -> QueueError:
+    """Return the error for replacing a message that its job may be acting on."""
+    return QueueError(
+        f"Cannot replace the message {name!r} of {job}, which is neither dead nor retrying. Wait "
+        "until it has failed, or cancel it and restart it from the beginning."
+    )
+
+
+def _deliver_sent(alias: str, ids: Collection[int]) -> None:
+    # The messages are committed, so an error here only leaves them to a worker.
+    with suppress(Error):
+        for some in _chunks(ids):
+            _deliver(alias, some)
+
+
+def deliver(alias: str) -> bool:
+    """Deliver a batch of the messages that their senders have left; return whether any were."""
+    cursor = 0
+    while ids := [pk for (pk,) in _undelivered(alias).rows(cursor=cursor)]:
+        if _deliver(alias, ids):
+            return True
+        cursor = ids[-1]
+    return False
+
+
+@lru_cache
+def _undelivered(alias: str) -> sql.Repeated:
+    cursor = sql.GivenParameter("cursor", Message._meta.get_field("job"))
+    rows = Message.objects.using(alias).filter(delivered_at=None, job__gt=cursor)
+    return sql.Repeated.of(rows.order_by("job").values_list("job")[:BATCH])
+
+
+def _deliver(alias: str, ids: Collection[int]) -> int:
+    """Deliver the messages of those of these jobs that aren't locked; return how many."""
+    connection, found = connections[alias], duplicates.survivors(alias, ids)
+    with sql.dialect(connection).read_committed(connection):
+        locked = _lock(alias, {*found.values()}, skip_locked=True)
+        # The messages of a job that was deleted go nowhere.
+        targets = {pk: found.get(pk) for pk in ids if pk not in found or found[pk] in locked}
+        count = deliver_to(alias, targets)
+        # A round may have merged some since they were looked up.
+        hand_over(alias, {pk: into for pk, into in locked.items() if into})
+    return count
+
+
+def deliver_to(alias: str, targets: Mapping[int, int | None]) -> int:
+    """Deliver the messages of some jobs, each to a job that this transaction has locked."""
+    connection, rows = connections[alias], Message.objects.using(alias)
+    waiting = rows.filter(job__in=list(targets), delivered_at=None)
+    if not (ids := list(waiting.values_list("pk", flat=True))):
+        return 0
+    waiting = rows.filter(pk__in=ids, delivered_at=None).order_by("pk")
+    # A locked one is being replaced.
+    skip = connection.features.has_select_for_update_skip_locked
+    found = list(waiting.select_for_update(skip_locked=skip).values_list("pk", "job", "name"))
+    # The values may be large, so the database copies them.
+    steps = [
+        Step(job_id=target, name=name, value=Subquery(rows.filter(pk=pk).values("value")))
+        for pk, job, name in found
+        if (target := targets[job])
+    ]
+    _store(alias, steps)
+    rows.filter(pk__in=[pk for pk, *_ in found]).update(value=None, delivered_at=Now())
+    return len(found)
+
+
+def _lock(alias: str, ids: Collection[int], *, skip_locked: bool = False) -> dict[int, int | None]:
+    """Lock jobs; return those that were locked, each with the job that it is merged into."""
+    connection = connections[alias]
+    dialect, jobs = sql.dialect(connection), Job.objects.using(alias).all()
+    if connection.features.has_select_for_update:
+        ids = dialect.lock_jobs(connection, ids, skip_locked=skip_locked)
+    # A write, because a lock alone lets a REPEATABLE READ transaction that waited for it go on
+    # with a snapshot that lacks the message. It also takes SQLite's lock before any read.
+    dialect.update(jobs, list(ids), {"fence": F("fence")})
+    return dict(dialect.with_ids(jobs, list(ids)).values_list("pk", "merged_into"))
+
+
+def _store(alias: str, messages: Sequence[Step]) -> None:
+    """Save messages as steps of locked jobs, unless they have them, and wake those that wait."""
+    first = {(step.job_id, step.name): step for step in reversed(messages)}
+    awaited, waiting = [], []
+    for step in _steps(alias, {pk for pk, _ in first}, {name for _, name in first}):
+        if (message := first.pop((step.job_id, step.name), None)) is None or step.has_message:
+            continue
+        if step.kind != Step.Kind.MESSAGE:
+            text = "A message for job %s was dropped, because the job has a step of that name."
+            logger.warning(text, step.job_id, extra={"job_id": step.job_id})
+            continue
+        if step.finished_at is None:
+            waiting.append(step.job_id)
+        step.value, step.finished_at = message.value, None
+        awaited.append(step)
+    for step in first.values():
+        step.kind = Step.Kind.MESSAGE
+    steps = Step.objects.using(alias)
+    steps.bulk_update(awaited, ["value", "finished_at"], batch_size=100)
+    steps.bulk_create(reversed(first.values()), batch_size=100)
+    _wake(alias, waiting)
+
+
 def suspended(alias: str, snoozes: Sequence[Outcome]) -> None:
     """Wake the jobs that this transaction has just suspended, if their messages have arrived."""
     if awaited := {one.job.id: name for one in snoozes if (name := one.values.get("message"))}:
@@ -104,17 +248,27 @@ def suspended(alias: str, snoozes: Sequence[Outcome]) -> None:
 
 
 def hand_over(alias: str, merged: Mapping[int, int]) -> None:
-    """Send the messages of duplicates that were just merged to the jobs that replace them."""
+    """Give the messages of duplicates that were just merged to the jobs that replace them."""
     if not merged:
         return
     found = Step.objects.using(alias).filter(job__in=list(merged), kind=Step.Kind.MESSAGE)
     for step in found.exclude(value=None).order_by("pk"):
-        pk = step.job_id
-        while pk in merged:
-            pk = merged[pk]
-        # A name that the survivor uses for a step must not keep the round from committing.
-        with suppress(QueueError):
-            send(alias, [pk], step.name, step.value or "")
+        survivor = duplicates.survivors(alias, [step.job_id])[step.job_id]
+        _lock(alias, [survivor])
+        _store(alias, [Step(job_id=survivor, name=step.name, value=step.value)])
+
+
+def prune(alias: str) -> int:
+    """Delete a batch of the rows of delivered messages; return how many."""
+    old = Message.objects.using(alias).filter(delivered_at__lt=Ahead(-KEEP_DELIVERED))
+    if ids := list(old.values_list("pk", flat=True)[:BATCH]):
+        sql.dialect(connections[alias]).delete_rows(connections[alias], Message, ids)
+    return len(ids)
+
+
+def _chunks(ids: Collection[int]) -> Iterator[list[int]]:
+    ordered = sorted(ids)
+    return (ordered[start : start + BATCH] for start in range(0, len(ordered), BATCH))
 
 
 def _steps(alias: str, jobs: Collection[int], names: Collection[str]) -> list[Any]:

@@ -22,7 +22,7 @@ from ..exceptions import QueueError
 from ..models import NOT_DUE, UNFINISHED, Job, JobQuerySet, QueueControl, State, Step
 from ..values import payloads
 from ..values.arguments import seconds_of
-from . import endings, steps, termination
+from . import duplicates, endings, steps, termination
 from .enqueue import EnqueueOptions
 from .gates import events, members
 from .gates.controls import queue_changed
@@ -223,7 +223,9 @@ def compact(alias: str, jobs: JobQuerySet) -> CompactionResult:
     connection = connections[alias]
     dialect = sql.dialect(connection)
     before = dialect.table_bytes(connection)
-    removed = delete(jobs, states=[State.DONE, State.CANCELLED])
+    for batch, _ in batches(jobs.settled(State.CANCELLED).exclude(merged_into=None)):
+        duplicates.keep_needed(alias, batch)
+    removed = delete(jobs.exclude(duplicates.NEEDED), states=[State.DONE, State.CANCELLED])
     if not connection.in_atomic_block:
         dialect.reclaim(connection)
     return CompactionResult(removed, before, dialect.table_bytes(connection))

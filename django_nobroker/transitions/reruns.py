@@ -7,12 +7,15 @@ from functools import partial
 from django.db import connections
 
 from .. import sql, tasks
+from ..exceptions import NobrokerError, QueueError
+from ..gates import Gates, override
 from ..integrations import adapters
 from ..models import Job, JobQuerySet, State, Step, Ticket
+from ..values import metadata
 from . import operate
 from .enqueue import EnqueueOptions, task_options
 from .gates import members
-from .gates.issuing import keyed_tickets, resolve
+from .gates.issuing import Keyed, keyed_tickets, resolve
 from .repeats import repeated
 
 # Jobs per transaction. Their payloads are read one at a time, to name their keys.
@@ -20,8 +23,15 @@ BATCH = 100
 
 
 def rerun(jobs: JobQuerySet, *, tell: operate.Tell | None = None) -> int:
-    """Make done jobs ready again, without their results and checkpoints; return how many."""
+    """Make done jobs ready again, without their results and checkpoints; return how many.
+
+    Raises QueueError, and changes no job, if the gates of one cannot be restored.
+    """
     jobs, count = jobs.filter(state=State.DONE), 0
+    for chunk, _ in operate.batches(jobs.filter(gated=True)):
+        for pk in chunk:
+            for job in Job.objects.using(jobs.db).filter(pk=pk):
+                _missing_tickets(job)
     for chunk, _ in operate.batches(jobs):
         ids = list(chunk)
         for start in range(0, len(ids), BATCH):
@@ -53,23 +63,40 @@ def _rerun(jobs: JobQuerySet, ids: list[int]) -> int:
 
 
 def _restore_keys(job: Job) -> None:
-    """Give a job the keys of its task or queue: those that it had were deleted when it ended."""
     alias = job._state.db
+    if tickets := _missing_tickets(job):
+        Ticket.objects.using(alias).bulk_create(tickets)
+        Job.objects.using(alias).filter(pk=job.pk).update(gated=True)
+
+
+def _missing_tickets(job: Job) -> list[Ticket]:
+    """Return new tickets for the keys of a job, if they were deleted when it ended."""
     if job.backend in adapters.registry:
         # The job belongs to another framework, such as Celery.
-        return
+        return []
+    tickets = Ticket.objects.using(job._state.db).filter(job=job.pk).exclude(kind=Ticket.Kind.EVENT)
+    kinds = set(tickets.values_list("kind", flat=True).distinct()) if job.gated else set()
+    if kinds - {Ticket.Kind.MEMBER, *Ticket.DEPENDENT}:
+        return []
+    try:
+        keyed = _keyed_tickets(job)
+        if job.gated and not (keyed or kinds):
+            raise QueueError("They weren't recorded, and its task and queue have none.")
+    except NobrokerError as error:
+        raise QueueError(
+            f"Cannot run {job} again with its gates. {error} Enqueue a new job instead."
+        ) from None
+    return [
+        Ticket(job=job.pk, gate=gate, state=Ticket.State.IDLE, **values) for values, [gate] in keyed
+    ]
+
+
+def _keyed_tickets(job: Job) -> Keyed:
     options = EnqueueOptions(queue=job.queue, max_attempts=1, priority=job.priority)
     if job.task:
         task = tasks.find(job.task)
         options = task_options(task, queue=job.queue, priority=job.priority, run_after=None)
+    own = Gates.from_json(job.system_metadata.get(metadata.GATES, {}))
     new = options.new.with_columns(metadata_text=job.metadata_text)
-    gates = resolve(options.gates, new, [job.payload_text])
-    tickets = Ticket.objects.using(alias)
-    keyed = [kind for kind in Ticket.STAGES if kind not in Ticket.DEPENDENT]
-    if not gates or tickets.filter(job=job.pk, kind__in=keyed).exists():
-        return
-    tickets.bulk_create(
-        Ticket(job=job.pk, gate=gate, state=Ticket.State.IDLE, **values)
-        for values, [gate] in keyed_tickets(gates, new, [job.payload_text])
-    )
-    Job.objects.using(alias).filter(pk=job.pk).update(gated=True)
+    gates = resolve(override(options.gates, own), new, [job.payload_text])
+    return keyed_tickets(gates, new, [job.payload_text]) if gates else []

@@ -23,7 +23,7 @@ from ..models import Job, JobQuerySet, State, Ticket
 from ..models.tickets import split_marker
 from ..policies import wait_after
 from ..values.failures import Failure
-from . import settle, termination
+from . import duplicates, settle, termination
 from .moves import BURY
 
 logger = logging.getLogger("django_nobroker")
@@ -237,14 +237,17 @@ def note_expired(alias: str, queues: Sequence[str]) -> int:
 def prune(
     alias: str, default: QueueOptions, queues: dict[str, QueueOptions], *, limit: int = 500
 ) -> int:
-    """Delete up to `limit` jobs that are older than KEEP_DONE or KEEP_DEAD; return how many."""
+    """Delete up to `limit` jobs that are older than KEEP_DONE or KEEP_DEAD; return how many.
+
+    A merged duplicate stays while its survivor may still run.
+    """
     past = _past(default, queues)
     # Read first, which takes no write lock on SQLite.
     ids: list[int] = []
     for state, condition in past:
         if len(ids) < limit:
             ids += _outlived(alias, state, condition, limit).column()[: limit - len(ids)]
-    if not ids:
+    if not (ids := sorted({*ids} - duplicates.keep_needed(alias, ids)) if ids else []):
         return 0
     any_past = reduce(or_, (Q(state=state) & condition for state, condition in past))
     outlived = Job.objects.using(alias).filter(any_past)
@@ -262,6 +265,8 @@ def _outlived(alias: str, state: State, condition: Q, limit: int) -> sql.Repeate
     the jobs of a small queue.
     """
     ended = Job.objects.using(alias).settled(state).filter(condition).order_by("finished_at")
+    if state == State.CANCELLED:
+        ended = ended.filter(Q(merged_into=None) | ~duplicates.NEEDED)
     return sql.Repeated.of(ended.values_list("pk", flat=True)[:limit])
 
 

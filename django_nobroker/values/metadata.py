@@ -20,6 +20,8 @@ MAX_BYTES = 8 * 1024
 # `events.mail_loop`.
 UNMAILED = "unmailed"
 marks_unmailed: ContextVar[bool] = ContextVar("marks_unmailed", default=False)
+# The queue's own key for the gates that were passed to enqueue() or using(), which rerun() needs.
+GATES = "gates"
 
 
 def encode(metadata: Mapping[str, Any], system: Mapping[str, Any] | None = None) -> str | None:

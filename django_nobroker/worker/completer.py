@@ -26,7 +26,7 @@ from ..clock import monotonic
 from ..events import Event
 from ..exceptions import Interrupted, StepError
 from ..logs import about
-from ..models import Job
+from ..models import Job, Ticket
 from ..outcomes import Reject, Retry, Skip, Snooze, Suspend
 from ..policies import wait_after
 from ..sql.bulk import parts
@@ -529,6 +529,11 @@ def outcome_of(
     if is_interruption(error):
         return _interrupted(claimed, error, interruptions)
     if isinstance(error, Suspend):
+        if not error.seconds and any(
+            one.kind == Ticket.Kind.RATE for one in job.slot_tickets or ()
+        ):
+            # The worker has suspended it. It continues on the slot that it started with.
+            return settle.released(job)
         return settle.snoozed(job, error.seconds, error.message)
     if isinstance(error, Skip):
         return settle.Outcome(job, moves.EXPIRE if error.expired else moves.CANCEL)

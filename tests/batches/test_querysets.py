@@ -5,9 +5,11 @@ from unittest import mock
 from django.db.models import Count
 from django.test import TestCase, override_settings
 
-from django_nobroker import Job, Limit, transitions
+from django_nobroker import Job, Limit, QueueError, Rate, Unique, send, transitions
+from django_nobroker.conf import QueueOptions
 from django_nobroker.models import Step
-from tests.gates.base import HOUR, admit, rows
+from tests.gates.base import HOUR, admit, elapse, rows
+from tests.task_samples import add
 
 from .test_batches import WorkflowMixin
 
@@ -95,6 +97,20 @@ class DependantTests(WorkflowMixin, TestCase):
         admit()
         self.assertEqual(rows(self.report, mail).retry(), 0)
 
+    @mock.patch("django_nobroker.transitions.gates.changes.MAX_MEMBERS", 2)
+    def test_dependants_that_are_retried_with_their_parent_wait_for_it(self):
+        for option in ("after", "after_ended"):
+            with self.subTest(option):
+                parent = self.queue.enqueue("parent")
+                jobs = [self.queue.enqueue("child", **{option: parent}) for _ in range(60)]
+                rows(parent, *jobs).cancel()
+                admit()
+                self.assertEqual(rows(parent, *jobs[-2:]).retry(), 3)
+                self.assert_states(jobs[-2:], "blocked", "blocked")
+                self.finish("parent")
+                admit()
+                self.finish("child", "child")
+
     def test_retry_goes_on_without_a_discarded_member(self):
         self.workflow()
         transitions.delete(rows(self.bury_second()))
@@ -130,3 +146,63 @@ class RerunTests(WorkflowMixin, TestCase):
                 for _ in jobs:
                     [job] = self.queue.lease(10)
                     self.queue.ack(job)
+
+    def test_job_keeps_the_gates_that_it_was_enqueued_with(self):
+        for gates in ({"limit": Limit(1, key="a")}, {"rate": Rate(1, per=60)}, {"ordered": "b"}):
+            for enqueue in (
+                lambda gates=gates: self.queue.enqueue(None, **gates),
+                lambda gates=gates: add.using(**gates).enqueue(1, 2),
+            ):
+                with self.subTest(gates):
+                    jobs = rows(enqueue(), enqueue())
+                    self.run_one_at_a_time(2)
+                    self.assertEqual(jobs.rerun(), 2)
+                    self.run_one_at_a_time(2)
+                    self.assertEqual([job.metadata for job in jobs], [{}, {}])
+
+    def run_one_at_a_time(self, count):
+        for _ in range(count):
+            [job] = self.queue.lease(10)
+            self.queue.ack(job)
+            admit()
+            elapse(HOUR)
+            admit()
+
+    def test_job_whose_gates_are_unknown_is_refused_and_no_job_is_changed(self):
+        self.queue.enqueue("a")
+        job = self.queue.enqueue("b", limit=Limit(1))
+        self.finish("a", "b")
+        admit()
+        # As an earlier release has written it.
+        rows(job).update(metadata_text=None)
+        with (
+            mock.patch.object(transitions.reruns, "BATCH", 1),
+            self.assertRaisesRegex(QueueError, f"{job} again.*Enqueue a new job"),
+        ):
+            Job.objects.all().rerun()
+        self.lease()
+
+
+class DuplicateTests(WorkflowMixin, TestCase):
+    def prune(self):
+        for _ in range(3):
+            transitions.prune("default", QueueOptions(keep_done=0), {})
+
+    def test_duplicates_stay_until_their_survivor_is_done(self):
+        for delete in (self.prune, self.queue.compact):
+            with self.subTest(delete.__name__):
+                for _ in range(4):
+                    last = self.queue.enqueue("a", unique=Unique(debounce=60), max_attempts=1)
+                    admit()
+                elapse(HOUR)
+                delete()
+                self.fail_once("a")
+                delete()
+                self.assertEqual([job.survivor() for job in Job.objects.all()], [last] * 4)
+                rows(last).retry()
+                self.assertEqual(send(Job.objects.order_by("pk")[0].pk, "paid"), 1)
+                elapse(HOUR)
+                self.finish("a")
+                elapse(HOUR)
+                delete()
+                self.assertFalse(Job.objects.exists())

@@ -5,15 +5,16 @@ import time
 
 from django.db.models import F
 
-from django_nobroker import Snooze
+from django_nobroker import Snooze, models
 from tests.steps.tables import Row
 
 from . import scene
 
 
 def handle(job):
-    if not hasattr(job, "receive"):
+    if not hasattr(models, "Message"):
         scene.mark("previous")
+    if not hasattr(job, "receive"):
         # Slowly, or it would take most leases away from the other workers.
         time.sleep(0.5)
         # Only a due job gets here, so this cannot make up for a lost wake-up.

@@ -1,7 +1,7 @@
 """Every committed message is received once, while senders roll back and workers are killed.
 
 MESSAGE_JOBS, CHAOS_SEED  the number of jobs, and the seed
-CHAOS_PREVIOUS            a checkout of a release without messages, whose worker then takes part
+CHAOS_PREVIOUS            a checkout of an earlier release, whose worker then takes part
 """
 
 import os
@@ -103,7 +103,7 @@ class MessageTests(Quiet, Tables, ProcessTestCase):
         with transaction.atomic():
             self.assertEqual(send(job, "go", value), 1)
             state = Job.objects.values_list("state", flat=True).get(pk=job.pk)
-            self.moments[state, "waits" if job.steps.get(name="go").saved_at else "early"] += 1
+            self.moments[state, "waits" if job.steps.filter(name="go").exists() else "early"] += 1
             time.sleep(chance.uniform(0, 0.02))
             transaction.set_rollback(value < 0)
         self.sent[job.payload] = value

@@ -89,7 +89,9 @@ class Play(contextlib.ExitStack):
         if chosen:
             self.enter_context(override_settings(**chosen))
             # The handlers that settings name are often shown below them.
-            found = [message for message in run_checks() if message.id != "nobroker.W007"]
+            # Other tests and pages have imported tasks with the same keys.
+            ignored = ("nobroker.W007", "nobroker.W051")
+            found = [message for message in run_checks() if message.id not in ignored]
             self.case.assertEqual(found, [], self.page)
 
     def _compare(self, block):

@@ -257,6 +257,11 @@ class ModelTests(GatesMixin, TestCase):
 
     def prune(self):
         for item in self.pick("done", "dead", "cancelled"):
+            survivor = item.survivor
+            is_kept = survivor.state not in ("done", "cancelled") and not survivor.is_deleted
+            if item.merged_into and is_kept:
+                # A duplicate stays while its survivor may run.
+                continue
             age(*rows(item), seconds=2000 * HOUR)
             options = replace(self.queue.options, keep_done=1000 * HOUR, keep_dead=1000 * HOUR)
             transitions.prune("default", options, {})

@@ -206,11 +206,13 @@ class HotStatements(Quiet):
             with self.subTest(**options), explained() as plans:
                 self.assertTrue(prune(**options))
             looks = [plan for plan in plans if "LIMIT" in plan.statement]
+            # The survivor of a duplicate is found by its ID.
+            indexes = SETTLED, DEAD, PRIMARY
             # Sorting a few jobs is fine.
             if self.rows <= SMALL or self.sorted_by_choice:
-                self.assert_by(looks, SETTLED, DEAD, LANE, *self.sorted_by_choice)
+                self.assert_by(looks, *indexes, LANE, *self.sorted_by_choice)
             else:
-                self.assert_by(looks, SETTLED, DEAD, in_order=connection.vendor != "postgresql")
+                self.assert_by(looks, *indexes, in_order=connection.vendor != "postgresql")
             changes = [plan for plan in plans if plan not in looks]
             self.assert_by(changes, PRIMARY, SETTLED, whole=self.guessed, few=True)
 

@@ -1,17 +1,20 @@
 """Checkpoints on a worker's threads, when the handler is cancelled or its transaction fails."""
 
 import asyncio
+import json
 import threading
 import time
+import zlib
 from contextlib import suppress
 from unittest import mock, skipUnless
 
 from django.db import connection, transaction
 from django.test import TransactionTestCase, skipUnlessDBFeature
 
-from django_nobroker import Queue, Retry, policy
+from django_nobroker import Batch, Job, Queue, Retry, policy, send
 from django_nobroker.models import Attempt, Step
 from django_nobroker.worker.claimed import ClaimedJob
+from tests.elsewhere import Elsewhere
 from tests.work import DEADLINE, Quiet, elsewhere, eventually, fresh, work
 
 from .tables import Row, Tables, counts, increment
@@ -159,3 +162,94 @@ class TransactionTests(WorkerTestCase):
         with mock.patch.dict(connection.settings_dict["OPTIONS"], isolation_level=level):
             self.run_job(handler, "done", max_attempts=2, burst=False, max_jobs=2)
         self.assertEqual((counts(), Attempt.objects.count()), ([1] * 4 + [2] + [1] * 5, 0))
+
+
+class OwnCancellationTests(WorkerTestCase):
+    def test_job_that_cancels_itself_in_its_transaction_dies_with_the_remedy(self):
+        def in_loop(job):
+            with job.each(Row.objects.all()) as rows:
+                increment(next(rows))
+                job.batch.cancel()
+
+        for handler, remedy in [
+            (in_loop, "after the step or the each() block"),
+            (lambda job: job.step("a", Queue().cancel, id=job.id), "after the step"),
+            (policy(atomic=True)(lambda job: job.batch.cancel()), "on_commit()"),
+        ]:
+            with self.subTest(remedy):
+                job = Queue().enqueue(None, batch=Batch())
+                work(handler)
+                self.assertEqual((fresh(job).state, counts()), ("dead", [0] * 10))
+                self.assertIn(remedy, fresh(job).last_error)
+
+    def test_remedies_cancel_the_batch(self):
+        def after_step(job):
+            job.step("a", int)
+            job.batch.cancel()
+
+        on_commit = policy(atomic=True)(lambda job: transaction.on_commit(job.batch.cancel))
+        for handler in (after_step, on_commit):
+            with Batch() as batch:
+                Queue().enqueue(None, batch=batch)
+                Queue().enqueue(None, batch=batch, delay=3600)
+            work(handler)
+            self.assertEqual(batch.progress().pending + batch.progress().dead, 0)
+
+
+@skipUnlessDBFeature("has_select_for_update")
+class LockedJobTests(WorkerTestCase):
+    """Another transaction has locked the job's row when a step ends."""
+
+    def race(self, lock, *, commit=True):
+        """Lock the job, then update the row that its step has updated; return the job."""
+        started, locked = threading.Event(), threading.Event()
+        self.calls = []
+
+        def first():
+            increment(Row(id=1))
+            self.calls.append("first")
+            started.set()
+            locked.wait(DEADLINE)
+
+        def handler(job):
+            job.step("first", first)
+            job.step("second", self.calls.append, "second")
+
+        def view():
+            started.wait(DEADLINE)
+            with transaction.atomic():
+                lock()
+                locked.set()
+                increment(Row(id=1))
+                transaction.set_rollback(not commit)
+
+        job, request = Queue().enqueue(None), Elsewhere(view)
+        work(handler)
+        request.answer()
+        return fresh(job)
+
+    def test_cancel_and_write_does_not_deadlock_and_no_further_step_starts(self):
+        job = self.race(Job.objects.all().cancel)
+        self.assertEqual((job.state, self.calls, counts()[0]), ("cancelled", ["first"], 2))
+
+    def test_job_goes_on_if_the_cancellation_is_rolled_back(self):
+        job = self.race(Job.objects.all().cancel, commit=False)
+        self.assertEqual((job.state, self.calls, counts()[0]), ("done", ["first", "second"], 1))
+
+    def test_send_and_write_does_not_repeat_the_step(self):
+        job = self.race(lambda: send(Job.objects.all(), "paid"))
+        self.assertEqual((job.state, self.calls, counts()[0]), ("done", ["first", "second"], 2))
+
+    def test_chunk_that_an_earlier_attempt_commits_late_is_not_repeated(self):
+        def handler(job):
+            with job.each(range(1, 11), 1, name="rows") as rows:
+                for pk in rows:
+                    if pk == 2 and not job.snoozes:
+                        with elsewhere():
+                            increment(Row(id=2))
+                            cursor = json.dumps(["items", 2, zlib.crc32(b"2")])
+                            Step.objects.update(rows_done=2, value=cursor)
+                    increment(Row(id=pk))
+
+        self.run_job(handler, "done")
+        self.assertEqual(counts(), [1] * 10)

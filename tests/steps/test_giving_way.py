@@ -4,10 +4,13 @@ import time
 from itertools import count
 from unittest import mock
 
-from django.test import TransactionTestCase
+from django.test import TestCase, TransactionTestCase
 
-from django_nobroker import Queue, transitions
+from django_nobroker import Queue, Rate, transitions
+from django_nobroker.transitions import settle
+from django_nobroker.transitions.gates.gatekeeper import Gatekeeper
 from django_nobroker.worker import maintenance, renewal
+from tests.gates.base import admit
 from tests.work import Background, Quiet, eventually, fresh, worker
 
 
@@ -26,8 +29,8 @@ class GivingWayTests(Quiet, TransactionTestCase):
                     self.items.append(number)
                     time.sleep(0.005)
 
-    def looping(self, queues):
-        self.loop = Queue("b").enqueue("loop", max_attempts=1)
+    def looping(self, queues, **gates):
+        self.loop = Queue("b").enqueue("loop", max_attempts=1, **gates)
         return Background(worker(self.handler, queues, burst=False))
 
     def test_loop_resumes_after_each_urgent_job(self):
@@ -46,6 +49,17 @@ class GivingWayTests(Quiet, TransactionTestCase):
             self.assertEqual(self.items, list(range(len(self.items))))
             self.assertEqual((fresh(self.loop).state, fresh(self.loop).attempts), ("ready", 0))
             Queue("b").cancel(id=self.loop.id)
+
+    def test_loop_continues_without_waiting_for_its_rate_after_giving_way_or_a_stop(self):
+        rate = Rate(1, per=86400)
+        with self.looping(["b"], rate=rate):
+            eventually(lambda: self.items)
+            Queue("b").enqueue("next", rate=rate)
+            Queue("b").enqueue("urgent", priority=1)
+            eventually(lambda: len(self.runs) == 3)
+        with Background(worker(self.handler, ["b"], burst=False)):
+            eventually(lambda: len(self.runs) == 4)
+        self.assertEqual(self.runs, ["loop", "urgent", "loop", "loop"])
 
     def test_loop_keeps_its_slot_from_jobs_that_would_not_take_it(self):
         transitions.pause("default", "a")
@@ -67,3 +81,19 @@ class GivingWayTests(Quiet, TransactionTestCase):
             calls = outranked.call_count
             eventually(lambda: outranked.call_count > calls + 5)
         self.assertEqual(self.runs, ["loop"])
+
+
+class RateTests(TestCase):
+    def test_slot_of_a_suspended_loop_goes_to_no_other_job(self):
+        rate, gatekeeper = Rate(1, per=86400), Gatekeeper("default")
+        Queue().enqueue("loop", rate=rate)
+        gatekeeper.note_started(loop := Queue().lease_one())
+        gatekeeper.step()
+        settle.apply("default", [settle.released(loop)])
+        urgent = Queue().enqueue("urgent", rate=rate, priority=1)
+        admit()
+        self.assertEqual([fresh(job).is_blocked for job in (loop, urgent)], [False, True])
+        for change in (transitions.pause, transitions.resume):
+            change("default", "default")
+            admit()
+        self.assertTrue(fresh(urgent).is_blocked)

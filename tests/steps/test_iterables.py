@@ -1,13 +1,27 @@
 """job.each() over anything but a queryset."""
 
+from dataclasses import dataclass
+from datetime import date
+from decimal import Decimal
+from functools import partial
+from pathlib import Path
+from types import SimpleNamespace
+from uuid import UUID
+
 from django.test import TestCase
 
-from django_nobroker import Queue, Reject
+from django_nobroker import Job, Queue, Reject
+from django_nobroker.models import Step
 from django_nobroker.testing import run_due, run_interrupted
 from tests.work import Quiet, fresh
 
 from .tables import Row, Tables, counts, increment
 from .test_steps import nobroker
+
+
+@dataclass(slots=True)
+class Slotted:
+    number: int
 
 
 class IterableTests(Quiet, Tables, TestCase):
@@ -58,6 +72,50 @@ class IterableTests(Quiet, Tables, TestCase):
             run_due(handler=self.loop(lambda items=items: items, 4))
             self.assertIn("cannot resume", fresh(job).last_error)
         self.assertEqual(counts(), [1] * 4 + [0] * 6)
+
+    def resume(self, before, after, between=lambda: None):
+        """Commit two items of one list, resume with another; return the job."""
+
+        def handler(job, items, stop):
+            with job.each(items, 2, name="items") as rest:
+                for number, _ in enumerate(rest):
+                    if number == stop:
+                        raise Reject
+
+        job = Queue().enqueue(None)
+        run_due(handler=lambda job: handler(job, before, 2))
+        between()
+        Job.objects.filter(pk=job.pk).retry()
+        run_due(handler=lambda job: handler(job, after, None))
+        return fresh(job)
+
+    def test_any_change_before_the_cursor_is_refused_for_every_kind_of_item(self):
+        for make in [
+            int,
+            float,
+            Decimal,
+            lambda n: Path(f"{n}.csv"),
+            lambda n: UUID(int=n),
+            lambda n: date(2026, 1, n),
+            lambda n: bytes([n]),
+            lambda n: (UUID(int=n), object()),
+            lambda n: {"object": "charge", "id": n},
+            lambda n: SimpleNamespace(_client="shared", client=object(), name=n),
+            Slotted,
+            lambda n: (None, Job, Step, fresh, run_due, Queue)[n],
+        ]:
+            for numbers, state in [("1234", "done"), ("234", "dead"), ("523", "dead")]:
+                with self.subTest(make(1), numbers=numbers):
+                    job = self.resume([*map(make, [1, 2, 3])], [make(int(n)) for n in numbers])
+                    self.assertEqual(job.state, state)
+                    self.assertEqual("cannot resume" in (job.last_error or ""), state == "dead")
+
+    def test_cursor_that_an_earlier_release_has_moved_is_resumed(self):
+        paths = [Path(name) for name in "abc"]
+        for checksum in (None, "1:123"):
+            moved = partial(Step.objects.update, value='["items", 2, null]', checksum=checksum)
+            self.assertEqual(self.resume(paths, paths, moved).state, "done")
+            self.assertEqual(self.resume(paths, paths[:1], moved).state, "dead")
 
     def test_rows_are_identified_by_their_first_value(self):
         def handler(job):
@@ -110,7 +168,12 @@ class IterableTests(Quiet, Tables, TestCase):
         self.assertIn("requires `async with`", fresh(job).last_error)
 
     def test_invalid_iterables_are_refused(self):
-        for items, message in [({1}, "sorted(items)"), ("abc", "not str"), (5, "not int")]:
+        for items, message in [
+            ({1}, "sorted(items)"),
+            ("abc", "not str"),
+            (5, "not int"),
+            ([object()], "pairs of a key and an item"),
+        ]:
             job = Queue().enqueue(None)
             run_due(handler=self.loop(lambda items=items: items, 3))
             self.assertIn(message, fresh(job).last_error)

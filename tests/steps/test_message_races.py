@@ -7,10 +7,11 @@ from unittest import mock
 from django.db import connection, transaction
 from django.test import TransactionTestCase, skipUnlessDBFeature
 
-from django_nobroker import Queue, send
+from django_nobroker import Job, Queue, send, transitions
 from django_nobroker.models import Attempt
+from django_nobroker.testing import run_due
 from tests.elsewhere import Elsewhere
-from tests.work import DEADLINE, Background, Quiet, eventually, fresh, worker
+from tests.work import DEADLINE, Background, Quiet, elsewhere, eventually, fresh, worker
 
 
 @skipUnlessDBFeature("has_select_for_update")
@@ -64,6 +65,32 @@ class OpenSendTests(Quiet, TransactionTestCase):
         for point in ("before the wait", "before the suspension"):
             with self.subTest(point), repeatable_read():
                 self.race(point, commit=True)
+
+    def test_open_send_leaves_the_row_of_its_job_unlocked(self):
+        job = Queue().enqueue(None)
+        run_due(handler=lambda job: job.receive("go"))
+        with transaction.atomic():
+            send(job, "go")
+            with elsewhere(), transaction.atomic():
+                self.assertTrue(Job.objects.select_for_update(skip_locked=True))
+        self.assertEqual(Job.objects.due().get(), job)
+
+    def test_worker_delivers_once_the_row_of_the_job_is_unlocked(self):
+        job = Queue().enqueue(None)
+        run_due(handler=lambda job: job.receive("go"))
+        with transaction.atomic():
+            Job.objects.select_for_update().get()
+            with elsewhere():
+                self.assertEqual(send(job, "go"), 1)
+                self.assertFalse(transitions.messages.deliver("default"))
+        self.assertEqual(run_due(handler=lambda job: job.receive("go")).succeeded, 1)
+
+    def test_sender_with_an_old_snapshot_is_second(self):
+        job = Queue().enqueue(None)
+        with repeatable_read(), elsewhere(), transaction.atomic():
+            Job.objects.count()
+            Elsewhere(send, job, "go", "first").answer()
+            self.assertEqual(send(job, "go", "second"), 0)
 
     def test_one_of_two_senders_wins(self):
         job = Queue().enqueue(None)

@@ -4,7 +4,9 @@ import asyncio
 import json
 from contextlib import suppress
 from datetime import timedelta
+from unittest import mock
 
+from asgiref.sync import async_to_sync
 from django.contrib.admin.models import LogEntry
 from django.contrib.auth.models import User
 from django.core.management import CommandError
@@ -31,10 +33,11 @@ from django_nobroker import (
 )
 from django_nobroker.clock import Ahead, Now
 from django_nobroker.exceptions import MessageTimeout, StepError
-from django_nobroker.models import Step
+from django_nobroker.models import Message, Step
 from django_nobroker.tasks.framework import task
 from django_nobroker.testing import run_due, run_interrupted
 from tests.admin.test_pages import staff
+from tests.gates.base import admit
 from tests.work import Quiet, fresh, states
 
 from .test_steps import nobroker
@@ -464,7 +467,8 @@ class AdminTests(MessageTestCase):
         self.assertContains(page, "not received yet: &quot;&lt;b&gt;&quot;")
         self.assertEqual(LogEntry.objects.get().change_message, "Sent the message “approval”.")
         self.assertContains(
-            self.client.post(self.url, {"name": "approval"}, follow=True), "Nothing was sent"
+            self.client.post(self.url, {"name": "approval", "value": "1"}, follow=True),
+            "Nothing was sent",
         )
         self.run_due()
         self.assertEqual(self.received, ["<b>"])
@@ -474,6 +478,7 @@ class AdminTests(MessageTestCase):
         for name, value, error in [
             ("approval", "NaN", "not valid JSON"),
             ("", "1", "required"),
+            ("approval", " ", "required"),
             ("<i>", "1", "Cannot send &#x27;&lt;i&gt;&#x27;"),
         ]:
             self.assertContains(self.client.post(self.url, {"name": name, "value": value}), error)
@@ -485,6 +490,124 @@ class AdminTests(MessageTestCase):
         self.client.force_login(staff("view_job", "retry_job", "edit_job_payload"))
         self.assertNotContains(self.client.get(self.page), self.url)
         self.assertEqual(self.client.post(self.url, {"name": "approval"}).status_code, 403)
+
+
+class ReplaceTests(MessageTestCase):
+    def handler(self, job):
+        job.step("charge", self.received.append, "charged")
+        self.received.append(job.receive("approval")["by"])
+
+    def failed(self, max_attempts=1):
+        job = self.waiting(max_attempts=max_attempts)
+        send(job, "approval", None)
+        self.assertEqual(self.run_due().failed, 1)
+        return job
+
+    def assert_corrected(self):
+        Job.objects.all().retry()
+        self.assertEqual(self.run_due(skip_delays=True).succeeded, 1)
+        self.assertEqual(self.received, ["charged", "ann"])
+
+    def test_dead_or_retrying_job_resumes_with_the_new_value(self):
+        for max_attempts in (1, 2):
+            self.received.clear()
+            job = self.failed(max_attempts)
+            self.assertEqual(send(job, "approval", {"by": "bea"}), 0)
+            self.assertEqual(send(job, "approval", {"by": "ann"}, replace=True), 1)
+            self.assert_corrected()
+
+    def test_asend_replaces(self):
+        job = self.failed()
+        self.assertEqual(async_to_sync(asend)(job, "approval", {"by": "ann"}, replace=True), 1)
+        self.assert_corrected()
+
+    def test_job_without_the_message_just_takes_it(self):
+        self.assertEqual(send(self.waiting(), "approval", {"by": "ann"}, replace=True), 1)
+        self.assert_corrected()
+
+    def test_job_that_has_not_failed_is_refused_and_no_job_is_changed(self):
+        self.failed()
+        send(other := self.waiting(), "approval", None)
+        with self.assertRaisesMessage(QueueError, f"{other}, which is neither dead nor retrying"):
+            send(Job.objects.all(), "approval", 1, replace=True)
+        self.assertEqual({step.value for step in Step.objects.filter(name="approval")}, {"null"})
+
+    def test_restarted_job_takes_the_name_again(self):
+        job = self.failed()
+        transitions.restart(Job.objects.all())
+        self.assertEqual(send(job, "approval", {"by": "ann"}), 1)
+        self.assertEqual(self.run_due().succeeded, 1)
+
+    @override_settings(TASKS=IMMEDIATE)
+    def test_immediate_backend_refuses_a_task_that_has_not_failed(self):
+        self.assertEqual(send(result := aapprove.enqueue(), "other", replace=True), 1)
+        with self.assertRaisesMessage(QueueError, "neither dead nor retrying"):
+            send(result, "other", replace=True)
+
+    def test_command_replaces_only_with_its_option(self):
+        arguments = "send", self.failed().pk, "approval", '{"by": "ann"}'
+        with self.assertRaisesMessage(CommandError, "the option to replace it"):
+            nobroker(*arguments)
+        self.assertIn("Retry the job", nobroker(*arguments, "--replace"))
+        self.assert_corrected()
+
+    def test_admin_replaces_only_while_the_job_has_failed(self):
+        self.client.force_login(staff("view_job", "send_message"))
+        url = reverse("admin:nobroker_job_send", args=[self.failed().pk])
+        form = {"name": "approval", "value": '{"by": "ann"}', "replace": "on"}
+        for text in ('name="replace"', 'value="approval"'):
+            self.assertContains(self.client.get(url), text)
+        self.client.post(url, form)
+        self.assertEqual(LogEntry.objects.get().change_message, "Replaced the message “approval”.")
+        Job.objects.all().retry()
+        self.assertNotContains(self.client.get(url), 'name="replace"')
+        self.assertContains(self.client.post(url, form | {"value": "1"}), "neither dead nor")
+        self.assert_corrected()
+
+
+class UndeliveredTests(MessageTestCase):
+    """The sender has died right after its commit."""
+
+    def send(self, *args, **kwargs):
+        with mock.patch.object(transitions.messages, "_deliver_sent"):
+            return send(*args, **kwargs)
+
+    def test_worker_delivers_the_first_value(self):
+        job = self.waiting()
+        self.assertEqual([self.send(job, "approval", value) for value in (1, 2)], [1, 0])
+        self.assertEqual((self.run_due().succeeded, self.received), (1, [1]))
+
+    def test_running_job_receives_it_without_waiting(self):
+        def handler(job):
+            self.send(job, "approval", 1)
+            self.received.append(job.receive("approval", timeout=0))
+
+        Queue().enqueue(None)
+        self.assertEqual((run_due(handler=handler).leased, self.received), (1, [1]))
+
+    def test_it_follows_a_merge(self):
+        unique = Unique("key", until="finished")
+        self.waiting(unique=unique)
+        self.send(Queue().enqueue(None, unique=unique), "approval", 1)
+        admit()
+        self.assertEqual((self.run_due().succeeded, self.received), (1, [1]))
+
+    def test_it_can_be_replaced(self):
+        self.timeout = 0
+        job = self.waiting()
+        self.send(job, "approval", 1)
+        self.send(job, "approval", 2, replace=True)
+        Job.objects.all().retry()
+        self.assertEqual((self.run_due().succeeded, self.received), (1, [2]))
+
+    def test_rows_are_cleared_and_later_deleted_even_without_a_job(self):
+        self.send(self.waiting(), "approval", "secret")
+        transitions.delete(Job.objects.all())
+        self.run_due()
+        self.assertEqual((Message.objects.get().value, Step.objects.count()), (None, 0))
+        Message.objects.update(delivered_at=Ahead(-7200))
+        self.run_due()
+        self.assertFalse(Message.objects.exists())
 
 
 class CorrectionTests(MessageTestCase):

@@ -10,7 +10,7 @@ from django.core.checks import run_checks
 from django.test import SimpleTestCase, TransactionTestCase, tag
 from django.test.utils import extend_sys_path
 
-from django_nobroker import Job, Queue
+from django_nobroker import Job, Limit, Queue
 from django_nobroker.clock import Ahead
 from django_nobroker.tasks import FRAMEWORK
 from tests.processes import finish, spawn
@@ -21,7 +21,11 @@ from tests.work import states
 MODULE = f"""
 from uuid import UUID
 from {FRAMEWORK} import task
-from django_nobroker import policy
+from django_nobroker import Limit, Rate, policy
+
+@task
+@policy(rate=Rate(5, per=60, key="api:{{{{shop}}}}"))
+def search(shop): ...
 
 @task
 def takes_one(dead_id): ...
@@ -77,6 +81,22 @@ class PolicyCheckTests(SimpleTestCase):
         for annotation in ("'Missing'", "UUID | str", "tuple[UUID, int]", "dict[UUID, int]"):
             found = self.check("typed=True", f"key: {annotation}")
             self.assertRegex(found, "E050.*checked.tasks.sample.*parameter 'key'")
+
+    def test_different_counts_for_one_key_are_reported(self):
+        for rate in ("6, per=60", "5, per=1"):
+            found = self.check(f"rate=Rate({rate}, key='api:{{id}}')", "id")
+            self.assertRegex(found, "W051.*'api:.*5 per 60 s in checked.tasks.search.*tasks.sample")
+        gates = {"limit": Limit(2, key="erp")}
+        with self.settings(NOBROKER={"QUEUES": {"mail": {"GATES": gates}}}):
+            self.assertRegex(self.check("limit=Limit(1, key='erp')"), "2 in queue mail, 1 in")
+
+    def test_same_count_or_another_key_is_no_conflict(self):
+        for gate in (
+            "rate=Rate(5, 60.0, 'api:{id}')",
+            "limit=Limit(1, 'api:{id}')",
+            "rate=Rate(1)",
+        ):
+            self.assertEqual(self.check(gate, "id"), "")
 
     def test_unusable_hook_is_reported(self):
         self.assertRegex(self.check("on_dead=takes_two"), "E051.*'error'")

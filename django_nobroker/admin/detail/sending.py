@@ -13,7 +13,7 @@ from django.utils.translation import gettext
 from django.utils.translation import gettext_lazy as _
 
 from ...exceptions import QueueError, SerializationError
-from ...models import KEY_LENGTH, Job
+from ...models import KEY_LENGTH, Job, Step
 from ...reports import steps
 from ...reports.access import may
 from ...texts import JobTexts
@@ -32,16 +32,26 @@ class MessageForm(forms.Form):
     name = forms.CharField(label=_("Name"), max_length=KEY_LENGTH, strip=False)
     value = forms.CharField(
         label=_("Value as JSON"),
-        required=False,
         widget=forms.Textarea({"rows": 8, "spellcheck": "false", "autocomplete": "off"}),
-        help_text=_("Put a string in double quotes. An empty value is sent as null."),
+        help_text=_("Put a string in double quotes. For a message without a value, enter null."),
     )
+    replace = forms.BooleanField(
+        label=_("Replace the existing message"),
+        required=False,
+        help_text=_("Finished steps are not repeated, even if they used the old value."),
+    )
+
+    def __init__(self, job: Job, *args: Any, **kwargs: Any) -> None:
+        super().__init__(*args, **kwargs)
+        # Also if the job has changed since the form was shown, so that the user is told why not.
+        if not (messages.may_replace(job) or "replace" in self.data):
+            del self.fields["replace"]
 
     def clean_value(self) -> str:
         """Return the JSON to store."""
         what = gettext("The value")
         try:
-            value = payloads.decode(self.cleaned_data["value"] or "null", lambda: what)
+            value = payloads.decode(self.cleaned_data["value"], lambda: what)
             return payloads.encode(value, what)
         except SerializationError as error:
             raise forms.ValidationError(str(error)) from None
@@ -54,14 +64,14 @@ def url(page: BaseJobPage, request: HttpRequest, job: Job) -> str:
 
 
 def send(page: BaseJobPage, request: HttpRequest, pk: int) -> HttpResponse:
-    """Show the form, with the name that the job waits for; send the message when it is valid."""
+    """Show the form, with the name that the job last asked for; send a valid message."""
     page.check_access(request, PERMISSION)
     job = page.find(request, str(pk))
     if job is None:
         return page.missing(request, pk)
     if request.method != "POST":
         return page.show(request, job, "message_form", {"form": _blank_form(request, job)})
-    form = MessageForm(request.POST)
+    form = MessageForm(job, request.POST)
     if form.is_valid():
         try:
             _send(request, job, **form.cleaned_data)
@@ -76,16 +86,19 @@ def send(page: BaseJobPage, request: HttpRequest, pk: int) -> HttpResponse:
 
 def _blank_form(request: HttpRequest, job: Job) -> MessageForm:
     step = steps.awaited(job)
+    if messages.may_replace(job):
+        found = Step.objects.using(job._state.db).filter(job=job.pk, kind=Step.Kind.MESSAGE)
+        step = found.without_values().order_by("-fence", "-pk").first()
     name = step.name if step else ""
     is_masked = JobTexts(job, with_secrets=sees_secrets(request)).hide(name) != name
-    return MessageForm(initial={"name": "" if is_masked else name})
+    return MessageForm(job, initial={"name": "" if is_masked else name})
 
 
-def _send(request: HttpRequest, job: Any, name: str, value: str) -> None:
+def _send(request: HttpRequest, job: Any, name: str, value: str, replace: bool = False) -> None:
     with transaction.atomic(using=job._state.db):
-        state = next(iter(messages.send(job._state.db, [job.pk], name, value).values()), None)
-        if state is not None:
-            entry = gettext("Sent the message “%s”.") % JobTexts(job).hide(name)
-            journal.record(request, [(job, entry)])
+        reached = messages.send(job._state.db, [job.pk], name, value, replace=replace)
+        if (state := next(iter(reached.values()), None)) is not None:
+            entry = _("Replaced the message “%s”.") if replace else _("Sent the message “%s”.")
+            journal.record(request, [(job, entry % JobTexts(job).hide(name))])
     level = notes.WARNING if state is None else notes.SUCCESS
     notes.add_message(request, level, steps.outcome_of_send(job, name, state))

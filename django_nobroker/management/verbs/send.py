@@ -22,7 +22,7 @@ class Command(Verb):
 
     help = (
         "Sends a message to a job, which reads it with job.receive(). Exits with 1 if the job is "
-        "done or cancelled, or already has a message of that name."
+        "done or cancelled, or already has a message of that name and --replace is not given."
     )
 
     def add_options(self, parser: ArgumentParser) -> None:
@@ -34,6 +34,11 @@ class Command(Verb):
             default="null",
             metavar="JSON",
             help="Its value. Put a string in double quotes. Default: null.",
+        )
+        parser.add_argument(
+            "--replace",
+            action="store_true",
+            help="Correct the message that a dead or retrying job already has.",
         )
         parser.add_argument("-q", "--queue", help="The queue to look in, if the key is ambiguous.")
 
@@ -47,7 +52,8 @@ class Command(Verb):
         text = payloads.encode(value, "The value")
         [pk] = selection.named(alias, [options["id"]], options["queue"])
         job = Job.objects.using(alias).get(pk=pk).survivor()
-        state = next(iter(messages.send(alias, [job.pk], name, text).values()), None)
+        reached = messages.send(alias, [job.pk], name, text, replace=options["replace"])
+        state = next(iter(reached.values()), None)
         outcome = in_a_line(steps.outcome_of_send(job, name, state))
         if state is None:
             raise CommandError(outcome, returncode=NOT_DONE)

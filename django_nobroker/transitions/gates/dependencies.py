@@ -117,16 +117,16 @@ def open_dependencies(tracker: Tracker, gates: list[Ticket], share: int) -> None
     for ticket in gates:
         if ticket.gate in joined:
             changes.touch_at(ticket, changes.now + RETRY_AFTER)
-    # The ticket of a cancelled member is stale if its job has been requeued since.
-    tracker.load(filter(None, decided.values()))
+    # The ticket of a cancelled or dead member is stale if its job has been requeued since.
+    tracker.load(pk for members in decided.values() for pk in members.values())
     found = tracker.waiters(
         [one._replace(length=share) for one in decided if one.gate not in joined]
     )
-    for line, cancelled in _decide(changes, found).items():
-        if cancelled and cancelled not in tracker.entries:
-            # Its ticket may be stale too.
+    for line, members in _decide(changes, found).items():
+        if not all(_has_ended(tracker, pk, state) for state, pk in members.items()):
             changes.touch(found[line][0][1])
             continue
+        cancelled = members.get(CANCELLED) if line.kind == Kind.AFTER else None
         for entry, ticket in found[line]:
             if cancelled:
                 reason = f"it depended on job {cancelled}, which was cancelled or deleted"
@@ -139,14 +139,20 @@ def open_dependencies(tracker: Tracker, gates: list[Ticket], share: int) -> None
             changes.touch(ticket)
 
 
-def _decide(changes: Changes, lines: Collection[Line]) -> dict[Line, int | None]:
-    """Return the lines whose wait is over, with the cancelled member if that is why."""
+def _has_ended(tracker: Tracker, member: int, state: str) -> bool:
+    """Return whether a job's row confirms its ticket. A round updates only some of its tickets."""
+    entry = tracker.entries.get(member)
+    return entry is not None and (entry.state is None or entry.member_state == state)
+
+
+def _decide(changes: Changes, lines: Collection[Line]) -> dict[Line, dict[str, int]]:
+    """Return the lines whose wait is over, with the failed members that end it, by state."""
     first = changes.first({line.gate for line in lines}, [Kind.MEMBER], [PENDING, DEAD, CANCELLED])
-    decided: dict[Line, int | None] = {}
+    decided: dict[Line, dict[str, int]] = {}
     for line in lines:
         members = first.get(line.gate, {})
         if line.kind == Kind.AFTER and CANCELLED in members:
-            decided[line] = members[CANCELLED]
+            decided[line] = {CANCELLED: members[CANCELLED]}
         elif not members or (line.kind == Kind.AFTER_ENDED and PENDING not in members):
-            decided[line] = None
+            decided[line] = members
     return decided

@@ -150,6 +150,7 @@ class Slots:
     ) -> None:
         """Take a job out of all lines, and free its slots as soon as that is safe."""
         self._set_helpers(entry, [])
+        is_unused = is_unused and not entry.is_suspended
         for ticket in entry.slots:
             if ticket.state == HOLDING and not is_unused:
                 self._free(entry, ticket, running_until)

@@ -85,7 +85,10 @@ def run_atomic(claimed: ClaimedJob, call: Callable[[], Any]) -> None:
                 transaction.on_commit(claimed.mark_settled, using=alias)
             lock_if_needed(connection, claimed)
             _call(alias, claimed, call)
-            _ack(alias, claimed)
+            is_acked = _ack(alias, claimed)
+            transaction.set_rollback(not is_acked, using=alias)
+        if not is_acked:
+            raise _not_acked(alias, claimed)
         claimed.mark_settled()
     except Error as error:
         if claimed.phase is Phase.AWAITING_LOCK or sql.dialect(connection).is_rollback(error):
@@ -141,7 +144,7 @@ def lock_if_needed(connection: BaseDatabaseWrapper, claimed: ClaimedJob) -> None
     claimed.mark_locked(True)
 
 
-def _ack(alias: str, claimed: ClaimedJob) -> None:
+def _ack(alias: str, claimed: ClaimedJob) -> bool:
     job = claimed.job
     if job.manual_outcome is not None:
         job.manual_outcome = None
@@ -150,6 +153,16 @@ def _ack(alias: str, claimed: ClaimedJob) -> None:
             "handler's transaction. Raise Reject, Retry or Snooze instead."
         )
     outcome = settle.acked(job, claimed.result, forget=claimed.options.keep_done == 0)
-    if not (settle.apply(alias, [outcome]) or settle.ack_late(alias, outcome)):
+    return bool(settle.apply(alias, [outcome]) or settle.ack_late(alias, outcome))
+
+
+def _not_acked(alias: str, claimed: ClaimedJob) -> Exception:
+    if not settle.still_held(alias, [claimed.job]):
         claimed.lose()
-        raise settle.lease_lost(alias, job)
+        return settle.lease_lost(alias, claimed.job)
+    # The rollback has given the lease back, so the handler's transaction had ended it.
+    claimed.fault = Fault.PERMANENT
+    return QueueError(
+        f"{claimed.job}: the atomic handler cancelled or deleted its own job, and was rolled back. "
+        "Do that in transaction.on_commit()."
+    )

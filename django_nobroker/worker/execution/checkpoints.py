@@ -82,9 +82,17 @@ class WorkerCheckpoints(Checkpoints):
     def save(self, step: Step) -> None:
         self._suspend_if_over()
         requested_at = monotonic()
-        with self._suspend_if_lost():
-            super().save(step)
+        super().save(step)
         transaction.on_commit(lambda: self._claimed.renew(requested_at), using=self.alias)
+
+    def outdated(self, step: Step) -> None:
+        # The next run reads the steps again.
+        self.suspend(0)
+
+    def lost(self) -> None:
+        # A handler that caught LeaseLost and returned would be acked late, with its work undone.
+        self._claimed.lose()
+        self.suspend(0)
 
     def lock_message(self, step: Step) -> datetime:
         with self._suspend_if_lost():
@@ -115,12 +123,10 @@ class WorkerCheckpoints(Checkpoints):
 
     @contextmanager
     def _suspend_if_lost(self) -> Iterator[None]:
-        # A handler that caught LeaseLost and returned would be acked late, with its work undone.
         try:
             yield
         except LeaseLost:
-            self._claimed.lose()
-            self.suspend(0)
+            self.lost()
 
 
 def _timeouts_in(error: Any) -> list[MessageTimeout]:
