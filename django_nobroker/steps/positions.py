@@ -12,6 +12,7 @@ import zlib
 from collections.abc import (
     AsyncIterable,
     AsyncIterator,
+    Callable,
     Generator,
     Iterable,
     Iterator,
@@ -106,33 +107,30 @@ class Positions:
 
     def _take(self, count: int) -> list[Any]:
         take = async_to_sync(_atake) if self.is_async else _take
-        items = take(self._items, count)
-        self._position += len(items)
-        for item in items:
-            if (key := _key(item)) is None:
-                raise QueueError(
-                    f"each() cannot tell whether items of type {type(item).__name__} have changed "
-                    "when it resumes. Pass pairs of a key and an item."
-                )
-            self._crc = zlib.crc32(ascii(key).encode(), self._crc)
-        return items
+        return take(self._items, count, self._count_item)
+
+    def _count_item(self, item: Any) -> Any:
+        # At once, because a generator may clear or reuse an item when it goes on.
+        self._position += 1
+        self._crc = zlib.crc32(ascii(_key(item)).encode(), self._crc)
+        return item
 
 
-def _take(items: Iterator[Any], count: int) -> list[Any]:
+def _take(items: Iterator[Any], count: int, note: Callable[[Any], Any]) -> list[Any]:
     # No frame of ours may lie between this call and the iterator, or no time limit could stop it.
-    return interruptible(partial(list, islice(items, count)))
+    return interruptible(partial(list, map(note, islice(items, count))))
 
 
-async def _atake(items: AsyncIterator[Any], count: int) -> list[Any]:
+async def _atake(items: AsyncIterator[Any], count: int, note: Callable[[Any], Any]) -> list[Any]:
     taken = []
     async for item in items:
-        taken.append(item)
+        taken.append(note(item))
         if len(taken) == count:
             break
     return taken
 
 
-def _key(item: Any, depth: int = 3) -> str | None:
+def _key(item: Any, depth: int = 3) -> str | None:  # noqa: C901
     """Return what identifies an item in any process: its `pk` or `id`, or else its first value.
 
     The other values are left out, because the loop itself may have changed them at their source.
@@ -145,6 +143,9 @@ def _key(item: Any, depth: int = 3) -> str | None:
         return ascii(item) if isinstance(item, bytes) else str(item)
     if isinstance(item, type | FunctionType | MethodType):
         return f"{item.__module__}.{item.__qualname__}"
+    if hasattr(type(item), "itertext"):
+        # An XML element.
+        return item.get("id") or next(filter(str.strip, item.itertext()), str(item.attrib))
     if not depth:
         return None
     if isinstance(item, Set):

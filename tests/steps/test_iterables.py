@@ -7,6 +7,7 @@ from functools import partial
 from pathlib import Path
 from types import SimpleNamespace
 from uuid import UUID
+from xml.etree.ElementTree import fromstring
 
 from django.test import TestCase
 
@@ -102,6 +103,7 @@ class IterableTests(Quiet, Tables, TestCase):
             lambda n: {"object": "charge", "id": n},
             lambda n: SimpleNamespace(_client="shared", client=object(), name=n),
             Slotted,
+            lambda n: fromstring(f"<row> <sku>{n}</sku></row>"),
             lambda n: (None, Job, Step, fresh, run_due, Queue)[n],
         ]:
             for numbers, state in [("1234", "done"), ("234", "dead"), ("523", "dead")]:
@@ -109,6 +111,9 @@ class IterableTests(Quiet, Tables, TestCase):
                     job = self.resume([*map(make, [1, 2, 3])], [make(int(n)) for n in numbers])
                     self.assertEqual(job.state, state)
                     self.assertEqual("cannot resume" in (job.last_error or ""), state == "dead")
+
+    def test_items_without_a_key_are_only_counted(self):
+        self.assertEqual(self.resume(*([object() for _ in "abc"] for _ in "12")).state, "done")
 
     def test_cursor_that_an_earlier_release_has_moved_is_resumed(self):
         paths = [Path(name) for name in "abc"]
@@ -172,7 +177,6 @@ class IterableTests(Quiet, Tables, TestCase):
             ({1}, "sorted(items)"),
             ("abc", "not str"),
             (5, "not int"),
-            ([object()], "pairs of a key and an item"),
         ]:
             job = Queue().enqueue(None)
             run_due(handler=self.loop(lambda items=items: items, 3))
