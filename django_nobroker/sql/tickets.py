@@ -298,7 +298,7 @@ def insert_events(
     connection: BaseDatabaseWrapper,
     ids: Sequence[int],
     state: Ticket.State,
-    gate: Literal["", "operator"] = "",
+    gate: Literal["", "operator", "suspended"] = "",
 ) -> None:
     """Insert an event for each job. bulk_create() would take longer than settling the jobs."""
     quote = connection.ops.quote_name

@@ -41,6 +41,7 @@ from ..models import Step
 LABEL = "items"
 # Items read at once while skipping to the cursor.
 SKIP = 1000
+_IDS = ("pk", "id")
 # The types that are their own key.
 _PLAIN = (str, bytes, Number, UUID, date, time, timedelta, Enum, NoneType)
 
@@ -98,8 +99,11 @@ class Positions:
             if not (items := self._take(min(position - self._position, SKIP))):
                 break
         # An earlier release moves the cursor without updating the checksum.
-        has_changed = checksum.startswith(f"{position}:") and checksum != self._checksum
-        if has_changed or self._position != position or _last_checksum(items[-1]) != last:
+        if checksum.startswith(f"{position}:"):
+            is_same = checksum == self._checksum
+        else:
+            is_same = self._position == position and _last_checksum(items[-1]) == last
+        if not is_same:
             raise QueueError(
                 "each() cannot resume, because the items that it has already processed have "
                 "changed or moved. Restore them, or restart the job from the beginning."
@@ -130,35 +134,38 @@ async def _atake(items: AsyncIterator[Any], count: int, note: Callable[[Any], An
     return taken
 
 
-def _key(item: Any, depth: int = 3) -> str | None:  # noqa: C901
+def _key(item: Any, depth: int = 3) -> str | None:
     """Return what identifies an item in any process: its `pk` or `id`, or else its first value.
 
     The other values are left out, because the loop itself may have changed them at their source.
     """
-    if isinstance(item, Model):
-        return str(item.pk)
     if isinstance(item, os.PathLike):
         return os.fsdecode(item)
     if isinstance(item, _PLAIN):
         return ascii(item) if isinstance(item, bytes) else str(item)
     if isinstance(item, type | FunctionType | MethodType):
         return f"{item.__module__}.{item.__qualname__}"
-    if hasattr(type(item), "itertext"):
-        # An XML element.
-        return item.get("id") or next(filter(str.strip, item.itertext()), str(item.attrib))
     if not depth:
         return None
     if isinstance(item, Set):
         return str(sorted(_key(one, depth - 1) or "" for one in item))
-    row = item if isinstance(item, Mapping | Sequence) else _attributes(item)
-    values: Iterable[Any] = row
-    if isinstance(row, Mapping):
-        values = chain((row[name] for name in ("pk", "id") if name in row), row.values())
-    for value in values:
+    for value in _values(item):
         if (key := _key(value, depth - 1)) is not None:
             return key
     # An empty row, or an object of an extension module. An address differs between processes.
     return None if " at 0x" in (text := repr(item)) else text
+
+
+def _values(item: Any) -> Iterable[Any]:
+    """Return the values of a row or an object, those that identify it first."""
+    if isinstance(item, Mapping):
+        return chain((item[name] for name in _IDS if name in item), item.values())
+    if hasattr(type(item), "itertext"):  # An XML element.
+        return chain(
+            filter(None, [item.get("id")]), filter(str.strip, item.itertext()), item.items()
+        )
+    ids = (getattr(item, name) for name in _IDS if hasattr(item, name))
+    return chain(ids, item if isinstance(item, Sequence) else _attributes(item).values())
 
 
 def _attributes(item: Any) -> dict[str, Any]:

@@ -28,7 +28,7 @@ def rerun(jobs: JobQuerySet, *, tell: operate.Tell | None = None) -> int:
     Raises QueueError, and changes no job, if the gates of one cannot be restored.
     """
     jobs, count = jobs.filter(state=State.DONE), 0
-    for chunk, _ in operate.batches(jobs.filter(gated=True)):
+    for chunk, _ in operate.batches(jobs):
         for pk in chunk:
             for job in Job.objects.using(jobs.db).filter(pk=pk):
                 _missing_tickets(job)
@@ -81,7 +81,7 @@ def _missing_tickets(job: Job) -> list[Ticket]:
     try:
         keyed = _keyed_tickets(job)
         if job.gated and not (keyed or kinds):
-            raise QueueError("They weren't recorded, and its task and queue have none.")
+            raise QueueError("None are recorded for it, and its task and queue have none.")
     except NobrokerError as error:
         raise QueueError(
             f"Cannot run {job} again with its gates. {error} Enqueue a new job instead."

@@ -75,6 +75,11 @@ def released(job: Job) -> Outcome:
     return Outcome(job, RELEASE)
 
 
+def suspended(job: Job) -> Outcome:
+    """Leased -> ready, to continue on the slots of the rates that it has started with."""
+    return Outcome(job, RELEASE, values={"has_started": True})
+
+
 def interrupted(job: Job, failure: Failure) -> Outcome:
     """Leased -> the end of its lane, without using up an attempt: its worker ended."""
     return _failed(job, INTERRUPT, failure)

@@ -1,6 +1,6 @@
 """Writes the checkpoints of resumable jobs.
 
-A checkpoint is fenced like an ack: it commits only while its job is still held.
+A checkpoint is fenced like an ack: it is rolled back if its job is no longer held.
 
 A step or chunk holds the handler's locks, and whoever has locked the job's row, such as a view that
 cancels it, may be waiting for one of them. So if the row stays locked, the checkpoint commits

@@ -529,11 +529,9 @@ def outcome_of(
     if is_interruption(error):
         return _interrupted(claimed, error, interruptions)
     if isinstance(error, Suspend):
-        if not error.seconds and any(
-            one.kind == Ticket.Kind.RATE for one in job.slot_tickets or ()
-        ):
-            # The worker has suspended it. It continues on the slot that it started with.
-            return settle.released(job)
+        has_rate = any(one.kind == Ticket.Kind.RATE for one in job.slot_tickets or ())
+        if has_rate and not error.seconds:
+            return settle.suspended(job)
         return settle.snoozed(job, error.seconds, error.message)
     if isinstance(error, Skip):
         return settle.Outcome(job, moves.EXPIRE if error.expired else moves.CANCEL)

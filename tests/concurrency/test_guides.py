@@ -9,7 +9,7 @@ import re
 import sys
 import threading
 import time
-from collections import Counter, defaultdict
+from collections import Counter
 from itertools import count
 from types import ModuleType
 from unittest import mock, skipUnless
@@ -42,6 +42,13 @@ LINGER = 0.3
 VIEW = re.compile(r"def \w+\(request")
 
 
+class Events(dict):
+    """Unlike a defaultdict, it gives every thread the same event for a key."""
+
+    def __missing__(self, key):
+        return self.setdefault(key, threading.Event())
+
+
 @skipUnless(SUPPORTED, "needs a tasks framework")
 @skipUnlessDBFeature("has_select_for_update")
 class GuideTests(Shop, TransactionTestCase):
@@ -53,7 +60,7 @@ class GuideTests(Shop, TransactionTestCase):
         self.owner, self.managers = self.customer(), [self.customer("mia"), self.customer("max")]
         User.objects.exclude(pk=self.owner.pk).update(is_superuser=True)
         self.deadlocks, self.writes = [], Counter()
-        self.written = defaultdict(threading.Event)
+        self.written = Events()
         for signal, receiver in [(connection_created, self.watch), (post_save, self.note_write)]:
             signal.connect(receiver)
             self.addCleanup(signal.disconnect, receiver)

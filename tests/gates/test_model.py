@@ -441,14 +441,7 @@ class PropertyTests(Quiet, TestCase):
 
     def rerun(self):
         for job in Job.objects.filter(state="done", task="").order_by("pk")[:1]:
-            gates = [gate for gate in job.payload if gate.startswith(("limit", "unique"))]
-            defaults = {
-                "limit": [Limit(COUNTS[one], one[6:]) for one in gates if "limit" in one],
-                "rate": [Rate(COUNTS[one], DAY, one[5:]) for one in job.payload if "rate" in one],
-                "unique": Unique("d") if "unique:d" in gates else False,
-            }
-            with self.settings(NOBROKER={"GATES": defaults}):
-                rows(job).rerun()
+            rows(job).rerun()
 
     def toggle_queue(self):
         queue = self.random.choice(SERVED + UNSERVED)

@@ -228,7 +228,7 @@ class ThreadTests(Quiet, GatesMixin, TransactionTestCase):
         self.assertEqual(started, [*range(31)])
         self.assertEqual(Job.objects.blocked().filter(attempts=0).count(), 50)
 
-    @override_settings(NOBROKER={"VISIBILITY_TIMEOUT": 1})
+    @override_settings(NOBROKER={"VISIBILITY_TIMEOUT": 6})
     def test_cancelled_job_keeps_its_keys_while_it_runs(self):
         finish, reserved = threading.Event(), Ticket.objects.filter(job=None, state="holding")
         first, second = self.queue.enqueue_many("ab", limit=Limit(1), ordered="key")
@@ -238,7 +238,7 @@ class ThreadTests(Quiet, GatesMixin, TransactionTestCase):
                 self.queue.cancel(id=first.id)
                 end = max(ticket.check_at for ticket in reserved.all())
                 eventually(lambda: reserved.filter(check_at__gt=end).count() == 2)
-                self.assertEqual(states(second), ["ready"])
+                self.assertTrue(Job.objects.get(pk=second.pk).is_blocked)
             finally:
                 finish.set()
             eventually(lambda: states(second) == ["done"])

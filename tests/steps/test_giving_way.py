@@ -6,9 +6,8 @@ from unittest import mock
 
 from django.test import TestCase, TransactionTestCase
 
-from django_nobroker import Queue, Rate, transitions
+from django_nobroker import Limit, Queue, Rate, transitions
 from django_nobroker.transitions import settle
-from django_nobroker.transitions.gates.gatekeeper import Gatekeeper
 from django_nobroker.worker import maintenance, renewal
 from tests.gates.base import admit
 from tests.work import Background, Quiet, eventually, fresh, worker
@@ -85,11 +84,9 @@ class GivingWayTests(Quiet, TransactionTestCase):
 
 class RateTests(TestCase):
     def test_slot_of_a_suspended_loop_goes_to_no_other_job(self):
-        rate, gatekeeper = Rate(1, per=86400), Gatekeeper("default")
+        rate = Rate(1, per=86400)
         Queue().enqueue("loop", rate=rate)
-        gatekeeper.note_started(loop := Queue().lease_one())
-        gatekeeper.step()
-        settle.apply("default", [settle.released(loop)])
+        settle.apply("default", [settle.suspended(loop := Queue().lease_one())])
         urgent = Queue().enqueue("urgent", rate=rate, priority=1)
         admit()
         self.assertEqual([fresh(job).is_blocked for job in (loop, urgent)], [False, True])
@@ -97,3 +94,12 @@ class RateTests(TestCase):
             change("default", "default")
             admit()
         self.assertTrue(fresh(urgent).is_blocked)
+
+    def test_suspended_loop_gives_way_at_its_limit_and_its_start_still_counts(self):
+        limit, rate = Limit(1, key="erp"), Rate(1, per=86400, key="erp")
+        Queue().enqueue("loop", limit=limit, rate=rate)
+        settle.apply("default", [settle.suspended(loop := Queue().lease_one())])
+        transitions.pause("default", "default")
+        limited, rated = Queue("b").enqueue(1, limit=limit), Queue("b").enqueue(2, rate=rate)
+        admit()
+        self.assertEqual([fresh(job).is_blocked for job in (loop, limited, rated)], [1, 0, 1])

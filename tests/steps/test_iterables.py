@@ -1,12 +1,13 @@
 """job.each() over anything but a queryset."""
 
+from collections import namedtuple
 from dataclasses import dataclass
 from datetime import date
 from decimal import Decimal
 from functools import partial
 from pathlib import Path
 from types import SimpleNamespace
-from uuid import UUID
+from uuid import UUID, uuid4
 from xml.etree.ElementTree import fromstring
 
 from django.test import TestCase
@@ -100,7 +101,8 @@ class IterableTests(Quiet, Tables, TestCase):
             lambda n: date(2026, 1, n),
             lambda n: bytes([n]),
             lambda n: (UUID(int=n), object()),
-            lambda n: {"object": "charge", "id": n},
+            lambda n: {"fetch": str(uuid4()), "id": n},
+            lambda n: namedtuple("Row", "kind id")("charge", n),
             lambda n: SimpleNamespace(_client="shared", client=object(), name=n),
             Slotted,
             lambda n: fromstring(f"<row> <sku>{n}</sku></row>"),

@@ -149,15 +149,16 @@ def find_idleness(alias: str, has_free_worker: Callable[[str], bool], most: int)
     return found
 
 
-def warn_of_unserved(alias: str, queues: Collection[str]) -> None:
-    """Log those of these queues that have no worker: the health check sees only their due jobs."""
+def warn_of_unserved(alias: str, queues: Collection[str]) -> set[str]:
+    """Log and return the queues that have no worker: the health check sees only their due jobs."""
     served = WorkerProcess.objects.using(alias).up().served()
     paused = QueueControl.objects.using(alias).values_list("queue", flat=True)
-    for queue in sorted(set(queues) - set(paused)):
-        if not any(one.serves(queue) for one in served):
-            logger.warning(
-                "No worker serves queue %s, so its jobs give their slots to other queues. Start a "
-                "worker for it.",
-                queue,
-                extra={"queue": queue},
-            )
+    found = {name for name in {*queues} - {*paused} if not any(one.serves(name) for one in served)}
+    for queue in sorted(found):
+        logger.warning(
+            "No worker serves queue %s, so its jobs give their slots to other queues. Start a "
+            "worker for it.",
+            queue,
+            extra={"queue": queue},
+        )
+    return found

@@ -65,17 +65,17 @@ class Entry:
     @property
     def is_admitted(self) -> bool:
         """Whether the job only waits for a worker, and this round may block it again."""
-        return self.state == State.READY and not (
-            self.is_busy or self.is_blocked or self.is_suspended
-        )
+        return self.state == State.READY and not (self.is_busy or self.is_blocked)
 
     @property
-    def is_suspended(self) -> bool:
-        """Whether it waits with the slot of a rate that it has started on, after giving way."""
-        started = (one for one in self.slots if one.deadline and one.check_at)
-        return self.state == State.READY and any(
-            one.state == Ticket.State.HOLDING for one in started
-        )
+    def unused_slots(self) -> list[Ticket]:
+        """The slots that it could give back. A suspended loop has used those of its rates."""
+        is_waiting = self.state == State.READY and not self.is_blocked
+        return [
+            one
+            for one in self.slots
+            if not (is_waiting and one.kind == Ticket.Kind.RATE and one.deadline)
+        ]
 
     @property
     def due_at(self) -> datetime:

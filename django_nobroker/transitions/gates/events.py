@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections import defaultdict
 from collections.abc import Callable, Collection, Iterable, Sequence
 from datetime import datetime, timedelta
-from typing import Any
+from typing import Any, Final, Literal
 
 from django.db import connections
 from django.db.models import Q
@@ -22,6 +22,8 @@ from ..moves import ENDINGS, RELEASE, RESCHEDULE, SNOOZE, Outcome
 from ..notifications import announce
 from . import reservations
 
+# The gate of the event of a job that was released after it had started.
+SUSPENDED: Final = "suspended"
 # The `gated` column of some jobs, by id.
 Gated = dict[int, bool | None]
 # Longer delays are shortened to this, so that a blocked time stays before the year 10000.
@@ -86,9 +88,11 @@ def settled(alias: str, outcomes: Sequence[Outcome]) -> None:
         # No claim may see these jobs before a round has.
         sql.dialect(connection).move(connection, RESCHEDULE, rows)
     state = Ticket.State(ENDINGS.get(move.name, Ticket.State.PENDING))
-    sql.insert_events(
-        sql.dialect(connection), connection, [each.job.id for each in outcomes], state
-    )
+    by_gate: dict[Literal["", "suspended"], list[int]] = defaultdict(list)
+    for each in outcomes:
+        by_gate[SUSPENDED if each.values.get("has_started") else ""].append(each.job.id)
+    for gate, ids in by_gate.items():
+        sql.insert_events(sql.dialect(connection), connection, ids, state, gate)
     results = {
         each.job.id: each.values["result"]
         for each in outcomes

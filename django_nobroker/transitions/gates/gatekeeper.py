@@ -106,7 +106,7 @@ class Gatekeeper:
         self._free_workers: set[QueueFilter] = set()
         self._idleness = self._last_idleness = attendance.Idleness()
         self._idleness_at = -math.inf
-        self._ever_unclaimed: set[str] = set()
+        self._warned_of: set[str] = set()
 
     def note_free(self, served: QueueFilter) -> None:
         """Remember that a worker for these queues has found fewer jobs than it could run."""
@@ -232,9 +232,8 @@ class Gatekeeper:
         )
         rest = IDLENESS_REST * (monotonic() - began)
         self._idleness_at = monotonic() + max(IDLENESS_INTERVAL, rest)
-        if new := self._idleness.unclaimed - self._ever_unclaimed:
-            self._ever_unclaimed |= new
-            attendance.warn_of_unserved(self.alias, new)
+        if new := self._idleness.unclaimed - self._warned_of:
+            self._warned_of |= attendance.warn_of_unserved(self.alias, new)
         # If the last round has changed nothing, no waiter can use the keys.
         return bool(self._idleness.gates) and self._idleness != self._last_idleness
 

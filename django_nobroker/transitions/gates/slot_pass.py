@@ -179,7 +179,7 @@ class SlotPass:
 
     def _capacity(self, ticket: Ticket) -> int:
         if ticket.gate.startswith(QUEUE_PREFIX):
-            # Loading its waiters puts them back in their own lines.
+            # Workers of 0.4 have jobs wait here. Loading puts them back in their own lines.
             return 0 if ticket.key in self.tracker.aside.queues else self.tracker.size
         if not ticket.is_slot:
             return min(int(ticket.slots), MAX_TURNS)
@@ -211,7 +211,7 @@ class SlotPass:
         self.ceiling.clear()
         self._count(gates)
         for entry in map(self.tracker.entries.__getitem__, ids):
-            slots = [ticket for ticket in entry.slots if ticket.gate in overbooked]
+            slots = [ticket for ticket in entry.unused_slots if ticket.gate in overbooked]
             if entry.is_admitted and any(self._free(ticket) < 0 for ticket in slots):
                 self._take_back(entry)
         self.ceiling.clear()
@@ -235,14 +235,14 @@ class SlotPass:
         self.tracker.load(needed)
         for entry in sorted(map(self.tracker.entries.__getitem__, needed), key=self._urgency):
             if entry.is_admitted:
-                for ticket in entry.slots:
+                for ticket in entry.unused_slots:
                     self.yielding[ticket.gate].append(entry)
             else:
                 # It is being claimed, and there may be others.
                 self.changes.touch_at(needed[entry.id], self.changes.now + TOP_UP_AFTER)
 
     def _take_back(self, entry: Entry) -> None:
-        for ticket in entry.slots:
+        for ticket in entry.unused_slots:
             self.used[ticket.gate] -= 1
             if entry in self.yielding[ticket.gate]:
                 self.yielding[ticket.gate].remove(entry)

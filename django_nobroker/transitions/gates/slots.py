@@ -24,6 +24,7 @@ from ...models import State, Ticket
 from ...models.tickets import NOT_REACHED, TURN_PREFIX
 from .capacities import Capacities
 from .changes import Changes, Entry
+from .events import SUSPENDED
 from .keys import turn_gates, turns_for
 
 # See `Tracker.urgency`.
@@ -81,6 +82,7 @@ class Slots:
         has_all = all(ticket.state == HOLDING for ticket in slots)
         is_due = entry.due_at <= self.now + DUE_SOON
         if has_all and is_due and not entry.is_blocked and entry.next_ticket() is None:
+            self._correct_suspended(entry)
             if self.is_paused(entry):
                 self.recall(entry)
             elif entry.of_kind(Ticket.Kind.EVENT):
@@ -93,6 +95,15 @@ class Slots:
             for ticket in slots:
                 if ticket.state == HOLDING:
                     self._correct_kept(entry, ticket)
+
+    def _correct_suspended(self, entry: Entry) -> None:
+        """Mark the slots of a suspended loop's rates as used, until their windows have passed."""
+        events = [one.check_at for one in entry.of_kind(Ticket.Kind.EVENT) if one.gate == SUSPENDED]
+        for ticket in entry.of_kind(Ticket.Kind.RATE):
+            if start := max(events, default=ticket.deadline):
+                end = start + self.capacities.period(ticket)
+                times = (start, end) if end > self.now else (None, None)
+                self.changes.update(ticket, deadline=times[0], check_at=times[1])
 
     def _correct_kept(self, entry: Entry, ticket: Ticket) -> None:
         """Free a slot that a blocked job holds, unless it may keep it."""
@@ -150,9 +161,9 @@ class Slots:
     ) -> None:
         """Take a job out of all lines, and free its slots as soon as that is safe."""
         self._set_helpers(entry, [])
-        is_unused = is_unused and not entry.is_suspended
+        unused = entry.unused_slots if is_unused else []
         for ticket in entry.slots:
-            if ticket.state == HOLDING and not is_unused:
+            if ticket.state == HOLDING and ticket not in unused:
                 self._free(entry, ticket, running_until)
             self.changes.set_state(ticket, IDLE)
             self.changes.update(ticket, reached_at=NOT_REACHED, mode="", due_at=None, deadline=None)
