@@ -24,6 +24,7 @@ if TYPE_CHECKING:
     from .policies import BackoffPolicy, policy
     from .queue import Queue
     from .reports.stats import QueueStats
+    from .schedules import aschedule, aunschedule, schedule, unschedule
     from .tasks.decorator import TaskContext, task
     from .transitions import CompactionResult
     from .waiting import async_wait, wait
@@ -53,11 +54,15 @@ _HOMES = {
     "Unique": "gates",
     "Worker": "worker",
     "WorkerStats": "worker",
+    "aschedule": "schedules",
     "asend": "messages",
     "async_wait": "waiting",
+    "aunschedule": "schedules",
     "policy": "policies",
+    "schedule": "schedules",
     "send": "messages",
     "task": "tasks.decorator",
+    "unschedule": "schedules",
     "wait": "waiting",
 }
 
@@ -83,11 +88,15 @@ __all__ = [
     "Unique",
     "Worker",
     "WorkerStats",
+    "aschedule",
     "asend",
     "async_wait",
+    "aunschedule",
     "policy",
+    "schedule",
     "send",
     "task",
+    "unschedule",
     "wait",
 ]
 

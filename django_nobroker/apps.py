@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import sys
 from typing import Any
 
 from django.apps import AppConfig
@@ -11,6 +12,7 @@ from django.db.models.signals import post_migrate, post_save, pre_migrate
 from django.utils.translation import gettext_lazy as _
 
 from .integrations import orm_caches
+from .signals import job_enqueued
 
 
 class NobrokerConfig(AppConfig):
@@ -48,6 +50,10 @@ class NobrokerConfig(AppConfig):
         post_migrate.connect(write_format, sender=self, dispatch_uid="nobroker.format")
         for name in ("Job", "Step", "Ticket"):
             post_save.connect(note_loaded, sender=self.get_model(name))
+        if any(word.startswith("runserver") for word in sys.argv[1:2]):
+            from .events.log import warn_if_unserved
+
+            job_enqueued.connect(warn_if_unserved)
         # With the URL alone, the bridge's check asks for CELERY_APP.
         urls = [getattr(settings, name, None) for name in ("CELERY_BROKER_URL", "BROKER_URL")]
         has_url = "nobroker://" in urls

@@ -268,7 +268,7 @@ class NobrokerBackend(BaseTaskBackend):
         """
         from .models import Attempt, Job
 
-        text = str(result_id)
+        text = str(getattr(result_id, "id", result_id))
         if not (text.isascii() and text.isdecimal()) or text.startswith("0") or len(text) > 18:
             return None
         failed = Attempt.objects.filter(job=OuterRef("pk"))

@@ -40,7 +40,7 @@ def send(
 
     text = payloads.encode(value, f"message {checked_name(name)!r}")
     if isinstance(to, str) and using is None:
-        to = _immediate_result(to) or to
+        to = immediate_result(to) or to
     backend: Any = to.task.get_backend() if hasattr(to, "is_finished") else None  # type: ignore[union-attr]
     if hasattr(backend, "deliver_message"):
         return int(backend.deliver_message(to, name, text, replace=replace))
@@ -64,7 +64,7 @@ def checked_name(name: Any) -> str:
     return name
 
 
-def _immediate_result(result_id: str) -> Any:
+def immediate_result(result_id: str) -> Any:
     """Return the result with this ID if an ImmediateBackend has it: such a task has no row."""
     from .tasks import SUPPORTED
 
@@ -89,7 +89,7 @@ def _recipients(to: Any, backend: Any, using: str | None) -> tuple[str, set[int]
         jobs = to.using(using) if using else to.for_write()
         alias = jobs.db
     else:
-        pk, home = _identify(to, backend)
+        pk, home = identify(to, backend)
         alias = sql.database(using or home)
         jobs = Job.objects.using(alias).filter(pk=pk)
     ids = set(jobs.values_list("pk", flat=True))
@@ -109,7 +109,7 @@ def _primary_of(alias: str) -> str:
     return str(router.db_for_write(Job)) if is_replica else alias
 
 
-def _identify(to: Any, backend: Any) -> tuple[int, str | None]:
+def identify(to: Any, backend: Any, action: str = "send to") -> tuple[int, str | None]:
     """Return the id of one job, and its database if that is known."""
     from .models import Job
 
@@ -119,7 +119,7 @@ def _identify(to: Any, backend: Any) -> tuple[int, str | None]:
     elif backend is not None:
         if not hasattr(backend, "database"):
             raise QueueError(
-                f"Cannot send to task {to.task.module_path}, because its backend "
+                f"Cannot {action} task {to.task.module_path}, because its backend "
                 f"{backend.alias!r} does not store jobs. Enqueue it with NobrokerBackend."
             )
         pk, alias = to.id, backend.database
@@ -127,8 +127,6 @@ def _identify(to: Any, backend: Any) -> tuple[int, str | None]:
         pk = int(pk)
     if isinstance(pk, bool) or not isinstance(pk, int):
         shown = f"{pk!r:.80}" if isinstance(pk, str | None) else f"a {type(pk).__name__}"
-        raise QueueError(
-            f"Cannot send to {shown}. Pass a job, a task result, a job's ID, or a queryset of "
-            "jobs such as batch.jobs."
-        )
+        many = ", or a queryset of jobs such as batch.jobs" if action == "send to" else ""
+        raise QueueError(f"Cannot {action} {shown}. Pass a job, a task result or a job's ID{many}.")
     return pk, alias

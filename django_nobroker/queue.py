@@ -6,11 +6,12 @@ be settled only with the instance that lease() returned: one that was only read 
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Iterable
 from dataclasses import replace
 from datetime import datetime, timedelta
 from functools import partial
-from typing import Any, Self, Unpack
+from typing import TYPE_CHECKING, Any, Self, TypeAlias, Unpack
 
 from asgiref.sync import sync_to_async
 from django.core.exceptions import SynchronousOnlyOperation
@@ -21,19 +22,36 @@ from .events import report_and_count
 from .exceptions import JobNotFound, QueueError
 from .gates import GateOptions, combine
 from .leasing import Leaser, process_name, shared_gatekeeper
+from .messages import identify
 from .models import Job, JobQuerySet, State
-from .policies import BackoffPolicy, checked_attempts, checked_backoff, wait_after
+from .policies import (
+    TIMEOUT,
+    BackoffPolicy,
+    checked_attempts,
+    checked_backoff,
+    checked_limit,
+    wait_after,
+)
 from .reports import stats
 from .reports.stats import QueueStats
 from .steps import Checkpoints
+from .tasks.databases import is_same_database
+from .texts import without_message_secrets
 from .transitions import CompactionResult, moves, settle
 from .transitions.enqueue import EnqueueOptions, check_gates_on_commit, on_commit, options_of
 from .values.arguments import Expires, seconds_of, whole_number
-from .values.failures import Failure, clean
+from .values.failures import Failure
 from .values.keys import checked_key
 from .values.payloads import encode
 
+if TYPE_CHECKING:
+    from .tasks.framework import TaskResult
+
+logger = logging.getLogger("django_nobroker")
+
 Seconds = float | timedelta
+# A string is a key in the place of `job_id`, and an ID in the place of `id`.
+Named: TypeAlias = "Job | TaskResult[..., Any] | str"
 
 
 class Queue:
@@ -100,6 +118,7 @@ class Queue:
         delay: Seconds = 0.0,
         run_after: datetime | None = None,
         expires: Expires | None = None,
+        timeout: Seconds | None = None,
         max_attempts: int | None = None,
         job_id: str | None = None,
         subject: str | models.Model | None = None,
@@ -109,14 +128,15 @@ class Queue:
 
         If this queue has a job with the same `job_id`, in any state, that is returned instead, with
         `created` False. If the job has not started by `expires`, a duration or a datetime, it is
-        cancelled. `gates` decide when it may start. Raises SerializationError or QueueError before
-        it writes anything.
+        cancelled. `timeout` overrides the time limit of its handler. `gates` decide when it may
+        start. Raises SerializationError or QueueError before it writes anything.
         """
         options = self._enqueue_options(
             priority=priority,
             delay=delay,
             run_after=run_after,
             expires=expires,
+            timeout=timeout,
             max_attempts=max_attempts,
             job_id=checked_key(job_id, "job_id"),
             subject=subject,
@@ -135,6 +155,7 @@ class Queue:
         delay: Seconds = 0.0,
         run_after: datetime | None = None,
         expires: Expires | None = None,
+        timeout: Seconds | None = None,
         max_attempts: int | None = None,
         subject: str | models.Model | None = None,
         **gates: Unpack[GateOptions],
@@ -145,6 +166,7 @@ class Queue:
             delay=delay,
             run_after=run_after,
             expires=expires,
+            timeout=timeout,
             max_attempts=max_attempts,
             subject=subject,
             gates=combine(None, gates),
@@ -162,6 +184,7 @@ class Queue:
         delay: Seconds = 0.0,
         run_after: datetime | None = None,
         expires: Expires | None = None,
+        timeout: Seconds | None = None,
         max_attempts: int | None = None,
         job_id: str | None = None,
         subject: str | models.Model | None = None,
@@ -176,6 +199,7 @@ class Queue:
             delay=delay,
             run_after=run_after,
             expires=expires,
+            timeout=timeout,
             max_attempts=max_attempts,
             job_id=checked_key(job_id, "job_id"),
             subject=subject,
@@ -192,29 +216,81 @@ class Queue:
     aenqueue_many = sync_to_async(enqueue_many)
     aenqueue_on_commit = sync_to_async(enqueue_on_commit)
 
-    def _enqueue_options(self, *, max_attempts: int | None, **given: Any) -> EnqueueOptions:
+    def _enqueue_options(
+        self, *, max_attempts: int | None, timeout: Seconds | None, **given: Any
+    ) -> EnqueueOptions:
+        if timeout is not None:
+            given["system_metadata"] = {TIMEOUT: checked_limit(timeout, "timeout")}
         attempts = self.options.max_attempts if max_attempts is None else max_attempts
         return options_of(queue=self.name, max_attempts=attempts, **given)
 
-    def get(self, job_id: str | None = None, *, id: int | None = None) -> Job:
-        """Return one job by its key or its id; raises JobNotFound."""
+    def get(self, job_id: Named | None = None, *, id: Named | int | None = None) -> Job:
+        """Return the job with this key, or of this Job, result or ID; raises JobNotFound."""
         job = self._selected(job_id, id).first()
         if job is None:
-            wanted = f"key {job_id!r:.200}" if id is None else f"id {id!r:.80}"
             raise JobNotFound(
-                f"No job with {wanted} in queue {self.name}: it was never enqueued here, or it "
-                "finished and was deleted after KEEP_DONE."
+                self._why_missed(job_id, id) or self._not_found(f"key {job_id!r:.200}")
             )
         return job
 
-    def _selected(self, job_id: str | None, id: int | None) -> JobQuerySet:
+    def _selected(self, job_id: Any, id: Any) -> JobQuerySet:
+        """Return a queryset of the one job that the arguments name."""
         if (job_id is None) == (id is None):
             raise QueueError("Pass exactly one of job_id and id.")
-        if id is None:
+        if isinstance(job_id, int):
+            # Not taken for an ID: the caller may have meant a key such as str(order.pk).
+            raise QueueError("job_id must be a string, not int. Pass a job's ID as id=.")
+        if isinstance(job_id, str):
             return self.jobs.filter(job_id=checked_key(job_id, "job_id"))
-        if isinstance(id, bool) or not isinstance(id, int):
-            raise QueueError(f"id must be an integer, not {id!r:.80}.")
-        return self.jobs.filter(pk=id) if abs(id) < 2**63 else self.jobs.none()
+        pk = self._id_of(job_id if id is None else id)
+        return self.jobs.none() if pk is None else self.jobs.filter(pk=pk)
+
+    def _id_of(self, named: Any) -> int | None:
+        """Return the ID of a job, or None if it can have no row."""
+        backend = named.task.get_backend() if hasattr(named, "is_finished") else None
+        pk, alias = identify(named, backend, "look up")
+        # An immediate backend numbers its jobs itself.
+        if hasattr(backend, "deliver_message") or (isinstance(named, Job) and alias is None):
+            return None
+        if alias is not None and not is_same_database(alias, self.alias):
+            raise QueueError(
+                f"Job {pk} is in the database {alias!r}, but queue {self.name} is in "
+                f"{self.alias!r}. Use Queue(using={alias!r})."
+            )
+        return pk if abs(pk) < 2**63 else None
+
+    def _why_missed(self, job_id: Any, id: Any) -> str | None:
+        """Explain why the arguments name no job of this queue; None for an unused key."""
+        if isinstance(job_id, str):
+            is_id = job_id.isascii() and job_id.isdecimal() and len(job_id) < 19
+            if not (is_id and self.jobs.filter(pk=job_id).exists()):
+                return None
+            return (
+                f"No job in queue {self.name} has the key {job_id!r}, but one has that ID. Pass "
+                f"the job or its result, or id={job_id}."
+            )
+        named = job_id if id is None else id
+        pk = self._id_of(named)
+        if other := Job.objects.using(self.alias).filter(pk=pk or 0).values_list("queue").first():
+            return f"Job {pk} is in queue {other[0]}, not {self.name}. Use Queue({other[0]!r})."
+        return self._not_found(f"id {getattr(named, 'id', named)!s:.80}")
+
+    def _not_found(self, wanted: str) -> str:
+        return (
+            f"No job with {wanted} in queue {self.name}: it was never enqueued here, or it "
+            "finished and was deleted after KEEP_DONE."
+        )
+
+    def _warn_if_missed(self, job_id: Any, id: Any) -> None:
+        """Log why a change had no effect, unless the job's own state is the reason."""
+        job = self._selected(job_id, id).defer("payload_text").first()
+        reason = self._why_missed(job_id, id) if job is None else None
+        if job is not None and (survivor := job.survivor()) is not job:
+            reason = (
+                f"Job {job.pk} was merged into {survivor}. To change that, pass id={survivor.pk}."
+            )
+        if reason:
+            logger.warning("Nothing was changed. %s", reason, extra={"queue": self.name})
 
     def stats(self) -> QueueStats:
         """Count the jobs in each state."""
@@ -294,7 +370,7 @@ class Queue:
             seconds = wait_after(self.options.backoff, job.attempts)
         else:
             seconds = seconds_of(delay, "delay")
-        outcome = settle.nacked(job, Failure.of(error), seconds)
+        outcome = settle.nacked(job, without_message_secrets(job, Failure.of(error)), seconds)
         self._settle(outcome)
         row = self.get(id=job.id)
         # A worker reports the jobs that its handlers settle.
@@ -325,31 +401,35 @@ class Queue:
 
         Raises LeaseLost if it is no longer held.
         """
-        if isinstance(fraction, bool) or not isinstance(fraction, int | float):
-            raise QueueError(f"fraction must be a number from 0 to 1, not {fraction!r:.80}.")
-        if not 0 <= fraction <= 1:
-            raise QueueError(f"fraction must be from 0 to 1, not {fraction}.")
-        values = float(fraction), clean(str(note), 200)
-        if job._state.db is None:
-            # An immediate backend runs a task without storing its job.
-            job.progress, job.progress_note = values
-        else:
-            settle.progress(self.alias, self._held(job), *values)
+        (job if job._state.db is None else self._held(job)).set_progress(fraction, note)
 
-    def requeue_dead(self, job_id: str | None = None, *, id: int | None = None) -> int:
+    def requeue_dead(self, job_id: Named | None = None, *, id: Named | int | None = None) -> int:
         """Make one or all dead jobs ready again, with all their attempts; return how many."""
-        jobs = self.jobs if job_id is None and id is None else self._selected(job_id, id)
-        return transitions.requeue(jobs.filter(state=State.DEAD))
+        if job_id is None and id is None:
+            return transitions.requeue(self.jobs.filter(state=State.DEAD))
+        if not (count := transitions.requeue(self._selected(job_id, id).filter(state=State.DEAD))):
+            self._warn_if_missed(job_id, id)
+        return count
 
     def cancel(
-        self, job_id: str | None = None, *, id: int | None = None, terminate: bool = False
+        self, job_id: Named | None = None, *, id: Named | int | None = None, terminate: bool = False
     ) -> bool:
-        """Cancel a job if it is ready or leased; return whether it was.
+        """Cancel a job, named as in get(), if it is ready or leased; return whether it was.
 
         With `terminate`, a running handler is stopped as at a time limit. Otherwise, a sync handler
         runs to its end, and an async one is cancelled at the next renewal of its lease.
         """
-        return bool(transitions.cancel(self._selected(job_id, id), terminate=terminate))
+        if not (count := transitions.cancel(self._selected(job_id, id), terminate=terminate)):
+            self._warn_if_missed(job_id, id)
+        return bool(count)
+
+    def pause(self, *, by: str = "") -> bool:
+        """Keep workers from starting this queue's jobs; return False if it was paused already."""
+        return transitions.pause(self.alias, self.name, by=checked_key(by or None, "by") or "")
+
+    def resume(self) -> bool:
+        """Let workers start this queue's jobs again; return whether it was paused."""
+        return transitions.resume(self.alias, self.name)
 
     def purge(self) -> int:
         """Delete all jobs of this queue, leased ones too; return how many."""

@@ -10,15 +10,15 @@ import json
 import re
 from collections.abc import Container
 from dataclasses import replace
-from functools import cached_property
-from typing import Any
+from functools import cached_property, partial
+from typing import Any, Self
 
 from django.utils.translation import gettext as _
 
 from . import conf
 from .exceptions import SerializationError
 from .integrations import adapters
-from .models import Job, Schedule
+from .models import Job, Schedule, Step
 from .tasks.secrets import ALL, secret_positions
 from .values import masks, payloads
 from .values.failures import Failure
@@ -37,14 +37,25 @@ LONG = 500_000
 class JobTexts:
     """The texts of a job or schedule, with secrets masked unless `with_secrets` is true.
 
-    A secret is a value in the payload or metadata whose key, or whose parameter in the task's
-    signature, matches SECRET_KEYS, or a credential inside a string such as a URL. Long secrets are
-    also masked wherever they are repeated.
+    A secret is a value in the payload, metadata, a step or a message whose key, or whose parameter
+    in the task's signature, matches SECRET_KEYS, or a credential inside a string such as a URL.
+    Long secrets are also masked wherever they are repeated.
     """
 
     def __init__(self, job: Job | Schedule, *, with_secrets: bool = False) -> None:
         self.job = job
         self.keys = () if with_secrets else (*conf.current().secret_keys, masks.OPAQUE)
+        # How many of the job's `received_texts` the redactor knows.
+        self._learned = 0
+
+    def with_steps(self) -> Self:
+        """Also mask the secrets of the stored steps and messages, which the result may repeat."""
+        job = self.job
+        if self.keys and isinstance(job, Job) and '"' in (job.result or ""):
+            steps = Step.objects.using(job._state.db).filter(job=job.pk, value__isnull=False)
+            for name, text in steps.values_list("name", "value").iterator(100):
+                self._redactor.learn(f"{{{json.dumps(name)}:{text}}}", conf.current().secret_keys)
+        return self
 
     @property
     def is_message(self) -> bool:
@@ -151,8 +162,16 @@ class JobTexts:
     def _metadata_text(self) -> str:
         return (isinstance(self.job, Job) and self.job.metadata_text) or "{}"
 
-    @cached_property
+    @property
     def _redactor(self) -> Redactor:
+        # A running job may have finished more steps since the last use.
+        for text in getattr(self.job, "received_texts", ())[self._learned :]:
+            self._own_redactor.learn(text, conf.current().secret_keys)
+            self._learned += 1
+        return self._own_redactor
+
+    @cached_property
+    def _own_redactor(self) -> Redactor:
         # What is opaque is hidden as a whole, but not every word in it is a secret.
         keys, text = conf.current().secret_keys, self.job.payload_text
         if self.is_message and '"shown"' in text:
@@ -161,24 +180,34 @@ class JobTexts:
         else:
             positions = secret_positions(self.job.task, self.keys)
             redactor = Redactor(self.keys).learn(text, keys, positions)
-        return _with_messages(redactor, self.job).learn(self._metadata_text, self.keys)
+        return redactor.learn(self._metadata_text, self.keys)
+
+
+def remember_secrets(job: Job, name: str, value: Any) -> Any:
+    """Return the value of a step or message, whose secrets the job's texts then mask."""
+    # Under its name, because a step named "token" is a secret as a whole.
+    if masks.secrets_in({name: value}, conf.current().secret_keys):
+        job.received_texts += (json.dumps({name: value}),)
+    return value
+
+
+def hide_received(job: Job, text: str) -> str:
+    """Mask the secrets of a running job's steps and messages in a text, before that is stored.
+
+    Whoever shows the text later reads the payload, but not the steps.
+    """
+    if not job.received_texts:
+        return text
+    redactor = Redactor(conf.current().secret_keys)
+    for received in job.received_texts:
+        redactor.learn(received, redactor.keys)
+    return redactor.hide(text)
 
 
 def without_message_secrets(job: Job, failure: Failure) -> Failure:
-    """Mask the secrets of a running job's messages in a failure, before that is stored.
-
-    Whoever shows the failure later reads the payload, but not the messages.
-    """
-    if not job.received_texts:
-        return failure
-    hide = _with_messages(Redactor(conf.current().secret_keys), job).hide
+    """Apply `hide_received` to a failure."""
+    hide = partial(hide_received, job)
     return replace(failure, message=hide(failure.message), traceback=hide(failure.traceback))
-
-
-def _with_messages(redactor: Redactor, job: Job | Schedule) -> Redactor:
-    for text in job.received_texts if isinstance(job, Job) else ():
-        redactor.learn(text, conf.current().secret_keys)
-    return redactor
 
 
 def pretty_json(value: Any, *, is_long: bool = False) -> str:

@@ -6,7 +6,7 @@ import asyncio
 import time
 from collections.abc import Iterator
 from datetime import timedelta
-from typing import TYPE_CHECKING, Any, TypeVar, cast
+from typing import TYPE_CHECKING, Any, TypeVar, overload
 
 from asgiref.sync import sync_to_async
 from django.db import connections
@@ -14,6 +14,7 @@ from django.db import connections
 from . import compat
 from .clock import monotonic
 from .exceptions import JobNotFound, QueueError
+from .messages import identify, immediate_result
 from .values.arguments import seconds_of
 
 if TYPE_CHECKING:
@@ -26,26 +27,59 @@ FIRST_PAUSE = 0.01
 LONGEST_PAUSE = 0.25
 
 
-def wait(job_or_result: Awaited, timeout: float | timedelta) -> Awaited:
+@overload
+def wait(job_or_result: Awaited, timeout: float | timedelta) -> Awaited: ...
+@overload
+def wait(job_or_result: int | str, timeout: float | timedelta) -> Job: ...
+def wait(job_or_result: Any, timeout: float | timedelta) -> Any:
     """Return a Job or TaskResult, refreshed, once it is done, dead or cancelled.
 
-    For the duplicate of a unique job, wait for and return the job that runs in its place.
+    For an ID, return the Job. For the duplicate of a unique job, wait for and return the job that
+    runs in its place.
 
     Raises TimeoutError after `timeout` seconds, QueueError inside a transaction on the job's
     database, and JobNotFound or TaskResultDoesNotExist if the job was deleted.
     """
+    job_or_result = _found(job_or_result)
     pauses = _pauses(job_or_result, seconds_of(timeout, "timeout", at_least=0))
     while (ended := _ended(job_or_result)) is None:
         time.sleep(next(pauses))
-    return cast(Awaited, ended)
+    return ended
 
 
-async def async_wait(job_or_result: Awaited, timeout: float | timedelta) -> Awaited:  # noqa: ASYNC109
+@overload
+async def async_wait(job_or_result: Awaited, timeout: float | timedelta) -> Awaited: ...  # noqa: ASYNC109
+@overload
+async def async_wait(job_or_result: int | str, timeout: float | timedelta) -> Job: ...  # noqa: ASYNC109
+async def async_wait(job_or_result: Any, timeout: float | timedelta) -> Any:  # noqa: ASYNC109
     """Like wait(), without blocking the event loop or holding a thread between polls."""
+    job_or_result = await sync_to_async(_found)(job_or_result)
     pauses = _pauses(job_or_result, seconds_of(timeout, "timeout", at_least=0))
     while (ended := await sync_to_async(_ended)(job_or_result)) is None:  # noqa: ASYNC110
         await asyncio.sleep(next(pauses))
-    return cast(Awaited, ended)
+    return ended
+
+
+def _found(awaited: Any) -> Any:
+    """Return the job for an ID, and anything else unchanged."""
+    from . import sql
+    from .models import Job
+
+    if not isinstance(awaited, int | str):
+        return awaited
+    if isinstance(awaited, str) and (result := immediate_result(awaited)):
+        return result
+    pk, _ = identify(awaited, None, "wait for")
+    if job := Job.objects.using(sql.database()).filter(pk=pk).first():
+        return job
+    raise _gone(f"job {pk}")
+
+
+def _gone(job: object) -> JobNotFound:
+    return JobNotFound(
+        f"Cannot wait for {job}: it was rolled back or deleted. KEEP_DONE sets how long a finished "
+        "job is kept."
+    )
 
 
 def _pauses(awaited: Any, timeout: float) -> Iterator[float]:
@@ -54,10 +88,40 @@ def _pauses(awaited: Any, timeout: float) -> Iterator[float]:
     while (left := deadline - monotonic()) > 0:
         yield min(pause, left)
         pause = min(2 * pause, LONGEST_PAUSE)
-    raise TimeoutError(
+    error: Any = TimeoutError(
         f"Timed out after {timeout:g} s waiting for {_name(awaited)}, which may still run. "
         f"For its state, run: manage.py nobroker show {awaited.id}"
     )
+    backend = awaited.task.get_backend() if hasattr(awaited, "is_finished") else None
+    if backend is None or hasattr(backend, "database"):
+        error.awaited_job = identify(awaited, backend)
+    raise error
+
+
+def deadlock_behind(error: TimeoutError, waiter: Job) -> QueueError | None:
+    """Explain the timeout of a running job's wait(), if no other slot could have ended that."""
+    from .models import UNFINISHED, Job, State, WorkerProcess
+
+    pk, alias = getattr(error, "awaited_job", (0, ""))
+    jobs = Job.objects.using(alias)
+    found = jobs.filter(pk=pk).first() if alias else None
+    if found is None or (job := found.survivor()).state not in UNFINISHED:
+        return None
+    workers = [
+        one for one in WorkerProcess.objects.using(alias).up() if one.served.serves(job.queue)
+    ]
+    waiters = jobs.filter(state=State.LEASED, leased_by__in=[one.pk for one in workers])
+    # If it is due, jobs like the waiter are taken to be waiting too.
+    is_due = jobs.due().filter(pk=job.pk).exists()
+    alike = {"queue": waiter.queue, "task": waiter.task} if is_due else {"pk": waiter.pk}
+    if sum(one.concurrency for one in workers) > waiters.filter(**alike).count():
+        return None
+    deadlock = QueueError(
+        f"{waiter} waited for {job}, but no other worker or slot could run that. Instead of "
+        "calling wait() in a job, enqueue the rest of the work with after=."
+    )
+    deadlock.__cause__ = error
+    return deadlock
 
 
 def _ended(awaited: Any) -> Any:
@@ -71,14 +135,11 @@ def _ended(awaited: Any) -> Any:
             # Name the fields, or deferred ones would stay deferred.
             awaited.refresh_from_db(fields=[field.name for field in Job._meta.fields])
         except Job.DoesNotExist:
-            raise JobNotFound(
-                f"Cannot wait for {awaited}: it was rolled back or deleted. KEEP_DONE sets how "
-                "long a finished job is kept."
-            ) from None
+            raise _gone(awaited) from None
         job = awaited.survivor()
         return None if job.state in UNFINISHED else job
     if not hasattr(awaited, "is_finished"):
-        raise TypeError(f"wait() takes a Job or a TaskResult, not {type(awaited).__name__}.")
+        raise TypeError(f"wait() takes an ID, a Job or a TaskResult, not {type(awaited).__name__}.")
     backend = awaited.task.get_backend()
     _refuse_transaction(awaited, getattr(backend, "database", None))
     if backend.supports_get_result or not awaited.is_finished:

@@ -341,7 +341,8 @@ class KeyTests(Quiet, TestCase):
 
     def test_options_of_other_queue_libraries_are_refused_with_advice(self):
         for name, advice in (
-            ("timeout", "@policy(timeout=...)"),
+            ("max_retries", "@policy(max_attempts=...)"),
+            ("time_limit", "Use timeout=..."),
             ("queue", "Use queue_name=..."),
             ("countdown", "Use run_after=..."),
             ("colour", "Valid options are priority"),

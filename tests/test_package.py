@@ -59,6 +59,12 @@ class NamesTests(SimpleTestCase):
     def test_task_can_be_defined_before_django_is_set_up(self):
         finish(spawn("-c", EARLY_TASK))
 
+    @skipUnless(SUPPORTED, "needs a tasks framework")
+    def test_task_can_be_defined_early_with_the_immediate_backend(self):
+        backend = {"default": {"BACKEND": "django_nobroker.testing.ImmediateBackend", "QUEUES": []}}
+        change = f"from tests import settings; settings.TASKS = {backend}"
+        finish(spawn("-c", change + EARLY_TASK))
+
     def test_app_config_has_its_label_and_name(self):
         config = apps.get_app_config("nobroker")
         self.assertEqual(config.name, "django_nobroker")

@@ -63,7 +63,7 @@ class ReadingTests(TestCase):
 
     def test_invalid_lookup_raises(self):
         for given in (
-            {}, {"job_id": "a", "id": 1}, {"id": "1"}, {"id": True}, {"id": 1.0}, {"job_id": 5},
+            {}, {"job_id": "a", "id": 1}, {"id": "one"}, {"id": True}, {"id": 1.0}, {"job_id": 5},
             {"job_id": ""}, {"job_id": "x" * 191}, {"job_id": "\x00"},
         ):  # fmt: skip
             for ask in (Queue().get, Queue().cancel):

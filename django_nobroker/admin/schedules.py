@@ -223,6 +223,7 @@ class ScheduleAdmin(BaseAdmin):
     styles = ("lists",)
     list_display = ("name", "work", "when", "next_slot", "last_run", "skips")
     ordering = ("name",)
+    search_fields = ("name",)
     sortable_by = ()
     actions = ("run_now", "pause", "resume")
     # django-unfold shows its "Add" button only with this.

@@ -5,16 +5,19 @@ from __future__ import annotations
 import logging
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager, suppress
+from functools import lru_cache
 from traceback import format_exception
 from typing import Any
 
 from django.conf import settings
 
+from ..clock import monotonic
 from ..exceptions import Terminated
 from ..logs import about
 from ..middleware import opentelemetry, sentry
 from ..models import Job
 from ..outcomes import is_failure
+from ..reports.presence import Presence
 from ..sql import is_crowded
 from ..tasks.signals import LOG_OF_TASKS, active_handlers
 from ..texts import JobTexts, printable
@@ -189,3 +192,20 @@ def _stand_in(error: BaseException, base: type[Exception], *args: object) -> Exc
         names["__class__"] = property(lambda self: kind)
     copy: Exception = type(kind.__name__, (base,), names)(*args)
     return copy.with_traceback(error.__traceback__)
+
+
+def warn_if_unserved(job: Job, **kwargs: Any) -> None:
+    """Receive `job_enqueued` under runserver, where it is easy to forget the worker."""
+    _check_queue(job._state.db, job.queue, minute=monotonic() // 60)
+
+
+@lru_cache
+def _check_queue(alias: str, queue: str, minute: float) -> None:
+    """Log if no worker serves a queue. The cache limits this to once a minute."""
+    if not Presence(alias).serves(queue):
+        logger.warning(
+            "A job was enqueued in queue %s, but no worker serves it. In another terminal, run: "
+            "manage.py nobroker_work --reload",
+            queue,
+            extra={"queue": queue},
+        )

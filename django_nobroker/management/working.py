@@ -15,6 +15,7 @@ from dataclasses import replace
 from functools import partial
 from typing import Any, NoReturn, TextIO
 
+from django.conf import settings
 from django.core.exceptions import ImproperlyConfigured
 from django.core.management.base import CommandError, OutputWrapper
 from django.db import Error, connections
@@ -171,6 +172,8 @@ class Work:
             f"Worker {worker.identity} serves {served}{without}{order}, {options.concurrency} at a "
             f"time, on {worker.alias!r} ({dialect.name}). Ctrl-C stops it."
         )
+        if settings.DEBUG and self._program and not (self._parent or self._restart):
+            self._stdout.write("It won't see changes to your code. For that, pass --reload.")
 
     def _report(self, worker: Worker, done: WorkerStats | None) -> None:
         if self._options["verbosity"] and done:

@@ -6,6 +6,11 @@ from collections.abc import Iterable
 from typing import Any
 
 from django.db import models
+from django.db.models.lookups import In
+
+from ..exceptions import QueueError
+from ..fields import KeyField
+from ..values.keys import subject_of
 
 
 class PinnedModel(models.Model):
@@ -22,3 +27,28 @@ class PinnedModel(models.Model):
     ) -> None:
         """Read the row again, or its deferred columns, from the database that it came from."""
         super().refresh_from_db(using or self._state.db, fields, from_queryset)
+
+
+class SubjectField(KeyField):
+    """A job's or batch's subject. Lookups take a model instance, as enqueue() does."""
+
+    # For django-stubs' check of lookups.
+    _pyi_lookup_exact_type: str | models.Model
+
+    def get_prep_value(self, value: Any) -> Any:
+        is_instance = isinstance(value, models.Model)
+        return super().get_prep_value(subject_of(value) if is_instance else value)
+
+    def deconstruct(self) -> Any:
+        # The column is the same, so migrations need not know this class.
+        name, _, args, kwargs = super().deconstruct()
+        return name, f"{KeyField.__module__}.KeyField", args, kwargs
+
+
+@SubjectField.register_lookup
+class _SubjectIn(In):
+    def get_prep_lookup(self) -> Any:
+        # A subquery would compare subjects with primary keys, and match nothing.
+        if not getattr(self.rhs, "has_select_fields", True):
+            raise QueueError("subject__in cannot take a queryset of objects. Pass list(queryset).")
+        return super().get_prep_lookup()

@@ -25,7 +25,7 @@ from ..exceptions import BatchNotFound, QueueError
 from ..fields import KeyField, UncheckedTimeField
 from ..indexes import PartialIndex
 from ..values.keys import checked_key, subject_of
-from .base import PinnedModel
+from .base import PinnedModel, SubjectField
 from .job import KEY_LENGTH, Job, JobQuerySet, State, alters_data
 from .tickets import BATCH_PREFIX, Ticket, TicketQuerySet
 
@@ -35,7 +35,7 @@ class BatchRecord(PinnedModel):
 
     id = KeyField(primary_key=True, max_length=32)
     name = KeyField(max_length=KEY_LENGTH, blank=True)
-    subject = KeyField(max_length=KEY_LENGTH, null=True, blank=True)
+    subject = SubjectField(max_length=KEY_LENGTH, null=True, blank=True)
     created_at = UncheckedTimeField(db_default=Now())
     # Incremented by each round that may let the batch's dependants pass.
     version = models.BigIntegerField(db_default=0)

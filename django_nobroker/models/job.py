@@ -27,12 +27,13 @@ from ..fields import (
 )
 from ..indexes import KeyConstraint, PartialIndex, WrittenOut
 from ..periodic import slot_of
+from ..policies import TIMEOUT
 from ..values import metadata, payloads
-from ..values.arguments import EARLIEST
+from ..values.arguments import CENTURY, EARLIEST
 from ..values.failures import in_a_line
 from ..values.keys import KEY_LENGTH as KEY_LENGTH
 from ..values.keys import subject_of
-from .base import PinnedModel
+from .base import PinnedModel, SubjectField
 from .membership import ROW_BY_ROW, MemberOf
 from .resumable import ResumableMixin
 from .tickets import Dependency, Ticket
@@ -174,6 +175,11 @@ class JobQuerySet(models.QuerySet["Job"]):
         return self._change("run_now")
 
     @alters_data
+    def reschedule(self, when: datetime) -> int:
+        """Make the waiting jobs due at another time. They still wait at their gates."""
+        return self._change("reschedule", when=when)
+
+    @alters_data
     def skip(self) -> int:
         """Give up on the dead and cancelled jobs, and let the jobs that wait for them continue."""
         return self._change("skip")
@@ -197,6 +203,11 @@ class JobQuerySet(models.QuerySet["Job"]):
     async def arun_now(self) -> int:
         """Call `run_now()` from async code."""
         return await sync_to_async(self.run_now)()
+
+    @alters_data
+    async def areschedule(self, when: datetime) -> int:
+        """Call `reschedule()` from async code."""
+        return await sync_to_async(self.reschedule)(when)
 
     @alters_data
     async def askip(self) -> int:
@@ -250,7 +261,7 @@ class Job(ResumableMixin, PinnedModel):
     expired_seen_at = UncheckedTimeField(null=True, blank=True)
     started_at = UTCDateTimeField(null=True, blank=True)
     job_id = KeyField(max_length=KEY_LENGTH, null=True, blank=True)
-    subject = KeyField(max_length=KEY_LENGTH, null=True, blank=True)
+    subject = SubjectField(max_length=KEY_LENGTH, null=True, blank=True)
     error_class = KeyField(max_length=200, db_default="", blank=True)
     last_error = RawTextField(null=True, blank=True)
     # When a worker first failed to resolve its task; null while the task is known.
@@ -438,6 +449,28 @@ class Job(ResumableMixin, PinnedModel):
     def scheduled_for(self) -> datetime | None:
         """The slot of a periodic job, in UTC, or None for any other. It may have started later."""
         return slot_of(self.job_id)
+
+    @property
+    def timeout(self) -> float | None:
+        """The time limit in seconds that it was enqueued with, which overrides its policy's."""
+        if TIMEOUT not in (self.metadata_text or ""):
+            return None
+        seconds = self.system_metadata.get(TIMEOUT)
+        # Another program may have written the row.
+        return min(seconds, CENTURY) if isinstance(seconds, int | float) and seconds > 0 else None
+
+    def set_progress(self, fraction: float, note: str = "") -> None:
+        """Record the progress of this running job: a fraction from 0 to 1, and a text.
+
+        Raises LeaseLost if it is no longer held.
+        """
+        from .. import transitions
+
+        transitions.set_progress(self, fraction, note)
+
+    async def aset_progress(self, fraction: float, note: str = "") -> None:
+        """Call `set_progress()` from async code."""
+        await sync_to_async(self.set_progress)(fraction, note)
 
     @property
     def is_blocked(self) -> bool:

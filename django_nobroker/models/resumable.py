@@ -23,7 +23,7 @@ class ResumableMixin:
 
     # A `steps.Checkpoints`, set by whoever runs the job.
     checkpoints: Any = None
-    # The messages that this attempt has received, each as a JSON object of its name and value.
+    # This attempt's messages and step results that hold secrets, as JSON objects of name and value.
     received_texts: tuple[str, ...] = ()
 
     def each(

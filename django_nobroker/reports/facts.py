@@ -71,6 +71,8 @@ def _definition(job: Job, texts: JobTexts) -> Iterator[Fact]:
     yield Fact("job_id", _("Key"), job.job_id)
     yield Fact("subject", _("Subject"), job.subject)
     yield Fact("priority", _("Priority"), job.priority)
+    if seconds := job.timeout:
+        yield Fact("timeout", _("Time limit"), seconds, _("%g s") % seconds)
     yield Fact("metadata", _("Metadata"), texts.metadata)
 
 

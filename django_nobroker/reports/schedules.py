@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 from datetime import datetime
+from functools import cache
 from typing import Any
 
 from django.db.models import Case, F, OuterRef, Q, Subquery, Value, When
@@ -65,7 +66,7 @@ def with_status(queryset: Any) -> Any:
 def pending(alias: str) -> list[ScheduleReport]:
     """Return the entries of PERIODIC that no worker has stored yet."""
     setting = wanted(alias)
-    stored = set(Schedule.objects.using(alias).values_list("name", flat=True))
+    stored = Schedule.objects.using(alias).in_bulk([*setting.schedules])
     unsaved = [
         Schedule(name=name, skipped=0, paused_by="", **setting.definition(name))
         for name, columns in sorted(setting.schedules.items())
@@ -89,18 +90,32 @@ def late_and_skipping(presence: Presence) -> tuple[list[str], list[str]]:
         last_state__in=UNFINISHED,
         paused_at__isnull=True,
     )
-    found = (
-        Schedule.objects.using(presence.alias)
-        .with_last()
-        .defer("payload_text")
-        .annotate(is_blocked=is_blocked)
-        .filter(is_blocked | Q(next_at__lt=Ahead(-LATE_AFTER)))
-        .order_by("name")
-    )
+    is_overdue = Q(next_at__lt=Ahead(-LATE_AFTER))
+    # Tuples, because there may be a schedule for each user, and all of them late.
+    columns = ("name", "queue", "next_at", "now")
+    schedules = Schedule.objects.using(presence.alias).with_last().order_by("name")
+    if not schedules.filter(is_overdue | is_blocked).values("name")[:1]:
+        return [], []
+    if slot := _slot_under_way(presence.alias):
+        is_overdue &= Q(next_at__lt=slot)
+    overdue = schedules.filter(is_overdue).values_list(*columns, named=True)
+    blocked = schedules.filter(is_blocked).defer("payload_text")
+    grace = cache(presence.grace)
     return (
-        [one.name for one in found if is_late(one, presence.grace(one.queue))],
-        [one.name for one in found if one.is_blocked and _keeps_skipping(one)],
+        [one.name for one in overdue if is_late(one, grace(one.queue))],
+        [one.name for one in blocked.iterator() if _keeps_skipping(one)],
     )
+
+
+def _slot_under_way(alias: str) -> datetime | None:
+    """Return the slot that was taken last, if that was just now.
+
+    Workers take slots in order, so schedules from this slot on only wait for their turn.
+    """
+    taken = Schedule.objects.using(alias).exclude(last_job=None).order_by("-last_job")
+    pk, slot = taken.values_list("last_job", "last_at").first() or (0, None)
+    recent = Job.objects.using(alias).filter(created_at__gt=Ahead(-LATE_AFTER))
+    return slot if recent.filter(pk=pk or 0).exists() else None
 
 
 def _keeps_skipping(schedule: Any) -> bool:

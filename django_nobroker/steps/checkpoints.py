@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
 from datetime import timedelta
@@ -16,6 +15,7 @@ from ..clock import Ahead, Now
 from ..exceptions import MessageTimeout
 from ..interrupts import interruptible
 from ..models import Step
+from ..texts import remember_secrets
 from ..values import payloads
 from ..values.arguments import CENTURY, seconds_of, whole_number
 from .base import BaseCheckpoints
@@ -66,7 +66,8 @@ class Checkpoints(BaseCheckpoints):
                     step.value = payloads.encode(result, f"the result of step {name!r}")
                 step.finished_at = Now()
             self.committed()
-        return payloads.decode(step.value, lambda: f"the result of {step}")
+        value = payloads.decode(step.value, lambda: f"the result of {step}")
+        return remember_secrets(self.job, name, value)
 
     def sleep(self, name: str, duration: float | timedelta) -> None:
         """See `Job.sleep`."""
@@ -103,8 +104,8 @@ class Checkpoints(BaseCheckpoints):
                 "job, catch MessageTimeout.",
                 name=name,
             )
-        self.job.received_texts += (f"{{{json.dumps(name)}:{step.value}}}",)
-        return payloads.decode(step.value or "", lambda: f"the message of {step}")
+        value = payloads.decode(step.value or "", lambda: f"the message of {step}")
+        return remember_secrets(self.job, name, value)
 
     @cached_property
     def _timeouts(self) -> Counter[str]:

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, fields
-from datetime import datetime
+from datetime import datetime, timedelta
 from functools import partial
 from typing import TYPE_CHECKING, Any, Generic, NoReturn, ParamSpec, Self, TypeVar, Unpack, cast
 
@@ -18,7 +18,7 @@ from .. import compat, conf
 from ..exceptions import QueueError
 from ..gates import GateOptions, Gates, combine
 from ..interrupts import interruptible
-from ..policies import refuse_unknown
+from ..policies import checked_limit, refuse_unknown
 from ..values.arguments import Expires, checked_expires
 from ..values.keys import checked_key, subject_of
 from . import calls, framework, typed
@@ -50,7 +50,7 @@ else:
 Arguments = tuple[Sequence[Any], Mapping[str, Any]]
 # The arguments that using() accepts.
 CHOICES = (
-    *("priority", "queue_name", "run_after", "backend", "job_id", "subject", "expires"),
+    *("priority", "queue_name", "run_after", "backend", "job_id", "subject", "expires", "timeout"),
     *GateOptions.__annotations__,
 )
 
@@ -77,6 +77,8 @@ class JobTask(_Task[P, R]):
     subject: str | None = None
     # Overrides the `expires` of its policy.
     expires: Expires | None = None
+    # Overrides the `timeout` of its policy.
+    timeout: float | None = None
     # Overrides the gates of its policy, one by one.
     gates: Gates | None = field(default=None, compare=False, repr=False)
 
@@ -106,6 +108,7 @@ class JobTask(_Task[P, R]):
         job_id: str | None = None,
         subject: str | Model | None = None,
         expires: Expires | None = None,
+        timeout: float | timedelta | None = None,
         **gates: Unpack[GateOptions],
     ) -> Self:
         """Return a copy of the task with other options, which mean the same as in Queue.enqueue().
@@ -117,6 +120,7 @@ class JobTask(_Task[P, R]):
             "job_id": checked_key(job_id, "job_id"),
             "subject": subject_of(subject),
             "expires": checked_expires(expires),
+            "timeout": checked_limit(timeout, "timeout"),
             "gates": combine(self.gates, gates),
         }
         task: Any = self

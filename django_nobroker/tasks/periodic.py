@@ -1,4 +1,4 @@
-"""Parses the PERIODIC setting into schedule columns, and applies the options of their tasks.
+"""Parses PERIODIC and calls of schedule() into columns, and applies the options of their tasks.
 
 An invalid entry never stops the others: the system checks report it, and workers log it.
 """
@@ -22,7 +22,16 @@ from ..models import Schedule
 from ..periodic import checked_cron, checked_every, checked_name, checked_timezone, step_warning
 from ..values import payloads
 from ..values.arguments import checked_expires, whole_number
-from . import INSTALL_BACKPORT, SUPPORTED, calls, find, find_or_none, forwarding, typed
+from . import (
+    INSTALL_BACKPORT,
+    SUPPORTED,
+    calls,
+    find,
+    find_or_none,
+    forwarding,
+    typed,
+    why_unfindable,
+)
 from .calls import check_arguments
 from .databases import default_database, is_same_database
 
@@ -68,8 +77,11 @@ class Wanted:
         if from_task is None and stored is not None and stored.task == columns["task"]:
             # Keep what a worker that can import the task has stored.
             from_task = {key: getattr(stored, key) for key in stored.inherited}
-        defaults = {**DEFAULTS, **(from_task or {}), "inherits": inherits(columns)}
-        return {**defaults, "expires_text": None, **columns, "from_settings": True}
+        return {**_completed(columns, from_task or {}), "from_settings": True}
+
+
+def _completed(columns: Columns, from_task: Columns) -> Columns:
+    return {**DEFAULTS, **from_task, "inherits": inherits(columns), "expires_text": None, **columns}
 
 
 def _entries() -> dict[Any, Any]:
@@ -139,16 +151,54 @@ def check_periodic(**kwargs: Any) -> list[CheckMessage]:
     found: list[CheckMessage] = []
     for name, raw in _entries().items():
         try:
-            columns = columns_of(raw, place(checked_name(name)))
-            if warning := step_warning(columns["cron"]):
-                found.append(Warning(f"{place(name)}: {warning}", id="nobroker.W040"))
-            terms_of(columns, place(name))
+            _checked_entry(raw, place(checked_name(name)), found)
         except QueueError as error:
             found.append(Error(str(error), hint=f"For example: {EXAMPLE}", id="nobroker.E031"))
-        except UnknownTask as error:
-            hint = "Correct the path. If only workers can import the task, silence this warning."
-            found.append(Warning(f"{place(name)}: {error}", hint=hint, id="nobroker.W030"))
     return found
+
+
+def _checked_entry(raw: Any, where: str, warnings: list[CheckMessage]) -> Columns:
+    """Return all columns for an entry, and add to `warnings`; raise QueueError if it is invalid."""
+    columns = columns_of(raw, where)
+    if warning := step_warning(columns["cron"]):
+        warnings.append(Warning(f"{where}: {warning}", id="nobroker.W040"))
+    try:
+        return _completed(columns, terms_of(columns, where))
+    except UnknownTask as error:
+        hint = "Correct the path. If only workers can import the task, silence this warning."
+        warnings.append(Warning(f"{where}: {error}", hint=hint, id="nobroker.W030"))
+        return _completed(columns, {})
+
+
+def defined_in_code(name: str, task: Any, options: Mapping[str, Any]) -> tuple[str, Columns]:
+    """Return the database and the columns for a call of schedule(); raise QueueError."""
+    where = f"schedule({free_name(name)!r})"
+    if hasattr(task, "module_path"):
+        if reason := why_unfindable(task):
+            raise QueueError(f"{where}: {reason}")
+        if find_or_none(task.module_path) not in (None, task) or getattr(task, "gates", None):
+            raise QueueError(
+                f"{where} cannot store the options of using(). Pass the task itself, and give "
+                "queue, priority or expires to schedule()."
+            )
+        task = task.module_path
+    warnings: list[CheckMessage] = []
+    columns = _checked_entry(
+        options if task is None else {**options, "task": task}, where, warnings
+    )
+    for warning in warnings:
+        if not warning.is_silenced():
+            raise QueueError(f"{warning.msg} To allow this, silence the check {warning.id}.")
+    return _database_of(columns["task"]), columns
+
+
+def free_name(name: Any) -> str:
+    """Return the name of a schedule; raise QueueError if it is invalid or in the settings."""
+    if checked_name(name) in _entries():
+        raise QueueError(
+            f"{place(name)} defines this schedule. Change it there, or use another name."
+        )
+    return str(name)
 
 
 def place(name: object) -> str:

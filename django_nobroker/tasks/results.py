@@ -210,7 +210,7 @@ def as_enqueued(task: Task[..., Any], job: Job, call: Call) -> Task[..., Any]:
         "run_after": call.run_after,
     }
     if isinstance(task, JobTask):
-        asked |= {"job_id": job.job_id, "subject": job.subject}
+        asked |= {"job_id": job.job_id, "subject": job.subject, "timeout": job.timeout}
     if all(getattr(task, name) == value for name, value in asked.items()):
         return task
     return compat.changed_task(task, asked)

@@ -1,7 +1,29 @@
-"""Helpers for a project's tests. They use the test's connection, so they work in a TestCase."""
+"""Helpers for a project's tests. They use the test's connection, so they work in a TestCase.
 
-from .assertions import JobAssertions, enqueued
-from .immediate import ImmediateBackend
-from .running import run_due, run_interrupted
+Names are imported when they are first used, because `@task` may load ImmediateBackend before the
+apps are ready.
+"""
+
+from importlib import import_module
+from typing import TYPE_CHECKING, Any
+
+if TYPE_CHECKING:
+    from .assertions import JobAssertions, enqueued
+    from .immediate import ImmediateBackend
+    from .running import run_due, run_interrupted
 
 __all__ = ["ImmediateBackend", "JobAssertions", "enqueued", "run_due", "run_interrupted"]
+
+_HOMES = {
+    "ImmediateBackend": "immediate",
+    "JobAssertions": "assertions",
+    "enqueued": "assertions",
+    "run_due": "running",
+    "run_interrupted": "running",
+}
+
+
+def __getattr__(name: str) -> Any:
+    if name not in _HOMES:
+        raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
+    return getattr(import_module(f".{_HOMES[name]}", __name__), name)

@@ -1,4 +1,7 @@
-"""A task backend that runs each task when it is enqueued."""
+"""A task backend that runs each task when it is enqueued.
+
+Imported by `@task`, before the apps are ready: models are imported inside functions.
+"""
 
 from __future__ import annotations
 
@@ -6,71 +9,35 @@ import itertools
 from collections import defaultdict
 from collections.abc import Sequence
 from contextvars import ContextVar
-from copy import copy
 from dataclasses import replace
 from datetime import UTC, datetime
 from functools import partial
 from traceback import format_exception
 from typing import TYPE_CHECKING, Any
 
-from django.db import connections
 from django.utils import timezone
 
 from .. import compat
 from ..backend import NobrokerBackend
 from ..exceptions import JobNotFound, QueueError
 from ..gates import Gates
-from ..middleware import chain
-from ..models import Batch, Job, State, Step
-from ..models.tickets import Dependency
 from ..outcomes import Suspend
 from ..policies import policy_of
-from ..queue import Queue
-from ..steps import Checkpoints
 from ..tasks import calls, typed
-from ..transitions.enqueue import EnqueueOptions
-from ..transitions.gates.issuing import keyed_tickets
-from ..transitions.messages import name_taken, not_replaceable
-from ..transitions.moves import EXPIRED
-from ..transitions.on_dead import DEAD_JOB
 from ..values import metadata
 from ..values.arguments import checked_expires
 
 if TYPE_CHECKING:
+    from ..models import Batch, Job, Step
+    from ..models.tickets import Dependency
     from ..tasks.framework import Task
+    from ..transitions.enqueue import EnqueueOptions
 
 
 # Whether an ImmediateBackend is running a task, which called us.
 _in_task = ContextVar("nobroker_in_task", default=False)
 # Columns of a job that a task with its context can read.
 CONTEXT_COLUMNS = ("queue", "priority", "max_attempts", "job_id", "subject")
-
-
-class _ImmediateCheckpoints(Checkpoints):
-    """For a job without a row: keeps its steps in memory, and skips sleeps."""
-
-    def __init__(self, job: Job, steps: dict[str, Step], *, is_atomic: bool) -> None:
-        super().__init__(job, 0.0)
-        self._steps = steps
-        self.stored = {name: copy(step) for name, step in steps.items()}
-        # A worker would not share the transaction of the code that enqueues.
-        self._depth = -1 if is_atomic else compat.atomic_depth(connections[self.alias])
-
-    def in_transaction(self) -> bool:
-        return compat.atomic_depth(connections[self.alias]) > self._depth
-
-    def save(self, step: Step) -> None:
-        saved = self._steps[step.name] = copy(step)
-        if step.kind == Step.Kind.SLEEP:
-            saved.finished_at = timezone.now()
-
-    def lock_message(self, step: Step) -> datetime:
-        step.value = self._steps.get(step.name, step).value
-        return datetime.now(UTC)
-
-    def suspend(self, seconds: float, message: str | None = None) -> None:
-        if message is not None:
-            raise Suspend(seconds, message)
 
 
 class ImmediateBackend(NobrokerBackend):
@@ -98,6 +65,10 @@ class ImmediateBackend(NobrokerBackend):
     def _write(
         self, task: Task[..., Any], made: Sequence[calls.Call], options: EnqueueOptions
     ) -> list[Job]:
+        from ..middleware import chain
+        from ..models import Job, State
+        from ..transitions.gates.issuing import keyed_tickets
+
         texts = [call.text for call in made]
         new = replace(options, max_attempts=1).new
         if options.gates is not None:
@@ -147,7 +118,7 @@ class ImmediateBackend(NobrokerBackend):
         job.dependencies = partial(iter, required + optional)
         if {str(pk) for pk, *_ in required + optional} & {*self._suspended, *self._deferred}:
             self._deferred.append(result.id)
-        elif all(parent.state == State.DONE for parent in required):
+        elif all(parent.state == "done" for parent in required):
             self._run_unless_expired(result, self._options[result.id])
 
     def _start_deferred(self) -> None:
@@ -162,6 +133,9 @@ class ImmediateBackend(NobrokerBackend):
 
     def deliver_message(self, recipient: Any, name: str, text: str, *, replace: bool) -> bool:
         """Implement `send()` for a result of this backend; return whether it took the message."""
+        from ..models import Step
+        from ..transitions.messages import name_taken, not_replaceable
+
         if (result := self._results.get(recipient.id)) is None:
             raise JobNotFound(f"Cannot send to job {recipient.id}, which this backend has not run.")
         if result.is_finished:
@@ -185,6 +159,9 @@ class ImmediateBackend(NobrokerBackend):
 
     def _parents(self, items: Sequence[Any]) -> list[Dependency]:
         """Return the outcomes of these results, and of the members of these batches so far."""
+        from ..models import Batch
+        from ..models.tickets import Dependency
+
         found = []
         for item in items:
             for pk in (
@@ -209,6 +186,7 @@ class ImmediateBackend(NobrokerBackend):
 
     def _run_unless_expired(self, result: Any, options: EnqueueOptions) -> None:
         from ..tasks.framework import TaskError, TaskResultStatus
+        from ..transitions.moves import EXPIRED
 
         expires = checked_expires(options.expires)
         if expires == 0 or (isinstance(expires, datetime) and expires <= datetime.now(UTC)):
@@ -219,6 +197,8 @@ class ImmediateBackend(NobrokerBackend):
         self._run_with_hook(result)
 
     def _run_with_hook(self, result: Any) -> None:
+        from ..transitions.on_dead import DEAD_JOB
+
         before = _in_task.set(True)
         try:
             self._run(result)
@@ -228,6 +208,9 @@ class ImmediateBackend(NobrokerBackend):
             _in_task.reset(before)
 
     def _on_dead(self, hook: Task[..., Any] | str | None, dead_id: int) -> None:
+        from ..queue import Queue
+        from ..transitions.on_dead import DEAD_JOB
+
         if isinstance(hook, str):
             Queue(hook, using=self.database).enqueue({"id": dead_id})
         elif hook is not None:
@@ -236,6 +219,7 @@ class ImmediateBackend(NobrokerBackend):
             self._enqueue(hook, made, replace(options, system_metadata={DEAD_JOB: dead_id}))
 
     def _run(self, result: Any) -> None:
+        from ..middleware import chain
         from ..tasks.framework import TaskError, TaskResultStatus, task_finished, task_started
 
         put = partial(compat.update_result, result)
@@ -267,13 +251,14 @@ class ImmediateBackend(NobrokerBackend):
 
     def _attempt(self, result: Any) -> BaseException | None:
         from ..tasks.job_task import TaskContext
+        from .checkpoints import ImmediateCheckpoints
 
         try:
             args, kwargs = typed.load(result.task, result.args, result.kwargs)
             if result.task.takes_context:
                 job = self._jobs[result.id]
                 is_atomic = policy_of(result.task.func).atomic
-                job.checkpoints = _ImmediateCheckpoints(
+                job.checkpoints = ImmediateCheckpoints(
                     job, self._steps[result.id], is_atomic=is_atomic
                 )
                 args.insert(0, TaskContext(task_result=result, job=job))

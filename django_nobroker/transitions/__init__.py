@@ -21,9 +21,11 @@ from .operate import (
     edit,
     pause,
     requeue,
+    reschedule,
     restart,
     resume,
     run_now,
+    set_progress,
 )
 from .reruns import rerun
 from .rounds import Round, cancel_for, change_for, requeue_for
@@ -84,11 +86,13 @@ __all__ = [
     "requeue",
     "requeue_for",
     "rerun",
+    "reschedule",
     "resize_key",
     "restart",
     "resume",
     "resume_key",
     "run_now",
+    "set_progress",
     "settle",
     "skip",
     "steps",

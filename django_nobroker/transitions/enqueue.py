@@ -27,7 +27,7 @@ from ..gates import Gates, override
 from ..integrations import adapters, telemetry
 from ..middleware import chain
 from ..models import Job, State
-from ..policies import ON_DEAD, checked_attempts, policy_of
+from ..policies import ON_DEAD, TIMEOUT, checked_attempts, checked_limit, policy_of
 from ..signals import job_enqueued
 from ..sql.rows import instance
 from ..tasks import forwarding
@@ -128,7 +128,9 @@ def task_options(task: Task[..., Any], /, **overrides: Any) -> EnqueueOptions:
     # A Task that was made for another backend lacks the fields of JobTask.
     expires = getattr(task, "expires", None)
     own_gates = getattr(task, "gates", None)
-    system = {ON_DEAD: policy.hook} if policy.on_dead else None
+    system: dict[str, Any] = {ON_DEAD: policy.hook} if policy.on_dead else {}
+    if timeout := checked_limit(getattr(task, "timeout", None), "timeout"):
+        system[TIMEOUT] = timeout
     given = {
         "queue": queue,
         "task": task.module_path,
@@ -140,7 +142,7 @@ def task_options(task: Task[..., Any], /, **overrides: Any) -> EnqueueOptions:
         "job_id": getattr(task, "job_id", None),
         "subject": getattr(task, "subject", None),
         "gates": override(policy.gates, own_gates),
-        "system_metadata": _with_gates(system, own_gates),
+        "system_metadata": _with_gates(system or None, own_gates),
     }
     return options_of(**(given | overrides))
 

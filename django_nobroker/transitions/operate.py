@@ -20,9 +20,11 @@ from .. import sql
 from ..clock import Ahead, Now
 from ..exceptions import QueueError
 from ..models import NOT_DUE, UNFINISHED, Job, JobQuerySet, QueueControl, State, Step
+from ..texts import hide_received
 from ..values import payloads
-from ..values.arguments import seconds_of
-from . import duplicates, endings, steps, termination
+from ..values.arguments import checked_time, seconds_of
+from ..values.failures import clean
+from . import duplicates, endings, settle, steps, termination
 from .enqueue import EnqueueOptions
 from .gates import events, members
 from .gates.controls import queue_changed
@@ -166,6 +168,31 @@ def restart(jobs: JobQuerySet, *, tell: Tell | None = None) -> int:
 def run_now(jobs: JobQuerySet, *, tell: Tell | None = None) -> int:
     """Make the ready jobs that aren't due yet due now; return how many."""
     return edit(jobs.filter(NOT_DUE, state=State.READY), run_now=True, tell=tell)
+
+
+def reschedule(jobs: JobQuerySet, when: datetime) -> int:
+    """Make the ready jobs due at this time; return how many."""
+    if checked_time(when, "when") is None:
+        raise QueueError("when must be a datetime, not None. To make jobs due, call run_now().")
+    jobs = jobs.for_write().filter(state=State.READY)
+    # Otherwise a job that is moved forward would go back to sleep.
+    steps.wake(jobs)
+    return edit(jobs, available_at=when)
+
+
+def set_progress(job: Job, fraction: float, note: str) -> None:
+    """Record the progress of a leased job; raise LeaseLost if it is no longer held."""
+    if isinstance(fraction, bool) or not isinstance(fraction, int | float):
+        raise QueueError(f"fraction must be a number from 0 to 1, not {fraction!r:.80}.")
+    if not 0 <= fraction <= 1:
+        raise QueueError(f"fraction must be from 0 to 1, not {fraction}.")
+    values = float(fraction), clean(hide_received(job, str(note)), 200)
+    # An immediate backend runs a task without storing its job.
+    if (alias := job._state.db) is not None:
+        if job.held_fence != job.fence:
+            raise settle.lease_lost(alias, job)
+        settle.progress(alias, job, *values)
+    job.progress, job.progress_note = values
 
 
 def edit(

@@ -10,7 +10,8 @@ from __future__ import annotations
 import logging
 from collections.abc import Collection, Mapping, Sequence
 from contextlib import suppress
-from datetime import datetime
+from datetime import UTC, datetime
+from functools import lru_cache
 from typing import Any
 
 from django.db import IntegrityError, connections, transaction
@@ -19,11 +20,13 @@ from django.db.models.functions import Coalesce
 
 from .. import conf, sql
 from ..clock import Ahead, Now
+from ..exceptions import QueueError
 from ..models import GONE_AFTER, LARGEST, UNFINISHED, Job, PeriodicSetting, Schedule, State
-from ..periodic import key_of
+from ..periodic import Times, key_of
 from ..tasks.periodic import DEFAULTS, Columns, Wanted, load_tasks
 from .enqueue import EnqueueOptions, enqueue_text, task_options
 from .operate import cancel
+from .repeats import repeated
 
 logger = logging.getLogger("django_nobroker")
 
@@ -57,9 +60,17 @@ def seconds_to_next(alias: str, but: Collection[str] = ()) -> float | None:
 
 
 def due_schedules(alias: str, but: Collection[str] = ()) -> list[Any]:
-    """Return up to 100 schedules that are due, each with `now` and the state of its last job."""
-    due = Schedule.objects.using(alias).filter(next_at__lte=Now()).exclude(pk__in=but)
-    return list(due.with_last().order_by("next_at")[:BATCH])
+    """Return up to 100 schedules that are due, each with `now` and the state of its last job.
+
+    It leaves out those that another worker is taking, or that an open transaction has changed.
+    """
+    schedules = Schedule.objects.using(alias).order_by("next_at")
+    due = schedules.filter(next_at__lte=Now()).exclude(pk__in=but)
+    if connections[alias].features.has_select_for_update_skip_locked:
+        with transaction.atomic(using=alias):
+            free = [*due.select_for_update(skip_locked=True).values_list("pk", flat=True)[:BATCH]]
+        due = due.filter(pk__in=free)
+    return list(due.with_last()[:BATCH])
 
 
 def unchanged(alias: str, revisions: Mapping[str, int]) -> dict[str, int]:
@@ -77,15 +88,18 @@ def take_slots(schedules: Sequence[Any]) -> list[Job]:
     alias = _database(schedules[0])
     with transaction.atomic(using=alias):
         _limit_lock_wait(alias)
-        # Locked in one order everywhere, so that two workers cannot deadlock.
+        # Without SKIP LOCKED, the order keeps two workers from deadlocking.
+        can_skip = connections[alias].features.has_select_for_update_skip_locked
         rows = Schedule.objects.using(alias).filter(pk__in=[one.pk for one in schedules])
-        locked = dict(rows.select_for_update().order_by("pk").values_list("pk", "revision"))
+        rows = rows.select_for_update(skip_locked=can_skip).order_by("pk")
+        locked = dict(rows.values_list("pk", "revision"))
         unchanged = [one for one in schedules if locked.get(one.pk) == one.revision]
         _cancel_obsolete(alias, unchanged)
         passed = [_passed(schedule) for schedule in unchanged]
         slots = zip(unchanged, passed, strict=True)
         jobs = _enqueue_slots(alias, [slot for slot in slots if _unfinished(slot[0]) is None])
-        _save_slots(alias, passed)
+        # An upsert that always updates, because Django's bulk_update() takes 15 times as long.
+        _upsert(alias, passed, SLOT_COLUMNS)
     return jobs
 
 
@@ -107,12 +121,18 @@ def _cancel_obsolete(alias: str, schedules: Sequence[Any]) -> None:
             one.last_state = states.get(one.last_job, one.last_state)
 
 
+@lru_cache(BATCH)
+def _slots(times: Times, first: datetime, now: datetime) -> tuple[datetime, int, datetime]:
+    """Return the latest slot, the number missed, and the next slot. Many schedules share them."""
+    return *times.latest(first, now), times.after(now)
+
+
 def _passed(schedule: Any) -> Schedule:
     """Return the columns of a schedule after its latest slot, which is `last_at` if it runs."""
-    slot, missed = schedule.times.latest(schedule.next_at, schedule.now)
+    slot, missed, next_at = _slots(schedule.times, schedule.next_at, schedule.now)
     held_by = _unfinished(schedule)
     values = {name: getattr(schedule, name) for name in (*TIMES, *SLOT_COLUMNS)}
-    values |= {"next_at": schedule.times.after(schedule.now), "revision": schedule.revision + 1}
+    values |= {"next_at": next_at, "revision": schedule.revision + 1}
     if held_by is None:
         values["last_at"] = slot
     if missed or held_by is not None:
@@ -141,14 +161,13 @@ def _enqueue_slots(alias: str, slots: Sequence[tuple[Schedule, Schedule]]) -> li
     return jobs
 
 
-def _save_slots(alias: str, schedules: Sequence[Schedule]) -> None:
-    """Write the SLOT_COLUMNS of schedules that exist, and are locked."""
+def _upsert(alias: str, schedules: Sequence[Schedule], columns: Sequence[str]) -> None:
+    """Insert schedules, or write these columns of those that exist."""
     has_target = connections[alias].features.supports_update_conflicts_with_target
-    # An upsert that always updates, because Django's bulk_update() takes 15 times as long.
     Schedule.objects.using(alias).bulk_create(
         schedules,
         update_conflicts=True,
-        update_fields=SLOT_COLUMNS,
+        update_fields=columns,
         unique_fields=["name"] if has_target else None,
     )
 
@@ -209,6 +228,46 @@ def skip_missed(alias: str) -> None:
 def add_schedule(alias: str, name: str, columns: Columns) -> None:
     """Write a schedule, which begins with its next slot; raise IntegrityError if there is one."""
     _planned(_now(alias), name=name, **columns).save(using=alias, force_insert=True)
+
+
+def put_schedule(alias: str, name: str, columns: Columns) -> None:
+    """Add or change a schedule; raise QueueError if the settings own it."""
+    connection, row = connections[alias], Schedule.objects.using(alias).filter(pk=name)
+    # An unchanged schedule is not locked. But SQLite may refuse a transaction that reads first.
+    may_read = not (connection.in_atomic_block and sql.dialect(connection).has_single_writer)
+    if may_read and row.filter(from_settings=False, **columns).exists():
+        return
+
+    def write() -> None:
+        new = _planned(now, name=name, **columns)
+        with transaction.atomic(using=alias):
+            # Unlike a SELECT, this also locks a name that has no row yet.
+            _upsert(alias, [new], ["overlap"])
+            stored = row.select_for_update().get()
+            if stored.from_settings:
+                raise _owned_by_settings(name)
+            change_schedule(stored, columns)
+
+    # SQLite's clock is that of this process.
+    now = _now(alias) if may_read else datetime.now(UTC)
+    repeated(alias, write)
+
+
+def delete_schedule(alias: str, name: str) -> bool:
+    """Delete a schedule; return whether it existed. Raise QueueError if the settings own it."""
+    row = Schedule.objects.using(alias).filter(pk=name)
+    if row.filter(from_settings=False).delete()[0]:
+        return True
+    if row.filter(from_settings=True).exists():
+        raise _owned_by_settings(name)
+    return False
+
+
+def _owned_by_settings(name: str) -> QueueError:
+    return QueueError(
+        f"The schedule {name!r} comes from the PERIODIC setting of another release. Use another "
+        "name, or wait until a worker without that entry has started."
+    )
 
 
 def change_schedule(schedule: Schedule, columns: Mapping[str, Any]) -> bool:
@@ -309,7 +368,8 @@ def _replace(alias: str, wanted: Wanted) -> None:
             continue
         if not found[name].from_settings:
             logger.warning(
-                "PERIODIC replaces the periodic job %s, which was created in the admin.", name
+                "PERIODIC replaces the periodic job %s, which was created in the admin or in code.",
+                name,
             )
         change_schedule(found[name], wanted.definition(name, found[name]))
     schedules.bulk_create(new, batch_size=BATCH)
@@ -317,7 +377,8 @@ def _replace(alias: str, wanted: Wanted) -> None:
 
 def _planned(now: datetime, **columns: Any) -> Schedule:
     """Return a new schedule with its next slot."""
-    schedule = Schedule(**columns)
+    # A worker may still hold the revision of a deleted schedule that had the same name.
+    schedule = Schedule(**columns, revision=int(now.timestamp() * 1e6))
     schedule.next_at = schedule.times.after(now)
     return schedule
 

@@ -46,10 +46,11 @@ def cancel(jobs: JobQuerySet, ids: Sequence[int], **values: Any) -> int:
     return count
 
 
-def request(jobs: JobQuerySet) -> None:
-    """Request the termination of jobs that were cancelled under a worker that is still there."""
+def request(jobs: JobQuerySet) -> int:
+    """Request the termination of cancelled jobs whose worker is still there; return how many."""
     worker = WorkerProcess.objects.filter(identity=OuterRef("leased_by"))
-    _record(jobs.filter(Exists(worker), state=State.CANCELLED))
+    _record(cancelled := jobs.filter(Exists(worker), state=State.CANCELLED))
+    return cancelled.count()
 
 
 def name_signal(jobs: JobQuerySet, number: Signals) -> None:

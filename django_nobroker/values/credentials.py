@@ -24,6 +24,11 @@ _USER_TOKEN = re.compile(r"://([\w%~-]{20,500}+):?@")
 _PATH_TOKEN = re.compile(
     r"/(?:services/T\w{1,20}+/B\w{1,20}+/|api/webhooks/\d{1,25}+/|bot\d{1,20}+:)([\w-]{20,500}+)"
 )
+# The body of a PEM block with a private key. Its line breaks may be escaped, and its end cut off.
+_PRIVATE_KEY = re.compile(
+    r"-----BEGIN [A-Z0-9 ]{0,30}PRIVATE KEY(?: BLOCK)?-----"
+    r"(?=(?s:.){0,200}?[A-Za-z0-9+/]{16})((?:[\w\s+/=:,.\\]++|-(?!-))++)"
+)
 _PARAMETER = re.compile(r"(?:^|[?&#]|&amp;)([\w.\[\]%-]{1,100}+)=")
 _PARAMETER_VALUE = re.compile(r"""([^\s&#"'<>\\]++)""")
 # The same in a URL that is itself a parameter, such as ?next=%2F%3Ftoken%3D...
@@ -43,8 +48,9 @@ _COOKIES = re.compile(r"""([^\s="']++=[^\r\n"'\\]*+)""")
 # Not values: format fields, variables, and what is already masked.
 _PLACEHOLDER = re.compile(rf"\$?\{{.*|%s|%\(.*|\*+|{MASK}.*|None|null|true|false|[Bb]earer")
 _WORD = re.compile(r"[A-Za-z][a-z-]*")
-# Names that are too short for SECRET_KEYS, where they would match parts of other words.
-_SHORT_NAMES = ("pwd", "pass")
+# Words that are too short for SECRET_KEYS, where they would match "author" or "bypass". They count
+# as the last word of a name: db_pass, basicAuth, login[pwd].
+_SHORT_NAME = re.compile(r"(?:(?<![A-Za-z])|(?<=[a-z])(?=[A-Z]))(?i:pwd|pass|jwt|auth)\]?\Z")
 # Names of query parameters that are secret if their value is long.
 _AMBIGUOUS_NAMES = ("key", "sig", "auth", "jwt", "code")
 _SHORT, _LONG = 6, 16
@@ -56,9 +62,13 @@ def plain_key(key: str) -> str:
 
 
 def is_secret(key: str, keys: Sequence[str]) -> bool:
-    """Return whether a key or parameter name contains one of `keys`."""
+    """Return whether a key or parameter name contains one of `keys`, or ends in a short word."""
     plain = plain_key(key)
-    return key in keys or any(part in plain for part in keys)
+    return key in keys or any(part in plain for part in keys) or _is_short_name(key, keys)
+
+
+def _is_short_name(name: str, keys: Sequence[str]) -> bool:
+    return bool(keys and _SHORT_NAME.search(name[-6:]))
 
 
 def precedes_secret(item: object, keys: Sequence[str]) -> bool:
@@ -70,7 +80,7 @@ def precedes_secret(item: object, keys: Sequence[str]) -> bool:
 
 def in_value(text: str, keys: Sequence[str]) -> list[Span]:
     """Return where a string of a payload or result has secrets, in order."""
-    if "=" not in text and ":" not in text and "%" not in text and "bearer " not in text.lower():
+    if not any(mark in text for mark in ("=", ":", "%", "-----")) and "bearer " not in text.lower():
         return []
     named = (span for _name, span, is_prose in _named(text, keys) if not is_prose)
     return merged([*_unmistakable(text, keys), *named])
@@ -89,7 +99,8 @@ def in_error(text: str, keys: Sequence[str], known: Container[str]) -> Iterator[
         # As in the repr() of a dictionary.
         is_quoted = text[start - 1] in "\"'" and " " not in value and not _WORD.fullmatch(value)
         is_likely = (is_quoted and len(value) >= _SHORT) or _is_random(value)
-        if value in known or (is_likely and plain_key(name).endswith(tuple(keys))):
+        is_named = plain_key(name).endswith(tuple(keys)) or _is_short_name(name, keys)
+        if value in known or (is_likely and is_named):
             yield start, end
 
 
@@ -105,8 +116,8 @@ def merged(spans: Iterable[Span]) -> list[Span]:
 
 
 def _unmistakable(text: str, keys: Sequence[str]) -> Iterator[Span]:
-    """Yield the credentials in URLs, and bearer tokens."""
-    for pattern in (_PASSWORD, _USER_TOKEN, _PATH_TOKEN):
+    """Yield the credentials in URLs, private keys and bearer tokens."""
+    for pattern in (_PASSWORD, _USER_TOKEN, _PATH_TOKEN, _PRIVATE_KEY):
         for match in pattern.finditer(text):
             if not _PLACEHOLDER.fullmatch(match[1]):
                 yield match.span(1)
@@ -125,7 +136,7 @@ def _parameters(
     while parameter := names.search(text, position):
         position, name = parameter.end(), parameter[1].lower()
         is_ambiguous = name in _AMBIGUOUS_NAMES
-        if not (is_ambiguous or name in _SHORT_NAMES or is_secret(name, keys)):
+        if not (is_ambiguous or is_secret(name, keys)):
             continue
         if found := values.match(text, position):
             position = found.end()
@@ -140,7 +151,7 @@ def _named(text: str, keys: Sequence[str]) -> Iterator[tuple[str, Span, bool]]:
     position = 0
     while found := _NAME.search(text, position):
         position, name = found.end(), found[1].lower()
-        if not (name in _SHORT_NAMES or is_secret(name, keys)):
+        if not is_secret(name, keys):
             continue
         if found[2] is None and not precedes_secret(name, keys):
             continue

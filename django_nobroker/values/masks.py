@@ -85,13 +85,6 @@ def secrets_in(value: Any, keys: Sequence[str], positions: Container[int] = ()) 
     return found
 
 
-def has_secret_key(value: Any, keys: Sequence[str]) -> bool:
-    """Return whether any dictionary in a JSON value has a secret key."""
-    if isinstance(value, dict):
-        return any(is_secret(key, keys) or has_secret_key(value[key], keys) for key in value)
-    return isinstance(value, list) and any(has_secret_key(item, keys) for item in value)
-
-
 def marked(edited: Any, keys: Sequence[str], mark: str, positions: Container[int] = ()) -> Any:
     """Return an edited value with `mark` for each new secret; its masks stay as they are."""
     return _replaced(edited, keys, lambda value: value if _is_mask(value) else mark, positions)

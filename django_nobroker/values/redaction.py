@@ -65,6 +65,8 @@ class Redactor:
             self.sought |= short.intersection(
                 _strings_in(masks.secrets_in(value, names, positions))
             )
+        for cached in ("_words", "_lengths"):
+            vars(self).pop(cached, None)
         return self
 
     def __bool__(self) -> bool:

@@ -165,9 +165,12 @@ class ClaimedJob:
     _lock: threading.Lock = field(default_factory=threading.Lock)
     # Identifies the lease: a worker may hold a job again before it has settled a lost one.
     key: tuple[int, int] = field(init=False)
+    _own_limit: float | None = None
 
     def __post_init__(self, payload_handler: Runnable | None) -> None:
         self.key = self.job.id, self.job.lease_fence
+        if self.job.metadata_text:
+            self._own_limit = self.job.timeout
         expires = None
         if payload_handler is not None:
             self.handler, expires = payload_handler, payload_handler.policy.expires
@@ -186,7 +189,9 @@ class ClaimedJob:
     @property
     def time_limit(self) -> float | None:
         """The seconds that the attempt may take."""
-        return self.handler.policy.timeout or self.options.timeout
+        # Like its policy's, a job's own limit is for running the task, not for forwarding it.
+        own = self._own_limit and not self.is_forwarded
+        return self._own_limit if own else self.handler.policy.timeout or self.options.timeout
 
     @property
     def is_overdue(self) -> bool:

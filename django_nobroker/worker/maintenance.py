@@ -579,9 +579,13 @@ class RunSchedules(MaintenanceTask):
             if wait > 0:
                 self.due_at = min(self.due_at, monotonic() + wait)
                 return
-            if due := self.db.run(lambda: periodic.due_schedules(alias, self.refused)):
-                load_tasks(due)
-                self._take(due)
+            due = self.db.run(lambda: periodic.due_schedules(alias, self.refused))
+            if not due:
+                # Others have locked them, and may roll back.
+                self.due_at = monotonic() + BUDGET
+                return
+            load_tasks(due)
+            self._take(due)
         # There may be more: go on at the next tick.
         self.due_at = 0.0
 

@@ -133,7 +133,7 @@ class NameTests(SimpleTestCase):
     def test_every_job_field_is_documented(self):
         columns = {field.attname for field in Job._meta.concrete_fields} - {"payload_text"}
         extras = {"payload", "payload_text", "created", "metadata", "lease_lost", "failed_attempts"}
-        extras |= {"scheduled_for", "stopping"}
+        extras |= {"scheduled_for", "timeout", "stopping"}
         self.assertEqual(set(cells(page("docs/reference/job.md").prose)), columns | extras)
 
     def test_every_error_is_documented(self):

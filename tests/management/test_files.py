@@ -35,6 +35,13 @@ def notes(content):
     return Source(io.BytesIO(content.encode())).notes
 
 
+class BatchTests(SimpleTestCase):
+    def test_batches_are_limited_by_rows_and_by_size(self):
+        for rows, length, sizes in ((501, 1, [500, 1]), (5, 2**20, [2, 2, 1])):
+            source = Source(io.BytesIO(f'"{"x" * length}"\n'.encode() * rows), file_format="jsonl")
+            self.assertEqual([*map(len, source.batches(source))], sizes)
+
+
 class CsvTests(SimpleTestCase):
     def test_messy_files_give_the_same_jobs_as_a_clean_one(self):
         for name, content in {

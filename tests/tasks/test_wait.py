@@ -8,9 +8,10 @@ from django.db import transaction
 from django.test import TestCase, TransactionTestCase
 
 from django_nobroker import JobNotFound, Queue, QueueError, async_wait, wait
+from django_nobroker.models import WorkerProcess
 from django_nobroker.testing import run_due
 from tests.task_samples import add, fail_twice
-from tests.work import DEADLINE, Background, worker
+from tests.work import DEADLINE, Background, Quiet, fresh, states, work, worker
 
 BOTH = (wait, async_to_sync(async_wait))
 
@@ -23,6 +24,25 @@ class WorkerTests(TransactionTestCase):
                 self.assertEqual(len(call(fail_twice.enqueue(), DEADLINE).errors), 2)
                 self.assertEqual(call(Queue().enqueue(1, delay=0.05), DEADLINE).state, "done")
                 self.assertEqual(call(Queue().enqueue(1, expires=0), DEADLINE).state, "cancelled")
+
+
+class InsideJobTests(Quiet, TransactionTestCase):
+    def wait_for_child(self, job):
+        if job.payload == "parent":
+            wait(Queue().enqueue("child", delay=DEADLINE), 0)
+
+    def test_job_is_dead_if_no_other_slot_could_run_its_child(self):
+        parent = Queue().enqueue("parent")
+        work(self.wait_for_child)
+        self.assertEqual(states(parent), ["dead"])
+        self.assertIn("after=", fresh(parent).last_error)
+
+    def test_job_is_retried_if_another_worker_could(self):
+        WorkerProcess.objects.create(identity="other", queues="default")
+        parent = Queue().enqueue("parent")
+        work(self.wait_for_child, max_jobs=1)
+        self.assertEqual(states(parent), ["ready"])
+        self.assertIn("TimeoutError", fresh(parent).last_error)
 
 
 class WaitTests(TestCase):

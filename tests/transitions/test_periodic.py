@@ -3,10 +3,10 @@
 from datetime import timedelta
 from unittest import mock
 
-from django.db import OperationalError, connection, transaction
+from django.db import transaction
 from django.test import TestCase, TransactionTestCase, skipUnlessDBFeature
 
-from django_nobroker import Queue, sql
+from django_nobroker import Queue
 from django_nobroker.clock import Ahead, Now
 from django_nobroker.models import Job, PeriodicSetting, Schedule
 from django_nobroker.tasks.periodic import Wanted
@@ -53,21 +53,20 @@ class PeriodicCase(Quiet, TestCase):
 
 
 class LockedTests(Quiet, TransactionTestCase):
-    @skipUnlessDBFeature("has_select_for_update")
+    @skipUnlessDBFeature("has_select_for_update_skip_locked")
     def test_schedule_locked_by_a_hung_worker_is_not_waited_for(self):
         periodic.add_schedule(ALIAS, "sync", columns())
         Schedule.objects.update(next_at=Ahead(-1))
+        due = periodic.due_schedules(ALIAS)
         with transaction.atomic():
             Schedule.objects.select_for_update().get()
-            with self.assertRaises(OperationalError) as caught:
-                elsewhere(take_as_worker)
-        self.assertTrue(sql.dialect(connection).is_conflict(caught.exception))
-        self.assertEqual(len(elsewhere(take_as_worker)), 1)
+            self.assertEqual(elsewhere(take_as_worker, due), [])
+        self.assertEqual(len(elsewhere(take_as_worker, due)), 1)
 
 
-def take_as_worker():
+def take_as_worker(due):
     take_own(ALIAS)
-    return periodic.take_slots(periodic.due_schedules(ALIAS))
+    return periodic.take_slots(due)
 
 
 class SlotTests(PeriodicCase):

@@ -92,7 +92,7 @@ def described(request: HttpRequest, job: Job) -> dict[str, Any]:
     """Return the exported fields of a job, masked for this user."""
     values = {name: getattr(job, name) for name in PLAIN}
     times = {name: getattr(job, name) for name in TIMES} | {"available_at": job.due_at}
-    job_texts = JobTexts(job, with_secrets=sees_secrets(request))
+    job_texts = JobTexts(job, with_secrets=sees_secrets(request)).with_steps()
     return {
         **values,
         **{name: time and time.isoformat() for name, time in times.items()},

@@ -91,7 +91,7 @@ class JobPage(BaseJobPage):
         self.check_access(request)
         job = self.find(request, str(pk))
         text = (
-            whole_text(job, JobTexts(job, with_secrets=sees_secrets(request)), which)
+            whole_text(job, JobTexts(job, with_secrets=sees_secrets(request)).with_steps(), which)
             if job
             else None
         )
@@ -104,7 +104,7 @@ class JobPage(BaseJobPage):
 
     def _context(self, request: HttpRequest, job: Any) -> dict[str, Any]:
         """Return the template context for a job."""
-        now, texts = job.now, JobTexts(job, with_secrets=sees_secrets(request))
+        now, texts = job.now, JobTexts(job, with_secrets=sees_secrets(request)).with_steps()
         before = whole_number_in(request.GET.get("before", ""))
 
         def text_url(which: str) -> str:

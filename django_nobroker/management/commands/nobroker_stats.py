@@ -8,9 +8,11 @@ from datetime import UTC, datetime
 from typing import Any
 
 from django.core.management.base import BaseCommand
+from django.db import DatabaseError
+from django.utils.connection import ConnectionDoesNotExist
 
 from django_nobroker import sql
-from django_nobroker.management.database import add_database
+from django_nobroker.management.database import add_database, require_database
 from django_nobroker.management.tables import layout
 from django_nobroker.models import QueueControl
 from django_nobroker.reports import stats
@@ -31,10 +33,17 @@ class Command(BaseCommand):
 
     def handle(self, *args: Any, **options: Any) -> None:
         alias = sql.database(options["database"])
+        try:
+            self._report(alias, is_json=options["json"])
+        except (DatabaseError, ConnectionDoesNotExist):
+            require_database(alias)
+            raise
+
+    def _report(self, alias: str, *, is_json: bool) -> None:
         paused = set(QueueControl.objects.using(alias).values_list("queue", flat=True))
         waiting = stats.waiting(alias)
         notes = stats.hindrances(alias, waiting, paused)
-        if options["json"]:
+        if is_json:
             reports = [as_dict(one, notes.get(one.queue, [])) for one in stats.report(alias)]
             self.stdout.write(json.dumps(reports))
             return

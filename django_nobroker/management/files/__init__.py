@@ -9,7 +9,7 @@ values do not decide.
 from __future__ import annotations
 
 import json
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from itertools import islice
 from typing import Any, BinaryIO
 
@@ -20,6 +20,9 @@ from . import documents
 from .sheet import CsvOptions, Sheet
 from .text import Text
 
+# The most rows, and about the most text, that are in memory at a time.
+BATCH = 500
+BATCH_CHARACTERS = 2**21
 FORMATS = ("csv", "json", "jsonl")
 EXTENSIONS = {".csv": "csv", ".tsv": "csv", ".json": "json", ".jsonl": "jsonl", ".ndjson": "jsonl"}
 
@@ -55,6 +58,17 @@ class Source:
         rows = self.sheet.payloads() if self.sheet else read(self._text)
         for self.line, value in rows:
             yield value
+
+    def batches(self, values: Iterable[Any]) -> Iterator[list[Any]]:
+        """Group values that are being read from this file, so that each group is small."""
+        batch, start = [], self._text.characters
+        for value in values:
+            batch.append(value)
+            if len(batch) == BATCH or self._text.characters - start >= BATCH_CHARACTERS:
+                yield batch
+                batch, start = [], self._text.characters
+        if batch:
+            yield batch
 
     def _validate(self, *, is_detected: bool) -> int:
         """Check that all payloads can be stored, and return their count."""

@@ -39,6 +39,8 @@ class Text:
             if start.startswith(signature):
                 raise QueueError(f"The file is {description}.")
         self._file = file
+        # The characters read so far, in all iterations.
+        self.characters = 0
         self._encoding = encoding or _detect_encoding(start)
         try:
             self._text = io.TextIOWrapper(file, encoding=self._encoding, newline="")
@@ -52,6 +54,7 @@ class Text:
             for number, line in enumerate(iter(lambda: self._text.readline(MAX_BYTES + 3), ""), 1):
                 if len(line.rstrip("\r\n")) > MAX_BYTES:
                     raise too_long(number)
+                self.characters += len(line)
                 yield line.removeprefix("\ufeff") if number == 1 else line
         except UnicodeError:
             raise QueueError(

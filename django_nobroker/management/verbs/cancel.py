@@ -7,7 +7,7 @@ from functools import partial
 from typing import Any
 
 from django_nobroker import transitions
-from django_nobroker.management.base import Verb
+from django_nobroker.management.base import Verb, counted
 from django_nobroker.management.selecting import (
     add_filters,
     add_yes,
@@ -44,8 +44,13 @@ class Command(Verb):
             change_batch(self, batch, change, question, "cancelled")
             return
         jobs = chosen_jobs(self, alias, options)
-        if terminate and options["jobs"]:
-            # A job that was cancelled without this option may still be running.
-            termination.request(jobs)
+        unfinished = jobs.filter(state__in=UNFINISHED)
+        # A job that was cancelled without this option may still be running.
+        if terminate and options["jobs"] and (count := termination.request(jobs)):
+            text = f"Asked workers to stop {counted(count, 'cancelled job')}."
+            if not unfinished.exists():
+                self.say(text, cancelled=0)
+                return
+            self.warn(text)
         cancel = partial(transitions.cancel, terminate=terminate)
-        self.change_all(jobs.filter(state__in=UNFINISHED), cancel, "Cancel {}?", "cancelled", "job")
+        self.change_all(unfinished, cancel, "Cancel {}?", "cancelled", "job")

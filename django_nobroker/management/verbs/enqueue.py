@@ -13,8 +13,9 @@ from itertools import islice
 from pathlib import Path
 from typing import Any, BinaryIO
 
+from django.conf import settings
 from django.core.management.base import CommandError
-from django.db import transaction
+from django.db import reset_queries, transaction
 from django.utils import timezone
 from django.utils.text import Truncator
 
@@ -35,8 +36,6 @@ from django_nobroker.values.arguments import seconds_of
 from django_nobroker.values.failures import in_a_line
 from django_nobroker.values.keys import checked_key
 
-# Jobs that are in memory at a time.
-BATCH = 500
 # Payloads that --dry-run shows.
 PREVIEW = 5
 # A task's args and kwargs.
@@ -62,6 +61,7 @@ class Command(Verb):
         add("-q", "--queue", help="The queue. Default: the task's queue, or 'default'.")
         add("--priority", type=int, help="From -100 to 100. Higher runs first. Default: 0.")
         add("--delay", type=float, default=0.0, metavar="SECONDS", help="Wait before running.")
+        add("--timeout", type=float, metavar="SECONDS", help="The time limit for each attempt.")
         add("--job-id", help="A unique key. Nothing is enqueued if the queue already has it.")
         add("--task", metavar="PATH", help="Enqueue this task. Rows of a file are its arguments.")
         add("--args", dest="task_args", metavar="JSON", help="The task's positional arguments.")
@@ -184,6 +184,7 @@ class Command(Verb):
     def _queue(self, alias: str, options: dict[str, Any]) -> Write:
         queue = Queue(options["queue"] or "default", using=alias)
         terms = {"priority": options["priority"] or 0, "delay": options["delay"]}
+        terms["timeout"] = options["timeout"]
 
         def write(values: Sequence[Any]) -> Sequence[Written]:
             if options["job_id"] is None or not values:
@@ -216,6 +217,7 @@ class Command(Verb):
             "queue_name": options["queue"],
             "priority": options["priority"],
             "job_id": options["job_id"],
+            "timeout": options["timeout"],
         }
         chosen = {name: value for name, value in chosen.items() if value is not None}
         if options["delay"]:
@@ -260,8 +262,11 @@ class Command(Verb):
                 return
             written = 0
             with self.progress(source.count) as tell, transaction.atomic(using=alias):
-                while batch := list(islice(values, BATCH)):
+                for batch in source.batches(values):
                     write(batch)
+                    # With DEBUG, Django would keep every payload in its query log.
+                    if settings.DEBUG:
+                        reset_queries()
                     written += len(batch)
                     tell(written)
         self.say(f"Enqueued {counted(written)}.", enqueued=written)

@@ -46,7 +46,7 @@ class Command(Verb):
     def run(self, alias: str, options: dict[str, Any]) -> None:
         [pk] = selection.named(alias, [options["id"]], options["queue"])
         job: Any = Job.objects.using(alias).annotate(now=Now()).get(pk=pk)
-        texts = JobTexts(job, with_secrets=options["secrets"])
+        texts = JobTexts(job, with_secrets=options["secrets"]).with_steps()
         details = facts(job, texts)
         known = described(job, texts, details)
         if options["json"]:

@@ -42,7 +42,7 @@ class Keys(Formatter):
     def get_field(self, field_name: str, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Any:
         value, used = super().get_field(field_name, args, kwargs)
         # Keys are shown unmasked.
-        if masks.has_secret_key({field_name: value}, conf.current().secret_keys):
+        if masks.secrets_in({field_name: value}, conf.current().secret_keys):
             return _digest(value), used
         return _canonical(value) if isinstance(value, dict | list | tuple) else value, used
 

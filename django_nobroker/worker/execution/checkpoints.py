@@ -16,6 +16,7 @@ from ...exceptions import LeaseLost, MessageTimeout
 from ...models import Step
 from ...outcomes import Suspend
 from ...steps import Checkpoints
+from ...waiting import deadlock_behind
 from ..claimed import ClaimedJob, Fault, Lease, Phase
 from .atomic import lock_if_needed, write_turn
 
@@ -48,6 +49,12 @@ class WorkerCheckpoints(Checkpoints):
             return self._suspension
         if error is None:
             return None
+        if type(error) is TimeoutError:
+            with suppress(Error):
+                if deadlock := deadlock_behind(error, self.job):
+                    # Another attempt would enqueue the awaited job again, and wait in vain.
+                    self._claimed.fault = Fault.PERMANENT
+                    return deadlock
         for timeout in _timeouts_in(error):
             # Another attempt would raise it again at once.
             self._claimed.fault = Fault.PERMANENT

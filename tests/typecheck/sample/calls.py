@@ -20,10 +20,14 @@ from django_nobroker import (
     Unique,
     Worker,
     WorkerStats,
+    aschedule,
     asend,
     async_wait,
+    aunschedule,
+    schedule,
     send,
     transitions,
+    unschedule,
     wait,
 )
 from django_nobroker.admin import RelatedJobsMixin
@@ -120,6 +124,28 @@ def select_jobs() -> None:
     transitions.pause_key("default", "erp", 60, by="ann")
     transitions.resume_key("default", "erp")
     transitions.resize_key("default", "erp", 5)
+
+
+def everyday_calls(user: User, job: Job) -> None:
+    schedule("digest:1", send_welcome, args=[1], cron="0 7 * * *", timezone="Europe/Berlin")
+    schedule("sync", queue="sync", payload={"all": True}, every=timedelta(hours=1))
+    assert_type(unschedule("sync"), bool)
+    result = add.using(timeout=600).enqueue(1)
+    queue = Queue("emails")
+    queue.enqueue("a", timeout=timedelta(minutes=1))
+    job.set_progress(0.5, "Resizing")
+    assert_type(queue.pause() and queue.resume(), bool)
+    assert_type(queue.cancel(result) or queue.cancel(job) or queue.cancel(id=result.id), bool)
+    assert_type(queue.requeue_dead(result), int)
+    assert_type(wait(result.id, timeout=1), Job)
+    assert_type(Job.objects.filter(subject=user).reschedule(timezone.now()), int)
+
+
+async def everyday_calls_from_async_code(user: User, job: Job) -> None:
+    await aschedule("digest:1", "sample.tasks.send_welcome", kwargs={"pk": 1}, every=60)
+    assert_type(await aunschedule("digest:1"), bool)
+    await job.aset_progress(1)
+    assert_type(await Job.objects.filter(subject__in=[user]).areschedule(timezone.now()), int)
 
 
 def run_a_worker() -> None:

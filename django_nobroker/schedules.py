@@ -1,0 +1,71 @@
+"""schedule() and unschedule(): periodic jobs that code creates, in the caller's transaction.
+
+Models are imported inside the functions, so that these can be imported before the apps are ready.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from datetime import timedelta
+from typing import TYPE_CHECKING, Any, TypedDict, Unpack
+
+from asgiref.sync import sync_to_async
+
+from .values.arguments import Expires
+
+if TYPE_CHECKING:
+    from .tasks.framework import Task
+
+
+class ScheduleOptions(TypedDict, total=False):
+    """The keys of an entry of PERIODIC, besides `task`."""
+
+    args: Sequence[Any]
+    kwargs: Mapping[str, Any]
+    queue: str
+    payload: Any
+    priority: int
+    every: float | timedelta
+    cron: str
+    timezone: str
+    overlap: bool
+    expires: Expires | None
+
+
+def schedule(
+    name: str, task: Task[..., Any] | str | None = None, **options: Unpack[ScheduleOptions]
+) -> None:
+    """Create a periodic job, or replace its definition. It keeps its next slot if its times do.
+
+    Raises QueueError for a name in PERIODIC, and for whatever the system checks would report about
+    the same entry there. Nothing is written then.
+    """
+    from .tasks import periodic
+    from .transitions.periodic import put_schedule
+
+    alias, columns = periodic.defined_in_code(name, task, options)
+    put_schedule(alias, name, columns)
+
+
+def unschedule(name: str) -> bool:
+    """Delete a periodic job, but not the jobs that it has enqueued; return whether it existed.
+
+    Raises QueueError for a name in PERIODIC.
+    """
+    from .tasks import databases, periodic
+    from .transitions.periodic import delete_schedule
+
+    name = periodic.free_name(name)
+    return sum(delete_schedule(alias, name) for alias in databases.job_databases()) > 0
+
+
+async def aschedule(
+    name: str, task: Task[..., Any] | str | None = None, **options: Unpack[ScheduleOptions]
+) -> None:
+    """Like schedule(), from async code."""
+    await sync_to_async(schedule)(name, task, **options)
+
+
+async def aunschedule(name: str) -> bool:
+    """Like unschedule(), from async code."""
+    return await sync_to_async(unschedule)(name)
