@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import json
 import secrets
+import time
 from bisect import bisect_right
 from collections.abc import Callable, Collection, Iterable, Sequence
 from functools import lru_cache, partial
@@ -25,6 +26,8 @@ from .changes import Entry
 # Seconds for which jobs are withheld after the last sign of progress.
 WITHHOLD_FOR = 30.0
 IDS_PER_TICKET = 10_000
+# Seconds between two pages if there is only one writer: the others poll for SQLite's lock.
+PAUSE = 0.025
 
 
 class Withholding:
@@ -79,6 +82,8 @@ class Withholding:
     def tell(self, count: int) -> None:
         """Report progress, and pass it on."""
         self._renew()
+        if self._ids and sql.dialect(connections[self.alias]).has_single_writer:
+            time.sleep(PAUSE)
         if self._tell is not None:
             self._tell(count)
 
