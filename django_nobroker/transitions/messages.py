@@ -12,6 +12,7 @@ suspension sees the other, and wakes the job.
 from __future__ import annotations
 
 import logging
+import time
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from contextlib import suppress
 from functools import lru_cache, partial
@@ -39,6 +40,8 @@ INSERT_SIZE = 250_000
 RECIPIENTS = (*UNFINISHED, State.DEAD)
 # Seconds for which a delivered row stops a second sender, whose snapshot may not show the step.
 KEEP_DELIVERED = 3600.0
+# Seconds before each further try of a sender to deliver to a job that is locked.
+PAUSES = (0.005, 0.02, 0.05, 0.1)
 _READ = ("queue", "job_id", "state", "attempts", "unknown_since", "merged_into")
 
 
@@ -152,6 +155,13 @@ def _deliver_sent(alias: str, ids: Collection[int]) -> None:
     with suppress(Error):
         for some in _chunks(ids):
             _deliver(alias, some)
+        # A worker locks a job for moments. Those of 0.4 deliver nothing, and others a second later.
+        left = Message.objects.using(alias).filter(delivered_at=None).values_list("job", flat=True)
+        for pause in PAUSES if len(ids) <= BATCH else ():
+            if not (ids := list(left.filter(job__in=list(ids)))):
+                break
+            time.sleep(pause)
+            _deliver(alias, ids)
 
 
 def deliver(alias: str) -> bool:

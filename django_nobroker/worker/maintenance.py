@@ -413,12 +413,13 @@ class GiveWay(MaintenanceTask):
         context = self.context
         context.paused.renew()
         rank = self._rank(loop.job.queue, loop.job.priority)
-        return any(
-            lane.due_in <= -self.every
-            and self._rank(lane.queue, lane.priority) < rank
-            and self._can_run(lane)
-            for lane in served_lanes(context)
-        )
+        for lane in served_lanes(context):
+            is_ahead = lane.due_in <= -self.every and self._rank(lane.queue, lane.priority) < rank
+            if is_ahead and self._can_run(lane):
+                # Otherwise, the claimer may only know of the loop's own lane.
+                context.lanes.notify([lane])
+                return True
+        return False
 
     def _rank(self, queue: str, priority: int) -> tuple[int, int]:
         """Return a key that sorts the most urgent first."""

@@ -103,3 +103,12 @@ class RateTests(TestCase):
         limited, rated = Queue("b").enqueue(1, limit=limit), Queue("b").enqueue(2, rate=rate)
         admit()
         self.assertEqual([fresh(job).is_blocked for job in (loop, limited, rated)], [1, 0, 1])
+
+    def test_start_of_a_suspended_loop_counts_after_it_is_deleted(self):
+        rate = Rate(1, per=86400)
+        Queue().enqueue("loop", rate=rate)
+        settle.apply("default", [settle.suspended(Queue().lease_one())])
+        Queue().purge()
+        following = Queue().enqueue("next", rate=rate)
+        admit()
+        self.assertTrue(fresh(following).is_blocked)

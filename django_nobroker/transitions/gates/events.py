@@ -91,6 +91,8 @@ def settled(alias: str, outcomes: Sequence[Outcome]) -> None:
     by_gate: dict[Literal["", "suspended"], list[int]] = defaultdict(list)
     for each in outcomes:
         by_gate[SUSPENDED if each.values.get("has_started") else ""].append(each.job.id)
+    if SUSPENDED in by_gate:
+        reservations.count_start(alias, [v.job for v in outcomes if v.values.get("has_started")])
     for gate, ids in by_gate.items():
         sql.insert_events(sql.dialect(connection), connection, ids, state, gate)
     results = {

@@ -41,6 +41,23 @@ def reserve(alias: str, leases: Mapping[int, tuple[int, datetime]]) -> None:
     )
 
 
+def count_start(alias: str, jobs: Iterable[Job]) -> None:
+    """Reserve a slot of each rate of suspended loops, whatever becomes of the ones they keep."""
+    Ticket.objects.using(alias).bulk_create(
+        Ticket(
+            gate=ticket.gate,
+            kind=ticket.kind,
+            slots=ticket.slots,
+            period=ticket.period,
+            state=Ticket.State.HOLDING,
+            check_at=Ahead(ticket.period),
+        )
+        for job in jobs
+        for ticket in job.slot_tickets or ()
+        if ticket.kind == Ticket.Kind.RATE
+    )
+
+
 def renew(alias: str, jobs: Iterable[Job], seconds: float) -> None:
     """Extend the reservations of jobs that have lost their leases and are still running."""
     _update(alias, jobs, check_at=Ahead(seconds))
