@@ -215,8 +215,12 @@ class UniqueTests(HistoryTestCase):
     def survivor(self, request):
         return Job.objects.get(pk=request.job.pk).survivor()
 
+    def lease_all(self):
+        return [job for queue in QUEUES for job in self.lease(queue)]
+
     def run_all(self):
-        while jobs := [job for queue in QUEUES for job in self.lease(queue)]:
+        # A claim that cancels an expired holder is empty, and the next one gets its successor.
+        while jobs := self.lease_all() or self.lease_all():
             [job] = jobs
             Queue(job.queue).ack(job)
             self.requests = [one for one in self.requests if one.queue != job.queue]
