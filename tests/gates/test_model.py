@@ -274,6 +274,9 @@ class ModelTests(GatesMixin, TestCase):
             item.is_delayed = False
 
     def tick(self):
+        for item in self.existing("leased"):
+            # A rate counts the start, however long the job runs.
+            item.holds.discard("rate")
         elapse(2 * HOUR)
         self.model.reserved.clear()
         for item in sorted(self.model.items, key=lambda item: item.delayed_at):
