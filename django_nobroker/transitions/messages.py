@@ -146,7 +146,7 @@ def not_replaceable(job: Job, name: str) -> QueueError:
     """Return the error for replacing a message that its job may be acting on."""
     return QueueError(
         f"Cannot replace the message {name!r} of {job}, which is neither dead nor retrying. Wait "
-        "until it has failed, or cancel it and restart it from the beginning."
+        "until it has failed. Cancelling and restarting it would repeat its finished steps."
     )
 
 
