@@ -246,8 +246,11 @@ def prune(
     ids: list[int] = []
     for state, condition in past:
         if len(ids) < limit:
-            ids += _outlived(alias, state, condition, limit).column()[: limit - len(ids)]
-    if not (ids := sorted({*ids} - duplicates.keep_needed(alias, ids)) if ids else []):
+            found = _outlived(alias, state, condition, limit).column()[: limit - len(ids)]
+            is_cancelled = bool(found) and state == State.CANCELLED
+            needed = duplicates.keep_needed(alias, found) if is_cancelled else ()
+            ids += [pk for pk in found if pk not in needed]
+    if not ids:
         return 0
     any_past = reduce(or_, (Q(state=state) & condition for state, condition in past))
     outlived = Job.objects.using(alias).filter(any_past)
