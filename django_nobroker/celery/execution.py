@@ -52,11 +52,10 @@ def run(job: Job) -> None:
             # The task has not started, so this costs no attempt.
             raise Snooze(1) from problem
         raise
+    error = None
     if not job.gated and (message := transport.with_rate_limit(job)):
         continuation.messages.append(message)
-        continuation.attach()
-        return
-    if (error := _attempt(job, request, continuation)) is None:
+    elif (error := _attempt(job, request, continuation)) is None:
         continuation.records += clean_up
     if job.was_signalled and error is not None:
         # Its job is cancelled, so nothing continues it. But its errbacks may have to clean up.

@@ -126,6 +126,17 @@ class ContinuationTests(BridgeMixin, TestCase):
             run_due()
         self.assertEqual(states(), ["done", "ready"])
 
+    def test_last_attempt_gets_its_rate_limit_before_the_next_job_can_crash(self):
+        self.app.send_task("once")
+        Job.objects.update(max_attempts=1)
+        self.app.task(name="once", shared=False, rate_limit="2/h")(states)
+        with (
+            mock.patch.object(Completer, "settle_group", side_effect=SystemError),
+            self.assertRaises(SystemError),
+        ):
+            run_due()
+        self.assertEqual(states(), ["done", "ready"])
+
     def test_last_attempt_continues_once(self):
         with self.settings(NOBROKER={**SETTINGS, "MAX_ATTEMPTS": 1}):
             (self.task("echo").s(1) | self.task("echo").s()).delay()
