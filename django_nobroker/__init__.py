@@ -9,6 +9,9 @@ from importlib import import_module
 from typing import TYPE_CHECKING, Any
 
 if TYPE_CHECKING:
+    from .calls.messages import asend, send
+    from .calls.schedules import aschedule, aunschedule, schedule, unschedule
+    from .calls.waiting import async_wait, wait
     from .exceptions import (
         BatchNotFound,
         JobNotFound,
@@ -18,16 +21,13 @@ if TYPE_CHECKING:
         SerializationError,
     )
     from .gates import Limit, Rate, Unique
-    from .messages import asend, send
     from .models import Batch, Job
     from .outcomes import Reject, Retry, Snooze
     from .policies import BackoffPolicy, policy
     from .queue import Queue
     from .reports.stats import QueueStats
-    from .schedules import aschedule, aunschedule, schedule, unschedule
     from .tasks.decorator import TaskContext, task
     from .transitions import CompactionResult
-    from .waiting import async_wait, wait
     from .worker import Worker, WorkerStats
 
 __version__ = "0.4.0"
@@ -54,16 +54,16 @@ _HOMES = {
     "Unique": "gates",
     "Worker": "worker",
     "WorkerStats": "worker",
-    "aschedule": "schedules",
-    "asend": "messages",
-    "async_wait": "waiting",
-    "aunschedule": "schedules",
+    "aschedule": "calls.schedules",
+    "asend": "calls.messages",
+    "async_wait": "calls.waiting",
+    "aunschedule": "calls.schedules",
     "policy": "policies",
-    "schedule": "schedules",
-    "send": "messages",
+    "schedule": "calls.schedules",
+    "send": "calls.messages",
     "task": "tasks.decorator",
-    "unschedule": "schedules",
-    "wait": "waiting",
+    "unschedule": "calls.schedules",
+    "wait": "calls.waiting",
 }
 
 __all__ = [

@@ -18,12 +18,13 @@ from django.core.exceptions import SynchronousOnlyOperation
 from django.db import connections, models, transaction
 
 from . import compat, conf, sql, transitions
+from .calls.messages import identify
+from .consuming.leasing import Leaser, process_name, shared_gatekeeper
 from .events import report_and_count
 from .exceptions import JobNotFound, QueueError
 from .gates import GateOptions, combine
-from .leasing import Leaser, process_name, shared_gatekeeper
-from .messages import identify
 from .models import Job, JobQuerySet, State
+from .output.texts import without_message_secrets
 from .policies import (
     TIMEOUT,
     BackoffPolicy,
@@ -36,7 +37,6 @@ from .reports import stats
 from .reports.stats import QueueStats
 from .steps import Checkpoints
 from .tasks.databases import is_same_database
-from .texts import without_message_secrets
 from .transitions import CompactionResult, moves, settle
 from .transitions.enqueue import EnqueueOptions, check_gates_on_commit, on_commit, options_of
 from .values.arguments import Expires, seconds_of, whole_number

@@ -8,9 +8,9 @@ from django.test import SimpleTestCase, TestCase
 
 from django_nobroker import Job, Queue, Rate
 from django_nobroker.models import Attempt, Ticket
+from django_nobroker.output.texts import JobTexts
 from django_nobroker.tasks import SUPPORTED
 from django_nobroker.testing import run_due
-from django_nobroker.texts import JobTexts
 from django_nobroker.values import masks
 from tests.management.test_verbs import nobroker
 from tests.work import Quiet, fresh

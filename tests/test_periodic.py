@@ -12,7 +12,7 @@ from zoneinfo import ZoneInfo
 from django.test import SimpleTestCase
 
 from django_nobroker import QueueError
-from django_nobroker.periodic import (
+from django_nobroker.values.recurrence import (
     Times,
     checked_cron,
     checked_every,

@@ -22,8 +22,8 @@ from benchmarks.pages import Walk
 from django_nobroker import Queue
 from django_nobroker.clock import Now
 from django_nobroker.models import Job, Schedule
+from django_nobroker.output.texts import JobTexts
 from django_nobroker.tasks import FRAMEWORK, SUPPORTED
-from django_nobroker.texts import JobTexts
 from django_nobroker.values.masks import MASK
 from tests.admin.letters import dead
 from tests.admin.test_pages import staff

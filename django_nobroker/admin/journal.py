@@ -12,7 +12,7 @@ from django.db import DatabaseError, router, transaction
 from django.db.models import Model
 from django.http import HttpRequest
 
-BATCH = 500
+CHUNK = 500
 # MySQL/MariaDB error code for a character outside the column's character set. Unlike ours, Django's
 # tables may use utf8mb3 (no emoji) or an older set.
 CANNOT_STORE = 1366
@@ -54,7 +54,7 @@ def _write(given: Iterable[LogEntry]) -> None:
         try:
             # Use a savepoint, so that a failure does not roll back the changes to the jobs.
             with transaction.atomic(using=router.db_for_write(LogEntry)):
-                LogEntry.objects.bulk_create(entries, batch_size=BATCH)
+                LogEntry.objects.bulk_create(entries, batch_size=CHUNK)
             return
         except DatabaseError as error:
             if error.args[:1] != (CANNOT_STORE,) or characters is UNSTORABLE[-1]:

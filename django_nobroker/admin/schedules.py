@@ -23,16 +23,22 @@ from django.utils.translation import gettext_lazy
 from .. import conf, sql
 from ..exceptions import QueueError, SerializationError, UnknownTask
 from ..models import KEY_LENGTH, Schedule
-from ..periodic import MOST_SECONDS, checked_cron, checked_name, checked_timezone, step_warning
+from ..output.texts import JobTexts
 from ..reports import figures, health
 from ..reports.access import may
 from ..reports.figures import Moment
 from ..reports.schedules import is_late, with_status
 from ..reports.states import Status
 from ..tasks.periodic import DEFAULTS, Columns, inherits, terms_of
-from ..texts import JobTexts
 from ..transitions import periodic
 from ..values import masks, payloads
+from ..values.recurrence import (
+    MOST_SECONDS,
+    checked_cron,
+    checked_name,
+    checked_timezone,
+    step_warning,
+)
 from . import journal
 from .display import cells
 from .pages import BaseAdmin, sees_secrets

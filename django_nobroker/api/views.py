@@ -15,14 +15,14 @@ from .. import __version__, conf, sql, transitions
 from ..conf import APIClient
 from ..exceptions import JobNotFound, QueueError
 from ..models import FORMAT_VERSION, Job, JobQuerySet, State
-from ..periodic import slot_of
 from ..policies import MOST_ATTEMPTS
 from ..transitions.enqueue import options_of
 from ..ukue import codec
+from ..values.recurrence import slot_of
 from . import fields, openapi, serializers
 from .endpoints import ERRORS, Refused, Router, error_response, respond
+from .long_polls import ClaimRequest
 from .tokens import find_job
-from .waiting import ClaimRequest
 from .workers import DEFAULT_LEASE, remote_worker
 
 View = TypeVar("View", bound=Callable[..., Any])

@@ -22,15 +22,15 @@ from django.dispatch import receiver
 from .. import conf, events, sql, transitions
 from ..clock import Ahead, Now, monotonic
 from ..conf import QueueOptions
+from ..consuming.housekeeping import CLEANUPS
+from ..consuming.leasing import Leaser
 from ..events.counters import Counters
 from ..exceptions import LeaseLost, RemoteError
-from ..housekeeping import CLEANUPS
-from ..leasing import Leaser
 from ..models import HEARTBEAT_EVERY, Attempt, Job, State, WorkerProcess
 from ..policies import wait_after
 from ..sql import formats
 from ..transitions import expiry, settle
-from ..transitions.repeats import repeated
+from ..transitions.conflicts import retry_on_conflict
 from ..values.failures import Failure
 from .tokens import not_held
 
@@ -105,7 +105,7 @@ class RemoteWorker(Leaser):
         if self._is_new:
             formats.claim(alias)
             self._is_new = False
-        jobs = repeated(
+        jobs = retry_on_conflict(
             alias,
             lambda: self.lease(alias, self.options, count=1, seconds=seconds, holder=self.identity),
         )
@@ -132,7 +132,7 @@ class RemoteWorker(Leaser):
 
     def extend(self, job: Job, seconds: float) -> None:
         """Make a lease end `seconds` from now."""
-        if not repeated(self.alias, lambda: settle.extend(self.alias, [(job, seconds)])):
+        if not retry_on_conflict(self.alias, lambda: settle.extend(self.alias, [(job, seconds)])):
             raise not_held(job.id)
         self._heartbeat(seconds)
 
@@ -142,7 +142,7 @@ class RemoteWorker(Leaser):
             raise not_held(job.id)
 
     def _apply(self, outcome: settle.Outcome) -> bool:
-        return bool(repeated(self.alias, lambda: settle.apply(self.alias, [outcome])))
+        return bool(retry_on_conflict(self.alias, lambda: settle.apply(self.alias, [outcome])))
 
     def _settle(self, outcome: settle.Outcome, error: Exception | None = None) -> None:
         job, now = outcome.job, datetime.now(UTC)

@@ -18,9 +18,9 @@ from celery.schedules import crontab, schedule
 from ..exceptions import QueueError
 from ..models import Job
 from ..outcomes import Reject, Skip
-from ..periodic import checked_name
 from ..tasks import calls
 from ..tasks.periodic import columns_of
+from ..values.recurrence import checked_name
 from . import beat_records, outbox, scheduler, schedulers
 from .app import app_with_tasks, get_app, get_task, is_bridged, queue_of
 from .continuations import Continuation

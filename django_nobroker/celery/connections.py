@@ -15,7 +15,7 @@ from kombu.utils.functional import retry_over_time
 
 from .. import compat, sql
 from ..interrupts import interruptible
-from ..transitions.repeats import despite_cursor
+from ..transitions.conflicts import despite_cursor
 
 Result = TypeVar("Result")
 

@@ -10,7 +10,7 @@ from contextvars import ContextVar
 from ..events.log import escape_traceback, masked_exc_info
 from ..events.mail_loop import begin_report
 from ..models import Job
-from ..texts import JobTexts
+from ..output.texts import JobTexts
 
 _texts: ContextVar[JobTexts] = ContextVar("texts")
 

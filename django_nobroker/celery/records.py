@@ -15,7 +15,7 @@ from ..clock import Ahead, Now
 from ..models import CeleryRecord
 
 DAY = 86400.0
-BATCH = 500
+CHUNK = 500
 
 
 class Kind(StrEnum):
@@ -64,7 +64,7 @@ class Records:
         names_target = connections[table.db].features.supports_update_conflicts_with_target
         table.bulk_create(
             [self._row(name, value, seconds) for name, value in values.items()],
-            batch_size=BATCH,
+            batch_size=CHUNK,
             update_conflicts=True,
             update_fields=["value", "expires_at"],
             unique_fields=["kind", "key", "name"] if names_target else None,
@@ -101,5 +101,5 @@ def keys(kind: Kind) -> QuerySet[CeleryRecord, Any]:
 def prune() -> None:
     """Delete a batch of expired records. An expired lease stays: the health check reports it."""
     expired = _table().filter(expires_at__lte=Now()).exclude(kind=Kind.LEASE.value)
-    if ids := list(expired.values_list("pk", flat=True)[:BATCH]):
+    if ids := list(expired.values_list("pk", flat=True)[:CHUNK]):
         expired.filter(pk__in=ids).delete()

@@ -21,7 +21,7 @@ from ..exceptions import SerializationError, UnknownTask
 from ..models import Job, JobQuerySet, State
 from ..sql import formats
 from ..transitions import termination
-from ..transitions.repeats import repeated
+from ..transitions.conflicts import retry_on_conflict
 from . import messages
 from .app import get_app, get_task
 from .records import Kind, Records
@@ -88,7 +88,7 @@ def _terminate(task_id: str, signal: Signals) -> int:
             termination.name_signal(jobs, signal)
             return count
 
-    return repeated(jobs.db, cancel)
+    return retry_on_conflict(jobs.db, cancel)
 
 
 def _store_if_unpublished(task_id: str) -> None:

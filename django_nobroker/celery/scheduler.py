@@ -19,8 +19,9 @@ from celery import Celery
 from celery.beat import Service
 from django.db import Error, connections, transaction
 
-from .. import logs, sql
+from .. import sql
 from ..clock import Ahead, Now, monotonic
+from ..output import logs
 from ..sql import formats
 from ..values.failures import Failure
 from ..worker import new_identity

@@ -24,7 +24,8 @@ from celery.utils.nodenames import gethostname, host_format
 from celery.worker.consumer import Consumer, Tasks
 from kombu import Connection
 
-from .. import compat, logs
+from .. import compat
+from ..output import logs
 from ..worker.preload import close_connections
 from .app import is_serial, source_of, without_fixup
 

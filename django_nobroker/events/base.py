@@ -8,9 +8,9 @@ from typing import Any
 from ..exceptions import LeaseLost, NobrokerError
 from ..integrations import adapters
 from ..models import Job
+from ..output.texts import JobTexts
 from ..sql import Transition
 from ..tasks import SUPPORTED
-from ..texts import JobTexts
 from ..transitions.settle import Outcome
 
 

@@ -13,14 +13,14 @@ from django.conf import settings
 
 from ..clock import monotonic
 from ..exceptions import Terminated
-from ..logs import about
 from ..middleware import opentelemetry, sentry
 from ..models import Job
 from ..outcomes import is_failure
+from ..output.logs import about
+from ..output.texts import JobTexts, printable
 from ..reports.presence import Presence
 from ..sql import is_crowded
 from ..tasks.signals import LOG_OF_TASKS, active_handlers
-from ..texts import JobTexts, printable
 from ..transitions import moves
 from ..values.failures import in_a_line
 from .base import Event

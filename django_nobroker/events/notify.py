@@ -19,8 +19,8 @@ from django.conf import settings
 from django.utils.log import AdminEmailHandler
 
 from .. import signals
-from ..logs import about
 from ..models import Job
+from ..output.logs import about
 from ..sql import Transition
 from ..tasks import FRAMEWORK, SUPPORTED
 from ..tasks.signals import (

@@ -194,13 +194,13 @@ class Verb(BaseCommand):
         """Change jobs in batches; return how many. Ctrl-C ends the command after a batch."""
         with self.progress(total) as show, interruptions_late() as is_interrupted:
 
-            def tell(changed: int) -> None:
+            def on_progress(changed: int) -> None:
                 self.done = f"{counted(changed, what)} {became}."
                 show(changed)
                 if is_interrupted():
                     raise KeyboardInterrupt
 
-            return change(jobs, tell=tell)
+            return change(jobs, on_progress=on_progress)
 
     def progress(self, total: int) -> AbstractContextManager[Callable[[int], None]]:
         """Show a progress bar, on a terminal only."""

@@ -16,12 +16,12 @@ CLEAR = "\r\x1b[K"
 def bar(write: Callable[[str], None], total: int) -> Iterator[Callable[[int], None]]:
     """Yield a function that draws a progress bar; clear the bar on exit."""
 
-    def tell(position: int) -> None:
+    def on_progress(position: int) -> None:
         done = WIDTH * min(position, total) // max(total, 1)
         write(f"{CLEAR}[{'#' * done}{'.' * (WIDTH - done)}] {position:,} of {total:,}")
 
     try:
-        yield tell
+        yield on_progress
     finally:
         write(CLEAR)
 

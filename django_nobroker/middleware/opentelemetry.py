@@ -11,7 +11,7 @@ from django.db import Error
 from ..integrations import adapters, telemetry
 from ..models import Job
 from ..outcomes import is_failure
-from ..texts import JobTexts
+from ..output.texts import JobTexts
 from ..values.failures import Failure
 
 

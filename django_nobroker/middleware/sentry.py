@@ -12,7 +12,7 @@ from ..fields import seconds_between
 from ..integrations import adapters, telemetry
 from ..models import Job
 from ..outcomes import is_failure
-from ..texts import JobTexts
+from ..output.texts import JobTexts
 from ..values import masks
 
 # Baggage comes from the request's headers, and must not use up the room for metadata.

@@ -26,13 +26,13 @@ from ..fields import (
     UTCDateTimeField,
 )
 from ..indexes import KeyConstraint, PartialIndex, WrittenOut
-from ..periodic import slot_of
 from ..policies import TIMEOUT
 from ..values import metadata, payloads
 from ..values.arguments import CENTURY, EARLIEST
 from ..values.failures import in_a_line
 from ..values.keys import KEY_LENGTH as KEY_LENGTH
 from ..values.keys import subject_of
+from ..values.recurrence import slot_of
 from .base import PinnedModel, SubjectField
 from .membership import ROW_BY_ROW, MemberOf
 from .resumable import ResumableMixin

@@ -12,8 +12,8 @@ from django.utils.translation import gettext_lazy as _
 from ..clock import Now
 from ..constraints import Between, ValidName, ValidTime
 from ..fields import KeyField, RawTextField, UncheckedTimeField, UTCDateTimeField
-from ..periodic import CRON_LENGTH, MOST_SECONDS, NAME_LENGTH, SUBJECT, ZONE_LENGTH, Times
 from ..values import payloads
+from ..values.recurrence import CRON_LENGTH, MOST_SECONDS, NAME_LENGTH, SUBJECT, ZONE_LENGTH, Times
 from .base import PinnedModel
 from .job import COUNT_LIMIT, KEY_LENGTH, QUEUE_LENGTH, Job
 from .records import LARGEST, readable

@@ -14,7 +14,7 @@ from django.utils.translation import gettext, gettext_lazy
 from ..models import BatchProgress, BatchRecord, Job, State, Ticket
 from ..models.batches import count_members
 from ..models.tickets import BATCH_PREFIX
-from ..texts import JobTexts
+from ..output.texts import JobTexts
 from .figures import number
 
 # The states that `count_members` reports, in the order of a progress bar.

@@ -14,9 +14,9 @@ from django.utils.translation import gettext as _
 
 from .. import conf
 from ..models import Job, State, Ticket
+from ..output.texts import JobTexts, pretty_json
 from ..policies import ON_DEAD
 from ..tasks import forwarding
-from ..texts import JobTexts, pretty_json
 from ..transitions.on_dead import DEAD_JOB
 from ..values.arguments import CENTURY
 from . import gates, steps

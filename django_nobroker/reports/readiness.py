@@ -19,7 +19,7 @@ from ..transitions.gates.keys import gate_name
 if TYPE_CHECKING:
     from ..tasks.framework import Task
 
-BATCH = 1000
+CHUNK = 1000
 
 
 @dataclass(slots=True)
@@ -89,7 +89,7 @@ def _misfits(
 
 def _next(jobs: JobQuerySet, after: int) -> Iterator[tuple[int, str]]:
     rows = jobs.filter(pk__gt=after).order_by("pk").values_list("pk", "payload_text")
-    yield from rows[:BATCH]
+    yield from rows[:CHUNK]
 
 
 def _misfit(text: str, task: Task[..., Any]) -> str | None:

@@ -15,7 +15,7 @@ from django.utils.translation import gettext_lazy as _
 
 from .. import conf, sql, tasks
 from ..models import Job, QueueControl, State, WorkerProcess
-from ..texts import JobTexts
+from ..output.texts import JobTexts
 from . import figures, gates, steps
 from .figures import Moment
 from .presence import Presence

@@ -12,7 +12,7 @@ from .. import sql
 from ..exceptions import SerializationError
 from ..fields import RawTextField
 from ..models import NOT_DUE, Job, State, Step
-from ..texts import JobTexts, pretty_json
+from ..output.texts import JobTexts, pretty_json
 from ..transitions.messages import may_replace
 from ..values import payloads
 from ..values.failures import in_a_line

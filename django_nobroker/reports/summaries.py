@@ -18,7 +18,7 @@ from .. import sql
 from ..clock import Now
 from ..fields import RawTextField
 from ..models import Job
-from ..texts import JobTexts
+from ..output.texts import JobTexts
 from ..values import payloads
 from .states import Status, status_of
 from .steps import AWAITED

@@ -9,6 +9,7 @@ from django.db.backends.base.base import BaseDatabaseWrapper
 
 from .. import conf
 from ..models import Job
+from .assignments import Given, GivenParameter, Row, Transition
 from .base import Dialect, NewJobs
 from .claims import Claim, Lane, Mark, Start
 from .counting import (
@@ -22,7 +23,6 @@ from .counting import (
     in_lanes,
     with_key_anywhere,
 )
-from .moves import Given, GivenParameter, Row, Transition
 from .mysql import MySQL
 from .own_sessions import (
     adopt,
@@ -35,7 +35,7 @@ from .own_sessions import (
 )
 from .poolers import OWN, has_pooler, is_crowded, needed_sessions, pool_size
 from .postgresql import PostgreSQL
-from .repeated import Repeated
+from .precompiled import Precompiled
 from .sessions import Session, call_all
 from .sqlite import SQLite
 from .tickets import (
@@ -68,7 +68,7 @@ __all__ = [
     "Line",
     "Mark",
     "NewJobs",
-    "Repeated",
+    "Precompiled",
     "Row",
     "Session",
     "Start",

@@ -23,8 +23,8 @@ from .. import compat
 from ..clock import Ahead, Now
 from ..fields import UTCDateTimeField
 from ..models import Attempt, Job, JobQuerySet, State
+from .assignments import Row, Transition
 from .claims import Claim, Lane, Mark, Start
-from .moves import Row, Transition
 from .rows import LEASED
 from .selects import select
 from .sessions import Session

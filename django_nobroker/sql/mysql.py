@@ -19,13 +19,13 @@ from django.db.models import Model
 
 from ..exceptions import SerializationError
 from ..models import Attempt, Job, JobQuerySet
+from .assignments import GivenParameter, Row, Transition, assignments, compile_assignments, filled
 from .base import IDLE_TIMEOUT, Change, NewJobs, Problem
-from .bulk import BatchDialect, Condition, NewRow, parts
 from .claims import Claim, Mark, time_parameter
-from .moves import GivenParameter, Row, Transition, assignments, compile_assignments, filled
 from .rows import future_columns, layout, read
 from .session_values import asked, session_value
 from .sessions import MySQLSession
+from .shared import Condition, NewRow, SharedDialect, parts
 
 # Error codes.
 NEWER_ROW = 1020
@@ -46,7 +46,7 @@ UPDATE = "UPDATE {table} FORCE INDEX (PRIMARY) SET {sets} WHERE id IN ({ids})"
 LOOK_AHEAD = 10
 
 
-class MySQL(BatchDialect):
+class MySQL(SharedDialect):
     """No RETURNING from UPDATE, and READ COMMITTED for every claim."""
 
     name = "MySQL"

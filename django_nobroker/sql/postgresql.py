@@ -16,14 +16,14 @@ from django.db.models import BooleanField, F, Func
 
 from .. import compat
 from ..models import Attempt, Job, JobQuerySet
+from .assignments import GivenParameter, Transition, assignments, filled
 from .base import IDLE_TIMEOUT, Change, NewJobs, Problem
-from .bulk import BatchDialect, Condition, NewRow
 from .claims import Mark, time_parameter
 from .listening import CHANNEL, ListeningSession
-from .moves import GivenParameter, Transition, assignments, filled
 from .reindexing import rebuild_indexes
 from .session_values import asked, session_value
 from .sessions import PostgreSQLSession
+from .shared import Condition, NewRow, SharedDialect
 from .statements import REOPENS
 
 ARRAYS = {"float": "double precision[]", "integer": "bigint[]", "text": "text[]"}
@@ -53,7 +53,7 @@ LOCK_NOT_AVAILABLE = "55P03"
 DISK_FULL = "53100"
 
 
-class PostgreSQL(BatchDialect):
+class PostgreSQL(SharedDialect):
     """SKIP LOCKED, batches as arrays, and each step in one statement."""
 
     name = "PostgreSQL"

@@ -16,7 +16,7 @@ from django.db.models import Value
 
 from ..fields import FROM, LATE, UncheckedTimeField
 from ..models import Job
-from .moves import GivenParameter, Transition, compile_expression, job_compiler
+from .assignments import GivenParameter, Transition, compile_expression, job_compiler
 
 # The columns that a worker reads itself, and those that it converts only when a handler reads them.
 # All others of a leased Job are deferred.

@@ -17,7 +17,7 @@ from django.db.models import Model
 from django.db.models.base import ModelState
 
 from ..fields import UTCDateTimeField
-from .moves import job_compiler
+from .assignments import job_compiler
 
 M = TypeVar("M", bound=Model)
 

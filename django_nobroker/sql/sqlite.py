@@ -12,11 +12,11 @@ from django.db import Error
 from django.db.backends.base.base import BaseDatabaseWrapper
 
 from ..models import Job
+from .assignments import Transition
 from .base import NewJobs, Problem
-from .bulk import BatchDialect, Condition, NewRow
 from .claims import Mark, time_parameter
-from .moves import Transition
 from .sessions import SQLiteSession
+from .shared import Condition, NewRow, SharedDialect
 
 # Times are compared as text, and may have three or six decimals.
 MARGIN = timedelta(milliseconds=1)
@@ -38,7 +38,7 @@ def _pragma(driver: Any, name: str) -> Any:
     return driver.execute(f"PRAGMA {name}").fetchall()[0][0]
 
 
-class SQLite(BatchDialect):
+class SQLite(SharedDialect):
     """One writer at a time, and batches as JSON."""
 
     name = "SQLite"

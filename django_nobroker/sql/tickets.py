@@ -15,8 +15,8 @@ from django.db.backends.base.base import BaseDatabaseWrapper
 
 from ..clock import Now
 from ..models import Job, KeyControl, State, Ticket
+from .assignments import compile_expression, job_compiler
 from .base import Dialect
-from .moves import compile_expression, job_compiler
 from .selects import select, select_instances
 
 # SQLite allows 500 terms in a compound SELECT.

@@ -15,7 +15,7 @@ from ..clock import Ahead, Now
 from ..exceptions import MessageTimeout
 from ..interrupts import interruptible
 from ..models import Step
-from ..texts import remember_secrets
+from ..output.texts import remember_secrets
 from ..values import payloads
 from ..values.arguments import CENTURY, seconds_of, whole_number
 from .base import BaseCheckpoints

@@ -19,9 +19,15 @@ from .. import conf, sql
 from ..exceptions import NotATask, QueueError, SerializationError, UnknownTask
 from ..integrations import adapters
 from ..models import Schedule
-from ..periodic import checked_cron, checked_every, checked_name, checked_timezone, step_warning
 from ..values import payloads
 from ..values.arguments import checked_expires, whole_number
+from ..values.recurrence import (
+    checked_cron,
+    checked_every,
+    checked_name,
+    checked_timezone,
+    step_warning,
+)
 from . import (
     INSTALL_BACKPORT,
     SUPPORTED,

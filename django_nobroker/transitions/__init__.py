@@ -28,10 +28,9 @@ from .operate import (
     set_progress,
 )
 from .reruns import rerun
-from .rounds import Round, cancel_for, change_for, requeue_for
 from .sweep import (
     PATIENCE,
-    REAP_BATCH,
+    REAP_CHUNK,
     HeldUp,
     expired_and_gates,
     note_expired,
@@ -40,13 +39,14 @@ from .sweep import (
     reap,
     recover,
 )
+from .timeboxed import Round, cancel_for, change_for, requeue_for
 from .transfers import export_jobs, import_jobs
 
 __all__ = [
     "EDITABLE",
     "EVERY_QUEUE",
     "PATIENCE",
-    "REAP_BATCH",
+    "REAP_CHUNK",
     "SEEN",
     "CompactionResult",
     "HeldUp",

@@ -14,10 +14,10 @@ from ..models import Batch, BatchRecord, Job, State, Ticket
 from ..models.batches import current_members
 from ..models.tickets import BATCH_PREFIX
 from . import dependants, operate
+from .conflicts import retry_on_conflict
 from .gates import members
 from .gates.joining import save as save
 from .gates.withholding import Withholding
-from .repeats import repeated
 
 # Seconds for which a batch without tickets is kept.
 KEEP_EMPTY = 24 * 60 * 60
@@ -29,7 +29,7 @@ def cancel(batch: Batch, *, terminate: bool = False) -> int:
 
     def cancel_late_members() -> None:
         nonlocal size, count
-        while repeated(batch.alias, partial(_size_after_joins, batch)) > size:
+        while retry_on_conflict(batch.alias, partial(_size_after_joins, batch)) > size:
             size, more = _cancel(batch, terminate)
             count += more
 
@@ -45,7 +45,9 @@ def _cancel(batch: Batch, terminate: bool) -> tuple[int, int]:
     with Withholding(batch.alias) as withholding:
         withholding.add_members(batch)
         count = dependants.cancel(batch, withholding, terminate=terminate)
-        return size, count + operate.cancel(batch.jobs, terminate=terminate, tell=withholding.tell)
+        return size, count + operate.cancel(
+            batch.jobs, terminate=terminate, on_progress=withholding.on_progress
+        )
 
 
 def _size_after_joins(batch: Batch) -> int:
@@ -85,13 +87,13 @@ def _skip_discarded(batch: Batch) -> int:
 
     def skip_some() -> int:
         with members.without_rounds(batch.alias):
-            ids = list(discarded[: operate.BATCH])
+            ids = list(discarded[: operate.CHUNK])
             members.skip(batch.tickets.filter(job__in=ids))
         return len(ids)
 
     count = 0
     while discarded.exists():
-        count += repeated(batch.alias, skip_some)
+        count += retry_on_conflict(batch.alias, skip_some)
     return count
 
 
@@ -102,5 +104,5 @@ def prune(alias: str) -> int:
     empty = records.filter(
         ~Exists(Ticket.objects.filter(gate=gate)), created_at__lt=Ahead(-KEEP_EMPTY)
     )
-    ids = list(empty.values_list("pk", flat=True)[: operate.BATCH])
+    ids = list(empty.values_list("pk", flat=True)[: operate.CHUNK])
     return records.filter(pk__in=ids).delete()[0] if ids else 0

@@ -14,8 +14,8 @@ from .. import conf
 from ..models import Attempt, Job, Step
 from ..tasks.secrets import secret_positions
 from ..values.redaction import Redactor
+from .conflicts import retry_on_conflict
 from .operate import edit, requeue
-from .repeats import repeated
 
 # The columns that must be unchanged since the job was read.
 SEEN = ("state", "fence", "payload_text")
@@ -57,7 +57,7 @@ def correct(
             witness()
             return True
 
-    return repeated(alias, change)
+    return retry_on_conflict(alias, change)
 
 
 def _forget_secrets(job: Job, payload_text: str) -> None:

@@ -14,9 +14,9 @@ from ..models import UNFINISHED, Batch, Job, JobQuerySet, State, Ticket
 from ..models.tickets import BATCH_PREFIX
 from ..values.failures import Failure
 from . import endings, operate, termination
+from .conflicts import retry_on_conflict
 from .gates import members
 from .gates.withholding import Withholding
-from .repeats import repeated
 
 # Part of the error of each job that `cancel` has cancelled.
 _BATCH_CANCELLED = "it depended on batch"
@@ -40,15 +40,15 @@ def downstream(alias: str, gates: Collection[str]) -> Iterator[list[int]]:
     """Yield, in chunks, the jobs that wait at these gates, then those that wait for them."""
     seen, todo = set(gates), sorted(gates)
     while todo:
-        some, todo = todo[: operate.BATCH], todo[operate.BATCH :]
+        some, todo = todo[: operate.CHUNK], todo[operate.CHUNK :]
         tickets = Ticket.objects.using(alias).filter(
             gate__in=some, state__in=Ticket.DEPENDANT_STATES
         )
         waiting, last = tickets.order_by("job").values_list("job", flat=True).distinct(), 0
         while ids := list(waiting.filter(job__gt=last)[: operate.READ_AHEAD]):
             last = ids[-1]
-            for start in range(0, len(ids), operate.BATCH):
-                yield (chunk := ids[start : start + operate.BATCH])
+            for start in range(0, len(ids), operate.CHUNK):
+                yield (chunk := ids[start : start + operate.CHUNK])
                 todo += (found := _gates_behind(alias, chunk) - seen)
                 seen |= found
 
@@ -66,7 +66,7 @@ def cancel(batch: Batch, withholding: Withholding, *, terminate: bool = False) -
         own = batch.tickets.filter(state__in=Ticket.MEMBER_STATES, job__in=ids)
         others = set(ids) - set(own.values_list("job", flat=True))
         jobs = _with_ids(batch.alias, others).filter(state__in=UNFINISHED)
-        count += operate.by_ids(jobs, partial(end, jobs, **error), withholding.tell)
+        count += operate.by_ids(jobs, partial(end, jobs, **error), withholding.on_progress)
     return count
 
 
@@ -94,16 +94,16 @@ def revive(alias: str, gates: Collection[str], *, of_cancelled_batches: bool = T
     return count
 
 
-def skip(jobs: JobQuerySet, *, tell: operate.Tell | None = None) -> int:
+def skip(jobs: JobQuerySet, *, on_progress: operate.OnProgress | None = None) -> int:
     """dead, cancelled -> cancelled, and what waits for them continues; return how many.
 
     A cancelled job is skipped only if it is a parent or a member, and has not been skipped yet.
     """
     jobs, count = jobs.for_write().skippable(), 0
-    for chunk, _ in operate.batches(jobs):
-        count += repeated(jobs.db, partial(_skip, jobs, list(chunk)))
-        if tell is not None:
-            tell(count)
+    for chunk, _ in operate.chunks(jobs):
+        count += retry_on_conflict(jobs.db, partial(_skip, jobs, list(chunk)))
+        if on_progress is not None:
+            on_progress(count)
     return count
 
 

@@ -17,7 +17,7 @@ from .. import sql
 from ..fields import KeyField
 from ..models import UNFINISHED, Job, State
 
-BATCH = 500
+CHUNK = 500
 _MAY_RUN = (*UNFINISHED, State.DEAD)
 _TARGET = Job.objects.filter(pk=OuterRef("merged_into")).values("state")
 # The jobs that were merged directly into one that may still run. Not EXISTS, for which PostgreSQL
@@ -31,8 +31,8 @@ def survivors(alias: str, ids: Collection[int]) -> dict[int, int]:
     # The newest first: a debounced job is merged into the next, whose survivor is then known.
     ordered = sorted(ids, reverse=True)
     found: dict[int, int] = {}
-    for start in range(0, len(ordered), BATCH):
-        some = dialect.with_ids(jobs, ordered[start : start + BATCH])
+    for start in range(0, len(ordered), CHUNK):
+        some = dialect.with_ids(jobs, ordered[start : start + CHUNK])
         for job in some.only("state", "merged_into").order_by("-pk"):
             found[job.pk] = found.get(job.merged_into or 0) or job.survivor().pk
     return found

@@ -34,9 +34,9 @@ from ..tasks import forwarding
 from ..values import metadata, payloads
 from ..values.arguments import Expires, checked_expires, checked_time, seconds_of, whole_number
 from ..values.keys import checked_key, subject_of
+from .conflicts import despite_cursor, retry_on_conflict
 from .gates.issuing import Issuer, resolve
 from .notifications import announce, lane_name
-from .repeats import despite_cursor, repeated
 
 if TYPE_CHECKING:
     from ..tasks.framework import Task
@@ -302,7 +302,7 @@ def _insert_gated(
             issuer.issue(jobs)
             return jobs
 
-    return repeated(alias, write_both)
+    return retry_on_conflict(alias, write_both)
 
 
 def _insert_keyed(
@@ -356,7 +356,9 @@ def _try_key(connection: BaseDatabaseWrapper, new: sql.NewJobs, text: str) -> Jo
     """Insert; return None if the key is taken, even by a job that our snapshot does not show."""
     dialect = sql.dialect(connection)
     try:
-        return repeated(connection.alias, lambda: dialect.insert_keyed(connection, new, text))
+        return retry_on_conflict(
+            connection.alias, lambda: dialect.insert_keyed(connection, new, text)
+        )
     except DatabaseError as error:
         # The other job is newer than our snapshot.
         if dialect.is_newer_row(error):

@@ -22,12 +22,12 @@ from ..exceptions import JobExpired, UnknownTask
 from ..models import Job, State
 from ..values.failures import Failure
 from . import endings, settle
-from .gates import events
+from .conflicts import retry_on_conflict
+from .gates import inbox
 from .moves import EXPIRE, EXPIRED
-from .repeats import repeated
 
 # No index has expires_at, so a sweep reads only this many jobs from the head of a lane.
-BATCH = 500
+CHUNK = 500
 # Seconds that are enough to lease a job and start it.
 MARGIN = 0.25
 # The error_class of a job whose function was never called.
@@ -58,7 +58,7 @@ def seconds_left(job: Job, default: float | datetime | None) -> float:
 def cancel_leased(alias: str, expired: Sequence[Job]) -> None:
     """Cancel jobs that had expired when they were leased."""
     outcomes = [settle.Outcome(job, EXPIRE) for job in expired]
-    repeated(alias, lambda: settle.apply(alias, outcomes))
+    retry_on_conflict(alias, lambda: settle.apply(alias, outcomes))
     _log(len(expired), expired[0].queue)
 
 
@@ -78,14 +78,16 @@ def sweep(alias: str, lane: sql.Lane, default: float | datetime | None = None) -
     """Cancel the expired jobs at the head of a lane; return how many."""
     expired = _expired(default, 0.0)
     rows = lane.jobs(alias).annotate(is_expired=expired)
-    found = rows.values_list("pk", "gated", "is_expired")[:BATCH]
+    found = rows.values_list("pk", "gated", "is_expired")[:CHUNK]
     gated = {pk: is_gated for pk, is_gated, is_expired in found if is_expired}
     if not (ids := list(gated)):
         return 0
     jobs = Job.objects.using(alias).filter(expired, state=State.READY)
     dialect = sql.dialect(connections[alias])
-    cancel = partial(events.operate, alias, gated, partial(endings.cancel, jobs, **EXPIRED))
-    count = repeated(alias, lambda: dialect.change_locked(jobs, ids, cancel, skip_locked=True))
+    cancel = partial(inbox.operate, alias, gated, partial(endings.cancel, jobs, **EXPIRED))
+    count = retry_on_conflict(
+        alias, lambda: dialect.change_locked(jobs, ids, cancel, skip_locked=True)
+    )
     if count:
         _log(count, lane.queue)
     return count

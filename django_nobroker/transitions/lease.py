@@ -73,7 +73,7 @@ def _unexpired(alias: str, claim: sql.Claim) -> Iterator[list[Job]]:
         yield timely
         free = claim.free and max(claim.free - len(timely), 0)
         claim = replace(claim, count=claim.count - len(timely), free=free)
-        if expiry.sweep(alias, claim.lane, default) < expiry.BATCH:
+        if expiry.sweep(alias, claim.lane, default) < expiry.CHUNK:
             if was_swept:
                 claim = expiry.skip_expiring(alias, claim)
             was_swept = True

@@ -26,14 +26,14 @@ from ..clock import Ahead, Now
 from ..exceptions import QueueError
 from ..models import UNFINISHED, Job, Message, State, Step
 from . import duplicates
-from .gates import events
+from .conflicts import retry_on_conflict
+from .gates import inbox
 from .moves import Outcome
 from .notifications import announce
-from .repeats import repeated
 
 logger = logging.getLogger("django_nobroker")
 
-BATCH = 500
+CHUNK = 500
 # The characters of messages per INSERT: MySQL limits the size of a statement.
 INSERT_SIZE = 250_000
 # A dead job keeps a message for its retry.
@@ -72,7 +72,7 @@ def send(
                 transaction.on_commit(lambda: _deliver_sent(alias, reached), using=alias)
         return reached
 
-    return repeated(alias, send_all)
+    return retry_on_conflict(alias, send_all)
 
 
 def _recipients(alias: str, ids: Collection[int]) -> Iterator[dict[int, Job]]:
@@ -157,7 +157,7 @@ def _deliver_sent(alias: str, ids: Collection[int]) -> None:
             _deliver(alias, some)
         # A worker locks a job for moments. Those of 0.4 deliver nothing, and others a second later.
         left = Message.objects.using(alias).filter(delivered_at=None).values_list("job", flat=True)
-        for pause in PAUSES if len(ids) <= BATCH else ():
+        for pause in PAUSES if len(ids) <= CHUNK else ():
             if not (ids := list(left.filter(job__in=list(ids)))):
                 break
             time.sleep(pause)
@@ -175,10 +175,10 @@ def deliver(alias: str) -> bool:
 
 
 @lru_cache
-def _undelivered(alias: str) -> sql.Repeated:
+def _undelivered(alias: str) -> sql.Precompiled:
     cursor = sql.GivenParameter("cursor", Message._meta.get_field("job"))
     rows = Message.objects.using(alias).filter(delivered_at=None, job__gt=cursor)
-    return sql.Repeated.of(rows.order_by("job").values_list("job")[:BATCH])
+    return sql.Precompiled.of(rows.order_by("job").values_list("job")[:CHUNK])
 
 
 def _deliver(alias: str, ids: Collection[int]) -> int:
@@ -271,14 +271,14 @@ def hand_over(alias: str, merged: Mapping[int, int]) -> None:
 def prune(alias: str) -> int:
     """Delete a batch of the rows of delivered messages; return how many."""
     old = Message.objects.using(alias).filter(delivered_at__lt=Ahead(-KEEP_DELIVERED))
-    if ids := list(old.values_list("pk", flat=True)[:BATCH]):
+    if ids := list(old.values_list("pk", flat=True)[:CHUNK]):
         sql.dialect(connections[alias]).delete_rows(connections[alias], Message, ids)
     return len(ids)
 
 
 def _chunks(ids: Collection[int]) -> Iterator[list[int]]:
     ordered = sorted(ids)
-    return (ordered[start : start + BATCH] for start in range(0, len(ordered), BATCH))
+    return (ordered[start : start + CHUNK] for start in range(0, len(ordered), CHUNK))
 
 
 def _steps(alias: str, jobs: Collection[int], names: Collection[str]) -> list[Any]:
@@ -301,5 +301,5 @@ def _wake(alias: str, ids: Sequence[int]) -> None:
     if rows := list(later.values_list("pk", "gated", "queue")):
         gated = {pk: is_gated for pk, is_gated, _ in rows}
         make_due = partial(dialect.update, jobs, values={"available_at": Now()})
-        events.operate(alias, gated, make_due, list(gated))
+        inbox.operate(alias, gated, make_due, list(gated))
         announce(connection, {queue for *_, queue in rows})

@@ -17,8 +17,8 @@ from django.db import connections
 from .. import conf, sql, tasks
 from ..exceptions import NobrokerError, SerializationError
 from ..gates import Gates
-from ..logs import about
 from ..models import Job
+from ..output.logs import about
 from ..policies import ON_DEAD, Policy, policy_of
 from ..tasks import calls
 from ..values import metadata, payloads

@@ -1,7 +1,7 @@
 """Operator actions: cancel, requeue, edit, delete, pause.
 
-Jobs are changed in small batches in the order of their ids, so that workers never wait long. After
-each batch `tell` is called with the number of jobs changed so far: what it raises ends the change.
+Jobs are changed in small chunks in the order of their ids, so that workers never wait long. After
+each chunk `on_progress` is called with the number of jobs changed so far: what it raises ends the change.
 """
 
 from __future__ import annotations
@@ -20,22 +20,23 @@ from .. import sql
 from ..clock import Ahead, Now
 from ..exceptions import QueueError
 from ..models import NOT_DUE, UNFINISHED, Job, JobQuerySet, QueueControl, State, Step
-from ..texts import hide_received
+from ..output.texts import hide_received
 from ..values import payloads
 from ..values.arguments import checked_time, seconds_of
 from ..values.failures import clean
 from . import duplicates, endings, settle, steps, termination
+from .conflicts import retry_on_conflict
 from .enqueue import EnqueueOptions
-from .gates import events, members
+from .gates import inbox, members
 from .gates.controls import queue_changed
 from .gates.withholding import Withholding
 from .notifications import EVERY_QUEUE, announce
-from .repeats import repeated
 
-BATCH = 500
-# Ids read at once: the query may sort all matching jobs, which is too slow for every batch.
-READ_AHEAD = 20 * BATCH
-Tell = Callable[[int], None]
+CHUNK = 500
+# Ids read at once: the query may sort all matching jobs, which is too slow for every chunk.
+READ_AHEAD = 20 * CHUNK
+# Called with the number of jobs changed so far. In the public functions, `tell` is an alias.
+OnProgress = Callable[[int], None]
 EDITABLE = (State.READY, State.DEAD)
 # The columns of a job that is requeued, except for its due time.
 _AFRESH = {
@@ -68,7 +69,9 @@ class CompactionResult(NamedTuple):
         return f"{jobs}; the table went from {self.bytes_before:,} to {self.bytes_after:,} bytes."
 
 
-def cancel(jobs: JobQuerySet, *, terminate: bool = False, tell: Tell | None = None) -> int:
+def cancel(
+    jobs: JobQuerySet, *, terminate: bool = False, on_progress: OnProgress | None = None
+) -> int:
     """ready, leased -> cancelled; return how many. A later ack changes nothing.
 
     With `terminate`, workers also stop the handlers that are running.
@@ -78,22 +81,24 @@ def cancel(jobs: JobQuerySet, *, terminate: bool = False, tell: Tell | None = No
         # Those that were cancelled earlier may still be running.
         termination.request(jobs)
     jobs = jobs.filter(state__in=UNFINISHED)
-    return _end(jobs, termination.cancel if terminate else endings.cancel, tell)
+    return _end(jobs, termination.cancel if terminate else endings.cancel, on_progress)
 
 
-def _end(jobs: JobQuerySet, end: Callable[[JobQuerySet, list[int]], int], tell: Tell | None) -> int:
+def _end(
+    jobs: JobQuerySet, end: Callable[[JobQuerySet, list[int]], int], on_progress: OnProgress | None
+) -> int:
     """Cancel or delete jobs; return how many.
 
-    If it takes several batches, the blocked jobs are withheld meanwhile. Otherwise, each batch
+    If it takes several chunks, the blocked jobs are withheld meanwhile. Otherwise, each chunk
     would make way for the jobs that wait behind it.
     """
-    change, found = partial(end, jobs), batches(jobs)
+    change, found = partial(end, jobs), chunks(jobs)
     if (first := next(found, None)) is None:
         return 0
-    with Withholding(jobs.db, tell) as withholding:
+    with Withholding(jobs.db, on_progress) as withholding:
         if not first[1]:
             withholding.add(jobs)
-        return _change_batches(jobs, chain([first], found), change, withholding.tell)
+        return _change_chunks(jobs, chain([first], found), change, withholding.on_progress)
 
 
 def requeue(
@@ -101,7 +106,8 @@ def requeue(
     *,
     delay: float | timedelta = 0.0,
     spread: float | timedelta = 0.0,
-    tell: Tell | None = None,
+    on_progress: OnProgress | None = None,
+    tell: OnProgress | None = None,
 ) -> int:
     """dead, cancelled -> ready with all attempts; return how many.
 
@@ -115,17 +121,19 @@ def requeue(
     if seconds:
         wait = Random() * Value(seconds, output_field=FloatField())
         due = Ahead(Value(first, output_field=FloatField()) + wait)
-    return make_ready(jobs.filter(state__in=[State.DEAD, State.CANCELLED]), due, tell)
+    return make_ready(
+        jobs.filter(state__in=[State.DEAD, State.CANCELLED]), due, on_progress or tell
+    )
 
 
-def make_ready(jobs: JobQuerySet, due: Any = None, tell: Tell | None = None) -> int:
+def make_ready(jobs: JobQuerySet, due: Any = None, on_progress: OnProgress | None = None) -> int:
     """Give jobs that have ended a fresh set of attempts; return how many."""
     alias, values = jobs.db, {**_AFRESH, "available_at": due or Now()}
     dialect, every_job = sql.dialect(connections[alias]), Job.objects.using(alias).all()
     # The jobs that were left out in this pass. Their dependencies may come later in it.
     left: set[int] = set()
 
-    def change(gated: events.Gated, ids: list[int]) -> int:
+    def change(gated: inbox.Gated, ids: list[int]) -> int:
         if not any(gated.values()):
             return dialect.update(jobs, ids, values)
         ids = list(dialect.with_ids(jobs, ids).values_list("pk", flat=True))
@@ -138,36 +146,38 @@ def make_ready(jobs: JobQuerySet, due: Any = None, tell: Tell | None = None) -> 
         followers.update(error_class="", last_error=None)
         return dialect.update(every_job, ids, values)
 
-    count, found = 0, (gated for gated, _ in batches(jobs))
+    count, found = 0, (gated for gated, _ in chunks(jobs))
     while True:
         before = count
         for gated in found:
-            count = _change_batches(jobs, [(gated, True)], partial(change, gated), tell, count)
+            count = _change_chunks(
+                jobs, [(gated, True)], partial(change, gated), on_progress, count
+            )
         if not left or count == before:
             break
         again = sorted(left)
         left.clear()
-        found = (dict.fromkeys(again[at : at + BATCH], True) for at in range(0, len(again), BATCH))
+        found = (dict.fromkeys(again[at : at + CHUNK], True) for at in range(0, len(again), CHUNK))
     if count:
         announce(connections[alias], [EVERY_QUEUE])
     return count
 
 
-def restart(jobs: JobQuerySet, *, tell: Tell | None = None) -> int:
+def restart(jobs: JobQuerySet, *, on_progress: OnProgress | None = None) -> int:
     """Requeue jobs without their checkpoints, so that they start over; return how many."""
     jobs = jobs.for_write().filter(state__in=[State.DEAD, State.CANCELLED])
 
     def change(ids: list[int]) -> int:
-        batch = jobs.filter(pk__in=ids)
-        Step.objects.using(jobs.db).filter(job__in=batch).delete()
-        return requeue(batch)
+        chunk = jobs.filter(pk__in=ids)
+        Step.objects.using(jobs.db).filter(job__in=chunk).delete()
+        return requeue(chunk)
 
-    return by_ids(jobs, change, tell)
+    return by_ids(jobs, change, on_progress)
 
 
-def run_now(jobs: JobQuerySet, *, tell: Tell | None = None) -> int:
+def run_now(jobs: JobQuerySet, *, on_progress: OnProgress | None = None) -> int:
     """Make the ready jobs that aren't due yet due now; return how many."""
-    return edit(jobs.filter(NOT_DUE, state=State.READY), run_now=True, tell=tell)
+    return edit(jobs.filter(NOT_DUE, state=State.READY), run_now=True, on_progress=on_progress)
 
 
 def reschedule(jobs: JobQuerySet, when: datetime) -> int:
@@ -202,7 +212,8 @@ def edit(
     priority: int | None = None,
     available_at: datetime | None = None,
     run_now: bool = False,
-    tell: Tell | None = None,
+    on_progress: OnProgress | None = None,
+    tell: OnProgress | None = None,
 ) -> int:
     """Change jobs that are ready or dead; return how many. None leaves a value unchanged.
 
@@ -226,20 +237,24 @@ def edit(
         raise QueueError("Nothing to edit. Pass payload_text, priority, available_at or run_now.")
     if run_now:
         steps.wake(jobs.filter(state=State.READY))
-    edited = _in_batches(jobs.filter(state__in=EDITABLE), tell, **values)
+    edited = _in_chunks(jobs.filter(state__in=EDITABLE), on_progress or tell, **values)
     if edited and "available_at" in values:
         announce(connections[jobs.db], [EVERY_QUEUE])
     return edited
 
 
 def delete(
-    jobs: JobQuerySet, *, states: Sequence[str] | None = None, tell: Tell | None = None
+    jobs: JobQuerySet,
+    *,
+    states: Sequence[str] | None = None,
+    on_progress: OnProgress | None = None,
+    tell: OnProgress | None = None,
 ) -> int:
     """Delete jobs in these states, or in any, and their attempts; return how many jobs."""
     jobs = jobs.for_write()
     if states is not None:
         jobs = jobs.filter(state__in=states)
-    return _end(jobs, endings.delete, tell)
+    return _end(jobs, endings.delete, on_progress or tell)
 
 
 def compact(alias: str, jobs: JobQuerySet) -> CompactionResult:
@@ -250,8 +265,8 @@ def compact(alias: str, jobs: JobQuerySet) -> CompactionResult:
     connection = connections[alias]
     dialect = sql.dialect(connection)
     before = dialect.table_bytes(connection)
-    for batch, _ in batches(jobs.settled(State.CANCELLED).exclude(merged_into=None)):
-        duplicates.keep_needed(alias, batch)
+    for chunk, _ in chunks(jobs.settled(State.CANCELLED).exclude(merged_into=None)):
+        duplicates.keep_needed(alias, chunk)
     removed = delete(jobs.exclude(duplicates.NEEDED), states=[State.DONE, State.CANCELLED])
     if not connection.in_atomic_block:
         dialect.reclaim(connection)
@@ -278,37 +293,41 @@ def resume(alias: str, queue: str) -> bool:
     return resumed
 
 
-def _in_batches(jobs: JobQuerySet, tell: Tell | None = None, **values: Any) -> int:
+def _in_chunks(jobs: JobQuerySet, on_progress: OnProgress | None = None, **values: Any) -> int:
     dialect = sql.dialect(connections[jobs.db])
-    return by_ids(jobs, lambda ids: dialect.update(jobs, ids, values), tell)
+    return by_ids(jobs, lambda ids: dialect.update(jobs, ids, values), on_progress)
 
 
-def by_ids(jobs: JobQuerySet, change: Callable[[list[int]], int], tell: Tell | None = None) -> int:
-    """Change jobs in batches, each in its own transaction, repeated after a conflict."""
-    return _change_batches(jobs, batches(jobs), change, tell)
+def by_ids(
+    jobs: JobQuerySet, change: Callable[[list[int]], int], on_progress: OnProgress | None = None
+) -> int:
+    """Change jobs in chunks, each in its own transaction, repeated after a conflict."""
+    return _change_chunks(jobs, chunks(jobs), change, on_progress)
 
 
-def _change_batches(
+def _change_chunks(
     jobs: JobQuerySet,
-    found: Iterable[tuple[events.Gated, bool]],
+    found: Iterable[tuple[inbox.Gated, bool]],
     change: Callable[[list[int]], int],
-    tell: Tell | None,
+    on_progress: OnProgress | None,
     changed: int = 0,
 ) -> int:
     dialect = sql.dialect(connections[jobs.db])
-    for batch, _ in found:
-        work = partial(events.operate, jobs.db, batch, change)
-        changed += repeated(jobs.db, partial(dialect.change_locked, jobs, list(batch), work))
-        if tell is not None:
-            tell(changed)
+    for chunk, _ in found:
+        work = partial(inbox.operate, jobs.db, chunk, change)
+        changed += retry_on_conflict(
+            jobs.db, partial(dialect.change_locked, jobs, list(chunk), work)
+        )
+        if on_progress is not None:
+            on_progress(changed)
     return changed
 
 
-def batches(jobs: JobQuerySet, after: int = 0) -> Iterator[tuple[events.Gated, bool]]:
-    """Yield the ids above `after` in ascending batches, and whether each is the last one known."""
+def chunks(jobs: JobQuerySet, after: int = 0) -> Iterator[tuple[inbox.Gated, bool]]:
+    """Yield the ids above `after` in ascending chunks, and whether each is the last one known."""
     ordered = jobs.order_by("pk").values_list("pk", "gated")
     while rows := list(ordered.filter(pk__gt=after)[:READ_AHEAD]):
         after = rows[-1][0]
-        for start in range(0, len(rows), BATCH):
-            batch = dict(rows[start : start + BATCH])
-            yield batch, len(rows) < READ_AHEAD and after in batch
+        for start in range(0, len(rows), CHUNK):
+            chunk = dict(rows[start : start + CHUNK])
+            yield chunk, len(rows) < READ_AHEAD and after in chunk

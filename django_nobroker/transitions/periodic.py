@@ -22,16 +22,16 @@ from .. import conf, sql
 from ..clock import Ahead, Now
 from ..exceptions import QueueError
 from ..models import GONE_AFTER, LARGEST, UNFINISHED, Job, PeriodicSetting, Schedule, State
-from ..periodic import Times, key_of
 from ..tasks.periodic import DEFAULTS, Columns, Wanted, load_tasks
+from ..values.recurrence import Times, key_of
+from .conflicts import retry_on_conflict
 from .enqueue import EnqueueOptions, enqueue_text, task_options
 from .operate import cancel
-from .repeats import repeated
 
 logger = logging.getLogger("django_nobroker")
 
 # Schedules that are read at once, and whose slots are taken in one transaction.
-BATCH = 100
+CHUNK = 100
 # A replaced setting is applied again only after no worker with the newer one has run for this many
 # seconds. An old worker that restarts during a deploy changes nothing, and a rollback still works.
 REPLACED_FOR = 60.0
@@ -68,9 +68,9 @@ def due_schedules(alias: str, but: Collection[str] = ()) -> list[Any]:
     due = schedules.filter(next_at__lte=Now()).exclude(pk__in=but)
     if connections[alias].features.has_select_for_update_skip_locked:
         with transaction.atomic(using=alias):
-            free = [*due.select_for_update(skip_locked=True).values_list("pk", flat=True)[:BATCH]]
+            free = [*due.select_for_update(skip_locked=True).values_list("pk", flat=True)[:CHUNK]]
         due = due.filter(pk__in=free)
-    return list(due.with_last()[:BATCH])
+    return list(due.with_last()[:CHUNK])
 
 
 def unchanged(alias: str, revisions: Mapping[str, int]) -> dict[str, int]:
@@ -121,7 +121,7 @@ def _cancel_obsolete(alias: str, schedules: Sequence[Any]) -> None:
             one.last_state = states.get(one.last_job, one.last_state)
 
 
-@lru_cache(BATCH)
+@lru_cache(CHUNK)
 def _slots(times: Times, first: datetime, now: datetime) -> tuple[datetime, int, datetime]:
     """Return the latest slot, the number missed, and the next slot. Many schedules share them."""
     return *times.latest(first, now), times.after(now)
@@ -250,7 +250,7 @@ def put_schedule(alias: str, name: str, columns: Columns) -> None:
 
     # SQLite's clock is that of this process.
     now = _now(alias) if may_read else datetime.now(UTC)
-    repeated(alias, write)
+    retry_on_conflict(alias, write)
 
 
 def delete_schedule(alias: str, name: str) -> bool:
@@ -372,7 +372,7 @@ def _replace(alias: str, wanted: Wanted) -> None:
                 name,
             )
         change_schedule(found[name], wanted.definition(name, found[name]))
-    schedules.bulk_create(new, batch_size=BATCH)
+    schedules.bulk_create(new, batch_size=CHUNK)
 
 
 def _planned(now: datetime, **columns: Any) -> Schedule:

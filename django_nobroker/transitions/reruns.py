@@ -13,31 +13,31 @@ from ..integrations import adapters
 from ..models import Job, JobQuerySet, State, Step, Ticket
 from ..values import metadata
 from . import operate
+from .conflicts import retry_on_conflict
 from .enqueue import EnqueueOptions, task_options
 from .gates import members
 from .gates.issuing import Keyed, keyed_tickets, resolve
-from .repeats import repeated
 
 # Jobs per transaction. Their payloads are read one at a time, to name their keys.
-BATCH = 100
+CHUNK = 100
 
 
-def rerun(jobs: JobQuerySet, *, tell: operate.Tell | None = None) -> int:
+def rerun(jobs: JobQuerySet, *, on_progress: operate.OnProgress | None = None) -> int:
     """Make done jobs ready again, without their results and checkpoints; return how many.
 
     Raises QueueError, and changes no job, if the gates of one cannot be restored.
     """
     jobs, count = jobs.filter(state=State.DONE), 0
-    for chunk, _ in operate.batches(jobs):
+    for chunk, _ in operate.chunks(jobs):
         for pk in chunk:
             for job in Job.objects.using(jobs.db).filter(pk=pk):
                 _missing_tickets(job)
-    for chunk, _ in operate.batches(jobs):
+    for chunk, _ in operate.chunks(jobs):
         ids = list(chunk)
-        for start in range(0, len(ids), BATCH):
-            count += repeated(jobs.db, partial(_rerun, jobs, ids[start : start + BATCH]))
-            if tell is not None:
-                tell(count)
+        for start in range(0, len(ids), CHUNK):
+            count += retry_on_conflict(jobs.db, partial(_rerun, jobs, ids[start : start + CHUNK]))
+            if on_progress is not None:
+                on_progress(count)
     return count
 
 

@@ -16,12 +16,13 @@ from django.db.models import Count, Exists, OuterRef
 
 from .. import compat, sql
 from ..exceptions import Interrupted, LeaseLost
-from ..logs import about
 from ..models import FENCE_LIMIT, Attempt, Job, State, Step
+from ..output.logs import about
 from ..sql import Transition
 from ..values.failures import Failure
 from . import endings, messages
-from .gates import controls, events, reservations
+from .conflicts import retry_on_conflict
+from .gates import controls, inbox, reservations
 from .moves import (
     ACK,
     ACK_WITH_METADATA,
@@ -38,7 +39,6 @@ from .moves import (
     skipping,
 )
 from .moves import Outcome as Outcome
-from .repeats import repeated
 
 logger = logging.getLogger("django_nobroker")
 
@@ -140,7 +140,7 @@ def _apply(alias: str, outcomes: list[Outcome], skip_locked: bool) -> set[int]:
         held = [outcome.job for outcome in outcomes if outcome.job.id in moved]
         endings.ended(alias, state, list(moved), held)
     if gated := [v for v in outcomes if v.job.gated and v.job.id in moved]:
-        events.settled(alias, gated)
+        inbox.settled(alias, gated)
     if outcomes[0].move is SNOOZE:
         controls.pause_for(alias, gated)
         messages.suspended(alias, [v for v in outcomes if v.job.id in moved])
@@ -183,9 +183,9 @@ def apply_one(alias: str, outcome: Outcome) -> None:
 
     Raises LeaseLost if the job is no longer held, and marks the caller's block for rollback.
     """
-    if outcome.job.id not in repeated(alias, lambda: apply(alias, [outcome])):
+    if outcome.job.id not in retry_on_conflict(alias, lambda: apply(alias, [outcome])):
         if not compat.in_transaction(connections[alias]):
-            repeated(alias, lambda: reservations.end(alias, [outcome.job]))
+            retry_on_conflict(alias, lambda: reservations.end(alias, [outcome.job]))
         raise lease_lost(alias, outcome.job)
 
 

@@ -25,7 +25,7 @@ from ..models import Job, JobQuerySet, Step
 from . import settle
 from .moves import skipping
 
-BATCH = 2000
+CHUNK = 2000
 # Seconds for which a checkpoint waits for its job's row, and between two tries.
 PATIENCE = 0.5
 PAUSE = 0.02
@@ -120,7 +120,7 @@ def wake(jobs: JobQuerySet, kind: Step.Kind = Step.Kind.SLEEP) -> None:
     steps = Step.objects.using(jobs.db)
     sleeps = steps.filter(job__in=jobs, kind=kind, wake_at__gt=Now()).values_list("pk", flat=True)
     # By id: on MySQL, an UPDATE with a subquery would lock every job that it reads.
-    while ids := list(sleeps[:BATCH]):
+    while ids := list(sleeps[:CHUNK]):
         steps.filter(pk__in=ids).update(wake_at=Now())
 
 
@@ -128,5 +128,5 @@ def delete_orphans(alias: str) -> int:
     """Delete a batch of steps whose jobs no longer exist; return how many."""
     steps = Step.objects.using(alias)
     orphans = steps.filter(~Exists(Job.objects.filter(pk=OuterRef("job"))))
-    ids = list(orphans.values_list("pk", flat=True)[:BATCH])
+    ids = list(orphans.values_list("pk", flat=True)[:CHUNK])
     return steps.filter(pk__in=ids).delete()[0] if ids else 0

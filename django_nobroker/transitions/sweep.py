@@ -18,9 +18,9 @@ from django.db.models import F, Q
 from .. import sql
 from ..clock import Ahead, Now, monotonic
 from ..conf import QueueOptions, current
-from ..logs import about
 from ..models import Job, JobQuerySet, State, Ticket
 from ..models.tickets import split_marker
+from ..output.logs import about
 from ..policies import wait_after
 from ..values.failures import Failure
 from . import duplicates, settle, termination
@@ -28,7 +28,7 @@ from .moves import BURY
 
 logger = logging.getLogger("django_nobroker")
 
-REAP_BATCH = 200
+REAP_CHUNK = 200
 # Whether an expiry was recorded since the last renewal. A time in the future is an error, and is
 # overwritten.
 _SEEN = Q(expired_seen_at__gt=F("lease_expires_at"), expired_seen_at__lte=Now())
@@ -133,14 +133,16 @@ def expired_and_gates(alias: str, queues: tuple[str, ...] | None) -> tuple[list[
 
 
 @lru_cache
-def _with_expired(alias: str, queues: tuple[str, ...] | None, detect_gates: bool) -> sql.Repeated:
+def _with_expired(
+    alias: str, queues: tuple[str, ...] | None, detect_gates: bool
+) -> sql.Precompiled:
     expired = Job.objects.using(alias).expired()
     if queues is not None:
         expired = expired.filter(queue__in=queues)
     names = expired.order_by().values_list("queue", flat=True).distinct()
     if detect_gates:
         names = names.union(Ticket.objects.using(alias).marker(), all=True)
-    return sql.Repeated.of(names)
+    return sql.Precompiled.of(names)
 
 
 def _reap(
@@ -162,7 +164,7 @@ def _reap(
 
 def _locked(expired: JobQuerySet) -> list[Job]:
     dialect = sql.dialect(connections[expired.db])
-    return dialect.lock_expired(expired.order_by("lease_expires_at").only(*_REAPED), REAP_BATCH)
+    return dialect.lock_expired(expired.order_by("lease_expires_at").only(*_REAPED), REAP_CHUNK)
 
 
 def _end(
@@ -222,7 +224,7 @@ def note_expired(alias: str, queues: Sequence[str]) -> int:
         # queries.
         return 0
     unseen = Job.objects.using(alias).expired().filter(queue__in=queues).exclude(_SEEN)
-    ids = list(unseen.order_by("lease_expires_at").values_list("pk", flat=True)[:REAP_BATCH])
+    ids = list(unseen.order_by("lease_expires_at").values_list("pk", flat=True)[:REAP_CHUNK])
     if not ids:
         return 0
     dialect = sql.dialect(connections[alias])
@@ -261,7 +263,7 @@ def prune(
 
 
 @lru_cache
-def _outlived(alias: str, state: State, condition: Q, limit: int) -> sql.Repeated:
+def _outlived(alias: str, state: State, condition: Q, limit: int) -> sql.Precompiled:
     """Return the query for the jobs to delete in one state.
 
     Querying one state in index order forces the planner to use the index, although MySQL may sort
@@ -270,7 +272,7 @@ def _outlived(alias: str, state: State, condition: Q, limit: int) -> sql.Repeate
     ended = Job.objects.using(alias).settled(state).filter(condition).order_by("finished_at")
     if state == State.CANCELLED:
         ended = ended.filter(Q(merged_into=None) | ~duplicates.NEEDED)
-    return sql.Repeated.of(ended.values_list("pk", flat=True)[:limit])
+    return sql.Precompiled.of(ended.values_list("pk", flat=True)[:limit])
 
 
 def _past(default: QueueOptions, queues: dict[str, QueueOptions]) -> list[tuple[State, Q]]:

@@ -11,12 +11,12 @@ from django.db.models import F
 from .. import conf, sql
 from ..models import Job, JobQuerySet, State
 from . import endings
+from .conflicts import retry_on_conflict
 from .enqueue import signal_enqueued
-from .gates.events import blocked_time
+from .gates.inbox import blocked_time
 from .gates.issuing import Issuer
 from .notifications import announce
-from .operate import batches
-from .repeats import repeated
+from .operate import chunks
 
 # Payloads can be large, so an export loads only this many at once.
 LOADED_AT_ONCE = 50
@@ -58,7 +58,7 @@ def import_jobs(alias: str, jobs: Sequence[Job]) -> None:
 
 
 def export_jobs(jobs: JobQuerySet, write: Callable[[Iterable[Job]], None]) -> Iterator[int]:
-    """Lock jobs in batches, pass them to `write`, and delete them; yield the size of each batch."""
+    """Lock jobs in chunks, pass them to `write`, and delete them; yield the size of each chunk."""
     dialect = sql.dialect(connections[jobs.db])
 
     def load(ids: list[int]) -> Iterator[Job]:
@@ -72,5 +72,5 @@ def export_jobs(jobs: JobQuerySet, write: Callable[[Iterable[Job]], None]) -> It
         write(load(ids))
         return endings.delete(jobs, ids)
 
-    for ids, _ in batches(jobs):
-        yield repeated(jobs.db, partial(dialect.change_locked, jobs, list(ids), move))
+    for ids, _ in chunks(jobs):
+        yield retry_on_conflict(jobs.db, partial(dialect.change_locked, jobs, list(ids), move))

@@ -24,7 +24,7 @@ from django.db import IntegrityError, transaction
 from .. import conf, transitions
 from ..exceptions import NobrokerError, QueueError
 from ..models import BLOCKED_TIME, COUNT_LIMIT, Format, Job, State
-from ..transitions.repeats import repeated
+from ..transitions.conflicts import retry_on_conflict
 from ..transitions.transfers import check_import
 from ..values.arguments import EARLIEST
 from ..values.failures import Failure
@@ -32,8 +32,8 @@ from . import codec
 from .file import Row, UkueFile
 
 # A batch ends after this many jobs, or bytes of payload.
-BATCH_JOBS = 500
-BATCH_BYTES = 2**20
+CHUNK_JOBS = 500
+CHUNK_BYTES = 2**20
 # A token also records the state that its jobs had.
 TOKEN = re.compile(r"nobroker:(ready|dead):[0-9a-f]{32}")
 
@@ -114,20 +114,20 @@ class Import:
             transitions.import_jobs(self.alias, jobs)
             return len(jobs)
 
-        count = repeated(self.alias, insert)
+        count = retry_on_conflict(self.alias, insert)
         with self.file.transaction():
             self.file.delete_reserved(token)
-        repeated(self.alias, receipts.filter(key=key).delete)
+        retry_on_conflict(self.alias, receipts.filter(key=key).delete)
         return count
 
 
 def first_batch(rows: Iterator[Row]) -> list[Row]:
     """Return as many rows as fit in a batch."""
     batch, size = [], 0
-    for row in islice(rows, BATCH_JOBS):
+    for row in islice(rows, CHUNK_JOBS):
         batch.append(row)
         size += len(as_bytes(row.payload))
-        if size >= BATCH_BYTES:
+        if size >= CHUNK_BYTES:
             break
     return batch
 

@@ -40,14 +40,15 @@ from typing import Any
 import django
 from django.db import connections
 
-from .. import __version__, conf, logs, sql
+from .. import __version__, conf, sql
 from ..clock import monotonic
 from ..events.counters import WorkerStats
 from ..exceptions import Interrupted
 from ..integrations import adapters, telemetry
-from ..logs import about
 from ..middleware import chain
 from ..models import WorkerProcess
+from ..output import logs
+from ..output.logs import about
 from ..queue import Queue
 from ..transitions import refuse_transaction
 from ..values.failures import clean

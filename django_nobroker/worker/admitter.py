@@ -12,7 +12,7 @@ from contextlib import suppress
 from ..clock import monotonic
 from ..models import Job, Ticket
 from ..sql import Lane
-from ..transitions.gates import controls, events
+from ..transitions.gates import controls, inbox
 from ..transitions.gates.gatekeeper import Gatekeeper
 from .claimed import ClaimedJob, Phase
 from .lanes import Lanes, PausedQueues
@@ -109,7 +109,7 @@ class Admitter:
     def watch(self, claimed: Sequence[ClaimedJob]) -> None:
         """Load the keys of jobs that were just claimed, and find out which keys are paused."""
         if gated := [one for one in claimed if one.job.gated]:
-            events.load_slots(self._alias, [one.job for one in gated])
+            inbox.load_slots(self._alias, [one.job for one in gated])
         for one in gated:
             if one.job.slot_tickets:
                 one.paused_keys = self._keys

@@ -16,8 +16,8 @@ from django.db.models import Q
 
 from .. import sql, tasks, transitions
 from ..clock import Now, monotonic
+from ..consuming.leasing import lease_lanes
 from ..integrations import telemetry
-from ..leasing import lease_lanes
 from ..models import Job, State
 from ..policies import Policy
 from ..sql import Lane

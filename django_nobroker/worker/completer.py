@@ -25,13 +25,13 @@ from .. import compat, sql
 from ..clock import monotonic
 from ..events import Event
 from ..exceptions import Interrupted, StepError
-from ..logs import about
 from ..models import Job, Ticket
 from ..outcomes import Reject, Retry, Skip, Snooze, Suspend
+from ..output.logs import about
+from ..output.texts import without_message_secrets
 from ..policies import wait_after
-from ..sql.bulk import parts
+from ..sql.shared import parts
 from ..tasks import FRAMEWORK
-from ..texts import without_message_secrets
 from ..transitions import announce, moves, settle
 from ..transitions.gates import reservations
 from ..values.arguments import seconds_of

@@ -26,8 +26,8 @@ from ..events.notify import (
     read_result,
     worker_notifications,
 )
-from ..logs import about
 from ..models import Job
+from ..output.logs import about
 from ..signals import job_enqueued
 from .context import Context
 from .runtime.connection import Unreachable, WorkerConnection

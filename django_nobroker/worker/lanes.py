@@ -16,7 +16,7 @@ from django.db import connections
 
 from .. import sql
 from ..clock import monotonic
-from ..leasing import Controls, read_controls
+from ..consuming.leasing import Controls, read_controls
 from ..models import BLOCKED_TIME, Job
 from ..sql import Lane, formats
 from ..values.queue_filter import QueueFilter

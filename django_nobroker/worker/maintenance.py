@@ -18,15 +18,15 @@ from django.db import connections
 
 from .. import conf, sql, tasks, transitions
 from ..clock import Ahead, Now, monotonic
+from ..consuming.housekeeping import CLEANUPS, Cleanup
 from ..events import Event
-from ..housekeeping import CLEANUPS, Cleanup
 from ..models import GONE_AFTER, HEARTBEAT_EVERY, Schedule, WorkerProcess
 from ..sql import formats
 from ..tasks.databases import is_same_database, job_databases
 from ..tasks.periodic import load_tasks, wanted
 from ..transitions import expiry, periodic, settle, termination
 from ..transitions.gates import reservations
-from ..transitions.operate import BATCH
+from ..transitions.operate import CHUNK
 from .claimed import ClaimedJob, Lease, Phase
 from .context import Context
 from .dispatcher import SignalDispatcher
@@ -234,7 +234,7 @@ class Reap(MaintenanceTask):
                 break
         while True:
             noted = self.db.run(lambda: transitions.note_expired(alias, expired))
-            if noted < transitions.REAP_BATCH or monotonic() > now + BUDGET:
+            if noted < transitions.REAP_CHUNK or monotonic() > now + BUDGET:
                 break
 
     def connection_lost(self) -> None:
@@ -246,8 +246,8 @@ class Reap(MaintenanceTask):
         if monotonic() - self.outage_ended.get(timeout, -math.inf) < timeout:
             # The holders have not had the time to renew since the outage.
             return
-        reaped = transitions.REAP_BATCH
-        while reaped == transitions.REAP_BATCH:
+        reaped = transitions.REAP_CHUNK
+        while reaped == transitions.REAP_CHUNK:
             reaped = self._reap_batch(queue, timeout)
             if reaped:
                 self.context.poll_now()
@@ -339,8 +339,8 @@ class Terminate(MaintenanceTask):
             for claimed in self.context.claimed_jobs.all()
             if claimed.phase is Phase.RUNNING and claimed.elapsed > self.every
         ]
-        for start in range(0, len(running), BATCH):
-            batch = running[start : start + BATCH]
+        for start in range(0, len(running), CHUNK):
+            batch = running[start : start + CHUNK]
             jobs = [claimed.job for claimed in batch]
             requests = self.db.run(partial(termination.requested, self.context.alias, jobs))
             for claimed in batch:
@@ -470,11 +470,11 @@ class Heartbeat(MaintenanceTask):
 
 
 @lru_cache
-def _up(alias: str, queues: str) -> sql.Repeated:
+def _up(alias: str, queues: str) -> sql.Precompiled:
     """Return the query for the workers that are up for the same queues."""
     up = WorkerProcess.objects.using(alias).up().filter(queues=queues)
     up = up.exclude(identity__startswith=WorkerProcess.HTTP)
-    return sql.Repeated.of(up.values_list("pk", flat=True))
+    return sql.Precompiled.of(up.values_list("pk", flat=True))
 
 
 class ChartMinutes(MaintenanceTask):

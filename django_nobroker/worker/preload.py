@@ -19,9 +19,9 @@ from django.conf import settings
 from django.core.cache import caches
 from django.db import connections
 
-from .. import logs
 from ..integrations import adapters
 from ..middleware import chain
+from ..output import logs
 from .execution.handlers import Handlers
 from .options import WorkerOptions
 from .runtime import system

@@ -11,7 +11,7 @@ import threading
 
 from .. import conf
 from ..clock import monotonic
-from ..logs import about
+from ..output.logs import about
 from ..reports.reasons import LONG_RUN
 from ..transitions import settle
 from .claimed import ClaimedJob, Lease, Phase

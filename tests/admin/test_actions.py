@@ -12,7 +12,7 @@ from django_nobroker import Queue, transitions
 from django_nobroker.admin import operations
 from django_nobroker.admin.changelist import filters
 from django_nobroker.models import Job
-from django_nobroker.transitions import operate, rounds
+from django_nobroker.transitions import operate, timeboxed
 
 from ..rows import age, alter
 from .letters import EVIL, dead
@@ -134,7 +134,7 @@ class RetryTests(Asking):
 
     def test_long_action_continues_over_several_requests(self):
         jobs = dead(5)
-        with mock.patch.object(operations, "STEP", 0), mock.patch.object(operate, "BATCH", 2):
+        with mock.patch.object(operations, "STEP", 0), mock.patch.object(operate, "CHUNK", 2):
             page = self.answer(self.ask("retry", jobs[:1], across=True), delay=10)
             for done in (2, 4):
                 self.assertContains(page, f"{done} of 5 jobs processed")
@@ -149,7 +149,7 @@ class RetryTests(Asking):
         with (
             mock.patch.object(filters, "MOST_FOUND", 3),
             mock.patch.object(operations, "STEP", 0),
-            mock.patch.object(operate, "BATCH", 2),
+            mock.patch.object(operate, "CHUNK", 2),
         ):
             page = self.answer(self.ask("retry", dead(), url, across=True))
             page = self.answer(page)
@@ -302,11 +302,11 @@ class RequestInATransactionTests(AskingMixin, TransactionTestCase):
 
         def look(*args, **kwargs):
             seen.append(connection.in_atomic_block)
-            return rounds.Round(changed=0, after=jobs[0].pk, is_over=True)
+            return timeboxed.Round(changed=0, after=jobs[0].pk, is_over=True)
 
         with (
             mock.patch.dict(connection.settings_dict, ATOMIC_REQUESTS=True),
-            mock.patch.object(rounds, "change_for", look),
+            mock.patch.object(timeboxed, "change_for", look),
         ):
             self.answer(self.ask("retry", jobs))
         self.assertEqual(set(seen), {False})

@@ -246,7 +246,7 @@ class GraphTests(BatchTestCase):
         self.assertEqual((self.boxes[member].title, self.boxes[member].url), ("Deleted job", ""))
 
 
-@mock.patch("django_nobroker.transitions.operate.BATCH", 2)
+@mock.patch("django_nobroker.transitions.operate.CHUNK", 2)
 class JobListTests(BatchTestCase):
     def count(self, page="job_changelist", **query):
         return self.client.get(url(page), query).context["cl"].result_count

@@ -7,8 +7,9 @@ from django.contrib.auth.models import User
 from django.db import connection
 from django.test import Client, SimpleTestCase, TestCase, modify_settings
 
-from django_nobroker import Job, conf, periodic
+from django_nobroker import Job, conf
 from django_nobroker.api.views import router
+from django_nobroker.values import recurrence
 from tests.rows import alter, insert
 
 from .base import CLIENTS, RIGHTS, APIMixin, all_rows
@@ -88,7 +89,7 @@ class RightsTests(APIMixin, TestCase):
         self.assertEqual(self.enqueue(), self.claim()["id"])
 
     def test_cannot_take_key_of_periodic_job(self):
-        self.enqueue(400, job_id=f"{periodic.SUBJECT}nightly 2999-01-01T00:00:00Z")
+        self.enqueue(400, job_id=f"{recurrence.SUBJECT}nightly 2999-01-01T00:00:00Z")
 
     def test_api_is_closed_by_default(self):
         with self.settings(NOBROKER={}):

@@ -13,7 +13,7 @@ from django.db.backends.signals import connection_created
 from django.test import TestCase, TransactionTestCase, modify_settings
 
 from django_nobroker import Job, transitions
-from django_nobroker.api import waiting
+from django_nobroker.api import long_polls
 
 from .base import APIMixin
 
@@ -22,11 +22,11 @@ DEADLINE = 60
 
 class WSGITests(APIMixin, TestCase):
     def test_long_poll_returns_a_job_that_arrives(self):
-        with mock.patch.object(waiting, "time", sleep=lambda seconds: self.queue.enqueue("new")):
+        with mock.patch.object(long_polls, "time", sleep=lambda seconds: self.queue.enqueue("new")):
             self.assertEqual(self.claim(wait="20s")["payload"], "new")
 
     def test_wait_is_limited(self):
-        with mock.patch.object(waiting, "MAX_WAIT", 0.01):
+        with mock.patch.object(long_polls, "MAX_WAIT", 0.01):
             self.claim(204, wait="1000h")
 
     def test_disconnect_under_gunicorn_costs_no_attempt(self):
@@ -36,7 +36,7 @@ class WSGITests(APIMixin, TestCase):
             client.close()
             self.queue.enqueue("new")
 
-        with server, mock.patch.object(waiting, "time", sleep=sleep):
+        with server, mock.patch.object(long_polls, "time", sleep=sleep):
             body = {"queue": "images", "wait": 20}
             self.post("claim", body, status=204, **{"gunicorn.socket": server})
         self.assertEqual(self.claim()["attempt"], 1)
@@ -56,8 +56,8 @@ class PoolTests(APIMixin, TransactionTestCase):
             self.assertIsNone(connection.connection)
             self.queue.enqueue("new")
 
-        self.enterContext(mock.patch.object(waiting.sql, "pool_size", return_value=4))
-        with mock.patch.object(waiting, "time", sleep=sleep):
+        self.enterContext(mock.patch.object(long_polls.sql, "pool_size", return_value=4))
+        with mock.patch.object(long_polls, "time", sleep=sleep):
             self.assertEqual(self.claim(wait=30)["payload"], "new")
 
 
@@ -70,7 +70,7 @@ class ASGITests(APIMixin, TransactionTestCase):
 
     def tearDown(self):
         # Wait for the polling thread to disconnect.
-        waiting._poller.submit(int).result()
+        long_polls._poller.submit(int).result()
 
     async def start_claim(self, token=b"all", wait=30):
         headers = [(b"authorization", b"Bearer " + token), (b"host", b"testserver")]
@@ -107,9 +107,9 @@ class ASGITests(APIMixin, TransactionTestCase):
         await Job.objects.acount()
         connection_created.connect(count)
         self.addCleanup(connection_created.disconnect, count)
-        self.enterContext(mock.patch.object(waiting, "MAX_WAIT", 600))
+        self.enterContext(mock.patch.object(long_polls, "MAX_WAIT", 600))
         claims = [await self.start_claim(wait=600) for _ in range(200)]
-        await self.until(lambda: len(waiting._waiting) == 200)
+        await self.until(lambda: len(long_polls._waiting) == 200)
         jobs = await self.queue.aenqueue_many(range(200))
         ids = [(await self.answer(claim))["id"] for claim in claims]
         self.assertCountEqual(ids, [job.id for job in jobs])
@@ -118,7 +118,7 @@ class ASGITests(APIMixin, TransactionTestCase):
 
     async def test_disconnect_while_waiting_leases_nothing(self):
         claim = await self.start_claim()
-        await self.until(lambda: waiting._waiting)
+        await self.until(lambda: long_polls._waiting)
         await claim.send_input({"type": "http.disconnect"})
         await claim.wait(DEADLINE)
         await self.queue.aenqueue("new")

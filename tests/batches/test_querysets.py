@@ -13,7 +13,7 @@ from tests.task_samples import add
 
 from .test_batches import WorkflowMixin
 
-small_chunks = mock.patch("django_nobroker.transitions.operate.BATCH", 2)
+small_chunks = mock.patch("django_nobroker.transitions.operate.CHUNK", 2)
 
 
 class ReplicaRouter:
@@ -69,13 +69,15 @@ class ChunkTests(WorkflowMixin, TestCase):
         jobs = self.queue.enqueue_many(range(7), ordered="key")
         self.queue.enqueue("cleanup", after_ended=jobs[0])
         self.fail_once(0, delay=HOUR)
-        self.assertEqual(transitions.cancel(Job.objects.all(), tell=lambda _: self.lease()), 8)
+        self.assertEqual(
+            transitions.cancel(Job.objects.all(), on_progress=lambda _: self.lease()), 8
+        )
 
     @mock.patch("django_nobroker.transitions.gates.admission.ROUND_SIZE", 2)
     def test_dependant_is_retried_after_members_in_later_chunks(self):
         self.workflow(range(7)).cancel()
         admit()
-        self.assertEqual(transitions.requeue(Job.objects.all(), tell=lambda _: admit()), 8)
+        self.assertEqual(transitions.requeue(Job.objects.all(), on_progress=lambda _: admit()), 8)
         self.finish(*range(7))
         self.finish("report")
 
@@ -176,7 +178,7 @@ class RerunTests(WorkflowMixin, TestCase):
         # As an earlier release has written it.
         rows(job).update(metadata_text=None)
         with (
-            mock.patch.object(transitions.reruns, "BATCH", 1),
+            mock.patch.object(transitions.reruns, "CHUNK", 1),
             self.assertRaisesRegex(QueueError, f"{job} again.*Enqueue a new job"),
         ):
             Job.objects.all().rerun()

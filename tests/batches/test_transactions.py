@@ -80,7 +80,7 @@ class ConcurrencyTests(WorkflowMixin, TransactionTestCase):
             thread.join(30)
         self.assertEqual(batch.progress().cancelled, 2)
 
-    @mock.patch("django_nobroker.transitions.operate.BATCH", 2)
+    @mock.patch("django_nobroker.transitions.operate.CHUNK", 2)
     def test_slot_that_is_freed_during_a_cancel_goes_to_no_member(self):
         batch = self.workflow(range(9), limit=Limit(1, key="{payload}"))
         holders = self.queue.enqueue_many(range(9), limit=Limit(1, key="{payload}"))

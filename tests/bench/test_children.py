@@ -8,8 +8,8 @@ from unittest import mock
 from django.db import connection
 from django.test import SimpleTestCase, TransactionTestCase
 
-from django_nobroker.bench.children import Child, environment
-from django_nobroker.bench.errors import Interrupted, MeasurementFailed
+from django_nobroker.management.bench.children import Child, environment
+from django_nobroker.management.bench.errors import Interrupted, MeasurementFailed
 from django_nobroker.models import Job
 from tests.processes import environment as of_the_tests
 from tests.processes import spawn
@@ -18,7 +18,7 @@ from tests.work import eventually
 # Holds a measuring process whose work never ends, and says which one that is.
 PARENT = """
 import json, sys, time
-from django_nobroker.bench.children import Child
+from django_nobroker.management.bench.children import Child
 child = Child(json.loads(sys.argv[1]), leads=True)
 print(child._process.pid, flush=True)
 time.sleep(600)

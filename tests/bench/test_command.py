@@ -14,7 +14,7 @@ from django.db import connection
 from django.test import SimpleTestCase, TransactionTestCase, override_settings, tag
 
 from django_nobroker import Queue
-from django_nobroker.bench.plan import MEASUREMENTS
+from django_nobroker.management.bench.plan import MEASUREMENTS
 from django_nobroker.models import Job
 from django_nobroker.tasks import SUPPORTED
 from tests.processes import alone, environment, finish, spawn
@@ -117,7 +117,7 @@ class WholeTests(TransactionTestCase):
     def test_a_measurement_that_fails_leaves_nothing_behind(self):
         process = spawn(
             "-c",
-            "from django_nobroker.bench import plan\n"
+            "from django_nobroker.management.bench import plan\n"
             "plan.MEASUREMENTS['memory'] = lambda sizes: [plan.Step('broken', 'drain', {})]\n"
             "from django.core.management import execute_from_command_line\n"
             "execute_from_command_line(['', 'nobroker_bench', '--only', 'memory', '--quick'])",

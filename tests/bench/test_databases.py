@@ -8,9 +8,9 @@ from unittest import mock, skipUnless
 from django.db import OperationalError, connection, connections
 from django.test import SimpleTestCase, TransactionTestCase
 
-from django_nobroker.bench import databases, rounds
-from django_nobroker.bench.databases import ScratchDatabase
-from django_nobroker.bench.errors import MeasurementFailed, Refused, Unreachable
+from django_nobroker.management.bench import databases, rounds
+from django_nobroker.management.bench.databases import ScratchDatabase
+from django_nobroker.management.bench.errors import MeasurementFailed, Refused, Unreachable
 
 IN_FILES = connection.vendor == "sqlite"
 

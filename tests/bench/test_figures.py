@@ -2,7 +2,7 @@
 
 from django.test import SimpleTestCase
 
-from django_nobroker.bench.report import Line, Spread, figure, slowest
+from django_nobroker.management.bench.report import Line, Spread, figure, slowest
 
 LINE = Line("drain", "drain", "bare SQL", "jobs/s", "ours.rate", "bare.rate")
 

@@ -6,9 +6,9 @@ from django.db import connection
 from django.test import SimpleTestCase, TestCase, TransactionTestCase
 from django.utils import timezone
 
-from django_nobroker.bench import measurements, workload
-from django_nobroker.bench.bare import bare
-from django_nobroker.bench.errors import MeasurementFailed
+from django_nobroker.management.bench import measurements, workload
+from django_nobroker.management.bench.bare import bare
+from django_nobroker.management.bench.errors import MeasurementFailed
 from django_nobroker.models import Job, State
 from django_nobroker.tasks import SUPPORTED
 

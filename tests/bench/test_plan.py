@@ -7,10 +7,10 @@ from unittest import mock
 
 from django.test import SimpleTestCase
 
-from django_nobroker.bench import plan
-from django_nobroker.bench.measurements import HANDLERS, WORK
-from django_nobroker.bench.plan import FULL, MEASUREMENTS, QUICK, schedule
-from django_nobroker.bench.workload import KINDS
+from django_nobroker.management.bench import plan
+from django_nobroker.management.bench.measurements import HANDLERS, WORK
+from django_nobroker.management.bench.plan import FULL, MEASUREMENTS, QUICK, schedule
+from django_nobroker.management.bench.workload import KINDS
 from django_nobroker.tasks import SUPPORTED
 
 

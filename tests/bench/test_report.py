@@ -5,10 +5,10 @@ from unittest import mock
 
 from django.test import SimpleTestCase
 
-from django_nobroker.bench import report
-from django_nobroker.bench.plan import QUICK
-from django_nobroker.bench.report import Progress
-from django_nobroker.bench.rounds import Results
+from django_nobroker.management.bench import report
+from django_nobroker.management.bench.plan import QUICK
+from django_nobroker.management.bench.report import Progress
+from django_nobroker.management.bench.rounds import Results
 
 ABOUT = {
     "versions": {

@@ -12,7 +12,7 @@ from django_nobroker.transitions.lease import LEASE
 from tests.sql.test_statements import Fast
 from tests.work import Quiet, elsewhere
 
-BATCH = 10
+CHUNK = 10
 DIALECT = sql.dialect(connection)
 
 
@@ -38,7 +38,7 @@ class ClaimCase(Fast, Quiet, TransactionTestCase):
             return [" ".join(map(str, row)) for row in cursor.fetchall()]
 
     def claim(self, worker="me"):
-        return sql.Claim(self.lane, BATCH, worker, 30.0)
+        return sql.Claim(self.lane, CHUNK, worker, 30.0)
 
 
 @skipUnless(connection.vendor != "sqlite", "SQLite has one writer at a time")
@@ -51,7 +51,7 @@ class TwoClaimsTests(ClaimCase):
                 second = transitions.lease("default", self.claim("second"))
                 # Nor does anybody who enqueues into the same lane.
                 Queue("work").enqueue(1, priority=5)
-        self.assertEqual((len(first), len(second)), (BATCH, BATCH))
+        self.assertEqual((len(first), len(second)), (CHUNK, CHUNK))
         self.assertLess(max(job.id for job in first), min(job.id for job in second))
 
     def assert_few_locks(self):
@@ -62,7 +62,7 @@ class TwoClaimsTests(ClaimCase):
         )
         for number in found:
             # Each in the lane index and by its primary key, and what the scan looks at next.
-            self.assertLessEqual(int(number), 2 * BATCH + 2)
+            self.assertLessEqual(int(number), 2 * CHUNK + 2)
 
 
 class PlanTests(ClaimCase):

@@ -9,7 +9,7 @@ from django_nobroker.models import Job
 from tests.sql.test_statements import Fast
 from tests.work import states
 
-KEPT, BATCH = 2000, 5
+KEPT, CHUNK = 2000, 5
 EXPLAIN = {
     "postgresql": "EXPLAIN",
     # MySQL 9 draws a tree by default.
@@ -41,8 +41,8 @@ class PruneTests(Fast, TestCase):
             return execute(statement, params, many, context)
 
         with connection.execute_wrapper(keep):
-            pruned = transitions.prune("default", conf.QueueOptions(keep_done=60), {}, limit=BATCH)
-        self.assertEqual(pruned, BATCH)
+            pruned = transitions.prune("default", conf.QueueOptions(keep_done=60), {}, limit=CHUNK)
+        self.assertEqual(pruned, CHUNK)
         plans = [(s, self.plan(s, p)) for s, p in sent if "nobroker_job" in s and " FROM " in s]
         self.assertLessEqual(len(plans), 4)
         return plans
@@ -66,7 +66,7 @@ class PruneTests(Fast, TestCase):
                 self.assertIn(BY_ID, plan)
 
     def test_prune_deletes_the_oldest_first(self):
-        old = Job.objects.order_by("-pk")[:BATCH]
+        old = Job.objects.order_by("-pk")[:CHUNK]
         ids = set(old.values_list("pk", flat=True))
         Job.objects.filter(pk__in=ids).update(finished_at=Ahead(-7200))
         self.plans()

@@ -27,10 +27,10 @@ from django_nobroker.celery.app import app_with_tasks
 from django_nobroker.clock import Now
 from django_nobroker.integrations import adapters
 from django_nobroker.models import CeleryRecord, Schedule
+from django_nobroker.output.texts import JobTexts
 from django_nobroker.reports.readiness import unrunnable
 from django_nobroker.sql import formats
 from django_nobroker.testing import JobAssertions, run_due
-from django_nobroker.texts import JobTexts
 from tests.admin.test_job_page import page
 from tests.admin.test_pages import staff
 

@@ -110,12 +110,12 @@ class OrderTests(DrainMixin, TestCase):
         self.queue.enqueue_many("abcde", ordered="key")
         admit()
 
-        def tell(count):
+        def on_progress(count):
             admit()
             self.assertLessEqual({job.payload for job in Job.objects.due()}, {"a"})
 
-        with mock.patch("django_nobroker.transitions.operate.BATCH", 2):
-            self.assertEqual(transitions.delete(self.queue.jobs, tell=tell), 5)
+        with mock.patch("django_nobroker.transitions.operate.CHUNK", 2):
+            self.assertEqual(transitions.delete(self.queue.jobs, on_progress=on_progress), 5)
 
     def test_limited_jobs_take_turns_with_their_queue(self):
         self.queue.enqueue_many("abc", limit=Limit(1))

@@ -303,7 +303,7 @@ class PropertyTests(Quiet, TestCase):
     """The test is the workers: it knows which functions run. A payload lists its job's gates."""
 
     def test_bounded(self):
-        self.enterContext(mock.patch.object(operate, "BATCH", PAGE))
+        self.enterContext(mock.patch.object(operate, "CHUNK", PAGE))
         self.locked = []
         real_lock, real_cancel, real_read = members.without_rounds, endings.cancel, Changes.read
 

@@ -304,8 +304,8 @@ class DeadLetterTests(VerbCase):
 
         before = signal.getsignal(signal.SIGINT)
         with (
-            mock.patch("django_nobroker.transitions.operate.BATCH", 1),
-            mock.patch("django_nobroker.transitions.operate.repeated", interrupt),
+            mock.patch("django_nobroker.transitions.operate.CHUNK", 1),
+            mock.patch("django_nobroker.transitions.operate.retry_on_conflict", interrupt),
         ):
             said = self.refused("dlq", "--requeue", "--yes", code=130)
         self.assertEqual(said, "Interrupted. 1 dead letter requeued.")

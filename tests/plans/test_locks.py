@@ -118,14 +118,14 @@ class LockTests(Quiet, TransactionTestCase):
             self.ids = set(Job.objects.values_list("pk", flat=True))
 
     def test_reap_locks_only_its_own_batch(self):
-        jobs = self.lease(transitions.REAP_BATCH + 50)
+        jobs = self.lease(transitions.REAP_CHUNK + 50)
         Queue("other").enqueue_many(range(50))
         [lane] = [lane for lane in lanes() if lane.queue == "other"]
         rows.expire(*claim(lane, 50), *jobs)
         count = Job.objects.count()
         with transaction.atomic():
-            self.assertEqual(reap(["locks"]), transitions.REAP_BATCH)
-            self.assertEqual(len(elsewhere(free)), count - transitions.REAP_BATCH)
+            self.assertEqual(reap(["locks"]), transitions.REAP_CHUNK)
+            self.assertEqual(len(elsewhere(free)), count - transitions.REAP_CHUNK)
             self.assertEqual(elsewhere(reap, ["locks", "other"]), 100)
 
     def test_prune_locks_only_its_own_batch(self):

@@ -54,7 +54,7 @@ class CheckTests(TestCase):
         insert('{"args": [1], "kwargs": {"c": 2}}', task="tests.task_samples.add")
         insert('{"args": ["too much"]}', task="tests.task_samples.tell")
         insert("{broken", task="tests.task_samples.add")
-        with mock.patch.object(readiness, "BATCH", 2):
+        with mock.patch.object(readiness, "CHUNK", 2):
             found = list(readiness.unrunnable("default"))
         self.assertEqual([one.count for one in found], [1, 1, 1, 1])
         reasons = " ".join(one.reason for one in found)

@@ -9,7 +9,7 @@ from django.test import TransactionTestCase
 
 from django_nobroker import Job, Queue, sql
 from django_nobroker.clock import Now
-from django_nobroker.sql import bulk, reindexing
+from django_nobroker.sql import reindexing, shared
 from tests.cases.test_tenants import execute
 from tests.elsewhere import PATIENCE, Elsewhere
 from tests.work import eventually, work
@@ -81,7 +81,7 @@ class ReindexTests(TransactionTestCase):
 
     def test_taken_key_that_on_conflict_misses_is_not_an_error(self):
         first = Queue().enqueue(1, job_id="key")
-        with mock.patch.object(bulk, "UNLESS_TAKEN", ""):
+        with mock.patch.object(shared, "UNLESS_TAKEN", ""):
             self.assertEqual(Queue().enqueue(2, job_id="key").id, first.id)
             with transaction.atomic():
                 self.assertEqual(Queue().enqueue(3, job_id="key").id, first.id)

@@ -60,7 +60,7 @@ class ExpiryTests(TestCase):
         first = queue.enqueue(0)
         late = queue.enqueue_many(range(12), expires=PAST)
         rest = queue.enqueue_many(range(3), expires=HOUR)
-        with mock.patch.object(expiry, "BATCH", 3):
+        with mock.patch.object(expiry, "CHUNK", 3):
             leased = queue.lease(3)
         self.assertEqual(leased, [first, *rest[:2]])
         self.assertEqual({job.attempts for job in leased}, {1})

@@ -9,10 +9,10 @@ from django.utils import translation
 
 from django_nobroker import Job, LeaseLost, Queue, QueueError, Reject, Retry, policy, transitions
 from django_nobroker.exceptions import Interrupted, StepError
+from django_nobroker.output.texts import JobTexts
 from django_nobroker.reports.facts import facts
 from django_nobroker.tasks.framework import task
 from django_nobroker.testing import JobAssertions, run_due
-from django_nobroker.texts import JobTexts
 from tests.rows import expire, insert
 
 HANDLED = {"QUEUES": {"default": {"HANDLER": f"{__name__}.handler"}}}

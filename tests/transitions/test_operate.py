@@ -48,8 +48,8 @@ class CancelTests(TestCase):
         self.assertIs(Queue("other").cancel(id=Queue().get("key").id), False)
 
     def test_many_jobs_are_cancelled_in_batches(self):
-        Queue().enqueue_many(range(operate.BATCH * 2 + 3))
-        self.assertEqual(transitions.cancel(JOBS.all()), operate.BATCH * 2 + 3)
+        Queue().enqueue_many(range(operate.CHUNK * 2 + 3))
+        self.assertEqual(transitions.cancel(JOBS.all()), operate.CHUNK * 2 + 3)
         self.assertEqual(transitions.cancel(JOBS.all()), 0)
 
 
@@ -154,10 +154,10 @@ class DeleteTests(TestCase):
 
     def test_purge_deletes_all_jobs_of_one_queue_including_leased(self):
         dead()
-        Queue().enqueue_many(range(operate.BATCH + 1))
+        Queue().enqueue_many(range(operate.CHUNK + 1))
         Queue().lease(3)
         Queue("other").enqueue({})
-        self.assertEqual(Queue().purge(), operate.BATCH + 2)
+        self.assertEqual(Queue().purge(), operate.CHUNK + 2)
         self.assertEqual(JOBS.get().queue, "other")
 
     def test_deleting_no_ids_returns_zero(self):

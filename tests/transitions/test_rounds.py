@@ -6,7 +6,7 @@ from django.test import TestCase
 
 from django_nobroker import Queue, transitions
 from django_nobroker.models import Job
-from django_nobroker.transitions import operate, rounds
+from django_nobroker.transitions import operate, timeboxed
 
 
 class RoundTests(TestCase):
@@ -27,7 +27,7 @@ class RoundTests(TestCase):
         self.assertEqual(Queue().stats().cancelled, 5)
 
     def test_round_without_time_still_changes_one_batch(self):
-        with mock.patch.object(operate, "BATCH", 2):
+        with mock.patch.object(operate, "CHUNK", 2):
             self.assertEqual(self.cancel(0.0), (2, self.ids[1], False))
             self.assertEqual(self.cancel(0.0, after=self.ids[1]), (2, self.ids[3], False))
             self.assertEqual(self.cancel(0.0, after=self.ids[3]), (1, self.ids[4], True))
@@ -35,7 +35,7 @@ class RoundTests(TestCase):
     def test_jobs_changed_meanwhile_are_skipped(self):
         Queue().lease_one()
         jobs = Job.objects.filter(state="ready")
-        changed = rounds.change_batch(jobs, self.ids, transitions.cancel, self.note)
+        changed = timeboxed.change_chunk(jobs, self.ids, transitions.cancel, self.note)
         self.assertEqual((changed, Queue().stats().leased), (4, 1))
 
     def test_failing_callback_rolls_back_the_batch(self):

@@ -112,8 +112,8 @@ class ReapTests(Quiet, TestCase):
         self.assertEqual(reap(queues=[]), 0)
 
     def test_reap_works_in_batches(self):
-        expire(*leased(sweep.REAP_BATCH + 5))
-        self.assertEqual(reap(), sweep.REAP_BATCH)
+        expire(*leased(sweep.REAP_CHUNK + 5))
+        self.assertEqual(reap(), sweep.REAP_CHUNK)
         self.assertEqual(reap(), 5)
         self.assertEqual(reap(), 0)
 

@@ -12,8 +12,8 @@ from django.utils.translation import gettext as _
 from django.utils.translation import gettext_lazy, ngettext_lazy
 
 from ...models import Job
+from ...output.texts import JobTexts
 from ...reports.figures import counted, number
-from ...texts import JobTexts
 from ..pages import sees_secrets
 from .actions import answer_fields, plan_for
 
@@ -21,7 +21,7 @@ from .actions import answer_fields, plan_for
 MOST_JOBS = 10_000
 MOST_BYTES = 64 * 1024 * 1024
 # A small batch size, because payloads can be large.
-BATCH = 20
+CHUNK = 20
 
 PLAIN = (
     "id",
@@ -80,8 +80,8 @@ def _file(request: HttpRequest, jobs: Any) -> HttpResponse:
 
 def _described(request: HttpRequest, alias: str, ids: list[int]) -> Iterator[str]:
     """Yield each job as JSON, in the order of `ids`; skip deleted jobs."""
-    for start in range(0, len(ids), BATCH):
-        batch = ids[start : start + BATCH]
+    for start in range(0, len(ids), CHUNK):
+        batch = ids[start : start + CHUNK]
         found = {job.pk: job for job in Job.objects.using(alias).filter(pk__in=batch).iterator()}
         for pk in batch:
             if pk in found:

@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 
 from ...models import Attempt, Job
-from ...texts import JobTexts
+from ...output.texts import JobTexts
 from ..changelist.filters import whole_number_in
 
 # Maximum excerpt length. Tracebacks saved by workers are shorter, so they are shown in full.

@@ -13,6 +13,7 @@ from django.http import Http404, HttpRequest, HttpResponse
 from django.urls import NoReverseMatch, URLPattern, path
 
 from ... import transitions
+from ...output.texts import JobTexts
 from ...reports import gates
 from ...reports.access import may
 from ...reports.facts import facts
@@ -21,7 +22,6 @@ from ...reports.graph import Graph
 from ...reports.reasons import reasons, runs_long
 from ...reports.states import status_of
 from ...reports.summaries import crash_note
-from ...texts import JobTexts
 from ..changelist.filters import whole_number_in
 from ..display import cells, graphs
 from ..pages import sees_secrets

@@ -23,9 +23,9 @@ from django.utils.translation import gettext as _
 from ... import transitions
 from ...exceptions import SerializationError
 from ...models import Job
+from ...output.texts import JobTexts, pretty_json
 from ...reports import steps
 from ...reports.access import may
-from ...texts import JobTexts, pretty_json
 from ...values import masks, payloads
 from .. import journal
 from ..pages import sees_secrets

@@ -15,9 +15,9 @@ from django.utils.translation import gettext as _
 
 from ...fields import RawTextField
 from ...models import Attempt, Job, State
+from ...output.texts import JobTexts
 from ...reports.figures import Moment, duration, moment
 from ...reports.states import Status, status_of
-from ...texts import JobTexts
 from .excerpts import SHOWN, Excerpt, excerpt
 
 ATTEMPTS = 10

@@ -13,11 +13,11 @@ from django.core.management.base import BaseCommand, CommandError
 from django.utils.connection import ConnectionDoesNotExist
 
 from django_nobroker import sql
-from django_nobroker.bench import errors, report
-from django_nobroker.bench.plan import FULL, MEASUREMENTS, QUICK, Sizes
-from django_nobroker.bench.report import Progress
-from django_nobroker.bench.rounds import Results, run
 from django_nobroker.exceptions import QueueError
+from django_nobroker.management.bench import errors, report
+from django_nobroker.management.bench.plan import FULL, MEASUREMENTS, QUICK, Sizes
+from django_nobroker.management.bench.report import Progress
+from django_nobroker.management.bench.rounds import Results, run
 from django_nobroker.management.database import BAD_USAGE, NO_DATABASE
 from django_nobroker.values.arguments import whole_number
 

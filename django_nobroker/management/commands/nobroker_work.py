@@ -16,11 +16,12 @@ from django.conf import settings
 from django.core.management.base import BaseCommand, CommandError
 from django.utils import autoreload
 
-from django_nobroker import compat, logs
+from django_nobroker import compat
 from django_nobroker.exceptions import QueueError
 from django_nobroker.integrations import telemetry
 from django_nobroker.management.database import BAD_USAGE, add_database
 from django_nobroker.management.working import Work, bad_usage, is_finite, worker_options
+from django_nobroker.output import logs
 from django_nobroker.worker.preload import close_connections, preload
 from django_nobroker.worker.runtime import system
 from django_nobroker.worker.runtime.program import Program

@@ -21,8 +21,8 @@ from .sheet import CsvOptions, Sheet
 from .text import Text
 
 # The most rows, and about the most text, that are in memory at a time.
-BATCH = 500
-BATCH_CHARACTERS = 2**21
+CHUNK = 500
+CHUNK_CHARACTERS = 2**21
 FORMATS = ("csv", "json", "jsonl")
 EXTENSIONS = {".csv": "csv", ".tsv": "csv", ".json": "json", ".jsonl": "jsonl", ".ndjson": "jsonl"}
 
@@ -64,7 +64,7 @@ class Source:
         batch, start = [], self._text.characters
         for value in values:
             batch.append(value)
-            if len(batch) == BATCH or self._text.characters - start >= BATCH_CHARACTERS:
+            if len(batch) == CHUNK or self._text.characters - start >= CHUNK_CHARACTERS:
                 yield batch
                 batch, start = [], self._text.characters
         if batch:

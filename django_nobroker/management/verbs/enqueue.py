@@ -27,10 +27,10 @@ from django_nobroker.management.files import FORMATS, Source
 from django_nobroker.management.files.sheet import NO_SEPARATOR
 from django_nobroker.management.files.text import copy
 from django_nobroker.models import Job, WorkerProcess
+from django_nobroker.output.texts import JobTexts
 from django_nobroker.reports import stats
 from django_nobroker.tasks import calls, typed
 from django_nobroker.tasks.calls import check_arguments, signature_of
-from django_nobroker.texts import JobTexts
 from django_nobroker.values import payloads
 from django_nobroker.values.arguments import seconds_of
 from django_nobroker.values.failures import in_a_line
@@ -261,14 +261,14 @@ class Command(Verb):
                 self._preview(values, {one.name: one.type for one in columns if one.name})
                 return
             written = 0
-            with self.progress(source.count) as tell, transaction.atomic(using=alias):
+            with self.progress(source.count) as on_progress, transaction.atomic(using=alias):
                 for batch in source.batches(values):
                     write(batch)
                     # With DEBUG, Django would keep every payload in its query log.
                     if settings.DEBUG:
                         reset_queries()
                     written += len(batch)
-                    tell(written)
+                    on_progress(written)
         self.say(f"Enqueued {counted(written)}.", enqueued=written)
 
     def _opened(self, path: str | None, kept: BinaryIO) -> BinaryIO:

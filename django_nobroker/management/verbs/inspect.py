@@ -9,8 +9,8 @@ from typing import Any
 
 from django_nobroker.management.base import Verb, cell, plain
 from django_nobroker.management.selecting import add_limit, warn_of_unknown
-from django_nobroker.reports import events
-from django_nobroker.reports.events import HistoryEntry
+from django_nobroker.reports import history
+from django_nobroker.reports.history import HistoryEntry
 from django_nobroker.values.failures import in_a_line
 
 # With --follow: seconds between polls, and events fetched per poll.
@@ -36,14 +36,14 @@ class Command(Verb):
 
     def run(self, alias: str, options: dict[str, Any]) -> None:
         warn_of_unknown(self, alias, options["queue"])
-        found = events.latest(alias, max(options["limit"], AGAIN), options["queue"])
+        found = history.latest(alias, max(options["limit"], AGAIN), options["queue"])
         self._print(found[-options["limit"] :])
         seen = set(found)
         while options["follow"]:
             time.sleep(EVERY)
             # Skip old events that re-enter the window when newer ones are deleted.
             since = found[0].at if len(found) >= AGAIN else None
-            found = events.latest(alias, AGAIN, options["queue"])
+            found = history.latest(alias, AGAIN, options["queue"])
             # Transactions may commit out of timestamp order.
             new = [event for event in found if event not in seen]
             self._print([event for event in new if since is None or event.at >= since])
@@ -54,7 +54,7 @@ class Command(Verb):
             if self.options["json"]:
                 self.stdout.write(json.dumps(event._asdict(), default=plain))
                 continue
-            name = events.label(event.event)
+            name = history.label(event.event)
             about = (event.queue, event.task, event.worker, event.error_class)
             text = f"{cell(event.at)}  {name:<9}  {event.id}  {'  '.join(filter(None, about))}"
             self.stdout.write(in_a_line(text), self.colour(event.event))

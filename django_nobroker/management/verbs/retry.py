@@ -89,7 +89,9 @@ def _default_state(options: dict[str, Any]) -> str:
     return Status.DEAD if options["restart"] else Status.RETRYING
 
 
-def retry(jobs: JobQuerySet, *, tell: Callable[[int], None]) -> int:
+def retry(jobs: JobQuerySet, *, on_progress: Callable[[int], None]) -> int:
     """Make the jobs due now; return how many were changed."""
-    count = transitions.run_now(jobs, tell=tell)
-    return count + transitions.requeue(jobs, tell=lambda requeued: tell(count + requeued))
+    count = transitions.run_now(jobs, on_progress=on_progress)
+    return count + transitions.requeue(
+        jobs, on_progress=lambda requeued: on_progress(count + requeued)
+    )

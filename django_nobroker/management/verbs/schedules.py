@@ -10,11 +10,11 @@ from django.core.management.base import CommandError
 
 from django_nobroker.management.base import NOT_DONE, Verb
 from django_nobroker.models import Job, Schedule
-from django_nobroker.periodic import checked_name
 from django_nobroker.reports import schedules
 from django_nobroker.tasks.databases import job_databases
 from django_nobroker.tasks.periodic import wanted
 from django_nobroker.transitions import periodic
+from django_nobroker.values.recurrence import checked_name
 
 HEADER = ("name", "when", "next at", "last at", "last state", "skipped", "paused at")
 

@@ -7,9 +7,9 @@ from typing import Any
 
 from django.core.management.base import CommandError
 
+from django_nobroker.calls.messages import checked_name
 from django_nobroker.exceptions import SerializationError
 from django_nobroker.management.base import NOT_DONE, Verb
-from django_nobroker.messages import checked_name
 from django_nobroker.models import Job
 from django_nobroker.reports import selection, steps
 from django_nobroker.transitions import messages

@@ -11,12 +11,12 @@ from typing import Any
 from django_nobroker.clock import Now
 from django_nobroker.management.base import Verb, cell, plain
 from django_nobroker.models import Job
-from django_nobroker.reports import events, reasons, selection
+from django_nobroker.output.texts import JobTexts
+from django_nobroker.reports import history, reasons, selection
 from django_nobroker.reports.facts import Fact, facts
 from django_nobroker.reports.reasons import Wait, WaitReason
 from django_nobroker.reports.states import status_of
 from django_nobroker.reports.summaries import crash_note
-from django_nobroker.texts import JobTexts
 from django_nobroker.values.failures import in_a_line
 
 # Characters of a payload, result or error that are shown; --json has all.
@@ -58,7 +58,7 @@ class Command(Verb):
 
 def described(job: Any, texts: JobTexts, details: list[Fact]) -> dict[str, Any]:
     """Return the JSON output for a job."""
-    attempts = events.attempts_of(job)
+    attempts = history.attempts_of(job)
     return {
         "id": job.pk,
         "state": job.state,
@@ -72,7 +72,7 @@ def described(job: Any, texts: JobTexts, details: list[Fact]) -> dict[str, Any]:
         "error": texts.hide(job.last_error),
         "error_note": crash_note(job),
         "why": [reason(job, found) for found in reasons.obstacles(job, job.now)],
-        "events": [event._asdict() for event in events.of_job(job, attempts)],
+        "events": [event._asdict() for event in history.of_job(job, attempts)],
         "failures": [
             {
                 "attempt": attempt.number,
@@ -114,7 +114,7 @@ def lines(known: dict[str, Any], details: list[Fact]) -> Iterator[str]:
         yield from block("", known["error_note"])
     yield from ("", "History")
     for event in known["events"]:
-        name = events.label(event["event"])
+        name = history.label(event["event"])
         more = "  ".join(filter(None, (event["worker"], event["error_class"])))
         yield f"  {cell(event['at'])}  {name:<9}  {in_a_line(more)}".rstrip()
     if known["failures"]:

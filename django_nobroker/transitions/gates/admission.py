@@ -88,12 +88,12 @@ def _lock(alias: str) -> tuple[datetime, bool] | None:
 
 
 @lru_cache
-def _lock_query(alias: str, use_tz: bool) -> sql.Repeated:
+def _lock_query(alias: str, use_tz: bool) -> sql.Precompiled:
     # `use_tz` is only part of the cache key: it decides how the time is selected.
     skip = connections[alias].features.has_select_for_update_skip_locked
     locked = GateLock.objects.using(alias).select_for_update(skip_locked=skip)
     columns = locked.annotate(now=Now(), has_aside=anything_aside())
-    return sql.Repeated.of(columns.values_list("now", "has_aside"))
+    return sql.Precompiled.of(columns.values_list("now", "has_aside"))
 
 
 class AdmissionRound:

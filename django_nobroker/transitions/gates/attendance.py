@@ -92,9 +92,9 @@ def _markers() -> Any:
 
 
 @lru_cache
-def _aside(alias: str) -> sql.Repeated:
+def _aside(alias: str) -> sql.Precompiled:
     paused = QueueControl.objects.using(alias).values_list("queue", Value(0, BigIntegerField()))
-    return sql.Repeated.of(
+    return sql.Precompiled.of(
         _markers().using(alias).values_list("gate", "pk").union(paused, all=True)
     )
 
@@ -119,13 +119,13 @@ def _unclaimed(seconds: float) -> Any:
 
 
 @lru_cache
-def _idle_holders(alias: str) -> sql.Repeated:
+def _idle_holders(alias: str) -> sql.Precompiled:
     jobs = _unclaimed(UNCLAIMED_FOR)
     # A job that has started keeps its unique key.
     may_yield = ~Q(kind=Ticket.Kind.UNIQUE, due_at=None) | Exists(jobs.filter(started_at=None))
     holders = contested().using(alias).filter(Exists(jobs), may_yield)
     is_overdue = Exists(_unclaimed(UNCLAIMED_AT_MOST))
-    return sql.Repeated.of(holders.values_list("gate", "queue", is_overdue))
+    return sql.Precompiled.of(holders.values_list("gate", "queue", is_overdue))
 
 
 def find_idleness(alias: str, has_free_worker: Callable[[str], bool], most: int) -> Idleness:

@@ -18,7 +18,7 @@ from ...models import BLOCKED_OFFSET, BLOCKED_TIME, UNFINISHED, Job, State, Tick
 from .. import endings
 from ..moves import AMEND, PLACE
 from ..notifications import announce
-from .events import blocked_time
+from .inbox import blocked_time
 
 COLUMNS = (
     *("id", "queue", "task", "priority", "state", "fence", "gated", "merged_into"),

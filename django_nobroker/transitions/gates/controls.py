@@ -20,7 +20,7 @@ from ...values.arguments import seconds_of, whole_number
 from ..moves import Outcome
 from ..notifications import EVERY_QUEUE, announce
 from .attendance import contested
-from .events import MAX_DELAY, load_slots
+from .inbox import MAX_DELAY, load_slots
 from .keys import gate_name, slot_gates
 
 # Seconds for which a key is remembered after its last job, so that it can still be operated.
@@ -108,9 +108,9 @@ def paused_gates(alias: str) -> list[str]:
 
 
 @lru_cache
-def _paused(alias: str) -> sql.Repeated:
+def _paused(alias: str) -> sql.Precompiled:
     paused = KeyControl.objects.using(alias).filter(paused_until__gt=Now())
-    return sql.Repeated.of(paused.values_list("gate", flat=True))
+    return sql.Precompiled.of(paused.values_list("gate", flat=True))
 
 
 def _change(alias: str, gates: Sequence[str], only: Q | None = None, **values: Any) -> None:

@@ -24,7 +24,7 @@ from ...models import BLOCKED_TIME, Job, State, Ticket
 from ...models.tickets import QUEUE_PREFIX, SLOT_PREFIXES, TURN_PREFIX
 from ...values.arguments import EARLIEST
 from ...values.queue_filter import QueueFilter
-from ..repeats import repeated
+from ..conflicts import retry_on_conflict
 from . import attendance
 from .admission import ROUND_SIZE, run_round
 from .controls import forget_keys, paused_gates
@@ -127,7 +127,7 @@ class Gatekeeper:
     def catch_up(self, seconds: float) -> None:
         """Run rounds until none is needed, another process runs one, or the time is up."""
         until = monotonic() + seconds
-        while repeated(self.alias, self.step) and self.due_at <= monotonic() < until:
+        while retry_on_conflict(self.alias, self.step) and self.due_at <= monotonic() < until:
             pass
 
     def step(self, peers: int = 1) -> bool:
@@ -316,19 +316,19 @@ class Gatekeeper:
 
 
 @lru_cache
-def _next_check(alias: str) -> sql.Repeated:
+def _next_check(alias: str) -> sql.Precompiled:
     checks = Ticket.objects.using(alias).filter(check_at__gte=sql.GivenParameter("since", _TIME))
-    return sql.Repeated.of(checks.order_by("check_at").values_list("check_at", Now())[:1])
+    return sql.Precompiled.of(checks.order_by("check_at").values_list("check_at", Now())[:1])
 
 
 @lru_cache
-def _page(alias: str, state: str | None, size: int) -> sql.Repeated:
+def _page(alias: str, state: str | None, size: int) -> sql.Precompiled:
     cursor = sql.GivenParameter("cursor", BigIntegerField())
     tickets = Ticket.objects.using(alias).filter(pk__gt=cursor)
     if state is not None:
         tickets = tickets.filter(state=state)
     columns = ("pk", "job", "check_at", "gate", "kind", "state", "queue", _JOB_STATUS)
-    return sql.Repeated.of(tickets.order_by("pk").values_list(*columns)[:size])
+    return sql.Precompiled.of(tickets.order_by("pk").values_list(*columns)[:size])
 
 
 def _is_stale(gate: str, kind: str, state: str, has_check: bool, status: str) -> bool:

@@ -27,7 +27,7 @@ from ...gates import (
 from ...models import Batch, Job, State, Ticket
 from ...values.arguments import seconds_of
 from . import joining
-from .events import MAX_DELAY, blocked_delay, blocked_time
+from .inbox import MAX_DELAY, blocked_delay, blocked_time
 from .keys import Keys, turn_gates, turns_for
 
 logger = logging.getLogger("django_nobroker")

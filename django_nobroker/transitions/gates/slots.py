@@ -24,7 +24,7 @@ from ...models import State, Ticket
 from ...models.tickets import NOT_REACHED, TURN_PREFIX
 from .capacities import Capacities
 from .changes import Changes, Entry
-from .events import SUSPENDED
+from .inbox import SUSPENDED
 from .keys import turn_gates, turns_for
 
 # See `Tracker.urgency`.

@@ -19,7 +19,7 @@ from django.db import Error, connections
 from ... import compat, sql
 from ...clock import Ahead, monotonic
 from ...models import Batch, JobQuerySet, State, Ticket
-from ..repeats import repeated
+from ..conflicts import retry_on_conflict
 from .attendance import ASIDE_JOBS, marker
 from .changes import Entry
 
@@ -33,11 +33,11 @@ PAUSE = 0.025
 class Withholding:
     """Withholds the jobs that are added to it until its `with` block ends."""
 
-    def __init__(self, alias: str, tell: Callable[[int], None] | None = None) -> None:
+    def __init__(self, alias: str, on_progress: Callable[[int], None] | None = None) -> None:
         self.alias = alias
         # Seconds for which they stay withheld after that.
         self.linger = 0.0
-        self._tell = tell
+        self._on_progress = on_progress
         self._ids: list[int] = []
         self._renewed_at = monotonic()
 
@@ -75,17 +75,17 @@ class Withholding:
 
     def _store(self, name: str, text: str | None) -> None:
         ticket = marker(ASIDE_JOBS + name, Ahead(WITHHOLD_FOR), held_for=text)
-        repeated(self.alias, partial(ticket.save, using=self.alias))
+        retry_on_conflict(self.alias, partial(ticket.save, using=self.alias))
         self._ids.append(ticket.pk)
         self._renew()
 
-    def tell(self, count: int) -> None:
+    def on_progress(self, count: int) -> None:
         """Report progress, and pass it on."""
         self._renew()
         if self._ids and sql.dialect(connections[self.alias]).has_single_writer:
             time.sleep(PAUSE)
-        if self._tell is not None:
-            self._tell(count)
+        if self._on_progress is not None:
+            self._on_progress(count)
 
     def _renew(self) -> None:
         if self._ids and monotonic() - self._renewed_at > WITHHOLD_FOR / 3:
@@ -94,7 +94,7 @@ class Withholding:
 
     def _set_end(self, end: object) -> None:
         tickets = Ticket.objects.using(self.alias).filter(pk__in=self._ids)
-        repeated(self.alias, partial(tickets.update, check_at=end))
+        retry_on_conflict(self.alias, partial(tickets.update, check_at=end))
 
 
 def withheld(alias: str, gates: Collection[str], entries: Iterable[Entry]) -> set[int]:

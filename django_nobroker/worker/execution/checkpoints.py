@@ -11,12 +11,12 @@ from typing import Any
 from django.db import Error, connections, transaction
 
 from ... import sql
+from ...calls.waiting import deadlock_behind
 from ...clock import monotonic
 from ...exceptions import LeaseLost, MessageTimeout
 from ...models import Step
 from ...outcomes import Suspend
 from ...steps import Checkpoints
-from ...waiting import deadlock_behind
 from ..claimed import ClaimedJob, Fault, Lease, Phase
 from .atomic import lock_if_needed, write_turn
 

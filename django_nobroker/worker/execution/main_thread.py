@@ -18,7 +18,7 @@ from types import FrameType
 from ... import compat
 from ...clock import monotonic
 from ...exceptions import Terminated
-from ...logs import about
+from ...output.logs import about
 from ..claimed import AttemptResult, ClaimedJob, Phase
 from ..context import Context
 from ..runtime import process

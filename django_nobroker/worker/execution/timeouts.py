@@ -23,7 +23,7 @@ from django.db import connections
 from ... import sql
 from ...clock import monotonic
 from ...exceptions import JobTimeout, timed_out
-from ...logs import about
+from ...output.logs import about
 from ..claimed import ClaimedJob, Phase
 from ..context import Context
 from ..runtime.connection import release_write_lock

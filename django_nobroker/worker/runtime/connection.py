@@ -28,7 +28,7 @@ from django.db.utils import NotSupportedError
 
 from ... import sql
 from ...clock import monotonic
-from ...transitions.repeats import repeated
+from ...transitions.conflicts import retry_on_conflict
 from .watchdog import note_step, waiting
 
 logger = logging.getLogger("django_nobroker")
@@ -185,7 +185,7 @@ class WorkerConnection:
 
     def _run(self, work: Callable[[], Result]) -> Result:
         try:
-            result = repeated(self.alias, lambda: self._once(work), tries=20, seconds=10)
+            result = retry_on_conflict(self.alias, lambda: self._once(work), tries=20, seconds=10)
         except Error as error:
             # An open transaction belongs to a test, and must not be dropped.
             if isinstance(error, STATEMENT_ERRORS) or connections[self.alias].in_atomic_block:

@@ -16,7 +16,7 @@ from django.db import connections
 from django.db.migrations.executor import MigrationExecutor
 from django.test.utils import override_settings
 
-from .. import __version__, conf, sql
+from ... import __version__, conf, sql
 from .children import Child
 
 # Drivers whose distribution name differs from the module name.

@@ -44,7 +44,7 @@ class Child:
         command = [
             sys.executable,
             "-m",
-            "django_nobroker.bench.child",
+            "django_nobroker.management.bench.child",
             json.dumps(task),
             str(given),
         ]

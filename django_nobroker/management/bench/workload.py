@@ -10,13 +10,13 @@ from typing import Any
 from django.db import connections
 from django.db.backends.base.base import BaseDatabaseWrapper
 
-from ..clock import Ahead, Now
-from ..models import Job
-from ..policies import policy
-from ..sql.moves import compile_expression
-from ..tasks import calls
-from ..worker.claimer import MEBIBYTE
-from ..worker.runtime.system import resident_bytes
+from ...clock import Ahead, Now
+from ...models import Job
+from ...policies import policy
+from ...sql.assignments import compile_expression
+from ...tasks import calls
+from ...worker.claimer import MEBIBYTE
+from ...worker.runtime.system import resident_bytes
 
 QUEUE = "bench"
 YEAR = 365 * 86400.0
@@ -30,7 +30,7 @@ KINDS: dict[str, dict[str, Any]] = {
     "lasting": {**_PLAIN, "max_attempts": 1000},
     "task": {
         "queue": QUEUE,
-        "task": "django_nobroker.bench.tasks.nothing",
+        "task": "django_nobroker.management.bench.tasks.nothing",
         "backend": "default",
         "payload_text": calls.stored(calls.Call()),
     },

@@ -11,15 +11,15 @@ from typing import TYPE_CHECKING, Any, TypeVar, overload
 from asgiref.sync import sync_to_async
 from django.db import connections
 
-from . import compat
-from .clock import monotonic
-from .exceptions import JobNotFound, QueueError
+from .. import compat
+from ..clock import monotonic
+from ..exceptions import JobNotFound, QueueError
+from ..values.arguments import seconds_of
 from .messages import identify, immediate_result
-from .values.arguments import seconds_of
 
 if TYPE_CHECKING:
-    from .models import Job
-    from .tasks.framework import TaskResult
+    from ..models import Job
+    from ..tasks.framework import TaskResult
 
 Awaited = TypeVar("Awaited", bound="Job | TaskResult[..., Any]")
 # Seconds between two polls, which double from the first to the longest.
@@ -62,8 +62,8 @@ async def async_wait(job_or_result: Any, timeout: float | timedelta) -> Any:  # 
 
 def _found(awaited: Any) -> Any:
     """Return the job for an ID, and anything else unchanged."""
-    from . import sql
-    from .models import Job
+    from .. import sql
+    from ..models import Job
 
     if not isinstance(awaited, int | str):
         return awaited
@@ -100,7 +100,7 @@ def _pauses(awaited: Any, timeout: float) -> Iterator[float]:
 
 def deadlock_behind(error: TimeoutError, waiter: Job) -> QueueError | None:
     """Explain the timeout of a running job's wait(), if no other slot could have ended that."""
-    from .models import UNFINISHED, Job, State, WorkerProcess
+    from ..models import UNFINISHED, Job, State, WorkerProcess
 
     pk, alias = getattr(error, "awaited_job", (0, ""))
     jobs = Job.objects.using(alias)
@@ -127,7 +127,7 @@ def deadlock_behind(error: TimeoutError, waiter: Job) -> QueueError | None:
 def _ended(awaited: Any) -> Any:
     """Refresh a job or a result, and return it if it has ended."""
     # Imported here, so that a module of tasks can import wait() before the apps are ready.
-    from .models import UNFINISHED, Job
+    from ..models import UNFINISHED, Job
 
     if isinstance(awaited, Job):
         _refuse_transaction(awaited, awaited._state.db)

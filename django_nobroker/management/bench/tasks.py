@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from ..tasks.framework import task
+from ...tasks.framework import task
 from .workload import QUEUE
 
 

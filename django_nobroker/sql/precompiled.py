@@ -8,12 +8,12 @@ from django.db import connections
 from django.db.models import QuerySet
 
 from ..fields import BytewiseMixin, UTCDateTimeField
-from .moves import filled
+from .assignments import filled
 
 _TIME = UTCDateTimeField()
 
 
-class Repeated(NamedTuple):
+class Precompiled(NamedTuple):
     """The SQL of a query."""
 
     alias: str
@@ -21,7 +21,7 @@ class Repeated(NamedTuple):
     params: tuple[Any, ...]
 
     @classmethod
-    def of(cls, rows: QuerySet[Any, Any]) -> Repeated:
+    def of(cls, rows: QuerySet[Any, Any]) -> Precompiled:
         """Compile a query. It must not contain changing values, such as Python's current time."""
         sql, params = rows.query.get_compiler(using=rows.db).as_sql()
         return cls(rows.db, sql, tuple(params))

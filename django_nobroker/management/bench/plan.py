@@ -10,9 +10,9 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any
 
-from ..tasks import SUPPORTED
+from ...tasks import SUPPORTED
 
-BATCH = 1000
+CHUNK = 1000
 CONCURRENCY = 4
 # A short lease and backoff, so that a killed worker's jobs return quickly, even after several
 # kills.
@@ -89,7 +89,7 @@ def _enqueue(sizes: Sizes) -> list[Step]:
 
 
 def _enqueue_many(sizes: Sizes) -> list[Step]:
-    return [Step("enqueue_many", "enqueue_many", {"jobs": sizes.jobs, "batch": BATCH})]
+    return [Step("enqueue_many", "enqueue_many", {"jobs": sizes.jobs, "batch": CHUNK})]
 
 
 def _drain(sizes: Sizes) -> list[Step]:

@@ -15,14 +15,14 @@ from typing import Any, Self
 
 from django.utils.translation import gettext as _
 
-from . import conf
-from .exceptions import SerializationError
-from .integrations import adapters
-from .models import Job, Schedule, Step
-from .tasks.secrets import ALL, secret_positions
-from .values import masks, payloads
-from .values.failures import Failure
-from .values.redaction import Redactor
+from .. import conf
+from ..exceptions import SerializationError
+from ..integrations import adapters
+from ..models import Job, Schedule, Step
+from ..tasks.secrets import ALL, secret_positions
+from ..values import masks, payloads
+from ..values.failures import Failure
+from ..values.redaction import Redactor
 
 # Control characters except tab and newline, invisible and bidirectional characters, which could
 # mislead a reader or a terminal, and surrogates, which cannot be encoded.

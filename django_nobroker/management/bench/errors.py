@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import signal
 
-from ..exceptions import NobrokerError
+from ...exceptions import NobrokerError
 
 
 class BenchError(NobrokerError):

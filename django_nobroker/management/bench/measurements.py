@@ -11,10 +11,10 @@ from typing import Any
 from django.db import transaction
 from django.db.models import Max, Min
 
-from ..models import Job, State
-from ..queue import Queue
-from ..tasks import SUPPORTED
-from ..worker import Worker, WorkerOptions
+from ...models import Job, State
+from ...queue import Queue
+from ...tasks import SUPPORTED
+from ...worker import Worker, WorkerOptions
 from .bare import bare
 from .children import Child
 from .errors import MeasurementFailed

@@ -10,8 +10,8 @@ from datetime import UTC, datetime
 from statistics import median
 from typing import Any
 
-from ..tasks import SUPPORTED
-from .plan import BATCH, Sizes
+from ...tasks import SUPPORTED
+from .plan import CHUNK, Sizes
 from .rounds import Results
 
 Round = Mapping[str, Mapping[str, float]]
@@ -113,7 +113,7 @@ def lines(sizes: Sizes) -> list[Line]:
         Line("enqueue", "enqueue, @task", "bare INSERT", rate, "task.rate", "bare.rate"),
         Line(
             "enqueue_many",
-            f"enqueue_many, {min(sizes.jobs, BATCH):,} a call",
+            f"enqueue_many, {min(sizes.jobs, CHUNK):,} a call",
             "bare INSERT of as many",
             rate,
             "ours.rate",

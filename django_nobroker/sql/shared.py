@@ -16,9 +16,16 @@ from django.db.models import Expression
 
 from ..fields import LATE, UTCDateTimeField
 from ..models import Job
+from .assignments import (
+    GivenColumn,
+    GivenParameter,
+    Transition,
+    assignments,
+    compile_expression,
+    filled,
+)
 from .base import Dialect, NewJobs, RowInsert
 from .claims import Claim, Lane, Mark, Start
-from .moves import GivenColumn, GivenParameter, Transition, assignments, compile_expression, filled
 from .rows import LEASED, instance, layout, read
 
 Item = TypeVar("Item")
@@ -120,7 +127,7 @@ def known_columns(new: NewJobs) -> dict[str, Any]:
     return {name: value for name, value in columns.items() if not isinstance(value, Expression)}
 
 
-class BatchDialect(Dialect):
+class SharedDialect(Dialect):
     """One statement for many rows. Each database fills in the SQL that differs."""
 
     now = "?"

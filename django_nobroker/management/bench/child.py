@@ -1,4 +1,4 @@
-"""The process of one measurement: `python -m django_nobroker.bench.child TASK ANSWER`.
+"""The process of one measurement: `python -m django_nobroker.management.bench.child TASK ANSWER`.
 
 TASK is JSON; ANSWER is the file descriptor for the JSON result. The process uses the project's code
 and settings, but a scratch database: it never touches the project's data.

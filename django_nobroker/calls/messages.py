@@ -11,15 +11,15 @@ from typing import TYPE_CHECKING, Any, TypeAlias
 from asgiref.sync import sync_to_async
 from django.db import router
 
-from .exceptions import JobNotFound, QueueError
-from .values import payloads
-from .values.keys import checked_key
+from ..exceptions import JobNotFound, QueueError
+from ..values import payloads
+from ..values.keys import checked_key
 
 if TYPE_CHECKING:
     from django.db.models import QuerySet
 
-    from .models import Job
-    from .tasks.framework import TaskResult
+    from ..models import Job
+    from ..tasks.framework import TaskResult
 
 Recipient: TypeAlias = "Job | TaskResult[..., Any] | int | str | QuerySet[Job]"
 
@@ -35,8 +35,8 @@ def send(
     Raises JobNotFound, SerializationError, and QueueError if a step has this name or the message
     cannot be replaced. Nothing is sent then.
     """
-    from .models import UNFINISHED
-    from .transitions import messages
+    from ..models import UNFINISHED
+    from ..transitions import messages
 
     text = payloads.encode(value, f"message {checked_name(name)!r}")
     if isinstance(to, str) and using is None:
@@ -66,11 +66,11 @@ def checked_name(name: Any) -> str:
 
 def immediate_result(result_id: str) -> Any:
     """Return the result with this ID if an ImmediateBackend has it: such a task has no row."""
-    from .tasks import SUPPORTED
+    from ..tasks import SUPPORTED
 
     if not SUPPORTED:
         return None
-    from .tasks.framework import TaskResultDoesNotExist, task_backends
+    from ..tasks.framework import TaskResultDoesNotExist, task_backends
 
     for backend in task_backends.all(initialized_only=True):
         if hasattr(backend, "deliver_message"):
@@ -81,8 +81,8 @@ def immediate_result(result_id: str) -> Any:
 
 def _recipients(to: Any, backend: Any, using: str | None) -> tuple[str, set[int]]:
     """Return the database and the ids of the jobs."""
-    from . import sql
-    from .models import Job, JobQuerySet
+    from .. import sql
+    from ..models import Job, JobQuerySet
 
     is_many = isinstance(to, JobQuerySet)
     if is_many:
@@ -103,7 +103,7 @@ def _recipients(to: Any, backend: Any, using: str | None) -> tuple[str, set[int]
 
 def _primary_of(alias: str) -> str:
     """Return where to write to a job that was read from this database, which may be a replica."""
-    from .models import Job
+    from ..models import Job
 
     is_replica = alias == router.db_for_read(Job) or not router.allow_migrate_model(alias, Job)
     return str(router.db_for_write(Job)) if is_replica else alias
@@ -111,7 +111,7 @@ def _primary_of(alias: str) -> str:
 
 def identify(to: Any, backend: Any, action: str = "send to") -> tuple[int, str | None]:
     """Return the id of one job, and its database if that is known."""
-    from .models import Job
+    from ..models import Job
 
     pk, alias = to, None
     if isinstance(to, Job):

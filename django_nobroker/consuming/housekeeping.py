@@ -5,10 +5,10 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import NamedTuple
 
-from . import conf, transitions
-from .clock import Ahead, Now
-from .events.counters import forget_minutes
-from .models import HEARTBEAT_EVERY, WorkerProcess
+from .. import conf, transitions
+from ..clock import Ahead, Now
+from ..events.counters import forget_minutes
+from ..models import HEARTBEAT_EVERY, WorkerProcess
 
 # Seconds without a heartbeat after which a worker is removed from the list.
 FORGOTTEN_AFTER = 60 * HEARTBEAT_EVERY

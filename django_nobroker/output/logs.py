@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import logging
 
-from .models import Job
+from ..models import Job
 
 
 def enable() -> None:

@@ -18,7 +18,7 @@ from ..exceptions import QueueError
 Result = TypeVar("Result")
 
 
-def repeated(
+def retry_on_conflict(
     alias: str, work: Callable[[], Result], *, tries: int = 10, seconds: float = math.inf
 ) -> Result:
     """Return `work()`, retried after a deadlock or a serialization failure for up to `seconds`.

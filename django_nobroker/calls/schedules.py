@@ -11,10 +11,10 @@ from typing import TYPE_CHECKING, Any, TypedDict, Unpack
 
 from asgiref.sync import sync_to_async
 
-from .values.arguments import Expires
+from ..values.arguments import Expires
 
 if TYPE_CHECKING:
-    from .tasks.framework import Task
+    from ..tasks.framework import Task
 
 
 class ScheduleOptions(TypedDict, total=False):
@@ -40,8 +40,8 @@ def schedule(
     Raises QueueError for a name in PERIODIC, and for whatever the system checks would report about
     the same entry there. Nothing is written then.
     """
-    from .tasks import periodic
-    from .transitions.periodic import put_schedule
+    from ..tasks import periodic
+    from ..transitions.periodic import put_schedule
 
     alias, columns = periodic.defined_in_code(name, task, options)
     put_schedule(alias, name, columns)
@@ -52,8 +52,8 @@ def unschedule(name: str) -> bool:
 
     Raises QueueError for a name in PERIODIC.
     """
-    from .tasks import databases, periodic
-    from .transitions.periodic import delete_schedule
+    from ..tasks import databases, periodic
+    from ..transitions.periodic import delete_schedule
 
     name = periodic.free_name(name)
     return sum(delete_schedule(alias, name) for alias in databases.job_databases()) > 0

@@ -12,9 +12,9 @@ from typing import Any
 from django.db import transaction
 from django.db.backends.base.base import BaseDatabaseWrapper
 
-from ..clock import Ahead, Now
-from ..models import Job
-from ..sql.moves import compile_expression
+from ...clock import Ahead, Now
+from ...models import Job
+from ...sql.assignments import compile_expression
 
 DUE = """SELECT {columns} FROM {table}
   WHERE state = 'ready' AND queue = %s AND priority = 0 AND lease_losses = 0

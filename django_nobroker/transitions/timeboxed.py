@@ -1,7 +1,7 @@
 """Changes to many jobs, in rounds short enough for a web request.
 
-A witness gets each batch of jobs as they were, in the transaction that changes them. A job that no
-longer matches when its batch comes is left alone.
+A witness gets each chunk of jobs as they were, in the transaction that changes them. A job that no
+longer matches when its chunk comes is left alone.
 """
 
 from __future__ import annotations
@@ -17,8 +17,8 @@ from .. import sql
 from ..clock import monotonic
 from ..models import Job, JobQuerySet, State
 from . import operate
+from .conflicts import retry_on_conflict
 from .gates.withholding import Withholding
-from .repeats import repeated
 
 # The columns that a witness gets.
 WITNESSED = (
@@ -52,15 +52,15 @@ class Round(NamedTuple):
 def change_for(
     seconds: float, jobs: JobQuerySet, change: Change, witness: Witness, *, after: int = 0
 ) -> Round:
-    """Change jobs in batches, in the order of their ids from `after` on, until the time is up.
+    """Change jobs in chunks, in the order of their ids from `after` on, until the time is up.
 
-    It changes at least one batch, so that any series of rounds ends.
+    It changes at least one chunk, so that any series of rounds ends.
     """
     until = monotonic() + seconds
     jobs, changed = jobs.for_write(), 0
-    for batch, is_last in operate.batches(jobs, after):
-        changed += change_batch(jobs, list(batch), change, witness)
-        after = max(batch)
+    for chunk, is_last in operate.chunks(jobs, after):
+        changed += change_chunk(jobs, list(chunk), change, witness)
+        after = max(chunk)
         if monotonic() >= until:
             return Round(changed, after, is_last)
     return Round(changed, after, is_over=True)
@@ -72,7 +72,7 @@ def cancel_for(
     """Cancel jobs as `change_for` would, and withhold the blocked ones until the next round."""
     left = jobs.for_write().filter(pk__gt=after)
     with Withholding(left.db) as withholding:
-        if left[operate.BATCH :].exists():
+        if left[operate.CHUNK :].exists():
             withholding.add(left)
         step = change_for(seconds, jobs, change, witness, after=after)
         withholding.linger = 0.0 if step.is_over else NEXT_ROUND_WITHIN
@@ -91,19 +91,19 @@ def requeue_for(
     return step
 
 
-def change_batch(jobs: JobQuerySet, ids: Sequence[int], change: Change, witness: Witness) -> int:
+def change_chunk(jobs: JobQuerySet, ids: Sequence[int], change: Change, witness: Witness) -> int:
     """Change the jobs with these IDs that still match, and return the count."""
     jobs = jobs.for_write()
     dialect = sql.dialect(connections[jobs.db])
 
     def work(held: list[int]) -> int:
         before = list(dialect.with_ids(jobs, held).order_by("pk").only(*WITNESSED)) if held else []
-        batch = Job.objects.using(jobs.db).filter(pk__in=[job.pk for job in before])
-        if before and (count := change(batch)) is not None and count < len(before):
-            states = dict(batch.values_list("pk", "state"))
+        chunk = Job.objects.using(jobs.db).filter(pk__in=[job.pk for job in before])
+        if before and (count := change(chunk)) is not None and count < len(before):
+            states = dict(chunk.values_list("pk", "state"))
             before = [job for job in before if states.get(job.pk) != job.state]
         if before:
             witness(before)
         return len(before)
 
-    return repeated(jobs.db, partial(dialect.change_locked, jobs, ids, work))
+    return retry_on_conflict(jobs.db, partial(dialect.change_locked, jobs, ids, work))

@@ -14,8 +14,8 @@ from itertools import islice, takewhile
 from typing import TYPE_CHECKING, Any, NamedTuple
 from zoneinfo import ZoneInfo
 
-from .exceptions import QueueError
-from .values.arguments import EARLIEST, seconds_of, whole_number
+from ..exceptions import QueueError
+from .arguments import EARLIEST, seconds_of, whole_number
 
 if TYPE_CHECKING:
     from cronsim import CronSim

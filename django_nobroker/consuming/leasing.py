@@ -17,20 +17,20 @@ from typing import NamedTuple
 
 from django.db import Error, connections
 
-from . import sql, transitions
-from .clock import monotonic
-from .conf import QueueOptions
-from .events import report_and_count
-from .models import Job, QueueControl, Ticket
-from .models.tickets import split_marker
-from .sql import Lane, formats
-from .transitions.gates.controls import paused_gates
-from .transitions.gates.events import load_slots
-from .transitions.gates.gatekeeper import Gatekeeper
-from .transitions.repeats import repeated
-from .transitions.settle import Outcome, apply, released
-from .values.failures import clean
-from .values.queue_filter import QueueFilter
+from .. import sql, transitions
+from ..clock import monotonic
+from ..conf import QueueOptions
+from ..events import report_and_count
+from ..models import Job, QueueControl, Ticket
+from ..models.tickets import split_marker
+from ..sql import Lane, formats
+from ..transitions.conflicts import retry_on_conflict
+from ..transitions.gates.controls import paused_gates
+from ..transitions.gates.gatekeeper import Gatekeeper
+from ..transitions.gates.inbox import load_slots
+from ..transitions.settle import Outcome, apply, released
+from ..values.failures import clean
+from ..values.queue_filter import QueueFilter
 
 # How often a Leaser scans for expired leases, as a fraction of the visibility timeout.
 SCAN_EVERY = 0.25
@@ -70,11 +70,11 @@ def read_controls(alias: str) -> Controls:
 
 
 @lru_cache
-def _controls(alias: str) -> sql.Repeated:
+def _controls(alias: str) -> sql.Precompiled:
     paused = QueueControl.objects.using(alias).values_list("queue", flat=True)
     owners = formats.owner_rows(alias).values_list("key", flat=True)
     gates = Ticket.objects.using(alias).marker()
-    return sql.Repeated.of(paused.union(owners, gates, all=True))
+    return sql.Precompiled.of(paused.union(owners, gates, all=True))
 
 
 def process_name() -> str:
@@ -89,7 +89,7 @@ def _without_paused(alias: str, jobs: list[Job]) -> list[Job]:
     load_slots(alias, jobs)
     stopped = [job for job in jobs if any(one.gate in paused for one in job.slot_tickets or ())]
     if stopped:
-        repeated(alias, lambda: apply(alias, map(released, stopped)))
+        retry_on_conflict(alias, lambda: apply(alias, map(released, stopped)))
     return [job for job in jobs if job not in stopped]
 
 

@@ -1,0 +1,1 @@
+"""What workers, `Queue.lease()` and the HTTP API have in common as consumers of a queue."""

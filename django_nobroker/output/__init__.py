@@ -1,0 +1,1 @@
+"""How jobs appear in output: their masked texts, and the keys of their log records."""
