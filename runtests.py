@@ -124,7 +124,7 @@ def run_here(options, directory):
     import tests  # noqa: F401 - from here on, warnings are errors
 
     django.setup()
-    from tests.runner import Runner
+    from tests.support.runner import Runner
 
     parallel = processes(options.parallel)
     print(describe(options, parallel), flush=True)

@@ -114,7 +114,7 @@ def run_here(options, directory):
 
     settings.NOBROKER = {"MAX_ATTEMPTS": 1}  # Django's own backends try once
     django.setup()
-    from tests.runner import Runner
+    from tests.support.runner import Runner
 
     python = sys.version.split()[0]
     say(f"Python {python}, Django {django.__version__}, {options.database}")

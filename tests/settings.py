@@ -67,7 +67,7 @@ DATABASE = {"sqlite": sqlite, "postgresql": postgresql, "mysql": mysql}[
 ]()
 DATABASE["NAME"] = env("NOBROKER_TEST_DBNAME") or DATABASE["NAME"]
 DATABASES = {"default": DATABASE}
-DATABASE_ROUTERS = ["tests.router.StrictRouter"]
+DATABASE_ROUTERS = ["tests.support.router.StrictRouter"]
 
 INSTALLED_APPS = [
     "django.contrib.admin",

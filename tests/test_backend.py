@@ -21,8 +21,8 @@ from django_nobroker.models import Job
 from django_nobroker.sql.rows import instance
 from django_nobroker.tasks import FRAMEWORK, SUPPORTED
 from django_nobroker.testing import run_due
-from tests.rows import insert
-from tests.work import Quiet
+from tests.support.rows import insert
+from tests.support.work import Quiet
 
 if SUPPORTED:
     from django_nobroker.tasks.framework import (

@@ -11,8 +11,8 @@ from django_nobroker import Queue, SerializationError, policy, tasks, transition
 from django_nobroker.clock import Now
 from django_nobroker.conf import QueueOptions
 from django_nobroker.models import Attempt, Job
-from tests.rows import HOUR, alter, expire, insert
-from tests.work import Quiet, fresh, states, work
+from tests.support.rows import HOUR, alter, expire, insert
+from tests.support.work import Quiet, fresh, states, work
 
 # Not JSON: the database does not check it.
 BROKEN = {

@@ -42,11 +42,11 @@ class SettingsTests(TestCase):
 class HandlerTests(SimpleTestCase):
     def test_unimportable_handlers_warn(self):
         for path, problem in (
-            ("tests.work.nosuch", "nosuch"),
-            ("tests.work:nosuch", "nosuch"),
+            ("tests.support.work.nosuch", "nosuch"),
+            ("tests.support.work:nosuch", "nosuch"),
             ("nosuch.module.function", "Could not find the module nosuch.module"),
             ("tests.shop.models.Order.save", "module:Class.method"),
-            ("tests.broken.function", "cannot be imported"),
+            ("tests.support.broken.function", "cannot be imported"),
             ("tests.settings.SECRET_KEY", "is a str"),
         ):
             options = {"QUEUES": {"mail": {"HANDLER": path}}}

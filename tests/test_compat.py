@@ -15,7 +15,7 @@ from django.http import Http404
 from django.test import SimpleTestCase, TestCase, TransactionTestCase
 
 from django_nobroker import Job, Queue, compat
-from tests.processes import finish, spawn
+from tests.support.processes import finish, spawn
 from tests.task_samples import add
 
 

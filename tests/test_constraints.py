@@ -8,7 +8,7 @@ from django.test import TestCase
 from django_nobroker import Queue
 from django_nobroker.models import Job, State
 
-from .rows import alter, insert
+from .support.rows import alter, insert
 
 NOW = {
     "postgresql": ["STATEMENT_TIMESTAMP()"],

@@ -30,7 +30,7 @@ from django_nobroker.models import BatchRecord, QueueControl
 from django_nobroker.tasks import SUPPORTED
 from django_nobroker.testing import run_due
 from tests.gates.base import HOUR, GatesMixin, admit, elapse, rows
-from tests.work import DEADLINE, Quiet, fresh, states, work
+from tests.support.work import DEADLINE, Quiet, fresh, states, work
 
 needs_tasks = skipUnless(SUPPORTED, "needs a tasks framework")
 IMMEDIATE = {"default": {"BACKEND": "django_nobroker.testing.ImmediateBackend"}}

@@ -11,7 +11,7 @@ from django_nobroker import Queue
 from django_nobroker.fields import UTCDateTimeField, seconds_between
 from django_nobroker.models import Job, WorkerProcess
 
-from .rows import alter
+from .support.rows import alter
 
 WHEN = datetime(2030, 6, 1, 12, 30, 15, 250_000, tzinfo=UTC)
 

@@ -10,7 +10,7 @@ from django_nobroker.clock import Ahead
 from django_nobroker.models import Job
 from django_nobroker.transitions import sweep
 
-from .rows import alter, bring_forward, expire, seen_expired
+from .support.rows import alter, bring_forward, expire, seen_expired
 
 
 class HolderTests(TestCase):

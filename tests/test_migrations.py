@@ -11,7 +11,7 @@ from django_nobroker import Queue
 from django_nobroker.clock import Ahead
 from django_nobroker.models import Job, State, WorkerProcess
 
-from .rows import insert
+from .support.rows import insert
 
 
 class UpgradeTests(TransactionTestCase):

@@ -13,8 +13,8 @@ from django_nobroker import Queue, SerializationError, transitions
 from django_nobroker.models import Attempt, Job, QueueControl, State
 from django_nobroker.models.base import PinnedModel
 
-from .router import PACKAGE, ImplicitRouting
-from .rows import alter, bring_forward, expire, insert
+from .support.router import PACKAGE, ImplicitRouting
+from .support.rows import alter, bring_forward, expire, insert
 
 
 class SchemaTests(SimpleTestCase):
@@ -134,7 +134,7 @@ class RoutedTests(TestCase):
     def test_suite_router_fails_an_unpinned_query_of_the_package(self):
         read = compile("Job.objects.count()", f"{PACKAGE}example.py", "eval")
         with (
-            mock.patch("tests.router.log_path", return_value=None),
+            mock.patch("tests.support.router.log_path", return_value=None),
             self.assertRaisesMessage(ImplicitRouting, "example.py:1"),
         ):
             eval(read)

@@ -15,7 +15,7 @@ from django_nobroker import Queue
 from django_nobroker.models import Format
 from django_nobroker.tasks import SUPPORTED
 
-from .processes import ROOT, finish, spawn
+from .support.processes import ROOT, finish, spawn
 
 EARLY_TASK = """
 import django

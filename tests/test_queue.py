@@ -16,7 +16,7 @@ from django_nobroker import (
 )
 from django_nobroker.models import Job
 
-from .rows import insert
+from .support.rows import insert
 
 
 class ConstructionTests(SimpleTestCase):

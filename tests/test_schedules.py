@@ -17,8 +17,8 @@ from django_nobroker.tasks import SUPPORTED
 from django_nobroker.tasks.periodic import Wanted, check_periodic, place
 from django_nobroker.testing import run_due
 from django_nobroker.transitions import periodic
-from tests.rows import SELDOM
-from tests.work import Quiet, elsewhere
+from tests.support.rows import SELDOM
+from tests.support.work import Quiet, elsewhere
 
 if SUPPORTED:
     from tests.task_samples import add

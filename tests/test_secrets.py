@@ -29,7 +29,7 @@ from tests.admin.letters import dead
 from tests.admin.test_pages import staff
 from tests.management.test_verbs import nobroker
 from tests.middleware.test_sentry import events, server
-from tests.work import work
+from tests.support.work import work
 
 if SUPPORTED:
     from tests import secret_samples as samples

@@ -11,8 +11,8 @@ from django_nobroker import Queue, Reject, Snooze, signals
 from django_nobroker.exceptions import LeaseLost
 from django_nobroker.models import Job
 from django_nobroker.worker import dispatcher
-from tests.rows import HOUR, expire, seen_expired
-from tests.work import DEADLINE, Quiet, states, work
+from tests.support.rows import HOUR, expire, seen_expired
+from tests.support.work import DEADLINE, Quiet, states, work
 
 NAMES = ("job_enqueued", "job_done", "job_failed", "job_dead", "lease_lost")
 

@@ -4,7 +4,7 @@ from django.test import TestCase
 
 from django_nobroker import Job, Queue, QueueError, Snooze, Unique, transitions
 from django_nobroker.testing import run_due
-from tests.work import Quiet, states
+from tests.support.work import Quiet, states
 
 
 class SkipDelaysTests(Quiet, TestCase):

@@ -10,8 +10,8 @@ from django_nobroker import Queue, Worker
 from django_nobroker.exceptions import LeaseInTransaction
 from django_nobroker.models import FORMAT_VERSION, Format
 from django_nobroker.sql import formats
-from tests.rows import bring_forward
-from tests.work import Quiet, fresh, run, states
+from tests.support.rows import bring_forward
+from tests.support.work import Quiet, fresh, run, states
 
 
 def greet(job):

@@ -14,7 +14,7 @@ from django_nobroker.exceptions import LeaseInTransaction, QueueError
 from django_nobroker.models import Job
 from django_nobroker.tasks import SUPPORTED
 from django_nobroker.testing import JobAssertions, enqueued, run_due, run_interrupted
-from tests.work import Quiet
+from tests.support.work import Quiet
 
 if SUPPORTED:
     from django_nobroker.tasks.framework import (

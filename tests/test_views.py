@@ -9,7 +9,7 @@ from django.urls import include, path
 
 from django_nobroker import Queue, views
 from django_nobroker.clock import Ahead
-from tests.rows import alter
+from tests.support.rows import alter
 
 TOKEN = "s3cret-of-the-monitor"
 PAGES = ("metrics", "health", "health/live", "health/ready")

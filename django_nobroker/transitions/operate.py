@@ -1,7 +1,8 @@
 """Operator actions: cancel, requeue, edit, delete, pause.
 
 Jobs are changed in small chunks in the order of their ids, so that workers never wait long. After
-each chunk `on_progress` is called with the number of jobs changed so far: what it raises ends the change.
+each chunk `on_progress` is called with the number of jobs changed so far: what it raises ends the
+change.
 """
 
 from __future__ import annotations
@@ -35,7 +36,7 @@ from .notifications import EVERY_QUEUE, announce
 CHUNK = 500
 # Ids read at once: the query may sort all matching jobs, which is too slow for every chunk.
 READ_AHEAD = 20 * CHUNK
-# Called with the number of jobs changed so far. In the public functions, `tell` is an alias.
+# In the public functions, `tell` is an alias of `on_progress`.
 OnProgress = Callable[[int], None]
 EDITABLE = (State.READY, State.DEAD)
 # The columns of a job that is requeued, except for its due time.

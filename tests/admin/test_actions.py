@@ -13,8 +13,8 @@ from django_nobroker.admin import operations
 from django_nobroker.admin.changelist import filters
 from django_nobroker.models import Job
 from django_nobroker.transitions import operate, timeboxed
+from tests.support.rows import age, alter
 
-from ..rows import age, alter
 from .letters import EVIL, dead
 from .test_pages import staff
 

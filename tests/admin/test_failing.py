@@ -9,8 +9,8 @@ from django.urls import reverse
 from django_nobroker import Queue, transitions
 from django_nobroker.admin.changelist import filters
 from django_nobroker.models import Job
+from tests.support.rows import alter, bring_forward
 
-from ..rows import alter, bring_forward
 from .letters import EVIL, dead
 from .test_pages import staff
 

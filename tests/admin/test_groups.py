@@ -8,8 +8,8 @@ from django.test import TestCase
 from django.urls import reverse
 
 from django_nobroker.admin.changelist import filters
+from tests.support.rows import alter
 
-from ..rows import alter
 from .letters import EVIL, dead
 from .test_pages import staff
 

@@ -6,7 +6,7 @@ from django.urls import reverse
 
 from django_nobroker import Queue, transitions
 from django_nobroker.models import Job
-from tests.work import fresh
+from tests.support.work import fresh
 
 from .test_job_page import fail, page
 from .test_pages import staff

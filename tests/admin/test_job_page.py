@@ -12,7 +12,7 @@ from django_nobroker import Queue
 from django_nobroker.admin.detail.timeline import ATTEMPTS
 from django_nobroker.clock import Ahead
 from django_nobroker.models import Attempt, Job
-from tests.rows import alter, insert
+from tests.support.rows import alter, insert
 
 from .test_pages import staff
 

@@ -12,7 +12,7 @@ from django_nobroker import Queue, transitions
 from django_nobroker.clock import Ahead
 from django_nobroker.models import Format, QueueControl, Schedule, WorkerProcess
 from tests.reports.test_activity import minute
-from tests.rows import alter, expire
+from tests.support.rows import alter, expire
 
 from .test_pages import staff
 

@@ -154,15 +154,17 @@ class FormTests(TestCase):
     def test_task_arguments_are_validated(self):
         task = {"task": "tests.task_samples.add", "queue": ""}
         self.assertIn("missing a required", self.errors(**task, payload_text="{}")["task"][0])
-        self.assertIn("not a Task", self.errors(**task | {"task": "tests.work.work"})["task"][0])
+        self.assertIn(
+            "not a Task", self.errors(**task | {"task": "tests.support.work.work"})["task"][0]
+        )
         self.client.post(ADD, filled(**task, payload_text='{"args": [1]}'))
         self.assertEqual(Schedule.objects.get().queue, "default")
 
     @unittest.skipUnless(SUPPORTED, "needs a tasks framework")
     def test_unimportable_task_can_be_scheduled(self):
-        task = {"task": "tests.broken.task", "payload_text": '{"args": [1]}', "queue": ""}
+        task = {"task": "tests.support.broken.task", "payload_text": '{"args": [1]}', "queue": ""}
         shown = self.client.post(ADD, filled(**task), follow=True)
-        self.assertContains(shown, "The task tests.broken.task cannot be imported")
+        self.assertContains(shown, "The task tests.support.broken.task cannot be imported")
         terms = {"queue": "reports", "priority": 5, "max_attempts": 3}
         Schedule.objects.update(**terms)
         shown = self.client.post(page("sync"), filled(**task, every="600"), follow=True)

@@ -7,7 +7,7 @@ from pathlib import Path
 from django.test import SimpleTestCase, tag
 
 import django_nobroker
-from tests.processes import ROOT, alone, finish, spawn
+from tests.support.processes import ROOT, alone, finish, spawn
 
 TEMPLATES = Path(django_nobroker.__file__).parent / "templates"
 # What Django documents for pages of one's own. All else of its templates is its own business.

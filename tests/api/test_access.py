@@ -10,7 +10,7 @@ from django.test import Client, SimpleTestCase, TestCase, modify_settings
 from django_nobroker import Job, conf
 from django_nobroker.api.views import router
 from django_nobroker.values import recurrence
-from tests.rows import alter, insert
+from tests.support.rows import alter, insert
 
 from .base import CLIENTS, RIGHTS, APIMixin, all_rows
 

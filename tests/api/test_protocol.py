@@ -8,7 +8,7 @@ from django.db import OperationalError
 from django.test import TestCase, override_settings
 
 from django_nobroker import Job, Limit, transitions
-from tests.rows import expire
+from tests.support.rows import expire
 
 from .base import APIMixin, all_rows
 

@@ -16,7 +16,7 @@ from django_nobroker.reports import health, stats
 from django_nobroker.sql import formats
 from django_nobroker.tasks.framework import task
 from django_nobroker.testing import JobAssertions
-from tests.rows import age, alter, bring_forward, expire, seen_expired
+from tests.support.rows import age, alter, bring_forward, expire, seen_expired
 
 from .base import APIMixin, all_rows
 

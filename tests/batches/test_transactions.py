@@ -13,7 +13,7 @@ from django_nobroker import Batch, Job, Limit, QueueError, transitions
 from django_nobroker.models import Step, Ticket
 from django_nobroker.transitions import endings
 from tests.gates.base import admit, elapse
-from tests.work import elsewhere
+from tests.support.work import elsewhere
 
 from .test_batches import WorkflowMixin
 

@@ -11,7 +11,7 @@ from xml.etree import ElementTree
 
 from django.test import SimpleTestCase
 
-from tests.processes import ROOT
+from tests.support.processes import ROOT
 
 if not (ROOT / "benchmarks").is_dir():
     raise SkipTest("The benchmarks are not part of this copy.")

@@ -12,7 +12,7 @@ from django.db import connection
 from django.test import SimpleTestCase, TransactionTestCase, override_settings
 
 from django_nobroker import Queue, Worker
-from tests.processes import ROOT, alone, finish, spawn
+from tests.support.processes import ROOT, alone, finish, spawn
 
 if not (ROOT / "benchmarks").is_dir():
     raise SkipTest("The benchmarks are not part of this copy.")

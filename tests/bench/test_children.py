@@ -11,9 +11,9 @@ from django.test import SimpleTestCase, TransactionTestCase
 from django_nobroker.management.bench.children import Child, environment
 from django_nobroker.management.bench.errors import Interrupted, MeasurementFailed
 from django_nobroker.models import Job
-from tests.processes import environment as of_the_tests
-from tests.processes import spawn
-from tests.work import eventually
+from tests.support.processes import environment as of_the_tests
+from tests.support.processes import spawn
+from tests.support.work import eventually
 
 # Holds a measuring process whose work never ends, and says which one that is.
 PARENT = """

@@ -17,8 +17,8 @@ from django_nobroker import Queue
 from django_nobroker.management.bench.plan import MEASUREMENTS
 from django_nobroker.models import Job
 from django_nobroker.tasks import SUPPORTED
-from tests.processes import alone, environment, finish, spawn
-from tests.work import eventually
+from tests.support.processes import alone, environment, finish, spawn
+from tests.support.work import eventually
 
 # As little as can be measured.
 TINY = ["--quick", "--jobs", "20", "--rows", "20", "--rounds", "1"]
@@ -92,7 +92,7 @@ class WholeTests(TransactionTestCase):
 
     @tag("any-database")
     def test_project_settings_do_not_affect_the_benchmark(self):
-        env = environment() | {"DJANGO_SETTINGS_MODULE": "tests.workbench_settings"}
+        env = environment() | {"DJANGO_SETTINGS_MODULE": "tests.bench.settings"}
         process = start("--only", "drain", "--rounds", "1", "--jobs", "20", env=env)
         said = finish(process)
         self.assertIn("\ndrain, plain handler", said)

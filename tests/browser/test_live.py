@@ -4,7 +4,7 @@ from django.contrib.sessions.models import Session
 
 from django_nobroker import Batch, Queue
 from django_nobroker.models import Job, WorkerProcess
-from tests.rows import alter
+from tests.support.rows import alter
 
 from .stage import BrowserTestCase, root
 

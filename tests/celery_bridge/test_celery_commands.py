@@ -11,7 +11,7 @@ from django.test import TestCase, tag
 
 from django_nobroker import Job
 from django_nobroker.celery import cli  # noqa: F401
-from tests.processes import ROOT
+from tests.support.processes import ROOT
 
 from .base import BridgeMixin
 from .test_workers import WorkerTestCase

@@ -22,7 +22,7 @@ from django.test import SimpleTestCase, tag
 
 from django_nobroker.testing import run_due
 from tests.concurrency.stage import QUICK, ProcessTestCase
-from tests.processes import ROOT, environment, finish, spawn
+from tests.support.processes import ROOT, environment, finish, spawn
 
 from . import differential
 from .base import BridgeMixin

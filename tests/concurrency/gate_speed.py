@@ -15,8 +15,8 @@ from django.test import TransactionTestCase
 
 from django_nobroker import Batch, Job, Limit, Queue, sql, transitions
 from django_nobroker.worker.runtime.system import resident_bytes
-from tests.processes import alone
-from tests.work import Background, Quiet, eventually, worker
+from tests.support.processes import alone
+from tests.support.work import Background, Quiet, eventually, worker
 
 QUEUE = Queue()
 

@@ -12,7 +12,7 @@ from functools import cache
 
 from django_nobroker import Reject, policy, task
 from django_nobroker.worker.runtime.caches import ThreadCaches
-from tests.rows import HOUR
+from tests.support.rows import HOUR
 from tests.worker.limits import reach_limit
 
 from . import scene

@@ -14,7 +14,7 @@ from django.db import OperationalError, connection
 from django.test import TransactionTestCase
 
 from django_nobroker import Job, Queue
-from tests.processes import alone, environment, spawn
+from tests.support.processes import alone, environment, spawn
 
 from .forked import Forked
 

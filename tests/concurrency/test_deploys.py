@@ -7,8 +7,8 @@ from django.test import tag
 
 from django_nobroker.models import Attempt, Job
 from django_nobroker.tasks import SUPPORTED
-from tests.processes import environment, finish, spawn
-from tests.rows import insert
+from tests.support.processes import environment, finish, spawn
+from tests.support.rows import insert
 
 from .stage import ProcessTestCase
 
@@ -71,7 +71,7 @@ class ToolTests(ProcessTestCase):
 @skipUnless(SUPPORTED, "needs a tasks framework")
 class BareProjectTests(ProcessTestCase):
     def run_bare(self, *args, code=0):
-        env = environment() | {"DJANGO_SETTINGS_MODULE": "tests.bare"}
+        env = environment() | {"DJANGO_SETTINGS_MODULE": "tests.support.bare"}
         return finish(spawn(*args, env=env), code=code)
 
     def test_package_needs_no_other_app(self):

@@ -12,7 +12,7 @@ from django.test import tag
 from django_nobroker import Job, Queue
 from django_nobroker.models import Attempt
 from django_nobroker.worker.runtime import system
-from tests.processes import ROOT
+from tests.support.processes import ROOT
 from tests.task_samples import add
 
 from .lasting import ignore_limit

@@ -29,9 +29,9 @@ from django_nobroker.tasks import SUPPORTED
 from testproject.shop.imports import directory
 from testproject.shop.models import Contact, Upload
 from tests.docs.pages import page, pages
-from tests.elsewhere import Elsewhere
 from tests.shop.scene import Shop
-from tests.work import DEADLINE, Background, eventually, worker
+from tests.support.elsewhere import Elsewhere
+from tests.support.work import DEADLINE, Background, eventually, worker
 
 SECONDS = float(os.environ.get("GUIDES_SECONDS", "0"))
 SEED = os.environ.get("CHAOS_SEED", "1")

@@ -22,9 +22,9 @@ from django_nobroker.exceptions import JobTimeout, Terminated
 from django_nobroker.models import Attempt
 from django_nobroker.worker import maintenance, renewal
 from django_nobroker.worker.runtime.scope import ScopedThread
-from tests.processes import alone
-from tests.rows import HOUR
-from tests.work import Quiet, worker
+from tests.support.processes import alone
+from tests.support.rows import HOUR
+from tests.support.work import Quiet, worker
 from tests.worker.limits import claim_of, reach_limit
 
 JOBS = int(os.environ.get("STRESS_JOBS", "30"))

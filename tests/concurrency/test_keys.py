@@ -8,7 +8,7 @@ from django.db import connection, connections, transaction
 from django.test import TransactionTestCase
 
 from django_nobroker import Job, Queue
-from tests.processes import alone
+from tests.support.processes import alone
 
 from .stage import DEADLINE
 

@@ -16,9 +16,9 @@ from django.db.models import Q
 from django_nobroker import Job, Limit, Rate, send
 from django_nobroker.clock import Ahead
 from django_nobroker.models import BLOCKED_OFFSET, BLOCKED_TIME, Step
-from tests.elsewhere import Elsewhere
 from tests.steps.tables import Row, Tables
-from tests.work import Quiet
+from tests.support.elsewhere import Elsewhere
+from tests.support.work import Quiet
 
 from .stage import PREVIOUS, QUICK, ProcessTestCase
 

@@ -15,7 +15,7 @@ from django_nobroker.models import Attempt
 from django_nobroker.tasks import SUPPORTED
 from django_nobroker.worker.runtime import system
 from tests.docs.pages import page
-from tests.processes import environment
+from tests.support.processes import environment
 
 from .stage import ProcessTestCase, Program
 

@@ -14,7 +14,7 @@ from django_nobroker import Job, transitions
 from django_nobroker.clock import Ahead
 from django_nobroker.models import Step
 from tests.steps.tables import Row, Tables, counts, increment
-from tests.work import Quiet
+from tests.support.work import Quiet
 
 from . import scene
 from .stage import QUICK, ProcessTestCase

@@ -16,8 +16,8 @@ from django.urls import include, path
 from django_nobroker import Queue
 from django_nobroker.clock import Ahead
 from django_nobroker.reports import metrics
-from tests.rows import alter
-from tests.work import Quiet
+from tests.support.rows import alter
+from tests.support.work import Quiet
 
 from .pages import DOCS, page
 

@@ -12,8 +12,8 @@ from django.utils.log import AdminEmailHandler
 from django_nobroker import Queue
 from django_nobroker.models import Job
 from django_nobroker.tasks import SUPPORTED
-from tests.rows import HOUR, expire, seen_expired
-from tests.work import DEADLINE, Background, eventually, fresh, work, worker
+from tests.support.rows import HOUR, expire, seen_expired
+from tests.support.work import DEADLINE, Background, eventually, fresh, work, worker
 
 if SUPPORTED:
     from tests import task_samples as samples

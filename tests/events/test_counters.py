@@ -12,10 +12,10 @@ from django_nobroker.events import Event, counters
 from django_nobroker.models import Minute, Total, WorkerProcess
 from django_nobroker.worker.claimed import Fault
 from django_nobroker.worker.runtime.connection import take_own
-from tests.elsewhere import elsewhere
-from tests.rows import HOUR, alter, expire
-from tests.work import Quiet
-from tests.workbench import Bench
+from tests.support.elsewhere import elsewhere
+from tests.support.rows import HOUR, alter, expire
+from tests.support.work import Quiet
+from tests.support.workbench import Bench
 
 NOON = datetime(2026, 3, 1, 12, 0, tzinfo=UTC)
 

@@ -15,9 +15,9 @@ from django_nobroker import Queue
 from django_nobroker.models import Total
 from django_nobroker.tasks.framework import task
 from tests.events.test_admin_mail import ADMIN, MAILERS
-from tests.rows import HOUR, expire, seen_expired
+from tests.support.rows import HOUR, expire, seen_expired
+from tests.support.work import work
 from tests.test_signals import heard
-from tests.work import work
 
 SECRET = "correct-horse"
 

@@ -11,7 +11,7 @@ from django.utils.log import RequireDebugTrue
 from django_nobroker import Queue, transitions
 from django_nobroker.models import Job
 from django_nobroker.tasks import FRAMEWORK, SUPPORTED
-from tests.work import Quiet
+from tests.support.work import Quiet
 from tests.worker.execution.test_tasks import drain
 
 if SUPPORTED:

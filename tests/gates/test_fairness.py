@@ -15,7 +15,7 @@ from django_nobroker.transitions.gates.admission import run_round
 from django_nobroker.transitions.gates.changes import Changes
 from django_nobroker.transitions.gates.gatekeeper import Gatekeeper
 from django_nobroker.transitions.gates.withholding import Withholding
-from tests.work import Quiet
+from tests.support.work import Quiet
 
 from .base import HOUR, GatesMixin, admit, elapse, free_worker, rows
 

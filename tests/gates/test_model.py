@@ -35,8 +35,8 @@ from django_nobroker.transitions.enqueue import EnqueueOptions
 from django_nobroker.transitions.gates import admission, gatekeeper, members, reservations
 from django_nobroker.transitions.gates.changes import Changes
 from django_nobroker.values.failures import Failure
-from tests.rows import age
-from tests.work import Quiet
+from tests.support.rows import age
+from tests.support.work import Quiet
 
 from .base import HOUR, GatesMixin, admit, elapse, rows
 

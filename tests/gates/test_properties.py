@@ -12,7 +12,7 @@ from django.test import TestCase
 
 from django_nobroker import Job, Limit, Queue, QueueError, Rate, Unique, transitions
 from django_nobroker.models import KeyControl, QueueControl, Ticket
-from tests.work import Quiet
+from tests.support.work import Quiet
 
 from .base import HOUR, admit, elapse
 from .test_model import SEEDS

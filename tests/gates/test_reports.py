@@ -12,7 +12,7 @@ from django_nobroker import Batch, Limit, Rate, Unique, transitions
 from django_nobroker.clock import Now
 from django_nobroker.reports import health, metrics
 from django_nobroker.reports.gates import Gate
-from tests.rows import alter
+from tests.support.rows import alter
 
 from .base import HOUR, GatesMixin, admit, rows
 

@@ -9,7 +9,7 @@ from django.test import TestCase, override_settings
 from django_nobroker import Job, LeaseLost, Limit, Queue, Rate, transitions
 from django_nobroker.clock import Now
 from django_nobroker.models import Ticket
-from tests.rows import alter, bring_forward, expire
+from tests.support.rows import alter, bring_forward, expire
 
 from .base import HOUR, GatesMixin, admit, elapse, rows
 

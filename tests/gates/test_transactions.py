@@ -11,7 +11,7 @@ from django_nobroker.models import GateLock, Ticket
 from django_nobroker.models.tickets import HAS_GATES
 from django_nobroker.testing import run_due
 from django_nobroker.transitions.gates.admission import run_round
-from tests.work import elsewhere
+from tests.support.work import elsewhere
 
 from .base import HOUR, GatesMixin, admit, elapse, rows
 

@@ -27,8 +27,8 @@ from django_nobroker.tasks import SUPPORTED
 from django_nobroker.testing import run_due
 from django_nobroker.transitions.gates import attendance
 from django_nobroker.transitions.gates.admission import AdmissionRound
-from tests.rows import SELDOM
-from tests.work import DEADLINE, Background, Quiet, eventually, states, work, worker
+from tests.support.rows import SELDOM
+from tests.support.work import DEADLINE, Background, Quiet, eventually, states, work, worker
 
 from .base import HOUR, GatesMixin, elapse, rows
 

@@ -11,8 +11,8 @@ from django.test import TestCase, override_settings
 from django_nobroker import Queue, transitions
 from django_nobroker.models import Format, WorkerProcess
 from django_nobroker.reports import stats
-from tests.rows import HOUR
-from tests.work import Quiet, fresh, states
+from tests.support.rows import HOUR
+from tests.support.work import Quiet, fresh, states
 
 
 def nothing(job):

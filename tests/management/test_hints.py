@@ -14,7 +14,7 @@ from django_nobroker.events import log
 from django_nobroker.exceptions import DatabaseNotReady
 from django_nobroker.models import WorkerProcess
 from django_nobroker.signals import job_enqueued
-from tests.processes import environment, finish, spawn
+from tests.support.processes import environment, finish, spawn
 
 
 class HintTests(TestCase):

@@ -13,8 +13,8 @@ from django.test import TransactionTestCase, tag
 
 from django_nobroker import Queue
 from django_nobroker.models import Format, WorkerProcess
-from tests.processes import alone, environment, finish, spawn
-from tests.work import eventually
+from tests.support.processes import alone, environment, finish, spawn
+from tests.support.work import eventually
 
 HERE = "tests.management.test_processes"
 NOWHERE = {
@@ -108,7 +108,7 @@ class ProcessTests(TransactionTestCase):
     def test_stop_signal_during_startup_exits_with_0(self):
         for number in (signal.SIGTERM, signal.SIGINT):
             with self.subTest(number=number):
-                process = self.start("tests.slow:handler")
+                process = self.start("tests.support.slow:handler")
                 self.assertEqual(process.stdout.readline(), "importing\n")
                 os.kill(process.pid, number)
                 self.assertEqual(finish(process), "")

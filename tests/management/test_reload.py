@@ -10,8 +10,8 @@ from django.test import TransactionTestCase, tag
 
 from django_nobroker import Queue
 from django_nobroker.models import Job
-from tests.processes import alone, environment, spawn
-from tests.work import eventually, states
+from tests.support.processes import alone, environment, spawn
+from tests.support.work import eventually, states
 
 WORKS = """
 import time

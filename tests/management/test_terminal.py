@@ -9,7 +9,7 @@ from django.test import TransactionTestCase, tag
 
 from django_nobroker import Queue
 from django_nobroker.models import Job
-from tests.processes import alone, environment, finish, spawn
+from tests.support.processes import alone, environment, finish, spawn
 
 
 def nobroker(*args, **options):

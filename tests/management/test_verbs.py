@@ -14,8 +14,8 @@ from django_nobroker import Queue, tasks, transitions
 from django_nobroker.clock import Ahead
 from django_nobroker.management.verbs import inspect
 from django_nobroker.models import Format, Job, QueueControl, Schedule, WorkerProcess
-from tests.rows import HOUR, SELDOM, alter, expire
-from tests.work import Quiet, fresh, states
+from tests.support.rows import HOUR, SELDOM, alter, expire
+from tests.support.work import Quiet, fresh, states
 
 
 def nothing(job):

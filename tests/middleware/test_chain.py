@@ -10,8 +10,8 @@ from django.utils import timezone, translation
 
 from django_nobroker import Job, Queue, Snooze, policy
 from django_nobroker.exceptions import SerializationError
-from tests.rows import HOUR, alter
-from tests.work import Quiet, fresh, states, work
+from tests.support.rows import HOUR, alter
+from tests.support.work import Quiet, fresh, states, work
 
 LOCALE = override_settings(NOBROKER={"MIDDLEWARE": ["django_nobroker.middleware.LocaleMiddleware"]})
 calls = []

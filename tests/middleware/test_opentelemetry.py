@@ -17,8 +17,8 @@ from django_nobroker import Queue, Retry, Snooze, policy
 from django_nobroker.integrations import telemetry
 from django_nobroker.worker.claimer import Claimer
 from tests.events.test_deaths import SECRET, leaking_handler
-from tests.rows import HOUR, expire, insert
-from tests.work import fresh, run, work, worker
+from tests.support.rows import HOUR, expire, insert
+from tests.support.work import fresh, run, work, worker
 
 
 def handle(job):

@@ -22,8 +22,8 @@ from django_nobroker import Queue, Snooze
 from django_nobroker.integrations import telemetry
 from django_nobroker.tasks import SUPPORTED
 from tests.events.test_deaths import SECRET, leaking_handler, leaking_task
-from tests.rows import HOUR, alter, expire
-from tests.work import states, work
+from tests.support.rows import HOUR, alter, expire
+from tests.support.work import states, work
 from tests.worker.execution.test_tasks import drain
 
 if SUPPORTED:

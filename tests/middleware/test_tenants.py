@@ -7,7 +7,7 @@ from django.db import connection
 from django.test import TransactionTestCase
 
 from django_nobroker import Job
-from tests.processes import environment, finish, spawn
+from tests.support.processes import environment, finish, spawn
 
 PROJECT = "tests.middleware.tenants"
 

@@ -9,7 +9,7 @@ from pathlib import Path
 from unittest import skipUnless
 
 from tests.concurrency.stage import ProcessTestCase, Program
-from tests.processes import environment
+from tests.support.processes import environment
 
 PACKAGE = os.environ.get("ORDINARY_PACKAGE")
 

@@ -6,8 +6,8 @@ from django_nobroker import Queue, sql, transitions
 from django_nobroker.models import Attempt, Job
 from django_nobroker.reports import stats
 from django_nobroker.transitions import settle
-from tests.work import Quiet
-from tests.workbench import Bench
+from tests.support.work import Quiet
+from tests.support.workbench import Bench
 
 from .reading import PRIMARY, explained
 from .sent import ALIAS, ENDINGS, LANE, any_ending, claim, held, lanes, prune, reap

@@ -15,9 +15,9 @@ from django_nobroker.conf import QueueOptions
 from django_nobroker.models import Job
 from django_nobroker.transitions import settle
 from django_nobroker.transitions.lease import LEASE
-from tests import rows
-from tests.elsewhere import elsewhere
-from tests.work import Quiet
+from tests.support import rows
+from tests.support.elsewhere import elsewhere
+from tests.support.work import Quiet
 
 from .sent import ALIAS, ENDINGS, any_ending, lanes, reap
 

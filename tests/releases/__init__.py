@@ -5,7 +5,7 @@ import subprocess
 import tarfile
 from unittest import SkipTest
 
-from tests.processes import ROOT
+from tests.support.processes import ROOT
 
 # Oldest first. Add the commit of each new release.
 RELEASES = ("9328490", "f8d66a1", "9ff74ac")

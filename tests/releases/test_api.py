@@ -9,7 +9,7 @@ from unittest import skipUnless
 from django.test import SimpleTestCase, tag
 
 from django_nobroker.tasks import SUPPORTED
-from tests.processes import ROOT, finish, spawn
+from tests.support.processes import ROOT, finish, spawn
 
 from . import RELEASES, extract
 

@@ -11,7 +11,7 @@ from django.test import SimpleTestCase, TransactionTestCase, tag
 from django_nobroker import Queue
 from django_nobroker.models import Job
 from django_nobroker.tasks import SUPPORTED
-from tests.processes import ROOT, alone, environment, finish, spawn
+from tests.support.processes import ROOT, alone, environment, finish, spawn
 
 from . import RELEASES, extract
 

@@ -8,8 +8,8 @@ from django_nobroker.clock import Now
 from django_nobroker.models import Job
 from tests.admin.test_pages import staff
 from tests.management.test_verbs import nobroker
-from tests.rows import expire
-from tests.work import Quiet, work
+from tests.support.rows import expire
+from tests.support.work import Quiet, work
 
 NOTE = "lost its lease|after a lost lease"
 

@@ -10,7 +10,7 @@ from django_nobroker import Queue, transitions
 from django_nobroker.clock import Ahead
 from django_nobroker.models import Format, Schedule, WorkerProcess
 from django_nobroker.reports import health, metrics
-from tests.rows import HOUR, alter
+from tests.support.rows import HOUR, alter
 
 
 class HealthTests(TestCase):

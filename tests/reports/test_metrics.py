@@ -14,9 +14,9 @@ from django_nobroker.events import counters
 from django_nobroker.models import Job, Minute, Total, WorkerProcess
 from django_nobroker.reports import metrics
 from tests.docs.pages import page
-from tests.rows import HOUR, age, alter
-from tests.work import Quiet
-from tests.workbench import Bench
+from tests.support.rows import HOUR, age, alter
+from tests.support.work import Quiet
+from tests.support.workbench import Bench
 
 
 def scrape():

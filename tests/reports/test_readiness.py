@@ -9,7 +9,7 @@ from django.test import TestCase
 from django_nobroker import Queue, tasks
 from django_nobroker.reports import readiness
 from django_nobroker.tasks import SUPPORTED
-from tests.rows import insert
+from tests.support.rows import insert
 
 if SUPPORTED:
     from tests import task_samples as samples

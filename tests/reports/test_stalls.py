@@ -30,9 +30,9 @@ from tests.admin.test_pages import staff
 from tests.gates.base import admit, elapse
 from tests.management.test_verbs import nobroker
 from tests.reports.test_metrics import scrape
-from tests.rows import HOUR, alter, expire, insert
-from tests.work import Quiet, work
-from tests.workbench import Bench
+from tests.support.rows import HOUR, alter, expire, insert
+from tests.support.work import Quiet, work
+from tests.support.workbench import Bench
 
 
 class HealthCase(Quiet, TestCase):
@@ -70,7 +70,7 @@ class StalledTests(HealthCase):
         self.assertEqual(work(queues=None).succeeded, 3)
         self.assert_stalled(jobs[0])
 
-    @override_settings(NOBROKER={"HANDLER": "tests.broken.run"})
+    @override_settings(NOBROKER={"HANDLER": "tests.support.broken.run"})
     def test_queue_with_an_unimportable_handler_is_stalled(self):
         jobs = self.backlog()
         work(queues=None)

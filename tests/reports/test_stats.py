@@ -9,8 +9,7 @@ from django_nobroker import Queue, QueueStats, transitions
 from django_nobroker.clock import Ahead
 from django_nobroker.models import State
 from django_nobroker.reports import stats
-
-from ..rows import alter, insert
+from tests.support.rows import alter, insert
 
 
 class ReportTests(TestCase):

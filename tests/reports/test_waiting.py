@@ -7,10 +7,9 @@ from django_nobroker.clock import Ahead, Now
 from django_nobroker.models import GONE_AFTER, Job, WorkerProcess
 from django_nobroker.reports import reasons
 from django_nobroker.reports.reasons import Wait, WaitReason, obstacles
+from tests.support.rows import alter, expire
 
-from ..rows import alter, expire
-
-HANDLED = {"QUEUES": {"emails": {"HANDLER": "tests.work.print"}}}
+HANDLED = {"QUEUES": {"emails": {"HANDLER": "tests.support.work.print"}}}
 
 
 def found(job):

@@ -18,7 +18,7 @@ from testproject.demo.visitors import PICTURES
 from testproject.demo.warehouse import Warehouse
 from testproject.shop.catalogue import add_product
 from testproject.shop.models import Order
-from tests.work import Quiet, worker
+from tests.support.work import Quiet, worker
 
 # The shop without the admin, the messages and the files of the project around it.
 PAGES = {

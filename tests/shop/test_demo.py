@@ -14,9 +14,9 @@ from django_nobroker import Queue
 from testproject.demo import tally
 from testproject.demo.progress import Progress
 from testproject.demo.warehouse import LARGEST_BODY, Warehouse
-from tests.processes import ROOT, alone, finish, spawn
-from tests.rows import alter
-from tests.work import Quiet
+from tests.support.processes import ROOT, alone, finish, spawn
+from tests.support.rows import alter
+from tests.support.work import Quiet
 
 
 class TallyTests(Quiet, TestCase):

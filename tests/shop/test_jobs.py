@@ -7,9 +7,9 @@ from PIL import Image
 
 from django_nobroker import Queue
 from testproject.shop.models import Order, Product, Thumbnail
-from tests.rows import bring_forward
 from tests.shop.scene import Shop
-from tests.work import fresh, states
+from tests.support.rows import bring_forward
+from tests.support.work import fresh, states
 
 
 class MailTests(Shop, TestCase):

@@ -8,8 +8,8 @@ from django_nobroker import Queue
 from django_nobroker.models import Job
 from testproject.demo import visitors
 from testproject.shop.models import Order
-from tests.rows import alter
 from tests.shop.scene import Shop
+from tests.support.rows import alter
 
 WORDS = "correct horse battery staple"
 FORM = {

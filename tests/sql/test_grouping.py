@@ -7,9 +7,9 @@ from django.test import TestCase
 
 from django_nobroker import Queue, sql
 from django_nobroker.models import Job
+from tests.support.rows import alter
 
 from ..admin.letters import dead
-from ..rows import alter
 
 
 class GroupingTests(TestCase):

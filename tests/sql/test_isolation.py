@@ -11,7 +11,7 @@ from django_nobroker import Queue, policy, sql
 from django_nobroker.models import Job
 from django_nobroker.sql import checks
 from django_nobroker.sql.session_values import session_value
-from tests.work import Quiet, elsewhere, states, work
+from tests.support.work import Quiet, elsewhere, states, work
 
 DIALECT = sql.dialect(connection)
 

@@ -11,7 +11,7 @@ from django.test import SimpleTestCase, TransactionTestCase
 from django_nobroker import sql
 from django_nobroker.sql import own_sessions
 from tests.concurrency.proxy import Proxy
-from tests.work import DEADLINE
+from tests.support.work import DEADLINE
 
 SETTINGS = {
     "mysql": ("SELECT @@innodb_lock_wait_timeout", 1),

@@ -13,8 +13,7 @@ from django_nobroker import BackoffPolicy, LeaseLost, Queue, conf, transitions
 from django_nobroker.models import Job
 from django_nobroker.transitions import settle
 from django_nobroker.values.failures import Failure
-
-from ..rows import age, bring_forward, expire, snapshot
+from tests.support.rows import age, bring_forward, expire, snapshot
 
 # So that a change made twice is seen twice.
 NUMBERS = itertools.count(2)

@@ -10,7 +10,7 @@ from django.test import TransactionTestCase
 
 from django_nobroker import Queue, policy, sql
 from django_nobroker.sql import checks, poolers
-from tests.work import Quiet, fresh, states, work
+from tests.support.work import Quiet, fresh, states, work
 
 HAS_POOL = sql.dialect(connection).can_listen(connection) and bool(
     importlib.util.find_spec("psycopg_pool")

@@ -10,10 +10,10 @@ from django_nobroker import sql
 from django_nobroker.sql import sessions
 from django_nobroker.worker.runtime import connection as worker_connection
 from django_nobroker.worker.runtime.connection import Unreachable, WorkerConnection
-from tests.cases.test_tenants import execute
 from tests.concurrency.proxy import Proxy
-from tests.elsewhere import Elsewhere
-from tests.work import Quiet, eventually
+from tests.middleware.test_schemas import execute
+from tests.support.elsewhere import Elsewhere
+from tests.support.work import Quiet, eventually
 from tests.worker.runtime.test_query_timeout import pass_time
 
 postgresql = skipUnless(sql.dialect(connection).name == "PostgreSQL", "needs PostgreSQL")

@@ -12,7 +12,7 @@ from django_nobroker import Queue, policy, sql, tasks
 from django_nobroker.models import Job
 from django_nobroker.worker import completer
 from django_nobroker.worker.claimed import Prefetch
-from tests.work import Quiet, work
+from tests.support.work import Quiet, work
 
 CONTROL = (
     "SAVEPOINT",

@@ -10,9 +10,9 @@ from django.test import TransactionTestCase
 from django_nobroker import Job, Queue, sql
 from django_nobroker.clock import Now
 from django_nobroker.sql import reindexing, shared
-from tests.cases.test_tenants import execute
-from tests.elsewhere import PATIENCE, Elsewhere
-from tests.work import eventually, work
+from tests.middleware.test_schemas import execute
+from tests.support.elsewhere import PATIENCE, Elsewhere
+from tests.support.work import eventually, work
 
 postgresql = skipUnless(sql.dialect(connection).name == "PostgreSQL", "needs PostgreSQL")
 INVALID = "SELECT 1 FROM pg_index WHERE indrelid = 'nobroker_job'::regclass AND NOT indisvalid"

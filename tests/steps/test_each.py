@@ -12,7 +12,7 @@ from django_nobroker import Queue, Retry, policy
 from django_nobroker.exceptions import LeaseLost
 from django_nobroker.models import Step
 from django_nobroker.testing import run_due, run_interrupted
-from tests.work import Quiet, fresh
+from tests.support.work import Quiet, fresh
 
 from .tables import ChildRow, CompositeRow, Detail, Row, Tables, UUIDRow, counts, increment
 

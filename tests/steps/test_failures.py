@@ -14,8 +14,8 @@ from django.test import TransactionTestCase, skipUnlessDBFeature
 from django_nobroker import Batch, Job, Queue, Retry, policy, send
 from django_nobroker.models import Attempt, Step
 from django_nobroker.worker.claimed import ClaimedJob
-from tests.elsewhere import Elsewhere
-from tests.work import DEADLINE, Quiet, elsewhere, eventually, fresh, work
+from tests.support.elsewhere import Elsewhere
+from tests.support.work import DEADLINE, Quiet, elsewhere, eventually, fresh, work
 
 from .tables import Row, Tables, counts, increment
 

@@ -10,7 +10,7 @@ from django_nobroker import Limit, Queue, Rate, transitions
 from django_nobroker.transitions import settle
 from django_nobroker.worker import maintenance, renewal
 from tests.gates.base import admit
-from tests.work import Background, Quiet, eventually, fresh, worker
+from tests.support.work import Background, Quiet, eventually, fresh, worker
 
 
 class GivingWayTests(Quiet, TransactionTestCase):

@@ -15,7 +15,7 @@ from django.test import TestCase
 from django_nobroker import Job, Queue, Reject
 from django_nobroker.models import Step
 from django_nobroker.testing import run_due, run_interrupted
-from tests.work import Quiet, fresh
+from tests.support.work import Quiet, fresh
 
 from .tables import Row, Tables, counts, increment
 from .test_steps import nobroker

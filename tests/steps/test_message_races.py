@@ -10,8 +10,8 @@ from django.test import TransactionTestCase, skipUnlessDBFeature
 from django_nobroker import Job, Queue, send, transitions
 from django_nobroker.models import Attempt
 from django_nobroker.testing import run_due
-from tests.elsewhere import Elsewhere
-from tests.work import DEADLINE, Background, Quiet, elsewhere, eventually, fresh, worker
+from tests.support.elsewhere import Elsewhere
+from tests.support.work import DEADLINE, Background, Quiet, elsewhere, eventually, fresh, worker
 
 
 @skipUnlessDBFeature("has_select_for_update")

@@ -38,7 +38,7 @@ from django_nobroker.tasks.framework import task
 from django_nobroker.testing import run_due, run_interrupted
 from tests.admin.test_pages import staff
 from tests.gates.base import admit
-from tests.work import Quiet, fresh, states
+from tests.support.work import Quiet, fresh, states
 
 from .test_steps import nobroker
 

@@ -17,7 +17,7 @@ from django_nobroker.exceptions import Interrupted, QueueError
 from django_nobroker.models import Step
 from django_nobroker.tasks.framework import task, task_finished
 from django_nobroker.testing import run_due, run_interrupted
-from tests.work import Quiet, fresh, run, work, worker
+from tests.support.work import Quiet, fresh, run, work, worker
 
 from .tables import Row, Tables, counts, increment
 

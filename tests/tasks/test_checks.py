@@ -13,10 +13,10 @@ from django.test.utils import extend_sys_path
 from django_nobroker import Job, Limit, Queue
 from django_nobroker.clock import Ahead
 from django_nobroker.tasks import FRAMEWORK
-from tests.processes import finish, spawn
-from tests.rows import alter, seen_expired
+from tests.support.processes import finish, spawn
+from tests.support.rows import alter, seen_expired
+from tests.support.work import states
 from tests.task_samples import add
-from tests.work import states
 
 MODULE = f"""
 from uuid import UUID

@@ -14,7 +14,7 @@ from django_nobroker.middleware import chain
 from django_nobroker.policies import policy_of
 from django_nobroker.tasks import FRAMEWORK, framework
 from django_nobroker.testing import run_due
-from tests.processes import finish, spawn
+from tests.support.processes import finish, spawn
 
 
 @task

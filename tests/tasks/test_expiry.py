@@ -16,8 +16,8 @@ from django_nobroker.transitions import expiry, periodic, settle
 from django_nobroker.worker.claimed import ClaimedJob
 from django_nobroker.worker.execution.handlers import Handler
 from django_nobroker.worker.maintenance import CancelExpired
-from tests.rows import HOUR, SELDOM, alter, bring_forward, expire
-from tests.work import fresh, states
+from tests.support.rows import HOUR, SELDOM, alter, bring_forward, expire
+from tests.support.work import fresh, states
 
 PAST = datetime(2020, 1, 1, tzinfo=UTC)
 FUTURE = datetime(2999, 1, 1, tzinfo=UTC)

@@ -13,7 +13,7 @@ from django_nobroker.output.texts import JobTexts
 from django_nobroker.reports.facts import facts
 from django_nobroker.tasks.framework import task
 from django_nobroker.testing import JobAssertions, run_due
-from tests.rows import expire, insert
+from tests.support.rows import expire, insert
 
 HANDLED = {"QUEUES": {"default": {"HANDLER": f"{__name__}.handler"}}}
 received = []

@@ -94,9 +94,9 @@ class PeriodicSettingTests(SimpleTestCase):
             ({"task": "tests.task_samples.add", "args": [1]}, None),
             ({"task": "tests.task_samples.add"}, ("E031", "missing a required argument: 'a'")),
             ({"task": "os.system", "args": ["ls"]}, ("E031", "standard library")),
-            ({"task": "tests.work.work"}, ("E031", "not a Task")),
+            ({"task": "tests.support.work.work"}, ("E031", "not a Task")),
             ({"task": "tests.task_samples.gone"}, ("W030", "cannot be imported")),
-            ({"task": "tests.broken.task"}, ("W030", "cannot be imported")),
+            ({"task": "tests.support.broken.task"}, ("W030", "cannot be imported")),
             ({"task": 5}, ("E031", "dotted path")),
         ):
             with self.subTest(entry=entry):

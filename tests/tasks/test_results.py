@@ -9,7 +9,7 @@ from django.test import TestCase, override_settings
 from django_nobroker import Queue, sql, transitions
 from django_nobroker.models import Job
 from django_nobroker.tasks import SUPPORTED
-from tests.rows import insert
+from tests.support.rows import insert
 
 if SUPPORTED:
     from django_nobroker.tasks.framework import (

@@ -21,7 +21,7 @@ from django_nobroker.reports.readiness import unrunnable
 from django_nobroker.tasks.framework import task
 from django_nobroker.tasks.typed import parameters
 from django_nobroker.testing import JobAssertions, run_due
-from tests.rows import insert
+from tests.support.rows import insert
 
 if TYPE_CHECKING:
     from django_nobroker.tasks.framework import TaskContext

@@ -10,8 +10,8 @@ from django.test import TestCase, TransactionTestCase
 from django_nobroker import JobNotFound, Queue, QueueError, async_wait, wait
 from django_nobroker.models import WorkerProcess
 from django_nobroker.testing import run_due
+from tests.support.work import DEADLINE, Background, Quiet, fresh, states, work, worker
 from tests.task_samples import add, fail_twice
-from tests.work import DEADLINE, Background, Quiet, fresh, states, work, worker
 
 BOTH = (wait, async_to_sync(async_wait))
 

@@ -9,8 +9,7 @@ from django.utils.timezone import now
 
 from django_nobroker import Queue
 from django_nobroker.models import Job
-
-from ..rows import alter
+from tests.support.rows import alter
 
 
 class KeyTests(TestCase):

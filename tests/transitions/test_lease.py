@@ -10,8 +10,7 @@ from django_nobroker import Queue, QueueError, sql, transitions
 from django_nobroker.clock import Ahead
 from django_nobroker.exceptions import LeaseInTransaction
 from django_nobroker.models import Job
-
-from ..rows import alter
+from tests.support.rows import alter
 
 
 class LeaseTests(TestCase):

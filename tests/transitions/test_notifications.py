@@ -9,7 +9,7 @@ from django.test.utils import CaptureQueriesContext
 from django_nobroker import Queue, sql, transitions
 from django_nobroker.models import Job
 from django_nobroker.transitions import notifications
-from tests.work import states
+from tests.support.work import states
 
 HAS_NOTIFICATIONS = sql.dialect(connection).has_notifications
 

@@ -9,8 +9,7 @@ from django.utils.timezone import now
 from django_nobroker import JobNotFound, Queue, QueueError, SerializationError, sql, transitions
 from django_nobroker.models import Attempt, Job, QueueControl
 from django_nobroker.transitions import operate
-
-from ..rows import alter
+from tests.support.rows import alter
 
 JOBS = Job.objects
 

@@ -12,9 +12,9 @@ from django_nobroker.models import Job, PeriodicSetting, Schedule
 from django_nobroker.tasks.periodic import Wanted
 from django_nobroker.transitions import periodic
 from django_nobroker.worker.runtime.connection import take_own
-from tests.elsewhere import elsewhere
-from tests.rows import HOUR, SELDOM
-from tests.work import Quiet
+from tests.support.elsewhere import elsewhere
+from tests.support.rows import HOUR, SELDOM
+from tests.support.work import Quiet
 
 ALIAS = "default"
 

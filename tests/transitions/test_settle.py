@@ -11,8 +11,7 @@ from django_nobroker.exceptions import Interrupted
 from django_nobroker.models import Attempt, Job
 from django_nobroker.transitions import settle
 from django_nobroker.values.failures import Failure
-
-from ..rows import HOUR, alter, bring_forward, expire, snapshot
+from tests.support.rows import HOUR, alter, bring_forward, expire, snapshot
 
 
 def leased(queue=None, **terms):

@@ -11,9 +11,8 @@ from django_nobroker.events import report_and_count
 from django_nobroker.exceptions import LeaseLost
 from django_nobroker.models import Attempt, Job
 from django_nobroker.transitions import sweep
-
-from ..rows import age, alter, bring_forward, expire, insert, seen_expired, snapshot
-from ..work import Quiet
+from tests.support.rows import age, alter, bring_forward, expire, insert, seen_expired, snapshot
+from tests.support.work import Quiet
 
 LONG = 1e9
 OPTIONS = conf.QueueOptions(backoff=BackoffPolicy(base=100, jitter=0))

@@ -21,8 +21,8 @@ from django_nobroker.sql import formats
 from django_nobroker.ukue.file import NEVER, UkueFile, open_file
 from django_nobroker.ukue.importing import Import
 from tests.concurrency.stage import ProcessTestCase
-from tests.processes import finish, spawn
-from tests.rows import insert
+from tests.support.processes import finish, spawn
+from tests.support.rows import insert
 
 JOBS = int(os.environ.get("UKUE_JOBS", 3000))
 

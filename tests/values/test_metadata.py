@@ -9,8 +9,7 @@ from django_nobroker import Job, Queue, transitions
 from django_nobroker.exceptions import SerializationError
 from django_nobroker.middleware import LocaleMiddleware, chain
 from django_nobroker.transitions.enqueue import EnqueueOptions
-
-from ..rows import insert
+from tests.support.rows import insert
 
 
 class Adding:

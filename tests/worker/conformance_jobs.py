@@ -13,7 +13,7 @@ from django.utils import translation
 
 from django_nobroker import Queue, Snooze, policy
 from django_nobroker.tasks.framework import task
-from tests.work import DEADLINE
+from tests.support.work import DEADLINE
 from tests.worker.execution.test_timeouts import wait_for_the_database
 
 CRASHED = 9

@@ -5,8 +5,8 @@ import time
 from django.test import TransactionTestCase, override_settings
 
 from django_nobroker import Queue
-from tests.rows import HOUR
-from tests.work import DEADLINE, Quiet, fresh, run, worker
+from tests.support.rows import HOUR
+from tests.support.work import DEADLINE, Quiet, fresh, run, worker
 
 
 def claim_of(job):

@@ -8,7 +8,7 @@ from django_nobroker.conf import QueueOptions
 from django_nobroker.models import Job
 from django_nobroker.worker.claimed import ClaimedJob, ClaimedJobs, Lease, Phase
 from django_nobroker.worker.execution.handlers import Handler
-from tests.workbench import end_attempt
+from tests.support.workbench import end_attempt
 
 LONG_AGO, NEVER = 0.0, float("inf")
 

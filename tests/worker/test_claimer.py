@@ -8,9 +8,9 @@ from django.test import TestCase, TransactionTestCase, override_settings
 from django_nobroker import Queue, sql, tasks, transitions
 from django_nobroker.models import Job
 from django_nobroker.worker import claimer, scans
-from tests.rows import alter, insert
-from tests.work import Quiet, fresh, states
-from tests.workbench import Bench, end_attempt
+from tests.support.rows import alter, insert
+from tests.support.work import Quiet, fresh, states
+from tests.support.workbench import Bench, end_attempt
 
 
 class RoomTests(Quiet, TestCase):

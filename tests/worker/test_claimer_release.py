@@ -13,18 +13,9 @@ from django_nobroker.worker import claimed, claimer
 from django_nobroker.worker.claimer import Claimer
 from django_nobroker.worker.peers import Peers
 from django_nobroker.worker.runtime.connection import Unreachable
-from tests.rows import insert
-from tests.work import (
-    DEADLINE,
-    Background,
-    Quiet,
-    eventually,
-    fresh,
-    states,
-    work,
-    worker,
-)
-from tests.workbench import Bench
+from tests.support.rows import insert
+from tests.support.work import DEADLINE, Background, Quiet, eventually, fresh, states, work, worker
+from tests.support.workbench import Bench
 
 
 class ReleaseTests(Quiet, TransactionTestCase):

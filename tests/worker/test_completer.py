@@ -13,10 +13,10 @@ from django_nobroker.transitions import settle
 from django_nobroker.worker import completer
 from django_nobroker.worker.claimed import AttemptResult
 from django_nobroker.worker.runtime import connection as worker_connection
-from tests.elsewhere import Elsewhere
-from tests.rows import HOUR, expire
-from tests.work import Quiet, eventually, fresh, states
-from tests.workbench import Bench, end_attempt
+from tests.support.elsewhere import Elsewhere
+from tests.support.rows import HOUR, expire
+from tests.support.work import Quiet, eventually, fresh, states
+from tests.support.workbench import Bench, end_attempt
 
 
 class GroupTests(Quiet, TestCase):

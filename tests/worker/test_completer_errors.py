@@ -15,9 +15,9 @@ from django_nobroker.transitions import settle
 from django_nobroker.worker import completer
 from django_nobroker.worker.claimed import Fault
 from django_nobroker.worker.runtime import connection as worker_connection
-from tests.rows import HOUR, expire
-from tests.work import Quiet, fresh, states, work
-from tests.workbench import Bench, end_attempt
+from tests.support.rows import HOUR, expire
+from tests.support.work import Quiet, fresh, states, work
+from tests.support.workbench import Bench, end_attempt
 
 
 @contextlib.contextmanager

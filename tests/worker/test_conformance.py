@@ -19,10 +19,10 @@ from django_nobroker.tasks.framework import task_finished
 from django_nobroker.testing import run_due
 from django_nobroker.worker import maintenance, renewal
 from tests.events.test_admin_mail import ADMIN, MAILERS
-from tests.processes import finish, spawn
-from tests.rows import HOUR, expire, seen_expired
+from tests.support.processes import finish, spawn
+from tests.support.rows import HOUR, expire, seen_expired
+from tests.support.work import DEADLINE, eventually, run, worker
 from tests.test_signals import NAMES, heard
-from tests.work import DEADLINE, eventually, run, worker
 from tests.worker import conformance_jobs as jobs
 from tests.worker.execution.test_timeouts import IS_PLAIN, WHY
 

@@ -15,8 +15,8 @@ from django_nobroker.transitions import settle
 from django_nobroker.worker import completer, dispatcher
 from django_nobroker.worker.claimed import ClaimedJob
 from django_nobroker.worker.runtime.connection import Unreachable, WorkerConnection
-from tests.rows import alter, expire, seen_expired
-from tests.work import DEADLINE, Background, Quiet, eventually, fresh, worker
+from tests.support.rows import alter, expire, seen_expired
+from tests.support.work import DEADLINE, Background, Quiet, eventually, fresh, worker
 from tests.worker.execution.test_tasks import drain
 
 if SUPPORTED:

@@ -7,7 +7,7 @@ from django.test import TransactionTestCase, tag
 
 from django_nobroker.worker import Worker
 from django_nobroker.worker.claimed import Phase
-from tests.work import DEADLINE, Quiet, work
+from tests.support.work import DEADLINE, Quiet, work
 
 
 @tag("any-database")

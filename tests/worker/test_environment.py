@@ -11,9 +11,9 @@ from django_nobroker import Queue
 from django_nobroker.clock import Ahead
 from django_nobroker.models import Format, Job, Minute, Schedule, WorkerProcess
 from django_nobroker.sql import formats
-from tests.rows import HOUR, SELDOM, expire, seen_expired
-from tests.work import DEADLINE, Quiet, states, work
-from tests.workbench import Bench
+from tests.support.rows import HOUR, SELDOM, expire, seen_expired
+from tests.support.work import DEADLINE, Quiet, states, work
+from tests.support.workbench import Bench
 
 PRODUCTION, STAGING = ({"ENVIRONMENT": name} for name in ("production", "staging"))
 

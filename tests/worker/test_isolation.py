@@ -13,7 +13,7 @@ from django.test import TransactionTestCase
 from django.utils import timezone, translation
 
 from django_nobroker import Queue, policy
-from tests.work import DEADLINE, Quiet, work
+from tests.support.work import DEADLINE, Quiet, work
 
 CUSTOMER = contextvars.ContextVar("customer", default=None)
 

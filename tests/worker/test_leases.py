@@ -14,9 +14,9 @@ from django_nobroker.models import Job
 from django_nobroker.transitions import settle, sweep
 from django_nobroker.worker.claimed import Lease
 from django_nobroker.worker.runtime.threads import WorkerThread
-from tests.rows import alter, bring_forward, expire, snapshot
-from tests.work import DEADLINE, Background, Quiet, fresh, states, worker
-from tests.workbench import Bench, end_attempt, fake_task
+from tests.support.rows import alter, bring_forward, expire, snapshot
+from tests.support.work import DEADLINE, Background, Quiet, fresh, states, worker
+from tests.support.workbench import Bench, end_attempt, fake_task
 
 
 def near(*claimed, left=1.0):

@@ -15,7 +15,7 @@ from django_nobroker.transitions import notifications
 from django_nobroker.worker import listener
 from django_nobroker.worker.peers import Peers, PendingNotifications
 from tests.concurrency.stage import other_sessions
-from tests.work import DEADLINE, Quiet, eventually, states, worker
+from tests.support.work import DEADLINE, Quiet, eventually, states, worker
 
 DIALECT = sql.dialect(connection)
 HEARS = DIALECT.can_listen(connection)

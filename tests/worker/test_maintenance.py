@@ -12,9 +12,9 @@ from django_nobroker.models import Minute, WorkerProcess
 from django_nobroker.reports.stats import is_gone
 from django_nobroker.worker import maintenance
 from django_nobroker.worker.runtime.connection import Unreachable
-from tests.rows import HOUR, alter, expire, seen_expired
-from tests.work import Quiet, fresh, states
-from tests.workbench import Bench
+from tests.support.rows import HOUR, alter, expire, seen_expired
+from tests.support.work import Quiet, fresh, states
+from tests.support.workbench import Bench
 
 
 class MaintenanceCase(Quiet, TestCase):

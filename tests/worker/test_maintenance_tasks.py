@@ -10,9 +10,9 @@ from django_nobroker.clock import Ahead
 from django_nobroker.models import Job
 from django_nobroker.worker import maintenance
 from django_nobroker.worker.runtime.connection import Unreachable
-from tests.rows import HOUR, age, alter, expire, seen_expired
-from tests.work import Quiet, fresh, states, work
-from tests.workbench import Bench
+from tests.support.rows import HOUR, age, alter, expire, seen_expired
+from tests.support.work import Quiet, fresh, states, work
+from tests.support.workbench import Bench
 
 
 class ReapTests(Quiet, TestCase):

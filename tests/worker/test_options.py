@@ -102,7 +102,13 @@ class WorkerArgumentsTests(SimpleTestCase):
             Worker("no name")
 
     def test_unimportable_handler_is_refused(self):
-        for path in ("nowhere.at.all", "tests.work.nothing", "tests.work", "work", ""):
+        for path in (
+            "nowhere.at.all",
+            "tests.support.work.nothing",
+            "tests.support.work",
+            "work",
+            "",
+        ):
             with self.subTest(path=path), self.assertRaises(HandlerNotFound):
                 Worker("default", path)
 

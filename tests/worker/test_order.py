@@ -6,8 +6,8 @@ from django.test import TestCase
 
 from django_nobroker import Queue, transitions
 from django_nobroker.worker import lanes
-from tests.rows import alter, bring_forward
-from tests.work import Quiet, fresh, states, work
+from tests.support.rows import alter, bring_forward
+from tests.support.work import Quiet, fresh, states, work
 
 
 class OrderTests(Quiet, TestCase):

@@ -4,8 +4,8 @@ from django.test import TestCase, TransactionTestCase, override_settings
 
 from django_nobroker import BackoffPolicy, Queue, Reject, Retry, Snooze, policy
 from django_nobroker.models import Attempt, Job
-from tests.rows import bring_forward
-from tests.work import Quiet, fresh, states, work
+from tests.support.rows import bring_forward
+from tests.support.work import Quiet, fresh, states, work
 
 
 def raising(error, **chosen):

@@ -8,9 +8,9 @@ from django_nobroker.models import WorkerProcess
 from django_nobroker.reports import reasons
 from django_nobroker.reports.presence import Presence
 from django_nobroker.worker.renewal import visibility_timeouts
-from tests.rows import HOUR, alter, expire
-from tests.work import Quiet, states, work
-from tests.workbench import Bench
+from tests.support.rows import HOUR, alter, expire
+from tests.support.work import Quiet, states, work
+from tests.support.workbench import Bench
 
 OPTIONS = {"queues": ["org-*"], "exclude": ["*-test"]}
 # Served, excluded, and not matched.

@@ -6,8 +6,8 @@ import time
 from django.test import TestCase, TransactionTestCase
 
 from django_nobroker import Queue, transitions
-from tests.work import Background, Quiet, eventually, worker
-from tests.workbench import Bench
+from tests.support.work import Background, Quiet, eventually, worker
+from tests.support.workbench import Bench
 
 # More than the worker can have done at the deadline.
 MANY = 4_000

@@ -14,9 +14,9 @@ from django_nobroker.clock import Ahead
 from django_nobroker.models import Job, WorkerProcess
 from django_nobroker.transitions import settle
 from django_nobroker.worker.completer import Completer
-from tests.rows import HOUR, alter
-from tests.work import DEADLINE, Background, Quiet, eventually, fresh, states, worker
-from tests.workbench import Bench, end_attempt, fake_task
+from tests.support.rows import HOUR, alter
+from tests.support.work import DEADLINE, Background, Quiet, eventually, fresh, states, worker
+from tests.support.workbench import Bench, end_attempt, fake_task
 
 
 class RenewTests(Quiet, TestCase):

@@ -9,9 +9,9 @@ from django.test import TestCase
 from django_nobroker import Queue, sql
 from django_nobroker.tasks import SUPPORTED
 from django_nobroker.worker import lanes, scans
-from tests.rows import insert
-from tests.work import Quiet
-from tests.workbench import Bench
+from tests.support.rows import insert
+from tests.support.work import Quiet
+from tests.support.workbench import Bench
 
 LANE = sql.Lane("default", 0, 0)
 

@@ -14,9 +14,9 @@ from django_nobroker.models import Job, PeriodicSetting, Schedule
 from django_nobroker.signals import job_enqueued
 from django_nobroker.tasks import SUPPORTED
 from django_nobroker.transitions import periodic
-from tests.rows import SELDOM
-from tests.work import Quiet, work
-from tests.workbench import Bench
+from tests.support.rows import SELDOM
+from tests.support.work import Quiet, work
+from tests.support.workbench import Bench
 
 SYNC = {"queue": "sync", "payload": 1, "every": SELDOM}
 
@@ -210,5 +210,5 @@ class TaskTests(Quiet, TestCase):
         self.assertEqual(Job.objects.get(pk=job.pk).result, "3")
 
     def test_unimportable_periodic_task_is_still_enqueued(self):
-        job = self.run_slot(task="tests.broken.task")
-        self.assertEqual((job.task, job.state), ("tests.broken.task", "ready"))
+        job = self.run_slot(task="tests.support.broken.task")
+        self.assertEqual((job.task, job.state), ("tests.support.broken.task", "ready"))

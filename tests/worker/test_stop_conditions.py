@@ -12,9 +12,9 @@ from django_nobroker import Queue, tasks, transitions
 from django_nobroker.models import Job
 from django_nobroker.transitions import settle
 from django_nobroker.worker.claimer import resident_bytes
-from tests.rows import HOUR, alter, bring_forward, insert
-from tests.work import Background, Quiet, elsewhere, states, worker
-from tests.workbench import Bench
+from tests.support.rows import HOUR, alter, bring_forward, insert
+from tests.support.work import Background, Quiet, elsewhere, states, worker
+from tests.support.workbench import Bench
 
 
 class LimitsTests(Quiet, TestCase):

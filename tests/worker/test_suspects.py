@@ -3,9 +3,9 @@
 from django.test import TestCase
 
 from django_nobroker import Queue, transitions
-from tests.rows import alter
-from tests.work import Quiet, fresh
-from tests.workbench import Bench, end_attempt
+from tests.support.rows import alter
+from tests.support.work import Quiet, fresh
+from tests.support.workbench import Bench, end_attempt
 
 
 class SuspectTests(Quiet, TestCase):

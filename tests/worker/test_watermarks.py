@@ -14,9 +14,9 @@ from django_nobroker.worker import lanes
 from django_nobroker.worker.lanes import CHEAP, KNOWN, TIMED_SCANS, LaneCache, Lanes, Watermarks
 from django_nobroker.worker.options import WorkerOptions
 from django_nobroker.worker.peers import Peers
-from tests.rows import alter
-from tests.work import Quiet
-from tests.workbench import Bench
+from tests.support.rows import alter
+from tests.support.work import Quiet
+from tests.support.workbench import Bench
 
 NOON = datetime(2026, 1, 1, 12, tzinfo=UTC)
 HOUR = timedelta(hours=1)

@@ -12,8 +12,18 @@ from django_nobroker.exceptions import LeaseInTransaction
 from django_nobroker.models import Job, WorkerProcess
 from django_nobroker.worker.claimed import Prefetch
 from django_nobroker.worker.claimer import Claimer
-from tests.rows import age
-from tests.work import DEADLINE, Background, Quiet, eventually, fresh, run, states, work, worker
+from tests.support.rows import age
+from tests.support.work import (
+    DEADLINE,
+    Background,
+    Quiet,
+    eventually,
+    fresh,
+    run,
+    states,
+    work,
+    worker,
+)
 
 
 def nothing(job):

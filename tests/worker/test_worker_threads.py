@@ -22,7 +22,7 @@ from django_nobroker.worker.completer import Completer
 from django_nobroker.worker.maintenance import Maintenance
 from django_nobroker.worker.renewal import Renewer
 from django_nobroker.worker.runtime.threads import WorkerThread
-from tests.work import DEADLINE, Background, Quiet, eventually, fresh, states, work, worker
+from tests.support.work import DEADLINE, Background, Quiet, eventually, fresh, states, work, worker
 
 
 class Death(BaseException):

@@ -9,7 +9,7 @@ from django_tenants.utils import schema_context
 from django_nobroker import Job, policy
 from django_nobroker.tasks.framework import task
 from tests.docs.pages import page
-from tests.work import work
+from tests.support.work import work
 
 [recipe] = [one for one in page("docs/how-to/tenants.md").blocks if one.file == "shop.tenants"]
 exec(recipe.text)

@@ -10,7 +10,7 @@ from django_nobroker import Queue, Reject, Retry, Snooze, policy
 from django_nobroker.models import Job
 from django_nobroker.transitions import settle
 from django_nobroker.worker.execution import atomic
-from tests.work import Quiet, elsewhere, fresh, states, work
+from tests.support.work import Quiet, elsewhere, fresh, states, work
 
 
 def groups():

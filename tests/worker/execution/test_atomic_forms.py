@@ -10,10 +10,10 @@ from django.test import TransactionTestCase, override_settings
 from django_nobroker import LeaseLost, Queue, policy, transitions
 from django_nobroker.models import Job
 from django_nobroker.tasks import SUPPORTED
-from tests.elsewhere import Elsewhere
-from tests.rows import HOUR, bring_forward, expire
-from tests.work import Quiet, elsewhere, fresh, states, work
-from tests.workbench import Bench, attempt
+from tests.support.elsewhere import Elsewhere
+from tests.support.rows import HOUR, bring_forward, expire
+from tests.support.work import Quiet, elsewhere, fresh, states, work
+from tests.support.workbench import Bench, attempt
 from tests.worker.execution.test_tasks import drain
 
 if SUPPORTED:

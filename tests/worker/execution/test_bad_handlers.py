@@ -10,7 +10,7 @@ from django.test import TestCase, TransactionTestCase
 
 from django_nobroker import Queue, Retry, Snooze
 from django_nobroker.values.failures import MAX_MESSAGE, MAX_TRACEBACK
-from tests.work import Quiet, fresh, states, work
+from tests.support.work import Quiet, fresh, states, work
 
 
 class Own(BaseException):

@@ -3,7 +3,7 @@
 from django.test import TestCase
 
 from django_nobroker import Queue
-from tests.work import Quiet, fresh, states, work
+from tests.support.work import Quiet, fresh, states, work
 
 
 class ReturnTests(Quiet, TestCase):

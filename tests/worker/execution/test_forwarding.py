@@ -14,7 +14,7 @@ from django_nobroker.models import Job
 from django_nobroker.tasks import SUPPORTED, forwarding
 from django_nobroker.testing import run_due
 from django_nobroker.transitions import settle
-from tests.work import Quiet, work
+from tests.support.work import Quiet, work
 
 if SUPPORTED:
     from django_nobroker.tasks.framework import (

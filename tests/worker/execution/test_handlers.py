@@ -12,7 +12,7 @@ from django.test import SimpleTestCase, override_settings
 from django_nobroker import policy
 from django_nobroker.exceptions import HandlerNotFound
 from django_nobroker.worker.execution.handlers import Handler, Handlers
-from tests.work import Quiet
+from tests.support.work import Quiet
 
 
 def plain(job): ...

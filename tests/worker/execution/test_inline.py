@@ -8,8 +8,8 @@ from django.db import connection, transaction
 from django.test import TestCase, tag
 
 from django_nobroker import Queue
-from tests.processes import finish, spawn
-from tests.work import Quiet, fresh, states, work, worker
+from tests.support.processes import finish, spawn
+from tests.support.work import Quiet, fresh, states, work, worker
 
 MEMORY = """
 import warnings

@@ -16,8 +16,8 @@ from django_nobroker.worker.claimed import ClaimedJob, ClaimedJobs
 from django_nobroker.worker.execution.handlers import Handler
 from django_nobroker.worker.execution.runner import Runner
 from django_nobroker.worker.runtime.threads import WorkerThread
-from tests.work import DEADLINE, eventually
-from tests.workbench import runner_context
+from tests.support.work import DEADLINE, eventually
+from tests.support.workbench import runner_context
 
 NEVER = float("inf")
 

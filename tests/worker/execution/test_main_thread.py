@@ -29,8 +29,18 @@ from django_nobroker.exceptions import JobTimeout, NobrokerError, Terminated
 from django_nobroker.signals import job_failed
 from django_nobroker.worker.execution import timeouts
 from django_nobroker.worker.runtime import scope
+from tests.support.work import (
+    DEADLINE,
+    Background,
+    Quiet,
+    eventually,
+    fresh,
+    run,
+    states,
+    work,
+    worker,
+)
 from tests.task_samples import add
-from tests.work import DEADLINE, Background, Quiet, eventually, fresh, run, states, work, worker
 from tests.worker.execution.test_timeouts import ENDLESS, IS_PLAIN, WHY, wait_for_the_database
 from tests.worker.limits import LimitCase, reach_limit
 

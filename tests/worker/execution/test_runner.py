@@ -15,8 +15,8 @@ from django_nobroker.worker.claimed import ClaimedJob, ClaimedJobs, Fault
 from django_nobroker.worker.execution import pipeline
 from django_nobroker.worker.execution.handlers import Handler
 from django_nobroker.worker.execution.runner import Runner
-from tests.work import DEADLINE
-from tests.workbench import runner_context
+from tests.support.work import DEADLINE
+from tests.support.workbench import runner_context
 
 
 class RunnerMixin:

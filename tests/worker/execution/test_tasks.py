@@ -9,8 +9,8 @@ from django_nobroker import Queue
 from django_nobroker.models import Job
 from django_nobroker.tasks import SUPPORTED
 from django_nobroker.worker import Worker, WorkerOptions
-from tests.rows import insert
-from tests.work import Quiet
+from tests.support.rows import insert
+from tests.support.work import Quiet
 
 if SUPPORTED:
     from django_nobroker.tasks import results

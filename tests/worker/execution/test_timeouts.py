@@ -17,8 +17,8 @@ from django_nobroker.models import Attempt
 from django_nobroker.worker.claimed import ClaimedJob, ClaimedJobs, Fault, Phase
 from django_nobroker.worker.execution import timeouts
 from django_nobroker.worker.execution.handlers import Handler
-from tests.work import DEADLINE, Background, Quiet, eventually, fresh, states, work, worker
-from tests.workbench import attempt
+from tests.support.work import DEADLINE, Background, Quiet, eventually, fresh, states, work, worker
+from tests.support.workbench import attempt
 
 LIMIT = 0.2
 IS_PLAIN = type(sql.dialect(connection)) is sql.Dialect

@@ -14,8 +14,8 @@ from django_nobroker import Queue, tasks
 from django_nobroker.exceptions import NotATask, UnknownTask
 from django_nobroker.models import Attempt, Job
 from django_nobroker.tasks import SUPPORTED
-from tests.rows import alter, bring_forward, insert
-from tests.work import Quiet, fresh
+from tests.support.rows import alter, bring_forward, insert
+from tests.support.work import Quiet, fresh
 from tests.worker.execution.test_tasks import CALL, drain
 
 if SUPPORTED:
@@ -28,7 +28,11 @@ class UnknownTests(Quiet, TestCase):
 
     def setUp(self):
         super().setUp()
-        for path in ("tests.task_samples.nosuch", "nosuch.module.task", "tests.broken.task"):
+        for path in (
+            "tests.task_samples.nosuch",
+            "nosuch.module.task",
+            "tests.support.broken.task",
+        ):
             insert(CALL, task=path)
         insert('{"args": []}', task="tests.task_samples.add")
         insert('{"args": [1, 2, 3]}', task="tests.task_samples.add")

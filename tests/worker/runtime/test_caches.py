@@ -8,7 +8,7 @@ from django.core.cache.backends.locmem import LocMemCache
 from django.test import TransactionTestCase, override_settings
 
 from django_nobroker import Queue
-from tests.work import Quiet, work
+from tests.support.work import Quiet, work
 
 
 class RecordingCache(LocMemCache):

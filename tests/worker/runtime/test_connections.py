@@ -8,7 +8,7 @@ from django.db import connection, connections
 from django.test import TransactionTestCase
 
 from django_nobroker import Queue, sql
-from tests.work import Background, Quiet, eventually, fresh, states, work, worker
+from tests.support.work import Background, Quiet, eventually, fresh, states, work, worker
 from tests.worker.runtime.test_sessions import MESSES, opened
 
 

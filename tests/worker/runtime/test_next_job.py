@@ -17,9 +17,9 @@ from django.test import TransactionTestCase, tag
 from django_nobroker import Queue, policy
 from django_nobroker.worker.execution.runner import SPARE_THREADS
 from django_nobroker.worker.runtime.sessions import Sessions
-from tests.cases.test_tenants import execute
+from tests.middleware.test_schemas import execute
 from tests.sql import test_poolers
-from tests.work import DEADLINE, Quiet, fresh, work
+from tests.support.work import DEADLINE, Quiet, fresh, work
 from tests.worker.runtime.test_sessions import PLAIN, ask, never_left
 
 SESSION_ID = {"postgresql": "SELECT pg_backend_pid()", "mysql": "SELECT CONNECTION_ID()"}

@@ -11,7 +11,7 @@ from django.test import TransactionTestCase, tag
 
 from django_nobroker import Queue, sql
 from django_nobroker.worker.runtime import sessions
-from tests.work import Quiet, fresh, work
+from tests.support.work import Quiet, fresh, work
 
 
 class Driver:

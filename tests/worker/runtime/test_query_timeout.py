@@ -24,7 +24,7 @@ from django_nobroker.worker.runtime.connection import (
     take_own,
 )
 from tests.concurrency.proxy import Proxy
-from tests.work import DEADLINE, Quiet, eventually
+from tests.support.work import DEADLINE, Quiet, eventually
 
 
 def pass_time(seconds):

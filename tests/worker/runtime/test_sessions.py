@@ -14,7 +14,7 @@ from django.test import TransactionTestCase, override_settings
 from django_nobroker import Queue, policy, sql
 from django_nobroker.transitions import notifications
 from django_nobroker.worker.runtime import connection as worker_connection
-from tests.work import Quiet, fresh, work
+from tests.support.work import Quiet, fresh, work
 
 # The plain ORM path asks no driver what state its session is in.
 PLAIN = type(sql.dialect(connection)) is sql.Dialect

@@ -14,7 +14,7 @@ from django_nobroker.worker.runtime.connection import (
     WorkerConnection,
     take_own,
 )
-from tests.work import DEADLINE, Quiet
+from tests.support.work import DEADLINE, Quiet
 
 
 def session():

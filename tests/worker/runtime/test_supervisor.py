@@ -8,7 +8,7 @@ from django.test import SimpleTestCase, tag
 
 from django_nobroker.worker.runtime import supervisor
 from django_nobroker.worker.runtime.supervisor import SILENT_FOR, Parent, Supervisor
-from tests.work import Quiet
+from tests.support.work import Quiet
 
 
 @tag("any-database")

@@ -7,7 +7,7 @@ import time
 from django.test import SimpleTestCase
 
 from django_nobroker.worker.runtime.threads import Waker
-from tests.work import DEADLINE
+from tests.support.work import DEADLINE
 
 
 class WakerTests(SimpleTestCase):

@@ -16,8 +16,8 @@ from django_nobroker.worker.maintenance import Maintenance
 from django_nobroker.worker.renewal import Renewer
 from django_nobroker.worker.runtime import watchdog
 from django_nobroker.worker.runtime.watchdog import LIMIT, STALLED_AFTER, Watchdog
+from tests.support.work import DEADLINE, Background, Quiet, eventually, states, worker
 from tests.task_samples import add
-from tests.work import DEADLINE, Background, Quiet, eventually, states, worker
 
 
 @tag("any-database")

@@ -22,7 +22,7 @@ from django_nobroker.worker.runtime.connection import (
     WorkerConnection,
     discard,
 )
-from tests.work import Quiet
+from tests.support.work import Quiet
 
 
 class Failing:

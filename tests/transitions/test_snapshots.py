@@ -9,8 +9,7 @@ from django.test import TransactionTestCase
 
 from django_nobroker import Queue
 from django_nobroker.models import Job
-
-from ..elsewhere import Elsewhere, elsewhere
+from tests.support.elsewhere import Elsewhere, elsewhere
 
 queue = Queue("keys")
 LEVELS = {

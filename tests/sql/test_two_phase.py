@@ -6,7 +6,7 @@ from django.db import connection, transaction
 from django.test import TransactionTestCase
 
 from django_nobroker import Queue
-from tests.work import Quiet, states, work
+from tests.support.work import Quiet, states, work
 
 
 def can_prepare():

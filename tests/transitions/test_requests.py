@@ -12,8 +12,7 @@ from django.urls import path
 
 from django_nobroker import Queue, QueueError
 from django_nobroker.models import Job
-
-from ..elsewhere import elsewhere
+from tests.support.elsewhere import elsewhere
 
 queue = Queue("requests")
 seen_outside = []

@@ -9,8 +9,8 @@ DATABASES = {
     "default": {**DATABASES["default"], "NAME": "/nonexistent/nobroker_no_such_database"},
     "jobs": DATABASES["default"],
 }
-DATABASE_ROUTERS = ["tests.workbench_settings.Nowhere"]
-NOBROKER = {"DATABASE": "jobs", "QUEUES": {"bench": {"HANDLER": "tests.workbench_settings.nosuch"}}}
+DATABASE_ROUTERS = ["tests.bench.settings.Nowhere"]
+NOBROKER = {"DATABASE": "jobs", "QUEUES": {"bench": {"HANDLER": "tests.bench.settings.nosuch"}}}
 TASKS = {"default": {"BACKEND": f"{FRAMEWORK}.backends.dummy.DummyBackend", "QUEUES": []}}
 LOGGING = {
     "version": 1,

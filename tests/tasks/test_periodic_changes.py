@@ -16,9 +16,9 @@ from django_nobroker.models import Format, Job, PeriodicSetting, Schedule
 from django_nobroker.tasks import SUPPORTED, find
 from django_nobroker.tasks.periodic import wanted
 from django_nobroker.transitions import periodic
-from tests.rows import SELDOM, alter
-from tests.work import Quiet
-from tests.workbench import Bench
+from tests.support.rows import SELDOM, alter
+from tests.support.work import Quiet
+from tests.support.workbench import Bench
 
 SYNC = {"queue": "sync", "every": SELDOM}
 TASK = "tests.task_samples.fail_twice"

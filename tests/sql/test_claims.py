@@ -10,7 +10,7 @@ from django_nobroker import Queue, sql, transitions
 from django_nobroker.models import Job
 from django_nobroker.transitions.lease import LEASE
 from tests.sql.test_statements import Fast
-from tests.work import Quiet, elsewhere
+from tests.support.work import Quiet, elsewhere
 
 CHUNK = 10
 DIALECT = sql.dialect(connection)

@@ -19,9 +19,8 @@ from django_nobroker.models import (
     State,
 )
 from django_nobroker.transitions import settle
-
-from .. import rows
-from ..work import Quiet, states, work
+from tests.support import rows
+from tests.support.work import Quiet, states, work
 
 queue = Queue("retries", max_attempts=COUNT_LIMIT)
 

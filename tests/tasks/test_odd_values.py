@@ -18,8 +18,8 @@ from django.utils.translation import gettext_lazy
 from django_nobroker.models import Job
 from django_nobroker.tasks import SUPPORTED
 from django_nobroker.testing import run_due
-from tests.rows import insert
-from tests.work import Quiet, work
+from tests.support.rows import insert
+from tests.support.work import Quiet, work
 
 if SUPPORTED:
     from django_nobroker.tasks.framework import (
@@ -166,7 +166,13 @@ class ErrorTests(Quiet, TestCase):
 class RemovedTests(Quiet, TestCase):
     """Results of a task that this release does not have any more."""
 
-    PATHS = ("tests.task_samples.gone", "gone.module.task", "tests.broken.task", "os.system", "x")
+    PATHS = (
+        "tests.task_samples.gone",
+        "gone.module.task",
+        "tests.support.broken.task",
+        "os.system",
+        "x",
+    )
 
     def test_status_arguments_and_value_are_readable(self):
         for path in self.PATHS:

@@ -11,7 +11,7 @@ from pathlib import Path
 
 import django
 
-PACKAGE = f"{Path(__file__).resolve().parent.parent / 'django_nobroker'}{os.sep}"
+PACKAGE = f"{Path(__file__).resolve().parents[2] / 'django_nobroker'}{os.sep}"
 # Frames that run a query on behalf of their caller.
 LIBRARIES = (f"{Path(django.__file__).parent}{os.sep}", sysconfig.get_path("stdlib"), "<frozen")
 

@@ -12,8 +12,8 @@ from django.test import TestCase, TransactionTestCase, tag
 from django_nobroker import Queue
 from django_nobroker.models import Attempt, Job
 from django_nobroker.tasks import SUPPORTED
-from tests.rows import bring_forward, insert
-from tests.work import Background, Quiet, eventually, work, worker
+from tests.support.rows import bring_forward, insert
+from tests.support.work import Background, Quiet, eventually, work, worker
 
 if SUPPORTED:
     from django_nobroker.tasks.framework import TaskResultStatus, default_task_backend

@@ -7,7 +7,7 @@ from unittest import skipUnless
 from django.test import SimpleTestCase, tag
 
 from django_nobroker.tasks import SUPPORTED
-from tests.processes import ROOT, alone, finish, spawn
+from tests.support.processes import ROOT, alone, finish, spawn
 
 
 @alone
@@ -15,7 +15,7 @@ from tests.processes import ROOT, alone, finish, spawn
 class ProjectTests(SimpleTestCase):
     def run_project(self, name):
         with tempfile.TemporaryDirectory() as folder:
-            finish(spawn("-m", "tests.cases.projects", name, folder, cwd=ROOT, env=None))
+            finish(spawn("-m", "tests.support.projects", name, folder, cwd=ROOT, env=None))
 
     @skipUnless(find_spec("cachalot"), "needs django-cachalot")
     def test_cachalot_caches_none_of_our_tables(self):

@@ -9,7 +9,7 @@ from django.test import TransactionTestCase
 from django_nobroker import Queue
 from django_nobroker.models import Job
 from tests.docs.pages import page
-from tests.work import Quiet, states, work
+from tests.support.work import Quiet, states, work
 
 queue = Queue()
 TENANTS = ("nobroker_t1", "nobroker_t2")

@@ -7,8 +7,7 @@ from django.test import TestCase
 
 from django_nobroker import Queue, SerializationError
 from django_nobroker.models import Job
-
-from .. import rows
+from tests.support import rows
 
 queue = Queue("odd")
 SQLITE = connection.vendor == "sqlite"

@@ -11,7 +11,7 @@ from pathlib import Path
 from django.db import connections
 from django.test import tag
 
-ROOT = Path(__file__).resolve().parent.parent
+ROOT = Path(__file__).resolve().parents[2]
 
 # Marks a test class or method to run after all parallel ones, with the machine to itself:
 # for tests that start several processes or measure time.

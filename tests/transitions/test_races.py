@@ -12,9 +12,8 @@ from django_nobroker import BackoffPolicy, LeaseLost, Queue, transitions
 from django_nobroker.conf import QueueOptions
 from django_nobroker.models import Attempt, Job, State
 from django_nobroker.transitions import settle
-
-from .. import rows
-from ..elsewhere import Elsewhere
+from tests.support import rows
+from tests.support.elsewhere import Elsewhere
 
 queue = Queue("races", backoff=BackoffPolicy(base=0))
 OPTIONS = QueueOptions(keep_done=0, backoff=BackoffPolicy(base=0))

@@ -14,8 +14,8 @@ from django_nobroker import Queue, conf, transitions
 from django_nobroker.conf import QueueOptions
 from django_nobroker.models import FORMAT_VERSION, Job
 from django_nobroker.sql import formats
-from tests.rows import HOUR, alter, bring_forward, expire, insert, snapshot
-from tests.work import Quiet, states, work
+from tests.support.rows import HOUR, alter, bring_forward, expire, insert, snapshot
+from tests.support.work import Quiet, states, work
 
 queue = Queue()
 
