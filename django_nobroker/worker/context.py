@@ -10,7 +10,7 @@ from ..events.counters import Counters
 from ..models import WorkerProcess
 from ..sql import Lane
 from .admitter import Admitter
-from .claimed import ClaimedJobs
+from .claimed_jobs import ClaimedJobs
 from .execution.handlers import Handlers
 from .lanes import LaneCache, LaneReader, Lanes, PausedQueues, Watermarks
 from .options import WorkerOptions
@@ -46,7 +46,7 @@ class Context:
         self.peers = Peers()
         self.watermarks = Watermarks()
         self.paused = PausedQueues(alias)
-        reader = LaneReader(alias, options.served, self.paused, self.watermarks)
+        self.lane_reader = reader = LaneReader(alias, options.served, self.paused, self.watermarks)
         cache = LaneCache(reader.read_all, reader.read_some)
         self.lanes = Lanes(options, cache, self.peers)
         self.admitter = Admitter(alias, self.paused, self.lanes, self.peers, self.work_event.wake)

@@ -227,14 +227,19 @@ class LaneReader:
         watermarks: Watermarks,
     ) -> None:
         self._alias = alias
-        self._served = served
+        self._filter = served
         self._paused = paused
         self._watermarks = watermarks
 
     def read_all(self) -> list[Lane]:
         """Return all lanes of the queues to serve that have jobs, due or not."""
+        return self._usable(self.served())
+
+    def served(self) -> list[Lane]:
+        """Like `read_all`, but with the lanes of paused queues. From any thread."""
         connection = connections[self._alias]
-        return self._usable(sql.dialect(connection).lanes(connection, self._served.scope))
+        lanes = sql.dialect(connection).lanes(connection, self._filter.scope)
+        return [lane for lane in lanes if self._filter.serves(lane.queue)]
 
     def read_some(self, lanes: Sequence[Lane]) -> list[Lane]:
         """Return those of the given lanes that have jobs."""
@@ -243,7 +248,6 @@ class LaneReader:
         return self._usable(sql.dialect(connection).heads(connection, starts))
 
     def _usable(self, lanes: list[Lane]) -> list[Lane]:
-        lanes = [lane for lane in lanes if self._served.serves(lane.queue)]
         self._watermarks.seen(lanes)
         return self._paused.leave_out(lanes)
 

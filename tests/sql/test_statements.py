@@ -11,7 +11,7 @@ from django.test import TestCase, TransactionTestCase, tag
 from django_nobroker import Queue, policy, sql, tasks
 from django_nobroker.models import Job
 from django_nobroker.worker import completer
-from django_nobroker.worker.claimed import Prefetch
+from django_nobroker.worker.claimed_jobs import Prefetch
 from tests.support.work import Quiet, work
 
 CONTROL = (

@@ -6,7 +6,8 @@ from django.test import SimpleTestCase
 
 from django_nobroker.conf import QueueOptions
 from django_nobroker.models import Job
-from django_nobroker.worker.claimed import ClaimedJob, ClaimedJobs, Lease, Phase
+from django_nobroker.worker.claimed import ClaimedJob, Lease, Phase
+from django_nobroker.worker.claimed_jobs import ClaimedJobs
 from django_nobroker.worker.execution.handlers import Handler
 from tests.support.workbench import end_attempt
 

@@ -40,7 +40,7 @@ class RoomTests(Quiet, TestCase):
         batch = bench.claimer.claim()
         for one in batch:
             end_attempt(bench.claimed_jobs, one)
-        with mock.patch("django_nobroker.worker.claimed.MAX_UNSETTLED", 2):
+        with mock.patch("django_nobroker.worker.claimed_jobs.MAX_UNSETTLED", 2):
             self.assertEqual(bench.claimer.claim(), [])
             bench.wakes = 0
             bench.completer.settle_group([(one, None, 0.1) for one in batch], bench.db)

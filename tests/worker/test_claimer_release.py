@@ -9,7 +9,7 @@ from django.test import TestCase, TransactionTestCase
 
 from django_nobroker import Queue, tasks
 from django_nobroker.models import Job
-from django_nobroker.worker import claimed, claimer
+from django_nobroker.worker import claimed_jobs, claimer
 from django_nobroker.worker.claimer import Claimer
 from django_nobroker.worker.peers import Peers
 from django_nobroker.worker.runtime.connection import Unreachable
@@ -36,7 +36,7 @@ class ReleaseTests(Quiet, TransactionTestCase):
                 time.sleep(0.02)
 
         self.fill()
-        with mock.patch.object(claimed, "WAIT_FOR_SLOT", 0.05):
+        with mock.patch.object(claimed_jobs, "WAIT_FOR_SLOT", 0.05):
             self.assert_given_back(work(handler))
 
     def test_prefetched_jobs_are_released_while_some_slots_hang(self):
@@ -55,13 +55,13 @@ class ReleaseTests(Quiet, TransactionTestCase):
         slow = []
         Queue().enqueue_many(["endless"] * 3, priority=1)
         self.fill()
-        with mock.patch.object(claimed, "WAIT_FOR_SLOT", 0.05):
+        with mock.patch.object(claimed_jobs, "WAIT_FOR_SLOT", 0.05):
             stats = work(handler, concurrency=4)
         self.assertGreater(stats.leased, stats.succeeded, "none was given back")
         self.assertEqual(stats.succeeded, self.QUICK + self.SLOW + 3)
 
 
-@mock.patch.object(claimed, "WAIT_FOR_START", 0.05)
+@mock.patch.object(claimed_jobs, "WAIT_FOR_START", 0.05)
 class BlockedTests(Quiet, TransactionTestCase):
     """Slots are free, and yet nothing is begun."""
 

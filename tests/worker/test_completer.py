@@ -10,7 +10,7 @@ from django_nobroker import Queue, Reject, Snooze, transitions
 from django_nobroker.exceptions import Interrupted
 from django_nobroker.models import Attempt, Job
 from django_nobroker.transitions import settle
-from django_nobroker.worker import completer
+from django_nobroker.worker import completer, writer
 from django_nobroker.worker.claimed import AttemptResult
 from django_nobroker.worker.runtime import connection as worker_connection
 from tests.support.elsewhere import Elsewhere
@@ -284,7 +284,7 @@ class OutageTests(RunningCompleter):
             mock.patch.object(worker_connection, "LONGEST_PAUSE", 0.001),
         ):
             self.end(*self.claimed)
-            eventually(lambda: len(tries) > 3 * completer.REFUSALS)
+            eventually(lambda: len(tries) > 3 * writer.REFUSALS)
             self.assertEqual(len(self.bench.claimed_jobs), 4)
             self.completer.abandon()
             self.running.answer()

@@ -12,7 +12,7 @@ from django_nobroker import BackoffPolicy, Queue, Reject, Snooze, Worker, sql, t
 from django_nobroker.exceptions import Interrupted, UnknownTask
 from django_nobroker.models import Attempt, Job
 from django_nobroker.transitions import settle
-from django_nobroker.worker import completer
+from django_nobroker.worker import writer
 from django_nobroker.worker.claimed import Fault
 from django_nobroker.worker.runtime import connection as worker_connection
 from tests.support.rows import HOUR, expire
@@ -66,7 +66,7 @@ class RefusedTests(Quiet, TransactionTestCase):
         jobs = Queue().enqueue_many(range(3))
         bench = Bench(concurrency=3)
         claimed = bench.claimer.claim()
-        with read_only(10 * completer.REFUSALS) as left:
+        with read_only(10 * writer.REFUSALS) as left:
             bench.finish(*claimed)
         self.assertEqual(left, [])
         self.assertEqual(set(states(*jobs)), {"done"})
@@ -76,7 +76,7 @@ class RefusedTests(Quiet, TransactionTestCase):
         job = Queue().enqueue(1)
         bench = Bench()
         claimed = bench.claimer.claim()
-        refusals = [OperationalError("check violated") for _ in range(completer.REFUSALS)]
+        refusals = [OperationalError("check violated") for _ in range(writer.REFUSALS)]
         with (
             mock.patch.object(worker_connection, "LONGEST_PAUSE", 0.001),
             failing(*refusals) as left,
@@ -99,7 +99,7 @@ class RefusedTests(Quiet, TransactionTestCase):
         full.__cause__ = cause
         job = Queue().enqueue(1)
         with (
-            failing(*[full] * 3 * completer.REFUSALS) as left,
+            failing(*[full] * 3 * writer.REFUSALS) as left,
             mock.patch.object(worker_connection, "LONGEST_PAUSE", 0.001),
         ):
             self.assertEqual(work(lambda job: None).succeeded, 1)

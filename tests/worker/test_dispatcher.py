@@ -12,7 +12,7 @@ from django_nobroker.models import Job
 from django_nobroker.signals import job_done
 from django_nobroker.tasks import FRAMEWORK, SUPPORTED
 from django_nobroker.transitions import settle
-from django_nobroker.worker import completer, dispatcher
+from django_nobroker.worker import dispatcher, writer
 from django_nobroker.worker.claimed import ClaimedJob
 from django_nobroker.worker.runtime.connection import Unreachable, WorkerConnection
 from tests.support.rows import alter, expire, seen_expired
@@ -116,7 +116,7 @@ class InlineTests(EndsCase, TestCase):
                 raise ValueError("too much")
             return apply(alias, outcomes)
 
-        with mock.patch.object(completer.settle, "apply", refuse_acks):
+        with mock.patch.object(writer.settle, "apply", refuse_acks):
             stats = drain()
         self.assertEqual((stats.succeeded, stats.failed, stats.dead), (0, 1, 1))
         # Dead at once: it would return the same again.
@@ -181,7 +181,7 @@ class InlineTests(EndsCase, TestCase):
             # Tried again on a new connection: the fence has moved.
             return apply(alias, outcomes)
 
-        with mock.patch.object(completer.settle, "apply", apply_unheard):
+        with mock.patch.object(writer.settle, "apply", apply_unheard):
             stats = drain()
         self.assertEqual((stats.succeeded, stats.lost_leases), (1, 0))
         self.assertEqual([status for _, status, _ in self.ends], ["SUCCESSFUL"])

@@ -8,7 +8,7 @@ from django.test import TestCase, TransactionTestCase, override_settings
 from django_nobroker import Queue, sql, transitions
 from django_nobroker.clock import Ahead
 from django_nobroker.models import Job
-from django_nobroker.worker import maintenance
+from django_nobroker.worker.maintenance import reaping
 from django_nobroker.worker.runtime.connection import Unreachable
 from tests.support.rows import HOUR, age, alter, expire, seen_expired
 from tests.support.work import Quiet, fresh, states, work
@@ -34,7 +34,7 @@ class ReapTests(Quiet, TestCase):
             self.assertIn("lease expired, held by", job.last_error)
         self.assertEqual(bench.returns, 1)
 
-    @mock.patch.object(maintenance, "BUDGET", -1.0)
+    @mock.patch.object(reaping, "BUDGET", -1.0)
     def test_one_batch_is_reaped_even_without_time_budget(self):
         jobs = self.expired()
         bench = Bench()

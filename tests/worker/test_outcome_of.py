@@ -12,8 +12,8 @@ from django_nobroker.models import Job
 from django_nobroker.transitions import moves
 from django_nobroker.transitions.settle import INTERRUPTED
 from django_nobroker.worker.claimed import ClaimedJob
-from django_nobroker.worker.completer import outcome_of
 from django_nobroker.worker.execution.handlers import Handler
+from django_nobroker.worker.retries import outcome_of
 from tests.support.workbench import fake_task
 
 OPTIONS = QueueOptions(backoff=BackoffPolicy(base=7, factor=1, jitter=0))

@@ -10,7 +10,7 @@ from django.test import TransactionTestCase, override_settings
 from django_nobroker import Queue, Retry, Worker
 from django_nobroker.exceptions import LeaseInTransaction
 from django_nobroker.models import Job, WorkerProcess
-from django_nobroker.worker.claimed import Prefetch
+from django_nobroker.worker.claimed_jobs import Prefetch
 from django_nobroker.worker.claimer import Claimer
 from tests.support.rows import age
 from tests.support.work import (

@@ -14,7 +14,8 @@ from django_nobroker import Queue, policy, sql
 from django_nobroker.conf import QueueOptions
 from django_nobroker.exceptions import JobTimeout
 from django_nobroker.models import Attempt
-from django_nobroker.worker.claimed import ClaimedJob, ClaimedJobs, Fault, Phase
+from django_nobroker.worker.claimed import ClaimedJob, Fault, Phase
+from django_nobroker.worker.claimed_jobs import ClaimedJobs
 from django_nobroker.worker.execution import timeouts
 from django_nobroker.worker.execution.handlers import Handler
 from tests.support.work import DEADLINE, Background, Quiet, eventually, fresh, states, work, worker

@@ -1,0 +1,315 @@
+"""The jobs that a worker has leased and not yet settled, and how many more it has room for.
+
+The claimer adds a job, a runner finishes it, and the completer removes it.
+"""
+
+from __future__ import annotations
+
+import threading
+from collections.abc import Callable, Iterable, Sequence
+from typing import TYPE_CHECKING
+
+from ..clock import monotonic
+from ..models import Job
+from .claimed import AttemptResult, ClaimedJob, Lease, Phase
+
+if TYPE_CHECKING:
+    pass
+
+# With more finished jobs than this still to be settled, no more are leased. It is twice what one
+# commit settles. All of them run again if the worker is killed.
+MAX_UNSETTLED = 2000
+# Seconds for which a worker polls more often after it had work.
+RECENTLY_ACTIVE_FOR = 10.0
+# Seconds of work, and jobs, that may be prefetched. Payloads of over 32 KB are read when their
+# handlers begin, so that 1,000 jobs take 32 MB at most.
+PREFETCH_SECONDS = 0.1
+MAX_PREFETCH = 1000
+# A claim may be up to 8 times as large as the one before: one quick job proves little.
+GROWTH = 8
+# The share of the newest run time in the mean.
+WEIGHT = 0.1
+# A run that took less may have been slow only because another thread had the interpreter.
+LONG_RUN_TIME = 0.01
+# When a leased job has waited this many seconds for its start, all unstarted jobs are released to
+# other workers. The first limit is for when all slots are busy. The second is for when some are
+# free: then a handler blocks the event loop, or an import takes long.
+WAIT_FOR_SLOT = 0.2
+WAIT_FOR_START = 1.0
+# Seconds without leasing after jobs have waited here although slots were free. Doubled each time,
+# up to LONGEST_BACKOFF.
+FIRST_BACKOFF = 0.1
+LONGEST_BACKOFF = 1.0
+
+
+class ClaimedJobs:
+    """The worker's leased jobs, counted so that the claimer knows how many more to lease."""
+
+    def __init__(self, slots: int, wake: Callable[[], None]) -> None:
+        self._slots = slots
+        self.prefetch = Prefetch(slots)
+        self._backoff = FIRST_BACKOFF
+        self._backs_off_until = 0.0
+        self._lock = threading.Lock()
+        self._jobs: dict[tuple[int, int], ClaimedJob] = {}
+        # The newest lease of each job, by the id of the job.
+        self._latest: dict[int, ClaimedJob] = {}
+        # Finished jobs whose rows another transaction has kept locked for long. Their leases are
+        # renewed, but they no longer count: the worker goes on, and may end, without them.
+        self._stuck: dict[tuple[int, int], ClaimedJob] = {}
+        # The leases of jobs whose outcome the database refuses. They are left to expire.
+        self._left_to_expire: set[tuple[int, int]] = set()
+        # Jobs that no runner was given yet.
+        self._new: list[ClaimedJob] = []
+        self._unfinished = 0
+        self._isolated: set[ClaimedJob] = set()
+        self._moved_at = monotonic()
+        self._wake = wake
+        # The claimer is woken when at most this many jobs are unfinished.
+        self._wake_at = 0
+        # Whether it is also woken whenever a job is settled.
+        self._wake_when_settled = False
+        # Whether an isolated job waits for a slot. It gets one only when another job is settled, so
+        # the end of a handler does not wake the claimer meanwhile.
+        self._isolated_waits = False
+
+    def add(self, claimed: Sequence[ClaimedJob], *, isolated: bool = False) -> None:
+        """Add jobs that were just leased. An earlier lease of the same job is lost."""
+        self._moved_at = monotonic()
+        for one in claimed:
+            if (older := self._latest.get(one.job.id)) is not None:
+                older.lose()
+        with self._lock:
+            for one in claimed:
+                self._jobs[one.key] = self._latest[one.job.id] = one
+            self._new += claimed
+            self._unfinished += len(claimed)
+            self._isolated.update(claimed if isolated else ())
+
+    def room(self) -> int:
+        """Return how many more jobs fit. If none does, the claimer is woken when that changes."""
+        if self.is_behind or monotonic() < self._backs_off_until:
+            return 0
+        if self._isolated:
+            # No prefetch, and finished jobs count until they are settled: in a crash they would run
+            # again.
+            return self._slots - len(self._jobs)
+        # Nothing is prefetched behind jobs that run long.
+        ahead = 0 if self.is_stalled(PREFETCH_SECONDS) else self.prefetch.count()
+        # Lease again when half of what was prefetched is used up: claims are few and large, and the
+        # other half keeps the runners busy until the answer is there.
+        self._wake_at, self._isolated_waits = max(self._slots - 1, ahead // 2), False
+        unfinished = self._unfinished
+        return 0 if unfinished > self._wake_at else self._slots + ahead - unfinished
+
+    def reserve_isolated(self) -> bool:
+        """Return whether an isolated job fits. If not, the claimer is woken when one is settled."""
+        self._isolated_waits |= (is_full := len(self._jobs) >= self._slots)
+        return not is_full
+
+    def begin_poll(self) -> None:
+        """Have a job that is settled during the poll wake the claimer afterwards."""
+        self._wake_when_settled = True
+
+    def end_poll(self) -> None:
+        """Record that the poll found no job that waits for another one to be settled."""
+        self._wake_when_settled = bool(self._isolated)
+
+    def withdraw_overdue(self) -> list[ClaimedJob]:
+        """Withdraw all unstarted jobs if one has waited too long, and lease fewer for a while."""
+        if (waited := self.longest_wait()) < WAIT_FOR_SLOT:
+            return []
+        if self.running >= self._slots:
+            self.prefetch.reset()
+        elif waited < WAIT_FOR_START:
+            return []
+        else:
+            now = monotonic()
+            # Double the back-off, or start over if the last one ended long ago.
+            is_first = now - self._backs_off_until > 2 * LONGEST_BACKOFF
+            self._backoff = FIRST_BACKOFF if is_first else min(2 * self._backoff, LONGEST_BACKOFF)
+            self._backs_off_until = now + self._backoff
+        return self.withdraw(at_lock=False)
+
+    @property
+    def new(self) -> Sequence[ClaimedJob]:
+        """The jobs that `take_new` would return."""
+        return self._new
+
+    def take_new(self) -> list[ClaimedJob]:
+        """Return the jobs that no runner has been given yet; each is returned once."""
+        with self._lock:
+            new, self._new = self._new, []
+        return new
+
+    def withdraw(self, *, at_lock: bool = True) -> list[ClaimedJob]:
+        """Return the unstarted jobs, and prevent runners from starting them.
+
+        `at_lock=False` skips jobs that wait for the write lock: releasing them frees no thread.
+        """
+        phases = [Phase.WAITING, Phase.AWAITING_LOCK] if at_lock else [Phase.WAITING]
+        with self._lock:
+            waiting = [claimed for claimed in self._jobs.values() if claimed.end(*phases)]
+            self._unfinished -= len(waiting)
+        if waiting:
+            self._wake()
+        return waiting
+
+    def finish(
+        self, ended: AttemptResult, settle: Callable[[AttemptResult], None], *only_from: Phase
+    ) -> bool:
+        """End a job and hand it to `settle`, unless another thread was first or the phase is wrong.
+
+        Both happen under the lock, so the shutdown never sees an ended job that is not handed over.
+        """
+        with self._lock:
+            if not ended.claimed.end(*only_from):
+                return False
+            self._unfinished -= 1
+            self._moved_at = monotonic()
+            settle(ended)
+        if self._unfinished <= self._wake_at and not self._isolated_waits:
+            self._wake()
+        return True
+
+    def notify_stopping(self) -> None:
+        """Set `job.stopping` on all jobs. Takes no lock, because signal handlers call it."""
+        for claimed in self._jobs.copy().values():
+            claimed.job.stopping = True
+
+    def remove(self, claimed: Iterable[ClaimedJob]) -> None:
+        """Remove jobs that are settled or lost."""
+        was_behind = self.is_behind
+        with self._lock:
+            for one in claimed:
+                if self._jobs.pop(one.key, None) is None:
+                    self._stuck.pop(one.key, None)
+                self._isolated.discard(one)
+                if self._latest.get(one.job.id) is one:
+                    del self._latest[one.job.id]
+        if self._wake_when_settled or was_behind:
+            self._wake()
+
+    def set_aside(self, claimed: ClaimedJob) -> bool:
+        """Stop waiting for a finished job whose row is locked; return whether it was waited for."""
+        with self._lock:
+            is_new = self._jobs.pop(claimed.key, None) is not None
+            if is_new:
+                self._stuck[claimed.key] = claimed
+                self._isolated.discard(claimed)
+        self._wake()
+        return is_new
+
+    def leave_to_expire(self, claimed: ClaimedJob) -> None:
+        """Remember the lease of a job that could not be settled."""
+        self._left_to_expire.add(claimed.key)
+
+    def has_lease(self, job: Job) -> bool:
+        """Return whether this worker knows of the lease that is in the row of a job.
+
+        It does not if the connection broke before the claim was answered.
+        """
+        # `fence` is that of the row, `lease_fence` that of the lease that a worker got.
+        key = (job.id, job.fence)
+        with self._lock:
+            return any(key in known for known in (self._jobs, self._stuck, self._left_to_expire))
+
+    def is_stalled(self, seconds: float) -> bool:
+        """Return whether jobs run, and none was leased or has finished for this many seconds."""
+        return self._unfinished > 0 and monotonic() - self._moved_at > seconds
+
+    def longest_wait(self) -> float:
+        """Return for how many seconds the oldest unstarted job has waited here."""
+        with self._lock:
+            # Jobs start in the order in which they were claimed.
+            for claimed in self._jobs.values():
+                if claimed.phase is Phase.WAITING:
+                    return claimed.elapsed
+        return 0.0
+
+    def mark_lapsed(self) -> list[ClaimedJob]:
+        """Mark jobs whose lease has expired by this process's clock; return those newly marked."""
+        now = monotonic()
+        lapsed = [
+            claimed
+            for claimed in self.all()
+            if now > claimed.deadline and claimed.lease is Lease.HELD and not claimed.job.lease_lost
+        ]
+        for claimed in lapsed:
+            claimed.job.lease_lost = True
+        return lapsed
+
+    @property
+    def is_recently_active(self) -> bool:
+        """Whether a job was leased or has finished in the last 10 seconds."""
+        return monotonic() - self._moved_at < RECENTLY_ACTIVE_FOR
+
+    @property
+    def unfinished(self) -> int:
+        """How many jobs wait for a runner or run."""
+        return self._unfinished
+
+    @property
+    def is_behind(self) -> bool:
+        """Whether too many jobs have finished and are not settled yet."""
+        return len(self._jobs) - self._unfinished > MAX_UNSETTLED
+
+    @property
+    def running(self) -> int:
+        """How many jobs are in their handlers, or wait for the write lock."""
+        return sum(claimed.phase not in (Phase.WAITING, Phase.ENDED) for claimed in self.all())
+
+    @property
+    def has_isolated(self) -> bool:
+        """Whether a job is held that has ever lost a lease: it may have crashed a worker.
+
+        Nothing is prefetched beside such a job: another crash would take those jobs down too.
+        """
+        return bool(self._isolated)
+
+    @property
+    def needs_settling(self) -> bool:
+        """Whether the next job can be leased only when a finished one is settled."""
+        return self.has_isolated or self._isolated_waits
+
+    def __len__(self) -> int:
+        """How many jobs are held, without those set aside."""
+        return len(self._jobs)
+
+    def all(self) -> list[ClaimedJob]:
+        """Return all currently held jobs."""
+        with self._lock:
+            return [*self._jobs.values(), *self._stuck.values()]
+
+
+class Prefetch:
+    """Learns from the run time of jobs how many to prefetch."""
+
+    def __init__(self, concurrency: int) -> None:
+        self._concurrency = concurrency
+        self._mean: float | None = None
+        self._limit = 0
+
+    def ran(self, seconds: float) -> None:
+        """Add a job's run time to the mean. A long one weighs at least 1 / concurrency."""
+        if self._mean is None:
+            self._mean = seconds
+        elif seconds > self._mean and seconds > LONG_RUN_TIME:
+            self._mean += max(WEIGHT, 1 / self._concurrency) * (seconds - self._mean)
+        else:
+            self._mean += WEIGHT * (seconds - self._mean)
+
+    def count(self) -> int:
+        """Return how many jobs may be held unstarted."""
+        if self._mean is None or self._mean > PREFETCH_SECONDS:
+            return 0
+        by_time = int(PREFETCH_SECONDS * self._concurrency / max(self._mean, 1e-6))
+        return min(by_time, self._limit, MAX_PREFETCH)
+
+    def claimed(self, count: int) -> None:
+        """Let the next claim be up to 8 times as large as one of `count` jobs."""
+        self._limit = min(MAX_PREFETCH, max(GROWTH, count * GROWTH))
+
+    def reset(self) -> None:
+        """Prefetch nothing until the next claim: prefetched jobs waited for too long."""
+        self._limit = 0

@@ -1,0 +1,54 @@
+"""Deletes old rows, and cancels expired jobs."""
+
+from __future__ import annotations
+
+from functools import partial
+
+from ... import sql
+from ...clock import monotonic
+from ...consuming.housekeeping import Cleanup
+from ...transitions import expiry
+from ..context import Context
+from ..runtime.connection import WorkerConnection
+from .base import BUDGET, MaintenanceTask
+
+
+class CleanUp(MaintenanceTask):
+    """Deletes one kind of old rows, in batches."""
+
+    def __init__(self, context: Context, db: WorkerConnection, cleanup: Cleanup) -> None:
+        super().__init__(context, db)
+        self._delete, self.every, self.any_environment = cleanup
+
+    def run(self) -> None:
+        until = monotonic() + BUDGET
+        while self.db.run(partial(self._delete, self.context.alias)):
+            if monotonic() > until:
+                # There may be more: go on at the next tick.
+                self.due_at = 0.0
+                return
+
+
+class CancelExpired(MaintenanceTask):
+    """Cancels expired jobs that no claim reaches, because their queue is paused or behind."""
+
+    every = 10.0
+
+    def __init__(self, context: Context, db: WorkerConnection) -> None:
+        super().__init__(context, db)
+        # The lanes that the last run had no time for.
+        self._lanes: list[sql.Lane] = []
+
+    def run(self) -> None:
+        self._lanes = self._lanes or self.db.run(self._read_lanes)
+        until = monotonic() + BUDGET
+        while self._lanes and monotonic() < until:
+            lane = self._lanes.pop()
+            if self.db.run(partial(expiry.sweep, self.context.alias, lane)):
+                # Sweep this lane again, because more expired jobs may follow.
+                self._lanes.insert(0, lane)
+
+    def _read_lanes(self) -> list[sql.Lane]:
+        lanes = self.context.lane_reader.served()
+        paused = self.context.paused
+        return [lane for lane in lanes if lane.queue in paused or lane.due_in < -self.every]

@@ -1,0 +1,143 @@
+"""Recovers the jobs of workers that are gone."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Sequence
+from contextlib import suppress
+from functools import partial
+
+from django.db import connections
+
+from ... import sql, transitions
+from ...clock import monotonic
+from ...events import Event
+from ...transitions import settle
+from ..context import Context
+from ..dispatcher import SignalDispatcher
+from ..renewal import renew, visibility_timeouts
+from ..runtime.connection import STATEMENT_ERRORS, WorkerConnection
+from .base import BUDGET, MaintenanceTask
+
+
+class Reap(MaintenanceTask):
+    """Ends the leases of workers that are gone: for their jobs that is a failed attempt.
+
+    During an outage no worker can renew its leases. So an expired lease is ended only after its
+    holder had a whole visibility timeout without an outage to renew it: either this worker has
+    watched the database for at least that long, or some worker marked the lease as expired at least
+    that long ago.
+
+    `transitions.reap` chooses between retry and dead letter. Neither `outcomes` nor the handler's
+    policy is consulted: the backoff is the queue's.
+    """
+
+    every = 1.0
+
+    def __init__(
+        self, context: Context, db: WorkerConnection, dispatcher: SignalDispatcher
+    ) -> None:
+        super().__init__(context, db)
+        self._dispatcher = dispatcher
+        # When this worker got its first answer.
+        self.first_answer_at: float | None = None
+        # When the next query for expired leases should be answered. An answer that comes 40 seconds
+        # late shows an outage of 40 seconds: this process or the database stood still.
+        self.answer_due_at = math.inf
+        # For each visibility timeout, the end of the last outage that lasted at least as long.
+        self.outage_ended: dict[float, float] = {}
+
+    def run(self) -> None:
+        alias = self.context.alias
+        served = self.context.options.served
+        found, has_gates = self.db.run(lambda: transitions.expired_and_gates(alias, served.scope))
+        expired = [queue for queue in found if served.serves(queue)]
+        if has_gates:
+            # The claimer doesn't find out while its slots are busy or its queues are empty.
+            self.context.admitter.note_gates()
+        if expired:
+            # After a short outage some may be this worker's own, which it must not end. If the
+            # database refuses the renewal, the renewer logs that.
+            with suppress(*STATEMENT_ERRORS):
+                self.db.run(partial(renew, self.context))
+        now = monotonic()
+        if self.first_answer_at is None:
+            self.first_answer_at = now
+        self._note_outage(now - self.answer_due_at)
+        self.answer_due_at = now + self.interval
+        for queue in expired:
+            self._reap_queue(queue, until=now + BUDGET)
+            if monotonic() > now + BUDGET:
+                break
+        while True:
+            noted = self.db.run(lambda: transitions.note_expired(alias, expired))
+            if noted < transitions.REAP_CHUNK or monotonic() > now + BUDGET:
+                break
+
+    def connection_lost(self) -> None:
+        """Have the next answer count as the end of an outage longer than any lease."""
+        self.answer_due_at = -math.inf
+
+    def _reap_queue(self, queue: str, until: float) -> None:
+        timeout = self.context.queue_options(queue).visibility_timeout
+        if monotonic() - self.outage_ended.get(timeout, -math.inf) < timeout:
+            # The holders have not had the time to renew since the outage.
+            return
+        reaped = transitions.REAP_CHUNK
+        while reaped == transitions.REAP_CHUNK:
+            reaped = self._reap_batch(queue, timeout)
+            if reaped:
+                self.context.poll_now()
+            # Checked last, so that one batch is reaped even if the time budget is already spent.
+            if monotonic() > until:
+                return
+
+    def _reap_batch(self, queue: str, timeout: float) -> int:
+        # Taken before the first try: the connection may repeat it after a conflict.
+        asked = monotonic()
+        try:
+            return self.db.run(
+                lambda: transitions.reap(
+                    self.context.alias,
+                    self.context.queue_options,
+                    in_touch=self._in_touch(timeout),
+                    noted_for=self._noted_for(timeout),
+                    queues=[queue],
+                    asked=asked,
+                    report=self._report,
+                )
+            )
+        except transitions.HeldUp:
+            # Renewals may have waited for the same lock: for the holders that is an outage too. A
+            # lease renewed in time has over a quarter left (PATIENCE), so a wait of N seconds can
+            # only have expired leases with a visibility timeout of up to 4 * N.
+            held_up = monotonic() - asked
+            self._note_outage(max(timeout, held_up / transitions.PATIENCE))
+            return 0
+
+    def _report(self, reaped: Sequence[settle.Outcome]) -> None:
+        self._dispatcher.put([Event(outcome.job, outcome) for outcome in reaped])
+
+    def _in_touch(self, timeout: float) -> float:
+        """Return the seconds since the first successful query.
+
+        0 if queries are too far apart to detect an outage of `timeout` seconds.
+        """
+        if self.first_answer_at is None or self.interval > max(timeout, self.every):
+            return 0.0
+        return monotonic() - self.first_answer_at
+
+    def _noted_for(self, timeout: float) -> float:
+        """Return the minimum seconds between marking a lease as expired and reaping it.
+
+        On SQLite one transaction keeps all others from writing, and so from renewing: leases may
+        have expired because of it. Marking them needs the same lock, and so shows that it is free.
+        """
+        has_single_writer = sql.dialect(connections[self.context.alias]).has_single_writer
+        return timeout * transitions.PATIENCE if has_single_writer else 0.0
+
+    def _note_outage(self, seconds: float) -> None:
+        """Note the end of an outage, for all leases that may have expired in it."""
+        now = monotonic()
+        timeouts = visibility_timeouts(self.context)
+        self.outage_ended |= {timeout: now for timeout in timeouts if timeout <= seconds}

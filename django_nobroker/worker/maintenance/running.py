@@ -1,0 +1,98 @@
+"""Acts on this worker's running jobs: those that were cancelled, and loops that should give way."""
+
+from __future__ import annotations
+
+from functools import partial
+
+from ... import sql, tasks
+from ...transitions import termination
+from ...transitions.gates import reservations
+from ...transitions.operate import CHUNK
+from ..claimed import ClaimedJob, Lease, Phase
+from .base import MaintenanceTask
+
+
+class KeepKeys(MaintenanceTask):
+    """Renews the reservations of cancelled jobs that are still running. Others cost no query."""
+
+    @property
+    def interval(self) -> float:
+        return 0.0
+
+    def run(self) -> None:
+        lost = [
+            claimed
+            for claimed in self.context.claimed_jobs.all()
+            if claimed.lease is Lease.LOST and claimed.job.gated
+        ]
+        for seconds in {claimed.options.visibility_timeout for claimed in lost}:
+            jobs = [one.job for one in lost if one.options.visibility_timeout == seconds]
+            self.db.run(partial(reservations.renew, self.context.alias, jobs, seconds))
+
+
+class Terminate(MaintenanceTask):
+    """Stops the handlers of jobs that were cancelled with `terminate`. Short jobs cost no query."""
+
+    every = 0.5
+
+    @property
+    def interval(self) -> float:
+        return self.every
+
+    def run(self) -> None:
+        running = [
+            claimed
+            for claimed in self.context.claimed_jobs.all()
+            if claimed.phase is Phase.RUNNING and claimed.elapsed > self.every
+        ]
+        for start in range(0, len(running), CHUNK):
+            batch = running[start : start + CHUNK]
+            jobs = [claimed.job for claimed in batch]
+            requests = self.db.run(partial(termination.requested, self.context.alias, jobs))
+            for claimed in batch:
+                if request := requests.get(claimed.key):
+                    claimed.terminate(request)
+
+
+class GiveWay(MaintenanceTask):
+    """Makes a `job.each()` loop free its slot when a more urgent job is waiting.
+
+    That job must have waited for a second, so that an idle worker has had time to take it.
+    """
+
+    every = 1.0
+
+    def run(self) -> None:
+        options, claimed_jobs = self.context.options, self.context.claimed_jobs
+        loops = [one for one in claimed_jobs.all() if one.is_looping and one.phase is Phase.RUNNING]
+        may_lease = options.max_jobs is None or self.context.counters.taken < options.max_jobs
+        chosen = None
+        if loops and may_lease and claimed_jobs.running >= options.concurrency:
+            last = max(loops, key=lambda one: self._rank(one.job.queue, one.job.priority))
+            if self.db.run(partial(self._is_outranked, last)):
+                chosen = last
+        for one in loops:
+            one.gives_way = one is chosen
+
+    def _is_outranked(self, loop: ClaimedJob) -> bool:
+        context = self.context
+        context.paused.renew()
+        rank = self._rank(loop.job.queue, loop.job.priority)
+        for lane in context.lane_reader.served():
+            is_ahead = lane.due_in <= -self.every and self._rank(lane.queue, lane.priority) < rank
+            if is_ahead and self._can_run(lane):
+                # Otherwise, the claimer may only know of the loop's own lane.
+                context.lanes.notify([lane])
+                return True
+        return False
+
+    def _rank(self, queue: str, priority: int) -> tuple[int, int]:
+        """Return a key that sorts the most urgent first."""
+        return self.context.options.rank(queue), -priority
+
+    def _can_run(self, lane: sql.Lane) -> bool:
+        context = self.context
+        if lane.queue in context.paused:
+            return False
+        task = lane.jobs(context.alias).values_list("task", flat=True).first()
+        return tasks.can_run() if task else context.handlers.is_served(lane.queue)

@@ -1,0 +1,142 @@
+"""Keeps the stored schedules in line with the settings, and enqueues their jobs."""
+
+from __future__ import annotations
+
+import logging
+import math
+
+from ... import conf
+from ...clock import monotonic
+from ...models import Schedule
+from ...tasks.databases import is_same_database, job_databases
+from ...tasks.periodic import load_tasks, wanted
+from ...transitions import periodic
+from ..context import Context
+from ..dispatcher import SignalDispatcher
+from ..runtime.connection import STATEMENT_ERRORS, Unreachable, WorkerConnection
+from .base import BUDGET, MaintenanceTask
+
+logger = logging.getLogger("django_nobroker")
+
+
+class DeclareSchedules(MaintenanceTask):
+    """Applies the PERIODIC setting, and records that a worker with it is still running."""
+
+    every = 10.0
+
+    def __init__(self, context: Context, db: WorkerConnection) -> None:
+        super().__init__(context, db)
+        self.is_in_force: bool | None = None
+        if not any(is_same_database(context.alias, alias) for alias in job_databases()):
+            if conf.current().periodic:
+                logger.warning(
+                    "This worker does not apply PERIODIC, because neither NOBROKER nor TASKS "
+                    "stores jobs in the database %r.",
+                    context.alias,
+                )
+            self.due_at = math.inf
+            return
+        # Read here, on the main thread, because it imports the tasks.
+        self.wanted = wanted(context.alias)
+        for problem in self.wanted.problems:
+            logger.error("%s Other periodic jobs are not affected.", problem)
+
+    @property
+    def interval(self) -> float:
+        # Once there are schedules, ignore a long poll interval: this worker's record of the
+        # PERIODIC setting expires after a minute.
+        is_unused = self.is_in_force is None and not self.wanted.schedules
+        return super().interval if is_unused else self.every
+
+    def run(self) -> None:
+        alias = self.context.alias
+        if not self.wanted.schedules and not self.db.run(lambda: periodic.has_settings(alias)):
+            # Keep checking: a later release may add schedules and then be rolled back.
+            return
+        was_in_force = self.is_in_force
+        self.is_in_force = self.db.run(
+            lambda: periodic.declare(
+                alias, self.wanted, every=self.every, refresh=was_in_force is None
+            )
+        )
+        if not self.is_in_force and was_in_force is not False:
+            logger.warning(
+                "This worker's PERIODIC was replaced by other settings. It will apply again %d s "
+                "after the last worker with those settings has stopped.",
+                periodic.REPLACED_FOR,
+            )
+
+
+class RunSchedules(MaintenanceTask):
+    """Enqueues periodic jobs when they are due.
+
+    It sleeps until the next scheduled time, and polls every 10 seconds for changed schedules.
+    """
+
+    every = 10.0
+
+    def __init__(
+        self, context: Context, db: WorkerConnection, dispatcher: SignalDispatcher
+    ) -> None:
+        super().__init__(context, db)
+        self._dispatcher = dispatcher
+        # Schedules that this process cannot read, with their revisions: they are tried again once
+        # they are changed. Another process may read them.
+        self.refused: dict[str, int] = {}
+        # The last error logged for each schedule. The revision cannot prevent repeats, because it
+        # changes whenever another worker takes a slot.
+        self._problems: dict[str, str] = {}
+
+    def run(self) -> None:
+        alias, until = self.context.alias, monotonic() + BUDGET
+        if self.refused:
+            self.refused = self.db.run(lambda: periodic.unchanged(alias, self.refused))
+        while monotonic() < until:
+            wait = self.db.run(lambda: periodic.seconds_to_next(alias, self.refused))
+            if wait is None:
+                return
+            if wait > 0:
+                self.due_at = min(self.due_at, monotonic() + wait)
+                return
+            due = self.db.run(lambda: periodic.due_schedules(alias, self.refused))
+            if not due:
+                # Others have locked them, and may roll back.
+                self.due_at = monotonic() + BUDGET
+                return
+            load_tasks(due)
+            self._take(due)
+        # There may be more: go on at the next tick.
+        self.due_at = 0.0
+
+    def _take(self, schedules: list[Schedule]) -> None:
+        """Enqueue the jobs of some schedules together or, if that fails, those of each half."""
+        try:
+            if jobs := self.db.run(lambda: periodic.take_slots(schedules)):
+                self.context.poll_now()
+                self._dispatcher.put_enqueued(jobs)
+            for schedule in schedules:
+                self._problems.pop(schedule.name, None)
+        except Unreachable:
+            raise
+        except Exception as error:
+            if len(schedules) == 1:
+                self._refuse(schedules[0], error)
+                return
+            middle = len(schedules) // 2
+            self._take(schedules[:middle])
+            self._take(schedules[middle:])
+
+    def _refuse(self, schedule: Schedule, error: Exception) -> None:
+        self.refused[schedule.name] = schedule.revision
+        # A driver's error text may show the whole row.
+        said = "check its database row" if isinstance(error, STATEMENT_ERRORS) else error
+        problem = f"{type(error).__name__}: {said}"
+        if self._problems.get(schedule.name) == problem:
+            return
+        self._problems[schedule.name] = problem
+        logger.error(
+            "The periodic job %s cannot be enqueued by this worker: %s. Correct it, or install "
+            "what is missing and restart the worker. Other periodic jobs are not affected.",
+            schedule.name,
+            problem,
+        )

@@ -1,0 +1,121 @@
+"""Decides what becomes of a job whose attempt has ended: done, retried, postponed or dead.
+
+The rule that also applies to expired leases is `transitions.settle.nacked`.
+"""
+
+from __future__ import annotations
+
+import random
+
+from .. import sql
+from ..exceptions import Interrupted, StepError
+from ..models import Ticket
+from ..outcomes import Reject, Retry, Skip, Snooze, Suspend
+from ..output.texts import without_message_secrets
+from ..policies import wait_after
+from ..transitions import moves, settle
+from ..values.arguments import seconds_of
+from ..values.failures import Failure
+from .claimed import ClaimedJob, Fault, Lease
+
+# After a conflict a job is snoozed for a random CONFLICT_PAUSE seconds, which costs no attempt,
+# until it has CONFLICTS snoozes. Snoozes that its handler asked for count too.
+CONFLICTS = 50
+CONFLICT_PAUSE = (0.05, 0.5)
+# The pause if the database had no connection left for the handler.
+CROWDED_PAUSE = (1.0, 5.0)
+# A job whose task is unknown is postponed by a quarter of the time that it has been unknown, kept
+# within UNKNOWN_PAUSE seconds before jitter.
+UNKNOWN_PART = 0.25
+UNKNOWN_PAUSE = (2.0, 60.0)
+# How often a shutdown may interrupt a job before that counts as a failed attempt. A long job
+# survives several deploys, but one that hangs is not retried forever.
+INTERRUPTIONS = 9
+
+
+def outcome_of(
+    claimed: ClaimedJob, error: BaseException | None, interruptions: int = 0
+) -> settle.Outcome:
+    """Return the transition for a handler that returned (None) or raised.
+
+    `interruptions` is how often the job was interrupted before.
+    """
+    job = claimed.job
+    if error is None or claimed.lease is Lease.SETTLED:
+        return settle.acked(
+            job,
+            claimed.result,
+            forget=claimed.options.keep_done == 0,
+            metadata_text=claimed.metadata_text,
+        )
+    if is_interruption(error):
+        return _interrupted(claimed, error, interruptions)
+    if isinstance(error, Suspend):
+        has_rate = any(one.kind == Ticket.Kind.RATE for one in job.slot_tickets or ())
+        if has_rate and not error.seconds:
+            return settle.suspended(job)
+        return settle.snoozed(job, error.seconds, error.message)
+    if isinstance(error, Skip):
+        return settle.Outcome(job, moves.EXPIRE if error.expired else moves.CANCEL)
+    if isinstance(error, Snooze):
+        seconds = seconds_of(error.seconds, "Snooze", at_least=0.0)
+        return settle.snoozed(job, seconds, pause=error.pause)
+    return _failed(claimed, error)
+
+
+def _failed(claimed: ClaimedJob, error: BaseException) -> settle.Outcome:
+    job, policy = claimed.job, claimed.handler.policy
+    failure = without_message_secrets(job, Failure.of(error))
+    if claimed.fault is Fault.UNKNOWN_TASK:
+        return _unknown(claimed, failure)
+    is_dead = isinstance(error, policy.dead_on)
+    if (pause := _excused(claimed, error)) and job.snoozes < CONFLICTS and not is_dead:
+        return settle.snoozed(job, random.uniform(*pause))
+    if claimed.fault is Fault.PERMANENT or isinstance(error, StepError):
+        return settle.rejected(job, failure)
+    if isinstance(error, Reject) or not (isinstance(error, Retry) or policy.retries(error)):
+        return settle.rejected(job, failure)
+    if isinstance(error, Retry):
+        return settle.nacked(job, failure, seconds_of(error.delay, "Retry(delay=...)"))
+    backoff = policy.backoff or claimed.options.backoff
+    return settle.nacked(job, failure, wait_after(backoff, job.attempts))
+
+
+def _excused(claimed: ClaimedJob, error: BaseException) -> tuple[float, float] | None:
+    """Return the range of seconds to snooze if this error costs no attempt, else None."""
+    # The handler may have begun, and a job with max_attempts=1 must not run twice.
+    if claimed.job.max_attempts > 1 and sql.is_crowded(error):
+        return CROWDED_PAUSE
+    return CONFLICT_PAUSE if claimed.fault is Fault.CONFLICT else None
+
+
+def is_interruption(error: BaseException | None) -> bool:
+    """Return whether a handler was cut off because its worker ends."""
+    # Check the type, because a custom exception may raise when __class__ is accessed.
+    return issubclass(type(error), Interrupted)
+
+
+def _interrupted(claimed: ClaimedJob, error: BaseException, before: int) -> settle.Outcome:
+    job = claimed.job
+    failure = Failure.of(error)
+    if job.max_attempts == 1:
+        # It must not begin a second time.
+        return settle.rejected(job, failure)
+    if before < INTERRUPTIONS:
+        return settle.interrupted(job, failure)
+    backoff = claimed.handler.policy.backoff or claimed.options.backoff
+    return settle.nacked(job, failure, wait_after(backoff, job.attempts))
+
+
+def _unknown(claimed: ClaimedJob, failure: Failure) -> settle.Outcome:
+    """Return what becomes of a job whose task is not known here: another release may have it."""
+    job, grace = claimed.job, claimed.options.unknown_grace
+    age = 0.0
+    if job.unknown_since is not None and job.leased_at is not None:
+        age = (job.leased_at - job.unknown_since).total_seconds()
+    if age >= grace:
+        return settle.rejected(job, failure)
+    least, most = UNKNOWN_PAUSE
+    pause = min(max(age * UNKNOWN_PART, least), most)
+    # Add jitter to spread the retries, but don't wait long past the grace period.
+    return settle.postponed(job, failure, min(pause * random.uniform(0.5, 1.0), grace - age))
