@@ -41,14 +41,14 @@ shared_gatekeeper = lru_cache(Gatekeeper)
 
 def lease_lanes(
     lanes: Iterable[Lane], count: int, lease: Callable[[Lane, int], list[Job]]
-) -> Iterator[Job]:
-    """Yield up to `count` jobs, calling `lease(lane, wanted)` for one lane after the other.
+) -> Iterator[list[Job]]:
+    """Yield up to `count` jobs in all, calling `lease(lane, wanted)` for one lane after the other.
 
     A job from an isolated lane may have crashed its last worker, so nothing is leased after it.
     """
     for lane in lanes:
         jobs = lease(lane, 1 if lane.isolated else count)
-        yield from jobs
+        yield jobs
         count -= len(jobs)
         if count <= 0 or (jobs and lane.isolated):
             return
@@ -61,16 +61,19 @@ class Controls(NamedTuple):
     # The environments that the database belongs to; see `formats`.
     owners: Sequence[str] = ()
     has_gates: bool = False
+    # The rows of `controls_query` that all this was read from.
+    rows: Sequence[str] = ()
 
 
 def read_controls(alias: str) -> Controls:
     """Read all controls with one query."""
-    names, has_gates = split_marker(_controls(alias).texts())
-    return Controls(frozenset(names), formats.names_in(names), has_gates)
+    names, has_gates = split_marker(rows := controls_query(alias).texts())
+    return Controls(frozenset(names), formats.names_in(names), has_gates, rows)
 
 
 @lru_cache
-def _controls(alias: str) -> sql.Precompiled:
+def controls_query(alias: str) -> sql.Precompiled:
+    """Return the query for all controls."""
     paused = QueueControl.objects.using(alias).values_list("queue", flat=True)
     owners = formats.owner_rows(alias).values_list("key", flat=True)
     gates = Ticket.objects.using(alias).marker()
@@ -132,8 +135,8 @@ class Leaser:
         # The caller may run its jobs together, so one from an isolated lane must come alone.
         lanes = takewhile(lambda lane: not (lane.isolated and jobs), self._due_lanes(alias))
         try:
-            for job in lease_lanes(lanes, count, lease):
-                jobs.append(job)  # noqa: PERF402
+            for leased in lease_lanes(lanes, count, lease):
+                jobs += leased
         except Error:
             # Jobs that are leased must reach the caller; the next call raises the error.
             if not jobs:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass, field
 from typing import Any
 
 from ..exceptions import LeaseLost, NobrokerError
@@ -14,31 +13,38 @@ from ..tasks import SUPPORTED
 from ..transitions.settle import Outcome
 
 
-@dataclass(slots=True)
 class Event:
     """A committed outcome, or one that came too late."""
 
     job: Job
     outcome: Outcome
     # The exception that the handler raised. For other failures, one is built from the outcome.
-    error: BaseException | None = None
+    error: BaseException | None
     # How long the attempt ran, if that is known.
-    seconds: float = 0.0
+    seconds: float
+    # The move that was written, if any.
+    move: Transition | None = None
     # The job was cancelled or leased again meanwhile, so the outcome was not written.
-    is_lost: bool = False
+    is_lost = False
+    # Whether the attempt failed because its lease expired.
+    is_expiry = False
     # The task was forwarded to another backend, which reports its result.
-    is_forwarded: bool = False
+    is_forwarded = False
     # The TaskResult that was sent with task_started.
     task_result: Any = None
-    # The move that was written, if any.
-    move: Transition | None = field(init=False)
-    # Whether the attempt failed because its lease expired.
-    is_expiry: bool = field(init=False)
 
-    def __post_init__(self) -> None:
-        self.move = None if self.is_lost else self.outcome.move
-        self.is_expiry = bool(self.outcome.values.get("losses"))
-        if self.error is None and (failure := self.outcome.failure) is not None:
+    def __init__(
+        self,
+        job: Job,
+        outcome: Outcome,
+        error: BaseException | None = None,
+        seconds: float = 0.0,
+        is_lost: bool = False,
+    ) -> None:
+        self.job, self.outcome, self.error, self.seconds = job, outcome, error, seconds
+        self.is_lost, self.move = is_lost, None if is_lost else outcome.move
+        self.is_expiry = bool(outcome.values.get("losses"))
+        if error is None and (failure := outcome.failure) is not None:
             kind = LeaseLost if self.is_expiry else NobrokerError
             self.error = kind(failure.message.removeprefix(f"{kind.__name__}: "))
 

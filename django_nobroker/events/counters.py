@@ -31,6 +31,7 @@ COLUMNS: dict[sql.Transition | None, tuple[str, ...]] = {
 }
 TOTALS = {**COLUMNS, moves.ACK: ("succeeded",), None: ("lost_leases",)}
 KIND = attrgetter("move", "job.queue", "is_expiry")
+JOB, SECONDS = attrgetter("job"), attrgetter("seconds")
 # Seconds for which the minutes of a queue are kept.
 KEEP_MINUTES = 7 * 86400
 # The counts for each queue and minute.
@@ -153,8 +154,8 @@ def _tally(minutes: Counts, group: Sequence[Event]) -> None:
     counts = minutes.setdefault((first.job.queue, minute), defaultdict(float))
     for name in COLUMNS[first.move]:
         counts[name] += len(group)
-    counts["wait_seconds"] += sum(waited(event.job) for event in group)
-    counts["run_seconds"] += sum(event.seconds for event in group)
+    counts["wait_seconds"] += sum(map(waited, map(JOB, group)))
+    counts["run_seconds"] += sum(map(SECONDS, group))
 
 
 def waited(job: Job) -> float:

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import logging
 import threading
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from contextvars import ContextVar
 from datetime import timedelta
@@ -56,7 +56,7 @@ _unmailed: ContextVar[set[logging.LogRecord] | None] = ContextVar("unmailed", de
 
 
 def worker_notifications(
-    events: list[Event], read: Callable[[Event], Any]
+    events: Sequence[Event], read: Callable[[Event], Any]
 ) -> list[tuple[Job, Iterable[Notification]]]:
     """Return the notifications of a worker's events, which were logged already.
 

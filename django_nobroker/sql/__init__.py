@@ -11,7 +11,7 @@ from .. import conf
 from ..models import Job
 from .assignments import Given, GivenParameter, Row, Transition
 from .base import Dialect, NewJobs
-from .claims import Claim, Lane, Mark, Start
+from .claims import WINDOW, Claim, Lane, Mark, Seen, Start
 from .counting import (
     Bytes,
     DeadGroup,
@@ -57,6 +57,7 @@ from .tickets import (
 
 __all__ = [
     "OWN",
+    "WINDOW",
     "Bytes",
     "Claim",
     "DeadGroup",
@@ -70,6 +71,7 @@ __all__ = [
     "NewJobs",
     "Precompiled",
     "Row",
+    "Seen",
     "Session",
     "Start",
     "Transition",

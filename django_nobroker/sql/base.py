@@ -95,6 +95,8 @@ class Dialect:
     index_keeps_leased = True
     # The poll interval in seconds of a recently busy worker, on databases without notifications.
     active_interval: float | None = None
+    # Whether a claim can check `Claim.seen`, which saves the queries before it.
+    checks_seen = False
     # Whether SKIP LOCKED makes a batch no slower.
     skips_locked_freely = False
     # Whether SET LOCAL and SET TRANSACTION end with the transaction.

@@ -11,7 +11,11 @@ from django.db.backends.base.base import BaseDatabaseWrapper
 
 from ..models import Job, JobQuerySet, State
 from ..policies import Policy
+from .precompiled import Precompiled
 from .rows import LEASED
+
+# A claim for tasks alone searches this many of a lane's due jobs.
+WINDOW = 1000
 
 
 @dataclass(frozen=True, slots=True)
@@ -57,6 +61,18 @@ def time_parameter(connection: BaseDatabaseWrapper, instant: datetime) -> Any:
     return Job._meta.get_field("available_at").get_db_prep_value(instant, connection)
 
 
+class Seen(NamedTuple):
+    """What a worker had read when it chose a lane. A claim can check that this is still true."""
+
+    # The queues whose lanes were read; None stands for all.
+    queues: Sequence[str] | None
+    # Those of their lanes that had a due job.
+    due: Sequence[Lane]
+    # The query for the paused queues and the other controls, and its answer.
+    controls: Precompiled
+    answer: Sequence[str]
+
+
 @dataclass(frozen=True, slots=True)
 class Claim:
     """What to lease: from which lane, how many jobs, by whom and for how long."""
@@ -84,6 +100,9 @@ class Claim:
     traced: bool = False
     # The policy of the handler that runs the payload jobs.
     policy: Policy = field(default_factory=Policy)
+    # Leases nothing if another lane has become due since, or a control has changed. With it, a
+    # claim for tasks alone searches only the first WINDOW jobs. Needs `Dialect.checks_seen`.
+    seen: Seen | None = None
 
     @property
     def columns(self) -> tuple[str, ...]:

@@ -18,7 +18,7 @@ from .. import compat
 from ..models import Attempt, Job, JobQuerySet
 from .assignments import GivenParameter, Transition, assignments, filled
 from .base import IDLE_TIMEOUT, Change, NewJobs, Problem
-from .claims import Mark, time_parameter
+from .claims import WINDOW, Claim, Mark, time_parameter
 from .listening import CHANNEL, ListeningSession
 from .reindexing import rebuild_indexes
 from .session_values import asked, session_value
@@ -59,6 +59,7 @@ class PostgreSQL(SharedDialect):
     name = "PostgreSQL"
     session = PostgreSQLSession
     has_notifications = True
+    checks_seen = True
     skips_locked_freely = True
     has_local_settings = True
     reports_transactions = True
@@ -155,6 +156,26 @@ WITH RECURSIVE job AS (
 )
 SELECT job.queue, job.priority, job.lease_losses, {self.due_in}, {self.begins_at}, job.id FROM job
 """
+
+    def wanted(self, connection: BaseDatabaseWrapper, claim: Claim) -> Condition:
+        more, params = super().wanted(connection, claim)
+        if (seen := claim.seen) is None:
+            return more, params
+        # Each of these subqueries runs once, before any row is locked.
+        queues = seen.queues or ()
+        more += f"""
+  AND NOT EXISTS (SELECT FROM ({self.lanes_query(self.table(connection), len(queues))})
+    AS lane(queue, priority, losses, due_in) WHERE lane.due_in <= 0
+    AND concat_ws(':', lane.queue, lane.priority, lane.losses) <> ALL (%s::text[]))
+  AND ARRAY({seen.controls.sql})::text[] = %s::text[]"""
+        due = [f"{lane.queue}:{lane.priority}:{lane.lease_losses}" for lane in seen.due]
+        params += [*queues, array("text", due), *seen.controls.params, array("text", seen.answer)]
+        if not claim.payloads:
+            first, given = self.due_in_lane(connection, claim.lane, "available_at, id", ("", []))
+            more += f"""
+  AND (available_at, id) <= (SELECT * FROM ({first}) AS first ORDER BY 1 DESC, 2 DESC LIMIT 1)"""
+            params += [*given, WINDOW]
+        return more, params
 
     def behind(self, connection: BaseDatabaseWrapper, mark: Mark) -> Condition:
         instant = time_parameter(connection, mark.instant)

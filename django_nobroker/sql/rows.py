@@ -132,7 +132,8 @@ def read(alias: str, columns: Layout, rows: Iterable[Sequence[Any]], /, **known:
         values.update(zip(columns.at_once, row, strict=False))
         values[LATE] = (columns.later, row)
         for name, convert in columns.converters:
-            values[name] = convert(values[name])
+            if (value := values[name]) is not None:
+                values[name] = convert(value)
         if values["payload_text"] is None:
             # Deferred.
             del values["payload_text"]

@@ -117,7 +117,7 @@ def read(text: str, where: Callable[[], str]) -> Call:
         raise SerializationError(
             f'{where()} is not a valid task call. Expected {{"args": [...], "kwargs": {{...}}}}.'
         )
-    return Call(args, kwargs, _time(payload.get("run_after")))
+    return Call(args, kwargs, _time(payload["run_after"]) if "run_after" in payload else None)
 
 
 def stored(call: Call) -> str:

@@ -64,7 +64,8 @@ def _unexpired(alias: str, claim: sql.Claim) -> Iterator[list[Job]]:
     default, was_swept = claim.policy.expires, False
     while True:
         leased = _lease(alias, claim)
-        expired = [job for job in leased if expiry.seconds_left(job, default) <= 0]
+        expiring = [job for job in leased if job.expires_at] if default is None else leased
+        expired = [job for job in expiring if expiry.seconds_left(job, default) <= 0]
         if not expired:
             yield leased
             return

@@ -204,11 +204,8 @@ class Outcome:
     forget: bool = False
     # Called in the same transaction, if the job is still held.
     follow_up: Callable[[], object] | None = None
-
-    @property
-    def has_attempt(self) -> bool:
-        """Whether it writes an Attempt; a job that is postponed was not tried."""
-        return self.failure is not None and self.move is not POSTPONE
+    # Whether it writes an Attempt for its failure.
+    has_attempt: bool = False
 
 
 @lru_cache

@@ -103,7 +103,8 @@ def postponed(job: Job, failure: Failure, delay: float) -> Outcome:
 
 def _failed(job: Job, move: Transition, failure: Failure, **values: Any) -> Outcome:
     error = {"error_class": failure.error_class, "last_error": failure.message}
-    return Outcome(job, move, failure, {**values, **error})
+    # A job that is postponed was not tried.
+    return Outcome(job, move, failure, {**values, **error}, has_attempt=move is not POSTPONE)
 
 
 def apply(alias: str, outcomes: Iterable[Outcome], *, skip_locked: bool = False) -> set[int]:
@@ -115,11 +116,11 @@ def apply(alias: str, outcomes: Iterable[Outcome], *, skip_locked: bool = False)
     groups: dict[str, list[Outcome]] = defaultdict(list)
     for outcome in outcomes:
         groups[outcome.move.name].append(outcome)
-    if list(groups) == [ACK.name] and not any(
-        v.forget or v.job.gated or v.follow_up for v in groups[ACK.name]
-    ):
-        # One statement needs no transaction.
-        return _apply(alias, groups[ACK.name], skip_locked)
+    if list(groups) == [ACK.name]:
+        acks = groups[ACK.name]
+        if not [ack for ack in acks if ack.forget or ack.job.gated or ack.follow_up]:
+            # Nothing follows from these, and one statement needs no transaction.
+            return _move(alias, ACK, acks, skip_locked)
     settled: set[int] = set()
     with transaction.atomic(using=alias):
         if len(groups) > 1 and not skip_locked:
@@ -156,7 +157,7 @@ def _apply(alias: str, outcomes: list[Outcome], skip_locked: bool) -> set[int]:
 def _move(alias: str, move: Transition, outcomes: list[Outcome], skip_locked: bool) -> set[int]:
     connection = connections[alias]
     jobs = [outcome.job for outcome in outcomes]
-    if move is ACK and any(outcome.values["metadata"] for outcome in outcomes):
+    if move is ACK and [outcome for outcome in outcomes if outcome.values["metadata"]]:
         move = ACK_WITH_METADATA
     given = [[outcome.values[name] for outcome in outcomes] for name in move.columns]
     rows = zip([job.id for job in jobs], [job.lease_fence for job in jobs], *given, strict=True)

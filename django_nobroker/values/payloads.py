@@ -87,7 +87,7 @@ def decode(text: str, where: Callable[[], str] = lambda: "payload") -> Any:
 
 def is_too_deep(text: str) -> bool:
     """Return whether a JSON text is nested over 500 levels."""
-    return _depth(text) > MAX_DEPTH
+    return len(text) > MAX_DEPTH and _depth(text) > MAX_DEPTH
 
 
 def instead_of(value: Any) -> str:

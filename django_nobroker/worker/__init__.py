@@ -52,9 +52,10 @@ from ..output.logs import about
 from ..queue import Queue
 from ..transitions import refuse_transaction
 from ..values.failures import clean
-from .claimed import AttemptResult, ClaimedJob, Phase
+from .claimed import ClaimedJob, Phase
 from .claimer import Claimer
 from .completer import Completer, named
+from .completion import Completion
 from .context import Context
 from .dispatcher import SignalDispatcher
 from .execution.handlers import Handlers
@@ -386,7 +387,7 @@ class Worker:
         """Release all unstarted jobs, if the worker stops or one of them has waited for long."""
         jobs = self._context.claimed_jobs
         for claimed in jobs.withdraw() if self._context.is_stopping else jobs.withdraw_overdue():
-            self._completer.put(AttemptResult(claimed))
+            self._completer.put(Completion(claimed))
 
     def _drain(self) -> None:
         """Wait until all handlers have ended and are settled, up to --shutdown-timeout."""
@@ -483,7 +484,7 @@ class Worker:
         """Settle jobs as interrupted whose handlers still run. Those on threads cannot be ended."""
         for claimed in self._running():
             error = claimed.aborted_by or Interrupted("the worker stopped")
-            result = AttemptResult(claimed, error, claimed.elapsed)
+            result = Completion(claimed, error, claimed.elapsed)
             self._context.claimed_jobs.finish(result, self._completer.put)
 
     def _log_abandoned(self) -> None:

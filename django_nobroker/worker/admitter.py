@@ -131,7 +131,7 @@ class Admitter:
 
     def note_settled(self, jobs: Sequence[Job]) -> None:
         """Have the successors of these jobs admitted at once. Called on the completer's thread."""
-        if self.has_gates or any(job.gated for job in jobs):
+        if self.has_gates or [job for job in jobs if job.gated]:
             self.note_gates()
             self._gatekeeper.note_settled(jobs)
             self._wake()

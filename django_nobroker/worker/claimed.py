@@ -17,9 +17,8 @@ import math
 import threading
 from collections.abc import Callable
 from contextlib import suppress
-from dataclasses import InitVar, dataclass, field
 from enum import Enum, auto
-from typing import TYPE_CHECKING, Any, NamedTuple, Protocol
+from typing import TYPE_CHECKING, Any, Protocol
 
 from django.db import Error
 
@@ -93,35 +92,32 @@ class Runnable(Protocol):
     def stored(self, claimed: ClaimedJob, value: Any) -> str | None: ...
 
 
-@dataclass(eq=False, slots=True)
 class ClaimedJob:
-    """One lease of a job. Times use the monotonic clock."""
+    """One lease of a job. Times use the monotonic clock.
 
-    job: Job
-    # None for a task, whose handler is assigned when it is about to run.
-    payload_handler: InitVar[Runnable | None]
-    options: QueueOptions
-    # When the lease expires. Counted from before the claim, so never later than in the row.
-    deadline: float
-    # A job that is waiting, or was released, may not have one.
-    handler: Runnable = field(init=False, repr=False)
+    Defaults are kept on the class, because most jobs never change them.
+    """
+
+    # A task has none until just before it starts. See `assign`.
+    handler: Runnable
+    # Whether the handler shares the worker's event loop. An atomic one gets its own.
+    on_loop = False
+    # The seconds that the attempt may take.
+    time_limit: float | None = None
     # Whether the handler passes the task on to another backend.
-    is_forwarded: bool = False
-    phase: Phase = Phase.WAITING
-    # When the job began to wait or to run.
-    since: float = field(default_factory=monotonic)
+    is_forwarded = False
     # When the job expires unless it has started. It is then released, and a claim cancels it.
-    start_by: float = field(init=False)
-    lease: Lease = Lease.HELD
+    start_by = math.inf
+    lease = Lease.HELD
     # Why and when the attempt was told to stop, and what its handler is to raise.
     aborted_by: JobTimeout | Interrupted | Terminated | None = None
-    aborted_at: float = 0.0
+    aborted_at = 0.0
     _interruption: Interruption | None = None
-    _is_past_soft_limit: bool = False
+    _is_past_soft_limit = False
     # The latest request whose signal the handler was given.
     _request: termination.Request | None = None
     # The earliest time at which the coroutine may be cancelled. An abort cancels it only once.
-    _cancel_from: float = -math.inf
+    _cancel_from = -math.inf
     # Where the handler runs, for whoever has to abort it. Another thread may clear these.
     thread: int | None = None
     scope: Scope | None = None
@@ -135,38 +131,41 @@ class ClaimedJob:
     # Replaces the job's metadata when it is acknowledged.
     metadata_text: str | None = None
     # Whether the handler is inside `job.each()`, and whether it is to leave after this chunk.
-    is_looping: bool = False
-    gives_way: bool = False
-    _lock: threading.Lock = field(default_factory=threading.Lock)
-    # Identifies the lease: a worker may hold a job again before it has settled a lost one.
-    key: tuple[int, int] = field(init=False)
-    _own_limit: float | None = None
+    is_looping = False
+    gives_way = False
 
-    def __post_init__(self, payload_handler: Runnable | None) -> None:
-        self.key = self.job.id, self.job.lease_fence
-        if self.job.metadata_text:
-            self._own_limit = self.job.timeout
+    def __init__(
+        self, job: Job, payload_handler: Runnable | None, options: QueueOptions, deadline: float
+    ) -> None:
+        self.job = job
+        self.options = options
+        # When the lease expires. Counted from before the claim, so never later than in the row.
+        self.deadline = deadline
+        self.phase = Phase.WAITING
+        # When the job began to wait or to run.
+        self.since = monotonic()
+        # Identifies the lease: a worker may hold a job again before it has settled a lost one.
+        self.key = job.id, job.fence
+        self._lock = threading.Lock()
         expires = None
         if payload_handler is not None:
-            self.handler, expires = payload_handler, payload_handler.policy.expires
-        self.start_by = self.since + seconds_left(self.job, expires)
+            self.assign(payload_handler)
+            expires = payload_handler.policy.expires
+        if expires is not None or job.expires_at is not None:
+            self.start_by = self.since + seconds_left(job, expires)
+
+    def assign(self, handler: Runnable, *, is_forwarded: bool = False) -> None:
+        """Choose what runs the job, and with it where and for how long."""
+        self.handler, self.is_forwarded = handler, is_forwarded
+        self.on_loop = handler.is_async and not handler.policy.atomic
+        # Like its policy's, a job's own limit is for running the task, not for forwarding it.
+        own = self.job.timeout if self.job.metadata_text and not is_forwarded else None
+        self.time_limit = own or handler.policy.timeout or self.options.timeout
 
     @property
     def lapsed(self) -> bool:
         """Whether the lease has expired by this process's clock. It may still be renewed."""
         return self.job.lease_lost or monotonic() > self.deadline
-
-    @property
-    def on_loop(self) -> bool:
-        """Whether the handler shares the worker's event loop. An atomic one gets its own."""
-        return self.handler.is_async and not self.handler.policy.atomic
-
-    @property
-    def time_limit(self) -> float | None:
-        """The seconds that the attempt may take."""
-        # Like its policy's, a job's own limit is for running the task, not for forwarding it.
-        own = self._own_limit and not self.is_forwarded
-        return self._own_limit if own else self.handler.policy.timeout or self.options.timeout
 
     @property
     def is_overdue(self) -> bool:
@@ -188,12 +187,13 @@ class ClaimedJob:
         """Start the attempt and its time limit, unless the job was released or it is too late."""
         with self._lock:
             # No lease can be renewed behind the write lock. The ack shows whether it was lost.
-            is_late = self.lapsed or monotonic() > self.start_by
+            now = monotonic()
+            is_late = self.job.lease_lost or now > self.deadline or now > self.start_by
             if self.paused_keys is not None and self.paused_keys.stops(self.job):
                 is_late = True
             if self.phase is Phase.ENDED or (self.phase is Phase.WAITING and is_late):
                 return False
-            self.phase, self.since = Phase.RUNNING, monotonic()
+            self.phase, self.since = Phase.RUNNING, now
             return True
 
     def pause(self, phase: Phase) -> None:
@@ -326,12 +326,3 @@ class ClaimedJob:
             if self._interruption is not None:
                 self._cancel_from, self._interruption.has_struck = math.inf, True
             task.cancel()
-
-
-class AttemptResult(NamedTuple):
-    """How a job ended on this worker. The completer decides what becomes of it."""
-
-    claimed: ClaimedJob
-    error: BaseException | None = None
-    # How long the attempt took. None: the job was not started, and is released.
-    seconds: float | None = None

@@ -11,7 +11,8 @@ from typing import TYPE_CHECKING
 
 from ..clock import monotonic
 from ..models import Job
-from .claimed import AttemptResult, ClaimedJob, Lease, Phase
+from .claimed import ClaimedJob, Fault, Lease, Phase
+from .completion import Completion
 
 if TYPE_CHECKING:
     pass
@@ -40,6 +41,8 @@ WAIT_FOR_START = 1.0
 # up to LONGEST_BACKOFF.
 FIRST_BACKOFF = 0.1
 LONGEST_BACKOFF = 1.0
+
+NOT_RUNNING = (Phase.WAITING, Phase.ENDED)
 
 
 class ClaimedJobs:
@@ -156,7 +159,7 @@ class ClaimedJobs:
         return waiting
 
     def finish(
-        self, ended: AttemptResult, settle: Callable[[AttemptResult], None], *only_from: Phase
+        self, ended: Completion, settle: Callable[[Completion], None], *only_from: Phase
     ) -> bool:
         """End a job and hand it to `settle`, unless another thread was first or the phase is wrong.
 
@@ -167,6 +170,8 @@ class ClaimedJobs:
                 return False
             self._unfinished -= 1
             self._moved_at = monotonic()
+            if ended.has_run and ended.claimed.fault is not Fault.UNKNOWN_TASK:
+                self.prefetch.ran(ended.seconds)
             settle(ended)
         if self._unfinished <= self._wake_at and not self._isolated_waits:
             self._wake()
@@ -257,7 +262,7 @@ class ClaimedJobs:
     @property
     def running(self) -> int:
         """How many jobs are in their handlers, or wait for the write lock."""
-        return sum(claimed.phase not in (Phase.WAITING, Phase.ENDED) for claimed in self.all())
+        return len([claimed for claimed in self.all() if claimed.phase not in NOT_RUNNING])
 
     @property
     def has_isolated(self) -> bool:

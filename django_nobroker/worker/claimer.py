@@ -2,6 +2,9 @@
 
 Each job is recorded as claimed as soon as its lease is known, so an error later in the same poll
 loses none.
+
+A poll reads the lanes and the controls, and then claims. In a backlog they rarely change, so the
+next poll only claims, on condition that they haven't. If that yields nothing, it reads them again.
 """
 
 from __future__ import annotations
@@ -10,6 +13,7 @@ import logging
 import math
 import time
 from collections.abc import Callable, Sequence
+from dataclasses import replace
 
 from django.db import connections
 from django.db.models import Q
@@ -56,7 +60,9 @@ MEBIBYTE = 1024 * 1024
 # Seconds between two measurements of the memory.
 MEMORY_EVERY = 1.0
 
-Submit = Callable[[ClaimedJob], None]
+Submit = Callable[..., None]
+# That of a queue without a handler.
+NO_POLICY = Policy()
 
 
 class NeedsFreeSlot(Exception):
@@ -85,6 +91,8 @@ class Claimer:
         self._interval = self._poll_interval
         # Whether the last poll has not scanned a lane to its end.
         self.has_more_to_scan = False
+        # Whether the last claim got as many jobs as it asked for.
+        self._is_in_backlog = False
         # How many searches for orphaned leases are left, and when the next one is due.
         self._orphan_checks = 0
         self._orphan_check_at = 0.0
@@ -149,12 +157,9 @@ class Claimer:
             self._context.lanes.expire_after_wait()
 
     def hand_out(self, batch: Sequence[ClaimedJob], submit: Submit) -> None:
-        """Submit each job. Once stopping, leave them for release."""
-        for claimed in batch:
-            if self._context.is_stopping:
-                return
-            submit(claimed)
-        if batch:
+        """Submit the jobs. Once stopping, leave them for release."""
+        if batch and not self._context.is_stopping:
+            submit(*batch)
             # Release the GIL, so that a runner starts immediately.
             time.sleep(0)
 
@@ -168,8 +173,7 @@ class Claimer:
         self._release_orphans()
         self._context.admitter.admit()
         room = self.room()
-        lanes = self._context.paused.leave_out(self.lanes.due()) if room else []
-        if self._lease_from(lanes, room):
+        if not room or self._continue_backlog(room) or self._lease_from_due(room):
             self._claimed_jobs.end_poll()
         if room and self._claimed_jobs.unfinished < self._options.concurrency:
             self._context.admitter.note_free()
@@ -222,11 +226,28 @@ class Claimer:
             ours |= Q(queue__in=queues) & ~Q(task="")
         return bool(leased.filter(ours).order_by("lease_expires_at").values_list("pk")[:1])
 
-    def _lease_from(self, lanes: Sequence[Lane], room: int) -> bool:
+    def _continue_backlog(self, room: int) -> bool:
+        """Lease with a single statement, if the last scan is still true; return whether any was."""
+        is_in_backlog, self._is_in_backlog = self._is_in_backlog, False
+        if not (is_in_backlog and sql.dialect(connections[self.alias]).checks_seen):
+            return False
+        seen, lane = self._context.lane_reader.seen, self.lanes.first()
+        if seen is None or lane is None or lane not in seen.due or lane in self._scans:
+            return False
+        # The scan was quick, so the start of the lane is too, and no watermark is needed.
+        claim = self._claim_for(lane, room)
+        jobs = [] if claim is None else self._send(replace(claim, seen=seen))
+        if len(jobs) < room:
+            self.lanes.expire()
+            self._context.paused.expire()
+        return bool(jobs)
+
+    def _lease_from_due(self, room: int) -> bool:
         """Lease up to `room` jobs; return False if the next one has to wait for a free slot.
 
         Stop at that job: one from a later lane would take the slot that it waits for.
         """
+        lanes = self._context.paused.leave_out(self.lanes.due())
 
         def lease(lane: Lane, wanted: int) -> list[Job]:
             jobs = self._lease(lane, wanted)
@@ -239,10 +260,10 @@ class Claimer:
             return jobs
 
         try:
-            jobs = list(lease_lanes(lanes, room, lease))
+            count = sum(map(len, lease_lanes(lanes, room, lease)))
         except NeedsFreeSlot:
             return False
-        if lanes and len(jobs) < room:
+        if lanes and count < room:
             self.lanes.expire()
         return True
 
@@ -253,44 +274,55 @@ class Claimer:
         """
         if lane.isolated and not self._claimed_jobs.reserve_isolated():
             raise NeedsFreeSlot
-        handler = self._handlers.of_queue(lane.queue)
-        if handler is None and not tasks.can_run():
+        if (claim := self._claim_for(lane, count)) is None:
             return []
         since, until = self._context.watermarks[lane], None
         # Only tasks can run, which may be far apart: they are searched for piece by piece. That is
         # not worth a query in a lane that was empty until a notification named it.
-        is_scan = handler is None and lane.begins_at is not None
+        is_scan = not claim.payloads and lane.begins_at is not None
         if is_scan:
             since, until = self._scans.window(lane, since)
-        options = self._context.queue_options(lane.queue)
-        deadline = monotonic() + options.visibility_timeout
-        free = max(0, self._options.concurrency - self._claimed_jobs.unfinished)
-        claim = sql.Claim(
+        claim = replace(claim, since=since, until=until)
+        if jobs := self._send(claim):
+            return jobs
+        if not claim.free and self._is_last_attempt(claim):
+            self._claimed_jobs.prefetch.reset()
+            raise NeedsFreeSlot
+        if is_scan:
+            self._scans.found_none(lane, until)
+        return []
+
+    def _claim_for(self, lane: Lane, count: int) -> sql.Claim | None:
+        """Return the claim of a lane's first jobs, or None if this worker can run none of them."""
+        handler = self._handlers.of_queue(lane.queue)
+        if handler is None and not tasks.can_run():
+            return None
+        return sql.Claim(
             lane,
             count,
             self._context.process.identity,
-            options.visibility_timeout,
+            self._context.queue_options(lane.queue).visibility_timeout,
             payloads=handler is not None,
             tasks=tasks.can_run(),
-            since=since,
-            until=until,
-            free=free,
+            free=max(0, self._options.concurrency - self._claimed_jobs.unfinished),
             large=False,
-            policy=Policy() if handler is None else handler.policy,
+            policy=NO_POLICY if handler is None else handler.policy,
             traced=telemetry.is_on(),
         )
+
+    def _send(self, claim: sql.Claim) -> list[Job]:
+        """Lease jobs, and add them to the claimed jobs."""
+        lane = claim.lane
+        handler = self._handlers.of_queue(lane.queue)
+        options, deadline = self._context.queue_options(lane.queue), monotonic() + claim.seconds
         jobs = transitions.lease(self.alias, claim)
+        self._is_in_backlog = len(jobs) == claim.count
         claimed = [
             ClaimedJob(job, None if job.task else handler, options, deadline) for job in jobs
         ]
         self._claimed_jobs.add(claimed, isolated=lane.isolated)
         if jobs:
             self._record(lane, jobs)
-        elif not free and self._is_last_attempt(claim):
-            self._claimed_jobs.prefetch.reset()
-            raise NeedsFreeSlot
-        elif is_scan:
-            self._scans.found_none(lane, until)
         return jobs
 
     def _is_last_attempt(self, claim: sql.Claim) -> bool:
@@ -300,7 +332,7 @@ class Claimer:
     def _record(self, lane: Lane, jobs: Sequence[Job]) -> None:
         """Count leased jobs, and adjust the size and the start of the next claims."""
         self._context.counters.leased(len(jobs))
-        if any(job.attempts >= job.max_attempts for job in jobs):
+        if [job for job in jobs if job.attempts >= job.max_attempts]:
             # Such jobs are leased into free slots only.
             self._claimed_jobs.prefetch.reset()
         else:

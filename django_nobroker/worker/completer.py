@@ -18,19 +18,19 @@ from django.db import connections
 
 from .. import compat, sql
 from ..clock import monotonic
-from ..policies import wait_after
 from ..sql.shared import parts
 from ..tasks import FRAMEWORK
 from ..transitions import announce, moves, settle
 from ..transitions.gates import reservations
-from ..values.failures import Failure, drop_tracebacks
-from .claimed import AttemptResult, ClaimedJob, Fault, Lease
+from ..values.failures import drop_tracebacks
+from .claimed import ClaimedJob
+from .completion import Completion, WriteStatus
 from .context import Context
 from .dispatcher import SignalDispatcher
-from .retries import is_interruption, outcome_of
+from .retries import decide, is_interruption
 from .runtime.connection import Unreachable, WorkerConnection
 from .runtime.watchdog import waiting
-from .writer import Completion, CompletionWriter, WriteStatus
+from .writer import CompletionWriter
 
 logger = logging.getLogger("django_nobroker")
 
@@ -64,8 +64,7 @@ class Completer:
         self._alias = context.alias
         self._claimed_jobs = context.claimed_jobs
         self._dispatcher = dispatcher
-        self._prefetch = context.claimed_jobs.prefetch
-        self._outbox: queue.SimpleQueue[AttemptResult | None] = queue.SimpleQueue()
+        self._outbox: queue.SimpleQueue[Completion | None] = queue.SimpleQueue()
         self._abandoned = threading.Event()
         self._writer = CompletionWriter(context.alias, self._abandoned)
         self._restore_logging = compat.logging_restorer(logger.name, FRAMEWORK)
@@ -75,9 +74,8 @@ class Completer:
         self._retry_at = 0.0
         self._next_commit_at = 0.0
 
-    def put(self, ended: AttemptResult) -> None:
+    def put(self, ended: Completion) -> None:
         """Settle a job as it ended. From any thread."""
-        self._learn(ended)
         self._outbox.put(ended)
 
     def stop(self) -> None:
@@ -100,7 +98,7 @@ class Completer:
         while not self._abandoned.is_set() and (self._locked or not self._stopping):
             if group := self._group():
                 began = monotonic()
-                self._settle(group, db)
+                self.settle(group, db)
                 # Don't keep the results and errors in memory while waiting for the next group.
                 group.clear()
                 ended = monotonic()
@@ -110,16 +108,16 @@ class Completer:
                 self._write(locked, db)
         db.close()
 
-    def _group(self) -> list[AttemptResult]:
+    def _group(self) -> list[Completion]:
         """Wait for a job that has ended; return it with those that end soon after.
 
         Empty when it is time to try locked rows again, or to stop.
         """
         timeout = max(0.0, self._retry_at - monotonic()) if self._locked else None
-        group: list[AttemptResult] = []
+        group: list[Completion] = []
         with waiting():
             self._take_more(group, timeout)
-        if group and group[0].claimed.job.gated and not self._may_wait():
+        if group and group[0].job.gated and not self._may_wait():
             # The next job may be blocked until this one is saved.
             return group
         pause = STEP
@@ -140,7 +138,7 @@ class Completer:
             and not self._claimed_jobs.needs_settling
         )
 
-    def _take_more(self, group: list[AttemptResult], timeout: float | None = 0.0) -> None:
+    def _take_more(self, group: list[Completion], timeout: float | None = 0.0) -> None:
         """Add the jobs in the outbox. Wait up to `timeout` seconds if the group is empty."""
         with contextlib.suppress(queue.Empty):
             while len(group) < MAX_JOBS:
@@ -150,26 +148,12 @@ class Completer:
                     break
                 group.append(ended)
 
-    def settle_group(self, group: Sequence[AttemptResult], db: WorkerConnection) -> None:
-        """Settle jobs on the calling thread, which waits for locked rows."""
-        for ended in group:
-            self._learn(ended)
-        self._settle(group, db)
-
-    def _learn(self, ended: AttemptResult) -> None:
-        """Tell the prefetch how long the job ran, without waiting until it is settled."""
-        claimed, _, seconds = ended
-        if seconds is not None and claimed.fault is not Fault.UNKNOWN_TASK:
-            self._prefetch.ran(seconds)
-
-    def _settle(self, group: Sequence[AttemptResult], db: WorkerConnection) -> None:
-        """Decide what becomes of each job, and write it."""
+    def settle(self, group: Sequence[Completion], db: WorkerConnection) -> None:
+        """Decide what becomes of each job, and write that on the calling thread."""
         # A handler may have disabled logging for the whole process, as Alembic does.
         self._restore_logging()
         interrupted = [
-            claimed.job
-            for claimed, error, _ in group
-            if error is not None and is_interruption(error)
+            one.job for one in group if one.error is not None and is_interruption(one.error)
         ]
         before: dict[int, int] = {}
         if interrupted:
@@ -177,53 +161,62 @@ class Completer:
             # harmless.
             with contextlib.suppress(Unreachable):
                 before = db.run(lambda: settle.interruptions(self._alias, interrupted))
-        self._write([self._decide(ended, before) for ended in group], db)
+        decide(group, before)
+        self._write(group, db)
 
-    def _write(self, completions: Sequence[Completion], db: WorkerConnection) -> None:
+    def _write(self, group: Sequence[Completion], db: WorkerConnection) -> None:
         """Write outcomes in commits of a bounded size, failed attempts last.
 
         The table of attempts may be locked, which must not delay the jobs that succeeded.
         """
-        others: list[Completion] = []
-        failed: list[Completion] = []
-        for one in completions:
-            (failed if one.outcome.has_attempt else others).append(one)
-        for group in (others, failed):
-            for batch in parts(group, [one.size for one in group], MAX_BYTES, MAX_JOBS):
-                self._write_batch(batch, db)
+        others = [one for one in group if not one.outcome.has_attempt]
+        failed = [one for one in group if one.outcome.has_attempt]
+        for some in (others, failed):
+            for chunk in parts(some, [one.size for one in some], MAX_BYTES, MAX_JOBS):
+                self._writer.write(chunk, db)
+                self._report(chunk, db)
 
-    def _write_batch(self, batch: Sequence[Completion], db: WorkerConnection) -> None:
-        """Write outcomes; remove the jobs from the claimed jobs, count and report them."""
-        # Atomic handlers have written their own.
-        if any(one.status is not WriteStatus.SETTLED for one in batch):
-            self._writer.write(batch, db)
-        settled = [one for one in batch if one.status is WriteStatus.SETTLED]
-        # Usually empty. A status is still OPEN only if `abandon` was called.
-        others = [one for one in batch if one.status is not WriteStatus.SETTLED]
-        if locked := [one for one in others if one.status is WriteStatus.LOCKED]:
-            self._locked += locked
-            self._retry_at = monotonic() + LOCKED_PAUSE
-            self._give_up_locked(locked)
-        lost = [one for one in others if one.status is WriteStatus.LOST]
-        refused = [one for one in others if one.status is WriteStatus.REFUSED]
-        for one in refused:
-            self._claimed_jobs.leave_to_expire(one.claimed)
-            drop_tracebacks(one.error)
-        if gated := [one.claimed.job for one in lost if one.claimed.job.gated]:
-            # If this fails, the reservations expire.
-            with contextlib.suppress(Unreachable):
-                db.run(lambda: reservations.end(self._alias, gated))
+    def _report(self, chunk: Sequence[Completion], db: WorkerConnection) -> None:
+        """Count and report the jobs that were settled or lost, and stop holding them."""
+        settled = [one for one in chunk if one.status is WriteStatus.SETTLED]
+        for one in settled:
+            one.move = one.outcome.move
+        lost, refused = self._unsettled(chunk, db) if len(settled) < len(chunk) else ([], [])
+        ended = settled + lost
         # Before they are removed: the worker may end as soon as it holds no job.
-        self._dispatcher.put([one.event() for one in (*settled, *lost)])
+        self._dispatcher.put(ended)
         successors = [job for one in settled for job in one.successors]
         self._dispatcher.put_enqueued(successors)
-        self._context.admitter.note_settled([*(one.claimed.job for one in settled), *gated])
-        self._claimed_jobs.remove([one.claimed for one in (*settled, *lost, *refused)])
-        made = {one.outcome.move for one in settled}
+        self._context.admitter.note_settled(
+            [one.job for one in ended if not one.is_lost or one.job.gated]
+        )
+        self._claimed_jobs.remove([one.claimed for one in ended + refused])
+        made = {one.move for one in settled}
         if successors or not made.isdisjoint(BACK_TO_READY):
             self._context.poll_now()
         if not made.isdisjoint(DUE_AT_ONCE):
             self._notify_released(settled, db)
+
+    def _unsettled(
+        self, chunk: Sequence[Completion], db: WorkerConnection
+    ) -> tuple[list[Completion], list[Completion]]:
+        """Keep the jobs whose rows are locked for another try; return those lost and refused."""
+        if locked := [one for one in chunk if one.status is WriteStatus.LOCKED]:
+            self._locked += locked
+            self._retry_at = monotonic() + LOCKED_PAUSE
+            self._give_up_locked(locked)
+        lost = [one for one in chunk if one.status is WriteStatus.LOST]
+        for one in lost:
+            one.is_lost = True
+        if gated := [one.job for one in lost if one.job.gated]:
+            # If this fails, the reservations expire.
+            with contextlib.suppress(Unreachable):
+                db.run(lambda: reservations.end(self._alias, gated))
+        refused = [one for one in chunk if one.status is WriteStatus.REFUSED]
+        for one in refused:
+            self._claimed_jobs.leave_to_expire(one.claimed)
+            drop_tracebacks(one.error)
+        return lost, refused
 
     def _give_up_locked(self, locked: Sequence[Completion]) -> None:
         """Set aside and log jobs whose rows stay locked. Their writes are still retried."""
@@ -244,27 +237,9 @@ class Completer:
 
     def _notify_released(self, settled: Sequence[Completion], db: WorkerConnection) -> None:
         """Notify other workers of jobs that this one released."""
-        queues = {one.claimed.job.queue for one in settled if one.outcome.move in DUE_AT_ONCE}
+        queues = {one.job.queue for one in settled if one.outcome.move in DUE_AT_ONCE}
         with contextlib.suppress(Unreachable):
             db.run(lambda: announce(connections[self._alias], queues))
-
-    def _decide(self, ended: AttemptResult, interruptions: dict[int, int]) -> Completion:
-        """Decide what becomes of a job."""
-        claimed, error, seconds = ended
-        if seconds is None:
-            return Completion(claimed, settle.released(claimed.job), None, 0.0)
-        try:
-            outcome = outcome_of(claimed, error, interruptions.get(claimed.job.id, 0))
-        except BaseException as problem:
-            # An exception class of the user's own may raise when it is inspected.
-            delay = wait_after(claimed.options.backoff, claimed.job.attempts)
-            outcome = settle.nacked(claimed.job, Failure.of(problem), delay)
-        # For an atomic handler its own transaction has written the outcome.
-        status = WriteStatus.SETTLED if claimed.lease is Lease.SETTLED else WriteStatus.OPEN
-        completion = Completion(claimed, outcome, error, seconds, status)
-        if claimed.job.follow_up and outcome.move in (moves.ACK, moves.BURY):
-            outcome.follow_up = completion.follow_up
-        return completion
 
 
 def named(claimed: Sequence[ClaimedJob]) -> str:

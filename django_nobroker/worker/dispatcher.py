@@ -66,7 +66,7 @@ class SignalDispatcher:
         # False in a worker without threads, which calls `drain` instead.
         self.threaded = True
 
-    def put(self, events: list[Event]) -> None:
+    def put(self, events: Sequence[Event]) -> None:
         """Report committed outcomes."""
         self._counters.count(events)
         record([event for event in events if event.error is None])

@@ -16,7 +16,7 @@ from django.db import connections
 
 from .. import sql
 from ..clock import monotonic
-from ..consuming.leasing import Controls, read_controls
+from ..consuming.leasing import Controls, controls_query, read_controls
 from ..models import BLOCKED_TIME, Job
 from ..sql import Lane, formats
 from ..values.queue_filter import QueueFilter
@@ -38,6 +38,9 @@ TIMED_SCANS = 3
 SLOW_SCAN_FACTOR = 50.0
 MAX_SCAN_PAUSE = 2.0
 KNOWN = 20
+# A claim that checks the last scan repeats it. After this many seconds a scan is sent by itself
+# again, to find out whether it is still cheap.
+TIME_AGAIN_AFTER = 10.0
 
 # The names of the paused queues are never used for longer than this many seconds.
 PAUSED_MAX_AGE = 0.5
@@ -156,9 +159,14 @@ class LaneCache:
         self._fresh_until = 0.0
         self._expired += 1
 
+    @property
+    def is_cheap(self) -> bool:
+        """Whether the last full scan was quick."""
+        return self._took < CHEAP
+
     def expire_if_cheap(self) -> None:
         """Read again at the next call of `renew`, unless that is slow."""
-        if self._took < CHEAP or self._clock() < self._next_full_scan:
+        if self.is_cheap or self._clock() < self._next_full_scan:
             self.expire()
 
     def _remember(self, found: list[Lane]) -> None:
@@ -195,6 +203,10 @@ class PausedQueues:
         """Read the names again if they are too old."""
         self._read(older_than=max_age)
 
+    def expire(self) -> None:
+        """Read the names again before they are next used."""
+        self.read_at -= PAUSED_MAX_AGE
+
     def leave_out(self, lanes: list[Lane]) -> list[Lane]:
         """Return the lanes of queues that are not paused."""
         if not lanes:
@@ -230,22 +242,38 @@ class LaneReader:
         self._filter = served
         self._paused = paused
         self._watermarks = watermarks
+        # What the last scan found, if a claim can rely on that after checking it.
+        self.seen: sql.Seen | None = None
 
     def read_all(self) -> list[Lane]:
         """Return all lanes of the queues to serve that have jobs, due or not."""
-        return self._usable(self.served())
+        self.seen, found = None, self._scan()
+        served = [lane for lane in found if self._filter.serves(lane.queue)]
+        usable = self._usable(served)
+        # Another thread may have read the controls again since. And only a scan shows when it is an
+        # isolated lane's turn.
+        controls = self._paused.controls
+        is_consistent = usable == [lane for lane in served if lane.queue not in controls.paused]
+        if is_consistent and not any(lane.isolated and lane.due_in <= 0 for lane in usable):
+            due = [lane for lane in found if lane.due_in <= 0]
+            query = controls_query(self._alias)
+            self.seen = sql.Seen(self._filter.scope, due, query, controls.rows)
+        return usable
 
     def served(self) -> list[Lane]:
         """Like `read_all`, but with the lanes of paused queues. From any thread."""
-        connection = connections[self._alias]
-        lanes = sql.dialect(connection).lanes(connection, self._filter.scope)
-        return [lane for lane in lanes if self._filter.serves(lane.queue)]
+        return [lane for lane in self._scan() if self._filter.serves(lane.queue)]
 
     def read_some(self, lanes: Sequence[Lane]) -> list[Lane]:
         """Return those of the given lanes that have jobs."""
         connection = connections[self._alias]
+        self.seen = None
         starts = [(lane, self._watermarks[lane]) for lane in lanes]
         return self._usable(sql.dialect(connection).heads(connection, starts))
+
+    def _scan(self) -> list[Lane]:
+        connection = connections[self._alias]
+        return sql.dialect(connection).lanes(connection, self._filter.scope)
 
     def _usable(self, lanes: list[Lane]) -> list[Lane]:
         self._watermarks.seen(lanes)
@@ -294,6 +322,13 @@ class Lanes:
         return self._in_order(
             lane for lane in self._due() if lane in named or not self._is_skipped(lane)
         )
+
+    def first(self) -> Lane | None:
+        """Return the lane to lease from if the last scan is still true; None to scan again."""
+        if not self._cache.is_cheap or self._clock() - self._read_at > TIME_AGAIN_AFTER:
+            return None
+        due = [lane for lane in self._due() if lane in self._notified or not self._is_skipped(lane)]
+        return next(iter(self._in_order(due)), None)
 
     def due_within(self, seconds: float) -> list[Lane]:
         """Read all lanes; return those with jobs due within `seconds`, skipped ones too."""

@@ -6,6 +6,7 @@ The rule that also applies to expired leases is `transitions.settle.nacked`.
 from __future__ import annotations
 
 import random
+from collections.abc import Mapping, Sequence
 
 from .. import sql
 from ..exceptions import Interrupted, StepError
@@ -17,6 +18,7 @@ from ..transitions import moves, settle
 from ..values.arguments import seconds_of
 from ..values.failures import Failure
 from .claimed import ClaimedJob, Fault, Lease
+from .completion import Completion, WriteStatus
 
 # After a conflict a job is snoozed for a random CONFLICT_PAUSE seconds, which costs no attempt,
 # until it has CONFLICTS snoozes. Snoozes that its handler asked for count too.
@@ -31,6 +33,29 @@ UNKNOWN_PAUSE = (2.0, 60.0)
 # How often a shutdown may interrupt a job before that counts as a failed attempt. A long job
 # survives several deploys, but one that hangs is not retried forever.
 INTERRUPTIONS = 9
+
+
+def decide(group: Sequence[Completion], interruptions: Mapping[int, int]) -> None:
+    """Set the outcome of each job. `interruptions` counts the earlier ones by the job's ID."""
+    for one in group:
+        claimed, job = one.claimed, one.job
+        if not one.has_run:
+            one.outcome = settle.released(job)
+            continue
+        try:
+            outcome = outcome_of(claimed, one.error, interruptions.get(job.id, 0))
+        except BaseException as problem:
+            # An exception class of the user's own may raise when it is inspected.
+            delay = wait_after(claimed.options.backoff, job.attempts)
+            outcome = settle.nacked(job, Failure.of(problem), delay)
+        one.outcome, one.size = outcome, len(claimed.result or "")
+        if (failure := outcome.failure) is not None:
+            one.size += len(failure.message) + len(failure.traceback)
+        if claimed.lease is Lease.SETTLED:
+            # An atomic handler's own transaction has written it.
+            one.status = WriteStatus.SETTLED
+        if job.follow_up and outcome.move in (moves.ACK, moves.BURY):
+            outcome.follow_up = one.follow_up
 
 
 def outcome_of(

@@ -13,9 +13,8 @@ from django.db import connections
 
 from .. import sql
 from ..clock import monotonic
+from ..sql import WINDOW
 
-# Due jobs of a lane in one window.
-WINDOW = 1000
 # After its end a lane is scanned from the start again, after this many times the seconds that the
 # scan took, within these bounds: a job that was released, or committed late, is before the window.
 AGAIN_AFTER = 20.0
@@ -38,6 +37,10 @@ class TaskScans:
         self._alias = alias
         self._scans: dict[sql.Lane, Scan] = {}
         self._asked_at = 0.0
+
+    def __contains__(self, lane: sql.Lane) -> bool:
+        """Return whether a lane begins with a whole window of payload jobs."""
+        return lane in self._scans
 
     def window(
         self, lane: sql.Lane, start: sql.Mark | None

@@ -3,24 +3,22 @@
 from __future__ import annotations
 
 import logging
-import math
 import threading
 from collections.abc import Sequence
-from dataclasses import dataclass
-from enum import Enum, auto
 
 from django.db import Error, InterfaceError, OperationalError, connections
 from django.db.models import F
 
 from .. import sql
 from ..clock import monotonic
-from ..events import Event
+from ..exceptions import NobrokerError
 from ..models import Job
 from ..output.logs import about
 from ..policies import wait_after
 from ..transitions import moves, settle
 from ..values.failures import Failure, drop_tracebacks
-from .claimed import ClaimedJob, Lease
+from .claimed import Lease
+from .completion import Completion, WriteStatus
 from .runtime.connection import Unreachable, WorkerConnection
 
 logger = logging.getLogger("django_nobroker")
@@ -30,57 +28,7 @@ REFUSALS = 5
 # Some databases need one more statement to skip locked rows. There they are skipped only for this
 # many seconds after a locked row was met.
 SKIP_FOR = 10.0
-
-
-class WriteStatus(Enum):
-    """The status of a completion's write."""
-
-    # Still to be written. If the worker ends first, it never is.
-    OPEN = auto()
-    # Another transaction has locked the row. The completer tries again.
-    LOCKED = auto()
-    SETTLED = auto()
-    # The job was no longer held by this worker, so nothing was written.
-    LOST = auto()
-    # The database refuses the outcome. The lease is left to expire, as a failed attempt.
-    REFUSED = auto()
-
-
-# Not frozen: the writer updates it.
-@dataclass(slots=True)
-class Completion:
-    """A job whose handler has ended, and what becomes of it."""
-
-    claimed: ClaimedJob
-    outcome: settle.Outcome
-    error: BaseException | None
-    # How long the handler ran.
-    seconds: float
-    status: WriteStatus = WriteStatus.OPEN
-    # Whether the connection broke during the write: then it may have been committed all the same.
-    in_doubt: bool = False
-    # When the row was first found locked, by the monotonic clock.
-    locked_since: float = math.inf
-    # The jobs that were written with the outcome.
-    successors: Sequence[Job] = ()
-
-    def follow_up(self) -> None:
-        """Write the jobs that continue this one."""
-        if write := self.claimed.job.follow_up:
-            self.successors = write()
-
-    def event(self) -> Event:
-        """Return what to report once the job is settled or lost."""
-        claimed, is_lost = self.claimed, self.status is WriteStatus.LOST
-        facts = is_lost, claimed.is_forwarded, claimed.task_result
-        return Event(claimed.job, self.outcome, self.error, self.seconds, *facts)
-
-    @property
-    def size(self) -> int:
-        """The bytes that it takes in a statement, roughly."""
-        result, failure = self.claimed.result, self.outcome.failure
-        size = len(result) if result else 0
-        return size + len(failure.message) + len(failure.traceback) if failure else size
+UNWRITTEN = (WriteStatus.OPEN, WriteStatus.LOCKED)
 
 
 class CompletionWriter:
@@ -95,8 +43,9 @@ class CompletionWriter:
 
     def write(self, group: Sequence[Completion], db: WorkerConnection) -> None:
         """Write a group in one transaction, or one by one if it is refused; set each status."""
-        error = self._write_or_refuse(group, db)
-        if error is None:
+        # Atomic handlers have written their own.
+        group = [one for one in group if one.status is not WriteStatus.SETTLED]
+        if not group or (error := self._write_or_refuse(group, db)) is None:
             return
         if len(group) > 1:
             for one in group:
@@ -104,14 +53,17 @@ class CompletionWriter:
             return
         [one] = group
         # Not the text of the error, in which some databases show the whole row.
-        name, job = type(error).__name__, one.claimed.job
+        name, job = type(error).__name__, one.job
         logger.error(
             "%s cannot be settled, because the database rejected its outcome: %s",
             job,
             name,
             extra=about(job),
         )
-        one.outcome = _refused(one, Failure.of(f"its outcome could not be stored: {name}"))
+        reason = f"its outcome could not be stored: {name}"
+        one.outcome = _refused(one, Failure.of(reason))
+        if one.error is None:
+            one.error = NobrokerError(reason)
         one.successors = ()
         error = self._write_or_refuse(group, db)
         if error is not None:
@@ -144,11 +96,11 @@ class CompletionWriter:
 
     def _write_once(self, group: Sequence[Completion]) -> None:
         """Write what an earlier try has not written; find out why if a row did not change."""
-        pending = [one for one in group if one.status in (WriteStatus.OPEN, WriteStatus.LOCKED)]
+        pending = [one for one in group if one.status in UNWRITTEN]
         ours = [one for one in pending if one.claimed.lease is not Lease.LOST]
         changed, has_skipped = self._apply([one.outcome for one in ours])
         for one in ours:
-            if one.outcome.job.id in changed:
+            if one.job.id in changed:
                 one.status = WriteStatus.SETTLED
         unchanged = [one for one in pending if one.status is not WriteStatus.SETTLED]
         if not unchanged:
@@ -198,13 +150,13 @@ class CompletionWriter:
             if settle.ack_late(self._alias, one.outcome, skip_locked=self.skips_locked):
                 return WriteStatus.SETTLED
             # Not written, perhaps because the row is locked: then it is tried again.
-            if self.skips_locked and settle.only_expired(self._alias, one.claimed.job) is not None:
+            if self.skips_locked and settle.only_expired(self._alias, one.job) is not None:
                 return WriteStatus.LOCKED
         return WriteStatus.LOST
 
     def _written_before(self, one: Completion) -> settle.Outcome | None:
         """Return the outcome already written, by the handler or by an unanswered commit, if any."""
-        job = one.claimed.job
+        job = one.job
         is_broken = one.in_doubt or isinstance(one.error, InterfaceError | OperationalError)
         # Check whether the handler settled the job itself. With KEEP_DONE 0, a missing row counts
         # as done only after a connection error.

@@ -120,7 +120,7 @@ class ContinuationTests(BridgeMixin, TestCase):
 
         (self.define(once, acks_late=False).s() | self.task("echo").s()).delay()
         with (
-            mock.patch.object(Completer, "settle_group", side_effect=SystemError),
+            mock.patch.object(Completer, "settle", side_effect=SystemError),
             self.assertRaises(SystemError),
         ):
             run_due()
@@ -131,7 +131,7 @@ class ContinuationTests(BridgeMixin, TestCase):
         Job.objects.update(max_attempts=1)
         self.app.task(name="once", shared=False, rate_limit="2/h")(states)
         with (
-            mock.patch.object(Completer, "settle_group", side_effect=SystemError),
+            mock.patch.object(Completer, "settle", side_effect=SystemError),
             self.assertRaises(SystemError),
         ):
             run_due()

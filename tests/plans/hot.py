@@ -3,6 +3,7 @@
 from django.db import connection
 
 from django_nobroker import Queue, sql, transitions
+from django_nobroker.consuming.leasing import controls_query, read_controls
 from django_nobroker.models import Attempt, Job
 from django_nobroker.reports import stats
 from django_nobroker.transitions import settle
@@ -12,6 +13,7 @@ from tests.support.workbench import Bench
 from .reading import PRIMARY, explained
 from .sent import ALIAS, ENDINGS, LANE, any_ending, claim, held, lanes, prune, reap
 
+JOBS = Job._meta.db_table
 EXPIRY = "nobroker_job_expiry"
 SETTLED = "nobroker_job_settled"
 # In the same order as the one before, and of the dead alone.
@@ -102,6 +104,19 @@ class HotStatements(Quiet):
                     claim(lane, count, **kinds)
                 self.assert_by(plans, LANE, PRIMARY, in_order=True)
                 self.assert_along_lane(plans)
+
+    def test_claim_that_checks_the_last_scan(self):
+        if not sql.dialect(connection).checks_seen:
+            self.skipTest("the lanes are read before each claim")
+        found = lanes()
+        seen = sql.Seen(None, found, controls_query(ALIAS), read_controls(ALIAS).rows)
+        for payloads in (True, False):
+            for count in SIZES:
+                with self.subTest(count=count, payloads=payloads), explained() as plans:
+                    claim(found[0], count, payloads=payloads, seen=seen)
+                jobs = [one for plan in plans for one in plan.accesses if one.table == JOBS]
+                self.assertEqual({one.index for one in jobs}, {LANE, PRIMARY}, plans)
+                self.assertNotIn("scan", {one.kind for one in jobs}, plans)
 
     def test_claim_of_more_than_can_start_at_once(self):
         lane = lanes()[0]

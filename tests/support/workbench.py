@@ -5,9 +5,9 @@ from types import SimpleNamespace
 from django_nobroker import conf
 from django_nobroker.events.log import record
 from django_nobroker.models import Job, WorkerProcess
-from django_nobroker.worker.claimed import AttemptResult
 from django_nobroker.worker.claimer import Claimer, StopConditions
 from django_nobroker.worker.completer import Completer
+from django_nobroker.worker.completion import Completion
 from django_nobroker.worker.context import Context
 from django_nobroker.worker.execution.handlers import Handlers
 from django_nobroker.worker.execution.pipeline import run_attempt
@@ -59,9 +59,14 @@ class Bench:
 
     def finish(self, *claimed, error=None, seconds=0.0001):
         """Let handlers have ended and their jobs be settled, all in one group."""
-        for one in claimed:
-            end_attempt(self.claimed_jobs, one)
-        self.completer.settle_group([(one, error, seconds) for one in claimed], self.db)
+        group = [Completion(one, error, seconds) for one in claimed]
+        for completion in group:
+            self.claimed_jobs.finish(completion, lambda ended: None)
+        self.completer.settle(group, self.db)
+
+    def settle(self, ended):
+        """Settle jobs in one group, each given with its error and its seconds."""
+        self.completer.settle([Completion(*one) for one in ended], self.db)
 
     def _note_settled(self, events):
         self.counters.count(events)
@@ -108,7 +113,7 @@ def attempt(claimed):
 
 def end_attempt(claimed_jobs, claimed):
     """End a job's attempt without settling it."""
-    claimed_jobs.finish(AttemptResult(claimed), lambda ended: None)
+    claimed_jobs.finish(Completion(claimed), lambda ended: None)
 
 
 def runner_context(test, concurrency):

@@ -43,7 +43,7 @@ class RoomTests(Quiet, TestCase):
         with mock.patch("django_nobroker.worker.claimed_jobs.MAX_UNSETTLED", 2):
             self.assertEqual(bench.claimer.claim(), [])
             bench.wakes = 0
-            bench.completer.settle_group([(one, None, 0.1) for one in batch], bench.db)
+            bench.settle([(one, None, 0.1) for one in batch])
             self.assertEqual(bench.wakes, 1)
             self.assertTrue(bench.claimer.claim())
 

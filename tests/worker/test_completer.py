@@ -11,7 +11,7 @@ from django_nobroker.exceptions import Interrupted
 from django_nobroker.models import Attempt, Job
 from django_nobroker.transitions import settle
 from django_nobroker.worker import completer, writer
-from django_nobroker.worker.claimed import AttemptResult
+from django_nobroker.worker.completion import Completion
 from django_nobroker.worker.runtime import connection as worker_connection
 from tests.support.elsewhere import Elsewhere
 from tests.support.rows import HOUR, expire
@@ -37,15 +37,14 @@ class GroupTests(Quiet, TestCase):
         bench, (good, bad, rejected, snoozed, unstarted) = self.claimed(5)
         for one in (good, bad, rejected, snoozed, unstarted):
             end_attempt(bench.claimed_jobs, one)
-        bench.completer.settle_group(
+        bench.settle(
             [
                 (good, None, 0.1),
                 (bad, ValueError("no"), 0.1),
                 (rejected, Reject("never"), 0.1),
                 (snoozed, Snooze(60), 0.1),
                 (unstarted, None, None),
-            ],
-            bench.db,
+            ]
         )
         jobs = [fresh(one.job) for one in (good, bad, rejected, snoozed, unstarted)]
         self.assertEqual(
@@ -95,7 +94,7 @@ class LockedAttemptsTests(Quiet, TransactionTestCase):
         with transaction.atomic():
             with connection.cursor() as cursor:
                 cursor.execute("LOCK TABLE nobroker_attempt IN SHARE MODE")
-            settling = Elsewhere(bench.completer.settle_group, ended, bench.db)
+            settling = Elsewhere(bench.settle, ended)
             eventually(lambda: set(states(*(one.job for one in others))) == {"done"})
             self.assertEqual(states(failed.job), ["leased"])
         settling.answer()
@@ -117,7 +116,7 @@ class RunningCompleter(Quiet, TransactionTestCase):
 
     def end(self, *claimed, error=None):
         for one in claimed:
-            self.bench.claimed_jobs.finish(AttemptResult(one, error, 0.1), self.completer.put)
+            self.bench.claimed_jobs.finish(Completion(one, error, 0.1), self.completer.put)
 
 
 class PauseTests(RunningCompleter):

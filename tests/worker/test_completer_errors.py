@@ -181,7 +181,7 @@ class LostAnswerTests(Quiet, TransactionTestCase):
             mock.patch.object(settle, "apply", apply),
             self.assertLogs("django_nobroker", "WARNING") as log,
         ):
-            bench.completer.settle_group([(claimed, error, seconds)], bench.db)
+            bench.settle([(claimed, error, seconds)])
         self.assertEqual(calls, [{claimed.job.id}, set()])
         self.assertNotIn("too late", "\n".join(log.output))
         self.assertEqual((bench.counters.stats.lost_leases, len(bench.claimed_jobs)), (0, 0))

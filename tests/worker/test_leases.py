@@ -90,9 +90,7 @@ class LeasedAgainTests(Quiet, TestCase):
     def test_older_attempt_counts_as_lost_if_both_end_together(self):
         for one in (self.older, self.newer):
             end_attempt(self.bench.claimed_jobs, one)
-        self.bench.completer.settle_group(
-            [(self.older, None, 0.1), (self.newer, None, 0.1)], self.bench.db
-        )
+        self.bench.settle([(self.older, None, 0.1), (self.newer, None, 0.1)])
         self.assertEqual(self.outcome(), (1, 0, 1))
         settled = [event.job.lease_fence for event in self.bench.finished]
         self.assertEqual(settled, [self.newer.job.lease_fence])
@@ -128,9 +126,9 @@ class ReadAgainTests(Quiet, TestCase):
         before = snapshot(self.job)
         for error in (None, ValueError(), Snooze(60), Reject()):
             with self.subTest(error=repr(error)):
-                self.bench.completer.settle_group([(self.claimed, error, 0.1)], self.bench.db)
+                self.bench.settle([(self.claimed, error, 0.1)])
                 self.assertEqual(snapshot(self.job), before)
-        self.bench.completer.settle_group([(self.claimed, None, None)], self.bench.db)
+        self.bench.settle([(self.claimed, None, None)])
         self.assertEqual(snapshot(self.job), before)
         self.assertEqual(self.bench.counters.stats.lost_leases, 5)
 

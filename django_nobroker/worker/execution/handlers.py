@@ -239,7 +239,8 @@ class TaskHandler(Handler):
         not fit the function's signature in this release.
         """
         call = read_call(claimed)
-        self._check_signature(claimed, call)
+        if error := mismatch(self.task, call.args, call.kwargs):
+            raise self._misfit(claimed, error)
         if self.task.takes_context or is_received(task_started, task_finished):
             self._send_started(claimed, call)
         elif claimed.deadline != self._unlogged and not log_state(
@@ -282,17 +283,15 @@ class TaskHandler(Handler):
                 value.close()
             raise
 
-    def _check_signature(self, claimed: ClaimedJob, call: calls.Call) -> None:
-        if error := mismatch(self.task, call.args, call.kwargs):
-            claimed.fault = Fault.UNKNOWN_TASK
-            misfit = UnknownTask(
-                f"The arguments of {claimed.job} do not match the signature of {self.name}: "
-                f"{error}."
-            )
-            if not self._is_misfit_logged:
-                self._is_misfit_logged = True
-                log_unknown(misfit, self.name)
-            raise misfit
+    def _misfit(self, claimed: ClaimedJob, error: str) -> UnknownTask:
+        claimed.fault = Fault.UNKNOWN_TASK
+        misfit = UnknownTask(
+            f"The arguments of {claimed.job} do not match the signature of {self.name}: {error}."
+        )
+        if not self._is_misfit_logged:
+            self._is_misfit_logged = True
+            log_unknown(misfit, self.name)
+        return misfit
 
 
 class Forwarder(Handler):
@@ -373,18 +372,20 @@ class Tasks:
         """Assign the handler for a task's job. Any import happens inside `importing()`."""
         if not (path := claimed.job.task):
             return
+        handler, backend = self._found.get(path), claimed.job.backend
         try:
-            if adapted := self._adapted(claimed.job):
-                claimed.handler = adapted
-                return
-            if (handler := self._found.get(path)) is None:
+            if handler is None or backend.startswith(adapters.PREFIX):
+                if adapted := self._adapted(claimed.job):
+                    claimed.assign(adapted)
+                    return
                 handler = self._found[path] = self._look_up(path, importing)
-            claimed.handler = handler.forwarders.get(claimed.job.backend, handler)
-            claimed.is_forwarded = claimed.handler is not handler
-            if claimed.is_forwarded and claimed.options.timeout is None:
-                claimed.options = replace(claimed.options, timeout=forwarding.TIMEOUT)
         except BaseException as error:
-            claimed.handler = NoHandler(path, error)
+            claimed.assign(NoHandler(path, error))
+            return
+        forwarder = handler.forwarders.get(backend)
+        if forwarder is not None and claimed.options.timeout is None:
+            claimed.options = replace(claimed.options, timeout=forwarding.TIMEOUT)
+        claimed.assign(forwarder or handler, is_forwarded=forwarder is not None)
 
     def _adapted(self, job: Job) -> Handler | None:
         """Return the handler for a task of another framework, or None for a Django task."""
@@ -393,9 +394,7 @@ class Tasks:
         except UnknownTask as error:
             self._note_unknown(job.task, error, until=0.0)
             raise
-        if adapter is None:
-            return None
-        return AdaptedHandler(adapter, job)
+        return None if adapter is None else AdaptedHandler(adapter, job)
 
     def _note_unknown(self, path: str, error: UnknownTask, until: float) -> None:
         if path not in self._unknown:

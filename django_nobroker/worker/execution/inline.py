@@ -13,9 +13,10 @@ from typing import Any
 from django.db import connections
 
 from ... import sql
-from ..claimed import AttemptResult, ClaimedJob
+from ..claimed import ClaimedJob
 from ..claimer import Claimer
 from ..completer import Completer
+from ..completion import Completion
 from ..context import Context
 from ..dispatcher import SignalDispatcher
 from ..maintenance import Maintenance
@@ -62,9 +63,11 @@ class Inline:
         if self._context.handlers.import_missing():
             self._context.lanes.retry_empty()
             batch += self._claimer.claim()
-        self._claimer.hand_out(batch, self._run)
+        for claimed in batch:
+            if not self._context.is_stopping:
+                self._run(claimed)
         if left := self._claimed_jobs.withdraw():
-            self._completer.settle_group([AttemptResult(claimed) for claimed in left], self._db)
+            self._completer.settle([Completion(claimed) for claimed in left], self._db)
         return bool(batch)
 
     def _run(self, claimed: ClaimedJob) -> None:
@@ -73,9 +76,9 @@ class Inline:
             return
         with protect_transaction(self._db.alias):
             ended = neutral_context().run(run_attempt, claimed)
-        group: list[AttemptResult] = []
+        group: list[Completion] = []
         self._claimed_jobs.finish(ended, group.append)
-        self._completer.settle_group(group, self._db)
+        self._completer.settle(group, self._db)
         self._announce()
 
     def _announce(self) -> None:

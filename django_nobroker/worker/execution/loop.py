@@ -136,7 +136,7 @@ class _JobLoopMixin:
 
     def _note(self, transport: Any, protocol: Any) -> Any:
         if attempt := scope.current.get():
-            attempt.pids.add(transport.get_pid())
+            attempt.adopt([transport.get_pid()])
         return transport, protocol
 
 

@@ -19,7 +19,8 @@ from ... import compat
 from ...clock import monotonic
 from ...exceptions import Terminated
 from ...output.logs import about
-from ..claimed import AttemptResult, ClaimedJob, Phase
+from ..claimed import ClaimedJob, Phase
+from ..completion import Completion
 from ..context import Context
 from ..runtime import process
 from ..runtime.scope import INSTANT, Scope
@@ -37,7 +38,7 @@ class MainThreadRunner(Runner):
     """Runs one job at a time on the main thread, where it may do whatever a script may."""
 
     def __init__(
-        self, context: Context, settle: Callable[[AttemptResult], None], signals: process.Signals
+        self, context: Context, settle: Callable[[Completion], None], signals: process.Signals
     ) -> None:
         super().__init__(context, settle)
         # For the watchdog: a job may take any time, but an import may not.
@@ -58,10 +59,11 @@ class MainThreadRunner(Runner):
             return False
         return process.can_interrupt_this_thread() and not has_gevent()
 
-    def submit(self, claimed: ClaimedJob) -> None:
-        """Queue a job. The main thread imports its task, because the module may need that."""
-        self._pool.jobs.add(claimed)
-        self._pool.inbox.put(claimed)
+    def submit(self, *jobs: ClaimedJob) -> None:
+        """Queue jobs. The main thread imports their tasks, because a module may need that."""
+        self._pool.jobs.update(jobs)
+        for claimed in jobs:
+            self._pool.inbox.put(claimed)
 
     def serve(self) -> None:
         """Run jobs on the calling thread until the worker stops."""
@@ -86,7 +88,9 @@ class MainThreadRunner(Runner):
 
     def _run_one(self, claimed: ClaimedJob, sessions: Sessions) -> None:
         if claimed.phase is Phase.WAITING and not self.timeouts.is_retiring:
-            self._prepare(claimed, self._importing)
+            self._context.handlers.tasks.assign(claimed, self._importing)
+            if claimed.on_loop:
+                self._start_loop()
         super()._run_one(claimed, sessions)
 
     @contextmanager
@@ -102,7 +106,7 @@ class MainThreadRunner(Runner):
             self._script_loop.restore(None)
             Sessions.of_this_thread().older_children = None
 
-    def _attempt(self, claimed: ClaimedJob, sessions: Sessions) -> AttemptResult:
+    def _attempt(self, claimed: ClaimedJob, sessions: Sessions) -> Completion:
         self._context.started_on_main += 1
         by_signal = not claimed.handler.is_async
         ends_process = by_signal and self._context.is_replaceable
@@ -111,10 +115,11 @@ class MainThreadRunner(Runner):
         if limit := claimed.handler.limits.soft or claimed.time_limit:
             self._signals.prepare_limit(limit)
         result = run_attempt(claimed, self._loop)
-        self._signals.restore(handlers_only=(result.seconds or 0.0) < INSTANT)
+        self._signals.restore(handlers_only=result.seconds < INSTANT)
         self._script_loop.restore(result.error)
-        self._raiser.restore()
-        if by_signal and scope.was_interrupted:
+        if scope.interruptions:
+            self._raiser.restore()
+        if by_signal and scope.interruptions and scope.was_interrupted:
             _cancel_coroutines()
             if ends_process:
                 self._retire(claimed)

@@ -20,12 +20,14 @@ from typing import Any, NoReturn, cast
 from django.db import DEFAULT_DB_ALIAS, Error, connections
 from django.utils import timezone, translation
 
+from ...clock import monotonic
 from ...exceptions import QueueError
 from ...middleware import chain
 from ...models import Job
 from ...outcomes import Snooze
 from ...transitions.gates.controls import gates_to_pause
-from ..claimed import AttemptResult, ClaimedJob
+from ..claimed import ClaimedJob
+from ..completion import Completion
 from ..runtime import process
 from .atomic import run_atomic
 from .checkpoints import WorkerCheckpoints
@@ -35,31 +37,32 @@ from .loop import EventLoop, run_coroutine, run_function
 UNREAD_PAUSE = 1.0
 
 
-def run_attempt(claimed: ClaimedJob, loop: EventLoop | None = None) -> AttemptResult:
+def run_attempt(claimed: ClaimedJob, loop: EventLoop | None = None) -> Completion:
     """Run a job that has begun. Never raises, whatever the handler or a middleware does."""
-    job, generation = claimed.job, process.generation
+    job, handler, generation = claimed.job, claimed.handler, process.generation
     claimed.thread = threading.get_ident()
-    job.handler_name = claimed.handler.name
+    job.handler_name = handler.name
     job.checkpoints = WorkerCheckpoints(claimed)
     is_large = not job.holds("payload_text")
-    claimed.handler.prepare_thread()
+    handler.prepare_thread()
     # In a copy of the context, so that no other job finds its language, time zone or variables.
-    error = copy_context().run(chain.run, job, partial(_attempt, claimed, loop))
+    error = copy_context().run(chain.run, job, partial(_attempt, claimed, loop, is_large))
     if process.generation != generation:
         _exit_child(error)
-    if (scope := claimed.scope) is not None and claimed.was_interrupted:
+    scope = claimed.scope
+    if claimed.aborted_by is not None and claimed.was_interrupted and scope is not None:
         scope.join()
     claimed.stop()
     if scope is not None:
         scope.close()
     job.checkpoints = None
-    if issubclass(type(error), Snooze):
-        error = _pause_keys(claimed, cast(Snooze, error))
+    if error is not None:
+        if issubclass(type(error), Snooze):
+            error = _pause_keys(claimed, cast(Snooze, error))
+        error = claimed.final_error(error)
     if is_large:
         job.unload_payload()
-    return AttemptResult(
-        claimed, None if error is None else claimed.final_error(error), claimed.elapsed
-    )
+    return Completion(claimed, error, monotonic() - claimed.since)
 
 
 def neutral_context() -> Context:
@@ -71,35 +74,36 @@ def neutral_context() -> Context:
     return context
 
 
-def _attempt(claimed: ClaimedJob, loop: EventLoop | None) -> BaseException | None:
+def _attempt(claimed: ClaimedJob, loop: EventLoop | None, is_large: bool) -> BaseException | None:
     """Call the handler; return the error that middleware gets to see, if any."""
-    handler = claimed.handler
+    handler, job = claimed.handler, claimed.job
     try:
-        if not handler.is_async:
-            call = partial(run_function, _bind(claimed))
-        elif loop and claimed.on_loop:
+        if loop and claimed.on_loop:
             call = partial(loop.run, claimed, _bind_and_disconnect(claimed))
         else:
-            call = partial(run_coroutine, claimed, _bind(claimed))
+            if is_large:
+                _read_payload(job)
+            bound = handler.bind(claimed)
+            call = (
+                partial(run_coroutine, claimed, bound)
+                if handler.is_async
+                else partial(run_function, bound)
+            )
         if handler.policy.atomic:
             run_atomic(claimed, call)
         else:
             claimed.result = handler.stored(claimed, call())
     except BaseException as error:
-        return claimed.final_error(claimed.job.checkpoints.finish(error))
-    return claimed.final_error(claimed.job.checkpoints.finish(None))
-
-
-def _bind(claimed: ClaimedJob) -> Callable[[], Any]:
-    _read_payload(claimed.job)
-    return claimed.handler.bind(claimed)
+        return claimed.final_error(job.checkpoints.finish(error))
+    return claimed.final_error(job.checkpoints.finish(None))
 
 
 def _bind_and_disconnect(claimed: ClaimedJob) -> Callable[[], Any]:
-    """Close a connection that only `_bind` needed: thousands of async jobs may wait at once."""
+    """Close a connection that was opened only to bind: thousands of async jobs may wait at once."""
     connection = connections[claimed.job._state.db or DEFAULT_DB_ALIAS]
     is_used_by_middleware = connection.connection is not None
-    call = _bind(claimed)
+    _read_payload(claimed.job)
+    call = claimed.handler.bind(claimed)
     if not is_used_by_middleware and connection.connection is not None:
         connection.close()
     return call

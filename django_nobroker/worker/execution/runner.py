@@ -11,16 +11,16 @@ import queue
 import threading
 import time
 from collections.abc import Callable
-from contextlib import nullcontext, suppress
+from contextlib import suppress
 
 from ...clock import monotonic
 from ...exceptions import Interrupted
-from ..claimed import AttemptResult, ClaimedJob, Phase
+from ..claimed import ClaimedJob, Phase
+from ..completion import Completion
 from ..context import Context
 from ..runtime.scope import Scope
 from ..runtime.sessions import Sessions
 from ..runtime.threads import WorkerThread
-from .handlers import Importing
 from .loop import EventLoop, has_gevent
 from .pipeline import run_attempt
 from .timeouts import Timeouts
@@ -55,7 +55,7 @@ class _Pool:
 class Runner:
     """Up to `concurrency` threads and one event loop, started when jobs need them."""
 
-    def __init__(self, context: Context, settle: Callable[[AttemptResult], None]) -> None:
+    def __init__(self, context: Context, settle: Callable[[Completion], None]) -> None:
         self.timeouts = Timeouts(context)
         self._context = context
         self._claimed_jobs = context.claimed_jobs
@@ -64,13 +64,16 @@ class Runner:
         self._serial = self._pool if self._pool.size == 1 else _Pool(1)
         self._loop: EventLoop | None = None
 
-    def submit(self, claimed: ClaimedJob) -> None:
-        """Run a job as soon as a thread is free."""
-        self._prepare(claimed)
-        pool = self._serial if claimed.handler.serial else self._pool
-        pool.jobs.add(claimed)
-        pool.inbox.put(claimed)
-        self._add_thread(pool, claimed)
+    def submit(self, *jobs: ClaimedJob) -> None:
+        """Run each job as soon as a thread is free."""
+        for claimed in jobs:
+            self._context.handlers.tasks.assign(claimed)
+            if claimed.on_loop:
+                self._start_loop()
+            pool = self._serial if claimed.handler.serial else self._pool
+            pool.jobs.add(claimed)
+            pool.inbox.put(claimed)
+            self._add_thread(pool, claimed)
 
     def stop(self, timeout: float) -> None:
         """Wait up to `timeout` seconds for the handlers, then interrupt those that can be."""
@@ -85,10 +88,8 @@ class Runner:
             self._loop = None
             loop.stop(STOP_GRACE)
 
-    def _prepare(self, claimed: ClaimedJob, importing: Importing = nullcontext) -> None:
-        """Look up the job's handler, and start the event loop if it needs one."""
-        self._context.handlers.tasks.assign(claimed, importing)
-        if self._loop is None and claimed.on_loop and not has_gevent():
+    def _start_loop(self) -> None:
+        if self._loop is None and not has_gevent():
             self._loop = EventLoop(self._context.crash, self._pool.size)
 
     def _add_thread(self, pool: _Pool, claimed: ClaimedJob) -> None:
@@ -135,7 +136,7 @@ class Runner:
         if self.timeouts.is_retiring or not claimed.begin():
             if claimed.phase is Phase.WAITING and not claimed.lapsed:
                 # It has expired. Release it at once, so that it takes up no slot.
-                self._claimed_jobs.finish(AttemptResult(claimed), self._settle, Phase.WAITING)
+                self._claimed_jobs.finish(Completion(claimed), self._settle, Phase.WAITING)
             return
         if on_loop := claimed.on_loop:
             # Async handlers may have far more slots than the server allows connections.
@@ -152,9 +153,9 @@ class Runner:
         self._claimed_jobs.finish(result, self._settle, Phase.CLEANUP)
         if claimed.phase is Phase.WAITING and not claimed.lapsed:
             # It expired while it waited for the event loop.
-            self._claimed_jobs.finish(AttemptResult(claimed), self._settle, Phase.WAITING)
+            self._claimed_jobs.finish(Completion(claimed), self._settle, Phase.WAITING)
 
-    def _attempt(self, claimed: ClaimedJob, sessions: Sessions) -> AttemptResult:
+    def _attempt(self, claimed: ClaimedJob, sessions: Sessions) -> Completion:
         claimed.scope = Scope(sessions)
         result = run_attempt(claimed, self._loop)
         with suppress(RuntimeError):  # The handler has not given this thread a loop.

@@ -12,7 +12,7 @@ import sys
 import threading
 import time
 from asyncio import CancelledError
-from collections.abc import Callable
+from collections.abc import Callable, Iterable, Sequence
 from contextvars import ContextVar
 from copy import copy
 from signal import Signals
@@ -198,6 +198,14 @@ class ScopedThread:
 class Scope:
     """The threads and subprocesses of one attempt. Create it on the thread that runs it."""
 
+    interruptions: tuple[Interruption, ...] = ()
+    # Subprocesses that were started on threads which have since left, or on the event loop.
+    pids: frozenset[int] = frozenset()
+    # The subprocesses and their descendants at the interruption, and when they are killed.
+    _doomed: Sequence[int] = ()
+    _kill_at = math.inf
+    _is_closed = False
+
     def __init__(
         self, sessions: Sessions, *, by_signal: bool = False, ends_process: bool = False
     ) -> None:
@@ -206,20 +214,13 @@ class Scope:
         self.by_signal = by_signal
         # Whether the process ends if the attempt is interrupted, so that no other job needs it.
         self._ends_process = ends_process
-        self._interruptions: tuple[Interruption, ...] = ()
-        # Subprocesses that were started on threads which have since left, or on the event loop.
-        self.pids: set[int] = set()
         self._threads = [self.runner]
-        # The subprocesses and their descendants at the interruption, and when they are killed.
-        self._doomed: list[int] = []
-        self._kill_at = math.inf
-        self._is_closed = False
         self._lock = threading.Lock()
 
     @property
     def was_interrupted(self) -> bool:
         """Whether an interruption has reached the handler, even if only that of a soft limit."""
-        return any(one.has_struck for one in self._interruptions)
+        return any(one.has_struck for one in self.interruptions)
 
     def enter(self, sessions: Sessions) -> ScopedThread:
         """Count the calling thread as part of the attempt, until it calls `leave`."""
@@ -231,11 +232,16 @@ class Scope:
 
     def leave(self, thread: ScopedThread) -> None:
         """Undo `enter`."""
-        self.pids |= thread.subprocesses()
+        self.adopt(thread.subprocesses())
         with self._lock:
             if thread in self._threads:
                 self._threads.remove(thread)
         thread.leave()
+
+    def adopt(self, pids: Iterable[int]) -> None:
+        """Count subprocesses as the attempt's, whichever thread has started them."""
+        with self._lock:
+            self.pids = self.pids.union(pids)
 
     def close(self) -> None:
         """End the attempt. Call it on the runner."""
@@ -249,7 +255,7 @@ class Scope:
         with self._lock:
             if self._is_closed:
                 return
-            self._interruptions += (interruption,)
+            self.interruptions += (interruption,)
             if kill:
                 # Listed first: a handler that kills its shell would orphan the children.
                 self._doomed = system.trees(self._subprocesses())
@@ -305,7 +311,7 @@ class Scope:
                     self._kill_at = math.inf
 
     def _subprocesses(self) -> set[int]:
-        others = self.pids & system.children() if self.pids else set()
+        others = system.children() & self.pids if self.pids else set()
         started = others.union(*(thread.subprocesses() for thread in self._threads))
         if started:
             started -= {compat.fork_server_pid(), compat.resource_tracker_pid()}

@@ -43,8 +43,9 @@ class LoopTests(SimpleTestCase):
         return one
 
     def end(self):
-        """Return what ended next."""
-        return self.ended.get(timeout=DEADLINE)
+        """Return the job that ended next, its error and its seconds."""
+        ended = self.ended.get(timeout=DEADLINE)
+        return ended.claimed, ended.error, ended.seconds if ended.has_run else None
 
     async def hang(self, job):
         self.started.put(job)

@@ -39,8 +39,9 @@ class RunnerMixin:
         return one
 
     def end(self):
-        """Return what ended next."""
-        return self.ended.get(timeout=DEADLINE)
+        """Return the job that ended next, its error and its seconds."""
+        ended = self.ended.get(timeout=DEADLINE)
+        return ended.claimed, ended.error, ended.seconds if ended.has_run else None
 
     def unread(self, read):
         """Return a held job whose payload is still to be read; `read` is called when it is."""

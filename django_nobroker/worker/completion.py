@@ -1,0 +1,55 @@
+"""How a job ended on this worker: one object that is decided on, written and reported."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Sequence
+from enum import Enum, auto
+
+from ..events import Event
+from ..models import Job
+from .claimed import ClaimedJob
+
+
+class WriteStatus(Enum):
+    """The status of a completion's write."""
+
+    # Still to be written. If the worker ends first, it never is.
+    OPEN = auto()
+    # Another transaction has locked the row. The completer tries again.
+    LOCKED = auto()
+    SETTLED = auto()
+    # The job was no longer held by this worker, so nothing was written.
+    LOST = auto()
+    # The database refuses the outcome. The lease is left to expire, as a failed attempt.
+    REFUSED = auto()
+
+
+class Completion(Event):
+    """A job whose attempt has ended after `seconds` or, without them, one that is released.
+
+    The completer adds the outcome, and reports the completion once that is written.
+    """
+
+    status = WriteStatus.OPEN
+    # The bytes that the outcome takes in a statement, roughly.
+    size = 0
+    # Whether the connection broke during the write: then it may have been committed all the same.
+    in_doubt = False
+    # When the row was first found locked, by the monotonic clock.
+    locked_since = math.inf
+    # The jobs that were written with the outcome.
+    successors: Sequence[Job] = ()
+
+    def __init__(
+        self, claimed: ClaimedJob, error: BaseException | None = None, seconds: float | None = None
+    ) -> None:
+        self.claimed, self.job = claimed, claimed.job
+        self.error = error
+        self.has_run, self.seconds = seconds is not None, seconds or 0.0
+        self.is_forwarded, self.task_result = claimed.is_forwarded, claimed.task_result
+
+    def follow_up(self) -> None:
+        """Write the jobs that continue this one."""
+        if write := self.job.follow_up:
+            self.successors = write()
