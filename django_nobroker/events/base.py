@@ -23,9 +23,9 @@ class Event:
     # How long the attempt ran, if that is known.
     seconds: float
     # The move that was written, if any.
-    move: Transition | None = None
+    move: Transition | None
     # The job was cancelled or leased again meanwhile, so the outcome was not written.
-    is_lost = False
+    is_lost: bool
     # Whether the attempt failed because its lease expired.
     is_expiry = False
     # The task was forwarded to another backend, which reports its result.
@@ -42,9 +42,13 @@ class Event:
         is_lost: bool = False,
     ) -> None:
         self.job, self.outcome, self.error, self.seconds = job, outcome, error, seconds
-        self.is_lost, self.move = is_lost, None if is_lost else outcome.move
         self.is_expiry = bool(outcome.values.get("losses"))
-        if error is None and (failure := outcome.failure) is not None:
+        self.conclude(is_lost)
+
+    def conclude(self, is_lost: bool) -> None:
+        """Record whether the outcome was written. From then on, it doesn't change."""
+        self.is_lost, self.move = is_lost, None if is_lost else self.outcome.move
+        if self.error is None and (failure := self.outcome.failure) is not None:
             kind = LeaseLost if self.is_expiry else NobrokerError
             self.error = kind(failure.message.removeprefix(f"{kind.__name__}: "))
 

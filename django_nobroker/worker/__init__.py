@@ -1,14 +1,19 @@
 """Worker: leases jobs of one or more queues, runs them, and settles them.
 
+A job is handed over twice, and needs four objects:
+
+    claimer ──ClaimedJob──> runner ──Completion──> completer
+      Job: its row                                   Outcome: what is written
+
 Read it in this order:
 
 - `Worker`, below, starts the threads, watches them, and ends them. They share a `context`.
-- `claimed` has the jobs that the worker holds, each a state machine, and counts the slots.
+- `claimed` is one leased job, a state machine. `claimed_jobs` holds them, and counts the slots.
 - Claim: `claimer` is the polling loop. It leases jobs lane by lane (`lanes`).
 - Run: `execution.pipeline` is the one path of every attempt. `execution.runner` drives it, and
   `execution.timeouts` stops it.
-- Settle: `completer` decides what becomes of each job and writes that, in batches. `dispatcher`
-  passes the outcome to `django_nobroker.events`.
+- Settle: `completer` collects the completions. `retries` decides their outcomes, `writer` writes
+  them, and `dispatcher` passes them to `django_nobroker.events`.
 - Renew: `renewal` renews leases. `maintenance` runs recurring tasks, such as ending expired ones.
 
 `runtime` has what all this runs on: connections, threads, the process and its supervisor.

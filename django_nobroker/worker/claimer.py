@@ -131,7 +131,10 @@ class Claimer:
             self.hand_out(batch, submit)
             has_new_handler = self._context.handlers.import_missing()
             busy = bool(batch) or has_new_handler or len(self._context.claimed_jobs) > 0
-            db.run(lambda: self.stop_if_due(busy))
+            if busy:
+                self.stop_if_due(busy=True)
+            else:
+                db.run(lambda: self.stop_if_due(busy=False))
         except Unreachable:
             self.connection_lost()
             # These were leased before the connection broke.

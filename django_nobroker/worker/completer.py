@@ -180,7 +180,7 @@ class Completer:
         """Count and report the jobs that were settled or lost, and stop holding them."""
         settled = [one for one in chunk if one.status is WriteStatus.SETTLED]
         for one in settled:
-            one.move = one.outcome.move
+            one.conclude(is_lost=False)
         lost, refused = self._unsettled(chunk, db) if len(settled) < len(chunk) else ([], [])
         ended = settled + lost
         # Before they are removed: the worker may end as soon as it holds no job.
@@ -207,7 +207,7 @@ class Completer:
             self._give_up_locked(locked)
         lost = [one for one in chunk if one.status is WriteStatus.LOST]
         for one in lost:
-            one.is_lost = True
+            one.conclude(is_lost=True)
         if gated := [one.job for one in lost if one.job.gated]:
             # If this fails, the reservations expire.
             with contextlib.suppress(Unreachable):

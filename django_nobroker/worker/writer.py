@@ -11,7 +11,6 @@ from django.db.models import F
 
 from .. import sql
 from ..clock import monotonic
-from ..exceptions import NobrokerError
 from ..models import Job
 from ..output.logs import about
 from ..policies import wait_after
@@ -60,10 +59,7 @@ class CompletionWriter:
             name,
             extra=about(job),
         )
-        reason = f"its outcome could not be stored: {name}"
-        one.outcome = _refused(one, Failure.of(reason))
-        if one.error is None:
-            one.error = NobrokerError(reason)
+        one.outcome = _refused(one, Failure.of(f"its outcome could not be stored: {name}"))
         one.successors = ()
         error = self._write_or_refuse(group, db)
         if error is not None:

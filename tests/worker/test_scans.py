@@ -6,7 +6,7 @@ from unittest import mock, skipUnless
 from django.db import connection
 from django.test import TestCase
 
-from django_nobroker import Queue, sql
+from django_nobroker import Queue, sql, transitions
 from django_nobroker.tasks import SUPPORTED
 from django_nobroker.worker import lanes, scans
 from tests.support.rows import insert
@@ -24,11 +24,12 @@ class WindowTests(Quiet, TestCase):
         [claimed] = bench.claimer.claim()
         bench.finish(claimed)
         insert(task="shop.tasks.send")
-        with mock.patch.object(sql, "Claim", wraps=sql.Claim) as claim:
+        with mock.patch.object(transitions, "lease", wraps=transitions.lease) as lease:
             bench.claimer.lanes.expire()
+            bench.context.lane_reader.seen = None
             self.assertEqual(len(bench.claimer.claim()), 1)
         is_kept = sql.dialect(connection).index_keeps_leased
-        self.assertEqual(claim.call_args.kwargs["since"] is not None, is_kept)
+        self.assertEqual(lease.call_args.args[1].since is not None, is_kept)
 
     def test_task_in_a_lane_that_was_empty_is_claimed_without_a_window(self):
         bench = Bench(None)

@@ -97,7 +97,7 @@ class DeathTests(WorkerCase):
 
     def test_completer_crash_stops_the_worker(self):
         error = Death()
-        with dying(Completer, "_settle", error=error):
+        with dying(Completer, "settle", error=error):
             job = self.ends_with(error, lambda job: None)
         self.assertEqual(job.state, "leased")
 

@@ -220,7 +220,7 @@ class LoopTests(SimpleTestCase):
         loop.submit(one)
         self.started.get(timeout=DEADLINE)
         loop.stop(0)
-        self.assertIsInstance(self.end().error, Interrupted)
+        self.assertIsInstance(self.end()[1], Interrupted)
 
     def test_stop_abandons_a_handler_that_ignores_cancellation(self):
         free = threading.Event()

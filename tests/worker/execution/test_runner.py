@@ -184,7 +184,7 @@ class RunnerTests(RunnerMixin, SimpleTestCase):
         for one in jobs:
             one.handler.serial = True
             runner.submit(one)
-        self.assertEqual([self.end().claimed for _ in jobs], jobs)
+        self.assertEqual([self.end()[0] for _ in jobs], jobs)
         self.assertEqual(threads, {thread.ident for thread in runner._serial.threads})
         self.assertEqual(len(threads), 1)
 

@@ -63,7 +63,7 @@ class WatchdogTests(Quiet, TransactionTestCase):
         listener = Watcher if connection.vendor == "sqlite" else Listener
         parts = {
             "claimer": (Claimer, "claim"),
-            "completer": (Completer, "_settle"),
+            "completer": (Completer, "settle"),
             "maintenance": (Maintenance, "tick"),
             "renewer": (Renewer, "tick"),
         }
