@@ -44,7 +44,7 @@ class RefusalTests(TestCase):
             "max_attempts": (0, -1, 32_768, None),
             "fence": (-1, 2**62, None),
             "lease_losses": (-1, 32_768, None),
-            "snoozes": (-1, 2**31, None),
+            "snoozes": (-1, 2_000_000_001, 2**31, None),
             "progress": (-0.1, 1.1, 1e300),
         }.items():
             for value in values:
@@ -64,10 +64,17 @@ class RefusalTests(TestCase):
             self.assertRefused(state=state)
         self.assertRefused(state="ready", finished_at=NOW)
         self.assertRefused(state="leased", lease_expires_at=NOW, finished_at=NOW)
+        self.assertRefused(state="odd", finished_at=NOW)
+
+    @skipUnless(connection.vendor == "postgresql", "only PostgreSQL stores these")
+    def test_progress_that_is_not_a_finite_number_is_refused(self):
+        for value in ("NaN", "Infinity", "-Infinity"):
+            self.assertRefused(progress=value)
 
     def test_invalid_times_are_refused(self):
         poison = [
             "1969-12-31 23:59:59",
+            "9999-12-31 00:00:00",
             "10000-01-01 00:00:00",
             "garbage",
             "",
@@ -86,6 +93,7 @@ class RefusalTests(TestCase):
             self.assertRefused(created_at=value)
             self.assertRefused(started_at=value)
             self.assertRefused(leased_at=value)
+            self.assertRefused(unknown_since=value)
             self.assertRefused(state="leased", lease_expires_at=value)
             self.assertRefused(state="done", finished_at=value)
 

@@ -1,22 +1,38 @@
-"""Lets an interrupted migration be run again, and explains one that uses our tables too early.
+"""Makes migrations repeatable and safe under load, and explains one that uses our tables too early.
 
 Migrations import this module, so its path must stay.
 """
 
 from __future__ import annotations
 
+import logging
 import pkgutil
 import re
+import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from importlib import import_module
+from itertools import count
 from typing import Any
 
-from django.db import DatabaseError, connections, migrations
+from django.db import DatabaseError, OperationalError, connections, migrations, transaction
 from django.db.backends.base.schema import BaseDatabaseSchemaEditor
 from django.db.migrations.state import ProjectState
 
-from .postgresql import sqlstate
+from .postgresql import LOCK_NOT_AVAILABLE, sqlstate
+from .session_values import asked
+
+logger = logging.getLogger("django_nobroker")
+
+# Seconds that other queries may wait behind a request for a table's lock, and between two requests.
+LOCK_WAIT = 0.25
+LOCK_PAUSE = 1.0
+# Warn at every Nth failed request.
+WARN_EVERY = 10
+# The statements that block writes to a table on PostgreSQL.
+_BLOCKING = re.compile(
+    r'(?:ALTER TABLE(?= \S+ (?:ADD|ALTER|DROP) )|CREATE (?:UNIQUE )?INDEX \S+ ON) "(nobroker_\w+)"'
+)
 
 # The errors with which MySQL and MariaDB refuse a change that has already been made.
 _ALREADY_APPLIED = {
@@ -65,12 +81,49 @@ class RepeatableMigration(migrations.Migration):
 
 @contextmanager
 def _repeatable(schema_editor: BaseDatabaseSchemaEditor) -> Iterator[None]:
-    with schema_editor.connection.execute_wrapper(_skip_if_applied):
+    connection = schema_editor.connection
+    with connection.execute_wrapper(_lock_first), connection.execute_wrapper(_skip_if_applied):
         yield
         # Django would run these later, outside the wrapper. It would also record the migration
         # only after the commit, so an interruption could leave it applied but not recorded.
         while schema_editor.deferred_sql:
             schema_editor.execute(schema_editor.deferred_sql.pop(0), None)
+
+
+def _lock_first(
+    execute: Callable[..., Any], sql: str, params: Any, many: bool, context: dict[str, Any]
+) -> Any:
+    connection = context["connection"]
+    is_lockable = connection.vendor == "postgresql" and connection.in_atomic_block
+    blocking = _BLOCKING.match(sql) if is_lockable else None
+    # A session with its own lock_timeout has chosen how long to wait, and to give up after that.
+    if blocking and asked(connection, "SHOW lock_timeout") == "0":
+        _lock(connection, blocking[1])
+    return execute(sql, params, many, context)
+
+
+def _lock(connection: Any, table: str) -> None:
+    """Lock a PostgreSQL table by short requests, because all other queries queue behind one."""
+    with connection.cursor() as cursor:
+        # This blocks no reads or writes. Autovacuum gives way only to a request that waits longer.
+        cursor.execute(f"LOCK TABLE {table} IN SHARE UPDATE EXCLUSIVE MODE")
+        for tries in count(1):
+            try:
+                with transaction.atomic(using=connection.alias):
+                    cursor.execute(f"SET LOCAL lock_timeout = '{LOCK_WAIT}s'")
+                    cursor.execute(f"LOCK TABLE {table}")
+                    cursor.execute("SET LOCAL lock_timeout = 0")
+                return
+            except OperationalError as error:
+                if sqlstate(error) != LOCK_NOT_AVAILABLE:
+                    raise
+            if tries % WARN_EVERY == 0:
+                logger.warning(
+                    "The migration is waiting for open transactions that have used %s. End them, "
+                    "or run it with a lock_timeout, which blocks other queries for that long.",
+                    table,
+                )
+            time.sleep(LOCK_PAUSE)
 
 
 def _skip_if_applied(

@@ -68,6 +68,9 @@ class NewerTablesTests(Quiet, TransactionTestCase):
         """Let a job be in a state that this release does not know."""
         names = {"nobroker_job_state_known", "nobroker_job_end_dated"}
         constraints = [one for one in Job._meta.constraints if one.name in names]
+        if connection.vendor == "postgresql":
+            call_command("migrate", "nobroker", "0020", verbosity=0)
+            self.addCleanup(call_command, "migrate", verbosity=0)
         if connection.vendor == "sqlite":
             execute("PRAGMA ignore_check_constraints = ON")
         else:

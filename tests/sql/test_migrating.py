@@ -6,7 +6,7 @@ import tempfile
 from contextlib import contextmanager, suppress
 from itertools import count
 from pathlib import Path
-from unittest import mock, skipIf
+from unittest import mock, skipIf, skipUnless
 
 from django.core.management import call_command
 from django.db import DatabaseError, connection, migrations
@@ -17,6 +17,7 @@ from django.test import SimpleTestCase, TransactionTestCase
 
 from django_nobroker import sql
 from django_nobroker.models import Job
+from django_nobroker.sql import migrating
 from django_nobroker.sql.migrating import RepeatableMigration
 from django_nobroker.tasks import SUPPORTED
 
@@ -103,6 +104,85 @@ class InterruptionTests(TransactionTestCase):
         migration.operations = [migrations.RunSQL("ALTER TABLE nobroker_none ADD COLUMN x integer")]
         with self.assertRaises(DatabaseError), connection.schema_editor() as editor:
             migration.apply(ProjectState(), editor)
+
+
+@skipUnless(connection.vendor == "postgresql", "other databases keep their checks")
+class JobCheckTests(TransactionTestCase):
+    """The migration that combines the checks, on a table that is in use."""
+
+    def setUp(self):
+        self.addCleanup(call_command, "migrate", verbosity=0)
+        call_command("migrate", "nobroker", "0020", verbosity=0)
+        self.other = connection.copy()
+        self.addCleanup(self.other.close)
+
+    def checks(self):
+        return [name for name, one in schema()["nobroker_job"][1].items() if one["check"]]
+
+    def insert(self, *before):
+        with self.other.cursor() as cursor:
+            for statement in (*before, "INSERT INTO nobroker_job (payload) VALUES ('1')"):
+                cursor.execute(statement)
+
+    def test_migration_leaves_one_check_and_can_be_reversed(self):
+        before = self.checks()
+        call_command("migrate", verbosity=0)
+        self.assertEqual(self.checks(), ["nobroker_job_valid"])
+        call_command("migrate", "nobroker", "0020", verbosity=0)
+        self.assertCountEqual(self.checks(), before)
+        self.assertEqual(len(before), 18)
+
+    def test_migration_does_not_read_existing_rows(self):
+        # A scan would fail on this row.
+        self.insert(
+            "ALTER TABLE nobroker_job DROP CONSTRAINT nobroker_job_priority_bounded",
+            "INSERT INTO nobroker_job (payload, priority) VALUES ('1', 101)",
+        )
+        call_command("migrate", verbosity=0)
+        self.assertEqual(self.checks(), ["nobroker_job_valid"])
+
+    def test_function_is_executable_despite_revoked_default_privileges(self):
+        with connection.cursor() as cursor:
+            cursor.execute("ALTER DEFAULT PRIVILEGES REVOKE EXECUTE ON FUNCTIONS FROM PUBLIC")
+            self.addCleanup(
+                self.insert, "ALTER DEFAULT PRIVILEGES GRANT EXECUTE ON FUNCTIONS TO PUBLIC"
+            )
+            call_command("migrate", verbosity=0)
+            cursor.execute(
+                "SELECT has_function_privilege('public', 'nobroker_job_valid'::regproc, 'EXECUTE')"
+            )
+            self.assertEqual(cursor.fetchone(), (True,))
+
+    def test_writes_continue_while_migration_waits_for_a_transaction(self):
+        writer = connection.copy()
+        self.addCleanup(writer.close)
+        # The server ends this transaction if the migration waits for it without pausing.
+        self.insert("SET idle_in_transaction_session_timeout = '20s'", "BEGIN")
+
+        def write_then_commit(seconds):
+            with writer.cursor() as cursor:
+                cursor.execute("SET lock_timeout = '5s'")
+                cursor.execute("INSERT INTO nobroker_job (payload) VALUES ('2')")
+            self.other.connection.commit()
+
+        with (
+            mock.patch.object(migrating, "time", mock.Mock(sleep=write_then_commit)),
+            mock.patch.object(migrating, "WARN_EVERY", 1),
+            self.assertLogs("django_nobroker", "WARNING") as log,
+        ):
+            call_command("migrate", verbosity=0)
+        self.assertIn("open transactions that have used nobroker_job", log.output[0])
+        self.assertCountEqual([job.payload for job in Job.objects.all()], [1, 2])
+        self.assertEqual(self.checks(), ["nobroker_job_valid"])
+
+    def test_migration_gives_up_after_the_lock_timeout_of_its_session(self):
+        self.insert("SET idle_in_transaction_session_timeout = '20s'", "BEGIN")
+        self.addCleanup(connection.close)
+        with connection.cursor() as cursor:
+            cursor.execute("SET lock_timeout = 10")
+        with self.assertRaisesMessage(DatabaseError, "lock timeout"):
+            call_command("migrate", verbosity=0)
+        self.assertEqual(len(self.checks()), 18)
 
 
 DATA_MIGRATION = """
