@@ -285,11 +285,6 @@ class AmbiguityTests(SimpleTestCase):
         for rows in (
             ["ann@example.org", "bob@example.org"],
             ["ann@example.org"],
-            ["Ann,Bonn", "Bob,Köln"],
-            ["Ann,Manager", "Bob,Engineer"],
-            ["John Smith", "Xiu Tan"],
-            ["alice", "bob99", "cy7"],
-            ["ann_lee", "bob"],
             ["Graz,Linz", "Linz,Wels"],
             ["Acme Ltd", "Initech Ltd"],
             ["NO,Norway", "FI,Finland", "DK,Denmark", "SE,Sweden"],
@@ -339,6 +334,9 @@ class AmbiguityTests(SimpleTestCase):
             ["acct.name,acct.city", "ann,bonn"],
             ["CCY,DESK", "USD,RATES", "EUR,FX", "GBP,FX"],
             ["ticker", "aapl", "ibm"],
+            ["alice", "bob99", "cy7"],
+            ["Anna Smith,London", "Bob Ray,Paris"],
+            ["Keisha Mwangi,Lagos", "Bob Ray,Paris"],
             ["TICKER", "AAPL"],
             ["種,生息地", "狐,森"],
         ):

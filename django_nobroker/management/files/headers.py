@@ -8,7 +8,7 @@ from collections.abc import Container, Sequence
 from enum import Enum, auto
 
 from .columns import NUMBERS
-from .vocabulary import is_common, is_proper_name, is_rarely_a_value
+from .vocabulary import is_common, is_rarely_a_value
 
 # Kinds of values that are rarely the name of a column.
 KINDS = {
@@ -96,8 +96,6 @@ def _is_data(name: str, values: Sequence[str]) -> bool:
 
 def _is_like_values(name: str, values: Sequence[str]) -> bool:
     """Return whether there is evidence that plain words are the first value of their column."""
-    if is_proper_name(name):
-        return True
     words = {*name.casefold().split()}
     # As in "Acme Ltd" above "Initech Ltd".
     sharing = sum(not words.isdisjoint(value.casefold().split()) for value in values)

@@ -44,19 +44,6 @@ OTHER_WORDS = """
     kund namn navn nimi imię klient miasto nazwa nazwisko jméno město isim şehir
     город имя клиент название фамилия 名称 城市 姓名 客户 住所 名前 氏名 이름 주소
 """
-# Frequent given names and places, which are values rather than the names of columns.
-PROPER_NAMES = """
-    aaron ada adam ahmed alex alexander ali alice amanda amy ana andrea andrew ann anna anne
-    anthony barbara ben bob brian carlos carol charles charlie chris daniel dave david elena
-    elizabeth emily emma eric eva eve fatima george hannah hans helen ivan jack james jane jean
-    jennifer jessica jim joe john jose josé joseph juan julia karen kate kevin laura linda lisa
-    lucas luis maria marie mary matthew michael mike mohammed olga oliver olivia patricia paul
-    peter pierre priya richard robert sam sara sarah sophie steve susan thomas tim tom wei william
-    amsterdam austin beijing berlin bonn boston chicago dublin hamburg lisbon london madrid moscow
-    mumbai munich münchen oslo paris rome seattle stockholm sydney tokyo toronto vienna wien zurich
-    afghanistan argentina australia austria brazil canada china deutschland france germany india
-    italy japan mexico spain usa
-"""
 # The labels of rows that sum up other rows.
 TOTALS = """
     average avg mean overall subtotal subtotals sum total totals
@@ -70,7 +57,6 @@ _WITH_TOTALS = {"all", "general", "genel", "geral", "grand", "général", "sous"
 _QUANTITIES = set(QUANTITIES.split())
 _IDENTIFIERS = set(IDENTIFIERS.split())
 _ROLES = set(ROLES.split())
-_PROPER_NAMES = set(PROPER_NAMES.split())
 _ALL = {*_QUANTITIES, *_IDENTIFIERS, *_ROLES, *OTHER_WORDS.split()}
 # For compounds such as Gesamtpreis. Shorter words end other words by chance.
 _QUANTITY_ENDINGS = tuple(word for word in _QUANTITIES if len(word) > 4)
@@ -89,12 +75,6 @@ def is_common(name: str) -> bool:
 def is_rarely_a_value(name: str) -> bool:
     """Return whether this name alone suggests that its row is a header."""
     return is_common(name) and _words(name)[-1] not in _ROLES
-
-
-def is_proper_name(text: str) -> bool:
-    """Return whether a text starts like the name of a person or a place."""
-    words = _words(text)
-    return bool(words) and words[0] in _PROPER_NAMES and _ALL.isdisjoint(words)
 
 
 def is_identifier(name: str) -> bool:
