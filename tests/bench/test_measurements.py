@@ -4,6 +4,7 @@ from unittest import mock
 
 from django.db import connection
 from django.test import SimpleTestCase, TestCase, TransactionTestCase
+from django.test.utils import CaptureQueriesContext
 from django.utils import timezone
 
 from django_nobroker.management.bench import measurements, workload
@@ -113,9 +114,17 @@ class DrainTests(TransactionTestCase):
         self.assertEqual(Job.objects.filter(state=State.DONE).count(), 5)
         self.assertEqual(Job.objects.filter(state=State.READY).count(), 7)
 
-    def test_bare_drain_finishes_all_jobs(self):
-        self.assertEqual(measurements.drain_bare(Here(), jobs=205)["bare"]["jobs"], 205)
-        self.assertEqual(Job.objects.filter(state=State.DONE).count(), 205)
+    def test_bare_drain_finishes_all_jobs_in_batches_of_1000(self):
+        with CaptureQueriesContext(connection) as sent:
+            self.assertEqual(measurements.drain_bare(Here(), jobs=2005)["bare"]["jobs"], 2005)
+        self.assertEqual(Job.objects.filter(state=State.DONE).count(), 2005)
+        claims, acks = (
+            sum(f"SET state = '{state}'" in query["sql"] for query in sent)
+            for state in ("leased", "done")
+        )
+        # Only MySQL finds that nothing is left without an UPDATE.
+        self.assertEqual(claims, 3 if connection.vendor == "mysql" else 4)
+        self.assertEqual(acks, 3 if connection.vendor == "sqlite" else 0)
 
     def test_memory_is_measured_twice(self):
         found = measurements.memory(Here(), jobs=20)

@@ -59,7 +59,7 @@ class TableTests(SimpleTestCase):
     def test_a_line_has_medians_and_the_spread_of_the_ratio(self):
         self.says(
             "drain, plain",
-            "drain, plain handler 27,000 50,617 jobs/s 0.54 0.49 to 0.60 bare SQL, 100 at a time",
+            "drain, plain handler 27,000 50,617 jobs/s 0.54 0.49 to 0.60 bare SQL, 1,000 at a time",
         )
 
     def test_a_single_round_has_no_spread(self):

@@ -6,11 +6,14 @@ import math
 import random
 import time
 from collections.abc import Callable, Mapping
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing
 from typing import Any
 
 from django.db import transaction
 from django.db.models import Max, Min
 
+from ... import sql
 from ...models import Job, State
 from ...queue import Queue
 from ...tasks import SUPPORTED
@@ -38,7 +41,7 @@ VALUE = {"to": 1}
 # The variants alternate for N turns.
 TURNS = 10
 
-BARE_BATCH = 100
+BARE_BATCH = 1000
 # Give up after this many seconds without a job.
 TIMEOUT = 30.0
 # Name -> (kind of job, handler).
@@ -135,11 +138,20 @@ def drain(
 
 
 def drain_bare(scene: Scene, *, jobs: int) -> Figures:
-    """Measure the baseline: claim and ack batches of 100 until none is left."""
+    """Measure the baseline: claim batches, while a second connection acks those before."""
     add(scene.connection, "plain", jobs)
     baseline = bare(scene.connection, QUEUE)
-    while ids := baseline.claim(BARE_BATCH):
-        baseline.ack(ids)
+    batches = iter(lambda: baseline.claim(BARE_BATCH), [])
+    if sql.dialect(scene.connection).has_single_writer:
+        # A second connection would only sleep on the write lock.
+        for ids in batches:
+            baseline.ack(ids)
+    else:
+        with closing(scene.connection.copy()) as other, ThreadPoolExecutor(1) as thread:
+            other.inc_thread_sharing()
+            # Connecting isn't part of the measurement.
+            other.ensure_connection()
+            list(thread.map(bare(other, QUEUE).ack, batches))
     return {"bare": timed(scene, jobs)}
 
 

@@ -18,7 +18,7 @@ Round = Mapping[str, Mapping[str, float]]
 
 # The version of the JSON document.
 FORMAT = 1
-BARE_DRAIN = "bare SQL, 100 at a time"
+BARE_DRAIN = "bare SQL, 1,000 at a time"
 EMPTY = "empty table"
 HEADER = ("", "ours", "other", "unit", "ratio", "min to max", "compared with")
 
