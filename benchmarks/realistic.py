@@ -17,8 +17,17 @@ from .processes import Workers
 
 BARE = "no queue"
 QUEUES = ("django-nobroker", "Celery", "procrastinate")
-# The functions in handlers/workloads.py, and how many threads run each.
-THREADS = {"orm": 4, "atomic": 4, "webhook": 32, "mixed": 4, "tenant": 4, "cpu": 4}
+# The functions in handlers/workloads.py: how many threads run each, and how many jobs take about
+# ten seconds without a queue.
+WORKLOADS = {
+    "orm": (4, 6000),
+    "atomic": (4, 4000),
+    "webhook": (32, 6000),
+    "mixed": (4, 3500),
+    "sleep": (1, 100),
+    "tenant": (4, 4000),
+    "cpu": (4, 2400),
+}
 CONNECTIONS = "SELECT count(*) FROM pg_stat_activity WHERE datname = '{}' AND client_port > 0"
 
 
@@ -29,8 +38,10 @@ def main():
     names = [BARE, *(options.only or QUEUES)]
     print("| Workload | Queue | Jobs/s | Share | Memory (MiB) | Connections |")
     print("|---|---|---:|---:|---:|---:|")
-    for workload in options.workload or THREADS:
-        given = workload, options.jobs, options.processes
+    for workload in options.workload or WORKLOADS:
+        threads, jobs = WORKLOADS[workload]
+        slots = (options.processes, 1) if options.processes else (1, threads)
+        given = workload, options.jobs or jobs, slots
         results = [
             {name: projects.apart(measure, name, *given) for name in rounds.order(names, number)}
             for number in range(options.rounds)
@@ -48,17 +59,19 @@ def main():
 def parse():
     """Read the command line."""
     parser = environment.parser(__doc__)
-    parser.add_argument("--workload", action="append", choices=THREADS, help="may be repeated")
+    parser.add_argument("--workload", action="append", choices=WORKLOADS, help="may be repeated")
     parser.add_argument("--only", action="append", choices=QUEUES, help="may be repeated")
     parser.add_argument(
         "--processes", type=environment.positive, help="run one job in each, instead of threads"
     )
     parser.add_argument("--rounds", type=environment.positive, default=3)
-    parser.add_argument("--jobs", type=environment.positive, default=1200)
+    parser.add_argument(
+        "--jobs", type=environment.positive, help="default: depends on the workload"
+    )
     return parser.parse_args()
 
 
-def measure(name, workload, jobs, processes):
+def measure(name, workload, jobs, slots):
     """Return the rate of one queue, and its memory and connections at the end."""
     with ExitStack() as stack:
         database = stack.enter_context(servers.fresh(servers.POSTGRESQL))
@@ -73,14 +86,16 @@ def measure(name, workload, jobs, processes):
             BENCHMARK_DATABASE=servers.POSTGRESQL,
             BENCHMARK_NAME=database,
         )
-        slots = (processes, 1) if processes else (1, THREADS[workload])
         commands = prepare(name, workload, jobs).commands(*slots)
         servers.analyze(servers.POSTGRESQL, database)
         with Workers(commands, **variables) as workers:
-            # Each job leaves a mark when it starts and another when it ends.
+            # Each job leaves a mark when it starts and another when it ends. The first tenth of
+            # the jobs isn't timed: the workers are still starting and connecting.
+            start = workers.until(lambda: marks.total > 2 * (jobs // 10), measuring.PATIENCE)
+            left = jobs - marks.total // 2
             end = workers.until(lambda: marks.total >= 2 * jobs, measuring.PATIENCE)
             return {
-                "drain": jobs / (end - marks.first),
+                "drain": left / (end - start),
                 "memory": workers.proportional(),
                 "connections": servers.ask(servers.POSTGRESQL, CONNECTIONS.format(database)),
             }

@@ -5,6 +5,7 @@ BENCHMARK_NAME      the name of the database, or the path of the file
 BENCHMARK_APP       the app that is measured
 BENCHMARK_BACKEND   the backend for Django's tasks, if it has one
 BENCHMARK_CELERY    the Celery application that django-nobroker runs, if any
+BENCHMARK_PREPARED  if not empty, statements are prepared on PostgreSQL
 BENCHMARK_NOBROKER  JSON: settings of django-nobroker, beside the handlers
 BENCHMARK_LOGGING   "default" leaves the logging as a new project has it
 """
@@ -19,6 +20,8 @@ env = os.environ.get
 DATABASES = {
     "default": servers.django_settings(os.environ["BENCHMARK_DATABASE"], env("BENCHMARK_NAME"))
 }
+if env("BENCHMARK_PREPARED"):
+    DATABASES["default"]["OPTIONS"] |= {"server_side_binding": True, "prepare_threshold": 5}
 INSTALLED_APPS = [os.environ["BENCHMARK_APP"]]
 if env("BENCHMARK_BACKEND"):
     TASKS = {"default": {"BACKEND": env("BENCHMARK_BACKEND")}}

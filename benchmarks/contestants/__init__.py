@@ -5,7 +5,7 @@ The list imports none of them, since each needs its own project, settings or dat
 
 import importlib
 import os
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 from benchmarks.servers import MYSQL, POSTGRESQL, REDIS, SQLITE
 
@@ -24,6 +24,8 @@ class Entry:
     app: str = ""
     backend: str = ""
     celery_app: str = ""
+    # Whether Django prepares its statements on PostgreSQL, as asyncpg does.
+    prepared: bool = False
     # Whether a job survives a crash of the machine once enqueue has returned.
     durable: bool = True
 
@@ -41,6 +43,7 @@ class Entry:
                 "BENCHMARK_APP": self.app,
                 "BENCHMARK_BACKEND": self.backend,
                 "BENCHMARK_CELERY": self.celery_app,
+                "BENCHMARK_PREPARED": "yes" if self.prepared else "",
             }
         return found
 
@@ -88,6 +91,7 @@ def _django(database):
 
 ENTRIES = [
     *_ours(POSTGRESQL),
+    *(replace(one, title=f"{one.title} prepared", prepared=True) for one in _ours(POSTGRESQL)),
     Entry(
         f"{NOBROKER} celery",
         "nobroker_celery",

@@ -40,6 +40,11 @@ def mixed(number):
     time.sleep(0.002 if number % 50 else 0.5)
 
 
+def sleep(number):
+    """Wait 100 ms."""
+    time.sleep(0.1)
+
+
 def tenant(number):
     """Set the search path, as django-tenants does, then read and save a row."""
     with connection.cursor() as cursor:
@@ -52,7 +57,7 @@ def cpu(number):
     sum(factor * number for factor in range(100_000))
 
 
-WORKLOADS = {one.__name__: one for one in (orm, atomic, webhook, mixed, tenant, cpu)}
+WORKLOADS = {one.__name__: one for one in (orm, atomic, webhook, mixed, sleep, tenant, cpu)}
 
 
 def run(workload, number):
