@@ -90,8 +90,9 @@ def matching(alias: str, name: str, scan_limit: int | None = None) -> Match:
 
 
 def counts_by_queue(alias: str) -> dict[str, dict[str, int]]:
-    """Return the number of jobs with each status, by queue. It reads the whole table."""
-    counts = {status: Count("pk", filter=condition) for status, condition in CONDITIONS.items()}
+    """Return the number of jobs with each status, and of DUE ones, by queue. It reads all rows."""
+    conditions = {**CONDITIONS, DUE: Q(state=State.READY, available_at__lte=Now())}
+    counts = {status: Count("pk", filter=condition) for status, condition in conditions.items()}
     rows: Any = Job.objects.using(alias).values("queue").annotate(**counts)
     return {row.pop("queue"): row for row in rows}
 

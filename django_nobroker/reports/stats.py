@@ -86,32 +86,12 @@ class Waiting:
     has_more_blocked: bool = False
 
 
-@dataclass(frozen=True, slots=True)
-class QueueReport:
-    """The counts of one queue, when its first waiting job was due, and whether it is paused."""
-
-    queue: str
-    stats: QueueStats
-    waiting_since: datetime | None
-    paused: bool
-
-
 def count(jobs: JobQuerySet) -> QueueStats:
     """Count the jobs of one queue by their state."""
-    return _stats({state: (number, later) for state, number, later in sql.by_state(jobs)})
-
-
-def report(alias: str) -> list[QueueReport]:
-    """Return a report of each queue that has jobs, in order of name."""
-    counts: dict[str, dict[str, tuple[int, int]]] = {}
-    for queue, state, number, later in sql.by_queue_and_state(Job.objects.using(alias).all()):
-        counts.setdefault(queue, {})[state] = (number, later)
-    waiting = _waiting(alias)
-    paused = set(QueueControl.objects.using(alias).values_list("queue", flat=True))
-    return [
-        QueueReport(queue, _stats(counts[queue]), waiting.get(queue), queue in paused)
-        for queue in sorted(counts)
-    ]
+    counts = {state: (number, later) for state, number, later in sql.by_state(jobs)}
+    ready, delayed = counts.get(State.READY, (0, 0))
+    others = {state.value: counts.get(state, (0, 0))[0] for state in State if state != State.READY}
+    return QueueStats(ready - delayed, delayed, total=ready + sum(others.values()), **others)
 
 
 def configured_queues() -> list[str]:
@@ -147,7 +127,7 @@ def waiting(alias: str, most: int = 1) -> dict[str, Waiting]:
     for lane, count in zip(lanes, sql.in_lanes(alias, lanes, most + 1), strict=True):
         before = found.get(lane.queue, Waiting())
         seconds = [before.seconds] if before.seconds is not None else []
-        seconds += [-lane.due_in] if lane.due_in <= 0 else []
+        seconds += [abs(lane.due_in)] if lane.due_in <= 0 else []
         found[lane.queue] = Waiting(
             before.due + min(count.due, most),
             before.delayed + min(count.delayed, most),
@@ -179,27 +159,6 @@ def hindrances(
             if is_so
         ]
     return found
-
-
-def _waiting(alias: str) -> dict[str, datetime]:
-    """Return when the first waiting job of each queue was due."""
-    connection = connections[alias]
-    since: dict[str, datetime] = {}
-    for lane in sql.dialect(connection).lanes(connection):
-        if lane.due_in <= 0 and lane.begins_at is not None:
-            since[lane.queue] = min(lane.begins_at, since.get(lane.queue, lane.begins_at))
-    return since
-
-
-def _stats(counts: dict[str, tuple[int, int]]) -> QueueStats:
-    ready, delayed = counts.get(State.READY, (0, 0))
-    others = {state.value: counts.get(state, (0, 0))[0] for state in State if state != State.READY}
-    return QueueStats(
-        ready=ready - delayed,
-        delayed=delayed,
-        total=ready + sum(others.values()),
-        **others,
-    )
 
 
 @dataclass(frozen=True, slots=True)

@@ -33,14 +33,22 @@ from .claims import Lane
 
 def by_state(jobs: JobQuerySet) -> Iterable[tuple[str, int, int]]:
     """Return state, number of jobs, and how many of them are ready but not yet due."""
-    # Don't group by queue for a single queue: MariaDB would sort the jobs.
-    counted: Iterable[tuple[str, int, int]] = _counted(jobs)
-    return counted
-
-
-def by_queue_and_state(jobs: JobQuerySet) -> Iterable[tuple[str, str, int, int]]:
-    """Return queue, state, number of jobs, and how many of them are ready but not yet due."""
-    counted: Iterable[tuple[str, str, int, int]] = _counted(jobs, name=_plain("queue"))
+    none = Value(0, output_field=IntegerField())
+    # Each state by its own index, in one statement: a job that moves is counted once. Literals for
+    # ready and leased: their indexes need not contain the state.
+    found: list[Any] = [
+        jobs.order_by()
+        .filter(WrittenOut("state", states))
+        .values(which=which)
+        .annotate(number=Count("pk"), later=later)
+        .values_list("which", "number", "later")
+        for states, which, later in (
+            ((State.READY,), _literal(State.READY), Count("pk", filter=Q(available_at__gt=Now()))),
+            ((State.LEASED,), _literal(State.LEASED), none),
+            (SETTLED, _plain("state"), none),
+        )
+    ]
+    counted: Iterable[tuple[str, int, int]] = found[0].union(*found[1:], all=True)
     return counted
 
 
@@ -49,25 +57,6 @@ def by_queue(alias: str, state: State) -> dict[str, int]:
     jobs = Job.objects.using(alias).order_by().filter(WrittenOut("state", (state,)))
     grouped = jobs.values(name=_plain("queue")).annotate(number=Count("pk"))
     return dict(grouped.values_list("name", "number"))
-
-
-def _counted(jobs: JobQuerySet, **groups: Any) -> Any:
-    """Count each state by its own index, in one statement: a job that moves is counted once."""
-    none = Value(0, output_field=IntegerField())
-    # Literals for ready and leased: their indexes need not contain the state.
-    found: list[Any] = [
-        jobs.order_by()
-        .filter(WrittenOut("state", states))
-        .values(**groups, which=which)
-        .annotate(number=Count("pk"), later=later)
-        .values_list(*groups, "which", "number", "later")
-        for states, which, later in (
-            ((State.READY,), _literal(State.READY), Count("pk", filter=Q(available_at__gt=Now()))),
-            ((State.LEASED,), _literal(State.LEASED), none),
-            (SETTLED, _plain("state"), none),
-        )
-    ]
-    return found[0].union(*found[1:], all=True)
 
 
 def _literal(state: State) -> Value:

@@ -5,7 +5,6 @@ from django.db import connection
 from django_nobroker import Queue, sql, transitions
 from django_nobroker.consuming.leasing import controls_query, read_controls
 from django_nobroker.models import Attempt, Job
-from django_nobroker.reports import stats
 from django_nobroker.transitions import settle
 from tests.support.work import Quiet
 from tests.support.workbench import Bench
@@ -264,12 +263,11 @@ class HotStatements(Quiet):
                 self.assert_by(plans, LANE, PRIMARY, whole=[LANE], in_order=True)
 
     def test_counting(self):
-        """Each state by the index that holds its jobs; since when a queue waits by its lane."""
+        """Each state by the index that holds its jobs."""
         with explained() as plans:
-            stats.report(ALIAS)
             Queue("mail").stats()
         counts = [plan for plan in plans if "COUNT(" in plan.statement]
-        self.assertEqual(len(counts), 2)
+        self.assertEqual(len(counts), 1)
         for plan in counts:
             jobs = [access for access in plan.accesses if access.table == Job._meta.db_table]
             self.assertEqual(len(jobs), 3, plan)

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import json
 from argparse import ArgumentParser
-from datetime import UTC, datetime
 from typing import Any
 
 from django.core.management.base import BaseCommand
@@ -14,10 +13,10 @@ from django.utils.connection import ConnectionDoesNotExist
 from django_nobroker import sql
 from django_nobroker.management.database import add_database, require_database
 from django_nobroker.management.tables import layout
-from django_nobroker.models import QueueControl
+from django_nobroker.models import SETTLED, QueueControl
 from django_nobroker.reports import stats
-from django_nobroker.reports.states import Status, counts_by_queue
-from django_nobroker.reports.stats import QueueReport, QueueWaitReason
+from django_nobroker.reports.states import DUE, Status, counts_by_queue
+from django_nobroker.reports.stats import QueueWaitReason
 
 HEADER = ("queue", *Status.values, "total", "waiting", "notes")
 
@@ -43,41 +42,45 @@ class Command(BaseCommand):
         paused = set(QueueControl.objects.using(alias).values_list("queue", flat=True))
         waiting = stats.waiting(alias)
         notes = stats.hindrances(alias, waiting, paused)
-        if is_json:
-            reports = [as_dict(one, notes.get(one.queue, [])) for one in stats.report(alias)]
-            self.stdout.write(json.dumps(reports))
-            return
-        rows = [
-            as_row(queue, counts, waiting.get(queue, stats.Waiting()).seconds, notes.get(queue, []))
+        queues = [
+            (queue, counts, waiting.get(queue, stats.Waiting()).seconds, notes.get(queue, []))
             for queue, counts in sorted(counts_by_queue(alias).items())
         ]
-        self.stdout.write("\n".join(layout([HEADER, *rows])) if rows else "There are no jobs.")
-
-
-def waiting_seconds(report: QueueReport) -> float | None:
-    """Return for how many seconds the first due job of a queue has been waiting."""
-    if report.waiting_since is None:
-        return None
-    return max(0.0, (datetime.now(UTC) - report.waiting_since).total_seconds())
+        if is_json:
+            self.stdout.write(json.dumps([as_dict(*one, one[0] in paused) for one in queues]))
+        else:
+            rows = [as_row(*one) for one in queues]
+            self.stdout.write("\n".join(layout([HEADER, *rows])) if rows else "There are no jobs.")
 
 
 def as_row(
     queue: str, counts: dict[str, int], waited: float | None, notes: list[QueueWaitReason]
 ) -> tuple[str, ...]:
     """Return the cells of a queue's line."""
-    numbers = [*(counts[status] for status in Status), sum(counts.values())]
+    numbers = [counts[status] for status in Status]
     wait = "" if waited is None else f"{waited:.0f} s"
-    return (queue, *map(str, numbers), wait, "; ".join(note.value for note in notes))
+    return (queue, *map(str, [*numbers, sum(numbers)]), wait, "; ".join(one.value for one in notes))
 
 
-def as_dict(report: QueueReport, notes: list[QueueWaitReason]) -> dict[str, Any]:
-    """Return a queue's line for JSON."""
+def as_dict(
+    queue: str,
+    counts: dict[str, int],
+    waited: float | None,
+    notes: list[QueueWaitReason],
+    paused: bool,
+) -> dict[str, Any]:
+    """Return a queue's line for JSON, with the counts of `Queue.stats()`."""
+    total = sum(counts[status] for status in Status)
+    others = {"leased": counts[Status.RUNNING], **{state: counts[state] for state in SETTLED}}
     return {
-        "queue": report.queue,
-        **report.stats._asdict(),
+        "queue": queue,
+        "ready": counts[DUE],
+        "delayed": total - counts[DUE] - sum(others.values()),
+        **others,
+        "total": total,
         # The same as `ready`, under the name that `list --state` has for it.
-        "due": report.stats.ready,
-        "waiting_seconds": waiting_seconds(report),
-        "paused": report.paused,
+        "due": counts[DUE],
+        "waiting_seconds": waited,
+        "paused": paused,
         "notes": [note.value for note in notes],
     }
