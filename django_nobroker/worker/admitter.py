@@ -66,7 +66,7 @@ class Admitter:
         self._lanes = lanes
         self._peers = peers
         self._wake = wake
-        self._gatekeeper = Gatekeeper(alias, polls=True)
+        self._gatekeeper = Gatekeeper(alias, polls=True, ignore_rates=lanes.options.ignore_rates)
         self._alias = alias
         self._keys = PausedKeys()
         # Claimed jobs with limits or rates that have yet to start, and when each was asked for.

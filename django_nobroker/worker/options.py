@@ -39,6 +39,9 @@ class WorkerOptions:
     burst: bool = False
     handle_signals: bool = True
     name: str = ""
+    # For `testing`: whether rates reserve no slots, and an inline worker's class of checkpoints.
+    ignore_rates: bool = False
+    checkpoints: Any = None
     # Derived from `queues` and `exclude`.
     served: QueueFilter = field(init=False, repr=False, compare=False)
 

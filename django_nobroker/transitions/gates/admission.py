@@ -53,6 +53,7 @@ def run_round(
     idleness: Idleness | None = None,
     since: datetime = EARLIEST,
     lanes: set[tuple[str, int]] | None = None,
+    ignore_rates: bool = False,
 ) -> bool:
     """Run a round for the tickets due `since`, and these jobs; return False if one is running.
 
@@ -63,7 +64,7 @@ def run_round(
         if (locked := _lock(alias)) is None:
             return False
         now, has_aside = locked
-        changes = Changes(alias, now)
+        changes = Changes(alias, now, ignore_rates=ignore_rates)
         for queue in sorted(idleness.unclaimed):
             changes.create(marker(ASIDE_QUEUE + queue, now + SET_ASIDE_FOR))
         changes.flush()

@@ -111,9 +111,10 @@ Waiter = tuple[Entry, Ticket]
 class Changes:
     """The unit of work of one round."""
 
-    def __init__(self, alias: str, now: datetime) -> None:
+    def __init__(self, alias: str, now: datetime, *, ignore_rates: bool = False) -> None:
         self.alias = alias
         self.now = now
+        self._ignore_rates = ignore_rates
         self._began = monotonic()
         self.connection = connections[alias]
         self.dialect = sql.dialect(self.connection)
@@ -205,6 +206,8 @@ class Changes:
 
     def touch_at(self, ticket: Ticket, when: Any, *, hold: bool = False) -> None:
         """Have a later round look at the gate of a ticket; `hold` reserves a slot until then."""
+        if self._ignore_rates and ticket.kind == Ticket.Kind.RATE:
+            when, hold = self.now, False
         state = Ticket.State.HOLDING if hold else Ticket.State.IDLE
         gate = {name: getattr(ticket, name) for name in ("gate", "kind", "slots", "period")}
         self.create(Ticket(state=state, check_at=when, **gate))

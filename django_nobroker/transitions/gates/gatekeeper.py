@@ -79,10 +79,11 @@ _EXPECTED: dict[str, set[str]] = {
 class Gatekeeper:
     """Runs the rounds of one worker, or of a process that leases by hand. Threads can share one."""
 
-    def __init__(self, alias: str, *, polls: bool = False) -> None:
+    def __init__(self, alias: str, *, polls: bool = False, ignore_rates: bool = False) -> None:
         """`polls`: `step` is called again by `due_at`, so it may leave a search to a later call."""
         self.alias = alias
         self._polls = polls
+        self._ignore_rates = ignore_rates
         # Whether this process has reported an event since its last round.
         self._has_events = False
         # The queue and priority of the jobs that the last round has left ready for a claim.
@@ -186,7 +187,9 @@ class Gatekeeper:
             return False
         self._stale, self._has_events = ids, False
         self.admitted = set()
-        has_run = run_round(self.alias, ids, starts, idleness, self._since, self.admitted)
+        has_run = run_round(
+            self.alias, ids, starts, idleness, self._since, self.admitted, self._ignore_rates
+        )
         if has_run and idleness.gates:
             self._idleness, self._last_idleness = attendance.Idleness(), idleness
         for key in starts if has_run else ():

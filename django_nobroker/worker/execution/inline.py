@@ -75,7 +75,8 @@ class Inline:
         if not claimed.begin():
             return
         with protect_transaction(self._db.alias):
-            ended = neutral_context().run(run_attempt, claimed)
+            checkpoints = self._context.options.checkpoints
+            ended = neutral_context().run(run_attempt, claimed, checkpoints=checkpoints)
         group: list[Completion] = []
         self._claimed_jobs.finish(ended, group.append)
         self._completer.settle(group, self._db)

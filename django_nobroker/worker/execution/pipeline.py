@@ -37,12 +37,16 @@ from .loop import EventLoop, run_coroutine, run_function
 UNREAD_PAUSE = 1.0
 
 
-def run_attempt(claimed: ClaimedJob, loop: EventLoop | None = None) -> Completion:
+def run_attempt(
+    claimed: ClaimedJob,
+    loop: EventLoop | None = None,
+    checkpoints: type[WorkerCheckpoints] | None = None,
+) -> Completion:
     """Run a job that has begun. Never raises, whatever the handler or a middleware does."""
     job, handler, generation = claimed.job, claimed.handler, process.generation
     claimed.thread = threading.get_ident()
     job.handler_name = handler.name
-    job.checkpoints = WorkerCheckpoints(claimed)
+    job.checkpoints = (checkpoints or WorkerCheckpoints)(claimed)
     is_large = not job.holds("payload_text")
     handler.prepare_thread()
     # In a copy of the context, so that no other job finds its language, time zone or variables.
