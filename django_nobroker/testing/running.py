@@ -3,10 +3,8 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Iterator
-from contextlib import ExitStack, contextmanager, nullcontext
+from contextlib import ExitStack
 from typing import Any
-from unittest import mock
 
 from .. import sql
 from ..backend import NobrokerBackend
@@ -17,10 +15,11 @@ from ..queue import Queue
 from ..signals import job_done, job_failed
 from ..tasks import SUPPORTED
 from ..transitions import steps
-from ..transitions.gates.changes import Changes
 from ..worker import Worker, WorkerOptions, WorkerStats
 from ..worker.execution.checkpoints import WorkerCheckpoints
 from .delays import Delays
+
+MAX_RECURSION = 1000
 
 
 def run_due(
@@ -28,7 +27,7 @@ def run_due(
     handler: Any = None,
     *,
     using: str | None = None,
-    max_recursion: int = 1000,
+    max_recursion: int = MAX_RECURSION,
     ignore_rates: bool = False,
     skip_delays: bool = False,
     time_out: bool = False,
@@ -41,12 +40,29 @@ def run_due(
     Raises LeaseInTransaction inside an `atomic()` of the test's own, and QueueError once jobs have
     re-enqueued or delayed themselves `max_recursion` times.
     """
+    return _run(
+        queue, handler, using, max_recursion, skip_delays, time_out, ignore_rates=ignore_rates
+    )
+
+
+def _run(
+    queue: Queue | str | None,
+    handler: Any,
+    using: str | None,
+    max_recursion: int = MAX_RECURSION,
+    skip_delays: bool = False,
+    time_out: bool = False,
+    **worker_options: Any,
+) -> WorkerStats:
     if isinstance(queue, Queue):
         using = using or queue.alias
         queue = queue.name
     aliases = _databases() if queue is None and using is None else {sql.database(using)}
     options = WorkerOptions.checked(
-        queues=None if queue is None else [queue], burst=True, handle_signals=False
+        queues=None if queue is None else [queue],
+        burst=True,
+        handle_signals=False,
+        **worker_options,
     )
     runs = []
     for alias in sorted(aliases):
@@ -54,26 +70,13 @@ def run_due(
         has_due = True
         while has_due:
             worker = Worker.serving(options, handler, using=alias)
-            with _without_rates(alias) if ignore_rates else nullcontext():
-                runs.append(_RecursionGuard(worker, max_recursion).run())
+            if options.ignore_rates:
+                # Free the slots that earlier runs have reserved.
+                reserved = Ticket.objects.using(alias).filter(kind=Ticket.Kind.RATE, job=None)
+                reserved.update(check_at=Now())
+            runs.append(_RecursionGuard(worker, max_recursion).run())
             has_due = (skip_delays or time_out) and delays.skip()
     return WorkerStats(*map(sum, zip(*runs, strict=True)))
-
-
-@contextmanager
-def _without_rates(alias: str) -> Iterator[None]:
-    """Free the slots that rate limits have reserved, and reserve no new ones."""
-    Ticket.objects.using(alias).filter(kind=Ticket.Kind.RATE, job=None).update(check_at=Now())
-    touch_at = Changes.touch_at
-
-    def skip_rates(changes: Changes, ticket: Ticket, *args: Any, **kwargs: Any) -> None:
-        if ticket.kind == Ticket.Kind.RATE:
-            touch_at(changes, ticket, Now())
-        else:
-            touch_at(changes, ticket, *args, **kwargs)
-
-    with mock.patch.object(Changes, "touch_at", skip_rates):
-        yield
 
 
 class _RecursionGuard:
@@ -136,25 +139,22 @@ def run_interrupted(
     Sleeps interrupt a job too, but are not waited for; messages are. Raises QueueError if a job
     has more than `max_steps` steps, loops and sleeps.
     """
-    suspend = WorkerCheckpoints.suspend
     endless: list[Job] = []
 
-    def interrupt(
-        checkpoints: WorkerCheckpoints,
-        seconds: float = 0.0,
-        message: str | None = None,
-        **kwargs: Any,
-    ) -> None:
-        if message is not None:
-            suspend(checkpoints, seconds, message)
-        if len(checkpoints.stored) > max_steps:
-            endless.append(checkpoints.job)
-            suspend(checkpoints, seconds=86400)
-        steps.wake(Job.objects.using(checkpoints.alias).filter(pk=checkpoints.job.pk))
-        suspend(checkpoints, seconds=0)
+    class Interrupting(WorkerCheckpoints):
+        def committed(self, **kwargs: Any) -> None:
+            self.suspend(0)
 
-    with mock.patch.multiple(WorkerCheckpoints, committed=interrupt, suspend=interrupt):
-        stats = run_due(queue, handler, using=using, ignore_rates=ignore_rates)
+        def suspend(self, seconds: float, message: str | None = None) -> None:
+            if message is not None:
+                super().suspend(seconds, message)
+            if len(self.stored) > max_steps:
+                endless.append(self.job)
+                super().suspend(86400)
+            steps.wake(Job.objects.using(self.alias).filter(pk=self.job.pk))
+            super().suspend(0)
+
+    stats = _run(queue, handler, using, ignore_rates=ignore_rates, checkpoints=Interrupting)
     if endless:
         raise QueueError(
             f"run_interrupted() stopped {endless[0]} after more than {max_steps} steps. Give its "
