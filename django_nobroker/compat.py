@@ -143,21 +143,28 @@ def unvalidated(kind: type[T], /, **values: Any) -> T:
     That validates a task. For a result it converts the arguments, which is slow, and overflows the
     stack of Python 3.11 if they are deeply nested.
     """
-    instance, put = object.__new__(kind), object.__setattr__
-    for name, value in (_defaults(cast(Any, kind)) | values).items():
-        put(instance, name, value)
+    instance = object.__new__(kind)
+    for name, default, put in _fields(kind):  # type: ignore[arg-type]
+        put(instance, values.get(name, default))
     return instance
 
 
 def changed_task(task: T, changes: dict[str, Any]) -> T:
     """Return a copy of a Task with other fields, without the validation by its backend."""
-    values = {name: getattr(task, name) for name in _defaults(cast(Any, type(task)))}
+    values = {name: getattr(task, name) for name, _, _ in _fields(cast(Any, type(task)))}
     return unvalidated(type(task), **(values | changes))
 
 
 @cache
-def _defaults(kind: Any) -> dict[str, Any]:
-    return {field.name: field.default for field in fields(kind)}
+def _fields(kind: Any) -> list[tuple[str, Any, Callable[[Any, Any], None]]]:
+    """Return the name, the default and a setter for each field of a frozen dataclass."""
+
+    def setter(name: str) -> Any:
+        # A slot's own setter takes half the time.
+        own = getattr(getattr(kind, name, None), "__set__", None)
+        return own or (lambda instance, value: object.__setattr__(instance, name, value))
+
+    return [(field.name, field.default, setter(field.name)) for field in fields(kind)]
 
 
 @contextmanager
