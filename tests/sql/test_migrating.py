@@ -163,7 +163,8 @@ class JobCheckTests(TransactionTestCase):
             with writer.cursor() as cursor:
                 cursor.execute("SET lock_timeout = '5s'")
                 cursor.execute("INSERT INTO nobroker_job (payload) VALUES ('2')")
-            self.other.connection.commit()
+            with self.other.cursor() as cursor:
+                cursor.execute("COMMIT")
 
         with (
             mock.patch.object(migrating, "time", mock.Mock(sleep=write_then_commit)),
