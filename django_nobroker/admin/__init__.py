@@ -12,6 +12,7 @@ replace any other template.
 from .batches import BatchAdmin
 from .dead_letters import DeadLetterAdmin
 from .jobs import JobAdmin
+from .keys import KeyAdmin
 from .queues import QueueControlAdmin
 from .schedules import ScheduleAdmin
 from .subjects import RelatedJobsMixin
@@ -32,6 +33,7 @@ __all__ = [
     "JobAdmin",
     "JobPages",
     "JobsAboutIt",
+    "KeyAdmin",
     "QueueControlAdmin",
     "QueueControlPages",
     "RelatedJobsMixin",

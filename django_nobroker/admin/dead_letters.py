@@ -22,7 +22,6 @@ from .changelist.lists import JobListAdmin
 from .detail import base
 from .display import cells
 from .operations import RETRY
-from .pages import sees_secrets
 
 
 @admin.register(DeadLetter)
@@ -34,7 +33,6 @@ class DeadLetterAdmin(JobListAdmin):
     ordering = ("-finished_at", "-id")
     actions = (actions.retry, actions.skip, actions.discard, export)
     counts_all = True
-    searches_texts = True
 
     def get_queryset(self, request: HttpRequest) -> Any:
         return super().get_queryset(request).filter(stored_as([State.DEAD]))
@@ -45,11 +43,6 @@ class DeadLetterAdmin(JobListAdmin):
         """Add a button that retries all matching jobs without selecting them."""
         context = {"for_all": RETRY if self.has_retry_permission(request) else None}
         return super().changelist_view(request, {**context, **(extra_context or {})})
-
-    def search_help(self, request: HttpRequest) -> str:
-        if sees_secrets(request):
-            return _("Search by exact ID, key or subject, or by text in the payload or error.")
-        return _("Search by exact ID, key or subject, or by part of the error class.")
 
     def get_urls(self) -> list[URLPattern]:
         wrap = self.admin_site.admin_view

@@ -16,31 +16,34 @@ from django.utils.translation import gettext as _
 from .. import sql, transitions
 from ..exceptions import QueueError
 from ..models import KEY_LENGTH, KeyControl, Ticket
-from ..reports import figures, gates
+from ..reports import batches, figures, gates
 from ..reports.access import may
 from . import journal
 from .changelist.lists import JobListAdmin
 from .display import cells
-from .subjects import subject_url
+from .pages import BaseAdmin
 
 # Gates of each kind in the list, and jobs in each table of a gate.
 PAGE_SIZE = 50
 SHEETS = ["nobroker/pages.css", "nobroker/queues.css"]
 
 
-def list_view(pages: JobListAdmin, request: HttpRequest) -> HttpResponse:
+def list_view(pages: BaseAdmin, request: HttpRequest) -> HttpResponse:
     """Show the keys in use and the unfinished batches."""
     pages.check_access(request)
     alias, search = sql.database(), request.GET.get("q", "").replace("\0", "").strip()[:200]
     prefixes = [prefix for prefix in gates.LABELS if prefix not in Ticket.DEPENDENT]
     found = [gates.in_use(alias, prefix, search, PAGE_SIZE + 1) for prefix in prefixes]
+    found.append(batches.unfinished_named(alias, search, PAGE_SIZE + 1) if search else [])
     shown = gates.described(alias, [*chain.from_iterable(names[:PAGE_SIZE] for names in found)])
+    titles = batches.titles(alias, shown)
     context = {
         "title": _("Keys and batches"),
-        "rows": [_figures(gate) for gate in shown.values()],
+        "rows": [{**_figures(one), "batch": titles.get(name)} for name, one in shown.items()],
         "search": search,
         "limit": PAGE_SIZE if any(len(names) > PAGE_SIZE for names in found) else None,
         "sheets": SHEETS,
+        "tools": [(pages.address("changelist", model="job"), _("Jobs"))],
     }
     return pages.render(request, "gates", context)
 
@@ -60,8 +63,9 @@ def detail_view(pages: JobListAdmin, request: HttpRequest, slug: str) -> HttpRes
     holding = [*gates.CLOSING, Ticket.State.CANCELLED, Ticket.State.DONE]
     states = [state for state in holding if gate.counts[state]]
     holders = gates.jobs_at(sql.database(), name, states, PAGE_SIZE)
+    batch = batches.titles(sql.database(), [name]).get(name)
     context = {
-        "title": f"{gate.label}: {gate.key}",
+        "title": f"{gate.label}: {batch or gate.key}",
         **_figures(gate),
         "may_pause": gate.has_slots and may(request, "pause_key"),
         "may_resize": gate.has_slots and may(request, "resize_key"),
@@ -101,14 +105,12 @@ def _figures(gate: gates.Gate) -> dict[str, Any]:
 
 def _rows(pages: JobListAdmin, request: HttpRequest, ids: list[int]) -> list[dict[str, Any]]:
     jobs = pages.get_queryset(request).filter(pk__in=ids)
-    subjects = dict(jobs.values_list("pk", "subject"))
     return [
         {
             "id": str(job.pk),
             "queue": job.queue,
             "work": cells.work(job.task, job.queue),
-            "subject": subjects.get(job.pk),
-            "subject_url": subject_url(request, pages.admin_site, subjects.get(job.pk)),
+            "subject": job.shown_subject,
             "state": cells.state(job),
         }
         for job in sorted(pages.read(request, jobs), key=lambda job: ids.index(job.pk))

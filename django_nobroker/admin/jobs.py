@@ -3,11 +3,9 @@
 from __future__ import annotations
 
 from typing import Any
-from urllib.parse import urlencode
 
 from django.contrib import admin
 from django.contrib.admin.utils import unquote
-from django.contrib.admin.views.main import SEARCH_VAR
 from django.http import HttpRequest, HttpResponse
 from django.urls import URLPattern, path
 from django.utils.safestring import SafeString
@@ -77,14 +75,11 @@ class JobAdmin(JobListAdmin, JobPage):
     def changelist_view(
         self, request: HttpRequest, extra_context: dict[str, Any] | None = None
     ) -> HttpResponse:
-        """Add "Run all now" for waiting jobs, and a link to the dead letters' text search."""
+        """Add "Run all now" for waiting jobs."""
         waits = request.GET.get("state") in {DELAYED, FAILING, Status.SCHEDULED, Status.RETRYING}
         context: dict[str, Any] = {}
         if waits and self.has_retry_permission(request):
             context["for_all"] = RUN_NOW
-        if word := request.GET.get(SEARCH_VAR):
-            letters = self.address("changelist", model="deadletter")
-            context["texts_url"] = f"{letters}?{urlencode({SEARCH_VAR: word})}"
         return super().changelist_view(request, {**context, **(extra_context or {})})
 
     def failing_view(self, request: HttpRequest) -> HttpResponse:
@@ -116,10 +111,7 @@ class JobAdmin(JobListAdmin, JobPage):
         """Show what people did to jobs and queues."""
         return log_view(self, request)
 
-    def search_help(self, request: HttpRequest) -> str:
-        return _("Search by exact ID, key or subject. Payloads and errors are not searched here.")
-
     @admin.display(description=gettext_lazy("state"))
     def shown_state(self, job: Any) -> SafeString:
-        """The status, with the progress of a running job or the last error of a failed one."""
+        """The status, with a job's progress, what blocks it, or its last error."""
         return cells.live("state", job.pk, cells.state(job))

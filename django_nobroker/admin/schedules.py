@@ -433,5 +433,6 @@ class ScheduleAdmin(BaseAdmin):
     @admin.display(description=gettext_lazy("jobs"))
     def jobs(self, schedule: Schedule) -> str:
         """A link to all its jobs."""
-        url = f"{self.address('changelist', model='job')}?{urlencode({'q': schedule.subject})}"
+        query = urlencode({"subject": schedule.subject})
+        url = f"{self.address('changelist', model='job')}?{query}"
         return format_html('<a href="{}">{}</a>', url, _("View jobs"))

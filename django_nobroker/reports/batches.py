@@ -11,7 +11,7 @@ from django.db.models import Q, QuerySet
 from django.db.models.functions import Lower
 from django.utils.translation import gettext, gettext_lazy
 
-from ..models import BatchProgress, BatchRecord, Job, State, Ticket
+from ..models import UNFINISHED, BatchProgress, BatchRecord, Job, State, Ticket
 from ..models.batches import count_members
 from ..models.tickets import BATCH_PREFIX
 from ..output.texts import JobTexts
@@ -87,6 +87,24 @@ def records_of(alias: str, ids: Collection[str]) -> list[BatchRecord]:
     """Return the records of these batches, with a blank one for each that has none."""
     found = BatchRecord.objects.using(alias).in_bulk(ids)
     return [found.get(pk) or BatchRecord(id=pk) for pk in ids]
+
+
+def titles(alias: str, gates: Iterable[str]) -> dict[str, str]:
+    """Return the masked names of the batches among these gates, for those that have one."""
+    ids = [gate.removeprefix(BATCH_PREFIX) for gate in gates if gate.startswith(BATCH_PREFIX)]
+    records = records_of(alias, ids)
+    return {BATCH_PREFIX + one.pk: summary(one, Counter()).name for one in records if one.name}
+
+
+def unfinished_named(alias: str, search: str, most: int) -> list[str]:
+    """Return the gates of the unfinished batches among the newest `most` that match a search."""
+    found = summarize(alias, newest(alias, most, search=search))
+    # A search must not reveal the masked part of a name.
+    return [
+        BATCH_PREFIX + batch.id
+        for batch in found
+        if batch.matches(search) and any(batch.counts[state] for state in (*UNFINISHED, State.DEAD))
+    ]
 
 
 def newest(

@@ -134,21 +134,24 @@ def of_queues(
     Unlike `check`, this reuses the overview's data, so it is cheap enough for live pages.
     """
     health, presence = Health(alias), Presence(alias)
-    if guard := formats.guard(alias):
+    if conf.current().environment and (guard := formats.guard(alias)):
         health.problems.append(guard)
         return health
     active = [queue for queue in queues if queue.control is None]
     heads = stalls.heads_of(alias, (queue.waiting for queue in active))
-    progress = ((one.queue, step.begins) for one in active for step in one.hour if step.done)
-    running = {queue.queue for queue in active if queue.leased}
+    progress = [(one.queue, step.begins) for one in queues for step in one.hour if step.done]
+    running = {queue.queue for queue in active if queue.has_expired}
     expired = running and running.intersection(stalls.with_expired_leases(presence))
     # The overview already has a note for each unserved queue.
     found = stalls.Stalls(stalls.stalled(presence, heads, progress), set(), set(), expired)
     _report_stalls(health, presence, found)
     if any(queue.waiting.blocked for queue in active):
         _check_blockers(health)
-    if failed := [one.queue for one in queues if any(step.failed for step in one.hour)]:
-        _check_failures(health, failed)
+        # A queue's own page lists only that queue, but its jobs may wait for any other.
+        if not periodic or any(queue.runs_long for queue in queues):
+            _check_hangs(health)
+    if failed := [one.queue for one in queues if one.may_be_failing]:
+        _check_failures(health, failed, progress)
     if periodic:
         _check_schedules(health, presence)
     return health
@@ -228,6 +231,7 @@ def _check_gates(health: Health, presence: Presence, blocked: Collection[str]) -
     if not blocked:
         return
     _check_blockers(health)
+    _check_hangs(health)
     grace = min(map(presence.grace, blocked))
     if not presence.is_silenced and gates.is_admission_overdue(health.database, grace):
         health.unadmitted = sorted(blocked)
@@ -248,6 +252,9 @@ def _check_blockers(health: Health) -> None:
         job_names(health.blocking),
         _("Blocked jobs are waiting for %s, which died. Retry or skip each dead job."),
     )
+
+
+def _check_hangs(health: Health) -> None:
     health.hung, parents = hangs.find(health.database)
     message = _(
         "Blocked jobs are waiting for %s, which made no progress within MAX_WAIT. Cancel a job "
@@ -257,8 +264,10 @@ def _check_blockers(health: Health) -> None:
     _report(health.warnings, job_names(set(parents).difference(health.hung)), message)
 
 
-def _check_failures(health: Health, queues: Collection[str] | None = None) -> None:
-    found = stalls.failing(health.database)
+def _check_failures(
+    health: Health, queues: Collection[str] | None = None, done: stalls.Progress | None = None
+) -> None:
+    found = stalls.failing(health.database, done)
     health.failing = sorted(queue for queue in found if queues is None or queue in queues)
     _report(
         health.warnings,

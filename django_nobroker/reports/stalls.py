@@ -13,7 +13,7 @@ from datetime import UTC, datetime, timedelta
 from itertools import chain
 from typing import Any, NamedTuple
 
-from django.db.models import Max, Min, Q
+from django.db.models import Max, Min, Q, Subquery
 
 from ..clock import Ahead, Now
 from ..conf import current
@@ -180,15 +180,18 @@ def with_expired_leases(presence: Presence) -> Iterator[str]:
             yield queue
 
 
-def failing(alias: str) -> dict[str, int | None]:
+def failing(alias: str, done: Progress | None = None) -> dict[str, int | None]:
     """Return the queues in which jobs run but none succeeds, each with the job that failed last.
 
     A single dead job counts if nothing else in its queue has succeeded within FAILING_WITHIN.
-    The job is None if KEEP_DEAD has already deleted it.
+    The job is None if KEEP_DEAD has already deleted it. `done` is the minutes of the last hour in
+    which jobs succeeded, oldest first, if the caller has already read them.
     """
     attempts = Attempt.objects.using(alias)
-    latest = attempts.aggregate(pk=Max("pk"))["pk"] or 0
-    recent = attempts.filter(pk__gt=latest - RECENT_ROWS, ended_at__gt=Ahead(-FAILING_WITHIN))
+    latest = Subquery(attempts.order_by("-pk").values("pk")[:1])
+    # With both bounds, PostgreSQL expects few rows and uses the index.
+    recent = attempts.filter(pk__gt=latest - RECENT_ROWS, pk__lte=latest)
+    recent = recent.filter(ended_at__gt=Ahead(-FAILING_WITHIN))
     # A job that was requeued or interrupted has no attempts.
     unresolved = Q(job__state=State.DEAD) | Q(job__state=State.READY, job__attempts__gt=0)
     rows = recent.filter(unresolved).order_by("pk")
@@ -196,7 +199,7 @@ def failing(alias: str) -> dict[str, int | None]:
     for queue, pk, state, time in rows.values_list("job__queue", "job", "job__state", "ended_at"):
         failures[queue].append((pk, state, time))
     deleted = _deleted_deaths(alias)
-    successes = _last_successes(alias) if failures or deleted else {}
+    successes = _last_successes(alias, done) if failures or deleted else {}
     found: dict[str, int | None] = {}
     for queue, minutes in deleted.items():
         success = successes.get(queue)
@@ -223,15 +226,17 @@ def _deleted_deaths(alias: str) -> dict[str, list[tuple[datetime, int]]]:
     return found
 
 
-def _last_successes(alias: str) -> dict[str, datetime]:
+def _last_successes(alias: str, minutes: Progress | None) -> dict[str, datetime]:
     """Return when a job of each queue last succeeded, if that was within FAILING_WITHIN."""
     since = Ahead(-FAILING_WITHIN)
     done: Any = Job.objects.using(alias).settled(State.DONE).filter(finished_at__gt=since)
     rows = done.order_by("-finished_at").values_list("queue", "finished_at")[:RECENT_ROWS]
     found = dict(reversed(list(rows)))
     # The counters cover the jobs that are deleted already, but only by the minute.
-    minutes = Minute.objects.using(alias).filter(minute__gt=since, done__gt=0)
-    for queue, minute in minutes.values_list("queue").annotate(Max("minute")):
+    if minutes is None:
+        counted = Minute.objects.using(alias).filter(minute__gt=since, done__gt=0)
+        minutes = counted.values_list("queue").annotate(Max("minute"))
+    for queue, minute in dict(minutes).items():
         if queue not in found or found[queue] < minute:
             found[queue] = minute + timedelta(minutes=1)
     return found

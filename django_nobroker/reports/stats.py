@@ -14,7 +14,7 @@ from typing import Any, NamedTuple
 
 from django.conf import settings
 from django.db import connections
-from django.db.models import Count, Max, TextChoices
+from django.db.models import Count, Max, Min, TextChoices
 from django.utils.translation import gettext_lazy as _
 
 from .. import sql
@@ -172,11 +172,21 @@ class QueueOverview:
     control: QueueControl | None = None
     hindrances: Sequence[QueueWaitReason] = ()
     hour: Sequence[Activity] = field(default_factory=list)
+    # Whether a lease has expired, and whether a job has been running for MAX_WAIT.
+    has_expired: bool = False
+    runs_long: bool = False
 
     @property
     def recent(self) -> Activity:
         """The activity in the last RECENT_MINUTES."""
         return activity.total(self.hour[-RECENT_MINUTES - 1 : -1])
+
+    @property
+    def may_be_failing(self) -> bool:
+        """Whether jobs have failed, and none has succeeded since or within the last minute."""
+        failed = [place for place, step in enumerate(self.hour) if step.failed]
+        since = min(failed[-1] + 1, len(self.hour) - 2) if failed else 0
+        return bool(failed) and not any(step.done for step in self.hour[since:])
 
     def a_minute(self, what: str) -> float:
         """Return the recent per-minute rate of `done`, `failed` or `dead`."""
@@ -194,7 +204,7 @@ class Holding:
 def queues(alias: str) -> list[QueueOverview]:
     """Return every queue that has settings, recent activity, or jobs that are not done."""
     ready = waiting(alias, MOST)
-    leased = sql.by_queue(alias, State.LEASED)
+    leased = _leases(alias)
     dead = sql.by_queue(alias, State.DEAD)
     controls = {control.queue: control for control in QueueControl.objects.using(alias)}
     hindered = hindrances(alias, ready, controls)
@@ -204,14 +214,31 @@ def queues(alias: str) -> list[QueueOverview]:
         QueueOverview(
             name,
             ready.get(name, Waiting()),
-            leased.get(name, 0),
-            dead.get(name, 0),
-            controls.get(name),
-            hindered.get(name, ()),
-            hours.get(name, ()),
+            dead=dead.get(name, 0),
+            control=controls.get(name),
+            hindrances=hindered.get(name, ()),
+            hour=hours.get(name, ()),
+            **leased.get(name, {}),
         )
         for name in sorted(names)
     ]
+
+
+def _leases(alias: str) -> dict[str, dict[str, Any]]:
+    """Return the fields of QueueOverview that describe running jobs, by queue."""
+    jobs: Any = Job.objects.using(alias).filter(WrittenOut("state", (State.LEASED,))).order_by()
+    rows = jobs.values_list("queue").annotate(
+        Count("pk"), Min("leased_at"), Min("lease_expires_at"), now=Max(Now())
+    )
+    return {
+        queue: {
+            "leased": count,
+            "has_expired": (until or now) <= now,
+            "runs_long": (now - (since or now)).total_seconds()
+            >= (current().options(queue).max_wait or 0),
+        }
+        for queue, count, since, until, now in rows
+    }
 
 
 def held_by(alias: str) -> dict[str, Holding]:

@@ -110,27 +110,81 @@ class SearchTests(ListCase):
             with self.subTest(word=word):
                 self.assertEqual(self.listed(LETTERS, q=word), [])
 
-    def test_search_covers_payloads_and_errors_of_dead_letters(self):
+    def test_search_covers_payloads_and_errors(self):
         [job] = dead(payload_text='{"name": "Zo\\u00eb"}', last_error="Timeout of the bank")
         dead()
         for word in ("Zoë", "of the bank"):
             with self.subTest(word=word):
                 self.assertEqual(self.listed(LETTERS, q=word), [job.pk])
-                self.assertEqual(self.listed(JOBS, q=word), [])
-
-    def test_the_list_of_jobs_says_where_payloads_are_searched(self):
-        dead(payload_text='{"name": "pear&"}')
-        self.assertContains(self.client.get(JOBS), "Payloads and errors are not searched here.")
-        page = self.client.get(JOBS, {"q": "pear&"})
-        self.assertContains(page, f'href="{LETTERS}?q=pear%26"')
-        self.assertEqual(len(self.listed(f"{LETTERS}?q=pear%26")), 1)
-        self.assertNotContains(self.client.get(LETTERS, {"q": "pear&"}), "not searched here")
+                self.assertEqual(self.listed(JOBS, q=word), [job.pk])
 
     def test_search_does_not_reveal_secrets_without_permission(self):
         [job] = dead(payload_text='{"password": "hunter2"}', last_error="hunter2 refused")
         self.client.force_login(staff("view_job"))
         self.assertEqual(self.listed(LETTERS, q="hunter"), [])
         self.assertEqual(self.listed(LETTERS, q="ValueErr"), [job.pk])
+
+
+class MaskedSearchTests(ListCase):
+    def setUp(self):
+        self.client.force_login(staff("view_job"))
+
+    def test_arguments_are_searched_as_they_are_shown(self):
+        job = Queue().enqueue({"name": "Zoë", "pad": "x" * 500, "city": "Oslo"})
+        Queue().enqueue({"name": "Ann"})
+        [letter] = dead(payload_text='{"city": "Oslo"}')
+        self.assertEqual(self.listed(JOBS, q="ZOË"), [job.pk])
+        self.assertEqual(self.listed(JOBS, q="oslo"), [letter.pk, job.pk])
+        self.assertEqual(self.listed(JOBS, q="oslo", state="due"), [job.pk])
+        self.assertEqual(self.listed(LETTERS, q="oslo"), [letter.pk])
+
+    def test_right_and_wrong_guesses_of_a_secret_send_the_same_queries(self):
+        Queue().enqueue({"password": "hunter2", "note": "was hunter2"})
+        Queue().enqueue({"url": "https://ann:hunter2@example.org/"})
+        dead(payload_text='{"note": "was hunter2"}', metadata_text='{"token": "hunter2"}')
+        Queue().enqueue({"password": "hunter2", "pad": "x" * 20_000})
+        dead(payload_text='{"password": "hunter2"', last_error="hunter2 refused")
+        sent = []
+        for word in ("hunter", "hunted"):
+            with CaptureQueriesContext(connection) as queries:
+                self.assertEqual(self.listed(JOBS, q=word), [])
+            ours = [one["sql"] for one in queries if "payload_text" in one["sql"]]
+            sent.append(ours)
+        self.assertEqual(*sent)
+
+    @mock.patch.multiple(filters, MASKED=2, MOST_MASKED=3)
+    def test_search_is_bounded_and_says_so(self):
+        ids = [job.pk for job in Queue().enqueue_many(["pear"] * 4)][::-1]
+        for query, most in (({}, 2), ({"depth": "all"}, 3)):
+            self.assertEqual(self.listed(JOBS, q="pear", **query), ids[:most])
+            page = self.client.get(JOBS, {"q": "pear", **query})
+            self.assertContains(page, f"Only the newest {most} jobs were searched.")
+            self.assertContains(page, "Search all jobs", count=0 if query else 1)
+        self.assertEqual(self.listed(JOBS, q=ids[-1]), [ids[-1]])
+
+
+class SubjectTests(ListCase):
+    def test_subject_is_linked_only_for_users_who_may_view_it(self):
+        Queue().enqueue(1, subject=self.root)
+        dead(subject=f"auth.user:{self.root.pk}")
+        link = f'href="{reverse("admin:auth_user_change", args=[self.root.pk])}"'
+        for user, is_linked in (
+            (staff("view_job"), False),
+            (staff("view_job", "view_user", name="both"), True),
+        ):
+            self.client.force_login(user)
+            for url in (JOBS, LETTERS):
+                text = self.client.get(url).content.decode()
+                self.assertIn(f"auth.user:{self.root.pk}", text)
+                self.assertEqual(link in text, is_linked)
+
+    def test_subject_is_escaped_and_masked(self):
+        for subject in (f"auth.user:{EVIL}", EVIL, "https://ann:hunter2@example.org/"):
+            Queue().enqueue(1, subject=subject)
+        page = self.client.get(JOBS)
+        self.assertContains(page, "&lt;script&gt;", count=2)
+        self.assertNotContains(page, "<script>alert")
+        self.assertNotContains(page, "hunter2")
 
 
 class SecretTests(ListCase):

@@ -8,7 +8,7 @@ from django.urls import reverse
 from django_nobroker import Queue
 from django_nobroker.models import Job
 
-NAMES = ("deadletter", "job", "queuecontrol", "schedule", "workerprocess")
+NAMES = ("deadletter", "job", "queuecontrol", "schedule", "workerprocess", "keycontrol")
 
 
 def staff(*permissions, name="staff"):

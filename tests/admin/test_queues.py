@@ -8,7 +8,7 @@ from django.test import TestCase, override_settings
 from django.urls import reverse
 from django.utils import timezone
 
-from django_nobroker import Queue, transitions
+from django_nobroker import Limit, Queue, transitions
 from django_nobroker.clock import Ahead
 from django_nobroker.models import Format, QueueControl, Schedule, WorkerProcess
 from tests.reports.test_activity import minute
@@ -48,6 +48,16 @@ class ListTests(TestCase):
         for number in range(30):
             Queue(f"q{number}").enqueue(1)
             minute(f"q{number}", back=2, done=1)
+        with self.assertNumQueries(MOST_QUERIES - 1):
+            self.client.get(reverse(LIST))
+
+    def test_running_blocked_and_retried_jobs_stay_within_the_query_limit(self):
+        queue = Queue("mail")
+        queue.enqueue_many(range(3), limit=Limit(1))
+        queue.enqueue_many(range(3))
+        queue.nack(queue.lease(3)[0], delay=60)
+        minute("mail", back=2, failed=1)
+        minute("mail", back=1, done=1)
         with self.assertNumQueries(MOST_QUERIES):
             self.client.get(reverse(LIST))
 
@@ -60,7 +70,7 @@ class ListTests(TestCase):
         self.assertNotContains(self.client.get(reverse(LIST)), "MAX_WAIT")
         transitions.resume("default", "mail")
         minute("mail", back=2, done=1)
-        with self.assertNumQueries(MOST_QUERIES):
+        with self.assertNumQueries(MOST_QUERIES - 1):
             self.assertNotContains(self.client.get(reverse(LIST)), "MAX_WAIT")
 
     def test_expired_leases_and_late_schedules_are_reported(self):
@@ -113,7 +123,7 @@ class QueuePageTests(TestCase):
     def test_queue_page_takes_a_fixed_number_of_queries(self):
         Queue("mail").enqueue(1)
         minute("mail", done=1)
-        with self.assertNumQueries(14):
+        with self.assertNumQueries(13):
             self.client.get(address("mail"))
 
     def test_unknown_queue_has_a_note(self):

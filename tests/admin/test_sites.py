@@ -11,17 +11,26 @@ from django_nobroker import Queue
 from django_nobroker.admin import (
     DeadLetterAdmin,
     JobAdmin,
+    KeyAdmin,
     QueueControlAdmin,
     ScheduleAdmin,
     WorkerAdmin,
 )
-from django_nobroker.models import DeadLetter, Job, QueueControl, Schedule, WorkerProcess
+from django_nobroker.models import (
+    DeadLetter,
+    Job,
+    KeyControl,
+    QueueControl,
+    Schedule,
+    WorkerProcess,
+)
 
 from .letters import dead
 
 site = admin.AdminSite(name="operations")
 site.register(DeadLetter, DeadLetterAdmin)
 site.register(Job, JobAdmin)
+site.register(KeyControl, KeyAdmin)
 site.register(QueueControl, QueueControlAdmin)
 site.register(Schedule, ScheduleAdmin)
 site.register(WorkerProcess, WorkerAdmin)
@@ -51,6 +60,7 @@ class SiteTests(TestCase):
             ("queuecontrol_change", "emails"),
             ("job_failing",),
             ("job_log",),
+            ("keycontrol_changelist",),
             ("schedule_changelist",),
             ("schedule_add",),
             ("workerprocess_changelist",),

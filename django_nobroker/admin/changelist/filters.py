@@ -27,8 +27,10 @@ from ... import conf, sql
 from ...models import Batch, BatchRecord, Job, JobQuerySet, Ticket
 from ...models.batches import is_batch_id
 from ...models.tickets import BATCH_PREFIX
+from ...output.texts import JobTexts
 from ...reports import batches, states
 from ...reports.states import Match
+from ...reports.summaries import MAX_FETCHED
 from ..display.cells import breakable
 
 # Choices come from the newest N jobs; the grouped view finds the others.
@@ -48,6 +50,9 @@ DEPTH = "depth"
 MOST_FOUND = 1000
 # Longer payloads and errors are skipped: a few of them would dominate the search time.
 MOST_BYTES = 64 * 1024
+# Arguments are masked in Python before they are searched: those of N jobs, and in a full scan.
+MASKED = 1000
+MOST_MASKED = 20_000
 LARGEST_ID = 2**63 - 1
 
 
@@ -354,6 +359,26 @@ def with_text(jobs: JobQuerySet, word: str, *, sees_secrets: bool) -> Q:
     matches = jobs.alias(**sizes).filter(found).values_list("pk", flat=True)
     ids = list(matches[:MOST_FOUND])
     return Q(pk__in=ids if len(ids) < MOST_FOUND else matches.order_by())
+
+
+def with_shown_arguments(jobs: JobQuerySet, word: str, most: int) -> Match:
+    """Return which of the first `most` jobs have `word` in their masked arguments.
+
+    The word never reaches the database, and the same jobs are read and masked for every word. So
+    neither the result, nor the limit, nor the time that it takes depends on a masked value.
+    """
+    ids, word = list(jobs.values_list("pk", flat=True)[: most + 1]), word.casefold()
+    small = Job.objects.using(jobs.db).alias(size=sql.Bytes("payload_text"))
+    small = small.filter(size__lte=MAX_FETCHED).only(
+        "task", "backend", "payload_text", "metadata_text"
+    )
+    found = [
+        job.pk
+        for start in range(0, min(len(ids), most), MASKED)
+        for job in small.filter(pk__in=ids[start : min(start + MASKED, most)])
+        if word in JobTexts(job).arguments.casefold()
+    ]
+    return Match(Q(pk__in=found), is_cut=len(ids) > most)
 
 
 def _short(name: str) -> Q:

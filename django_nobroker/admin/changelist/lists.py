@@ -24,6 +24,7 @@ from django.utils.translation import gettext
 from django.utils.translation import gettext_lazy as _
 
 from ...models import SETTLED, Job
+from ...reports import blocking
 from ...reports.access import may
 from ...reports.figures import Moment, number
 from ...reports.states import Status
@@ -32,6 +33,7 @@ from ..detail import base
 from ..display import cells
 from ..operations import CANCEL, DISCARD, RETRY
 from ..pages import BaseAdmin, sees_secrets
+from ..subjects import subject_url
 from . import filters
 from .actions import plan_in
 from .filters import DEPTH, JobFilter, whole_number_in
@@ -48,9 +50,8 @@ class JobListAdmin(BaseAdmin):
     # Only enables the search box; `JobList` does the searching.
     search_fields = ("pk",)
     show_facets = admin.ShowFacets.NEVER
-    # Whether an index can count all its jobs, and whether it searches payloads and errors.
+    # Whether an index can count all its jobs.
     counts_all = False
-    searches_texts = False
 
     def get_urls(self) -> list[URLPattern]:
         """Exempt the changelist from ATOMIC_REQUESTS, so that bulk actions commit per batch.
@@ -75,7 +76,13 @@ class JobListAdmin(BaseAdmin):
 
     def search_help(self, request: HttpRequest) -> str:
         """Return the help text of the search box."""
-        return gettext("Search by exact ID, key or subject.")
+        if sees_secrets(request):
+            return gettext(
+                "Search by exact ID, key or subject, or by text in the payload or error."
+            )
+        return gettext(
+            "Search by exact ID, key or subject, or by text in the arguments or error class."
+        )
 
     def get_search_results(
         self, request: HttpRequest, queryset: Any, search_term: str
@@ -117,8 +124,16 @@ class JobListAdmin(BaseAdmin):
     def read(self, request: HttpRequest, rows: Any) -> Any:
         """Fetch the rows of a page, without their large columns."""
         jobs = list(summarized(rows, with_secrets=sees_secrets(request)))
+        blockers = blocking.blockers(rows.db, jobs)
         for job in jobs:
             job.way_back = base.from_list(request, str(self.opts.model_name))
+            job.shown_subject = job.subject and cells.link(
+                subject_url(request, self.admin_site, job.subject),
+                blocking.masked(job, job.subject),
+            )
+            text, gate = blockers.get(job.pk, ("", None))
+            url = self.address("gate", gate.slug, model="job") if gate else ""
+            job.blocker = cells.link(url, text)
         return jobs
 
     @admin.display(description=_("job"))
@@ -130,7 +145,7 @@ class JobListAdmin(BaseAdmin):
 
     @admin.display(description=_("task or handler"))
     def work(self, job: Any) -> SafeString:
-        """The task or handler, the masked arguments, and the queue."""
+        """The task or handler, the masked arguments, the queue and the subject."""
         name = cells.work(job.task, job.queue)
         if job.task:
             url = self.address("task", quote(job.task), model="job")
@@ -138,7 +153,8 @@ class JobListAdmin(BaseAdmin):
         call = format_html(
             '{} <code class="nobroker-arguments">{}</code>', name, job.summary.arguments
         )
-        return cells.two_lines(call, job.queue)
+        about = format_html(" · {}", job.shown_subject) if job.subject else ""
+        return cells.two_lines(call, format_html("{}{}", job.queue, about))
 
     @admin.display(description=_("attempts"))
     def tries(self, job: Job) -> str:
@@ -160,6 +176,8 @@ class JobList(ChangeList):
 
     # Whether the scan limit was reached.
     is_cut = False
+    # The limit that a search of masked arguments has reached, if any.
+    most_masked = 0
 
     def get_queryset(self, request: HttpRequest, exclude_parameters: Any = None) -> Any:
         found = super().get_queryset(request, exclude_parameters)
@@ -204,15 +222,15 @@ class JobList(ChangeList):
 
     @property
     def url_of_all(self) -> str:
-        """The URL of this list without the scan limit."""
-        return self.get_query_string({DEPTH: "all"})
+        """The URL of this list without the scan limit; "" if this is that list."""
+        return "" if self.params.get(DEPTH) == "all" else self.get_query_string({DEPTH: "all"})
 
     @property
     def in_digits(self) -> dict[str, str]:
         """The result count and the scan limit, formatted for display."""
         return {
             "count": number(self.result_count),
-            "looked_through": number(filters.LOOKED_THROUGH),
+            "looked_through": number(self.most_masked or filters.LOOKED_THROUGH),
         }
 
     @property
@@ -232,10 +250,18 @@ class JobList(ChangeList):
         """Search all jobs by id, key and subject, and the newest ones by text."""
         if (plan := plan_in(request)) and plan.ids:
             return found.filter(pk__in=plan.ids)
+        # In the order of an index, which `get_ordering` avoids for the few matches.
+        near = self._in_scan_window(
+            request, found.order_by(*self.model_admin.get_ordering(request))
+        )
         matches = filters.named(found.db, word)
-        if self.model_admin.searches_texts:
-            near = self._in_scan_window(request, found)
-            matches |= filters.with_text(near, word, sees_secrets=sees_secrets(request))
+        matches |= filters.with_text(near, word, sees_secrets=sees_secrets(request))
+        if not sees_secrets(request):
+            most = filters.MOST_MASKED if filters.is_full_scan(request) else filters.MASKED
+            match = filters.with_shown_arguments(near, word, most)
+            matches |= match.condition
+            if match.is_cut:
+                self.is_cut, self.most_masked = True, most
         return found.filter(matches)
 
     def _in_scan_window(self, request: HttpRequest, found: Any) -> Any:

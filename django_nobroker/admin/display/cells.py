@@ -33,6 +33,11 @@ def two_lines(first: Any, second: Any) -> SafeString:
     return format_html('{}<br><span class="small quiet">{}</span>', first, second)
 
 
+def link(url: str, text: str) -> SafeString:
+    """Return a link, or only its text without a URL."""
+    return format_html('<a href="{}">{}</a>', url, text) if url else format_html("{}", text)
+
+
 def when(moment: Moment) -> SafeString:
     """Return a cell with the relative and the absolute time."""
     return two_lines(moment.away, moment.short)
@@ -61,14 +66,16 @@ def progress(fraction: float | None, note: str) -> SafeString:
 
 
 def state(job: Any) -> SafeString:
-    """Return the status of a summarized job, with its progress or its last error."""
+    """Return the status of a summarized job, with its progress, blocker or last error."""
     status = job.summary.status
     has_error = job.error_class or job.summary.error_message
     if status == Status.RUNNING:
         detail = progress(job.progress, job.summary.progress_note)
     elif job.summary.awaits:
         detail = format_html(_("Waiting for “{}”"), job.summary.awaits)
-    elif has_error and status in {Status.RETRYING, Status.BLOCKED, Status.DEAD, Status.CANCELLED}:
+    elif status == Status.BLOCKED:
+        detail = format_html("{}<br>{}", job.blocker, error(job)) if has_error else job.blocker
+    elif has_error and status in {Status.RETRYING, Status.DEAD, Status.CANCELLED}:
         detail = error(job)
     else:
         return badge(status)

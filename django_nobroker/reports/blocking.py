@@ -1,0 +1,61 @@
+"""What each blocked job of a list waits for, in a few words and with one query.
+
+`gates.why_blocked` has the full explanation for one job.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Any, NamedTuple
+
+from django.db.models import Exists, OuterRef, Q, Subquery
+from django.utils.translation import gettext as _
+
+from ..clock import Now
+from ..models import Job, KeyControl, Ticket
+from ..models.tickets import QUEUE_PREFIX, TURN_PREFIX
+from ..output.texts import JobTexts
+from .gates import Gate
+
+
+class Blocker(NamedTuple):
+    """The reason as text, and the gate that it names, if any."""
+
+    text: str
+    gate: Gate | None = None
+
+
+def blockers(alias: str, jobs: Sequence[Any]) -> dict[int, Blocker]:
+    """Return the blocker of each blocked job, by ID. The jobs must come from `summarized`."""
+    blocked = {job.pk: job for job in jobs if job.is_blocked}
+    paused = KeyControl.objects.filter(pk=OuterRef("gate"), paused_until__gt=Now())
+    dead = Ticket.objects.filter(gate=OuterRef("gate"), state=Ticket.State.DEAD).order_by("job")
+    tickets: Any = Ticket.objects.using(alias).filter(job__in=blocked).only("job", "gate", "kind")
+    tickets = tickets.annotate(is_paused=Exists(paused), dead=Subquery(dead.values("job")[:1]))
+    tickets = tickets.filter(Q(state=Ticket.State.WAITING) | Q(is_paused=True))
+    # The last ticket of a job wins, so a paused key is named first.
+    found = {ticket.job: ticket for ticket in tickets.order_by("is_paused", "-pk")}
+    return {pk: _blocker(job, found.get(pk)) for pk, job in blocked.items()}
+
+
+def _blocker(job: Any, ticket: Any) -> Blocker:
+    if ticket is None:
+        return Blocker(_("Not due yet") if job.due_at > job.now else _("Waiting for a worker"))
+    if ticket.gate.startswith(QUEUE_PREFIX):
+        return Blocker(_("Its queue is paused"))
+    if ticket.gate.startswith(TURN_PREFIX):
+        return Blocker(_("Waiting behind other jobs with the same keys"))
+    gate = Gate(ticket.gate)
+    if ticket.dead and ticket.kind in (Ticket.Kind.AFTER, Ticket.Kind.ORDERED):
+        return Blocker(_("Waiting for job %s, which is dead") % ticket.dead, gate)
+    if gate.has_members:
+        text = _("Waiting for a batch") if ticket.is_for_batch else _("Waiting for other jobs")
+        return Blocker(text, gate)
+    text = _("%(kind)s “%(key)s” is paused") if ticket.is_paused else _("%(kind)s “%(key)s”")
+    return Blocker(text % {"kind": gate.label, "key": masked(job, gate.key)}, gate)
+
+
+def masked(job: Job, text: str) -> str:
+    """Mask a text with a job's secrets, if that takes no query, and by its own form."""
+    known = job if job.holds("payload_text") else Job(task="", backend="", payload_text="null")
+    return JobTexts(known).text(text)
