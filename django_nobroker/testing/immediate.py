@@ -131,7 +131,9 @@ class ImmediateBackend(NobrokerBackend):
                 parents = self._parents(gates.after), self._parents(gates.after_ended)
                 self._start(self._results[result_id], *parents)
 
-    def deliver_message(self, recipient: Any, name: str, text: str, *, replace: bool) -> bool:
+    def deliver_message(
+        self, recipient: Any, name: str, text: str, *, replace: bool = False
+    ) -> bool:
         """Implement `send()` for a result of this backend; return whether it took the message."""
         from ..models import Step
         from ..transitions.messages import name_taken, not_replaceable

@@ -1,7 +1,8 @@
 """Prints the public API of the package in a directory as JSON: `python describe.py DIRECTORY`.
 
 Each key names something that a program may rely on. Its value is a list of parameters, or null.
-The package is imported instead of parsed, so a class may move or be an alias.
+The package is imported instead of parsed, so a class may move or be an alias. With `--release`,
+members are listed only if the manual names them; `--all-methods` adds the other public methods.
 """
 
 import argparse
@@ -105,12 +106,13 @@ def exported(module):
 
 
 def members(path, cls, documented):
-    """Yield all public methods, properties and columns, and the documented attributes."""
+    """Yield the columns, and the documented attributes and methods."""
     for name in dir(cls):
         owner = next((base for base in cls.__mro__ if name in vars(base)), object)
         is_method = isinstance(vars(owner).get(name), METHODS)
         # Most methods of the admin pages are views and columns, which no program calls.
-        is_api = is_method and not issubclass(cls, ModelAdmin) and ".admin." not in path
+        is_admin = issubclass(cls, ModelAdmin) or ".admin." in path
+        is_api = is_method and not is_admin and "--all-methods" in sys.argv
         if name.startswith("_"):
             if name in PROTOCOLS:
                 yield f"{path}.{name}", None

@@ -11,7 +11,7 @@ from django.test import SimpleTestCase, tag
 from django_nobroker.tasks import SUPPORTED
 from tests.support.processes import ROOT, finish, spawn
 
-from . import RELEASES, extract
+from . import RELEASES, WITH_ALL_METHODS, extract
 
 # Differences that break no program, each with its reason.
 ACCEPTED = {
@@ -20,7 +20,7 @@ ACCEPTED = {
         f"django_nobroker.exceptions.JobTimeout is a {base}: removed": (
             "libraries took it for their own error; outside the job it still is one"
         )
-        for base in ("Exception", "NobrokerError", "TimeoutError")
+        for base in ("Exception", "NobrokerError", "OSError", "TimeoutError")
     },
 }
 POSITIONAL = ("POSITIONAL_ONLY", "POSITIONAL_OR_KEYWORD")
@@ -74,13 +74,22 @@ class ReleasedApiTests(SimpleTestCase):
         for release in RELEASES:
             with tempfile.TemporaryDirectory() as directory:
                 extract(release, Path(directory), "django_nobroker", "docs")
-                released = describe(directory, "--release")
+                more = ["--all-methods"] if release in WITH_ALL_METHODS else []
+                released = describe(directory, "--release", *more)
             with self.subTest(release):
                 self.assertIn("django_nobroker.Queue.enqueue", released)
                 self.assertIn("manage.py nobroker_work --burst", released)
                 self.assertIn("before django.setup(): from django_nobroker import policy", released)
                 found = [change for change in breaks(released, current) if change not in ACCEPTED]
                 self.assertEqual(found, [], "Keep the old name or parameter as an alias.")
+
+    def test_later_releases_promise_only_documented_methods(self):
+        with tempfile.TemporaryDirectory() as directory:
+            extract(RELEASES[3], Path(directory), "django_nobroker", "docs")
+            documented = describe(directory, "--release")
+            every = describe(directory, "--release", "--all-methods")
+        self.assertIn("django_nobroker.Queue.enqueue", documented)
+        self.assertIn("django_nobroker.Job.holds", every.keys() - documented.keys())
 
 
 class ComparisonTests(SimpleTestCase):
