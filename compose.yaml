@@ -1,0 +1,28 @@
+# The databases for `python3 runtests.py --database postgresql|mysql`, as the tests expect them.
+# They have no passwords, so they listen on this machine only. Their data is kept in memory.
+name: django-nobroker-tests
+
+services:
+  postgresql:
+    image: postgres:17
+    # Some tests use two-phase commit.
+    command: ["postgres", "-c", "max_prepared_transactions=10"]
+    environment:
+      POSTGRES_HOST_AUTH_METHOD: trust
+    ports: ["127.0.0.1:${POSTGRES_PORT:-5432}:5432"]
+    tmpfs: [/var/lib/postgresql/data]
+    healthcheck:
+      test: ["CMD", "pg_isready", "--host", "127.0.0.1", "--username", "postgres"]
+      interval: 2s
+      retries: 60
+
+  mariadb:
+    image: mariadb:11.4
+    environment:
+      MARIADB_ALLOW_EMPTY_ROOT_PASSWORD: "1"
+    ports: ["127.0.0.1:${MYSQL_PORT:-3306}:3306"]
+    tmpfs: [/var/lib/mysql]
+    healthcheck:
+      test: ["CMD", "healthcheck.sh", "--connect", "--innodb_initialized"]
+      interval: 2s
+      retries: 60
