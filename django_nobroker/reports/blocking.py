@@ -52,7 +52,9 @@ def _blocker(job: Any, ticket: Any) -> Blocker:
         text = _("Waiting for a batch") if ticket.is_for_batch else _("Waiting for other jobs")
         return Blocker(text, gate)
     text = _("%(kind)s “%(key)s” is paused") if ticket.is_paused else _("%(kind)s “%(key)s”")
-    return Blocker(text % {"kind": gate.label, "key": masked(job, gate.key)}, gate)
+    key = masked(job, gate.key)
+    # A link to the gate would spell out the masked part.
+    return Blocker(text % {"kind": gate.label, "key": key}, gate if key == gate.key else None)
 
 
 def masked(job: Job, text: str) -> str:

@@ -7,6 +7,7 @@ from django.test.utils import CaptureQueriesContext
 from django.urls import reverse
 
 from django_nobroker import Batch, Limit, Queue, Rate, transitions
+from django_nobroker.models import Ticket
 from django_nobroker.reports.gates import Gate
 from tests.gates.base import admit
 
@@ -41,6 +42,12 @@ class BlockerTests(KeysCase):
         cells = self.client.get(reverse("admin:nobroker_job_cells"), {"ids": waiter.pk})
         self.assertContains(cells, link)
         self.assertEqual(self.reason(holder), "")
+
+    def test_key_with_a_secret_is_masked_and_not_linked(self):
+        _, waiter = self.queue.enqueue_many([{"token": "hunter2!"}] * 2, ordered="key")
+        admit()
+        Ticket.objects.filter(gate="ordered:key").update(gate="ordered:hook:hunter2!")
+        self.assertEqual(self.reason(waiter), "Ordering key “hook:●●●●●●”")
 
     def test_paused_key_is_named_before_a_full_one(self):
         gates = {"limit": Limit(1, key="shop"), "rate": Rate(9, per=60, key="api")}

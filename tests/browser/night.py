@@ -16,7 +16,7 @@ from django.core.management.color import no_style
 from django.db import connection
 from django.utils import timezone
 
-from django_nobroker import Batch, Queue, transitions
+from django_nobroker import Batch, Limit, Queue, Rate, transitions
 from django_nobroker.models import Attempt, Job, Minute, QueueControl, Schedule, WorkerProcess
 from tests.gates.base import admit
 
@@ -86,6 +86,15 @@ def import_customers(size=60):
     queue.jobs.filter(pk=rows[7].pk).update(state="dead", error_class="builtins.ValueError")
     admit()
     return batch, report
+
+
+def sync_shops():
+    """Add jobs that wait for a limit, and for a rate that is paused."""
+    queue = Queue("webhooks")
+    queue.enqueue({"shop": 9}, rate=Rate(100, per=60, key="erp"), subject="shop.order:90512")
+    transitions.pause_key("default", "rate:erp", None, by="ann")
+    queue.enqueue_many([{"shop": 7}] * 3, limit=Limit(2, key="shop:7"))
+    admit()
 
 
 def schedules(now):

@@ -11,7 +11,7 @@ FOLDER = DOCS / "how-to" / "images"
 # Enough for the few colours of the admin and the edges of its letters.
 COLOURS = 64
 # Screens that are tested, but not shown in the documentation.
-UNUSED = ("graph", "new-schedule", "schedule", "schedules", "tasks")
+UNUSED = ("blocked", "graph", "new-schedule", "schedule", "schedules", "tasks")
 
 
 class Pictures:

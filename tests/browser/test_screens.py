@@ -58,11 +58,17 @@ class ScreenTests(BrowserTestCase):
             "batch": lambda: self.go("batchrecord_change", self.workflow[0].id),
             "graph": lambda: self.go("job_graph", self.workflow[1].pk),
             "batches": partial(self.go, "batchrecord_changelist"),
+            "keys": partial(self.go, "keycontrol_changelist"),
+            "blocked": lambda: self.page.goto(
+                f"{self.address('nobroker_job_changelist')}?state=blocked"
+            ),
         }
 
     @cached_property
     def workflow(self):
-        return night.import_customers()
+        workflow = night.import_customers()
+        night.sync_shops()
+        return workflow
 
     def go(self, name, *args):
         # However slow this machine is, the workers of this night are up.

@@ -153,7 +153,7 @@ class JobListAdmin(BaseAdmin):
         call = format_html(
             '{} <code class="nobroker-arguments">{}</code>', name, job.summary.arguments
         )
-        about = format_html(" · {}", job.shown_subject) if job.subject else ""
+        about = format_html("<br>{}", job.shown_subject) if job.subject else ""
         return cells.two_lines(call, format_html("{}{}", job.queue, about))
 
     @admin.display(description=_("attempts"))
