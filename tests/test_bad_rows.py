@@ -167,7 +167,7 @@ class WaitingTests(Quiet, TestCase):
         ):
             stats = work(None, None)
             report = self.stats()["orphans"]
-        self.assertEqual((stats.leased, stats.succeeded), (20, 20))
+        self.assertEqual(stats.succeeded, 20)
         job = Job.objects.get(queue="orphans")
         self.assertEqual((job.state, job.attempts, job.fence), ("ready", 0, 0))
         self.assertEqual(sum("orphans" in line for line in log.output), 1)

@@ -1,7 +1,6 @@
 """The handlers of the how-to guides do what the guides say of them."""
 
 import sys
-import time
 import unittest
 
 from django.contrib.auth.models import AnonymousUser, User
@@ -19,6 +18,7 @@ from django.utils.module_loading import import_string
 from django_nobroker import Job, Queue, Worker
 from django_nobroker.tasks import SUPPORTED
 from django_nobroker.testing import run_due
+from tests.support.work import eventually
 
 from .pages import page
 from .play import Play
@@ -60,10 +60,7 @@ class GuideTests(TransactionTestCase):
         stats = self.work("shop.pools.greet_all", [self.ann.pk] * 20)
         self.assertEqual(stats.succeeded, 1)
         # The server takes a moment to see that a connection was closed.
-        deadline = time.monotonic() + 5
-        while self.open_connections() > before and time.monotonic() < deadline:
-            time.sleep(0.05)
-        self.assertLessEqual(self.open_connections(), before)
+        eventually(lambda: self.open_connections() <= before)
 
     def open_connections(self):
         table = {

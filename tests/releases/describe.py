@@ -67,6 +67,8 @@ def early_imports(root):
     names = re.findall(
         r'^    "(\w+)",$', (root / PACKAGE / "__init__.py").read_text(), re.MULTILINE
     )
+    # The processes below would each compile the package again.
+    sys.dont_write_bytecode = False
     for statement in statements + [f"from {PACKAGE} import {name}" for name in names]:
         # In a process of its own, because an earlier import could hide a circular one.
         if not (child := os.fork()):

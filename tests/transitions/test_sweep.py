@@ -98,8 +98,8 @@ class ReapTests(Quiet, TestCase):
     def test_each_queue_is_reaped_by_its_own_timeout(self):
         for name in ("quick", "slow"):
             expire(*leased(queue=name))
-        timeouts = {"quick": 1.0, "slow": 900.0}
-        done = reap(5, lambda name: conf.QueueOptions(visibility_timeout=timeouts[name]))
+        timeouts = {"quick": 300.0, "slow": 900.0}
+        done = reap(600, lambda name: conf.QueueOptions(visibility_timeout=timeouts[name]))
         self.assertEqual(done, 1)
         self.assertEqual(Queue("slow").stats().leased, 1)
 

@@ -47,7 +47,8 @@ class RunTests(Quiet, TransactionTestCase):
                     lambda job, seen=seen: seen.append(job.payload), concurrency=concurrency
                 )
                 self.assertEqual(sorted(seen), list(range(200)))
-                self.assertEqual(tuple(stats), (200, 200, 0, 0, 0))
+                # Not `leased`: after a stall, the worker releases its prefetched jobs.
+                self.assertEqual(tuple(stats)[1:], (200, 0, 0, 0))
                 self.assertEqual(set(states(*jobs)), {"done"})
 
     def test_second_run_has_a_new_identity(self):
@@ -135,8 +136,8 @@ class RunTests(Quiet, TransactionTestCase):
         for name in ("plain", "async", "none"):
             Queue(name).enqueue_many(range(5))
         stats = work(None, None, concurrency=2)
-        self.assertEqual((stats.leased, stats.succeeded), (10, 10))
-        self.assertEqual(Queue("none").stats().ready, 5)
+        self.assertEqual(stats.succeeded, 10)
+        self.assertEqual(Job.objects.filter(queue="none", state="ready", fence=0).count(), 5)
 
     def test_run_inside_a_transaction_is_refused(self):
         with transaction.atomic(), self.assertRaises(LeaseInTransaction):

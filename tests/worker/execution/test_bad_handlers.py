@@ -184,7 +184,7 @@ class Endings(Quiet):
         job = Queue(max_attempts=1).enqueue("huge")
 
         def huge(job):
-            raise ValueError("x" * 50_000_000)
+            raise ValueError("x" * 20 * MAX_TRACEBACK)
 
         work(huge)
         job = fresh(job)

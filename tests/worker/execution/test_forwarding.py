@@ -1,6 +1,5 @@
 """Tasks that workers hand to another backend of TASKS."""
 
-import time
 from datetime import timedelta
 from importlib.util import find_spec
 from unittest import mock, skipUnless
@@ -14,7 +13,7 @@ from django_nobroker.models import Job
 from django_nobroker.tasks import SUPPORTED, forwarding
 from django_nobroker.testing import run_due
 from django_nobroker.transitions import settle
-from tests.support.work import Quiet, work
+from tests.support.work import Quiet, eventually, work
 
 if SUPPORTED:
     from django_nobroker.tasks.framework import (
@@ -241,8 +240,7 @@ class ThreadedTests(Quiet, TransactionTestCase):
     @mock.patch.object(forwarding, "TIMEOUT", 0.1)
     def test_silent_broker_fails_the_attempt(self):
         def hang(*args):
-            for _ in range(3000):
-                time.sleep(0.01)
+            eventually(lambda: Job.objects.get().error_class)
 
         samples.add.enqueue(1)
         with mock.patch.object(Shelf, "enqueue", hang):
