@@ -1,8 +1,10 @@
 """Run the suite with Django's own runner, in an environment of its own.
 
 The last line says `N passed, N failed, N skipped`; the exit code is 0 only if something ran and
-nothing failed. Servers are found by POSTGRES_HOST, _PORT, _USER, _PASSWORD and MYSQL_HOST, _PORT,
-_USER, _PASSWORD; without them, on this machine at their usual ports.
+nothing failed. Without labels, -k or --all, the exhaustive tests are left out.
+
+Servers are found by POSTGRES_HOST, _PORT, _USER, _PASSWORD and MYSQL_HOST, _PORT, _USER,
+_PASSWORD; without them, on this machine at their usual ports.
 """
 
 import argparse
@@ -46,7 +48,8 @@ def parse():
     parser = argparse.ArgumentParser(
         description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
     )
-    parser.add_argument("labels", nargs="*", help="dotted names; without any, the whole suite")
+    parser.add_argument("labels", nargs="*", help="dotted names, which run all their tests")
+    parser.add_argument("--all", action="store_true", help="run the exhaustive tests too")
     parser.add_argument("--database", choices=(*DATABASES, "all"), default="sqlite")
     parser.add_argument(
         "--driver", choices=("psycopg2",), help="with --database postgresql: not psycopg 3"
@@ -66,6 +69,7 @@ def parse():
         "--quick", action="store_true", help="leave out the tests that start programs and kill them"
     )
     half.add_argument("--slow", action="store_true", help="run only what --quick leaves out")
+    half.add_argument("--exhaustive", action="store_true", help="run only what --all adds")
     parser.add_argument(
         "--durations",
         type=int,
@@ -119,6 +123,8 @@ def run_here(options, directory):
     os.environ["NOBROKER_TEST_DRIVER"] = options.driver or ""
     os.environ["NOBROKER_TEST_BROWSER"] = "1" if options.browser else ""
     os.environ["NOBROKER_TEST_SCREENSHOTS"] = "1" if options.screenshots else ""
+    # Otherwise each program that a test starts compiles the package again.
+    os.environ.pop("PYTHONDONTWRITEBYTECODE", None)
     import django
 
     import tests  # noqa: F401 - from here on, warnings are errors
@@ -134,6 +140,7 @@ def run_here(options, directory):
         failfast=options.failfast,
         test_name_patterns=name_patterns(options),
         tags=["alone"] if options.slow else None,
+        exhaustive=exhaustive(options),
         exclude_tags=excluded(options),
         parallel=parallel,
         durations=options.durations,
@@ -155,6 +162,13 @@ def excluded(options):
     if not options.labels and is_other:
         tags.append("any-database")
     return tags
+
+
+def exhaustive(options):
+    """Return True to run only the exhaustive tests, False to leave them out, or None for all."""
+    if options.exhaustive:
+        return True
+    return None if options.labels or options.patterns or options.all else False
 
 
 def processes(wanted):
@@ -196,8 +210,9 @@ def run_leg(options, database, sql):
     command += ["--sql", sql] if sql else []
     command += ["--django", options.django] if options.django else []
     command += ["--parallel", str(options.parallel)] if options.parallel else []
-    command += ["--quick"] if options.quick else []
-    command += ["--slow"] if options.slow else []
+    command += [
+        f"--{name}" for name in ("all", "quick", "slow", "exhaustive") if vars(options)[name]
+    ]
     command += ["--durations", str(options.durations)] if options.durations else []
     command += ["--failfast"] if options.failfast else []
     command += ["--no-bootstrap"] if options.no_bootstrap else []

@@ -6,6 +6,7 @@ import os
 import shutil
 import unittest
 
+import hypothesis
 from django.core.management import call_command
 from django.core.management.commands import flush
 from django.db import connections
@@ -13,6 +14,12 @@ from django.test import TransactionTestCase
 from django.test.runner import DiscoverRunner, ParallelTestSuite, iter_test_cases
 
 from . import router
+
+# By default, Hypothesis fails an example that takes 200 ms, and a strategy that draws slowly.
+hypothesis.settings.register_profile(
+    "any-speed", deadline=None, suppress_health_check=[hypothesis.HealthCheck.too_slow]
+)
+hypothesis.settings.load_profile("any-speed")
 
 
 class CountingResult(unittest.TextTestResult):
@@ -96,6 +103,14 @@ class Runner(DiscoverRunner):
     parallel_test_suite = ThenAloneSuite
     counts = (0, 0, 0)
 
+    def __init__(self, *, exhaustive=None, **options):
+        super().__init__(**options)
+        self.exhaustive = exhaustive
+
+    def load_tests_for_label(self, *args):
+        tests = iter_test_cases(super().load_tests_for_label(*args))
+        return [test for test in tests if self.exhaustive in (None, is_exhaustive(test))]
+
     def get_resultclass(self):
         return CountingResult
 
@@ -173,11 +188,19 @@ def delete_all(operations, style, tables, **options):
 
 def is_alone(suite):
     """Tell whether any test in the suite carries the tag, itself or by its class."""
-    for test in iter_test_cases(suite):
-        method = getattr(test, getattr(test, "_testMethodName", ""), None)
-        if "alone" in {*getattr(test, "tags", ()), *getattr(method, "tags", ())}:
-            return True
-    return False
+    return any("alone" in tags_of(test) for test in iter_test_cases(suite))
+
+
+def is_exhaustive(test):
+    """Return whether only `--all` runs a test: if tagged so, or if "alone" and not "smoke"."""
+    tags = tags_of(test)
+    return "exhaustive" in tags or ("alone" in tags and "smoke" not in tags)
+
+
+def tags_of(test):
+    """Return the tags of a test and of its class."""
+    method = getattr(test, getattr(test, "_testMethodName", ""), None)
+    return {*getattr(test, "tags", ()), *getattr(method, "tags", ())}
 
 
 def can_clone():
