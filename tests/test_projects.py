@@ -10,6 +10,7 @@ from django_nobroker.tasks import SUPPORTED
 from tests.support.processes import ROOT, alone, finish, spawn
 
 
+@tag("smoke")
 @alone
 @tag("any-database")
 class ProjectTests(SimpleTestCase):

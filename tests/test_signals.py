@@ -5,7 +5,7 @@ from contextlib import contextmanager
 from unittest import mock
 
 from django.db import connection, transaction
-from django.test import TestCase, TransactionTestCase
+from django.test import TestCase, TransactionTestCase, tag
 
 from django_nobroker import Queue, Reject, Snooze, signals
 from django_nobroker.exceptions import LeaseLost
@@ -104,6 +104,7 @@ class ThreadedTests(WorkerMixin, TransactionTestCase):
         work(lambda job: None)
         self.assertEqual(seen, ["done"])
 
+    @tag("exhaustive")
     def test_hung_receiver_is_logged(self):
         free = threading.Event()
         self.addCleanup(free.set)

@@ -4,7 +4,7 @@ import json
 from datetime import UTC, datetime
 
 from django.db import connection
-from django.test import TestCase
+from django.test import TestCase, tag
 from django.test.utils import CaptureQueriesContext
 from django.urls import reverse
 
@@ -137,6 +137,7 @@ class JobPageTests(TestCase):
                 self.assertIn("Dead", self.read(job))
                 self.assertEqual(self.client.get(page(job, "text", "payload")).status_code, 200)
 
+    @tag("exhaustive")
     def test_page_size_is_bounded_for_huge_texts(self):
         long = "long line\n" * 500_000
         job = Queue("emails").enqueue({"text": long, "password": "hunter2"})

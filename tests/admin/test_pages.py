@@ -2,7 +2,7 @@
 
 from django.contrib import admin
 from django.contrib.auth.models import Permission, User
-from django.test import TestCase, override_settings
+from django.test import TestCase, override_settings, tag
 from django.urls import reverse
 
 from django_nobroker import Queue
@@ -64,6 +64,7 @@ class AbsurdAddressTests(TestCase):
         self.job = Queue("emails").enqueue({"to": 1})
         self.client.force_login(User.objects.create_superuser("root"))
 
+    @tag("exhaustive")
     def test_invalid_values_in_urls_cause_no_server_error(self):
         job = reverse("admin:nobroker_job_change", args=[self.job.pk]).removesuffix("change/")
         lists = [reverse(f"admin:nobroker_{name}_changelist") for name in NAMES]

@@ -66,6 +66,7 @@ class GuideTests(ServerTestCase):
     def test_shell_worker_from_the_guide_runs_jobs(self):
         self.run_worker("worker.sh", "sh")
 
+    @tag("smoke")
     def test_python_worker_from_the_guide_runs_jobs(self):
         self.run_worker("worker.py", sys.executable)
 

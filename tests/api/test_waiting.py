@@ -10,7 +10,7 @@ from asgiref.testing import ApplicationCommunicator
 from django.core.handlers.asgi import ASGIHandler
 from django.db import connection
 from django.db.backends.signals import connection_created
-from django.test import TestCase, TransactionTestCase, modify_settings
+from django.test import TestCase, TransactionTestCase, modify_settings, tag
 
 from django_nobroker import Job, transitions
 from django_nobroker.api import long_polls
@@ -97,6 +97,7 @@ class ASGITests(APIMixin, TransactionTestCase):
     async def test_long_poll_times_out_with_204(self):
         await self.answer(await self.start_claim(wait=0.05), 204)
 
+    @tag("exhaustive")
     async def test_200_claims_share_five_connections(self):
         opened, counts = set(), []
 

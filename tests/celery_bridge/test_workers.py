@@ -56,6 +56,7 @@ class WorkerTests(WorkerTestCase):
         self.worker(None, "--concurrency=2", "--burst", nobroker=nobroker).wait()
         self.assertEqual(self.states(), {"done": 2})
 
+    @tag("smoke")
     def test_start_up_hooks_and_scheduler_run_around_the_tasks(self):
         self.app.send_task("report")
         nobroker = {"CELERY_APP": "tests.celery_bridge.start_up.app"}

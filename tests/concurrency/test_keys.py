@@ -5,7 +5,7 @@ import time
 
 from django.contrib.auth.models import Group
 from django.db import connection, connections, transaction
-from django.test import TransactionTestCase
+from django.test import TransactionTestCase, tag
 
 from django_nobroker import Job, Queue
 from tests.support.processes import alone
@@ -90,6 +90,7 @@ class KeyRaceTests(TransactionTestCase):
         [job] = Job.objects.all()
         return first, rival.job, job
 
+    @tag("smoke")
     def test_the_loser_gets_the_winners_job(self):
         first, second, job = self.race(Rival(), commit=True)
         self.assertEqual((job.id, job.payload), (first.id, "first"))

@@ -35,6 +35,7 @@ class RenewalTests(ProcessTestCase):
 class RescueTests(ProcessTestCase):
     nobroker = QUICK | {"VISIBILITY_TIMEOUT": 1.0}
 
+    @tag("smoke")
     def test_all_jobs_of_a_killed_worker_are_rescued_but_the_broken_one(self):
         keyed = self.queue.enqueue("keyed", job_id="key")
         self.queue.enqueue_many(["job"] * 20)

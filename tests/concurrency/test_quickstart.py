@@ -27,6 +27,7 @@ class QuickstartTests(ProcessTestCase):
     nobroker = {}
     forks = False
 
+    @tag("smoke")
     def test_two_jobs_are_handled_in_another_process(self):
         queue = Queue("emails")
         queue.enqueue("ann")

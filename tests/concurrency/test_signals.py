@@ -27,6 +27,7 @@ class SignalTests(ProcessTestCase):
         self.wait_for_mark("started")
         return worker
 
+    @tag("smoke")
     def test_the_first_signal_lets_the_job_finish(self):
         for number in (TERM, INT):
             with self.subTest(signal=number.name):

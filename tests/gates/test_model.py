@@ -15,7 +15,7 @@ from dataclasses import dataclass, field, replace
 from unittest import mock
 
 from django.db import transaction
-from django.test import TestCase
+from django.test import TestCase, tag
 
 from django_nobroker import (
     Batch,
@@ -147,6 +147,7 @@ class Model:
 
 
 class ModelTests(GatesMixin, TestCase):
+    @tag("exhaustive")
     def test_random_histories_match_the_model(self):
         steps = [self.add, self.claim, self.ack] * 3 + [self.add_batch, self.retry, self.bury]
         steps += [self.cancel, self.requeue, self.purge, self.prune, self.run_now, self.tick]

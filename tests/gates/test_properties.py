@@ -8,7 +8,7 @@ from collections import Counter
 from contextlib import suppress
 from types import SimpleNamespace
 
-from django.test import TestCase
+from django.test import TestCase, tag
 
 from django_nobroker import Job, Limit, Queue, QueueError, Rate, Unique, transitions
 from django_nobroker.models import KeyControl, QueueControl, Ticket
@@ -62,6 +62,7 @@ class HistoryTestCase(Quiet, TestCase):
 
 
 class ProgressTests(HistoryTestCase):
+    @tag("exhaustive")
     def test_free_slot_never_waits_beside_a_job_that_could_use_it(self):
         self.for_each_seed(self.history)
 

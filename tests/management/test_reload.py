@@ -60,6 +60,7 @@ class ReloadTests(TransactionTestCase):
     def starts(self):
         return self.log.read_text().count("Ctrl-C stops it")
 
+    @tag("smoke")
     def test_worker_restarts_after_every_code_change(self):
         eventually(lambda: self.starts() == 1)
         long = Queue().enqueue("long")

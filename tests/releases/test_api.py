@@ -64,6 +64,7 @@ def broken_calls(old, new):
             yield f"new parameter {name} is required"
 
 
+@tag("exhaustive")
 @tag("any-database")
 @skipUnless(SUPPORTED and hasattr(os, "fork"), "needs a tasks framework and fork()")
 class ReleasedApiTests(SimpleTestCase):

@@ -65,6 +65,7 @@ queue.enqueue("run by this release")
 
 @alone
 class PreviousPackageTests(PreviousReleaseMixin, TransactionTestCase):
+    @tag("smoke")
     def test_previous_release_enqueues_and_runs_jobs_in_current_tables(self):
         directory = self.previous("django_nobroker")
         (directory / "previous_settings.py").write_text(PREVIOUS_SETTINGS)

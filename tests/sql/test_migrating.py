@@ -13,7 +13,7 @@ from django.db import DatabaseError, connection, migrations
 from django.db.migrations.executor import MigrationExecutor
 from django.db.migrations.loader import MigrationLoader
 from django.db.migrations.state import ProjectState
-from django.test import SimpleTestCase, TransactionTestCase
+from django.test import SimpleTestCase, TransactionTestCase, tag
 
 from django_nobroker import sql
 from django_nobroker.models import Job
@@ -76,6 +76,7 @@ class BaseClassTests(SimpleTestCase):
 class InterruptionTests(TransactionTestCase):
     maxDiff = None
 
+    @tag("exhaustive")
     def test_migration_interrupted_at_any_statement_ends_with_fresh_schema(self):
         fresh = schema()
         self.addCleanup(call_command, "migrate", verbosity=0)

@@ -10,7 +10,7 @@ from types import SimpleNamespace
 from uuid import UUID, uuid4
 from xml.etree.ElementTree import fromstring
 
-from django.test import TestCase
+from django.test import TestCase, tag
 
 from django_nobroker import Job, Queue, Reject
 from django_nobroker.models import Step
@@ -91,6 +91,7 @@ class IterableTests(Quiet, Tables, TestCase):
         run_due(handler=lambda job: handler(job, after, None))
         return fresh(job)
 
+    @tag("exhaustive")
     def test_any_change_before_the_cursor_is_refused_for_every_kind_of_item(self):
         for make in [
             int,

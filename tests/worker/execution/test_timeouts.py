@@ -8,7 +8,7 @@ from unittest import mock, skipIf, skipUnless
 
 from django.contrib.auth.models import Group
 from django.db import connection
-from django.test import TransactionTestCase, override_settings
+from django.test import TransactionTestCase, override_settings, tag
 
 from django_nobroker import Queue, policy, sql
 from django_nobroker.conf import QueueOptions
@@ -206,6 +206,7 @@ class WriteLockTests(Quiet, TransactionTestCase):
 
         self.assert_only_one_failed(handler)
 
+    @tag("exhaustive")
     @mock.patch.object(timeouts, "GRACE", 0.2)
     def test_hung_handler_with_an_open_cursor_stops_the_worker(self):
         """The lock then stays until the process ends, so the worker does not wait for others."""
