@@ -150,7 +150,7 @@ def of_queues(
         # A queue's own page lists only that queue, but its jobs may wait for any other.
         if not periodic or any(queue.runs_long for queue in queues):
             _check_hangs(health)
-    if failed := [one.queue for one in queues if one.may_be_failing]:
+    if failed := [one.queue for one in queues if stalls.may_be_failing(one.hour)]:
         _check_failures(health, failed, progress)
     if periodic:
         _check_schedules(health, presence)

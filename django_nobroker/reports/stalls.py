@@ -8,18 +8,19 @@ from __future__ import annotations
 
 import math
 from collections import defaultdict
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from datetime import UTC, datetime, timedelta
 from itertools import chain
 from typing import Any, NamedTuple
 
-from django.db.models import Max, Min, Q, Subquery
+from django.db.models import Max, Min, Q
 
 from ..clock import Ahead, Now
 from ..conf import current
 from ..indexes import WrittenOut
 from ..models import GONE_AFTER, Attempt, Job, Minute, QueueControl, State
 from ..transitions.moves import EXPIRED
+from .activity import Activity, total
 from .presence import Presence
 from .stats import Waiting
 
@@ -188,10 +189,8 @@ def failing(alias: str, done: Progress | None = None) -> dict[str, int | None]:
     which jobs succeeded, oldest first, if the caller has already read them.
     """
     attempts = Attempt.objects.using(alias)
-    latest = Subquery(attempts.order_by("-pk").values("pk")[:1])
-    # With both bounds, PostgreSQL expects few rows and uses the index.
-    recent = attempts.filter(pk__gt=latest - RECENT_ROWS, pk__lte=latest)
-    recent = recent.filter(ended_at__gt=Ahead(-FAILING_WITHIN))
+    latest = attempts.aggregate(pk=Max("pk"))["pk"] or 0
+    recent = attempts.filter(pk__gt=latest - RECENT_ROWS, ended_at__gt=Ahead(-FAILING_WITHIN))
     # A job that was requeued or interrupted has no attempts.
     unresolved = Q(job__state=State.DEAD) | Q(job__state=State.READY, job__attempts__gt=0)
     rows = recent.filter(unresolved).order_by("pk")
@@ -211,6 +210,14 @@ def failing(alias: str, done: Progress | None = None) -> dict[str, int | None]:
         if len(jobs) >= FAILING_JOBS or (success is None and State.DEAD in jobs.values()):
             found[queue] = failed[-1][0]
     return found
+
+
+def may_be_failing(hour: Sequence[Activity]) -> bool:
+    """Return whether a queue's last hour needs `failing`. Not if it has just finished a job."""
+    done = [place for place, step in enumerate(hour) if step.done]
+    if not done:
+        return any(step.failed for step in hour)
+    return done[-1] < len(hour) - 2 and total(hour[done[-1] :]).failed >= FAILING_JOBS
 
 
 def _deleted_deaths(alias: str) -> dict[str, list[tuple[datetime, int]]]:

@@ -181,13 +181,6 @@ class QueueOverview:
         """The activity in the last RECENT_MINUTES."""
         return activity.total(self.hour[-RECENT_MINUTES - 1 : -1])
 
-    @property
-    def may_be_failing(self) -> bool:
-        """Whether jobs have failed, and none has succeeded since or within the last minute."""
-        failed = [place for place, step in enumerate(self.hour) if step.failed]
-        since = min(failed[-1] + 1, len(self.hour) - 2) if failed else 0
-        return bool(failed) and not any(step.done for step in self.hour[since:])
-
     def a_minute(self, what: str) -> float:
         """Return the recent per-minute rate of `done`, `failed` or `dead`."""
         return float(getattr(self.recent, what)) / RECENT_MINUTES

@@ -145,9 +145,9 @@ class RetryTests(Asking):
 
     def test_retry_of_a_search_covers_all_its_matches(self):
         dead(4, last_error="Timeout")
-        url = f"{LETTERS}?q=Timeout"
+        url = f"{LETTERS}?q=Timeout&depth=all"
         with (
-            mock.patch.object(filters, "MOST_FOUND", 3),
+            mock.patch.object(filters, "LOOKED_THROUGH", 3),
             mock.patch.object(operations, "STEP", 0),
             mock.patch.object(operate, "CHUNK", 2),
         ):

@@ -56,10 +56,18 @@ class ListTests(TestCase):
         queue.enqueue_many(range(3), limit=Limit(1))
         queue.enqueue_many(range(3))
         queue.nack(queue.lease(3)[0], delay=60)
-        minute("mail", back=2, failed=1)
-        minute("mail", back=1, done=1)
+        minute("mail", back=9, done=1, failed=2)
         with self.assertNumQueries(MOST_QUERIES):
             self.client.get(reverse(LIST))
+
+    def test_queue_that_fails_after_its_last_success_is_reported(self):
+        queue = Queue("mail")
+        queue.enqueue_many(range(3))
+        for job in queue.lease(3):
+            queue.nack(job, delay=3600)
+        minute("mail", back=9, done=1)
+        minute("mail", back=1, failed=3)
+        self.assertContains(self.client.get(reverse(LIST)), "Every recent job in mail")
 
     def test_stalled_queue_is_reported_until_it_moves_or_is_paused(self):
         alter(Queue("mail").enqueue(1), available_at=Ahead(-3600))

@@ -46,7 +46,7 @@ LOOKED_THROUGH = 10_000
 # The query parameter that lifts the limit.
 DEPTH = "depth"
 
-# A search that has fewer matches than this goes on with their ids.
+# A search by subject that has fewer matches than this goes on with their ids.
 MOST_FOUND = 1000
 # Longer payloads and errors are skipped: a few of them would dominate the search time.
 MOST_BYTES = 64 * 1024
@@ -357,8 +357,9 @@ def with_text(jobs: JobQuerySet, word: str, *, sees_secrets: bool) -> Q:
             found |= _short("payload_text") & Q(payload_text__icontains=form)
     sizes = {f"{name}_bytes": sql.Bytes(name) for name in ("last_error", "payload_text")}
     matches = jobs.alias(**sizes).filter(found).values_list("pk", flat=True)
-    ids = list(matches[:MOST_FOUND])
-    return Q(pk__in=ids if len(ids) < MOST_FOUND else matches.order_by())
+    # A subquery only for a full scan: combined with `named`, it makes MariaDB read every job.
+    ids = list(matches[: LOOKED_THROUGH + 1])
+    return Q(pk__in=ids if len(ids) <= LOOKED_THROUGH else matches.order_by())
 
 
 def with_shown_arguments(jobs: JobQuerySet, word: str, most: int) -> Match:
