@@ -33,6 +33,7 @@ from .tickets import BATCH_PREFIX, Ticket, TicketQuerySet
 class BatchRecord(PinnedModel):
     """The row of a batch. Only `transitions` write to it."""
 
+    # 32 hexadecimal digits.
     id = KeyField(primary_key=True, max_length=32)
     name = KeyField(max_length=KEY_LENGTH, blank=True)
     subject = SubjectField(max_length=KEY_LENGTH, null=True, blank=True)

@@ -18,7 +18,9 @@ class CeleryRecord(PinnedModel):
     # A task's id, a chord's id or a worker's identity.
     key = KeyField(max_length=KEY_LENGTH)
     name = KeyField(max_length=KEY_LENGTH)
+    # JSON.
     value = RawTextField()
+    # When workers delete the row.
     expires_at = UncheckedTimeField()
 
     class Meta:

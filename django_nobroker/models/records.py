@@ -99,13 +99,17 @@ class WorkerProcess(PinnedModel):
     # The prefix of an identity that stands for all HTTP workers of one client and queue.
     HTTP = "http:"
 
+    # As in the `leased_by` of its jobs.
     identity = KeyField(max_length=KEY_LENGTH, primary_key=True)
     name = KeyField(max_length=KEY_LENGTH, db_default="", blank=True)
     host = KeyField(max_length=255, db_default="", blank=True)
     pid = models.BigIntegerField(db_default=0)
+    # Comma-separated names and patterns: `*` matches any characters, and a leading `!` excludes.
     queues = RawTextField()
     concurrency = models.IntegerField(db_default=1)
+    # The number of running jobs at its last heartbeat.
     running = models.IntegerField(db_default=0)
+    # Those of this package, Django, Python and the database driver.
     versions = KeyField(max_length=255, db_default="", blank=True)
     started_at = UTCDateTimeField(db_default=Now())
     heartbeat_at = UTCDateTimeField(db_default=Now())

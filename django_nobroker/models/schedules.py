@@ -54,8 +54,10 @@ class Schedule(PinnedModel):
     revision = models.BigIntegerField(db_default=0)
     # Null while it is paused.
     next_at = UTCDateTimeField(null=True, blank=True)
+    # The last slot that ran, and the most recent job.
     last_at = UTCDateTimeField(null=True, blank=True)
     last_job = models.BigIntegerField(null=True, blank=True)
+    # The number of skipped slots, counting at most 1,000 per outage.
     skipped = models.IntegerField(db_default=0)
     # The last skipped slot (after an outage, the first missed one), and the unfinished job that
     # caused the skip (null if no worker was up).
@@ -137,6 +139,7 @@ class PeriodicSetting(PinnedModel):
     """A single row for the active PERIODIC setting, from the newest release that has run."""
 
     id = models.SmallIntegerField(primary_key=True, db_default=1)
+    # A hash of the setting.
     fingerprint = KeyField(max_length=64)
     # The fingerprints of the settings that it replaced, the latest first.
     former = RawTextField(null=True, blank=True)

@@ -57,6 +57,7 @@ class Step(PinnedModel):
     rows_total = models.BigIntegerField(default=0)
     # Time spent on the rows that are done, over all attempts.
     seconds = models.FloatField(default=0.0)
+    # The end of a sleep, or the timeout of a wait.
     wake_at = UncheckedTimeField(null=True, blank=True)
     # The health check counts a checkpoint as progress.
     saved_at = UncheckedTimeField(null=True, blank=True)
@@ -85,7 +86,11 @@ class Step(PinnedModel):
 
 
 class Message(PinnedModel):
-    """A message on its way to a job. Delivery moves its value to a Step."""
+    """A message on its way to a job, so that `send()` needs no lock on the job.
+
+    After its commit, the sender moves the value to a Step and wakes the job. If it cannot, a worker
+    does so within about a second.
+    """
 
     id = models.BigAutoField(primary_key=True)
     # Not a foreign key, whose check would lock the job's row.

@@ -127,8 +127,10 @@ class Ticket(PinnedModel):
 
     id = models.BigAutoField(primary_key=True)
     # Not a foreign key: tickets outlive jobs, and other programs delete jobs without knowing of
-    # them. Null for a slot that stays reserved until `check_at` after its job has left.
+    # them. Null for a slot that stays reserved until `check_at` after its job has left, and for a
+    # queue or jobs that are set aside until then.
     job: models.BigIntegerField[Any, Any] = models.BigIntegerField(null=True, blank=True)
+    # The kind of gate, a colon and the key.
     gate = KeyField(max_length=GATE_LENGTH, blank=True)
     kind = AsciiField(max_length=12, choices=Kind.choices)
     state = AsciiField(max_length=10, choices=State.choices)
@@ -268,7 +270,7 @@ class KeyControl(PinnedModel):
 
 
 class GateLock(PinnedModel):
-    """A single row, locked for the duration of a round."""
+    """A single row, created on first use and locked for the duration of a round."""
 
     id = models.SmallIntegerField(primary_key=True)
 

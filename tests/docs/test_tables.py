@@ -1,4 +1,4 @@
-"""The page of tables names every table, column, constraint and index, and no other."""
+"""The page of tables names every table, and all parts of those that other programs may use."""
 
 from django.apps import apps
 from django.db.models import CheckConstraint
@@ -17,12 +17,14 @@ def tables():
 
 
 class TableTests(SimpleTestCase):
-    def test_every_table_has_a_section(self):
+    def test_every_table_is_named(self):
         headings = [h.strip("`") for h in page(PAGE).headings if h.startswith("`")]
-        self.assertCountEqual(headings, [model._meta.db_table for model in tables()])
+        named = headings + cells(page(PAGE).section("Other tables"))
+        self.assertCountEqual(named, [model._meta.db_table for model in tables()])
 
-    def test_every_column_constraint_and_index_is_described(self):
-        for model in tables():
+    def test_every_public_column_constraint_and_index_is_described(self):
+        for label in ("Job", "Attempt", "QueueControl", "Format", "WorkerProcess", "Minute"):
+            model = apps.get_model("nobroker", label)
             meta = model._meta
             section = page(PAGE).section(f"`{meta.db_table}`")
             columns = {field.column for field in meta.concrete_fields}
