@@ -1,18 +1,22 @@
 """Command lines in the pages parse, and the reference names every command, option and exit code."""
 
+import io
+import json
 import pkgutil
 import re
 import shlex
 import sys
 from unittest import mock
 
-from django.core.management import load_command_class
+from django.core.management import call_command, load_command_class
 from django.core.management.base import BaseCommand
-from django.test import SimpleTestCase
+from django.test import SimpleTestCase, TestCase
 
+from django_nobroker import Batch, Limit, Queue, schedule
 from django_nobroker.management import base, commands, database, working
 from django_nobroker.management.commands import nobroker_check
 from django_nobroker.management.commands.nobroker import found
+from django_nobroker.models import WorkerProcess
 
 from .pages import page, pages
 
@@ -97,7 +101,7 @@ class ReferenceTests(SimpleTestCase):
         return {word for row in rows for word in re.findall(r"`(--?[a-z-]+)", row.split("|")[1])}
 
     def test_every_verb_is_described_with_its_options(self):
-        lines = page(REFERENCE).section("`nobroker`").split("\n")
+        lines = page(REFERENCE).section("`nobroker`").partition("\n###")[0].split("\n")
         rows = [line for line in lines if line.startswith("| `")]
         common = {"--database", "--json"}
         for name, verb in found().items():
@@ -140,3 +144,25 @@ class ReferenceTests(SimpleTestCase):
             }
             # 0: as asked; 1: Python's own, for an error that nobody expected.
             self.assertEqual(described, {0, 1, *codes}, heading)
+
+
+class JsonTests(TestCase):
+    def test_keys_of_lists_are_right(self):
+        queue = Queue()
+        queue.enqueue({}, max_attempts=1)
+        with self.assertLogs("django_nobroker"):
+            queue.nack(queue.lease_one(), error="no")
+        with Batch() as batch:
+            queue.enqueue({}, batch=batch, limit=Limit(1))
+        schedule("hourly", queue="default", every=3600)
+        WorkerProcess.objects.using(queue.alias).create(identity="one", queues="*")
+        table = page(REFERENCE).section("JSON output").split("\n\n")[2]
+        rows = [row.split("|")[1:3] for row in table.split("\n")[2:]]
+        self.assertTrue(rows)
+        for verbs, keys in rows:
+            for verb in re.findall(r"`(.+?)`", verbs):
+                with self.subTest(verb):
+                    out = io.StringIO()
+                    call_command("nobroker", *verb.split(), "--json", stdout=out)
+                    first, _ = json.JSONDecoder().raw_decode(out.getvalue().removeprefix("["))
+                    self.assertCountEqual(first, re.findall(r"`(.+?)`", keys))

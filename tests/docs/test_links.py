@@ -31,6 +31,8 @@ class LinkTests(SimpleTestCase):
 
     def test_pages_stay_below_the_size_limit(self):
         for one in pages():
-            # Reference pages are searched, not read from the top.
-            limit = 400 if one.path.parent.name == "reference" else 250
+            # Reference pages and the changelog are searched, not read from the top.
+            limit = (
+                400 if one.path.parent.name == "reference" or one.path.stem == "CHANGELOG" else 250
+            )
             self.assertLessEqual(one.text.count("\n"), limit, one)

@@ -133,8 +133,10 @@ class NameTests(SimpleTestCase):
     def test_every_job_field_is_documented(self):
         columns = {field.attname for field in Job._meta.concrete_fields} - {"payload_text"}
         extras = {"payload", "payload_text", "created", "metadata", "lease_lost", "failed_attempts"}
-        extras |= {"scheduled_for", "timeout", "stopping"}
-        self.assertEqual(set(cells(page("docs/reference/job.md").prose)), columns | extras)
+        extras |= {"scheduled_for", "timeout", "stopping", "is_blocked", "due_at", "batch"}
+        reference = page("docs/reference/job.md")
+        text = reference.section("Fields") + reference.section("Other attributes")
+        self.assertEqual(set(cells(text)), columns | extras)
 
     def test_every_error_is_documented(self):
         described = set(page("docs/reference/errors.md").first_cells)
