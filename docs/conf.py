@@ -2,10 +2,19 @@
 
 import re
 import shutil
+import sys
+from pathlib import Path
+
+from docutils import nodes
+from sphinx import addnodes
+from sphinx.util.docutils import SphinxRole
+
+sys.path.insert(0, str(Path(__file__).parent))
+import python_names
 
 project = html_title = "django-nobroker"
 copyright = "django-nobroker contributors"
-extensions = ["myst_parser"]
+extensions = ["myst_parser", "sphinx.ext.intersphinx"]
 root_doc = "README"
 html_theme = "furo"
 html_static_path = ["_static"]
@@ -13,6 +22,42 @@ html_css_files = ["custom.css"]
 myst_heading_anchors = 4
 # Smart quotes would turn the -- of command-line options into a dash.
 smartquotes = False
+add_module_names = False
+# The headings already name the functions.
+toc_object_entries = False
+# A local list of the names that the manual uses, so that a build needs no network.
+intersphinx_mapping = {"django": ("https://docs.djangoproject.com/en/stable/", "django.inv")}
+
+
+class Defines(SphinxRole):
+    """Index a Python name where a directive can't stand, such as in a table: `kind path`."""
+
+    def run(self):
+        """Return an anchor and its entry in the index."""
+        kind, path = self.text.split()
+        owner, _, name = path.rpartition(".")
+        self.env.domains["py"].note_object(path, kind, path)
+        entry = ("single", f"{name} ({kind} in {owner})", path, "", None)
+        return [addnodes.index(entries=[entry]), nodes.inline(ids=[path])], []
+
+
+def index_names(app, docname, source):
+    """Index the Python names that a reference page defines."""
+    source[0] = python_names.marked(docname.removeprefix("reference/"), source[0])
+
+
+def link_to_django(app, doctree):
+    """Link a page's first mention of each name in django.inv."""
+    names = {}
+    for kind, paths in app.env.intersphinx_named_inventory["django"].items():
+        call = "()" if kind in {"py:function", "py:method"} else ""
+        names |= {path.rpartition(".")[2] + call: path for path in paths}
+    for code in list(doctree.findall(nodes.literal)):
+        if isinstance(code.parent, nodes.paragraph) and (path := names.pop(code.astext(), None)):
+            link = addnodes.pending_xref(refdomain="py", reftype="obj", reftarget=path)
+            link["refexplicit"] = True
+            code.parent.replace(code, link)
+            link.append(code)
 
 
 def add_navigation(app, docname, source):
@@ -23,6 +68,7 @@ def add_navigation(app, docname, source):
         caption = section.partition("\n")[0]
         pages = "\n".join(dict.fromkeys(re.findall(r"]\(([\w/-]+)\.md\)", section)))
         source[0] += f"\n```{{toctree}}\n:hidden:\n:caption: {caption}\n\n{pages}\n```\n"
+    source[0] += "\n```{toctree}\n:hidden:\n\nIndex of Python names <genindex>\n```\n"
 
 
 def add_changelog(app, docname, source):
@@ -43,4 +89,7 @@ def setup(app):
     """Connect the hooks."""
     app.connect("source-read", add_navigation)
     app.connect("source-read", add_changelog)
+    app.connect("source-read", index_names)
+    app.connect("doctree-read", link_to_django)
+    app.add_role("defines", Defines())
     app.connect("build-finished", add_index)
