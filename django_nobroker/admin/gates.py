@@ -18,6 +18,7 @@ from ..exceptions import QueueError
 from ..models import KEY_LENGTH, KeyControl, Ticket
 from ..reports import batches, figures, gates
 from ..reports.access import may
+from ..transitions.gates.controls import stored
 from . import journal
 from .changelist.lists import JobListAdmin
 from .display import cells
@@ -39,7 +40,11 @@ def list_view(pages: BaseAdmin, request: HttpRequest) -> HttpResponse:
     titles = batches.titles(alias, shown)
     context = {
         "title": _("Keys and batches"),
-        "rows": [{**_figures(one), "batch": titles.get(name)} for name, one in shown.items()],
+        "rows": [
+            {**_figures(one), "batch": titles.get(name)}
+            for name, one in shown.items()
+            if search in one.shown or name in found[-1]
+        ],
         "search": search,
         "limit": PAGE_SIZE if any(len(names) > PAGE_SIZE for names in found) else None,
         "sheets": SHEETS,
@@ -57,6 +62,7 @@ def detail_view(pages: JobListAdmin, request: HttpRequest, slug: str) -> HttpRes
         name = ""
     if not name.isprintable() or name.partition(":")[0] not in gates.LABELS:
         raise Http404(_("There is no such key or batch."))
+    name = stored(sql.database(), name)
     if request.method == "POST":
         return _control(pages, request, name)
     gate = gates.described(sql.database(), [name])[name]

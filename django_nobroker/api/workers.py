@@ -149,7 +149,9 @@ class RemoteWorker(Leaser):
         seconds = max(0.0, (now - (job.leased_at or now)).total_seconds())
         if not self._apply(outcome):
             if not self._is_repeated(job):
-                events.report([events.Event(job, outcome, error, seconds, is_lost=True)])
+                event = events.Event(job, outcome, error, seconds, is_lost=True)
+                event.is_cancelled = settle.is_cancelled(self.alias, job)
+                events.report([event])
             raise not_held(job.id)
         reported = [events.Event(job, outcome, error, seconds)]
         self._counters.count(reported)

@@ -26,6 +26,8 @@ class Event:
     move: Transition | None
     # The job was cancelled or leased again meanwhile, so the outcome was not written.
     is_lost: bool
+    # Whether it is lost because the job was cancelled.
+    is_cancelled = False
     # Whether the attempt failed because its lease expired.
     is_expiry = False
     # The task was forwarded to another backend, which reports its result.

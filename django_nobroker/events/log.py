@@ -57,6 +57,9 @@ def _record(event: Event) -> None:
     if event.is_lost and type(error) is Terminated:
         message = "%s was cancelled, and %s was stopped after %.1f s."
         _log(logging.WARNING, event, message, _runner(job), event.seconds)
+    elif event.is_cancelled:
+        message = "%s was cancelled while it ran: the outcome of %s (after %.1f s) is ignored."
+        _log(logging.WARNING, event, message, _runner(job), event.seconds)
     elif event.is_lost:
         message = (
             "%s: %s by %s came too late (after %.1f s) and was ignored because the lease was lost."

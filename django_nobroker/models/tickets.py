@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from datetime import datetime, timedelta
+from operator import attrgetter
 from typing import Any, NamedTuple
 
 from django.db import models
@@ -11,10 +12,12 @@ from django.db.models import Case, OuterRef, Q, Subquery, Value, When
 from django.db.models.functions import Coalesce
 from django.utils.translation import gettext_lazy as _
 
+from .. import conf
 from ..fields import AsciiField, KeyField, RawTextField, UTCDateTimeField
 from ..indexes import PartialIndex
 from ..values import payloads
 from ..values.arguments import EARLIEST
+from ..values.keys import masked_key
 from .base import PinnedModel
 
 GATE_LENGTH = 190
@@ -26,8 +29,12 @@ TURN_PREFIX = "turn:"
 QUEUE_PREFIX = "queue:"
 # The `reached_at` of a ticket that hasn't been in line, or that an earlier release has written.
 NOT_REACHED = EARLIEST
-# Among queue names, it signals that some job has gates. It is not a valid queue name.
-HAS_GATES = "?gates"
+
+
+def shown(gate: str) -> str:
+    """Return the name of a gate for pages and commands. `controls.stored` reverses this."""
+    kind, colon, key = gate.partition(":")
+    return kind + colon + masked_key(key, conf.current().secret_keys)
 
 
 class Dependency(NamedTuple):
@@ -44,9 +51,9 @@ class TicketQuerySet(models.QuerySet["Ticket"]):
     """Tickets, for reading."""
 
     def marker(self) -> models.QuerySet[Any, Any]:
-        """Select HAS_GATES if a ticket exists. As part of a UNION, this costs no round trip."""
+        """Select one NULL if a ticket exists. As part of a UNION, this costs no round trip."""
         newest = self.filter(pk=self.order_by("-pk").values("pk")[:1])
-        return newest.values_list(Value(HAS_GATES, output_field=KeyField()), flat=True)
+        return newest.values_list(Value(None, output_field=KeyField()), flat=True)
 
     def dependencies(self, job: int) -> Iterator[Dependency]:
         """Yield the parents of a job and the members of the batches that it waits for."""
@@ -139,10 +146,16 @@ class Ticket(PinnedModel):
     slots = models.IntegerField(default=1)
     # The window of a rate, in seconds.
     period = models.FloatField(default=0)
-    # The end of a debounce's `at_most`. For an event, until when to reserve the keys of a revoked
-    # lease. For a rate, when its running job has started. For the first slot of a job that has
-    # given way, the place in its queue.
+    # One column for four times, of which only one applies to a ticket at any moment.
     deadline = UTCDateTimeField(null=True, blank=True)
+    # For a unique key: the end of its `at_most`.
+    debounce_ends_at = property(attrgetter("deadline"))
+    # For the event of a revoked lease: until when to reserve the job's keys.
+    reserved_until = property(attrgetter("deadline"))
+    # For a rate: the latest time at which its running job has started.
+    started_by = property(attrgetter("deadline"))
+    # For the first slot of a job that has given way: its former `available_at`.
+    place_in_queue = property(attrgetter("deadline"))
     # When a round has to look at this ticket.
     check_at = UTCDateTimeField(null=True, blank=True)
     # A copy of a member's result, since its job may be pruned before its dependants run.
@@ -156,7 +169,8 @@ class Ticket(PinnedModel):
     due_at = UTCDateTimeField(null=True, blank=True)
     # The queue of its job, for a limit, a rate or a unique key. Earlier releases leave it empty.
     queue = KeyField(max_length=128, default="", db_default="", blank=True)
-    # For a ticket without a job: the lease that it is reserved for, or the jobs that it holds back.
+    # For a ticket without a job: the lease or suspended loop that it is reserved for, or the jobs
+    # that it holds back.
     held_for = RawTextField(null=True, blank=True)
 
     objects = TicketQuerySet.as_manager()
@@ -194,7 +208,7 @@ class Ticket(PinnedModel):
         )
 
     def __str__(self) -> str:
-        return f"job {self.job} {self.state} at {self.gate}"
+        return f"job {self.job} {self.state} at {shown(self.gate)}"
 
     @property
     def key(self) -> str:
@@ -257,7 +271,7 @@ class KeyControl(PinnedModel):
         )
 
     def __str__(self) -> str:
-        return f"key {self.gate}"
+        return f"key {shown(self.gate)}"
 
     @property
     def capacity(self) -> int | None:
@@ -283,5 +297,5 @@ class GateLock(PinnedModel):
 
 
 def split_marker(names: list[str]) -> tuple[list[str], bool]:
-    """Return the rows of a UNION with `marker()` without the marker, and whether it was there."""
-    return [name for name in names if name != HAS_GATES], HAS_GATES in names
+    """Return the `texts()` of a UNION with `marker()` without its row, and whether it was there."""
+    return [name for name in names if name], not all(names)

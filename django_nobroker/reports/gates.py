@@ -24,7 +24,7 @@ from ..models import (
     Ticket,
     WorkerProcess,
 )
-from ..models.tickets import QUEUE_PREFIX, SLOT_PREFIXES, TURN_PREFIX
+from ..models.tickets import QUEUE_PREFIX, SLOT_PREFIXES, TURN_PREFIX, shown
 from . import figures
 from .figures import Moment
 
@@ -69,12 +69,13 @@ class Gate:
     longest_wait: float | None = None
 
     def __post_init__(self) -> None:
-        self.prefix, _colon, self.key = self.name.partition(":")
+        self.shown = shown(self.name)
+        self.prefix, _colon, self.key = self.shown.partition(":")
         self.label = LABELS.get(self.prefix, self.prefix)
         self.has_members = self.prefix in ("batch", *Ticket.DEPENDENT)
         self.has_slots = self.name.startswith(SLOT_PREFIXES)
         # For URLs: a key may contain anything, such as "../".
-        self.slug = self.name.encode().hex()
+        self.slug = self.shown.encode().hex()
 
     @property
     def members(self) -> int:
@@ -229,13 +230,14 @@ def capacity_text(count: int | None, period: float | None) -> str:
 
 def rule(ticket: Ticket) -> str:
     """Return the key of a ticket, with the limit or rate that applies to it."""
+    name = Gate(ticket.gate).key
     if not ticket.is_slot:
-        return ticket.key
+        return name
     key = KeyControl.objects.using(ticket._state.db).filter(pk=ticket.gate).first()
     count, period = ticket.slots, ticket.period
     if key is not None and key.count and key.newest_job >= ticket.job:
         count, period = key.count, key.period or 0.0
-    return f"{ticket.key} ({capacity_text((key and key.override) or count, period)})"
+    return f"{name} ({capacity_text((key and key.override) or count, period)})"
 
 
 def why_blocked(job: Job, now: datetime) -> str:
@@ -265,8 +267,8 @@ def why_blocked(job: Job, now: datetime) -> str:
 
 def _paused(key: KeyControl, now: datetime) -> str:
     if key.paused_until >= BLOCKED_TIME:
-        return _("The key %(key)s is paused until it is resumed.") % {"key": key.gate}
-    values = {"key": key.gate, "when": Moment(key.paused_until, now).away}
+        return _("The key %(key)s is paused until it is resumed.") % {"key": shown(key.gate)}
+    values = {"key": shown(key.gate), "when": Moment(key.paused_until, now).away}
     return _("The key %(key)s is paused. It resumes %(when)s.") % values
 
 

@@ -78,12 +78,12 @@ def describe(step: Any) -> str:
     return f"{in_a_line(step.name)}: {_status(step)}"
 
 
-def outcome_of_send(job: Job, name: str, state: str | None) -> str:
+def outcome_of_send(job: Job, name: str, state: str | None, option: str = "") -> str:
     """Say what became of a message, given the state in which the job took it, if it did."""
     if state is None and may_replace(job):
         text = _(
             "Nothing was sent, because %(job)s already has a message named “%(name)s”. To correct "
-            "it, send it again with the option to replace it."
+            "it, send it again with %(option)s."
         )
     elif state is None:
         text = _(
@@ -94,7 +94,7 @@ def outcome_of_send(job: Job, name: str, state: str | None) -> str:
         text = _("Sent “%(name)s” to %(job)s, which is dead. Retry the job so that it receives it.")
     else:
         text = _("Sent “%(name)s” to %(job)s.")
-    return text % {"job": job, "name": name}
+    return text % {"job": job, "name": name, "option": option or _("the option to replace it")}
 
 
 def _status(step: Any) -> str:

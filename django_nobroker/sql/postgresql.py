@@ -33,7 +33,7 @@ ISOLATION = "SHOW transaction_isolation"
 READ_COMMITTED = "read committed"
 # Tickets come and go faster than their statistics are updated, so the planner gets no choice but to
 # follow the indexes. It would compile (JIT) any plan that it considers expensive for that reason.
-SHORT_TRANSACTION = f"""SELECT
+SHORT_TRANSACTION = f"""SET TRANSACTION ISOLATION LEVEL READ COMMITTED; SELECT
   set_config('idle_in_transaction_session_timeout', '{IDLE_TIMEOUT}s', true),
   set_config('enable_seqscan', 'off', true), set_config('enable_bitmapscan', 'off', true),
   set_config('enable_sort', 'off', true), set_config('enable_incremental_sort', 'off', true),
@@ -295,7 +295,6 @@ SELECT job.queue, job.priority, job.lease_losses, {self.due_in}, {self.begins_at
         is_outermost = not connection.in_atomic_block
         with transaction.atomic(using=connection.alias), connection.cursor() as cursor:
             if is_outermost:
-                cursor.execute("SET TRANSACTION ISOLATION LEVEL READ COMMITTED")
                 cursor.execute(SHORT_TRANSACTION)
             yield
 

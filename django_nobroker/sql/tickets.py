@@ -60,8 +60,9 @@ class Holders(NamedTuple):
     rank: int
     is_ready: bool | None
     size: int
-    # The id of the newest job, or for reservations the period of the oldest.
+    # The id of the newest job.
     newest: int | None
+    # For reservations, the period of the oldest.
     period: float | None
 
 
@@ -298,7 +299,7 @@ def insert_events(
     connection: BaseDatabaseWrapper,
     ids: Sequence[int],
     state: Ticket.State,
-    gate: Literal["", "operator", "suspended"] = "",
+    gate: Literal["", "operator"] = "",
 ) -> None:
     """Insert an event for each job. bulk_create() would take longer than settling the jobs."""
     quote = connection.ops.quote_name

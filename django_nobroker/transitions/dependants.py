@@ -12,6 +12,7 @@ from .. import sql
 from ..exceptions import DependencyCancelled
 from ..models import UNFINISHED, Batch, Job, JobQuerySet, State, Ticket
 from ..models.tickets import BATCH_PREFIX
+from ..values.chunks import chunked
 from ..values.failures import Failure
 from . import endings, operate, termination
 from .conflicts import retry_on_conflict
@@ -47,8 +48,8 @@ def downstream(alias: str, gates: Collection[str]) -> Iterator[list[int]]:
         waiting, last = tickets.order_by("job").values_list("job", flat=True).distinct(), 0
         while ids := list(waiting.filter(job__gt=last)[: operate.READ_AHEAD]):
             last = ids[-1]
-            for start in range(0, len(ids), operate.CHUNK):
-                yield (chunk := ids[start : start + operate.CHUNK])
+            for chunk in chunked(ids, operate.CHUNK):
+                yield chunk
                 todo += (found := _gates_behind(alias, chunk) - seen)
                 seen |= found
 

@@ -16,6 +16,7 @@ from django.db.models.lookups import In
 from .. import sql
 from ..fields import KeyField
 from ..models import UNFINISHED, Job, State
+from ..values.chunks import chunked
 
 CHUNK = 500
 _MAY_RUN = (*UNFINISHED, State.DEAD)
@@ -28,12 +29,10 @@ NEEDED = Q(In(Coalesce(Subquery(_TARGET), Value(""), output_field=KeyField()), _
 def survivors(alias: str, ids: Collection[int]) -> dict[int, int]:
     """Return the job that runs in the place of each of these that exists: itself, unless merged."""
     dialect, jobs = sql.dialect(connections[alias]), Job.objects.using(alias).all()
-    # The newest first: a debounced job is merged into the next, whose survivor is then known.
-    ordered = sorted(ids, reverse=True)
     found: dict[int, int] = {}
-    for start in range(0, len(ordered), CHUNK):
-        some = dialect.with_ids(jobs, ordered[start : start + CHUNK])
-        for job in some.only("state", "merged_into").order_by("-pk"):
+    # The newest first: a debounced job is merged into the next, whose survivor is then known.
+    for some in chunked(sorted(ids, reverse=True), CHUNK):
+        for job in dialect.with_ids(jobs, some).only("state", "merged_into").order_by("-pk"):
             found[job.pk] = found.get(job.merged_into or 0) or job.survivor().pk
     return found
 

@@ -25,6 +25,7 @@ from .. import compat, sql
 from ..clock import Ahead, Now
 from ..exceptions import QueueError
 from ..models import UNFINISHED, Job, Message, State, Step
+from ..values.chunks import chunked
 from . import duplicates
 from .conflicts import retry_on_conflict
 from .gates import inbox
@@ -82,7 +83,7 @@ def _recipients(alias: str, ids: Collection[int]) -> Iterator[dict[int, Job]]:
     seen = set(ids)
     while ids:
         merged = []
-        for some in _chunks(ids):
+        for some in chunked(sorted(ids), CHUNK):
             jobs = list(dialect.with_ids(rows, some))
             yield {job.pk: job for job in jobs if job.state in RECIPIENTS}
             merged += [job.pk for job in jobs if job.merged_into]
@@ -153,7 +154,7 @@ def not_replaceable(job: Job, name: str) -> QueueError:
 def _deliver_sent(alias: str, ids: Collection[int]) -> None:
     # The messages are committed, so an error here only leaves them to a worker.
     with suppress(Error):
-        for some in _chunks(ids):
+        for some in chunked(sorted(ids), CHUNK):
             _deliver(alias, some)
         # A worker locks a job for moments. Those of 0.4 deliver nothing, and others a second later.
         left = Message.objects.using(alias).filter(delivered_at=None).values_list("job", flat=True)
@@ -274,11 +275,6 @@ def prune(alias: str) -> int:
     if ids := list(old.values_list("pk", flat=True)[:CHUNK]):
         sql.dialect(connections[alias]).delete_rows(connections[alias], Message, ids)
     return len(ids)
-
-
-def _chunks(ids: Collection[int]) -> Iterator[list[int]]:
-    ordered = sorted(ids)
-    return (ordered[start : start + CHUNK] for start in range(0, len(ordered), CHUNK))
 
 
 def _steps(alias: str, jobs: Collection[int], names: Collection[str]) -> list[Any]:

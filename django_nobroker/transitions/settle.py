@@ -255,6 +255,12 @@ def was_cancelled(row: Job, job: Job) -> bool:
     return row.state == State.CANCELLED and row.fence == (job.lease_fence + 1) % FENCE_LIMIT
 
 
+def is_cancelled(alias: str, job: Job) -> bool:
+    """Like `was_cancelled`, but reads the row."""
+    rows = Job.objects.using(alias).filter(pk=job.id).only("state", "fence")
+    return any(was_cancelled(row, job) for row in rows)
+
+
 def ack_late(alias: str, outcome: Outcome, *, skip_locked: bool = False) -> bool:
     """Apply an ack after its lease expired, if the job is not settled yet; return whether it was.
 

@@ -23,6 +23,7 @@ from .. import sql
 from ..clock import Ahead, Now, monotonic
 from ..models import Job, JobQuerySet, Step
 from . import settle
+from .gates import joining
 from .moves import skipping
 
 CHUNK = 2000
@@ -66,6 +67,7 @@ def save(alias: str, job: Job, step: Step, lease: float) -> None:
         renew()
     elif not _try_to_renew(alias, job, partial(move, skipping(CHECKPOINT)), renew):
         transaction.on_commit(renew, using=alias)
+        joining.postpone_new_members(alias, job)
     _write(alias, step, job.lease_fence)
 
 

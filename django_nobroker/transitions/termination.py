@@ -72,9 +72,9 @@ def _requests(alias: str) -> QuerySet[Attempt]:
     return Attempt.objects.using(alias).filter(error_class=_FAILURE.error_class)
 
 
-def _replace(alias: str, pk: int, fence: int, message: str) -> int:
+def _replace(alias: str, pk: int, fence: int, message: str) -> None:
     rows = _requests(alias).filter(job=pk, fence=(fence - 1) % FENCE_LIMIT)
-    return rows.update(message=message, ended_at=Now())
+    rows.update(message=message, ended_at=Now())
 
 
 def _record(cancelled: JobQuerySet) -> None:

@@ -63,8 +63,13 @@ def plain_key(key: str) -> str:
 
 def is_secret(key: str, keys: Sequence[str]) -> bool:
     """Return whether a key or parameter name contains one of `keys`, or ends in a short word."""
+    return is_listed(key, keys) or _is_short_name(key, keys)
+
+
+def is_listed(key: str, keys: Sequence[str]) -> bool:
+    """Return whether a key or parameter name contains one of `keys`."""
     plain = plain_key(key)
-    return key in keys or any(part in plain for part in keys) or _is_short_name(key, keys)
+    return key in keys or any(part in plain for part in keys)
 
 
 def _is_short_name(name: str, keys: Sequence[str]) -> bool:

@@ -1,16 +1,31 @@
-"""Validates job keys and subjects, so that every database can store them."""
+"""Validates job keys and subjects, so that every database can store them, and masks gate keys."""
 
 from __future__ import annotations
 
+import hashlib
 import re
+from collections.abc import Sequence
 from typing import Any
 
 from django.db import models
 
 from ..exceptions import QueueError
+from . import credentials
 
 KEY_LENGTH = 190
 UNSTORABLE = re.compile(r"[\x00\ud800-\udfff]")
+# What stands for a value that is hashed before its key is stored.
+_DIGEST = re.compile(r"[0-9a-f]{32}")
+
+
+def masked_key(key: str, secret_keys: Sequence[str]) -> str:
+    """Return a gate's key with its credentials masked, and then a suffix that identifies it."""
+    masked = key
+    found = credentials.in_error(key, secret_keys, ()) if secret_keys else ()
+    for start, end in reversed(credentials.merged(found)):
+        if not (key[start - 1] == ":" and _DIGEST.fullmatch(key, start, end)):
+            masked = masked[:start] + credentials.MASK + masked[end:]
+    return key if masked == key else f"{masked} #{hashlib.sha256(key.encode()).hexdigest()[:12]}"
 
 
 def subject_of(subject: Any) -> str | None:

@@ -72,6 +72,9 @@ class Admitter:
         # Claimed jobs with limits or rates that have yet to start, and when each was asked for.
         self._watched: dict[ClaimedJob, float] = {}
         self._gates_seen_at = -math.inf
+        # The limits and rates of the jobs that this poll has admitted, and when its round began.
+        self._admitted: dict[int, list[Ticket]] = {}
+        self._admitted_at = -math.inf
 
     @property
     def has_gates(self) -> bool:
@@ -90,6 +93,7 @@ class Admitter:
     def admit(self) -> None:
         """Run one round, if it is needed."""
         self._note_starts()
+        self._admitted, self._admitted_at = {}, monotonic()
         if self.is_active:
             self._paused.renew()
         if not self.is_active:
@@ -100,7 +104,9 @@ class Admitter:
             if self._gatekeeper.step(self._peers.count):
                 self._lanes.expire()
                 serves, admitted = self._lanes.options.serves, self._gatekeeper.admitted
-                self._lanes.notify(Lane(*lane, 0) for lane in admitted if serves(lane[0]))
+                lanes = {Lane(one.queue, one.priority, 0) for one in admitted if serves(one.queue)}
+                self._lanes.notify(lanes)
+                self._admitted = {entry.id: entry.slots for entry in admitted}
 
     def note_free(self) -> None:
         """Record that a poll has left a slot of this worker free."""
@@ -108,13 +114,19 @@ class Admitter:
 
     def watch(self, claimed: Sequence[ClaimedJob]) -> None:
         """Load the keys of jobs that were just claimed, and find out which keys are paused."""
-        if gated := [one for one in claimed if one.job.gated]:
-            inbox.load_slots(self._alias, [one.job for one in gated])
+        gated = [one for one in claimed if one.job.gated]
+        for one in gated:
+            one.job.slot_tickets = self._admitted.get(one.job.id, one.job.slot_tickets)
+        inbox.load_slots(self._alias, [one.job for one in gated])
         for one in gated:
             if one.job.slot_tickets:
                 one.paused_keys = self._keys
                 self._watched[one] = one.deadline - one.options.visibility_timeout
-        if any(one.phase is Phase.WAITING for one in self._watched):
+        waiting = {one.job.id for one in self._watched if one.phase is Phase.WAITING}
+        if not self._keys.stored and monotonic() < self._admitted_at + WATCH_EVERY:
+            # The round has just read their keys, and admits no job with a paused one.
+            waiting -= self._admitted.keys()
+        if waiting:
             self._keys.read(self._alias)
 
     def _note_starts(self) -> None:

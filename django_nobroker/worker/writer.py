@@ -148,6 +148,7 @@ class CompletionWriter:
             # Not written, perhaps because the row is locked: then it is tried again.
             if self.skips_locked and settle.only_expired(self._alias, one.job) is not None:
                 return WriteStatus.LOCKED
+        one.is_cancelled = settle.is_cancelled(self._alias, one.job)
         return WriteStatus.LOST
 
     def _written_before(self, one: Completion) -> settle.Outcome | None:

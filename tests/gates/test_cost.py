@@ -5,13 +5,14 @@ from unittest import mock, skipUnless
 from django.db import connection
 from django.test import TestCase, TransactionTestCase
 
-from django_nobroker import Limit, Queue
+from django_nobroker import Limit, Queue, sql
 from django_nobroker.clock import Ahead
 from django_nobroker.models import Ticket
 from django_nobroker.transitions.gates.admission import AdmissionRound, run_round
 from django_nobroker.transitions.gates.gatekeeper import Gatekeeper
+from django_nobroker.worker import admitter
 from tests.sql.test_statements import Fast, counted
-from tests.support.work import eventually, fresh
+from tests.support.work import Quiet, eventually, fresh, work
 
 
 class RoundTests(Fast, TestCase):
@@ -43,6 +44,20 @@ class RoundTests(Fast, TestCase):
     def test_dependant(self):
         self.queue.enqueue("child", after=self.queue.enqueue("parent"))
         self.assert_round_takes(15)
+
+
+class WorkerTests(Quiet, TransactionTestCase):
+    def test_worker_does_not_read_the_keys_of_a_job_that_it_has_just_admitted(self):
+        Queue().enqueue_many(range(20), limit=Limit(1))
+        with (
+            mock.patch.object(admitter, "WATCH_EVERY", 60.0),
+            mock.patch.object(sql, "read_tickets", wraps=sql.read_tickets) as tickets,
+            mock.patch.object(admitter.PausedKeys, "read") as paused,
+        ):
+            work(lambda job: None)
+        # A job may be claimed in a later poll.
+        self.assertLess(sum("kinds" in call.kwargs for call in tickets.call_args_list), 10)
+        self.assertLess(paused.call_count, 20)
 
 
 class SearchTests(TestCase):

@@ -140,6 +140,7 @@ class OrderTests(DrainMixin, TestCase):
             mock.patch.object(Changes, "read", autospec=True, side_effect=Changes.read) as read,
             # On a slow machine, sweeps would come due.
             mock.patch("django_nobroker.transitions.gates.gatekeeper.monotonic", return_value=1.0),
+            mock.patch("django_nobroker.transitions.gates.sweeps.monotonic", return_value=1.0),
         ):
             self.drain(2)
         self.assertLess(len({pk for call in read.call_args_list for pk in call.args[1]}), 20)
@@ -194,6 +195,82 @@ class ListTests(DrainMixin, TestCase):
         with self.settings(NOBROKER={"GATES": {"limit": Limit(1)}}):
             self.assertFalse(self.queue.enqueue("a", limit=False).gated)
             self.assertFalse(self.queue.enqueue("b", limit=[]).gated)
+
+
+class OvertakenTests(Quiet, GatesMixin, TestCase):
+    """The keys of the job "both" are never free at the same moment."""
+
+    A, B, DAILY = Limit(1, key="a"), Limit(1, key="b"), Rate(1, per=24 * HOUR, key="daily")
+
+    def overtake(self, **gates):
+        """Have "both" lose the limit, then the rate, and wait for the rate again."""
+        self.queue.enqueue("rated", rate=self.DAILY)
+        self.finish("rated")
+        self.queue.enqueue("both", rate=self.DAILY, **gates)
+        self.queue.enqueue_many(["rated"] * 4, rate=self.DAILY)
+        self.queue.enqueue("limited", limit=self.A)
+        [running] = self.lease("limited")
+        elapse(25 * HOUR)
+        self.finish("rated")
+        self.queue.ack(running)
+        admit()
+
+    def test_limit_is_not_kept_for_a_rate_and_the_job_does_not_starve(self):
+        for limits in ([self.A], [self.A, self.B], [self.B, self.A]):
+            with self.subTest(limits):
+                self.overtake(limit=limits)
+                self.queue.enqueue_many(["limited"] * 2, limit=self.A)
+                [running] = self.lease("limited")
+                elapse(25 * HOUR)
+                self.lease()
+                self.queue.ack(running)
+                self.finish("both")
+                self.queue.purge()
+                elapse(25 * HOUR)
+
+    def test_slot_is_not_kept_behind_more_urgent_jobs(self):
+        self.overtake(limit=self.A)
+        self.queue.enqueue_many(["urgent"] * 9, limit=self.A, priority=1)
+        self.lease("urgent")
+        elapse(25 * HOUR)
+        admit()
+        elapse(2)
+        self.lease("rated")
+
+    def test_blocked_job_gives_its_unique_key_to_one_that_can_run_and_keeps_its_place(self):
+        for limits in ([self.A], [self.A, self.B]):
+            with self.subTest(limits):
+                self.queue.enqueue("running", limit=self.A)
+                [running] = self.lease("running")
+                self.queue.enqueue("both", limit=limits, unique=Unique("7"), priority=1)
+                self.queue.enqueue("later", limit=self.A, priority=1)
+                Queue("other").enqueue("free", unique=Unique("7"))
+                self.assertEqual(free_worker("other"), ["free"])
+                admit()
+                self.queue.ack(running)
+                self.finish("both")
+                self.finish("later")
+                elapse(HOUR)
+
+    def test_job_that_has_given_its_unique_key_away_does_not_starve(self):
+        self.queue.enqueue("running", limit=self.A)
+        [running] = self.lease("running")
+        self.queue.enqueue("both", limit=self.A, unique=Unique("7"))
+        for expected in (["free"], []):
+            Queue("other").enqueue("free", unique=Unique("7"))
+            self.assertEqual(free_worker("other"), expected)
+            elapse(HOUR)
+        self.queue.ack(running)
+        self.finish("both")
+
+    def test_unique_key_is_given_away_throughout_the_period_of_a_rate(self):
+        self.queue.enqueue("rated", rate=self.DAILY)
+        self.finish("rated")
+        self.queue.enqueue("both", rate=self.DAILY, unique=Unique("7"))
+        for _ in range(3):
+            Queue("other").enqueue("free", unique=Unique("7"))
+            self.assertEqual(free_worker("other"), ["free"])
+            elapse(HOUR)
 
 
 class PausedQueueTests(Quiet, GatesMixin, TestCase):
@@ -256,6 +333,13 @@ class UnclaimedTests(Quiet, GatesMixin, TestCase):
                 transitions.delete(Job.objects.all())
                 elapse(2 * HOUR)
 
+    @mock.patch.object(admission, "ROUND_SIZE", 4)
+    def test_free_worker_gets_a_unique_key_behind_more_waiters_than_a_round_reads(self):
+        for number in range(9):
+            Queue(f"org-{number}").enqueue(number, unique=Unique("erp"))
+        self.queue.enqueue("urgent", unique=Unique("erp"))
+        self.assertEqual(free_worker("default"), ["urgent"])
+
     def test_further_jobs_do_not_wait_for_the_unclaimed_queue_again(self):
         Queue("bulk").enqueue_many(range(5), limit=self.ERP)
         admit()
@@ -286,6 +370,24 @@ class UnclaimedTests(Quiet, GatesMixin, TestCase):
         elapse(31)
         self.queue.ack(running)
         self.assertEqual(Queue("bulk").lease_one().payload, "bulk")
+
+    def test_queue_comes_first_again_as_soon_as_it_has_a_free_worker(self):
+        Queue("bulk").enqueue("bulk", limit=self.ERP)
+        admit()
+        self.queue.enqueue_many("abc", limit=self.ERP)
+        self.assertEqual(free_worker("default"), ["a"])
+        [running] = self.lease("b")
+        elapse(1)
+        admit("bulk")
+        self.queue.ack(running)
+        self.assertEqual(Queue("bulk").lease_one().payload, "bulk")
+
+    def test_free_worker_that_leaves_a_queues_jobs_unclaimed_does_not_bring_it_back(self):
+        Queue("bulk").enqueue("no handler", limit=self.ERP)
+        admit()
+        self.queue.enqueue_many("ab", limit=self.ERP)
+        self.assertEqual(free_worker("default", "bulk"), ["a"])
+        self.finish("b")
 
     def test_waiter_that_needs_a_running_jobs_key_does_not_hide_the_next(self):
         other = Limit(1, key="other")

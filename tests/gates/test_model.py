@@ -16,6 +16,7 @@ from unittest import mock
 
 from django.db import transaction
 from django.test import TestCase, tag
+from django.utils import timezone
 
 from django_nobroker import (
     Batch,
@@ -293,6 +294,11 @@ COUNTS = {"limit:a": 1, "limit:b": 2, "rate:c": 3, "rate:large": 1000, "unique:d
 GATE_LISTS = [
     *(["limit:a"], ["limit:b"], ["rate:c"], ["unique:d"], ["unique:d"]),
     *(["limit:a", "rate:c"], ["limit:b", "rate:large"], ["unique:d", "limit:a"]),
+    *(["limit:a", "limit:b"], ["limit:a", "limit:b", "rate:c"], ["unique:d", "rate:c"]),
+]
+CONTENDING = [
+    [["limit:a"], ["rate:c"], ["rate:c"], ["limit:a", "rate:c"]],
+    [["limit:a"], ["unique:d"], ["unique:d", "limit:a"]],
 ]
 # Workers come and go in the first two. The others never have one.
 SERVED, UNSERVED = ("first", "second"), ("third", "fourth")
@@ -330,7 +336,7 @@ class PropertyTests(Quiet, TestCase):
         self.check_histories(self.assert_bounded, [self.add_backlog, self.cancel_many] * 2)
 
     def test_no_idle_key(self):
-        self.check_histories(lambda: None, [self.assert_no_idle_key] * 4)
+        self.check_histories(lambda: None, [self.assert_no_idle_key] * 4 + [self.contend])
 
     def test_exclusive(self):
         self.check_histories(
@@ -356,6 +362,8 @@ class PropertyTests(Quiet, TestCase):
                 # have started and will continue.
                 self.running, self.cancelled, self.suspended = [], [], {}
                 self.starts = Counter()
+                # Jobs meet more often if a history has few kinds of them.
+                self.gate_lists = self.random.choice([GATE_LISTS, *CONTENDING])
                 for step in self.random.choices(steps + extra, k=40):
                     step()
                     admit()
@@ -363,7 +371,7 @@ class PropertyTests(Quiet, TestCase):
 
     # Operations
 
-    def enqueue(self, gates, count=1):
+    def enqueue(self, gates, count=1, **given):
         keys = [(*gate.split(":"), COUNTS[gate]) for gate in gates]
         until = self.random.choice(["started", "finished"])
         options = EnqueueOptions(
@@ -378,13 +386,23 @@ class PropertyTests(Quiet, TestCase):
             ),
         )
         for _ in range(count):
-            transitions.enqueue("default", gates, options)
+            transitions.enqueue("default", gates, replace(options, **given))
 
     def add(self):
-        self.enqueue(self.random.choice(GATE_LISTS), self.random.randint(1, 2))
+        self.enqueue(self.random.choice(self.gate_lists), self.random.randint(1, 2))
 
     def add_backlog(self):
         self.enqueue(self.random.choice([["rate:large"], ["limit:b"], ["unique:d"]]), 3 * PAGE)
+
+    def contend(self):
+        """Keep a limit and a rate full beside a job that needs both, and free them in turn."""
+        queue = self.random.choice(SERVED)
+        for gates, count in ((["rate:c"], 3), (["limit:a", "rate:c"], 1), (["rate:c"], 6)):
+            self.enqueue(gates, count, queue=queue, priority=0)
+        for step in (self.work, self.tick, self.finish_all, self.tick):
+            self.enqueue(["limit:a"], queue=queue, priority=0)
+            self.assert_no_idle_key(queue)
+            step()
 
     def work(self):
         self.claim(self.random.choice(SERVED))
@@ -416,6 +434,10 @@ class PropertyTests(Quiet, TestCase):
     def finish(self):
         for job in self.pick_running():
             self.settle(settle.acked(job))
+
+    def finish_all(self):
+        while self.running:
+            self.finish()
 
     def retry(self):
         for job in self.pick_running():
@@ -494,9 +516,27 @@ class PropertyTests(Quiet, TestCase):
             survivor = Job.objects.get(pk=job.merged_into)
             self.assertEqual((job.queue, job.task), (survivor.queue, survivor.task))
 
-    def assert_no_idle_key(self):
+    def kept_against_starvation(self, used):
+        """Return the job and gate of each slot or key that may stand unused.
+
+        If two keys are never free at the same moment, a job with both starts only if one of them
+        stands unused. So a job that others have overtaken may keep a slot until a running job
+        returns. It may keep its unique key too, but for a rate only once it has waited a period.
+        """
+        kept = []
+        blocked = {job.pk: job for job in Job.objects.blocked()}
+        overtaken = Ticket.objects.filter(mode="overtaken", job__in=blocked).values("job")
+        for ticket in Ticket.objects.filter(state="holding", job__in=overtaken):
+            job = blocked[ticket.job]
+            full = {gate.partition(":")[0] for gate in job.payload if used[gate] >= COUNTS[gate]}
+            is_old = (timezone.now() - job.created_at).total_seconds() > DAY
+            if "limit" in full or (ticket.kind == "unique" and is_old):
+                kept.append((job.pk, ticket.gate))
+        return kept
+
+    def assert_no_idle_key(self, queue=None):
         """A worker stays free for some seconds, and must get every job whose keys aren't in use."""
-        if (queue := self.random.choice(SERVED)) in self.paused:
+        if (queue := queue or self.random.choice(SERVED)) in self.paused:
             return
         empty = 0
         while empty < 2:
@@ -504,10 +544,9 @@ class PropertyTests(Quiet, TestCase):
             admit(queue)
             empty = 0 if self.claim(queue) else empty + 1
         used = self.holders()
-        held = Ticket.objects.filter(state="holding", job__in=Job.objects.blocked())
+        kept = self.kept_against_starvation(used)
         for job in Job.objects.blocked().filter(queue=queue).exclude(pk__in=Job.objects.delayed()):
-            # A job is using the keys that it has passed or kept while it waits for another.
-            taken = used + Counter(held.exclude(job=job.pk).values_list("gate", flat=True))
+            taken = used + Counter(gate for pk, gate in kept if pk != job.pk)
             taken["unique:d"] *= job.id not in self.suspended
             self.assertTrue(
                 any(taken[gate] >= COUNTS[gate] or gate in self.paused for gate in job.payload),

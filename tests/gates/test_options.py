@@ -123,6 +123,10 @@ class EnqueueTests(GatesMixin, TestCase):
         self.queue.enqueue_many(values * 2, ordered="{payload}")
         self.lease(*values)
 
+    def test_credential_that_pages_cannot_recognize_is_hashed(self):
+        self.queue.enqueue({"db_pass": "hunter2"}, ordered="erp {db_pass}")
+        self.assertNotIn("hunter2", Ticket.objects.get().gate)
+
     def test_secrets_are_hashed(self):
         login = {"password": "hunter2"}
         self.queue.enqueue(

@@ -8,7 +8,6 @@ from django.test.utils import CaptureQueriesContext
 
 from django_nobroker import Batch, Limit, Queue, Rate, Unique, sql, transitions
 from django_nobroker.models import GateLock, Ticket
-from django_nobroker.models.tickets import HAS_GATES
 from django_nobroker.testing import run_due
 from django_nobroker.transitions.gates.admission import run_round
 from tests.support.work import elsewhere
@@ -122,7 +121,7 @@ class StatementTests(GatesMixin, TestCase):
         self.assertIn("lease_expires_at", expired)
         self.assertIn("nobroker_queue", paused)
         for statement in about_gates:
-            self.assertIn(HAS_GATES, statement)
+            self.assertIn("UNION ALL", statement)
 
     def test_plain_jobs_are_settled_as_before_beside_gated_ones(self):
         self.queue.enqueue_many("ab")

@@ -11,7 +11,7 @@ from unittest import mock, skipUnless
 from django.db import connection, transaction
 from django.test import TransactionTestCase, skipUnlessDBFeature
 
-from django_nobroker import Batch, Job, Queue, Retry, policy, send
+from django_nobroker import Batch, Job, Limit, Queue, Retry, policy, send
 from django_nobroker.models import Attempt, Step
 from django_nobroker.worker.claimed import ClaimedJob
 from tests.support.elsewhere import Elsewhere
@@ -159,6 +159,7 @@ class TransactionTests(WorkerTestCase):
         from django.db.backends.postgresql.psycopg_any import IsolationLevel
 
         level = IsolationLevel.REPEATABLE_READ
+        self.addCleanup(connection.close)
         with mock.patch.dict(connection.settings_dict["OPTIONS"], isolation_level=level):
             self.run_job(handler, "done", max_attempts=2, burst=False, max_jobs=2)
         self.assertEqual((counts(), Attempt.objects.count()), ([1] * 4 + [2] + [1] * 5, 0))
@@ -235,6 +236,42 @@ class LockedJobTests(WorkerTestCase):
     def test_job_goes_on_if_the_cancellation_is_rolled_back(self):
         job = self.race(Job.objects.all().cancel, commit=False)
         self.assertEqual((job.state, self.calls, counts()[0]), ("done", ["first", "second"], 1))
+
+    def test_members_that_the_step_adds_wait_for_the_end_of_the_cancellation(self):
+        for commit, state in ((True, "cancelled"), (False, "done")):
+            with self.subTest(commit=commit):
+                self.assertEqual(self.race_batch(commit), ([], [state] * 2))
+
+    def race_batch(self, commit):
+        """Return the members that were leased during a cancellation, and their final states."""
+        started, locked, members = threading.Event(), threading.Event(), Queue("members")
+
+        def add(batch):
+            members.enqueue("plain", batch=batch)
+            members.enqueue("limited", batch=batch, limit=Limit(1))
+            started.set()
+            locked.wait(DEADLINE)
+
+        def view():
+            started.wait(DEADLINE)
+            with transaction.atomic():
+                batch.cancel()
+                locked.set()
+                eventually(members.jobs.exists)
+                with elsewhere():
+                    leased = members.lease(9)
+                transaction.set_rollback(not commit)
+            return leased
+
+        members.purge()
+        with Batch() as batch:
+            Queue().enqueue(None, batch=batch)
+        request = Elsewhere(view)
+        work(lambda job: job.step("add", add, job.batch))
+        leased = request.answer()
+        for job in members.lease(9):
+            members.ack(job)
+        return leased, [job.state for job in members.jobs]
 
     def test_send_and_write_does_not_repeat_the_step(self):
         job = self.race(lambda: send(Job.objects.all(), "paid"))

@@ -546,7 +546,7 @@ class ReplaceTests(MessageTestCase):
 
     def test_command_replaces_only_with_its_option(self):
         arguments = "send", self.failed().pk, "approval", '{"by": "ann"}'
-        with self.assertRaisesMessage(CommandError, "the option to replace it"):
+        with self.assertRaisesMessage(CommandError, "send it again with --replace"):
             nobroker(*arguments)
         self.assertIn("Retry the job", nobroker(*arguments, "--replace"))
         self.assert_corrected()

@@ -63,7 +63,7 @@ class GroupTests(Quiet, TestCase):
             bench.finish(kept, lost)
         self.assertEqual(states(kept.job, lost.job), ["done", "cancelled"])
         self.assertEqual(tuple(bench.counters.stats), (2, 1, 0, 0, 1))
-        self.assertIn("too late", "\n".join(log.output))
+        self.assertIn("was cancelled while it ran", "\n".join(log.output))
 
     def test_deleted_job_counts_as_a_lost_lease(self):
         bench, (kept, gone) = self.claimed(2)

@@ -51,19 +51,19 @@ class Command(Verb):
         if seconds is not None and options["pause"] is None:
             raise QueueError("--for requires --pause.")
         if options["pause"] is not None:
-            paused = transitions.pause_key(alias, options["pause"], seconds, by=user())
+            paused = masked(transitions.pause_key(alias, options["pause"], seconds, by=user()))
             length = "" if seconds is None else f" for {figures.duration(seconds)}"
             self.say(f"Paused {named(paused)}{length}.", paused=paused)
         elif options["resume"] is not None:
-            resumed = transitions.resume_key(alias, options["resume"])
+            resumed = masked(transitions.resume_key(alias, options["resume"]))
             unchanged = f"{in_a_line(options['resume'])} is not paused."
             self.say(f"Resumed {named(resumed)}." if resumed else unchanged, resumed=resumed)
         elif options["set"] is not None:
             key, count = options["set"][0], count_of(options["set"][1])
-            changed = transitions.resize_key(alias, key, count)
+            changed = masked(transitions.resize_key(alias, key, count))
             self.say(f"Set the count of {named(changed)} to {count:,}.", set=changed, count=count)
         elif options["reset"] is not None:
-            reset = transitions.resize_key(alias, options["reset"], None)
+            reset = masked(transitions.resize_key(alias, options["reset"], None))
             self.say(f"Reset {named(reset)} to the count of the newest job.", reset=reset)
         else:
             self.print_table(HEADER, rows(alias, options["search"]), "No keys are in use.", display)
@@ -75,6 +75,11 @@ def count_of(text: str) -> int:
         return int(text)
     except ValueError:
         raise QueueError(f"The count of a key must be an integer, not {text!r:.80}.") from None
+
+
+def masked(names: list[str]) -> list[str]:
+    """Return gates without their credentials."""
+    return [gates.Gate(name).shown for name in names]
 
 
 def named(names: list[str]) -> str:
@@ -90,7 +95,7 @@ def rows(alias: str, search: str) -> Iterator[dict[str, Any]]:
             after = names[-1]
             for gate in gates.described(alias, names).values():
                 yield {
-                    "key": gate.name,
+                    "key": gate.shown,
                     "kind": gate.prefix,
                     "capacity": gate.capacity,
                     "per": gate.period or None,

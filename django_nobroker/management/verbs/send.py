@@ -54,7 +54,7 @@ class Command(Verb):
         job = Job.objects.using(alias).get(pk=pk).survivor()
         reached = messages.send(alias, [job.pk], name, text, replace=options["replace"])
         state = next(iter(reached.values()), None)
-        outcome = in_a_line(steps.outcome_of_send(job, name, state))
+        outcome = in_a_line(steps.outcome_of_send(job, name, state, "--replace"))
         if state is None:
             raise CommandError(outcome, returncode=NOT_DONE)
         self.say(outcome, id=job.pk, name=name, state=state)

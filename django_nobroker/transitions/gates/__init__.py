@@ -7,9 +7,9 @@ one at a time. Job rows are the truth: a stale ticket delays other jobs but neve
 In reading order:
 
 - `issuing` and `keys`: the tickets of new jobs.
-- `events`: how other transitions report that a job has changed.
+- `inbox`: how other transitions report that a job has changed.
 - `reservations`: the keys of jobs that were cancelled while they ran.
-- `gatekeeper`: when a round runs, and the sweep for changes that nobody reported.
+- `gatekeeper`: when a round runs. `sweeps`: the changes that nobody reported.
 - `admission`: a round. Its rules are in `dependencies`, `merging`, `slots` and `slot_pass`.
 - `attendance`: queues whose jobs go unclaimed give way to others.
 - `tracking`: keeps tickets in step with their jobs.

@@ -32,9 +32,9 @@ from .attendance import (
     marker,
     read_aside,
 )
-from .changes import Changes
+from .changes import Changes, Entry
 from .dependencies import open_dependencies
-from .merging import open_unique
+from .merging import open_unique, pass_unused
 from .slot_pass import SlotPass
 from .slots import HOLDING, WAITING
 from .tracking import Kind, Starts, Tracker
@@ -52,12 +52,12 @@ def run_round(
     starts: Starts | None = None,
     idleness: Idleness | None = None,
     since: datetime = EARLIEST,
-    lanes: set[tuple[str, int]] | None = None,
+    admitted: list[Entry] | None = None,
     ignore_rates: bool = False,
 ) -> bool:
     """Run a round for the tickets due `since`, and these jobs; return False if one is running.
 
-    The queues and priorities of the jobs that it admits are added to `lanes`.
+    The jobs that it leaves ready for a claim are added to `admitted`.
     """
     connection, idleness = connections[alias], idleness or Idleness()
     with sql.dialect(connection).short_transaction(connection):
@@ -72,8 +72,8 @@ def run_round(
         aside.wanted |= idleness.wanted
         tracker = Tracker(changes, ROUND_SIZE, starts or {}, aside)
         AdmissionRound(tracker, since).run(ids, idleness)
-    if lanes is not None:
-        lanes |= {(one.queue, one.priority) for one in tracker.entries.values() if one.is_admitted}
+    if admitted is not None:
+        admitted += [entry for entry in tracker.entries.values() if entry.is_admitted]
     return True
 
 
@@ -112,6 +112,8 @@ class AdmissionRound:
             changes.touch(Ticket(gate=gate, kind=gate.partition(":")[0]))
         self._load(ids)
         self._open(open_dependencies, Kind.MEMBER, *Ticket.DEPENDENT)
+        wanted = idleness.wanted | pass_unused(self.tracker, idleness.runnable)
+        self.tracker.aside.wanted |= wanted
         self._open(open_unique, Kind.UNIQUE)
         self._open(_open_ordered, Kind.ORDERED)
         clogged: set[str] = set()
@@ -122,7 +124,7 @@ class AdmissionRound:
                 break
         self.tracker.members.delete_outdated()
         admitted = {entry.queue for entry in self.tracker.entries.values() if entry.is_admitted}
-        for queue in sorted(admitted & idleness.wanted):
+        for queue in sorted(admitted & wanted):
             changes.create(marker(WANTED_QUEUE + queue, changes.now + WANTED_FOR))
         for ticket in changes.touched.values():
             changes.touch_at(ticket, changes.now)

@@ -1,14 +1,18 @@
 """Keeps a queue whose jobs go unclaimed from holding keys that other queues need.
 
 It doesn't matter why nobody claims them: the queue may be behind, or lack a worker or a handler.
-Such a queue is *set aside* for a while, and a paused one for as long as it is paused. Its jobs then
-come last at every key, and give the slots that they haven't used to the jobs before them.
+Such a queue is *set aside* for a while, or until it has a free worker, and a paused one for as long
+as it is paused. Its jobs then come last at every key, and give the slots that they haven't used to
+the jobs before them.
+
+The same search finds the unique keys of blocked or unclaimed jobs that a free worker could use.
 """
 
 from __future__ import annotations
 
 import logging
 import math
+from collections import Counter
 from collections.abc import Callable, Collection
 from dataclasses import dataclass, field
 from datetime import timedelta
@@ -22,7 +26,15 @@ from ... import sql
 from ...clock import Ahead, Now
 from ...fields import KeyField
 from ...indexes import WrittenOut
-from ...models import Job, QueueControl, State, Ticket, WorkerProcess
+from ...models import (
+    BLOCKED_OFFSET,
+    Job,
+    KeyControl,
+    QueueControl,
+    State,
+    Ticket,
+    WorkerProcess,
+)
 
 logger = logging.getLogger("django_nobroker")
 
@@ -57,6 +69,11 @@ class Idleness:
     unclaimed: set[str] = field(default_factory=set)
     # The queues of their waiters that have a free worker.
     wanted: set[str] = field(default_factory=set)
+    # The holders of unused unique keys, each with a waiter that could start.
+    runnable: dict[int, int] = field(default_factory=dict)
+
+    def __bool__(self) -> bool:
+        return bool(self.gates or self.runnable)
 
 
 def marker(gate: str, until: Any, **values: Any) -> Ticket:
@@ -147,6 +164,72 @@ def find_idleness(alias: str, has_free_worker: Callable[[str], bool], most: int)
                 found.unclaimed.add(queue)
                 found.wanted |= wanted
     return found
+
+
+@lru_cache
+def _behind_unused(alias: str) -> sql.Precompiled:
+    """Select the jobs that are due and wait for an unused unique key, each with its holder."""
+    ready = Job.objects.filter(pk=OuterRef("job"), state=State.READY)
+    waiting = Ticket.objects.filter(WrittenOut("state", ("waiting",)))
+    # A gate with a line is full. This spares `find_runnable` most of a backlog.
+    line = waiting.filter(gate=OuterRef("gate"), queue=OuterRef("queue"))
+    full = Ticket.objects.filter(Exists(line), job=OuterRef("job"), kind__in=Ticket.PER_ATTEMPT)
+    unused = _unclaimed(UNCLAIMED_FOR) | ready.filter(available_at__gt=Now())
+    may_yield = Exists(unused.filter(started_at=None)) | (~Q(due_at=None) & Exists(unused))
+    holders = Ticket.objects.filter(may_yield, gate=OuterRef("gate"), state=Ticket.State.HOLDING)
+    is_due = Exists(ready.filter(available_at__lte=Ahead(BLOCKED_OFFSET.total_seconds())))
+    waiters: Any = waiting.using(alias).filter(gate__gt="unique:", gate__lt="unique;")
+    waiters = waiters.annotate(holder=Subquery(holders.values("job")[:1]))
+    waiters = waiters.filter(is_due, ~Exists(full), holder__isnull=False)
+    return sql.Precompiled.of(waiters.values_list("job", "queue", "holder"))
+
+
+def find_runnable(alias: str, has_free_worker: Callable[[str], bool], most: int) -> dict[int, int]:
+    """Return about `most` holders of unused unique keys, each with a waiter that could start."""
+    rows = [
+        (pk, KeyField.from_raw(queue) or "", by) for pk, queue, by in _behind_unused(alias).rows()
+    ]
+    aside = read_aside(alias).queues if rows else {}
+    rows = sorted(row for row in rows if has_free_worker(row[1]) and aside.get(row[1]) != math.inf)
+    found: dict[int, int] = {}
+    while rows and len(found) < most:
+        some, rows = rows[:most], rows[most:]
+        held_up = _without_room(alias, [pk for pk, *_ in some])
+        found = {holder: pk for pk, _, holder in reversed(some) if pk not in held_up} | found
+    return found
+
+
+def _without_room(alias: str, jobs: Collection[int]) -> set[int]:
+    """Return those of these jobs that have a limit or rate whose slots are all in use."""
+    connection = connections[alias]
+    dialect = sql.dialect(connection)
+    tickets = sql.read_tickets(dialect, connection, jobs, kinds=Ticket.PER_ATTEMPT)
+    if not (gates := {one.gate for one in tickets if one.is_slot}):
+        return set()
+    used: Counter[str] = Counter()
+    for group in sql.count_holders(dialect, connection, gates):
+        # An admitted job gives way if nobody claims it.
+        used[group.gate] += 0 if group.is_ready and not group.mode else group.size
+    counts = {key.gate: key.capacity for key in sql.read_keys(connection, gates)}
+    paused = KeyControl.objects.using(alias).filter(pk__in=gates, paused_until__gt=Now())
+    closed = set(paused.values_list("gate", flat=True))
+    return {
+        one.job
+        for one in tickets
+        if one.gate in closed or used[one.gate] >= (counts.get(one.gate) or one.slots)
+    }
+
+
+def bring_back(alias: str, has_free_worker: Callable[[str], bool]) -> None:
+    """End the time aside of the queues that have a free worker again."""
+    aside = read_aside(alias).queues
+    if gates := [
+        ASIDE_QUEUE + one for one in aside if aside[one] != math.inf and has_free_worker(one)
+    ]:
+        tickets = Ticket.objects.using(alias)
+        # By id: on MySQL, the UPDATE would lock every row that it reads.
+        ids = list(tickets.filter(gate__in=gates).values_list("pk", flat=True))
+        tickets.filter(pk__in=ids).update(check_at=Now())
 
 
 def warn_of_unserved(alias: str, queues: Collection[str]) -> set[str]:

@@ -68,14 +68,9 @@ class Entry:
         return self.state == State.READY and not (self.is_busy or self.is_blocked)
 
     @property
-    def unused_slots(self) -> list[Ticket]:
-        """The slots that it could give back. A suspended loop has used those of its rates."""
-        is_waiting = self.state == State.READY and not self.is_blocked
-        return [
-            one
-            for one in self.slots
-            if not (is_waiting and one.kind == Ticket.Kind.RATE and one.deadline)
-        ]
+    def is_overtaken(self) -> bool:
+        """Whether it has given up a slot or its unique key because another gate was full."""
+        return any(ticket.mode == Ticket.Mode.OVERTAKEN for ticket in self.tickets)
 
     @property
     def due_at(self) -> datetime:

@@ -15,8 +15,9 @@ from ...clock import Ahead, Now
 from ...exceptions import QueueError
 from ...gates import MAX_COUNT
 from ...models import BLOCKED_TIME, Job, KeyControl, QueueControl, Ticket
-from ...models.tickets import QUEUE_PREFIX
+from ...models.tickets import QUEUE_PREFIX, SLOT_PREFIXES, shown
 from ...values.arguments import seconds_of, whole_number
+from ...values.credentials import MASK
 from ..moves import Outcome
 from ..notifications import EVERY_QUEUE, announce
 from .attendance import contested
@@ -27,9 +28,20 @@ from .keys import gate_name, slot_gates
 KEEP_KEYS = 86400
 
 
+def stored(alias: str, name: str) -> str:
+    """Return the gate or key that is `shown` with this name, or else the name itself."""
+    for prefix in ("", *SLOT_PREFIXES) if MASK in name else ():
+        for model in (KeyControl, Ticket):
+            rows = model.objects.using(alias).filter(gate__startswith=prefix + name.split(MASK)[0])
+            for gate in rows.values_list("gate", flat=True).distinct():
+                if shown(gate) == prefix + name:
+                    return str(gate.removeprefix(prefix))
+    return name
+
+
 def find_keys(alias: str, key: str) -> list[str]:
     """Return the gates that "erp", "limit:erp" or "rate:erp" names; raise QueueError if none."""
-    for names in slot_gates(key):
+    for names in slot_gates(stored(alias, key)):
         known = set(KeyControl.objects.using(alias).filter(pk__in=names).values_list("pk"))
         tickets = Ticket.objects.using(alias)
         if found := [one for one in names if (one,) in known or tickets.filter(gate=one).exists()]:
@@ -84,7 +96,11 @@ def gates_to_pause(job: Job, pause: bool | str) -> list[str]:
         what = f"limit or rate with the key {pause!r:.200}" if isinstance(pause, str) else "rate"
         raise QueueError(
             f"Snooze(pause={pause!r:.200}) cannot be applied: {job} has no {what}. "
-            + (f"Pass one of its keys: {', '.join(own)}." if own else "Give it a limit or a rate.")
+            + (
+                f"Pass one of its keys: {', '.join(map(shown, own))}."
+                if own
+                else "Give it a limit or a rate."
+            )
         )
     return found
 

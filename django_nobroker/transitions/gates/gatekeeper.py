@@ -1,8 +1,4 @@
-"""Decides when a round is needed, with reads alone.
-
-Older releases and other programs change jobs without reporting an event. The sweep finds what they
-did by comparing tickets with their jobs, a page at a time.
-"""
+"""Decides when a round is needed: for events and timers, stale tickets or idle keys."""
 
 from __future__ import annotations
 
@@ -15,20 +11,18 @@ from functools import lru_cache
 from typing import Any
 
 from django.db import Error, InterfaceError, OperationalError, connections
-from django.db.models import BigIntegerField, Case, Exists, F, OuterRef, Subquery, Value, When
 
 from ... import sql
-from ...clock import Ahead, Now, monotonic
-from ...fields import KeyField, UTCDateTimeField
-from ...models import BLOCKED_TIME, Job, State, Ticket
-from ...models.tickets import QUEUE_PREFIX, SLOT_PREFIXES, TURN_PREFIX
+from ...clock import Now, monotonic
+from ...fields import UTCDateTimeField
+from ...models import Job, Ticket
 from ...values.arguments import EARLIEST
 from ...values.queue_filter import QueueFilter
 from ..conflicts import retry_on_conflict
 from . import attendance
 from .admission import ROUND_SIZE, run_round
-from .controls import forget_keys, paused_gates
-from .slots import DUE_SOON
+from .changes import Entry
+from .sweeps import Sweeper
 
 logger = logging.getLogger("django_nobroker")
 
@@ -42,38 +36,12 @@ LOCKED_INTERVAL = 0.01
 # searches from a little before the last one it has found, and only now and then from the beginning.
 LOOK_BACK = timedelta(seconds=0.5)
 SEARCH_ALL_INTERVAL = 0.5
-# Seconds between two pages of each sweep. Holders and members are swept apart from all tickets
-# (None), so that a backlog doesn't delay them.
-SWEEPS = {Ticket.State.HOLDING: 0.25, Ticket.State.PENDING: 0.25, None: 1.0}
 # Seconds between two searches for idle keys, and at least this many times the last one's duration.
 IDLENESS_INTERVAL, IDLENESS_REST = 0.5, 20
-# Seconds between two searches for keys to forget.
-FORGET_INTERVAL = 60.0
 # The tickets that keep other jobs waiting if they are stale.
 BLOCKING = (Ticket.State.HOLDING, Ticket.State.PENDING, Ticket.State.DEAD)
 
 _TIME: Any = UTCDateTimeField()
-_STATUS = Case(
-    When(state=State.READY, available_at__gte=BLOCKED_TIME, then=Value("parked")),
-    When(state=State.READY, available_at__gt=Ahead(DUE_SOON.total_seconds()), then=Value("later")),
-    default=F("state"),
-    output_field=KeyField(),
-)
-_JOB_STATUS = Subquery(Job.objects.filter(pk=OuterRef("job")).values_list(_STATUS))
-_WITH_QUEUE = tuple(f"{kind}:" for kind in Ticket.YIELDING)
-_UNFINISHED = {"parked", "later", State.READY, State.LEASED}
-# The statuses of a job that agree with each state of its ticket.
-_EXPECTED: dict[str, set[str]] = {
-    Ticket.State.IDLE: {"parked", State.DEAD, State.CANCELLED},
-    Ticket.State.WAITING: {"parked"},
-    Ticket.State.HOLDING: _UNFINISHED,
-    Ticket.State.PASSED: {*_UNFINISHED, State.DONE, State.DEAD, State.CANCELLED},
-    Ticket.State.PENDING: _UNFINISHED,
-    Ticket.State.DONE: {State.DONE},
-    Ticket.State.DEAD: {State.DEAD},
-    Ticket.State.CANCELLED: {State.CANCELLED},
-    Ticket.State.SKIPPED: {State.CANCELLED},
-}
 
 
 class Gatekeeper:
@@ -86,8 +54,8 @@ class Gatekeeper:
         self._ignore_rates = ignore_rates
         # Whether this process has reported an event since its last round.
         self._has_events = False
-        # The queue and priority of the jobs that the last round has left ready for a claim.
-        self.admitted: set[tuple[str, int]] = set()
+        # The jobs that the last round has left ready for a claim.
+        self.admitted: list[Entry] = []
         # From which `check_at` on to search, and when to search from the beginning again.
         self._since, self._search_all_at = EARLIEST, 0.0
         # The database's time, and when it was read.
@@ -96,18 +64,16 @@ class Gatekeeper:
         # When to call `step` again at the latest, by the monotonic clock.
         self.due_at = 0.0
         self._failures, self._retry_at = 0, 0.0
-        self._sweep_at = dict.fromkeys(SWEEPS, -math.inf)
-        self._cursors = dict.fromkeys(SWEEPS, 0)
+        self._sweeper = Sweeper(alias, ROUND_SIZE)
         self._stale: set[int] = set()
         self._starts: dict[tuple[int, int], float] = {}
-        self._has_orphans = True
-        self._line_cursor = 0
-        self._forget_at = -math.inf
         # What the workers serve that have found no job since the last search for idle keys.
         self._free_workers: set[QueueFilter] = set()
         self._idleness = self._last_idleness = attendance.Idleness()
         self._idleness_at = -math.inf
         self._warned_of: set[str] = set()
+        # The queues whose jobs have gone unclaimed beside those workers, which may lack a handler.
+        self._ignored: set[str] = set()
 
     def note_free(self, served: QueueFilter) -> None:
         """Remember that a worker for these queues has found fewer jobs than it could run."""
@@ -169,28 +135,23 @@ class Gatekeeper:
 
     def _step(self, peers: int) -> bool:
         ids = self._stale | self._ended_parents()
-        for state, interval in SWEEPS.items():
-            if not self._stale and monotonic() >= self._sweep_at[state]:
-                stale, self._cursors[state] = self._sweep(state, self._cursors[state])
-                # Tickets also look stale while the events of their jobs wait for a round.
-                has_backlog = len(stale) > ROUND_SIZE // 2 and self._seconds_to_next_check() > 0
-                self._sweep_at[state] = monotonic() + (0 if has_backlog else interval * peers)
-                ids |= stale | (self._tidy_up() if state is None else set())
+        if not self._stale:
+            ids |= self._sweeper.step(peers, lambda: self._seconds_to_next_check() <= 0)
         if monotonic() >= self._idleness_at:
             self._find_idleness()
         starts, idleness = self._starts.copy(), self._idleness
-        is_needed = ids or starts or idleness.gates or self._has_events
+        is_needed = ids or starts or idleness or self._has_events
         if is_needed and self._polls and monotonic() >= self._search_all_at:
             # For the tickets that were committed late, even if every step has other work.
             self._is_due()
         elif not (is_needed or self._is_due()):
             return False
         self._stale, self._has_events = ids, False
-        self.admitted = set()
+        self.admitted = []
         has_run = run_round(
             self.alias, ids, starts, idleness, self._since, self.admitted, self._ignore_rates
         )
-        if has_run and idleness.gates:
+        if has_run and idleness:
             self._idleness, self._last_idleness = attendance.Idleness(), idleness
         for key in starts if has_run else ():
             self._starts.pop(key, None)
@@ -216,70 +177,28 @@ class Gatekeeper:
             return False
         if self._stale or self._seconds_to_next_check() <= 0:
             return True
-        if self._has_orphans:
-            self._stale = self._orphans()
-        for state in () if self._stale else states:
-            self._stale, cursor = self._sweep(state, 0)
-            while cursor and not self._stale:
-                self._stale, cursor = self._sweep(state, cursor)
-            if self._stale:
-                return True
+        self._stale = self._sweeper.first_stale(states)
         return bool(self._stale) or self._find_idleness()
 
     def _find_idleness(self) -> bool:
         """Search for keys whose holders go unclaimed; return whether there is news."""
         began, free = monotonic(), self._free_workers.copy()
         self._free_workers.clear()
-        self._idleness = attendance.find_idleness(
-            self.alias, lambda queue: any(served.serves(queue) for served in free), ROUND_SIZE
-        )
+
+        def is_free(queue: str) -> bool:
+            return any(served.serves(queue) for served in free)
+
+        self._idleness = attendance.find_idleness(self.alias, is_free, ROUND_SIZE)
+        self._ignored.update(filter(is_free, self._idleness.unclaimed))
+        if free:
+            self._idleness.runnable = attendance.find_runnable(self.alias, is_free, ROUND_SIZE)
+            attendance.bring_back(self.alias, lambda one: is_free(one) and one not in self._ignored)
         rest = IDLENESS_REST * (monotonic() - began)
         self._idleness_at = monotonic() + max(IDLENESS_INTERVAL, rest)
         if new := self._idleness.unclaimed - self._warned_of:
             self._warned_of |= attendance.warn_of_unserved(self.alias, new)
         # If the last round has changed nothing, no waiter can use the keys.
-        return bool(self._idleness.gates) and self._idleness != self._last_idleness
-
-    def _tidy_up(self) -> set[int]:
-        """Do the rare chores, and return jobs that the sweeps would take too long to reach."""
-        if monotonic() >= self._forget_at and forget_keys(self.alias, ROUND_SIZE) < ROUND_SIZE:
-            self._forget_at = monotonic() + FORGET_INTERVAL
-        return self._orphans() | self._overlooked()
-
-    def _orphans(self) -> set[int]:
-        """Return pruned jobs that still have tickets, until none are left from before the start.
-
-        A worker that only runs briefly sweeps the same first page every time.
-        """
-        if not self._has_orphans:
-            return set()
-        tickets = Ticket.objects.using(self.alias).filter(job__isnull=False, check_at=None)
-        orphans = tickets.exclude(Exists(Job.objects.filter(pk=OuterRef("job"))))
-        found = list(orphans.values_list("job", flat=True)[:ROUND_SIZE])
-        self._has_orphans = len(found) == ROUND_SIZE
-        if self._has_orphans:
-            self._sweep_at[None] = -math.inf
-        return set(found)
-
-    def _overlooked(self) -> set[int]:
-        """Return a waiter of each idle limit or rate on a page: an older round can miss them."""
-        tickets = Ticket.objects.using(self.alias)
-        # Not filtered by state: without statistics, PostgreSQL would sort all waiters.
-        page = tickets.filter(pk__gt=self._line_cursor).order_by("pk")
-        rows = list(page.values_list("pk", "gate", "job", "state")[:ROUND_SIZE])
-        self._line_cursor = rows[-1][0] if len(rows) == ROUND_SIZE else 0
-        waiters = {
-            gate: job
-            for _, gate, job, state in rows
-            if state == Ticket.State.WAITING
-            and gate.startswith((*SLOT_PREFIXES, TURN_PREFIX, QUEUE_PREFIX))
-        }
-        if not waiters:
-            return set()
-        held = tickets.filter(gate__in=waiters, state=Ticket.State.HOLDING)
-        closed = {*held.values_list("gate", flat=True).distinct(), *paused_gates(self.alias)}
-        closed |= {QUEUE_PREFIX + queue for queue in attendance.read_aside(self.alias).queues}
-        return {waiters[gate] for gate in waiters.keys() - closed}
+        return bool(self._idleness) and self._idleness != self._last_idleness
 
     def _seconds_to_next_check(self, since: datetime = EARLIEST) -> float:
         connection = connections[self.alias]
@@ -301,54 +220,8 @@ class Gatekeeper:
         tickets = Ticket.objects.using(self.alias).filter(job__in=list(ended))
         return set(tickets.values_list("job", flat=True))
 
-    def _sweep(self, state: str | None, cursor: int) -> tuple[set[int], int]:
-        """Return the jobs that disagree with a page of tickets, and the next cursor or 0."""
-        rows = _page(self.alias, state, ROUND_SIZE).rows(cursor=cursor)
-        stale = set()
-        for _, job, check_at, *texts in rows:
-            gate, kind, ticket_state, queue, status = (
-                KeyField.from_raw(one) or "" for one in texts
-            )
-            # An earlier release has issued it.
-            lacks_queue = not queue and status in _UNFINISHED and gate.startswith(_WITH_QUEUE)
-            if job is not None and (
-                lacks_queue or _is_stale(gate, kind, ticket_state, check_at is not None, status)
-            ):
-                stale.add(job)
-        return stale, rows[-1][0] if len(rows) == ROUND_SIZE else 0
-
 
 @lru_cache
 def _next_check(alias: str) -> sql.Precompiled:
     checks = Ticket.objects.using(alias).filter(check_at__gte=sql.GivenParameter("since", _TIME))
     return sql.Precompiled.of(checks.order_by("check_at").values_list("check_at", Now())[:1])
-
-
-@lru_cache
-def _page(alias: str, state: str | None, size: int) -> sql.Precompiled:
-    cursor = sql.GivenParameter("cursor", BigIntegerField())
-    tickets = Ticket.objects.using(alias).filter(pk__gt=cursor)
-    if state is not None:
-        tickets = tickets.filter(state=state)
-    columns = ("pk", "job", "check_at", "gate", "kind", "state", "queue", _JOB_STATUS)
-    return sql.Precompiled.of(tickets.order_by("pk").values_list(*columns)[:size])
-
-
-def _is_stale(gate: str, kind: str, state: str, has_check: bool, status: str) -> bool:
-    if has_check and kind not in Ticket.STAGES:
-        # An event, or a member that is new or has outlived its job.
-        return False
-    if kind in Ticket.PER_ATTEMPT and status == "later":
-        return True
-    if gate.startswith(SLOT_PREFIXES):
-        is_rate = kind == Ticket.Kind.RATE
-        if state == Ticket.State.IDLE and is_rate and status == State.LEASED:
-            # Its job has been running for longer than the period.
-            return False
-        is_temporary = status == "parked" or (is_rate and status == State.LEASED)
-        if state == Ticket.State.HOLDING and is_temporary:
-            return not has_check
-    elif kind == Ticket.Kind.LIMIT and status != "parked":
-        # Only a blocked job needs a turn.
-        return True
-    return status not in _EXPECTED.get(state, ())

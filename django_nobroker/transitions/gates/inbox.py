@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections import defaultdict
 from collections.abc import Callable, Collection, Iterable, Sequence
 from datetime import datetime, timedelta
-from typing import Any, Final, Literal
+from typing import Any
 
 from django.db import connections
 from django.db.models import Q
@@ -22,8 +22,6 @@ from ..moves import ENDINGS, RELEASE, RESCHEDULE, SNOOZE, Outcome
 from ..notifications import announce
 from . import reservations
 
-# The gate of the event of a job that was released after it had started.
-SUSPENDED: Final = "suspended"
 # The `gated` column of some jobs, by id.
 Gated = dict[int, bool | None]
 # Longer delays are shortened to this, so that a blocked time stays before the year 10000.
@@ -88,13 +86,10 @@ def settled(alias: str, outcomes: Sequence[Outcome]) -> None:
         # No claim may see these jobs before a round has.
         sql.dialect(connection).move(connection, RESCHEDULE, rows)
     state = Ticket.State(ENDINGS.get(move.name, Ticket.State.PENDING))
-    by_gate: dict[Literal["", "suspended"], list[int]] = defaultdict(list)
-    for each in outcomes:
-        by_gate[SUSPENDED if each.values.get("has_started") else ""].append(each.job.id)
-    if SUSPENDED in by_gate:
-        reservations.count_start(alias, [v.job for v in outcomes if v.values.get("has_started")])
-    for gate, ids in by_gate.items():
-        sql.insert_events(sql.dialect(connection), connection, ids, state, gate)
+    if loops := [each.job for each in outcomes if each.values.get("has_started")]:
+        reservations.count_start(alias, loops)
+    ids = [each.job.id for each in outcomes]
+    sql.insert_events(sql.dialect(connection), connection, ids, state)
     results = {
         each.job.id: each.values["result"]
         for each in outcomes

@@ -26,6 +26,7 @@ from ...gates import (
 )
 from ...models import Batch, Job, State, Ticket
 from ...values.arguments import seconds_of
+from ...values.chunks import chunked
 from . import joining
 from .inbox import MAX_DELAY, blocked_delay, blocked_time
 from .keys import Keys, turn_gates, turns_for
@@ -149,8 +150,7 @@ class Issuer:
         parents = [self._identify(item) for item in items]
         jobs = Job.objects.using(self.alias).values_list("pk", "state", "queue")
         found: dict[int, bool] = {}
-        for start in range(0, len(parents), CHUNK_SIZE):
-            ids = [pk for pk, _ in parents[start : start + CHUNK_SIZE]]
+        for ids in chunked([pk for pk, _ in parents], CHUNK_SIZE):
             found |= {
                 pk: state == State.DONE or _is_short_lived(queue)
                 for pk, state, queue in jobs.filter(pk__in=ids)

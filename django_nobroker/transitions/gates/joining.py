@@ -2,18 +2,27 @@
 
 A transaction that adds a member to a closed batch holds a shared lock on the batch's record. A
 round must lock that record before it lets dependants pass, so they wait for the commit.
+
+A step may add members and commit while the cancellation of its batch is still open. Those members
+are postponed until the job knows that it goes on.
 """
 
 from __future__ import annotations
 
 from collections.abc import Collection
+from datetime import timedelta
+from functools import partial
 
-from django.db import connections
-from django.db.models import F
+from django.db import connections, transaction
+from django.db.models import F, Max
 
 from ... import sql
-from ...models import Batch, BatchRecord, Job, State, Ticket
+from ...models import Batch, BatchRecord, Job, State, Step, Ticket
 from ...models.tickets import BATCH_PREFIX
+from . import inbox
+
+# If their job turns out to be cancelled, postponed members have this long to be cancelled too.
+POSTPONE_BY = timedelta(minutes=1)
 
 
 def save(batch: Batch) -> None:
@@ -40,6 +49,35 @@ def join(batch: Batch) -> bool:
     running = Job.objects.using(batch.alias).filter(state=State.LEASED).values("pk")
     # In any state: a requeued member can start before a round has updated its ticket.
     return batch.tickets.filter(state__in=Ticket.MEMBER_STATES, job__in=running).exists()
+
+
+def postpone_new_members(alias: str, job: Job) -> None:
+    """Postpone what has joined a job's batches since its last checkpoint, until after the commit.
+
+    They stay postponed if an earlier `on_commit` callback raises.
+    """
+    members = Ticket.objects.using(alias).filter(kind=Ticket.Kind.MEMBER)
+    own = members.filter(job=job.id, gate__startswith=BATCH_PREFIX).values_list("gate", flat=True)
+    steps = Step.objects.using(alias).filter(job=job.id, fence=job.lease_fence)
+    since = steps.aggregate(last=Max("saved_at"))["last"] or job.leased_at
+    new = members.filter(gate__in=list(own), state=Ticket.State.PENDING, reached_at__gte=since)
+    if ids := _shift(alias, list(new.values_list("job", flat=True)), POSTPONE_BY):
+        transaction.on_commit(partial(_shift, alias, ids, -POSTPONE_BY), using=alias)
+
+
+def _shift(alias: str, ids: list[int], by: timedelta) -> list[int]:
+    """Move the due time of those of these members that are ready and not locked; return them."""
+    dialect, shifted = sql.dialect(connections[alias]), []
+    ready = Job.objects.using(alias).filter(state=State.READY)
+    update = partial(dialect.update, ready, values={"available_at": F("available_at") + by})
+
+    def change(locked: list[int]) -> int:
+        shifted.extend(locked)
+        return inbox.operate(alias, dict.fromkeys(locked, True), update, locked)
+
+    if ids:
+        dialect.change_locked(ready, ids, change, skip_locked=True)
+    return shifted
 
 
 def lock_batches(alias: str, gates: Collection[str]) -> set[str]:

@@ -12,10 +12,11 @@ from typing import Any, NamedTuple
 
 from ... import conf, tasks
 from ...exceptions import QueueError
-from ...models.tickets import GATE_LENGTH, SLOT_PREFIXES, TURN_PREFIX, Ticket
+from ...models.tickets import GATE_LENGTH, SLOT_PREFIXES, TURN_PREFIX, Ticket, shown
 from ...tasks.calls import signature_of
 from ...values import masks, payloads
 from ...values.arguments import plain_signature
+from ...values.credentials import is_listed
 
 
 class Keys(Formatter):
@@ -25,9 +26,21 @@ class Keys(Formatter):
         self.task = columns["task"]
         self.default = self.task or f"queue {columns['queue']}"
         self.tenant = payloads.decode(columns.get("metadata_text") or "{}").get("tenant")
+        # The secrets that the name being formatted contains, and whether to hash their values.
+        self._secrets: list[Any] = []
+        self._hashes_all = False
 
     def gate(self, kind: str, key: str | None, text: str) -> str:
         """Return the name of a gate for the job with this payload, or raise QueueError."""
+        self._secrets, self._hashes_all = [], False
+        name = self._name(kind, key, text)
+        if not all(str(one) in name and str(one) not in shown(name) for one in self._secrets):
+            # Nothing in the name says that a part of it is secret, so pages would show that part.
+            self._hashes_all = True
+            return self._name(kind, key, text)
+        return name
+
+    def _name(self, kind: str, key: str | None, text: str) -> str:
         if key is None and kind == "unique":
             key = f"{self.default} {_digest(self._arguments(text))}"
         elif key is None:
@@ -41,9 +54,11 @@ class Keys(Formatter):
 
     def get_field(self, field_name: str, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Any:
         value, used = super().get_field(field_name, args, kwargs)
-        # Keys are shown unmasked.
-        if masks.secrets_in({field_name: value}, conf.current().secret_keys):
-            return _digest(value), used
+        secret_keys = conf.current().secret_keys
+        if secrets := masks.secrets_in({field_name: value}, secret_keys):
+            if self._hashes_all or _has_listed_key({field_name: value}, secret_keys):
+                return _digest(value), used
+            self._secrets += secrets
         return _canonical(value) if isinstance(value, dict | list | tuple) else value, used
 
     def _fill(self, key: str, arguments: Mapping[str, Any]) -> str:
@@ -130,6 +145,13 @@ def turn_gates(queue: str, priority: int, gates: Sequence[str]) -> list[str]:
         distance = before - slots[0]
         names.append(_digest([queue, priority, distance, *(gates[index] for index in slots)]))
     return [TURN_PREFIX + name for name in names]
+
+
+def _has_listed_key(value: Any, keys: Sequence[str]) -> bool:
+    """Return whether a value is always hashed. Stored jobs have such keys, so this is fixed."""
+    if isinstance(value, dict):
+        return any(is_listed(key, keys) or _has_listed_key(value[key], keys) for key in value)
+    return isinstance(value, list) and any(_has_listed_key(item, keys) for item in value)
 
 
 def _canonical(value: Any) -> str:

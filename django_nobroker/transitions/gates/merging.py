@@ -4,9 +4,12 @@ Merging loses nothing. Only jobs that do the same work in the same queue are mer
 survivor runs as early, as urgently and for as long as any of them asked.
 
 A job that has started keeps its key until it ends, also while it sleeps or waits for a retry.
+Until then, it gives the key to a more urgent job, or to one that can run while it cannot.
 """
 
 from __future__ import annotations
+
+from collections.abc import Mapping
 
 from ...exceptions import JobMerged
 from ...models import State, Ticket
@@ -56,22 +59,61 @@ def _pass_next(tracker: Tracker, waiters: list[Waiter], holder: Entry | None) ->
         return
     candidates.sort(key=lambda one: _order(tracker, one[0]))
     if holder is not None:
-        [held] = holder.of_kind(Kind.UNIQUE)
-        tracker.changes.set_state(held, WAITING)
-        if holder.slots:
-            tracker.slots.withdraw(holder)
-        tracker.advance(holder)
+        _displace(tracker, holder)
     tracker.let_pass(*candidates[0])
+
+
+def pass_unused(tracker: Tracker, runnable: Mapping[int, int]) -> set[str]:
+    """Give the keys of these holders, each to a waiter that has room at its limits and rates.
+
+    Return the queues of the waiters that got one.
+    """
+    queues = set()
+    tracker.load([*runnable, *runnable.values()])
+    for ids in runnable.items():
+        holder, entry = map(tracker.entries.__getitem__, ids)
+        ticket = entry.next_ticket()
+        if entry.is_busy or not ticket or (ticket.kind, ticket.state) != (Kind.UNIQUE, WAITING):
+            continue
+        is_aside = holder.queue in tracker.aside.queues and holder.queue != entry.queue
+        is_held_up = holder.is_blocked or not _can_run(tracker, holder)
+        if _may_yield(holder) and (
+            is_aside or (is_held_up and not tracker.slots.is_starving(holder))
+        ):
+            _displace(tracker, holder)
+            tracker.let_pass(entry, ticket)
+            queues.add(entry.queue)
+    return queues
+
+
+def _displace(tracker: Tracker, holder: Entry) -> None:
+    [held] = holder.of_kind(Kind.UNIQUE)
+    tracker.changes.set_state(held, WAITING)
+    if holder.slots:
+        tracker.slots.withdraw(holder)
+    tracker.advance(holder)
 
 
 def _has_key(entry: Entry) -> bool:
     return any(ticket.state == HOLDING for ticket in entry.of_kind(Kind.UNIQUE))
 
 
-def _may_displace(tracker: Tracker, entry: Entry, holder: Entry) -> bool:
-    [held] = holder.of_kind(Kind.UNIQUE)
-    if holder.state != State.READY or (holder.started_at is not None and held.due_at is None):
+def _may_yield(holder: Entry) -> bool:
+    """Return whether a job has its key, and hasn't started since it took it."""
+    if holder.state != State.READY or holder.is_busy or not _has_key(holder):
         return False
+    return holder.started_at is None or holder.of_kind(Kind.UNIQUE)[0].due_at is not None
+
+
+def _may_displace(tracker: Tracker, entry: Entry, holder: Entry) -> bool:
+    if not _may_yield(holder):
+        return False
+    if entry.is_overtaken and holder.is_admitted:
+        # It could not use the key itself, so its priority doesn't count.
+        return _can_run(tracker, entry) and (
+            tracker.urgency(entry.queue, 0) < tracker.urgency(holder.queue, 0)
+            or not _can_run(tracker, holder)
+        )
     return _can_run(tracker, entry) and _order(tracker, entry) < _order(tracker, holder)
 
 
@@ -161,7 +203,7 @@ def _merge_into(tracker: Tracker, duplicate: Entry, survivor: Entry, *, is_debou
 
 def _inherit_deadline(tracker: Tracker, newer: Waiter, older: Ticket) -> None:
     entry, ticket = newer
-    if older.deadline is not None:
-        tracker.changes.update(ticket, deadline=older.deadline)
-        if older.deadline < entry.due_at:
-            tracker.changes.reschedule(entry, older.deadline, block=True)
+    if older.debounce_ends_at is not None:
+        tracker.changes.update(ticket, deadline=older.debounce_ends_at)
+        if older.debounce_ends_at < entry.due_at:
+            tracker.changes.reschedule(entry, older.debounce_ends_at, block=True)

@@ -14,7 +14,7 @@ from django.db import connections
 
 from ... import sql
 from ...clock import Ahead, Now
-from ...models import Job, Ticket
+from ...models import FENCE_LIMIT, Job, Ticket
 from ..notifications import EVERY_QUEUE, announce
 
 # A rate counts starts, however long the jobs run.
@@ -42,7 +42,7 @@ def reserve(alias: str, leases: Mapping[int, tuple[int, datetime]]) -> None:
 
 
 def count_start(alias: str, jobs: Iterable[Job]) -> None:
-    """Reserve a slot of each rate of suspended loops, whatever becomes of the ones they keep."""
+    """Reserve a slot of each rate of suspended loops. The slots they keep are for continuing."""
     Ticket.objects.using(alias).bulk_create(
         Ticket(
             gate=ticket.gate,
@@ -51,11 +51,20 @@ def count_start(alias: str, jobs: Iterable[Job]) -> None:
             period=ticket.period,
             state=Ticket.State.HOLDING,
             check_at=Ahead(ticket.period),
+            held_for=_name(job.id, (job.lease_fence + 1) % FENCE_LIMIT),
         )
         for job in jobs
         for ticket in job.slot_tickets or ()
         if ticket.kind == Ticket.Kind.RATE
     )
+
+
+def suspended(alias: str, gates: Iterable[str], fences: Mapping[int, int]) -> set[int]:
+    """Return those of these jobs, given with their fences, for which `count_start` has counted."""
+    names = {_name(pk, fence): pk for pk, fence in fences.items()}
+    held = Ticket.objects.using(alias).filter(gate__in=gates, state=Ticket.State.HOLDING, job=None)
+    found = held.filter(held_for__in=names).values_list("held_for", flat=True)
+    return {names[str(name)] for name in found}
 
 
 def renew(alias: str, jobs: Iterable[Job], seconds: float) -> None:

@@ -16,6 +16,7 @@ from ... import sql
 from ...models import Job, State, Ticket
 from ...models.tickets import QUEUE_PREFIX, SLOT_PREFIXES
 from ...sql import Line
+from . import reservations
 from .changes import Entry
 from .slots import HOLDING, IDLE, KEEP_FOR, OVERTAKEN, WAITING, Urgency, path_of
 from .tracking import Tracker
@@ -210,9 +211,13 @@ class SlotPass:
         self.tracker.load(ids)
         self.ceiling.clear()
         self._count(gates)
-        for entry in map(self.tracker.entries.__getitem__, ids):
-            slots = [ticket for ticket in entry.unused_slots if ticket.gate in overbooked]
-            if entry.is_admitted and any(self._free(ticket) < 0 for ticket in slots):
+        entries = [one for one in map(self.tracker.entries.__getitem__, ids) if one.is_admitted]
+        fences = {entry.id: entry.fence for entry in entries if entry.started_at}
+        # A suspended loop overbooks its rates, and continues all the same.
+        loops = reservations.suspended(self.changes.alias, names, fences)
+        for entry in entries:
+            slots = entry.of_kind(Ticket.Kind.LIMIT) if entry.id in loops else entry.slots
+            if any(one.gate in overbooked and self._free(one) < 0 for one in slots):
                 self._take_back(entry)
         self.ceiling.clear()
         self._count(gates)
@@ -235,14 +240,14 @@ class SlotPass:
         self.tracker.load(needed)
         for entry in sorted(map(self.tracker.entries.__getitem__, needed), key=self._urgency):
             if entry.is_admitted:
-                for ticket in entry.unused_slots:
+                for ticket in entry.slots:
                     self.yielding[ticket.gate].append(entry)
             else:
                 # It is being claimed, and there may be others.
                 self.changes.touch_at(needed[entry.id], self.changes.now + TOP_UP_AFTER)
 
     def _take_back(self, entry: Entry) -> None:
-        for ticket in entry.unused_slots:
+        for ticket in entry.slots:
             self.used[ticket.gate] -= 1
             if entry in self.yielding[ticket.gate]:
                 self.yielding[ticket.gate].remove(entry)
@@ -257,8 +262,15 @@ class SlotPass:
             self._stop(entry, path, current, current)
             return
         arrival = self.changes.now if current.gate in self.changes.vacated else current.reached_at
+        if current.mode == OVERTAKEN:
+            # The job may keep it even if it stops at an earlier slot.
+            self._take(current)
         for ticket in path:
             if ticket.state == HOLDING:
+                continue
+            if not ticket.is_slot and any(map(_is_kept, path)):
+                # The jobs that have this turn may be waiting for the slot that it keeps.
+                self._take(ticket)
                 continue
             if ticket is not current and not ticket.has_reached:
                 self.changes.update(ticket, reached_at=arrival)
@@ -273,12 +285,15 @@ class SlotPass:
                 self._move(entry, current, ticket)
                 heapq.heappush(self.heap, (own, entry.id))
                 return
-            self.used[ticket.gate] += 1
-            if not ticket.is_slot:
-                self.served.add(ticket.gate)
-            self.kept[ticket.gate] += ticket.mode == OVERTAKEN
-            self.changes.update(ticket, state=HOLDING)
+            self._take(ticket)
         self._admit(entry, path)
+
+    def _take(self, ticket: Ticket) -> None:
+        self.used[ticket.gate] += 1
+        if not ticket.is_slot:
+            self.served.add(ticket.gate)
+        self.kept[ticket.gate] += ticket.mode == OVERTAKEN
+        self.changes.update(ticket, state=HOLDING)
 
     def _move(self, entry: Entry, current: Ticket, ticket: Ticket) -> None:
         if current.state == WAITING:
@@ -288,7 +303,7 @@ class SlotPass:
     def _stop(self, entry: Entry, path: list[Ticket], current: Ticket, blocker: Ticket) -> None:
         """Have a job wait at a gate, and give back what it may not keep meanwhile."""
         index = path.index(blocker)
-        if blocker.is_slot and index < path.index(current):
+        if blocker.is_slot and (index < path.index(current) or entry.is_overtaken):
             self.changes.update(blocker, mode=OVERTAKEN)
         self._move(entry, current, blocker)
         self.tracker.slots.recheck(entry, blocker)
@@ -300,12 +315,11 @@ class SlotPass:
             self.changes.touch(current)
         # Never wait for a slot that a blocked job keeps while keeping one: that may be a cycle.
         may_keep = not any(self.kept[one.gate] for one in path if one.state != HOLDING)
-        may_keep = may_keep and self.tracker.slots.may_keep(entry)
         for position, ticket in enumerate(path):
             if ticket.state != HOLDING or (position < index and not ticket.is_slot):
                 continue
             is_own = self._free(ticket) >= 0
-            if position < index and may_keep and is_own and ticket.mode == OVERTAKEN:
+            if may_keep and is_own and self.tracker.slots.may_keep(entry, ticket):
                 self.changes.remind(ticket, self.changes.now + KEEP_FOR)
                 continue
             self.used[ticket.gate] -= 1
@@ -323,3 +337,7 @@ class SlotPass:
             self.served.add(ticket.gate)
             self.changes.update(ticket, mode="", check_at=None, rank=-entry.priority)
         self.tracker.slots.admit(entry)
+
+
+def _is_kept(ticket: Ticket) -> bool:
+    return (ticket.mode, ticket.state) == (OVERTAKEN, HOLDING)

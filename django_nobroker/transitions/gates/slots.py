@@ -12,7 +12,8 @@ for each key together with the more widely shared ones. All jobs take their turn
 so turns cannot deadlock.
 
 Two full gates may never have a free slot at the same moment. So a job that has lost a slot while it
-waited for another keeps that slot the next time, unless that could close a cycle.
+waited for another is *overtaken*, and keeps that slot the next time. Of two slots, it keeps the one
+that takes longer to get, and only while it is first in line for the other.
 """
 
 from __future__ import annotations
@@ -20,11 +21,11 @@ from __future__ import annotations
 from collections.abc import Collection
 from datetime import datetime, timedelta
 
+from ... import sql
 from ...models import State, Ticket
 from ...models.tickets import NOT_REACHED, TURN_PREFIX
 from .capacities import Capacities
 from .changes import Changes, Entry
-from .inbox import SUSPENDED
 from .keys import turn_gates, turns_for
 
 # See `Tracker.urgency`.
@@ -38,6 +39,8 @@ START_DELAY = timedelta(seconds=1)
 # How often a round checks that a blocked job may still keep a slot.
 KEEP_FOR = timedelta(seconds=1)
 RECHECK_AFTER = timedelta(seconds=10)
+# How long a limit is assumed to take to free a slot, for comparison with the period of a rate.
+LIMIT_WAIT = timedelta(seconds=5)
 
 
 def path_of(entry: Entry) -> list[Ticket]:
@@ -47,6 +50,11 @@ def path_of(entry: Entry) -> list[Ticket]:
     for inserted, (turn, ticket) in enumerate(zip(turns_for(len(path)), tickets, strict=False)):
         path.insert(turn.before + inserted, ticket)
     return path
+
+
+def waiting_at(entry: Entry) -> Ticket | None:
+    """Return the slot or turn in whose line a job waits."""
+    return next((one for one in path_of(entry) if one.state == WAITING), None)
 
 
 class Slots:
@@ -82,7 +90,6 @@ class Slots:
         has_all = all(ticket.state == HOLDING for ticket in slots)
         is_due = entry.due_at <= self.now + DUE_SOON
         if has_all and is_due and not entry.is_blocked and entry.next_ticket() is None:
-            self._correct_suspended(entry)
             if self.is_paused(entry):
                 self.recall(entry)
             elif entry.of_kind(Ticket.Kind.EVENT):
@@ -96,15 +103,6 @@ class Slots:
                 if ticket.state == HOLDING:
                     self._correct_kept(entry, ticket)
 
-    def _correct_suspended(self, entry: Entry) -> None:
-        """Mark the slots of a suspended loop's rates as used, until their windows have passed."""
-        events = [one.check_at for one in entry.of_kind(Ticket.Kind.EVENT) if one.gate == SUSPENDED]
-        for ticket in entry.of_kind(Ticket.Kind.RATE):
-            if start := max(events, default=ticket.deadline):
-                end = start + self.capacities.period(ticket)
-                times = (start, end) if end > self.now else (None, None)
-                self.changes.update(ticket, deadline=times[0], check_at=times[1])
-
     def _correct_kept(self, entry: Entry, ticket: Ticket) -> None:
         """Free a slot that a blocked job holds, unless it may keep it."""
         if ticket.mode != OVERTAKEN:
@@ -112,24 +110,46 @@ class Slots:
             self.changes.update(ticket, reached_at=NOT_REACHED, due_at=None)
             for other in entry.slots:
                 self.changes.touch(other)
-        elif not self.may_keep(entry):
-            self.changes.set_state(ticket, IDLE)
-        else:
+        elif self.may_keep(entry, ticket) and self._is_next(entry):
             self.changes.remind(ticket, self.now + KEEP_FOR)
+        else:
+            self.changes.set_state(ticket, IDLE)
 
     def is_paused(self, entry: Entry) -> bool:
         """Return whether one of the keys of a job is paused."""
         return any(map(self.capacities.is_paused, entry.slots))
 
-    def may_keep(self, entry: Entry) -> bool:
-        """Return whether a job is likely to use a slot that it keeps while it waits for another."""
-        return entry.queue not in self.aside and not self.is_paused(entry)
+    def may_keep(self, entry: Entry, ticket: Ticket) -> bool:
+        """Return whether a job may keep a slot: it was overtaken there, and waits for a faster."""
+        path, blocker = path_of(entry), waiting_at(entry)
+        if ticket.mode != OVERTAKEN or blocker is None or not blocker.is_slot:
+            return False
+        own, other = ((self._wait(one), -path.index(one)) for one in (ticket, blocker))
+        return own > other and entry.queue not in self.aside and not self.is_paused(entry)
+
+    def is_starving(self, entry: Entry) -> bool:
+        """Return whether an overtaken job is first in line, and could have had a slot by now."""
+        if not entry.is_overtaken or (blocker := waiting_at(entry)) is None:
+            return False
+        waited = self.now - blocker.reached_at
+        return waited > max(map(self._wait, entry.slots)) and self._is_next(entry)
+
+    def _wait(self, ticket: Ticket) -> timedelta:
+        """Return how long the first job in line may have to wait for a slot."""
+        return self.capacities.period(ticket) or LIMIT_WAIT
+
+    def _is_next(self, entry: Entry) -> bool:
+        if (blocker := waiting_at(entry)) is None:
+            return False
+        line = sql.Line(blocker.gate, "", WAITING)
+        found = sql.read_waiters(self.changes.dialect, self.changes.connection, [line])
+        return all(one.job == entry.id or one.queue in self.aside for one in found[line.gate])
 
     def admit(self, entry: Entry) -> None:
         """Make a job ready that has all its slots: at its old place, or at the end of its queue."""
         self._set_helpers(entry, [])
         first = entry.slots[0]
-        available_at = max(entry.due_at, first.deadline or self.now)
+        available_at = max(entry.due_at, first.place_in_queue or self.now)
         self.changes.update(first, due_at=entry.due_at, reached_at=available_at, deadline=None)
         self.changes.reschedule(entry, available_at, block=False)
 
@@ -137,8 +157,12 @@ class Slots:
         """Block a job that hasn't used its slots, free them, and remember its place."""
         first = entry.slots[0]
         due = first.blocked_since(entry.available_at) or entry.due_at
-        place = first.deadline if entry.is_blocked else entry.available_at
+        place = first.place_in_queue if entry.is_blocked else entry.available_at
+        blocker = waiting_at(entry)
+        overtaken = {"mode": OVERTAKEN, "reached_at": blocker.reached_at} if blocker else {}
         self.release(entry, is_unused=True)
+        for ticket in entry.slots:
+            self.changes.update(ticket, **overtaken)
         self.changes.update(first, deadline=place)
         self.changes.reschedule(entry, due, block=True)
 
@@ -161,9 +185,8 @@ class Slots:
     ) -> None:
         """Take a job out of all lines, and free its slots as soon as that is safe."""
         self._set_helpers(entry, [])
-        unused = entry.unused_slots if is_unused else []
         for ticket in entry.slots:
-            if ticket.state == HOLDING and ticket not in unused:
+            if ticket.state == HOLDING and not is_unused:
                 self._free(entry, ticket, running_until)
             self.changes.set_state(ticket, IDLE)
             self.changes.update(ticket, reached_at=NOT_REACHED, mode="", due_at=None, deadline=None)
@@ -208,6 +231,9 @@ class Slots:
 
     def _arrival(self, entry: Entry) -> datetime:
         """Return when a job has reached its first limit or rate."""
+        if entry.is_overtaken:
+            arrival: datetime = entry.slots[0].reached_at
+            return arrival
         if any(one.gate in self.changes.vacated for one in entry.of_kind(*Ticket.PER_JOB)):
             return self.now
         return max(entry.due_at, entry.created_at)
@@ -263,11 +289,11 @@ class Slots:
     def _start(self, entry: Entry, ticket: Ticket) -> datetime:
         """Return the latest time at which the current attempt of a job can have started."""
         leased_at = entry.leased_at or self.now
-        is_known = ticket.deadline is not None and ticket.deadline >= leased_at
-        start: datetime = ticket.deadline if is_known else leased_at + START_DELAY
+        is_known = ticket.started_by is not None and ticket.started_by >= leased_at
+        start: datetime = ticket.started_by if is_known else leased_at + START_DELAY
         return start
 
 
 def _ends_attempt(event: Ticket) -> bool:
     """Return False for the event of a job that was cancelled or deleted while it waited."""
-    return event.state != Ticket.State.CANCELLED or event.deadline is not None
+    return event.state != Ticket.State.CANCELLED or event.reserved_until is not None

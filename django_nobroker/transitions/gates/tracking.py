@@ -193,7 +193,7 @@ class Tracker:
 
         That is in the past if `reservations` has them, which earlier releases and SQL don't use.
         """
-        ends = [event.deadline for event in events if event.deadline]
+        ends = [event.reserved_until for event in events if event.reserved_until]
         if not ends and entry.state == State.CANCELLED and entry.leased_at and entry.finished_at:
             timeout = conf.current().options(entry.queue).visibility_timeout
             ends = [entry.finished_at + timedelta(seconds=timeout)]

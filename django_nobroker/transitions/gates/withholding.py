@@ -19,6 +19,7 @@ from django.db import Error, connections
 from ... import compat, sql
 from ...clock import Ahead, monotonic
 from ...models import Batch, JobQuerySet, State, Ticket
+from ...values.chunks import chunked
 from ..conflicts import retry_on_conflict
 from .attendance import ASIDE_JOBS, marker
 from .changes import Entry
@@ -57,9 +58,8 @@ class Withholding:
 
     def add_ids(self, ids: Sequence[int]) -> None:
         """Withhold the jobs with these ids for as long as they are blocked."""
-        connection, ids = connections[self.alias], sorted(set(ids))
-        for start in range(0, len(ids), IDS_PER_TICKET):
-            some = ids[start : start + IDS_PER_TICKET]
+        connection = connections[self.alias]
+        for some in chunked(sorted(set(ids)), IDS_PER_TICKET):
             if compat.in_transaction(connection):
                 # Rounds would not see a ticket before the commit.
                 sql.dialect(connection).lock_jobs(connection, some)

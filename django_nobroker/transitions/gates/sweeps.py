@@ -1,0 +1,171 @@
+"""Finds the changes to jobs that nobody has reported.
+
+Older releases and other programs change jobs without an event. A sweep compares tickets with their
+jobs, a page at a time, and returns the jobs that a round has to look at.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable, Iterable
+from functools import lru_cache
+
+from django.db.models import BigIntegerField, Case, Exists, F, OuterRef, Subquery, Value, When
+
+from ... import sql
+from ...clock import Ahead, monotonic
+from ...fields import KeyField
+from ...models import BLOCKED_TIME, Job, State, Ticket
+from ...models.tickets import QUEUE_PREFIX, SLOT_PREFIXES, TURN_PREFIX
+from . import attendance
+from .controls import forget_keys, paused_gates
+from .slots import DUE_SOON
+
+# Seconds between two pages of each sweep. Holders and members are swept apart from all tickets
+# (None), so that a backlog doesn't delay them.
+SWEEPS = {Ticket.State.HOLDING: 0.25, Ticket.State.PENDING: 0.25, None: 1.0}
+# Seconds between two searches for keys to forget.
+FORGET_INTERVAL = 60.0
+
+_STATUS = Case(
+    When(state=State.READY, available_at__gte=BLOCKED_TIME, then=Value("parked")),
+    When(state=State.READY, available_at__gt=Ahead(DUE_SOON.total_seconds()), then=Value("later")),
+    default=F("state"),
+    output_field=KeyField(),
+)
+_JOB_STATUS = Subquery(Job.objects.filter(pk=OuterRef("job")).values_list(_STATUS))
+_WITH_QUEUE = tuple(f"{kind}:" for kind in Ticket.YIELDING)
+_UNFINISHED = {"parked", "later", State.READY, State.LEASED}
+# The statuses of a job that agree with each state of its ticket.
+_EXPECTED: dict[str, set[str]] = {
+    Ticket.State.IDLE: {"parked", State.DEAD, State.CANCELLED},
+    Ticket.State.WAITING: {"parked"},
+    Ticket.State.HOLDING: _UNFINISHED,
+    Ticket.State.PASSED: {*_UNFINISHED, State.DONE, State.DEAD, State.CANCELLED},
+    Ticket.State.PENDING: _UNFINISHED,
+    Ticket.State.DONE: {State.DONE},
+    Ticket.State.DEAD: {State.DEAD},
+    Ticket.State.CANCELLED: {State.CANCELLED},
+    Ticket.State.SKIPPED: {State.CANCELLED},
+}
+
+
+class Sweeper:
+    """The position of one process in each sweep."""
+
+    def __init__(self, alias: str, size: int) -> None:
+        self.alias = alias
+        self._size = size
+        self._sweep_at = dict.fromkeys(SWEEPS, -math.inf)
+        self._cursors = dict.fromkeys(SWEEPS, 0)
+        self._has_orphans = True
+        self._line_cursor = 0
+        self._forget_at = -math.inf
+
+    def step(self, peers: int, has_events: Callable[[], bool]) -> set[int]:
+        """Sweep the pages that are due; return their stale jobs. `peers` share the work."""
+        found: set[int] = set()
+        for state, interval in SWEEPS.items():
+            if monotonic() >= self._sweep_at[state]:
+                stale, self._cursors[state] = self._sweep(state, self._cursors[state])
+                # Tickets also look stale while the events of their jobs wait for a round.
+                has_backlog = len(stale) > self._size // 2 and not has_events()
+                self._sweep_at[state] = monotonic() + (0 if has_backlog else interval * peers)
+                found |= stale | (self._tidy_up() if state is None else set())
+        return found
+
+    def first_stale(self, states: Iterable[str | None]) -> set[int]:
+        """Sweep all tickets in these states, up to the first page that has stale jobs."""
+        stale = self._orphans()
+        for state in states:
+            cursor = None
+            while cursor != 0 and not stale:
+                stale, cursor = self._sweep(state, cursor or 0)
+        return stale
+
+    def _tidy_up(self) -> set[int]:
+        """Do the rare chores, and return jobs that the sweeps would take too long to reach."""
+        if monotonic() >= self._forget_at and forget_keys(self.alias, self._size) < self._size:
+            self._forget_at = monotonic() + FORGET_INTERVAL
+        return self._orphans() | self._overlooked()
+
+    def _orphans(self) -> set[int]:
+        """Return pruned jobs that still have tickets, until none are left from before the start.
+
+        A worker that only runs briefly sweeps the same first page every time.
+        """
+        if not self._has_orphans:
+            return set()
+        tickets = Ticket.objects.using(self.alias).filter(job__isnull=False, check_at=None)
+        orphans = tickets.exclude(Exists(Job.objects.filter(pk=OuterRef("job"))))
+        found = list(orphans.values_list("job", flat=True)[: self._size])
+        self._has_orphans = len(found) == self._size
+        if self._has_orphans:
+            self._sweep_at[None] = -math.inf
+        return set(found)
+
+    def _overlooked(self) -> set[int]:
+        """Return a waiter of each idle limit or rate on a page: an older round can miss them."""
+        tickets = Ticket.objects.using(self.alias)
+        # Not filtered by state: without statistics, PostgreSQL would sort all waiters.
+        page = tickets.filter(pk__gt=self._line_cursor).order_by("pk")
+        rows = list(page.values_list("pk", "gate", "job", "state")[: self._size])
+        self._line_cursor = rows[-1][0] if len(rows) == self._size else 0
+        waiters = {
+            gate: job
+            for _, gate, job, state in rows
+            if state == Ticket.State.WAITING
+            and gate.startswith((*SLOT_PREFIXES, TURN_PREFIX, QUEUE_PREFIX))
+        }
+        if not waiters:
+            return set()
+        held = tickets.filter(gate__in=waiters, state=Ticket.State.HOLDING)
+        closed = {*held.values_list("gate", flat=True).distinct(), *paused_gates(self.alias)}
+        closed |= {QUEUE_PREFIX + queue for queue in attendance.read_aside(self.alias).queues}
+        return {waiters[gate] for gate in waiters.keys() - closed}
+
+    def _sweep(self, state: str | None, cursor: int) -> tuple[set[int], int]:
+        """Return the jobs that disagree with a page of tickets, and the next cursor or 0."""
+        rows = _page(self.alias, state, self._size).rows(cursor=cursor)
+        stale = set()
+        for _, job, check_at, *texts in rows:
+            gate, kind, ticket_state, queue, status = (
+                KeyField.from_raw(one) or "" for one in texts
+            )
+            # An earlier release has issued it.
+            lacks_queue = not queue and status in _UNFINISHED and gate.startswith(_WITH_QUEUE)
+            if job is not None and (
+                lacks_queue or _is_stale(gate, kind, ticket_state, check_at is not None, status)
+            ):
+                stale.add(job)
+        return stale, rows[-1][0] if len(rows) == self._size else 0
+
+
+@lru_cache
+def _page(alias: str, state: str | None, size: int) -> sql.Precompiled:
+    cursor = sql.GivenParameter("cursor", BigIntegerField())
+    tickets = Ticket.objects.using(alias).filter(pk__gt=cursor)
+    if state is not None:
+        tickets = tickets.filter(state=state)
+    columns = ("pk", "job", "check_at", "gate", "kind", "state", "queue", _JOB_STATUS)
+    return sql.Precompiled.of(tickets.order_by("pk").values_list(*columns)[:size])
+
+
+def _is_stale(gate: str, kind: str, state: str, has_check: bool, status: str) -> bool:
+    if has_check and kind not in Ticket.STAGES:
+        # An event, or a member that is new or has outlived its job.
+        return False
+    if kind in Ticket.PER_ATTEMPT and status == "later":
+        return True
+    if gate.startswith(SLOT_PREFIXES):
+        is_rate = kind == Ticket.Kind.RATE
+        if state == Ticket.State.IDLE and is_rate and status == State.LEASED:
+            # Its job has been running for longer than the period.
+            return False
+        is_temporary = status == "parked" or (is_rate and status == State.LEASED)
+        if state == Ticket.State.HOLDING and is_temporary:
+            return not has_check
+    elif kind == Ticket.Kind.LIMIT and status != "parked":
+        # Only a blocked job needs a turn.
+        return True
+    return status not in _EXPECTED.get(state, ())
