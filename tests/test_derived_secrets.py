@@ -8,6 +8,7 @@ from django.test import SimpleTestCase, TestCase
 
 from django_nobroker import Job, Queue, Rate
 from django_nobroker.models import Attempt, Ticket
+from django_nobroker.models.tickets import shown
 from django_nobroker.output.texts import JobTexts
 from django_nobroker.tasks import SUPPORTED
 from django_nobroker.testing import run_due
@@ -17,6 +18,7 @@ from tests.support.work import Quiet, fresh
 
 # Generated, so that it cannot appear in the source lines of a traceback.
 CANARY = f"s-{uuid4().hex}"
+NUMBER = uuid4().int
 BODY = "MIIEvQIBADANBgkqhkiG9w0BAQEFAASC\nBKcwggSjAgEAAoIBAQC7"
 
 
@@ -30,6 +32,10 @@ if SUPPORTED:
     @task(takes_context=True)
     def repeat(context):
         return f"Used {log_in(context.job)}"
+
+    @task(takes_context=True)
+    def repeat_number(context):
+        return context.job.step("token", lambda: NUMBER)
 
 
 class StepTests(Quiet, TestCase):
@@ -59,11 +65,17 @@ class StepTests(Quiet, TestCase):
         run_due()
         self.assertIn(f"Used {masks.MASK}", str(nobroker("show", result.id)))
 
+    @skipUnless(SUPPORTED, "needs a tasks framework")
+    def test_result_that_is_a_secret_number_is_shown_masked(self):
+        result = repeat_number.enqueue()
+        run_due()
+        self.assertNotIn(str(NUMBER), str(nobroker("show", result.id)))
+
     def test_gate_key_does_not_show_the_credential_in_a_url(self):
         for token in (CANARY, CANARY, "other"):
             url = f"https://example.org/hook?access_token={token}"
             Queue().enqueue({"url": url}, rate=Rate(1, key="hook:{url}"))
-        gates = set(Ticket.objects.filter(kind="rate").values_list("gate", flat=True))
+        gates = {shown(ticket.gate) for ticket in Ticket.objects.filter(kind="rate")}
         self.assertEqual(len(gates), 2)
         self.assertNotIn(CANARY, str(gates))
 

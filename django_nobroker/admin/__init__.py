@@ -1,6 +1,6 @@
 """The admin pages. They read the tables directly, and change jobs through `transitions`.
 
-Nothing from a row is trusted: everything is escaped, and secrets are masked by `texts`.
+Nothing from a row is trusted: everything is escaped, and secrets are masked by `output.texts`.
 
 Each page has a module here. `changelist` has the parts of the job lists, `detail` those of a job's
 page, and `display` shared HTML. `operations` defines the changes to jobs, and `journal` logs them.

@@ -130,7 +130,7 @@ def _control(pages: JobListAdmin, request: HttpRequest, name: str) -> HttpRespon
     try:
         with transaction.atomic(using=sql.database()):
             if done := _apply(request, action, name):
-                journal.record(request, [(KeyControl(gate=name), done)])
+                journal.record(request, [(KeyControl(gate=gates.Gate(name).shown), done)])
     except QueueError as error:
         messages.error(request, str(error))
     except ValidationError as error:

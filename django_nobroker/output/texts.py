@@ -51,7 +51,7 @@ class JobTexts:
     def with_steps(self) -> Self:
         """Also mask the secrets of the stored steps and messages, which the result may repeat."""
         job = self.job
-        if self.keys and isinstance(job, Job) and '"' in (job.result or ""):
+        if self.keys and isinstance(job, Job) and job.result not in (None, "null"):
             steps = Step.objects.using(job._state.db).filter(job=job.pk, value__isnull=False)
             for name, text in steps.values_list("name", "value").iterator(100):
                 self._redactor.learn(f"{{{json.dumps(name)}:{text}}}", conf.current().secret_keys)

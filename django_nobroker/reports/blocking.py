@@ -46,15 +46,16 @@ def _blocker(job: Any, ticket: Any) -> Blocker:
     if ticket.gate.startswith(TURN_PREFIX):
         return Blocker(_("Waiting behind other jobs with the same keys"))
     gate = Gate(ticket.gate)
+    key = masked(job, gate.key)
+    # A link to the gate would spell out the masked part.
+    link = gate if key == gate.key else None
     if ticket.dead and ticket.kind in (Ticket.Kind.AFTER, Ticket.Kind.ORDERED):
-        return Blocker(_("Waiting for job %s, which is dead") % ticket.dead, gate)
+        return Blocker(_("Waiting for job %s, which is dead") % ticket.dead, link)
     if gate.has_members:
         text = _("Waiting for a batch") if ticket.is_for_batch else _("Waiting for other jobs")
         return Blocker(text, gate)
     text = _("%(kind)s “%(key)s” is paused") if ticket.is_paused else _("%(kind)s “%(key)s”")
-    key = masked(job, gate.key)
-    # A link to the gate would spell out the masked part.
-    return Blocker(text % {"kind": gate.label, "key": key}, gate if key == gate.key else None)
+    return Blocker(text % {"kind": gate.label, "key": key}, link)
 
 
 def masked(job: Job, text: str) -> str:

@@ -68,7 +68,7 @@ class Seen(NamedTuple):
     queues: Sequence[str] | None
     # Those of their lanes that had a due job.
     due: Sequence[Lane]
-    # The query for the paused queues and the other controls, and its answer.
+    # The query for the paused queues and the other controls, and its `texts()`.
     controls: Precompiled
     answer: Sequence[str]
 

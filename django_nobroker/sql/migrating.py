@@ -11,6 +11,7 @@ import re
 import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
+from functools import partial
 from importlib import import_module
 from itertools import count
 from typing import Any
@@ -82,7 +83,8 @@ class RepeatableMigration(migrations.Migration):
 @contextmanager
 def _repeatable(schema_editor: BaseDatabaseSchemaEditor) -> Iterator[None]:
     connection = schema_editor.connection
-    with connection.execute_wrapper(_lock_first), connection.execute_wrapper(_skip_if_applied):
+    lock_first = partial(_lock_first, [])
+    with connection.execute_wrapper(lock_first), connection.execute_wrapper(_skip_if_applied):
         yield
         # Django would run these later, outside the wrapper. It would also record the migration
         # only after the commit, so an interruption could leave it applied but not recorded.
@@ -91,13 +93,20 @@ def _repeatable(schema_editor: BaseDatabaseSchemaEditor) -> Iterator[None]:
 
 
 def _lock_first(
-    execute: Callable[..., Any], sql: str, params: Any, many: bool, context: dict[str, Any]
+    locked: list[str],
+    execute: Callable[..., Any],
+    sql: str,
+    params: Any,
+    many: bool,
+    context: dict[str, Any],
 ) -> Any:
     connection = context["connection"]
     is_lockable = connection.vendor == "postgresql" and connection.in_atomic_block
     blocking = _BLOCKING.match(sql) if is_lockable else None
     # A session with its own lock_timeout has chosen how long to wait, and to give up after that.
-    if blocking and asked(connection, "SHOW lock_timeout") == "0":
+    # With one table locked, short requests for another would keep a deadlock from being detected.
+    if blocking and not locked and asked(connection, "SHOW lock_timeout") == "0":
+        locked.append(blocking[1])
         _lock(connection, blocking[1])
     return execute(sql, params, many, context)
 

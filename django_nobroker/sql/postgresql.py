@@ -33,7 +33,7 @@ ISOLATION = "SHOW transaction_isolation"
 READ_COMMITTED = "read committed"
 # Tickets come and go faster than their statistics are updated, so the planner gets no choice but to
 # follow the indexes. It would compile (JIT) any plan that it considers expensive for that reason.
-SHORT_TRANSACTION = f"""SET TRANSACTION ISOLATION LEVEL READ COMMITTED; SELECT
+SHORT_TRANSACTION = f"""SELECT
   set_config('idle_in_transaction_session_timeout', '{IDLE_TIMEOUT}s', true),
   set_config('enable_seqscan', 'off', true), set_config('enable_bitmapscan', 'off', true),
   set_config('enable_sort', 'off', true), set_config('enable_incremental_sort', 'off', true),
@@ -167,7 +167,7 @@ SELECT job.queue, job.priority, job.lease_losses, {self.due_in}, {self.begins_at
   AND NOT EXISTS (SELECT FROM ({self.lanes_query(self.table(connection), len(queues))})
     AS lane(queue, priority, losses, due_in) WHERE lane.due_in <= 0
     AND concat_ws(':', lane.queue, lane.priority, lane.losses) <> ALL (%s::text[]))
-  AND ARRAY({seen.controls.sql})::text[] = %s::text[]"""
+  AND array_replace(ARRAY({seen.controls.sql})::text[], NULL, '') = %s::text[]"""
         due = [f"{lane.queue}:{lane.priority}:{lane.lease_losses}" for lane in seen.due]
         params += [*queues, array("text", due), *seen.controls.params, array("text", seen.answer)]
         if not claim.payloads:
@@ -295,6 +295,7 @@ SELECT job.queue, job.priority, job.lease_losses, {self.due_in}, {self.begins_at
         is_outermost = not connection.in_atomic_block
         with transaction.atomic(using=connection.alias), connection.cursor() as cursor:
             if is_outermost:
+                cursor.execute("SET TRANSACTION ISOLATION LEVEL READ COMMITTED")
                 cursor.execute(SHORT_TRANSACTION)
             yield
 

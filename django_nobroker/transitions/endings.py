@@ -31,7 +31,7 @@ _LOGGED: dict[type[Exception], tuple[int, str]] = {
     DependencyCancelled: (logging.WARNING, "depended on a cancelled or deleted job"),
     JobMerged: (logging.DEBUG, "were merged into another job with the same unique key"),
 }
-# Saves `events.operate` a second write to each blocked job that is due.
+# Saves `inbox.operate` a second write to each blocked job that is due.
 _UNBLOCKED = Case(When(BLOCKED_AND_DUE, then=Now()), default=F("available_at"))
 
 

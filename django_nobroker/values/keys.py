@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-import hashlib
 import re
 from collections.abc import Sequence
 from typing import Any
 
 from django.db import models
+from django.utils.crypto import salted_hmac
 
 from ..exceptions import QueueError
 from . import credentials
@@ -25,7 +25,11 @@ def masked_key(key: str, secret_keys: Sequence[str]) -> str:
     for start, end in reversed(credentials.merged(found)):
         if not (key[start - 1] == ":" and _DIGEST.fullmatch(key, start, end)):
             masked = masked[:start] + credentials.MASK + masked[end:]
-    return key if masked == key else f"{masked} #{hashlib.sha256(key.encode()).hexdigest()[:12]}"
+    if masked == key:
+        return key
+    # Salted, or a weak password could be guessed from it.
+    digest = salted_hmac("django_nobroker.gate", key, algorithm="sha256").hexdigest()
+    return f"{masked} #{digest[:12]}"
 
 
 def subject_of(subject: Any) -> str | None:

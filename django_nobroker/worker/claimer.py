@@ -61,7 +61,7 @@ MEBIBYTE = 1024 * 1024
 MEMORY_EVERY = 1.0
 
 Submit = Callable[..., None]
-# That of a queue without a handler.
+# The policy of a queue without a handler.
 NO_POLICY = Policy()
 
 

@@ -10,7 +10,7 @@ from django_nobroker import Job, Limit, Queue, Rate, Unique, transitions
 from django_nobroker.clock import Ahead
 from django_nobroker.events.counters import waited
 from django_nobroker.models import QueueControl, Ticket, WorkerProcess
-from django_nobroker.transitions.gates import admission
+from django_nobroker.transitions.gates import admission, attendance
 from django_nobroker.transitions.gates.admission import run_round
 from django_nobroker.transitions.gates.changes import Changes
 from django_nobroker.transitions.gates.gatekeeper import Gatekeeper
@@ -370,6 +370,18 @@ class UnclaimedTests(Quiet, GatesMixin, TestCase):
         elapse(31)
         self.queue.ack(running)
         self.assertEqual(Queue("bulk").lease_one().payload, "bulk")
+
+    @mock.patch.object(attendance, "WAITERS", 2)
+    def test_waiters_at_unique_keys_are_searched_page_by_page(self):
+        Queue("other").enqueue_many(range(5), unique=Unique("{payload}"))
+        admit()
+        self.queue.enqueue_many(range(5), unique=Unique("{payload}"))
+        admit()
+        elapse(3)
+        search = attendance.RunnableSearch("default")
+        pages = [search.step(lambda queue: True, 500) for _ in range(4)]
+        self.assertEqual([len(page) for page in pages], [2, 2, 1, 2])
+        self.assertEqual(len(pages[0] | pages[1] | pages[2]), 5)
 
     def test_queue_comes_first_again_as_soon_as_it_has_a_free_worker(self):
         Queue("bulk").enqueue("bulk", limit=self.ERP)

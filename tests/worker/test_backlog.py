@@ -132,6 +132,15 @@ class StatementTests(Backlog):
         self.start(queues=["org-*"])
         self.assert_claim_and_ack_only()
 
+    def test_gates_of_other_jobs_need_no_scan(self):
+        Queue("other").enqueue("gated", limit=Limit(1, key="a"), delay=HOUR)
+        Queue().enqueue_many(range(10))
+        self.start()
+        self.next()
+        seen = self.bench.context.lane_reader.seen
+        self.assertEqual(self.next().payload, 3)
+        self.assertIs(self.bench.context.lane_reader.seen, seen)
+
     def test_lanes_are_scanned_again_after_a_while(self):
         Queue().enqueue_many(range(10))
         self.start()

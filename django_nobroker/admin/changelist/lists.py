@@ -127,10 +127,10 @@ class JobListAdmin(BaseAdmin):
         blockers = blocking.blockers(rows.db, jobs)
         for job in jobs:
             job.way_back = base.from_list(request, str(self.opts.model_name))
-            job.shown_subject = job.subject and cells.link(
-                subject_url(request, self.admin_site, job.subject),
-                blocking.masked(job, job.subject),
-            )
+            subject = blocking.masked(job, job.subject) if job.subject else ""
+            # A link would spell out the masked part.
+            url = subject_url(request, self.admin_site, subject) if subject == job.subject else ""
+            job.shown_subject = subject and cells.link(url, subject)
             text, gate = blockers.get(job.pk, ("", None))
             url = self.address("gate", gate.slug, model="job") if gate else ""
             job.blocker = cells.link(url, text)

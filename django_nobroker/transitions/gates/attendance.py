@@ -48,6 +48,8 @@ WANTED_FOR = timedelta(seconds=1)
 # The gates of tickets that apply until their `check_at`, followed by a queue or a name for the jobs
 # of a `Withholding`.
 ASIDE_QUEUE, WANTED_QUEUE, ASIDE_JOBS = "aside:queue:", "aside:for:", "aside:jobs:"
+# The waiters at unique keys that one search reads, and the name before that of any such key.
+WAITERS, FIRST_UNIQUE = 2000, "unique:"
 
 
 @dataclass
@@ -171,24 +173,51 @@ def _behind_unused(alias: str) -> sql.Precompiled:
     """Select the jobs that are due and wait for an unused unique key, each with its holder."""
     ready = Job.objects.filter(pk=OuterRef("job"), state=State.READY)
     waiting = Ticket.objects.filter(WrittenOut("state", ("waiting",)))
-    # A gate with a line is full. This spares `find_runnable` most of a backlog.
+    # A gate with a line is full. This spares the search most of a backlog.
     line = waiting.filter(gate=OuterRef("gate"), queue=OuterRef("queue"))
     full = Ticket.objects.filter(Exists(line), job=OuterRef("job"), kind__in=Ticket.PER_ATTEMPT)
     unused = _unclaimed(UNCLAIMED_FOR) | ready.filter(available_at__gt=Now())
     may_yield = Exists(unused.filter(started_at=None)) | (~Q(due_at=None) & Exists(unused))
     holders = Ticket.objects.filter(may_yield, gate=OuterRef("gate"), state=Ticket.State.HOLDING)
     is_due = Exists(ready.filter(available_at__lte=Ahead(BLOCKED_OFFSET.total_seconds())))
-    waiters: Any = waiting.using(alias).filter(gate__gt="unique:", gate__lt="unique;")
+    after, last = (sql.GivenParameter(name, KeyField()) for name in ("after", "last"))
+    waiters: Any = waiting.using(alias).filter(gate__gt=after, gate__lte=last)
     waiters = waiters.annotate(holder=Subquery(holders.values("job")[:1]))
     waiters = waiters.filter(is_due, ~Exists(full), holder__isnull=False)
     return sql.Precompiled.of(waiters.values_list("job", "queue", "holder"))
 
 
-def find_runnable(alias: str, has_free_worker: Callable[[str], bool], most: int) -> dict[int, int]:
-    """Return about `most` holders of unused unique keys, each with a waiter that could start."""
-    rows = [
-        (pk, KeyField.from_raw(queue) or "", by) for pk, queue, by in _behind_unused(alias).rows()
-    ]
+@lru_cache
+def _unique_waiters(alias: str, most: int) -> sql.Precompiled:
+    after = sql.GivenParameter("after", KeyField())
+    waiting = Ticket.objects.using(alias).filter(WrittenOut("state", ("waiting",)))
+    waiting = waiting.filter(gate__gt=after, gate__lt="unique;").order_by("gate")
+    return sql.Precompiled.of(waiting.values_list("gate")[:most])
+
+
+class RunnableSearch:
+    """Searches the waiters at unique keys, a page at a time."""
+
+    def __init__(self, alias: str) -> None:
+        self._alias = alias
+        self._after = FIRST_UNIQUE
+
+    def step(self, has_free_worker: Callable[[str], bool], most: int) -> dict[int, int]:
+        """Return about `most` holders of unused keys, each with a waiter that could start."""
+        after, self._after = self._after, FIRST_UNIQUE
+        if not (page := _unique_waiters(self._alias, WAITERS).rows(after=after)):
+            return {}
+        last = KeyField.from_raw(page[-1][0]) or ""
+        if len(page) == WAITERS:
+            self._after = last
+        rows = _behind_unused(self._alias).rows(after=after, last=last)
+        return _runnable(self._alias, rows, has_free_worker, most)
+
+
+def _runnable(
+    alias: str, waiters: Any, has_free_worker: Callable[[str], bool], most: int
+) -> dict[int, int]:
+    rows = [(pk, KeyField.from_raw(queue) or "", by) for pk, queue, by in waiters]
     aside = read_aside(alias).queues if rows else {}
     rows = sorted(row for row in rows if has_free_worker(row[1]) and aside.get(row[1]) != math.inf)
     found: dict[int, int] = {}
@@ -220,8 +249,8 @@ def _without_room(alias: str, jobs: Collection[int]) -> set[int]:
     }
 
 
-def bring_back(alias: str, has_free_worker: Callable[[str], bool]) -> None:
-    """End the time aside of the queues that have a free worker again."""
+def bring_back(alias: str, has_free_worker: Callable[[str], bool]) -> set[str]:
+    """End the time aside of queues that have a free worker; return all that were aside."""
     aside = read_aside(alias).queues
     if gates := [
         ASIDE_QUEUE + one for one in aside if aside[one] != math.inf and has_free_worker(one)
@@ -230,6 +259,7 @@ def bring_back(alias: str, has_free_worker: Callable[[str], bool]) -> None:
         # By id: on MySQL, the UPDATE would lock every row that it reads.
         ids = list(tickets.filter(gate__in=gates).values_list("pk", flat=True))
         tickets.filter(pk__in=ids).update(check_at=Now())
+    return set(aside)
 
 
 def warn_of_unserved(alias: str, queues: Collection[str]) -> set[str]:

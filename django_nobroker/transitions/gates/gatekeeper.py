@@ -71,6 +71,7 @@ class Gatekeeper:
         self._free_workers: set[QueueFilter] = set()
         self._idleness = self._last_idleness = attendance.Idleness()
         self._idleness_at = -math.inf
+        self._runnable = attendance.RunnableSearch(alias)
         self._warned_of: set[str] = set()
         # The queues whose jobs have gone unclaimed beside those workers, which may lack a handler.
         self._ignored: set[str] = set()
@@ -191,8 +192,11 @@ class Gatekeeper:
         self._idleness = attendance.find_idleness(self.alias, is_free, ROUND_SIZE)
         self._ignored.update(filter(is_free, self._idleness.unclaimed))
         if free:
-            self._idleness.runnable = attendance.find_runnable(self.alias, is_free, ROUND_SIZE)
-            attendance.bring_back(self.alias, lambda one: is_free(one) and one not in self._ignored)
+            self._idleness.runnable = self._runnable.step(is_free, ROUND_SIZE)
+            aside = attendance.bring_back(
+                self.alias, lambda one: is_free(one) and one not in self._ignored
+            )
+            self._ignored &= aside | self._idleness.unclaimed
         rest = IDLENESS_REST * (monotonic() - began)
         self._idleness_at = monotonic() + max(IDLENESS_INTERVAL, rest)
         if new := self._idleness.unclaimed - self._warned_of:

@@ -19,6 +19,7 @@ from django.db.models import F, Max
 from ... import sql
 from ...models import Batch, BatchRecord, Job, State, Step, Ticket
 from ...models.tickets import BATCH_PREFIX
+from ..conflicts import retry_on_conflict
 from . import inbox
 
 # If their job turns out to be cancelled, postponed members have this long to be cancelled too.
@@ -61,12 +62,13 @@ def postpone_new_members(alias: str, job: Job) -> None:
     steps = Step.objects.using(alias).filter(job=job.id, fence=job.lease_fence)
     since = steps.aggregate(last=Max("saved_at"))["last"] or job.leased_at
     new = members.filter(gate__in=list(own), state=Ticket.State.PENDING, reached_at__gte=since)
-    if ids := _shift(alias, list(new.values_list("job", flat=True)), POSTPONE_BY):
-        transaction.on_commit(partial(_shift, alias, ids, -POSTPONE_BY), using=alias)
+    if ids := _shift(alias, list(new.values_list("job", flat=True)), POSTPONE_BY, skip_locked=True):
+        undo = partial(_shift, alias, ids, -POSTPONE_BY, skip_locked=False)
+        transaction.on_commit(partial(retry_on_conflict, alias, undo), using=alias)
 
 
-def _shift(alias: str, ids: list[int], by: timedelta) -> list[int]:
-    """Move the due time of those of these members that are ready and not locked; return them."""
+def _shift(alias: str, ids: list[int], by: timedelta, *, skip_locked: bool) -> list[int]:
+    """Move the due time of those of these members that are ready; return them."""
     dialect, shifted = sql.dialect(connections[alias]), []
     ready = Job.objects.using(alias).filter(state=State.READY)
     update = partial(dialect.update, ready, values={"available_at": F("available_at") + by})
@@ -76,7 +78,7 @@ def _shift(alias: str, ids: list[int], by: timedelta) -> list[int]:
         return inbox.operate(alias, dict.fromkeys(locked, True), update, locked)
 
     if ids:
-        dialect.change_locked(ready, ids, change, skip_locked=True)
+        dialect.change_locked(ready, ids, change, skip_locked=skip_locked)
     return shifted
 
 
