@@ -13,7 +13,6 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from functools import partial
 from importlib import import_module
-from itertools import count
 from typing import Any
 
 from django.db import DatabaseError, OperationalError, connections, migrations, transaction
@@ -28,8 +27,12 @@ logger = logging.getLogger("django_nobroker")
 # Seconds that other queries may wait behind a request for a table's lock, and between two requests.
 LOCK_WAIT = 0.25
 LOCK_PAUSE = 1.0
-# Warn at every Nth failed request.
-WARN_EVERY = 10
+# After this many failed requests, warn or make one that may wait for longer.
+TRIES, LONG_LOCK_WAIT = 10, 10.0
+# The other transactions that have a lock on a table.
+_HOLDERS = """SELECT ARRAY(SELECT virtualtransaction FROM pg_locks
+  WHERE relation = %s::regclass AND granted AND pid IS DISTINCT FROM pg_backend_pid()
+  AND database = (SELECT oid FROM pg_database WHERE datname = current_database()))"""
 # The statements that block writes to a table on PostgreSQL.
 _BLOCKING = re.compile(
     r'(?:ALTER TABLE(?= \S+ (?:ADD|ALTER|DROP) )|CREATE (?:UNIQUE )?INDEX \S+ ON) "(nobroker_\w+)"'
@@ -116,23 +119,34 @@ def _lock(connection: Any, table: str) -> None:
     with connection.cursor() as cursor:
         # This blocks no reads or writes. Autovacuum gives way only to a request that waits longer.
         cursor.execute(f"LOCK TABLE {table} IN SHARE UPDATE EXCLUSIVE MODE")
-        for tries in count(1):
-            try:
-                with transaction.atomic(using=connection.alias):
-                    cursor.execute(f"SET LOCAL lock_timeout = '{LOCK_WAIT}s'")
-                    cursor.execute(f"LOCK TABLE {table}")
-                    cursor.execute("SET LOCAL lock_timeout = 0")
-                return
-            except OperationalError as error:
-                if sqlstate(error) != LOCK_NOT_AVAILABLE:
-                    raise
-            if tries % WARN_EVERY == 0:
-                logger.warning(
-                    "The migration is waiting for open transactions that have used %s. End them, "
-                    "or run it with a lock_timeout, which blocks other queries for that long.",
-                    table,
-                )
-            time.sleep(LOCK_PAUSE)
+    while True:
+        holders = set(asked(connection, _HOLDERS, [table]))
+        if any(_try_lock(connection, table, LOCK_WAIT) for _ in range(TRIES)):
+            return
+        if holders.intersection(asked(connection, _HOLDERS, [table])):
+            logger.warning(
+                "The migration is waiting for open transactions that have used %s. End them, "
+                "or run it with a lock_timeout, which blocks other queries for that long.",
+                table,
+            )
+        # No transaction has lasted, but they overlap. Keep new ones out until the current ones end.
+        elif _try_lock(connection, table, LONG_LOCK_WAIT):
+            return
+
+
+def _try_lock(connection: Any, table: str, seconds: float) -> bool:
+    """Return whether the table was locked within this many seconds. If not, pause first."""
+    try:
+        with transaction.atomic(using=connection.alias), connection.cursor() as cursor:
+            cursor.execute(f"SET LOCAL lock_timeout = '{seconds}s'")
+            cursor.execute(f"LOCK TABLE {table}")
+            cursor.execute("SET LOCAL lock_timeout = 0")
+    except OperationalError as error:
+        if sqlstate(error) != LOCK_NOT_AVAILABLE:
+            raise
+        time.sleep(LOCK_PAUSE)
+        return False
+    return True
 
 
 def _skip_if_applied(

@@ -164,18 +164,37 @@ class JobCheckTests(TransactionTestCase):
             with writer.cursor() as cursor:
                 cursor.execute("SET lock_timeout = '5s'")
                 cursor.execute("INSERT INTO nobroker_job (payload) VALUES ('2')")
-            with self.other.cursor() as cursor:
-                cursor.execute("COMMIT")
+            if log.output:
+                with self.other.cursor() as cursor:
+                    cursor.execute("COMMIT")
 
         with (
             mock.patch.object(migrating, "time", mock.Mock(sleep=write_then_commit)),
-            mock.patch.object(migrating, "WARN_EVERY", 1),
+            mock.patch.object(migrating, "TRIES", 1),
             self.assertLogs("django_nobroker", "WARNING") as log,
         ):
             call_command("migrate", verbosity=0)
         self.assertIn("open transactions that have used nobroker_job", log.output[0])
-        self.assertCountEqual([job.payload for job in Job.objects.all()], [1, 2])
+        self.assertCountEqual([job.payload for job in Job.objects.all()], [1, 2, 2])
         self.assertEqual(self.checks(), ["nobroker_job_valid"])
+
+    def test_migration_waits_longer_if_short_transactions_keep_the_table_locked(self):
+        waits, try_lock = [], migrating._try_lock
+
+        def after_next_transaction(connection, table, seconds):
+            waits.append(seconds)
+            with self.other.cursor() as cursor:
+                cursor.execute("COMMIT")
+            if seconds == migrating.LOCK_WAIT and len(waits) < 5:
+                self.insert("BEGIN")
+            return try_lock(connection, table, seconds)
+
+        self.insert("BEGIN")
+        with mock.patch.multiple(
+            migrating, TRIES=2, LOCK_PAUSE=0, _try_lock=after_next_transaction
+        ):
+            call_command("migrate", verbosity=0)
+        self.assertEqual(waits, [migrating.LOCK_WAIT] * 2 + [migrating.LONG_LOCK_WAIT])
 
     def test_migration_gives_up_after_the_lock_timeout_of_its_session(self):
         self.insert("SET idle_in_transaction_session_timeout = '20s'", "BEGIN")
