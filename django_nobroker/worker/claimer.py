@@ -28,6 +28,7 @@ from ..sql import Lane
 from .claimed import ClaimedJob
 from .context import Context
 from .dispatcher import SignalDispatcher
+from .lanes import PAUSED_MAX_AGE
 from .listener import BaseListener
 from .options import WorkerOptions
 from .runtime.connection import STATEMENT_ERRORS, Unreachable, WorkerConnection
@@ -91,8 +92,9 @@ class Claimer:
         self._interval = self._poll_interval
         # Whether the last poll has not scanned a lane to its end.
         self.has_more_to_scan = False
-        # Whether the last claim got as many jobs as it asked for.
+        # Whether the last claim got as many jobs as it asked for, and when it was sent.
         self._is_in_backlog = False
+        self._sent_at = 0.0
         # How many searches for orphaned leases are left, and when the next one is due.
         self._orphan_checks = 0
         self._orphan_check_at = 0.0
@@ -232,6 +234,9 @@ class Claimer:
     def _continue_backlog(self, room: int) -> bool:
         """Lease with a single statement, if the last scan is still true; return whether any was."""
         is_in_backlog, self._is_in_backlog = self._is_in_backlog, False
+        if is_in_backlog and monotonic() - self._sent_at > PAUSED_MAX_AGE:
+            # A pause may have come at the very end of a long job.
+            self._context.paused.expire()
         if not (is_in_backlog and sql.dialect(connections[self.alias]).checks_seen):
             return False
         seen, lane = self._context.lane_reader.seen, self.lanes.first()
@@ -315,9 +320,9 @@ class Claimer:
 
     def _send(self, claim: sql.Claim) -> list[Job]:
         """Lease jobs, and add them to the claimed jobs."""
-        lane = claim.lane
+        lane, self._sent_at = claim.lane, monotonic()
         handler = self._handlers.of_queue(lane.queue)
-        options, deadline = self._context.queue_options(lane.queue), monotonic() + claim.seconds
+        options, deadline = self._context.queue_options(lane.queue), self._sent_at + claim.seconds
         jobs = transitions.lease(self.alias, claim)
         self._is_in_backlog = len(jobs) == claim.count
         claimed = [

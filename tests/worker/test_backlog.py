@@ -33,7 +33,7 @@ class Backlog(Quiet, TestCase):
         """End the running job after an hour, and return the one that is claimed next, if any."""
         bench = self.bench
         bench.finish(*bench.claimed_jobs.all(), seconds=HOUR)
-        bench.context.paused.expire()
+        bench.claimer._sent_at -= HOUR
         bench.lanes.expire_after_wait()
         return next((one.job for one in bench.claimer.claim()), None)
 
@@ -68,6 +68,12 @@ class NextClaimTests(Backlog):
 
     def test_pause_applies_to_the_next_claim(self):
         self.start()
+        transitions.pause("default", "default")
+        self.assertIsNone(self.next())
+
+    def test_pause_applies_although_the_controls_were_read_during_the_job(self):
+        self.start()
+        self.bench.context.paused.renew(max_age=0.0)
         transitions.pause("default", "default")
         self.assertIsNone(self.next())
 

@@ -374,10 +374,11 @@ class Tasks:
             return
         handler, backend = self._found.get(path), claimed.job.backend
         try:
-            if handler is None or backend.startswith(adapters.PREFIX):
-                if adapted := self._adapted(claimed.job):
-                    claimed.assign(adapted)
-                    return
+            may_be_adapted = adapters.registry or backend.startswith(adapters.PREFIX)
+            if may_be_adapted and (adapted := self._adapted(claimed.job)):
+                claimed.assign(adapted)
+                return
+            if handler is None:
                 handler = self._found[path] = self._look_up(path, importing)
         except BaseException as error:
             claimed.assign(NoHandler(path, error))
