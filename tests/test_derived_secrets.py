@@ -8,8 +8,8 @@ from django.test import SimpleTestCase, TestCase
 
 from django_nobroker import Job, Queue, Rate
 from django_nobroker.models import Attempt, Ticket
-from django_nobroker.models.tickets import shown
 from django_nobroker.output.texts import JobTexts
+from django_nobroker.reports.gates import Gate
 from django_nobroker.tasks import SUPPORTED
 from django_nobroker.testing import run_due
 from django_nobroker.values import masks
@@ -75,7 +75,7 @@ class StepTests(Quiet, TestCase):
         for token in (CANARY, CANARY, "other"):
             url = f"https://example.org/hook?access_token={token}"
             Queue().enqueue({"url": url}, rate=Rate(1, key="hook:{url}"))
-        gates = {shown(ticket.gate) for ticket in Ticket.objects.filter(kind="rate")}
+        gates = {Gate(ticket.gate).shown for ticket in Ticket.objects.filter(kind="rate")}
         self.assertEqual(len(gates), 2)
         self.assertNotIn(CANARY, str(gates))
 

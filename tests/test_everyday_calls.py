@@ -127,7 +127,7 @@ class SubjectTests(TestCase):
         self.assertEqual(BatchRecord.objects.filter(subject=group).count(), 1)
 
     def test_lookups_that_cannot_match_raise(self):
-        self.assertRaisesMessage(QueueError, "save it", Job.objects.filter, subject=Group())
+        self.assertRaisesMessage(QueueError, "Save it", Job.objects.filter, subject=Group())
         with self.assertRaisesMessage(QueueError, "list("):
             Job.objects.filter(subject__in=Group.objects.all())
 
@@ -148,6 +148,19 @@ class RescheduleTests(Quiet, GatesMixin, TestCase):
         move = async_to_sync(rows(*jobs).areschedule)
         self.assertEqual(move(timezone.now() - timedelta(days=1)), 2)
         self.lease(1, 2)
+
+    def test_no_job_moves_if_one_would_expire_first(self):
+        jobs = [self.queue.enqueue(1), self.queue.enqueue(2, expires=60)]
+        with self.assertRaisesMessage(QueueError, f"{jobs[1]} expires at"):
+            Job.objects.all().reschedule(self.later)
+        self.lease(1, 2)
+
+    @needs_tasks
+    def test_jobs_are_selected_by_their_task(self):
+        self.queue.enqueue(1)
+        result = add.enqueue(1, 2)
+        for jobs in (Job.objects.filter(task=add), Job.objects.filter(task__in=[add])):
+            self.assertEqual([str(job.pk) for job in jobs], [result.id])
 
     def test_moved_job_frees_its_slot_and_waits_for_it_again(self):
         first, _ = self.queue.enqueue_many([1, 2], limit=Limit(1))

@@ -2,6 +2,7 @@
 
 from datetime import timedelta
 from unittest import skipUnless
+from zoneinfo import ZoneInfo
 
 from asgiref.sync import async_to_sync
 from django.db import transaction
@@ -38,7 +39,14 @@ def take():
 class ScheduleTests(Quiet, TestCase):
     @skipUnless(SUPPORTED, "needs a tasks framework")
     def test_scheduled_task_runs_when_it_is_due(self):
-        schedule("sum", add, args=[1], kwargs={"b": 2}, cron="0 7 1 1 *", timezone="Europe/Berlin")
+        schedule(
+            "sum",
+            add,
+            args=[1],
+            kwargs={"b": 2},
+            cron="0 7 1 1 *",
+            timezone=ZoneInfo("Europe/Berlin"),
+        )
         self.assertEqual(Schedule.objects.get().next_at.hour, 6)
         self.assertEqual(run_due().leased, 0)
         make_due()

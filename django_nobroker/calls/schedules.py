@@ -8,6 +8,7 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from datetime import timedelta
 from typing import TYPE_CHECKING, Any, TypedDict, Unpack
+from zoneinfo import ZoneInfo
 
 from asgiref.sync import sync_to_async
 
@@ -27,7 +28,7 @@ class ScheduleOptions(TypedDict, total=False):
     priority: int
     every: float | timedelta
     cron: str
-    timezone: str
+    timezone: str | ZoneInfo
     overlap: bool
     expires: Expires | None
 

@@ -29,7 +29,27 @@ class PinnedModel(models.Model):
         super().refresh_from_db(using or self._state.db, fields, from_queryset)
 
 
-class SubjectField(KeyField):
+class _ObjectKeyField(KeyField):
+    """A key whose lookups also take the object that it names."""
+
+    def deconstruct(self) -> Any:
+        # The column is the same, so migrations need not know this class.
+        name, _, args, kwargs = super().deconstruct()
+        return name, f"{KeyField.__module__}.KeyField", args, kwargs
+
+
+class TaskField(_ObjectKeyField):
+    """The path of a job's task. Lookups take a task, of Django or of Celery."""
+
+    _pyi_lookup_exact_type: object
+
+    def get_prep_value(self, value: Any) -> Any:
+        if hasattr(value, "apply_async"):
+            value = value.name
+        return super().get_prep_value(getattr(value, "module_path", value))
+
+
+class SubjectField(_ObjectKeyField):
     """A job's or batch's subject. Lookups take a model instance, as enqueue() does."""
 
     # For django-stubs' check of lookups.
@@ -38,11 +58,6 @@ class SubjectField(KeyField):
     def get_prep_value(self, value: Any) -> Any:
         is_instance = isinstance(value, models.Model)
         return super().get_prep_value(subject_of(value) if is_instance else value)
-
-    def deconstruct(self) -> Any:
-        # The column is the same, so migrations need not know this class.
-        name, _, args, kwargs = super().deconstruct()
-        return name, f"{KeyField.__module__}.KeyField", args, kwargs
 
 
 @SubjectField.register_lookup

@@ -33,7 +33,7 @@ from ..values.failures import in_a_line
 from ..values.keys import KEY_LENGTH as KEY_LENGTH
 from ..values.keys import subject_of
 from ..values.recurrence import slot_of
-from .base import PinnedModel, SubjectField
+from .base import PinnedModel, SubjectField, TaskField
 from .membership import ROW_BY_ROW, MemberOf
 from .resumable import ResumableMixin
 from .tickets import Dependency, Ticket
@@ -242,7 +242,7 @@ class Job(ResumableMixin, PinnedModel):
 
     id = models.BigAutoField(primary_key=True)
     queue = KeyField(max_length=QUEUE_LENGTH, db_default="default")
-    task = KeyField(max_length=255, db_default="", blank=True)
+    task = TaskField(max_length=255, db_default="", blank=True)
     backend = KeyField(max_length=64, db_default="", blank=True)
     payload_text = RawTextField(db_column="payload")
     state = KeyField(max_length=10, choices=State.choices, db_default=State.READY.value)

@@ -32,6 +32,8 @@ CHUNK = 500
 MARGIN = 0.25
 # The error_class of a job whose function was never called.
 UNTRIED = ("", Failure.of(UnknownTask()).error_class)
+# The ready jobs that can expire.
+NOT_STARTED = Q(attempts=0, snoozes=0, error_class__in=UNTRIED)
 
 
 def seconds_left(job: Job, default: float | datetime | None) -> float:
@@ -100,7 +102,7 @@ def _expired(default: float | datetime | None, within: float) -> Q:
         late |= Q(GreaterThanOrEqual(Ahead(within), default), expires_at=None, task="")
     elif default is not None:
         late |= Q(created_at__lte=Ahead(within - default), expires_at=None, task="")
-    return late & Q(attempts=0, snoozes=0, error_class__in=UNTRIED)
+    return late & NOT_STARTED
 
 
 def _log(count: int, queue: str) -> None:

@@ -25,7 +25,7 @@ from ..output.texts import hide_received
 from ..values import payloads
 from ..values.arguments import checked_time, seconds_of
 from ..values.failures import clean
-from . import duplicates, endings, settle, steps, termination
+from . import duplicates, endings, expiry, settle, steps, termination
 from .conflicts import retry_on_conflict
 from .enqueue import EnqueueOptions
 from .gates import inbox, members
@@ -186,6 +186,11 @@ def reschedule(jobs: JobQuerySet, when: datetime) -> int:
     if checked_time(when, "when") is None:
         raise QueueError("when must be a datetime, not None. To make jobs due, call run_now().")
     jobs = jobs.for_write().filter(state=State.READY)
+    if (late := jobs.filter(expiry.NOT_STARTED, expires_at__lte=when).first()) is not None:
+        raise QueueError(
+            f"{late} expires at {late.expires_at:%Y-%m-%d %H:%M %Z}, so it would never run at the "
+            "new time. No job was moved. Cancel it, and enqueue it again with a later expiry."
+        )
     # Otherwise a job that is moved forward would go back to sleep.
     steps.wake(jobs)
     return edit(jobs, available_at=when)

@@ -36,7 +36,10 @@ def subject_of(subject: Any) -> str | None:
     """Return a subject's stored form: a string unchanged, a model as `app.model:pk`."""
     if isinstance(subject, models.Model):
         if subject.pk is None:
-            raise QueueError(f"The subject {subject!r:.80} has no primary key yet; save it first.")
+            raise QueueError(
+                f"The subject {subject!r:.80} has no primary key. Save it first or, if it was "
+                "deleted, use it before calling delete()."
+            )
         subject = f"{subject._meta.label_lower}:{subject.pk}"
     elif subject is not None and not isinstance(subject, str):
         # Unlike type(), __class__ sees through lazy objects such as `request.user`.

@@ -206,6 +206,8 @@ def step_warning(expression: str) -> str | None:
 
 def checked_timezone(value: Any, name: str) -> str:
     """Return the name of a time zone; raise QueueError for one that this machine does not know."""
+    if isinstance(value, ZoneInfo):
+        value = value.key
     try:
         if isinstance(value, str) and len(value) <= ZONE_LENGTH:
             return ZoneInfo(value).key

@@ -121,7 +121,7 @@ class EnqueueTests(TestCase):
         self.assertEqual(Queue().enqueue({}, subject=user).subject, f"auth.user:{user.pk}")
         self.assertEqual(Queue().enqueue({}, subject="order 5").subject, "order 5")
         self.assertEqual(Job.objects.filter(subject=f"auth.user:{user.pk}").count(), 1)
-        with self.assertRaisesMessage(QueueError, "save it first"):
+        with self.assertRaisesMessage(QueueError, "Save it first"):
             Queue().enqueue({}, subject=User())
         with self.assertRaisesMessage(QueueError, "a saved model, not AnonymousUser"):
             # As `request.user` is for a visitor.

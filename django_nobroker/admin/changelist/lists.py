@@ -78,10 +78,10 @@ class JobListAdmin(BaseAdmin):
         """Return the help text of the search box."""
         if sees_secrets(request):
             return gettext(
-                "Search by exact ID, key or subject, or by text in the payload or error."
+                "Search by exact ID, job key or subject, or by text in the payload or error."
             )
         return gettext(
-            "Search by exact ID, key or subject, or by text in the arguments or error class."
+            "Search by exact ID, job key or subject, or by text in the arguments or error class."
         )
 
     def get_search_results(
@@ -164,8 +164,9 @@ class JobListAdmin(BaseAdmin):
     @admin.display(description=_("due or finished"))
     def when(self, job: Any) -> SafeString:
         """The finish or due time, absolute and relative to the database's clock."""
-        moment = Moment(job.finished_at or job.available_at, job.now)
-        is_unknown = job.summary.status == Status.BLOCKED or job.summary.awaits
+        moment = Moment(job.finished_at or job.due_at, job.now)
+        is_blocked = job.summary.status == Status.BLOCKED and job.due_at <= job.now
+        is_unknown = is_blocked or job.summary.awaits
         return cells.live("when", job.pk, "–" if is_unknown else cells.when(moment))
 
 
