@@ -161,12 +161,12 @@ class LaneCache:
 
     @property
     def is_cheap(self) -> bool:
-        """Whether the last full scan was quick."""
-        return self._took < CHEAP
+        """Whether scans are quick. Beside busy jobs, one may wait a few times for the GIL."""
+        return min(self._costs, default=0.0) < CHEAP and self._took < 5 * CHEAP
 
     def expire_if_cheap(self) -> None:
         """Read again at the next call of `renew`, unless that is slow."""
-        if self.is_cheap or self._clock() < self._next_full_scan:
+        if self._took < CHEAP or self._clock() < self._next_full_scan:
             self.expire()
 
     def _remember(self, found: list[Lane]) -> None:

@@ -7,7 +7,7 @@ from unittest import mock
 from django.test import TestCase, override_settings
 
 from django_nobroker import Job, Queue, QueueError, Snooze, policy, transitions
-from django_nobroker.clock import Ahead, monotonic
+from django_nobroker.clock import Ahead
 from django_nobroker.exceptions import JobExpired
 from django_nobroker.models import Schedule
 from django_nobroker.tasks.framework import task
@@ -147,13 +147,8 @@ class ExpiryTests(TestCase):
     def test_prefetched_job_does_not_start_after_its_deadline(self):
         for expires, begins in ((60, False), (HOUR, True), (None, True)):
             queue.enqueue(0, expires=expires)
-            held = ClaimedJob(
-                queue.lease_one(),
-                Handler.of(print),
-                queue.options,
-                math.inf,
-                since=monotonic() - 100,
-            )
+            held = ClaimedJob(queue.lease_one(), Handler.of(print), queue.options, math.inf)
+            held.start_by -= 100
             self.assertIs(held.begin(), begins)
 
     def test_expired_job_is_cancelled_after_a_crash_during_its_lease(self):
