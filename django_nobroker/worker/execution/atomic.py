@@ -84,7 +84,7 @@ def run_atomic(claimed: ClaimedJob, call: Callable[[], Any]) -> None:
                 # job is done all the same.
                 transaction.on_commit(claimed.mark_settled, using=alias)
             lock_if_needed(connection, claimed)
-            _call(alias, claimed, call)
+            _call(connection, claimed, call)
             is_acked = _ack(alias, claimed)
             transaction.set_rollback(not is_acked, using=alias)
         if not is_acked:
@@ -107,21 +107,21 @@ def _open(connection: BaseDatabaseWrapper, claimed: ClaimedJob) -> None:
         raise
 
 
-def _call(alias: str, claimed: ClaimedJob, call: Callable[[], Any]) -> None:
+def _call(connection: BaseDatabaseWrapper, claimed: ClaimedJob, call: Callable[[], Any]) -> None:
     # If the handler commits, or ignores a rollback by the database, the job must not be done.
-    with sql.dialect(connections[alias]).same_transaction(connections[alias]):
-        depth = compat.atomic_depth(connections[alias])
+    with sql.dialect(connection).same_transaction(connection):
+        depth = compat.atomic_depth(connection)
         claimed.result = claimed.handler.stored(claimed, call())
         if claimed.was_interrupted and claimed.aborted_by is not None:
             # The handler, or a library, has swallowed the exception. Its work may be incomplete.
             raise claimed.aborted_by
-        if compat.atomic_depth(connections[alias]) > depth:
+        if compat.atomic_depth(connection) > depth:
             # Ours would never be committed.
             raise transaction.TransactionManagementError(
                 f"{claimed.handler.name} entered an atomic() block without exiting it. Use `with "
                 "transaction.atomic():`."
             )
-        if connections[alias].needs_rollback:
+        if connection.needs_rollback:
             # Django would roll back without an error.
             raise transaction.TransactionManagementError(
                 f"{claimed.handler.name} caught a database error, or marked its transaction for "
