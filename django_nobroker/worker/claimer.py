@@ -187,7 +187,8 @@ class Claimer:
 
     def room(self) -> int:
         """Return how many jobs to lease now: for the free slots, and some to prefetch."""
-        if self._dispatcher.is_behind:
+        # The worker may have been stopped while this poll waited for the connection.
+        if self._context.is_stopping or self._dispatcher.is_behind:
             return 0
         room, most = self._claimed_jobs.room(), self._options.max_jobs
         return max(0, room if most is None else min(room, most - self._context.counters.taken))

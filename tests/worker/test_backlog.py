@@ -98,6 +98,11 @@ class NextClaimTests(Backlog):
         self.start()
         self.assertEqual([self.next().payload for _ in range(4)], [2, 3, 4, 5])
 
+    def test_stopping_worker_claims_nothing(self):
+        self.start()
+        self.bench.context.stop()
+        self.assertIsNone(self.next())
+
     def test_first_gate_is_noticed(self):
         self.start()
         Queue().enqueue("gated", limit=Limit(1, key="a"))

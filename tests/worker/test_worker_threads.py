@@ -290,12 +290,12 @@ class ShutdownTests(WorkerCase):
         logging.getLogger("django_nobroker").setLevel(logging.ERROR)
         Queue().enqueue(1)
         asked, abandoned = threading.Event(), threading.Event()
-        claim, abandon = Claimer.claim, Completer.abandon
+        send, abandon = Claimer._send, Completer.abandon
 
-        def claim_late(claimer):
+        def send_late(claimer, claim):
             asked.set()
             abandoned.wait(DEADLINE)
-            return claim(claimer)
+            return send(claimer, claim)
 
         def abandon_and_tell(completer):
             abandon(completer)
@@ -303,7 +303,7 @@ class ShutdownTests(WorkerCase):
 
         with (
             mock.patch.object(worker_module, "HARD_GRACE", 4.0),
-            mock.patch.object(Claimer, "claim", claim_late),
+            mock.patch.object(Claimer, "_send", send_late),
             mock.patch.object(Completer, "abandon", abandon_and_tell),
             self.assertLogs("django_nobroker", "ERROR") as log,
             Background(worker(lambda job: None, burst=False)) as up,
