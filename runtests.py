@@ -168,7 +168,7 @@ def exhaustive(options):
     """Return True to run only the exhaustive tests, False to leave them out, or None for all."""
     if options.exhaustive:
         return True
-    return None if options.labels or options.patterns or options.all else False
+    return None if options.labels or options.patterns or options.all or options.browser else False
 
 
 def processes(wanted):

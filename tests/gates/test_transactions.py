@@ -117,6 +117,8 @@ class StatementTests(GatesMixin, TestCase):
         # Empty batches are pruned once an hour, whatever the jobs.
         about_gates = {one for one in about_gates if "nobroker_batch" not in one}
         # The queries for expired leases and paused queues also tell whether there are any tickets.
+        # A claim may include the second.
+        about_gates = {one for one in about_gates if "array_replace" not in one}
         expired, paused = sorted(about_gates, key=lambda statement: "nobroker_queue" in statement)
         self.assertIn("lease_expires_at", expired)
         self.assertIn("nobroker_queue", paused)
