@@ -108,17 +108,20 @@ def renew(context: Context) -> None:
         else:
             missing.append(claimed)
     if missing:
-        _mark_lost(context.alias, missing)
+        _mark_lost(context, missing)
 
 
-def _mark_lost(alias: str, missing: list[ClaimedJob]) -> None:
+def _mark_lost(context: Context, missing: list[ClaimedJob]) -> None:
     """Mark jobs as lost whose lease could not be renewed, unless only their rows are locked."""
-    kept = settle.still_held(alias, [claimed.job for claimed in missing])
+    kept = settle.still_held(context.alias, [claimed.job for claimed in missing])
     for claimed in missing:
         is_over = claimed.phase is Phase.ENDED or claimed.lease in (Lease.SETTLED, Lease.LOST)
         if is_over or claimed.job.id in kept:
             continue
         claimed.lose()
+        if claimed.job.gated:
+            # Its keys are reserved only until its lease would have expired. See `KeepKeys`.
+            context.tick_event.wake()
         logger.warning(
             "%s: lease lost because it expired or the job was cancelled. If the handler "
             "succeeds, its result is saved unless the job has since finished or been "

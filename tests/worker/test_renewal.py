@@ -9,7 +9,7 @@ from django.apps import apps
 from django.db import DataError, OperationalError, connection, connections
 from django.test import TestCase, TransactionTestCase, override_settings
 
-from django_nobroker import Queue, transitions
+from django_nobroker import Limit, Queue, transitions
 from django_nobroker.clock import Ahead
 from django_nobroker.models import Job, WorkerProcess
 from django_nobroker.transitions import settle
@@ -25,6 +25,16 @@ class RenewTests(Quiet, TestCase):
         Queue().enqueue_many(range(count))
         bench = Bench(concurrency=count, **options)
         return bench, bench.claimer.claim()
+
+    def test_cancelled_job_with_keys_starts_a_maintenance_tick_at_once(self):
+        job = Queue().enqueue(1, limit=Limit(1))
+        bench = Bench()
+        bench.context.paused.renew()
+        self.near(*bench.claimer.claim())
+        Queue().cancel(job)
+        with mock.patch.object(bench.context.tick_event, "wake") as wake:
+            bench.renewer.tick()
+        wake.assert_called_once_with()
 
     def near(self, *claimed, left=1.0):
         """Let the leases have run down to so many seconds."""

@@ -49,8 +49,8 @@ class Maintenance:
         self.reap = Reap(context, self.db, dispatcher)
         self.schedules = RunSchedules(context, self.db, dispatcher)
         self.tasks = (
-            self.reap,
             KeepKeys(context, self.db),
+            self.reap,
             Terminate(context, self.db),
             CancelExpired(context, self.db),
             GiveWay(context, self.db),
@@ -77,10 +77,12 @@ class Maintenance:
     def stop(self) -> None:
         """End after the tick that is under way."""
         self._stopped.set()
+        self._context.tick_event.wake()
 
     def _is_stopped_within(self, seconds: float) -> bool:
         with waiting():
-            return self._stopped.wait(seconds)
+            self._context.tick_event.wait(seconds)
+        return self._stopped.is_set()
 
     def tick(self) -> float:
         """Run the due tasks; return the seconds until the next tick."""
