@@ -14,7 +14,7 @@ import sys
 import time
 from collections import Counter, defaultdict
 from contextlib import suppress
-from itertools import accumulate, count, groupby, pairwise
+from itertools import count, groupby, pairwise
 from types import SimpleNamespace
 
 from django.contrib.auth.models import User
@@ -193,8 +193,12 @@ class ChaosTests(ProcessTestCase):
 
 
 def most_at_once(runs):
-    steps = sorted(step for run in runs for step in ((run.start, 1), (run.end, -1)))
-    return max(accumulate(change for _, change in steps), default=0)
+    """Return the largest group of runs that overlap. They must be sorted by their starts."""
+    most, running = [], []
+    for run in runs:
+        running = [each for each in [*running, run] if each.end > run.start]
+        most = max(most, running, key=len)
+    return most
 
 
 class History:
@@ -216,8 +220,8 @@ class History:
         counts = {"limit": 2, "shared": 4, "ordered": 1, "unique": 1, "lock": 1, "order": 1}
         for name, slots in counts.items():
             for runs in self.by_key(name):
-                if (most := most_at_once(runs)) > slots:
-                    yield name, f"{most} at once"
+                if len(most := most_at_once(runs)) > slots:
+                    yield name, most
         for runs in self.by_key("ordered"):
             yield from (("ordered", (a, b)) for a, b in pairwise(runs) if a.job > b.job)
         for runs in self.by_key("rate"):
@@ -255,7 +259,7 @@ class History:
                 and control.start < self.jobs[run.job].started_at.timestamp()
                 and run.leased < control.end
             ]
-            if most_at_once(runs) > control.count:
+            if len(most_at_once(runs)) > control.count:
                 yield "control", (control, runs)
 
     def counted_starts(self, runs):
