@@ -40,8 +40,6 @@ class Context:
         # Ends the claimer's wait for work, and the watcher's wait for a stop.
         self.work_event = Waker()
         self.stop_event = Waker()
-        # Ends the maintenance thread's wait for its next tick.
-        self.tick_event = Waker()
         self.claimed_jobs = ClaimedJobs(options.concurrency, self.work_event.wake)
         self.counters = Counters()
         self.shared = SharedConnection(alias)

@@ -1,7 +1,8 @@
-"""Renews the leases of this worker, on a thread that does nothing else.
+"""Renews this worker's leases and reservations, on a thread that does nothing else.
 
-A renewal uses only the job table and skips locked rows, so no lock on another table can delay it,
-and no claim, commit or maintenance task. On SQLite it waits for the write lock, like any write.
+Renewing a lease uses only the job table and skips locked rows, so no lock on another table can
+delay it, and no claim, commit or maintenance task. Reservations come second, and wait only briefly
+for a lock. On SQLite both wait for the write lock, like any write.
 """
 
 from __future__ import annotations
@@ -14,6 +15,7 @@ from ..clock import monotonic
 from ..output.logs import about
 from ..reports.reasons import LONG_RUN
 from ..transitions import settle
+from ..transitions.gates import reservations
 from .claimed import ClaimedJob, Lease, Phase
 from .context import Context
 from .runtime.connection import STATEMENT_ERRORS, Unreachable, WorkerConnection
@@ -84,23 +86,32 @@ class Renewer:
 
 
 def due_for_renewal(context: Context) -> list[ClaimedJob]:
-    """Return the jobs whose leases should be renewed now, prefetched and finished ones too."""
+    """Return the jobs whose leases or reservations should be renewed now, running or not."""
     now = monotonic()
     return [
         claimed
         for claimed in context.claimed_jobs.all()
-        if claimed.lease is not Lease.LOST
+        if (claimed.lease is not Lease.LOST or claimed.job.gated)
         and claimed.deadline - now < claimed.options.visibility_timeout * RENEW_BELOW
     ]
 
 
 def renew(context: Context) -> None:
-    """Renew the leases that are due, on the caller's connection; mark those that are lost."""
+    """Renew the leases and reservations that are due, on the caller's connection."""
+    due = due_for_renewal(context)
+    if held := [claimed for claimed in due if claimed.lease is not Lease.LOST]:
+        _renew_leases(context.alias, held)
+    # A job that was cancelled keeps its keys only until its lease would have expired.
+    lost = [claimed for claimed in due if claimed.lease is Lease.LOST and claimed.job.gated]
+    for seconds in {claimed.options.visibility_timeout for claimed in lost}:
+        jobs = [one.job for one in lost if one.options.visibility_timeout == seconds]
+        reservations.renew(context.alias, jobs, seconds)
+
+
+def _renew_leases(alias: str, due: list[ClaimedJob]) -> None:
     now = monotonic()
-    if not (due := due_for_renewal(context)):
-        return
     leases = [(claimed.job, claimed.options.visibility_timeout) for claimed in due]
-    renewed = settle.extend(context.alias, leases, wait=False)
+    renewed = settle.extend(alias, leases, wait=False)
     missing = []
     for claimed in due:
         if claimed.job.id in renewed:
@@ -108,20 +119,17 @@ def renew(context: Context) -> None:
         else:
             missing.append(claimed)
     if missing:
-        _mark_lost(context, missing)
+        _mark_lost(alias, missing)
 
 
-def _mark_lost(context: Context, missing: list[ClaimedJob]) -> None:
+def _mark_lost(alias: str, missing: list[ClaimedJob]) -> None:
     """Mark jobs as lost whose lease could not be renewed, unless only their rows are locked."""
-    kept = settle.still_held(context.alias, [claimed.job for claimed in missing])
+    kept = settle.still_held(alias, [claimed.job for claimed in missing])
     for claimed in missing:
         is_over = claimed.phase is Phase.ENDED or claimed.lease in (Lease.SETTLED, Lease.LOST)
         if is_over or claimed.job.id in kept:
             continue
         claimed.lose()
-        if claimed.job.gated:
-            # Its keys are reserved only until its lease would have expired. See `KeepKeys`.
-            context.tick_event.wake()
         logger.warning(
             "%s: lease lost because it expired or the job was cancelled. If the handler "
             "succeeds, its result is saved unless the job has since finished or been "

@@ -11,9 +11,10 @@ from django.test import TestCase, TransactionTestCase, override_settings
 
 from django_nobroker import Limit, Queue, transitions
 from django_nobroker.clock import Ahead
-from django_nobroker.models import Job, WorkerProcess
+from django_nobroker.models import Job, Ticket, WorkerProcess
 from django_nobroker.transitions import settle
 from django_nobroker.worker.completer import Completer
+from django_nobroker.worker.runtime.connection import take_own
 from tests.support.rows import HOUR, alter
 from tests.support.work import DEADLINE, Background, Quiet, eventually, fresh, states, worker
 from tests.support.workbench import Bench, end_attempt, fake_task
@@ -26,16 +27,6 @@ class RenewTests(Quiet, TestCase):
         bench = Bench(concurrency=count, **options)
         return bench, bench.claimer.claim()
 
-    def test_cancelled_job_with_keys_starts_a_maintenance_tick_at_once(self):
-        job = Queue().enqueue(1, limit=Limit(1))
-        bench = Bench()
-        bench.context.paused.renew()
-        self.near(*bench.claimer.claim())
-        Queue().cancel(job)
-        with mock.patch.object(bench.context.tick_event, "wake") as wake:
-            bench.renewer.tick()
-        wake.assert_called_once_with()
-
     def near(self, *claimed, left=1.0):
         """Let the leases have run down to so many seconds."""
         for one in claimed:
@@ -47,6 +38,20 @@ class RenewTests(Quiet, TestCase):
         before = fresh(claimed.job).lease_expires_at
         bench.renewer.tick()
         self.assertEqual(fresh(claimed.job).lease_expires_at, before)
+
+    def test_keys_of_a_cancelled_job_are_renewed_by_each_tick_from_the_first(self):
+        job = Queue().enqueue(1, limit=Limit(1))
+        bench = Bench()
+        bench.context.paused.renew()
+        [claimed] = bench.claimer.claim()
+        self.near(claimed)
+        Queue().cancel(job)
+        reserved = Ticket.objects.filter(job=None, state="holding")
+        for _ in range(2):
+            reserved.update(check_at=Ahead(1))
+            bench.renewer.tick()
+            self.assertTrue(reserved.filter(check_at__gt=Ahead(2)).exists())
+            self.assertTrue(claimed.job.lease_lost)
 
     def test_started_and_prefetched_jobs_are_renewed(self):
         bench, claimed = self.claimed(3)
@@ -207,6 +212,34 @@ class ThreadTests(Quiet, TransactionTestCase):
                 # No spare is left beside the shared one, the claimer's own and the listener's.
                 usual = concurrency + (connection.vendor == "postgresql")
                 eventually(lambda usual=usual: sessions() <= usual)
+
+    @skipIf(connection.vendor == "sqlite", "SQLite has no table locks")
+    @override_settings(NOBROKER={})
+    def test_locked_tickets_of_a_cancelled_job_do_not_hold_up_leases(self):
+        cancelled, other = Queue().enqueue(1, limit=Limit(1)), Queue().enqueue(2)
+        bench = Bench(concurrency=2)
+        bench.context.paused.renew()
+        claimed = eventually(lambda: bench.claimer.claim() and bench.context.claimed_jobs.all())
+        self.assertEqual(len(claimed), 2)
+        Queue().cancel(cancelled)
+        before = fresh(other).lease_expires_at
+        for one in claimed:
+            one.deadline = time.monotonic()
+
+        def tick():
+            take_own("default")
+            bench.renewer.tick()
+            connection.close()
+
+        with (
+            mock.patch("django_nobroker.worker.runtime.connection.FIRST_TIMEOUT", HOUR),
+            locked([Ticket._meta.db_table]),
+        ):
+            thread = threading.Thread(target=tick)
+            thread.start()
+            thread.join(DEADLINE)
+            self.assertFalse(thread.is_alive())
+        self.assertGreater(fresh(other).lease_expires_at, before)
 
     def test_lease_is_renewed_while_a_stopping_worker_saves_the_outcome(self):
         saving, free, write = threading.Event(), threading.Event(), Completer._write

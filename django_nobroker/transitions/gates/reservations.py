@@ -7,10 +7,11 @@ expire unless the worker renews them.
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
+from contextlib import nullcontext
 from datetime import datetime
 from typing import Any
 
-from django.db import connections
+from django.db import Error, connections, transaction
 
 from ... import sql
 from ...clock import Ahead, Now
@@ -68,8 +69,19 @@ def suspended(alias: str, gates: Iterable[str], fences: Mapping[int, int]) -> se
 
 
 def renew(alias: str, jobs: Iterable[Job], seconds: float) -> None:
-    """Extend the reservations of jobs that have lost their leases and are still running."""
-    _update(alias, jobs, check_at=Ahead(seconds))
+    """Extend the reservations of jobs that have lost their leases and are still running.
+
+    Do nothing if the tickets stay locked, because the caller has leases to renew as well.
+    """
+    dialect = sql.dialect(connections[alias])
+    try:
+        # SQLite may refuse a transaction that reads before it writes.
+        with nullcontext() if dialect.has_single_writer else transaction.atomic(using=alias):
+            dialect.limit_lock_wait(connections[alias])
+            _update(alias, jobs, check_at=Ahead(seconds))
+    except Error as error:
+        if not dialect.is_conflict(error):
+            raise
 
 
 def end(alias: str, jobs: Iterable[Job]) -> None:

@@ -25,7 +25,7 @@ from .base import MaintenanceTask
 from .cleanup import CancelExpired, CleanUp
 from .reaping import Reap
 from .records import ChartMinutes, Heartbeat
-from .running import GiveWay, KeepKeys, Terminate
+from .running import GiveWay, Terminate
 from .schedules import DeclareSchedules, RunSchedules
 
 logger = logging.getLogger("django_nobroker")
@@ -49,7 +49,6 @@ class Maintenance:
         self.reap = Reap(context, self.db, dispatcher)
         self.schedules = RunSchedules(context, self.db, dispatcher)
         self.tasks = (
-            KeepKeys(context, self.db),
             self.reap,
             Terminate(context, self.db),
             CancelExpired(context, self.db),
@@ -77,12 +76,10 @@ class Maintenance:
     def stop(self) -> None:
         """End after the tick that is under way."""
         self._stopped.set()
-        self._context.tick_event.wake()
 
     def _is_stopped_within(self, seconds: float) -> bool:
         with waiting():
-            self._context.tick_event.wait(seconds)
-        return self._stopped.is_set()
+            return self._stopped.wait(seconds)
 
     def tick(self) -> float:
         """Run the due tasks; return the seconds until the next tick."""

@@ -6,28 +6,9 @@ from functools import partial
 
 from ... import sql, tasks
 from ...transitions import termination
-from ...transitions.gates import reservations
 from ...transitions.operate import CHUNK
-from ..claimed import ClaimedJob, Lease, Phase
+from ..claimed import ClaimedJob, Phase
 from .base import MaintenanceTask
-
-
-class KeepKeys(MaintenanceTask):
-    """Renews the reservations of cancelled jobs that are still running. Others cost no query."""
-
-    @property
-    def interval(self) -> float:
-        return 0.0
-
-    def run(self) -> None:
-        lost = [
-            claimed
-            for claimed in self.context.claimed_jobs.all()
-            if claimed.lease is Lease.LOST and claimed.job.gated
-        ]
-        for seconds in {claimed.options.visibility_timeout for claimed in lost}:
-            jobs = [one.job for one in lost if one.options.visibility_timeout == seconds]
-            self.db.run(partial(reservations.renew, self.context.alias, jobs, seconds))
 
 
 class Terminate(MaintenanceTask):
