@@ -170,7 +170,7 @@ class ListTests(DrainMixin, TestCase):
                 self.queue.enqueue("other", limit=free)
                 self.lease("holder", "other")
                 self.queue.purge()
-                elapse(HOUR)
+                Ticket.objects.all().delete()
 
     def test_opposite_lists_do_not_deadlock(self):
         a, b = Limit(1, key="a"), Limit(1, key="b")

@@ -17,6 +17,7 @@ from unittest import mock
 from django.db import transaction
 from django.test import TestCase, tag
 from django.utils import timezone
+from django.utils import timezone
 
 from django_nobroker import (
     Batch,
@@ -279,7 +280,10 @@ class ModelTests(GatesMixin, TestCase):
         for item in self.existing("leased"):
             # A rate counts the start, however long the job runs.
             item.holds.discard("rate")
-        elapse(2 * HOUR)
+        elapse(HOUR)
+        # Not a whole round, which would admit jobs while the reservations still count.
+        reservations.note_expired("default", Ticket.objects.filter(job=None), timezone.now())
+        elapse(HOUR)
         self.model.reserved.clear()
         for item in sorted(self.model.items, key=lambda item: item.delayed_at):
             if item.is_delayed and item.waits_at in ("limit", "rate"):

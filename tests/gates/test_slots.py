@@ -9,6 +9,7 @@ from django.test import TestCase, override_settings
 from django_nobroker import Job, LeaseLost, Limit, Queue, Rate, transitions
 from django_nobroker.clock import Now
 from django_nobroker.models import Ticket
+from django_nobroker.transitions.gates import reservations
 from tests.support.rows import alter, bring_forward, expire
 
 from .base import HOUR, GatesMixin, admit, elapse, rows
@@ -77,7 +78,22 @@ class LimitTests(GatesMixin, TestCase):
                 revoke(rows(*self.lease("a")))
                 self.lease()
                 elapse(31)
+                self.lease()
+                elapse(11)
                 self.finish("b")
+
+    def test_a_revoked_lease_keeps_its_slot_if_its_holder_renews_it_after_each_outage(self):
+        self.queue.enqueue_many("ab", limit=Limit(1))
+        [running] = self.lease("a")
+        transitions.cancel(rows(running))
+        for _ in range(2):
+            elapse(HOUR)
+            self.lease()
+            reservations.renew("default", [running], 30)
+            elapse(20)
+            self.lease()
+        reservations.end("default", [running])
+        self.finish("b")
 
     def test_a_revoked_lease_frees_its_slot_when_its_holder_reports_back(self):
         self.queue.enqueue_many("ab", limit=Limit(1))

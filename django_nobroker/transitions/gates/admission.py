@@ -21,6 +21,7 @@ from ...models import GateLock, Ticket
 from ...sql import Line
 from ...values.arguments import EARLIEST
 from .. import messages
+from . import reservations
 from .attendance import (
     ASIDE_QUEUE,
     SET_ASIDE_FOR,
@@ -43,7 +44,7 @@ from .tracking import Kind, Starts, Tracker
 ROUND_SIZE = 500
 # A pass over limits and rates can free turns for the next one. The rest is left to the next round.
 SLOT_PASSES = 3
-_DUE_COLUMNS = ("id", "job", "gate", "kind", "slots", "period")
+_DUE_COLUMNS = ("id", "job", "gate", "kind", "slots", "period", "state", "held_for", "deadline")
 
 
 def run_round(
@@ -133,20 +134,24 @@ class AdmissionRound:
 
     def _load(self, ids: Collection[int]) -> None:
         changes, jobs = self.changes, [*ids, *(pk for pk, _ in self.tracker.starts)]
-        for pk, job, gate, kind, slots, period in self._due():
-            if job is None:
-                timer = Ticket(id=pk, gate=gate, kind=kind, slots=slots, period=period)
-                changes.touch(timer, vacated=True)
-                changes.delete(timer)
+        timers = []
+        for row in self._due():
+            if (job := row[1]) is None:
+                timers.append(Ticket(**dict(zip(_DUE_COLUMNS, row, strict=True))))
             else:
                 jobs.append(job)
+        extended = reservations.note_expired(changes.alias, timers, changes.now)
+        for timer in timers:
+            if timer.pk not in extended:
+                changes.touch(timer, vacated=True)
+                changes.delete(timer)
         self.tracker.load(jobs)
         for pk in ids:
             for ticket in self.tracker.entries[pk].tickets:
                 if ticket.state == WAITING:
                     changes.touch(ticket)
 
-    def _due(self) -> list[tuple[int, int | None, str, str, int, float]]:
+    def _due(self) -> list[tuple[Any, ...]]:
         """Return the oldest tickets that are due. In a backlog, other gates get a turn as well."""
         changes = self.changes
         times = self.since, changes.now

@@ -1,14 +1,14 @@
 """Keeps the keys of a job that is cancelled or deleted while it runs, until its function returns.
 
 The lease ends at once, so tickets without a job take the place of its own. Like the lease, they
-expire unless the worker renews them.
+expire unless the worker renews them, but not before it has had the chance after an outage.
 """
 
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
 from contextlib import nullcontext
-from datetime import datetime
+from datetime import datetime, timedelta
 from typing import Any
 
 from django.db import Error, connections, transaction
@@ -20,6 +20,8 @@ from ..notifications import EVERY_QUEUE, announce
 
 # A rate counts starts, however long the jobs run.
 KINDS = (Ticket.Kind.UNIQUE, Ticket.Kind.ORDERED, Ticket.Kind.LIMIT)
+# How long an expired reservation lasts once a round has found it, and so the database is usable.
+GRACE = timedelta(seconds=10)
 
 
 def reserve(alias: str, leases: Mapping[int, tuple[int, datetime]]) -> None:
@@ -78,10 +80,24 @@ def renew(alias: str, jobs: Iterable[Job], seconds: float) -> None:
         # SQLite may refuse a transaction that reads before it writes.
         with nullcontext() if dialect.has_single_writer else transaction.atomic(using=alias):
             dialect.limit_lock_wait(connections[alias])
-            _update(alias, jobs, check_at=Ahead(seconds))
+            _update(alias, jobs, check_at=Ahead(seconds), deadline=None)
     except Error as error:
         if not dialect.is_conflict(error):
             raise
+
+
+def note_expired(alias: str, due: Iterable[Ticket], now: datetime) -> set[int]:
+    """Grant the grace period to the reservations among these tickets; return their IDs."""
+    ids = {
+        ticket.pk
+        for ticket in due
+        if ticket.kind in KINDS and ticket.state == Ticket.State.HOLDING
+        if ticket.held_for and ticket.expired_seen_at is None
+    }
+    if ids:
+        held = Ticket.objects.using(alias).filter(pk__in=ids, state=Ticket.State.HOLDING)
+        held.update(check_at=now + GRACE, deadline=now)
+    return ids
 
 
 def end(alias: str, jobs: Iterable[Job]) -> None:
