@@ -5,6 +5,7 @@ from datetime import timedelta
 from django.db.models import F
 
 from django_nobroker import Job, Queue
+from django_nobroker.consuming.leasing import shared_gatekeeper
 from django_nobroker.models import KeyControl, Ticket
 from django_nobroker.models.tickets import NOT_REACHED
 from django_nobroker.transitions.gates.gatekeeper import Gatekeeper
@@ -64,6 +65,8 @@ class GatesMixin:
     def setUp(self):
         super().setUp()
         self.queue = Queue()
+        # It remembers the jobs that the previous test has leased.
+        shared_gatekeeper.cache_clear()
 
     def lease(self, *payloads):
         """Lease everything that is due, and assert that it has these payloads."""

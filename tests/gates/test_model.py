@@ -17,7 +17,6 @@ from unittest import mock
 from django.db import transaction
 from django.test import TestCase, tag
 from django.utils import timezone
-from django.utils import timezone
 
 from django_nobroker import (
     Batch,
@@ -282,7 +281,8 @@ class ModelTests(GatesMixin, TestCase):
             item.holds.discard("rate")
         elapse(HOUR)
         # Not a whole round, which would admit jobs while the reservations still count.
-        reservations.note_expired("default", Ticket.objects.filter(job=None), timezone.now())
+        due = list(Ticket.objects.filter(job=None))
+        reservations.note_expired("default", due, timezone.now())
         elapse(HOUR)
         self.model.reserved.clear()
         for item in sorted(self.model.items, key=lambda item: item.delayed_at):
