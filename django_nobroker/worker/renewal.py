@@ -101,7 +101,7 @@ def renew(context: Context) -> None:
     due = due_for_renewal(context)
     if held := [claimed for claimed in due if claimed.lease is not Lease.LOST]:
         _renew_leases(context.alias, held)
-    # A job that was cancelled keeps its keys only until its lease would have expired.
+    # The reservations of cancelled jobs expire like leases.
     lost = [claimed for claimed in due if claimed.lease is Lease.LOST and claimed.job.gated]
     for seconds in {claimed.options.visibility_timeout for claimed in lost}:
         jobs = [one.job for one in lost if one.options.visibility_timeout == seconds]

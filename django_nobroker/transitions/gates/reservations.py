@@ -15,13 +15,14 @@ from django.db import Error, connections, transaction
 
 from ... import sql
 from ...clock import Ahead, Now
-from ...models import FENCE_LIMIT, Job, Ticket
+from ...models import BLOCKED_TIME, FENCE_LIMIT, Job, Ticket
 from ..notifications import EVERY_QUEUE, announce
 
 # A rate counts starts, however long the jobs run.
 KINDS = (Ticket.Kind.UNIQUE, Ticket.Kind.ORDERED, Ticket.Kind.LIMIT)
-# How long an expired reservation lasts once a round has found it, and so the database is usable.
-GRACE = timedelta(seconds=10)
+# How much longer than a lease a reservation lasts, because the rounds of 0.4 remove it as soon as
+# it is due. It then lasts as long again once a round has found it, and so the database is usable.
+GRACE = timedelta(seconds=5)
 
 
 def reserve(alias: str, leases: Mapping[int, tuple[int, datetime]]) -> None:
@@ -36,7 +37,8 @@ def reserve(alias: str, leases: Mapping[int, tuple[int, datetime]]) -> None:
             kind=ticket.kind,
             slots=ticket.slots,
             state=Ticket.State.HOLDING,
-            check_at=leases[ticket.job][1],
+            # Another program may have set the lease to end at the latest possible time.
+            check_at=min(leases[ticket.job][1], BLOCKED_TIME) + GRACE,
             held_for=_name(ticket.job, leases[ticket.job][0]),
         )
         for ticket in tickets
@@ -80,7 +82,7 @@ def renew(alias: str, jobs: Iterable[Job], seconds: float) -> None:
         # SQLite may refuse a transaction that reads before it writes.
         with nullcontext() if dialect.has_single_writer else transaction.atomic(using=alias):
             dialect.limit_lock_wait(connections[alias])
-            _update(alias, jobs, check_at=Ahead(seconds), deadline=None)
+            _update(alias, jobs, check_at=Ahead(seconds + GRACE.total_seconds()), deadline=None)
     except Error as error:
         if not dialect.is_conflict(error):
             raise
