@@ -146,14 +146,12 @@ class Ticket(PinnedModel):
     slots = models.IntegerField(default=1)
     # The window of a rate, in seconds.
     period = models.FloatField(default=0)
-    # One column for five times, of which only one applies to a ticket at any moment.
+    # For a reservation: when a round found it overdue. For other tickets, one of the times below.
     deadline = UTCDateTimeField(null=True, blank=True)
     # For a unique key: the end of its `at_most`.
     debounce_ends_at = property(attrgetter("deadline"))
     # For the event of a revoked lease: until when to reserve the job's keys.
     reserved_until = property(attrgetter("deadline"))
-    # For a reservation of those keys: when a round found that it had expired.
-    expired_seen_at = property(attrgetter("deadline"))
     # For a rate: the latest time at which its running job has started.
     started_by = property(attrgetter("deadline"))
     # For the first slot of a job that has given way: its former `available_at`.

@@ -1,8 +1,8 @@
 """Renews this worker's leases and reservations, on a thread that does nothing else.
 
-Renewing a lease uses only the job table and skips locked rows, so no lock on another table can
-delay it, and no claim, commit or maintenance task. Reservations come second, and wait only briefly
-for a lock. On SQLite both wait for the write lock, like any write.
+Renewing a lease uses only the job table and skips locked rows, so no claim, commit or maintenance
+task can delay it. Reservations come second, and their wait for a lock on the tickets is limited. On
+SQLite both wait for the write lock, like any write.
 """
 
 from __future__ import annotations
@@ -86,7 +86,7 @@ class Renewer:
 
 
 def due_for_renewal(context: Context) -> list[ClaimedJob]:
-    """Return the jobs whose leases or reservations should be renewed now, running or not."""
+    """Return the jobs with a lease or reservation to renew, prefetched and finished ones too."""
     now = monotonic()
     return [
         claimed

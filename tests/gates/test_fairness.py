@@ -170,7 +170,9 @@ class ListTests(DrainMixin, TestCase):
                 self.queue.enqueue("other", limit=free)
                 self.lease("holder", "other")
                 self.queue.purge()
-                Ticket.objects.all().delete()
+                for _ in range(2):
+                    elapse(HOUR)
+                    admit()
 
     def test_opposite_lists_do_not_deadlock(self):
         a, b = Limit(1, key="a"), Limit(1, key="b")

@@ -282,7 +282,7 @@ class ModelTests(GatesMixin, TestCase):
         elapse(HOUR)
         # Not a whole round, which would admit jobs while the reservations still count.
         due = list(Ticket.objects.filter(job=None))
-        reservations.note_expired("default", due, timezone.now())
+        reservations.expire("default", due, timezone.now())
         elapse(HOUR)
         self.model.reserved.clear()
         for item in sorted(self.model.items, key=lambda item: item.delayed_at):

@@ -79,7 +79,7 @@ class LimitTests(GatesMixin, TestCase):
                 self.lease()
                 elapse(36)
                 self.lease()
-                elapse(6)
+                elapse(11)
                 self.finish("b")
 
     def test_a_reservation_outlasts_its_lease_for_rounds_that_grant_no_grace(self):
@@ -101,6 +101,22 @@ class LimitTests(GatesMixin, TestCase):
             self.lease()
         reservations.end("default", [running])
         self.finish("b")
+
+    def test_a_round_keeps_a_reservation_that_was_renewed_since_it_was_read(self):
+        self.queue.enqueue_many("ab", limit=Limit(1))
+        [running] = self.lease("a")
+        transitions.cancel(rows(running))
+        elapse(HOUR)
+        self.lease()
+        elapse(HOUR)
+        real = reservations.expire
+
+        def renew_first(*args):
+            reservations.renew("default", [running], 30)
+            return real(*args)
+
+        with mock.patch.object(reservations, "expire", renew_first):
+            self.lease()
 
     def test_a_revoked_lease_frees_its_slot_when_its_holder_reports_back(self):
         self.queue.enqueue_many("ab", limit=Limit(1))

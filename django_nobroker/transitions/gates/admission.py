@@ -44,7 +44,7 @@ from .tracking import Kind, Starts, Tracker
 ROUND_SIZE = 500
 # A pass over limits and rates can free turns for the next one. The rest is left to the next round.
 SLOT_PASSES = 3
-_DUE_COLUMNS = ("id", "job", "gate", "kind", "slots", "period", "state", "held_for", "deadline")
+_DUE_COLUMNS = ("id", "job", "gate", "kind", "slots", "period", "state", "held_for")
 
 
 def run_round(
@@ -140,9 +140,9 @@ class AdmissionRound:
                 timers.append(Ticket(**dict(zip(_DUE_COLUMNS, row, strict=True))))
             else:
                 jobs.append(job)
-        extended = reservations.note_expired(changes.alias, timers, changes.now)
+        reserved = reservations.expire(changes.alias, timers, changes.now)
         for timer in timers:
-            if timer.pk not in extended:
+            if timer.pk not in reserved:
                 changes.touch(timer, vacated=True)
                 changes.delete(timer)
         self.tracker.load(jobs)

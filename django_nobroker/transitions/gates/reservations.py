@@ -1,7 +1,7 @@
 """Keeps the keys of a job that is cancelled or deleted while it runs, until its function returns.
 
 The lease ends at once, so tickets without a job take the place of its own. Like the lease, they
-expire unless the worker renews them, but not before it has had the chance after an outage.
+expire unless the worker renews them.
 """
 
 from __future__ import annotations
@@ -11,7 +11,7 @@ from contextlib import nullcontext
 from datetime import datetime, timedelta
 from typing import Any
 
-from django.db import Error, connections, transaction
+from django.db import Error, connections
 
 from ... import sql
 from ...clock import Ahead, Now
@@ -20,9 +20,10 @@ from ..notifications import EVERY_QUEUE, announce
 
 # A rate counts starts, however long the jobs run.
 KINDS = (Ticket.Kind.UNIQUE, Ticket.Kind.ORDERED, Ticket.Kind.LIMIT)
-# How much longer than a lease a reservation lasts, because the rounds of 0.4 remove it as soon as
-# it is due. It then lasts as long again once a round has found it, and so the database is usable.
-GRACE = timedelta(seconds=5)
+# A reservation is due this long after its lease, because the rounds of 0.4 then remove it at once.
+MARGIN = timedelta(seconds=5)
+# It ends this long after a round has found it due, so its worker can reconnect after an outage.
+GRACE = timedelta(seconds=10)
 
 
 def reserve(alias: str, leases: Mapping[int, tuple[int, datetime]]) -> None:
@@ -38,7 +39,7 @@ def reserve(alias: str, leases: Mapping[int, tuple[int, datetime]]) -> None:
             slots=ticket.slots,
             state=Ticket.State.HOLDING,
             # Another program may have set the lease to end at the latest possible time.
-            check_at=min(leases[ticket.job][1], BLOCKED_TIME) + GRACE,
+            check_at=min(leases[ticket.job][1], BLOCKED_TIME) + MARGIN,
             held_for=_name(ticket.job, leases[ticket.job][0]),
         )
         for ticket in tickets
@@ -77,28 +78,31 @@ def renew(alias: str, jobs: Iterable[Job], seconds: float) -> None:
 
     Do nothing if the tickets stay locked, because the caller has leases to renew as well.
     """
-    dialect = sql.dialect(connections[alias])
+    connection = connections[alias]
+    dialect = sql.dialect(connection)
     try:
         # SQLite may refuse a transaction that reads before it writes.
-        with nullcontext() if dialect.has_single_writer else transaction.atomic(using=alias):
-            dialect.limit_lock_wait(connections[alias])
-            _update(alias, jobs, check_at=Ahead(seconds + GRACE.total_seconds()), deadline=None)
+        with nullcontext() if dialect.has_single_writer else dialect.short_transaction(connection):
+            dialect.limit_lock_wait(connection)
+            _update(alias, jobs, check_at=Ahead(seconds + MARGIN.total_seconds()), deadline=None)
     except Error as error:
         if not dialect.is_conflict(error):
             raise
 
 
-def note_expired(alias: str, due: Iterable[Ticket], now: datetime) -> set[int]:
-    """Grant the grace period to the reservations among these tickets; return their IDs."""
+def expire(alias: str, due: Iterable[Ticket], now: datetime) -> set[int]:
+    """Begin or end the grace period of the reservations among these tickets; return their IDs."""
     ids = {
         ticket.pk
         for ticket in due
-        if ticket.kind in KINDS and ticket.state == Ticket.State.HOLDING
-        if ticket.held_for and ticket.expired_seen_at is None
+        if ticket.kind in KINDS and ticket.state == Ticket.State.HOLDING and ticket.held_for
     }
     if ids:
-        held = Ticket.objects.using(alias).filter(pk__in=ids, state=Ticket.State.HOLDING)
-        held.update(check_at=now + GRACE, deadline=now)
+        # They were read without a lock, so their workers may have renewed them since.
+        tickets = Ticket.objects.using(alias)
+        overdue = tickets.filter(pk__in=ids, state=Ticket.State.HOLDING, check_at__lte=now)
+        overdue.filter(deadline=None).update(check_at=now + GRACE, deadline=now)
+        overdue.update(state=Ticket.State.IDLE, check_at=now)
     return ids
 
 
