@@ -262,6 +262,8 @@ class LeftoverTests(ThreadCase):
 
         def sync(job):
             with subprocess.Popen(["sh", "-c", script], **options) as process:
+                # The limit interrupts the block's own wait.
+                self.addCleanup(process.wait, DEADLINE)
                 pids.extend([process.pid, int(process.stdout.read())])
                 reach_limit(job, after=0.1)
 
