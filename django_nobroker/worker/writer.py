@@ -79,12 +79,14 @@ class CompletionWriter:
             except Unreachable as error:
                 for one in group:
                     one.in_doubt = True
+                # Not after the probe, whose connection might be lost again before the next try.
+                if self._abandoned.wait(db.retry_delay):
+                    break
                 # An outage is not the fault of an outcome, however long it lasts.
                 is_outage = self._is_full(error) or not self._is_writable(db)
                 refusals = 0 if is_outage else refusals + 1
                 if refusals == REFUSALS:
                     return error.__cause__ or error
-                self._abandoned.wait(db.retry_delay)
             except Exception as error:
                 # The connection works: the database refuses one of the outcomes.
                 return error

@@ -72,6 +72,22 @@ class RefusedTests(Quiet, TransactionTestCase):
         self.assertEqual(set(states(*jobs)), {"done"})
         self.assertEqual(tuple(bench.counters.stats), (3, 3, 0, 0, 0))
 
+    def test_outcome_is_stored_if_each_idle_connection_is_cut(self):
+        job = Queue().enqueue(1)
+        bench = Bench()
+        claimed = bench.claimer.claim()
+
+        def pause(seconds):
+            if connection.connection is not None:
+                left.append(OperationalError("gone away"))
+
+        with (
+            failing(OperationalError("gone away")) as left,
+            mock.patch.object(bench.completer._writer._abandoned, "wait", pause),
+        ):
+            bench.finish(*claimed)
+        self.assertEqual(states(job), ["done"])
+
     def test_repeatedly_refused_outcome_records_the_database_error(self):
         job = Queue().enqueue(1)
         bench = Bench()
