@@ -81,7 +81,12 @@ class Work:
         """Wait for the database and its migrations, or exit with code 3 or 4."""
         with bad_usage():
             alias = sql.database(self._options["database"])
-        wait_for_database(alias, seconds, self._heartbeat.beat)
+        wait_for_database(alias, seconds, self._beat_or_exit)
+
+    def _beat_or_exit(self) -> None:
+        if self._program is not None:
+            self._program.exit_if_stopped()
+        self._heartbeat.beat()
 
     def serve(self, parent: Parent | None) -> None:
         """Run a worker until it stops."""
@@ -153,13 +158,14 @@ class Work:
         return done
 
     def _on_start(self, worker: Worker) -> None:
-        """Announce the worker. Its signal handlers are installed, so a reader may send a signal."""
+        """Announce the worker, or exit if a stop signal has come.
+
+        Its signal handlers are installed, so no signal is missed, and a reader may send one.
+        """
         options = worker.options
         if self._program is not None:
+            self._program.exit_if_stopped()
             self._program.has_started = True
-            if self._program.is_stopping:
-                # The project's code has caught the SystemExit of a stop signal.
-                worker.stop()
         if self._parent is not None:
             self._parent.report_start()
         if not self._options["verbosity"]:

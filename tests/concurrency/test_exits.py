@@ -3,6 +3,7 @@
 import os
 import signal
 import sys
+from contextlib import contextmanager
 from pathlib import Path
 from unittest import skipUnless
 
@@ -19,8 +20,20 @@ from .lasting import ignore_limit
 from .stage import ProcessTestCase
 
 ACT = "tests.concurrency.lasting:act"
+STARTING = "tests.concurrency.starting:handle"
 STARTED = "Ctrl-C stops it"
 on_linux = skipUnless(sys.platform == "linux", "needs /proc")
+
+
+@contextmanager
+def missing_table():
+    """Make the database look as if it had not been migrated."""
+    with connection.cursor() as cursor:
+        cursor.execute("ALTER TABLE nobroker_step RENAME TO missing")
+        try:
+            yield
+        finally:
+            cursor.execute("ALTER TABLE missing RENAME TO nobroker_step")
 
 
 class ExitCase(ProcessTestCase):
@@ -115,19 +128,12 @@ execute_from_command_line()""")
         worker.stop()
 
     def test_restarted_worker_waits_for_the_database(self):
-        def rename(old, new):
-            with connection.cursor() as cursor:
-                cursor.execute(f"ALTER TABLE {old} RENAME TO {new}")
-
         self.queue.enqueue_many([["wait", "overrun"], []])
         worker = self.work("--burst")
         self.wait_for_mark("started")
-        rename("nobroker_step", "missing")
-        try:
+        with missing_table():
             self.mark("go")
             self.wait_until_said(worker, "Waiting for the database")
-        finally:
-            rename("missing", "nobroker_step")
         worker.wait()
         self.assertEqual(self.states(), {"dead": 1, "done": 1})
 
@@ -168,16 +174,20 @@ print("went on with", signal.getsignal(signal.SIGTERM).name)"""
 
 
 @tag("any-database")
-class ExitTests(ExitCase):
-    def test_thread_of_a_job_does_not_prevent_the_exit_or_atexit_functions(self):
-        workers = []
-        for options in ((), ("--preload",)):
-            self.queue.enqueue(["thread", "atexit"])
-            workers.append(self.work("--burst", *options))
-            self.wait_until_said(workers[-1], "ended:")
-        for worker in workers:
-            self.assertIn("these threads: refresh", worker.wait())
-        self.assertEqual(len(self.marks("atexit")), 2)
+class StartupTests(ExitCase):
+    """Once Django has loaded, a stop signal ends the command with code 0, and starts no job."""
+
+    def assert_stops(self, when, *options):
+        """Return the output of a worker that is stopped at that moment; see `starting`."""
+        (self.scene / "when").write_text(when)
+        Job.objects.all().delete()
+        self.queue.enqueue(1)
+        exits = len(self.marks("atexit"))
+        said = self.work("--burst", *options, handler=STARTING).wait()
+        self.assertNotIn(STARTED, said)
+        self.assertEqual(self.states(), {"ready": 1})
+        self.assertEqual(len(self.marks("atexit")), exits + 1)
+        return said
 
     def test_stop_signal_while_a_handler_is_imported_starts_no_job(self):
         self.nobroker = {"HANDLER": "tests.concurrency.opening.read_certificate"}
@@ -188,6 +198,59 @@ class ExitTests(ExitCase):
             self.wait_for_mark("importing", len(self.programs))
             worker.stop()
         self.assertEqual(self.states(), {"ready": 1})
+
+    def test_stop_signal_that_becomes_another_error_is_no_failure(self):
+        for when in ("import", "connection"):
+            for options in ((), ("--processes", 1), ("--preload",)):
+                with self.subTest(when, options=options):
+                    self.assertNotIn("driver", self.assert_stops(when, *options))
+
+    def test_stop_signal_in_a_finalizer_is_not_lost(self):
+        for options in ((), ("--preload",)):
+            with self.subTest(options):
+                self.assert_stops("finalizer", *options)
+
+    def test_stop_signal_in_a_finalizer_ends_the_wait_for_the_database(self):
+        with missing_table():
+            self.assert_stops("finalizer", "--wait", 600)
+
+    def test_stop_signal_during_a_fork_runs_nothing_of_the_parent(self):
+        self.assertEqual(self.assert_stops("fork", "--preload"), "")
+
+    def test_stop_signal_ends_a_program_that_calls_the_command(self):
+        program = f"""from django.core.management import execute_from_command_line
+execute_from_command_line(["manage.py", "nobroker_work", "{STARTING}", "--burst"])
+print("went on")"""
+        for when in ("connection", "finalizer"):
+            with self.subTest(when):
+                (self.scene / "when").write_text(when)
+                self.assertNotIn("went on", self.start("program", "-c", program).wait())
+
+    def test_exit_after_a_pending_stop_signal_has_a_time_limit(self):
+        # As after a restart in place, in a project that starts a thread.
+        script = self.scene / "manage.py"
+        script.write_text("""import os, signal, threading
+from django.core.management import execute_from_command_line
+signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGTERM])
+os.kill(os.getpid(), signal.SIGTERM)
+threading.Thread(target=threading.Event().wait, name="refresh").start()
+execute_from_command_line()""")
+        said = self.start("worker", script, "nobroker_work", ACT).wait()
+        self.assertIn("these threads: refresh", said)
+        self.assertNotIn(STARTED, said)
+
+
+@tag("any-database")
+class ExitTests(ExitCase):
+    def test_thread_of_a_job_does_not_prevent_the_exit_or_atexit_functions(self):
+        workers = []
+        for options in ((), ("--preload",)):
+            self.queue.enqueue(["thread", "atexit"])
+            workers.append(self.work("--burst", *options))
+            self.wait_until_said(workers[-1], "ended:")
+        for worker in workers:
+            self.assertIn("these threads: refresh", worker.wait())
+        self.assertEqual(len(self.marks("atexit")), 2)
 
     def test_atexit_function_that_hangs_does_not_prevent_the_exit(self):
         self.queue.enqueue(["hanging atexit"])

@@ -159,7 +159,7 @@ class Command(BaseCommand):
         if self._owns_process:
             program = Program(is_replaceable=self._is_own_command_line or parent is not None)
         work = Work(options, self.stdout, program, self._unsilenced)
-        with program or nullcontext():
+        with program.running() if program else nullcontext():
             if parent is None:
                 work.check()
                 if options["processes"] is not None or options["preload"]:
@@ -210,8 +210,7 @@ class Command(BaseCommand):
                 with bad_usage():
                     preload(worker_options(options), options["handler"])
                 supervisor.fork_into = lambda one: program.run_forked(partial(work.serve, one))
-            # The project's code may have caught the SystemExit of a stop signal.
-            code = 0 if program.is_stopping else supervisor.run()
+            code = supervisor.run(on_start=program.exit_if_stopped)
         sys.exit(code)
 
     @property

@@ -15,8 +15,8 @@ import sys
 import threading
 import time
 import traceback
-from collections.abc import Callable, Iterable
-from contextlib import suppress
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import contextmanager, suppress
 from typing import NoReturn
 
 from django.core.management.base import CommandError
@@ -43,14 +43,14 @@ RETIRED_WAIT = 2.0
 
 
 class Program:
-    """The current process. As a context manager, it handles stop signals outside a worker's run."""
+    """The current process."""
 
     def __init__(self, *, is_replaceable: bool) -> None:
         # Whether the process does nothing but this command, so that it may be ended or run again.
         self.is_replaceable = is_replaceable
         # Whether a worker has started. Until then, a stop signal ends the command at once.
         self.has_started = False
-        self.is_stopping = False
+        self._is_stopping = False
         # Removed, so that subprocesses of jobs don't inherit it.
         before = json.loads(os.environ.pop(RESTART_VARIABLE, "{}"))
         # None unless this program was restarted in place.
@@ -67,28 +67,50 @@ class Program:
         """Return whether the process's own command line ends with these arguments."""
         return sys.argv[:1] != ["-"] and sys.orig_argv[-len(arguments) :] == arguments
 
-    def __enter__(self) -> None:
+    @contextmanager
+    def running(self) -> Iterator[None]:
+        """Run the command in this block, and handle stop signals outside a worker's run."""
         for stream in (sys.stdout, sys.stderr):
             with suppress(AttributeError):
                 stream.reconfigure(line_buffering=True)  # type: ignore[union-attr]
-        self._signals.handle_stop_signals()
-        if self.handover is not None:
-            signal.pthread_sigmask(signal.SIG_UNBLOCK, process.STOP_SIGNALS)
+        code = 0
+        try:
+            self._signals.handle_stop_signals()
+            if self.is_replaceable and hasattr(signal, "pthread_sigmask"):
+                # They are blocked during a restart in place, and during a fork.
+                signal.pthread_sigmask(signal.SIG_UNBLOCK, process.STOP_SIGNALS)
+            yield
+        except BaseException as error:
+            # The error may be one that the signal has caused.
+            self.exit_if_stopped()
+            code = process.exit_code(error)
+            raise
+        finally:
+            if self.is_replaceable:
+                self._exit_soon(code)
+            else:
+                self._signals.close()
 
-    def __exit__(self, kind: object, error: BaseException | None, frames: object) -> None:
-        if self.is_replaceable:
-            self._exit_soon(process.exit_code(error))
-        else:
-            self._signals.close()
+    def exit_if_stopped(self) -> None:
+        """Exit with code 0 if a stop signal has come during start-up.
+
+        Its SystemExit is raised in arbitrary code, which may drop it or raise another error.
+        """
+        if self._is_stopping and not self.has_started:
+            raise SystemExit(0) from None
 
     def run_forked(self, work: Callable[[], None]) -> NoReturn:
-        """Call `work` in a new fork, and exit without running any of the parent's finalizers."""
+        """Call `work` in a new fork, and exit without running any of the parent's finalizers.
+
+        The fork must begin with stop signals blocked, or they would unwind the parent's stack.
+        """
         self.is_replaceable = True
         compat.forget_exit_functions()
         code = 1
         try:
             try:
-                work()
+                with self.running():
+                    work()
                 code = 0
             except SystemExit as error:
                 code = process.exit_code(error)
@@ -97,7 +119,6 @@ class Program:
                 sys.stderr.write(f"CommandError: {error}\n")
             except BaseException:
                 traceback.print_exc()
-            self._exit_soon(code)
             compat.join_threads()
             compat.run_exit_functions()
             _flush()
@@ -160,7 +181,7 @@ class Program:
         signal.pthread_sigmask(signal.SIG_BLOCK, process.STOP_SIGNALS)
         for number in process.STOP_SIGNALS if process.is_main_thread() else ():
             signal.signal(number, signal.SIG_DFL)
-        if self.is_stopping:
+        if self._is_stopping:
             return
         state = json.dumps({"handover": handover, "inherited": sorted(self._inherited)})
         try:
@@ -172,9 +193,9 @@ class Program:
             self.leave(STUCK, lambda: logger.error("%s", message))
 
     def _stop(self, *, at_once: bool) -> None:
-        was_stopping, self.is_stopping = self.is_stopping, True
-        if not self.has_started and (at_once or not was_stopping):
-            sys.exit(0)
+        was_stopping, self._is_stopping = self._is_stopping, True
+        if at_once or not was_stopping:
+            self.exit_if_stopped()
 
     def _exit_soon(self, code: int) -> None:
         """Let Python shut down as usual, but end the process if that takes too long."""

@@ -26,7 +26,7 @@ from typing import Any, NoReturn
 from ...clock import monotonic
 from ..handover import Handover
 from . import system
-from .process import StopSignals
+from .process import STOP_SIGNALS, StopSignals
 from .threads import Waker
 
 logger = logging.getLogger("django_nobroker")
@@ -154,8 +154,11 @@ class Supervisor:
         self._is_announcing = False
         self._older_handlers: dict[int, Any] = {}
 
-    def run(self) -> int:
-        """Supervise until all children have exited for good; return the exit code."""
+    def run(self, on_start: Callable[[], None] = lambda: None) -> int:
+        """Supervise until all children have exited for good; return the exit code.
+
+        `on_start` is called once the supervisor handles signals, before the first child starts.
+        """
         numbers = [signal.SIGINT, signal.SIGTERM, signal.SIGCHLD]
         if signal.getsignal(signal.SIGHUP) != signal.SIG_IGN:  # As under nohup.
             numbers.append(signal.SIGHUP)
@@ -166,6 +169,7 @@ class Supervisor:
             if signal.getsignal(number) == signal.SIG_DFL and not system.is_caught(number)
         ]
         self._older_handlers = {one: signal.signal(one, self._on_signal) for one in numbers}
+        on_start()
         elapsed = 0.0
         while self.tick(elapsed):
             before = monotonic()
@@ -284,7 +288,7 @@ class Supervisor:
             self.fork_into(Parent(*place))
 
     def _fork(self) -> Fork | None:
-        """Return the new process, or None in that process."""
+        """Return the new process, or None in that process, whose stop signals stay blocked."""
         for stream in filter(None, (sys.stdout, sys.stderr)):
             stream.flush()
         # The child must not run the supervisor's handlers.
@@ -297,6 +301,8 @@ class Supervisor:
             os.setsid()
             for number, handler in self._older_handlers.items():
                 signal.signal(number, handler)
+            # `Program.run_forked` unblocks them.
+            mask.update(STOP_SIGNALS)
             return None
         finally:
             signal.pthread_sigmask(signal.SIG_SETMASK, mask)
