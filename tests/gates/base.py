@@ -1,5 +1,6 @@
 """Drives gates by hand, without a worker."""
 
+import os
 from datetime import timedelta
 
 from django.db.models import F
@@ -12,6 +13,8 @@ from django_nobroker.transitions.gates.gatekeeper import Gatekeeper
 from django_nobroker.values.queue_filter import QueueFilter
 
 HOUR = 3600
+# The number of random histories.
+SEEDS = int(os.environ.get("GATES_SEEDS", 3))
 
 
 def admit(*free):

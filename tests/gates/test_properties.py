@@ -14,8 +14,7 @@ from django_nobroker import Job, Limit, Queue, QueueError, Rate, Unique, transit
 from django_nobroker.models import KeyControl, QueueControl, Ticket
 from tests.support.work import Quiet
 
-from .base import HOUR, admit, elapse
-from .test_model import SEEDS
+from .base import HOUR, SEEDS, admit, elapse
 
 QUEUES = ("first", "second")
 # Delays and the windows of rates last one tick, and expiries one or two.
