@@ -164,9 +164,9 @@ class ProcessTestCase(TransactionTestCase):
         """Wait until no job is in any state but these, each with its count."""
         self.wait_for(lambda: self.states() == counts, f"{counts}, from {self.states()}")
 
-    def wait_until_said(self, program, text):
+    def wait_until_said(self, program, text, times=1):
         """Wait until a program has said something."""
-        self.wait_for(lambda: text in program.said, f"{text!r} in {program.log.name}")
+        self.wait_for(lambda: program.said.count(text) >= times, f"{text!r} in {program.log.name}")
 
     def stop_all(self, workers):
         """Stop workers, but none before it has begun to listen to signals."""

@@ -274,6 +274,8 @@ class ExitTests(ExitCase):
         handler = "tests.concurrency.opening:read_certificate"
         parent = self.work("--preload", "--max-jobs", 1, handler=handler)
         self.wait_for_states(done=3)
+        # Python prints the exit of a process that is stopped in a finalizer during start-up.
+        self.wait_until_said(parent, STARTED, times=3 + 1)
         parent.stop()
         self.assertEqual(len(self.marks("child's atexit")), 3)
         self.assertEqual(len(self.marks("parent's atexit")), 1)

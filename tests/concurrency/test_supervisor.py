@@ -85,11 +85,13 @@ class PreloadTests(SupervisorTests):
 
     def test_project_is_imported_once_and_each_child_connects_by_itself(self):
         self.queue.enqueue_many(range(6))
-        self.supervisor("tests.concurrency.imported:handle", "--max-jobs", "1")
+        parent = self.supervisor("tests.concurrency.imported:handle", "--max-jobs", "1")
         self.wait_for_states(done=6)
         self.assertEqual(len(self.marks("imported")), 1)
         self.assertEqual(len(set(self.marks("done"))), 6)
-        self.programs[0].stop()
+        # Python prints the exit of a process that is stopped in a finalizer during start-up.
+        self.wait_until_said(parent, "Ctrl-C stops it", times=6 + 2)
+        parent.stop()
         self.assert_calm()
 
     def test_preload_is_refused_where_the_command_cannot_fork(self):
