@@ -11,7 +11,6 @@ from contextlib import suppress
 
 from ..clock import monotonic
 from ..models import Job, Ticket
-from ..sql import Lane
 from ..transitions.gates import controls, inbox
 from ..transitions.gates.gatekeeper import Gatekeeper
 from .claimed import ClaimedJob, Phase
@@ -102,11 +101,9 @@ class Admitter:
         # After any other error, the poll is repeated on a new connection, without a round.
         with suppress(*STATEMENT_ERRORS):
             if self._gatekeeper.step(self._peers.count):
+                # Admitted jobs keep their due times, so only a scan moves the watermarks to them.
                 self._lanes.expire()
-                serves, admitted = self._lanes.options.serves, self._gatekeeper.admitted
-                lanes = {Lane(one.queue, one.priority, 0) for one in admitted if serves(one.queue)}
-                self._lanes.notify(lanes)
-                self._admitted = {entry.id: entry.slots for entry in admitted}
+                self._admitted = {entry.id: entry.slots for entry in self._gatekeeper.admitted}
 
     def note_free(self) -> None:
         """Record that a poll has left a slot of this worker free."""

@@ -3,6 +3,7 @@
 import itertools
 import math
 from datetime import UTC, datetime, timedelta
+from unittest import mock
 
 from django.db import connection
 from django.test import SimpleTestCase, TestCase
@@ -161,6 +162,26 @@ class ClaimTests(Quiet, TestCase):
         Queue().enqueue(4)
         bench.finish(first, seconds=None)
         self.assertEqual(self.payloads(bench), [1, 4])
+
+    def after_a_keys_first_job(self):
+        """Return a worker that has found nothing due, and whose next round admits job 2."""
+        Queue().enqueue_many([1, 2], ordered="key")
+        bench = Bench(concurrency=2)
+        bench.context.paused.renew()
+        # However slow the machine is, that scan counts as recent.
+        self.enterContext(mock.patch.object(lanes, "NOTHING_DUE_FOR", math.inf))
+        [first] = bench.claimer.claim()
+        self.assertEqual(self.payloads(bench), [])
+        bench.finish(first)
+        return bench
+
+    def test_admitted_job_before_the_watermark_is_claimed_in_the_same_poll(self):
+        self.assertEqual(self.payloads(self.after_a_keys_first_job()), [2])
+
+    def test_admitted_job_does_not_overtake_a_higher_priority(self):
+        bench = self.after_a_keys_first_job()
+        Queue().enqueue("urgent", priority=5)
+        self.assertEqual(self.payloads(bench), ["urgent", 2])
 
     def test_claim_starts_at_the_first_scanned_job(self):
         old, new = Queue().enqueue_many(["old", "new"])
