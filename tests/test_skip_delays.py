@@ -1,8 +1,12 @@
 """run_due(skip_delays=True)."""
 
+from unittest import mock
+
 from django.test import TestCase
 
-from django_nobroker import Job, Queue, QueueError, Snooze, Unique, transitions
+from django_nobroker import Job, Limit, Queue, QueueError, Snooze, Unique, Worker, transitions
+from django_nobroker.clock import Now
+from django_nobroker.models import KeyControl, Ticket
 from django_nobroker.testing import run_due
 from tests.support.work import Quiet, states
 
@@ -63,3 +67,62 @@ class SkipDelaysTests(Quiet, TestCase):
             Queue().enqueue(None, delay=60 * minutes)
         stats = run_due(handler=lambda job: None, skip_delays=True, max_recursion=2)
         self.assertEqual(stats.succeeded, 5)
+
+
+class DelayEndsBetweenRunsTests(Quiet, TestCase):
+    """A delay ends by itself, after the worker's last poll and before the next delay is skipped."""
+
+    def after_runs(self, *actions):
+        """Call one action after each run of a worker; return those that are left."""
+        run, pending = Worker.run, list(actions)
+
+        def run_and_act(worker, **options):
+            stats = run(worker, **options)
+            if pending:
+                pending.pop(0)()
+            return stats
+
+        self.enterContext(mock.patch.object(Worker, "run", run_and_act))
+        return pending
+
+    def run_and_then(self, end_delay):
+        """Return the payloads in the order in which they ran."""
+        order = []
+        self.after_runs(end_delay)
+        run_due(handler=lambda job: order.append(job.payload), skip_delays=True)
+        return order
+
+    def test_job_runs(self):
+        Queue().enqueue("soon", delay=3600)
+        self.assertEqual(self.run_and_then(Job.objects.all().run_now), ["soon"])
+
+    def test_job_runs_before_the_next_delay_is_skipped(self):
+        soon = Queue().enqueue("soon", delay=3600)
+        Queue().enqueue("later", delay=7200, priority=10)
+        order = self.run_and_then(Job.objects.filter(pk=soon.pk).run_now)
+        self.assertEqual(order, ["soon", "later"])
+
+    def test_job_of_a_paused_key_runs(self):
+        def end_pause():
+            KeyControl.objects.update(paused_until=Now())
+            Ticket.objects.exclude(check_at=None).update(check_at=Now())
+
+        Queue().enqueue("paused", limit=Limit(1, key="key"))
+        transitions.pause_key("default", "key", 3600)
+        self.assertEqual(self.run_and_then(end_pause), ["paused"])
+
+    def test_endless_delays_raise(self):
+        def snooze(job):
+            raise Snooze(3600)
+
+        Queue().enqueue(None)
+        left = self.after_runs(*[Job.objects.all().run_now] * 10)
+        with self.assertRaisesMessage(QueueError, "still delayed after 3 skipped delays"):
+            run_due(handler=snooze, skip_delays=True, max_recursion=3)
+        self.assertEqual(len(left), 6)
+
+    def test_job_of_another_queue_does_not_start_another_run(self):
+        Queue("other").enqueue(None, delay=3600)
+        left = self.after_runs(*[Job.objects.all().run_now] * 2)
+        run_due("default", lambda job: None, skip_delays=True)
+        self.assertEqual(len(left), 1)

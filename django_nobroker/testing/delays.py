@@ -35,27 +35,33 @@ class Delays:
         self._served = options.served
         self._limit = limit
         # Workers postpone an unknown task again and again.
-        jobs = self._all.filter(NOT_DUE, state=State.READY, unknown_since=None)
+        ready = self._all.filter(state=State.READY, unknown_since=None)
+        jobs, self._due = ready.filter(NOT_DUE), ready.exclude(NOT_DUE)
         waits = Step.objects.using(alias).filter(job=OuterRef("pk")).awaited()
         self._jobs = jobs.filter(~Exists(waits)) if delays else jobs.none()
         if timeouts:
             self._jobs |= jobs.filter(Exists(waits.exclude(wake_at=None)))
-        pauses = KeyControl.objects.using(alias).filter(
-            paused_until__gt=Now(), paused_until__lt=BLOCKED_TIME
-        )
+        keys = KeyControl.objects.using(alias)
+        pauses = keys.filter(paused_until__gt=Now(), paused_until__lt=BLOCKED_TIME)
         self._pauses = pauses if delays else pauses.none()
+        self._ended_pauses = keys.filter(paused_until__lte=Now())
+        # The due jobs and the ended pauses that a worker has already seen.
+        self._seen_due: set[tuple[int, datetime]] = set()
+        self._seen_keys: set[str] = set()
         # How many delays were skipped for each job, and for the jobs that led to it.
         self._skipped: dict[int, int] = {}
         self._latest = self._last_id = 0
 
     def skip(self) -> bool:
-        """Make the next jobs due; return whether there were any."""
+        """Make the next jobs due; return whether a worker has to run again."""
         new = self._all.filter(pk__gt=self._last_id)
         self._skipped |= dict.fromkeys(new.values_list("pk", flat=True), self._latest)
         self._last_id = new.aggregate(pk=Max("pk"))["pk"] or self._last_id
-        queues = self._jobs.order_by().values_list("queue", flat=True).distinct()
-        delayed = self._jobs.filter(queue__in=self._served.among(queues))
+        delayed = self._of_served_queues(self._jobs)
         until = self._next_time(delayed)
+        # In this order: a delay that ends between the two calls is found by the second.
+        if self._has_ended():
+            return True
         if until is None:
             return False
         for gate in self._pauses.filter(paused_until__lte=until).values_list("pk", flat=True):
@@ -68,7 +74,22 @@ class Delays:
             self._make_due(ids)
         return True
 
-    def _make_due(self, ids: list[int]) -> None:
+    def _has_ended(self) -> bool:
+        """Return whether a delay may have ended by itself since the worker's last poll."""
+        due = set(self._of_served_queues(self._due).values_list("pk", "available_at"))
+        keys = set(self._ended_pauses.values_list("pk", flat=True))
+        ids, has_new_key = [pk for pk, _ in due - self._seen_due], not keys <= self._seen_keys
+        self._seen_due, self._seen_keys = due, keys
+        if ids:
+            self._count(ids)
+        return bool(ids) or has_new_key
+
+    def _of_served_queues(self, jobs: JobQuerySet) -> JobQuerySet:
+        queues = jobs.order_by().values_list("queue", flat=True).distinct()
+        return jobs.filter(queue__in=self._served.among(queues))
+
+    def _count(self, ids: list[int]) -> None:
+        """Count a delay for each job; raise QueueError if one has had too many."""
         for pk in ids:
             self._skipped[pk] = self._skipped.get(pk, 0) + 1
         self._latest, pk = max((self._skipped[pk], pk) for pk in ids)
@@ -78,6 +99,9 @@ class Delays:
                 f"{self._limit} skipped delays. Add a stop condition, or pass a higher "
                 "max_recursion if this is intended."
             )
+
+    def _make_due(self, ids: list[int]) -> None:
+        self._count(ids)
         jobs = self._all.filter(pk__in=ids)
         transitions.steps.wake(jobs, Step.Kind.MESSAGE)
         transitions.edit(jobs, run_now=True)
