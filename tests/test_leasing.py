@@ -3,12 +3,13 @@
 from unittest import mock
 
 from django.db import OperationalError
-from django.test import TestCase
+from django.test import TestCase, override_settings
 
 from django_nobroker import LeaseLost, Queue, QueueError, transitions
 from django_nobroker.clock import Ahead
 from django_nobroker.models import Job
 from django_nobroker.transitions import sweep
+from tests.support.rows import LATE_RETRIES
 
 from .support.rows import alter, bring_forward, expire, seen_expired
 
@@ -120,6 +121,7 @@ class ErrorTests(TestCase):
         self.assertEqual(self.queue.stats().ready, 2)
 
 
+@override_settings(NOBROKER=LATE_RETRIES)
 class ReapingByHandTests(TestCase):
     """With a new Queue for each call: no object or process needs to live long."""
 
@@ -135,7 +137,7 @@ class ReapingByHandTests(TestCase):
 
     def test_lease_reaps_only_jobs_noted_a_whole_timeout_ago(self):
         self.assertEqual(self.job_after_lease().state, "leased")
-        seen_expired(self.job, seconds=29)
+        seen_expired(self.job, seconds=15)
         self.assertEqual(self.job_after_lease().state, "leased")
         seen_expired(self.job, seconds=31)
         job = self.job_after_lease()

@@ -5,13 +5,13 @@ from contextlib import contextmanager
 from unittest import mock
 
 from django.db import connection, transaction
-from django.test import TestCase, TransactionTestCase, tag
+from django.test import TestCase, TransactionTestCase, override_settings, tag
 
 from django_nobroker import Queue, Reject, Snooze, signals
 from django_nobroker.exceptions import LeaseLost
 from django_nobroker.models import Job
 from django_nobroker.worker import dispatcher
-from tests.support.rows import HOUR, expire, seen_expired
+from tests.support.rows import HOUR, LATE_RETRIES, expire, seen_expired
 from tests.support.work import DEADLINE, Quiet, states, work
 
 NAMES = ("job_enqueued", "job_done", "job_failed", "job_dead", "lease_lost")
@@ -44,6 +44,7 @@ def fail(job):
 
 
 class WorkerMixin(Quiet):
+    @override_settings(NOBROKER=LATE_RETRIES)
     def test_each_outcome_sends_its_signal(self):
         Queue().enqueue_many(["good", "later", "bad", "worst"])
         with heard() as found:

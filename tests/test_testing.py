@@ -14,6 +14,7 @@ from django_nobroker.exceptions import LeaseInTransaction, QueueError
 from django_nobroker.models import Job
 from django_nobroker.tasks import SUPPORTED
 from django_nobroker.testing import JobAssertions, enqueued, run_due, run_interrupted
+from tests.support.rows import LATE_RETRIES
 from tests.support.work import Quiet
 
 if SUPPORTED:
@@ -81,6 +82,7 @@ class RunDueMixin(Quiet):
         self.assertEqual(Group.objects.count(), 2)
         self.assertEqual(run_due("default", make_group).succeeded, 1)
 
+    @override_settings(NOBROKER=LATE_RETRIES)
     def test_a_failure_is_kept_for_the_test_to_see(self):
         Queue().enqueue("x" * 10_000)
         Queue().enqueue(None)

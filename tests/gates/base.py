@@ -2,15 +2,18 @@
 
 import os
 from datetime import timedelta
+from unittest import mock
 
 from django.db.models import F
 
 from django_nobroker import Job, Queue
+from django_nobroker.consuming import leasing
 from django_nobroker.consuming.leasing import shared_gatekeeper
 from django_nobroker.models import KeyControl, Ticket
 from django_nobroker.models.tickets import NOT_REACHED
 from django_nobroker.transitions.gates.gatekeeper import Gatekeeper
 from django_nobroker.values.queue_filter import QueueFilter
+from tests.support.work import DEADLINE
 
 HOUR = 3600
 # The number of random histories.
@@ -70,6 +73,8 @@ class GatesMixin:
         self.queue = Queue()
         # It remembers the jobs that the previous test has leased.
         shared_gatekeeper.cache_clear()
+        # Otherwise, how many jobs a lease admits depends on the speed of the machine.
+        self.enterContext(mock.patch.object(leasing, "GATES_BUDGET", DEADLINE))
 
     def lease(self, *payloads):
         """Lease everything that is due, and assert that it has these payloads."""

@@ -1,5 +1,7 @@
 """The shop's handlers. Each may run twice, and knows what another try cannot mend."""
 
+from unittest import mock
+
 from django.core import mail
 from django.core.files.base import ContentFile
 from django.test import TestCase
@@ -8,7 +10,7 @@ from PIL import Image
 from django_nobroker import Queue
 from testproject.shop.models import Order, Product, Thumbnail
 from tests.shop.scene import Shop
-from tests.support.rows import bring_forward
+from tests.support.rows import HOUR, bring_forward
 from tests.support.work import fresh, states
 
 
@@ -93,6 +95,7 @@ class WebhookTests(Shop, TestCase):
         order.refresh_from_db()
         self.assertIsNotNone(order.announced_at)
 
+    @mock.patch("django_nobroker.worker.retries.wait_after", lambda policy, attempt: HOUR)
     def test_webhook_succeeds_on_the_second_attempt(self):
         _, job = self.order(2)
         with self.warehouse() as warehouse:

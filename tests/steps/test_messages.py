@@ -38,6 +38,7 @@ from django_nobroker.tasks.framework import task
 from django_nobroker.testing import run_due, run_interrupted
 from tests.admin.test_pages import staff
 from tests.gates.base import admit
+from tests.support.rows import LATE_RETRIES
 from tests.support.work import Quiet, fresh, states
 
 from .test_steps import nobroker
@@ -492,6 +493,7 @@ class AdminTests(MessageTestCase):
         self.assertEqual(self.client.post(self.url, {"name": "approval"}).status_code, 403)
 
 
+@override_settings(NOBROKER=LATE_RETRIES)
 class ReplaceTests(MessageTestCase):
     def handler(self, job):
         job.step("charge", self.received.append, "charged")

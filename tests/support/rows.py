@@ -8,6 +8,8 @@ from django_nobroker.models import Job
 HOUR = 3600
 # Seconds between the slots of a periodic job of which none comes while a test runs.
 SELDOM = 10**9
+# Settings for a test that expects a job to wait for its retry. By default, that is due in a second.
+LATE_RETRIES = {"BACKOFF": {"base": HOUR, "max_delay": HOUR}}
 
 
 def insert(payload="{}", **columns):

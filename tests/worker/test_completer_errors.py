@@ -6,7 +6,7 @@ from unittest import mock, skipIf
 
 from django.db import DataError, OperationalError, connection
 from django.db.backends.utils import CursorWrapper
-from django.test import TransactionTestCase
+from django.test import TransactionTestCase, override_settings
 
 from django_nobroker import BackoffPolicy, Queue, Reject, Snooze, Worker, sql, transitions
 from django_nobroker.exceptions import Interrupted, UnknownTask
@@ -15,7 +15,7 @@ from django_nobroker.transitions import settle
 from django_nobroker.worker import writer
 from django_nobroker.worker.claimed import Fault
 from django_nobroker.worker.runtime import connection as worker_connection
-from tests.support.rows import HOUR, expire
+from tests.support.rows import HOUR, LATE_RETRIES, expire
 from tests.support.work import Quiet, fresh, states, work
 from tests.support.workbench import Bench, end_attempt
 
@@ -122,6 +122,7 @@ class RefusedTests(Quiet, TransactionTestCase):
         self.assertEqual(left, [])
         self.assertEqual((fresh(job).state, fresh(job).attempts), ("done", 1))
 
+    @override_settings(NOBROKER=LATE_RETRIES)
     def test_unstorable_outcome_becomes_a_failed_attempt(self):
         job = Queue().enqueue(1)
         with failing(ValueError("no such thing")) as left:

@@ -4,7 +4,7 @@ from django.test import TestCase, TransactionTestCase, override_settings
 
 from django_nobroker import BackoffPolicy, Queue, Reject, Retry, Snooze, policy
 from django_nobroker.models import Attempt, Job
-from tests.support.rows import bring_forward
+from tests.support.rows import LATE_RETRIES, bring_forward
 from tests.support.work import Quiet, fresh, states, work
 
 
@@ -33,13 +33,14 @@ class Outcomes(Quiet):
 
     def setUp(self):
         super().setUp()
+        self.enterContext(override_settings(NOBROKER=LATE_RETRIES))
         self.queue = Queue(max_attempts=3)
         self.job = self.queue.enqueue({"to": 1})
         # On MySQL it is not known from enqueue(), but read when it is first asked for.
         self.due_at = self.job.available_at
 
     def test_failed_job_is_retried_later(self):
-        stats = work(self.raising(ValueError("no luck"), backoff={"base": 300}))
+        stats = work(self.raising(ValueError("no luck")))
         job = fresh(self.job)
         self.assertEqual((job.state, job.attempts), ("ready", 1))
         self.assertGreater(job.available_at, self.due_at)
@@ -146,7 +147,7 @@ class Outcomes(Quiet):
         self.assertEqual((job.state, job.error_class, job.last_error), ("done", "", None))
         self.assertEqual((stats.succeeded, job.failed_attempts.count()), (1, 1))
 
-    @override_settings(NOBROKER={"KEEP_DONE": 0})
+    @override_settings(NOBROKER={**LATE_RETRIES, "KEEP_DONE": 0})
     def test_done_job_and_its_history_are_deleted_with_keep_done_zero(self):
         work(self.raising(ValueError("no luck")))
         bring_forward(self.job)

@@ -64,9 +64,10 @@ class ScheduleTests(Quiet, TestCase):
             bench = Bench()
             bench.maintenance.tick()
         self.assertLessEqual(bench.maintenance.schedules.due_at, monotonic() + 1)
-        Schedule.objects.update(next_at=Ahead(0.5))
+        Schedule.objects.update(next_at=Ahead(5))
         bench.make_due()
-        self.assertLessEqual(bench.maintenance.tick(), 0.5)
+        with mock.patch("django_nobroker.worker.maintenance.tick_interval", return_value=60):
+            self.assertLessEqual(bench.maintenance.tick(), 5)
 
     def test_broken_schedule_does_not_block_the_others(self):
         with setting(bad={**SYNC, "queue": "a"}, good=SYNC):

@@ -6,10 +6,11 @@ import sys
 import tempfile
 from pathlib import Path
 
-from django.test import TestCase, TransactionTestCase
+from django.test import TestCase, TransactionTestCase, override_settings
 
 from django_nobroker import Queue, Retry, Snooze
 from django_nobroker.values.failures import MAX_MESSAGE, MAX_TRACEBACK
+from tests.support.rows import LATE_RETRIES
 from tests.support.work import Quiet, fresh, states, work
 
 
@@ -220,6 +221,7 @@ class Endings(Quiet):
             self.assertIn(words, told)
         self.assertIn("in it", fresh(group).failed_attempts.get().traceback)
 
+    @override_settings(NOBROKER=LATE_RETRIES)
     def test_system_exit_in_a_handler_is_retried(self):
         job = Queue(max_attempts=2).enqueue("exit 0")
         work(self.handler)

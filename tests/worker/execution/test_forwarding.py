@@ -13,6 +13,7 @@ from django_nobroker.models import Job
 from django_nobroker.tasks import SUPPORTED, forwarding
 from django_nobroker.testing import run_due
 from django_nobroker.transitions import settle
+from tests.support.rows import LATE_RETRIES
 from tests.support.work import Quiet, eventually, work
 
 if SUPPORTED:
@@ -102,6 +103,7 @@ class ForwardingTests(Quiet, TestCase):
             result.refresh()
 
     @to(SHELF)
+    @override_settings(NOBROKER=LATE_RETRIES)
     def test_tasks_are_retried_then_dead_while_the_broker_is_down(self):
         # The policy is for the run, not for handing it over.
         result = self.choosy().enqueue(1)

@@ -81,11 +81,13 @@ class LoopTests(SimpleTestCase):
 
     def test_running_handlers_never_exceed_the_concurrency(self):
         running, most = 0, 0
+        barrier = asyncio.Barrier(3)
 
         async def handler(job):
             nonlocal running, most
             running += 1
             most = max(most, running)
+            await barrier.wait()
             await asyncio.sleep(0.001)
             running -= 1
 

@@ -36,8 +36,9 @@ class RunMixin(Quiet):
             self.assertEqual(result.return_value, value)
             self.assertEqual((result.attempts, result.errors), (1, []))
             self.assertLessEqual(result.enqueued_at, result.started_at)
-            self.assertLessEqual(result.started_at, result.finished_at)
-            self.assertEqual(result.last_attempted_at, result.started_at)
+            # A prefetched job may be released and claimed again.
+            self.assertLessEqual(result.started_at, result.last_attempted_at)
+            self.assertLessEqual(result.last_attempted_at, result.finished_at)
 
     def test_context_describes_the_running_attempt(self):
         result = samples.tell.enqueue()

@@ -54,14 +54,15 @@ class TimeoutTests(Quiet, TransactionTestCase):
 
     @skipIf(IS_PLAIN, WHY)
     def test_timeout_cancels_the_query_and_later_jobs_run(self):
-        job, *others = Queue(max_attempts=1).enqueue_many(["hangs", 1, 2])
+        job = Queue(max_attempts=1).enqueue("hangs", timeout=LIMIT)
+        others = Queue(max_attempts=1).enqueue_many([1, 2])
 
         def handler(job):
             if job.payload == "hangs":
                 wait_for_the_database(job)
             Group.objects.create(name=job.id)
 
-        self.assertEqual(work(policy(timeout=LIMIT)(handler)).succeeded, 2)
+        self.assertEqual(work(handler).succeeded, 2)
         self.assertEqual(states(*others), ["done", "done"])
         attempt = self.last_attempt(job)
         self.assertEqual(attempt.error_class, "django_nobroker.exceptions.JobTimeout")

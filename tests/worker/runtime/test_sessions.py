@@ -14,7 +14,7 @@ from django.test import TransactionTestCase, override_settings
 from django_nobroker import Queue, policy, sql
 from django_nobroker.transitions import notifications
 from django_nobroker.worker.runtime import connection as worker_connection
-from tests.support.work import Quiet, fresh, work
+from tests.support.work import DEADLINE, Quiet, fresh, work
 
 # The plain ORM path asks no driver what state its session is in.
 PLAIN = type(sql.dialect(connection)) is sql.Dialect
@@ -94,7 +94,9 @@ def opened():
 
     connection_created.connect(keep)
     try:
-        yield found
+        # A thread opens its own connection when the shared one stays busy.
+        with mock.patch.object(worker_connection, "SHARE_WAIT", DEADLINE):
+            yield found
     finally:
         connection_created.disconnect(keep)
 
@@ -192,7 +194,7 @@ class MessTests(Quiet, TransactionTestCase):
             self.look_on(job)
 
         for handler in (transaction.atomic(self.look_on), in_one_with_its_end):
-            with self.subTest(handler), opened() as found:
+            with self.subTest(handler.__name__), opened() as found:
                 Queue().enqueue_many(range(50))
                 work(handler)
                 self.assertLessEqual(len(found), 6)
