@@ -48,7 +48,10 @@ class ThemeTests(SimpleTestCase):
         installed = [theme for theme in THEMES if find_spec(theme.partition(",")[0])]
         if not installed:
             self.skipTest("Needs django-unfold, django-jazzmin or django-admin-interface.")
-        for theme in installed:
+        programs = {
+            theme: spawn("-m", "tests.admin.themed", theme, cwd=ROOT, env=None)
+            for theme in installed
+        }
+        for theme, program in programs.items():
             with self.subTest(theme=theme):
-                command = ("-m", "tests.admin.themed", theme)
-                finish(spawn(*command, cwd=ROOT, env=None))
+                finish(program)
