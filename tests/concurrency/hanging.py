@@ -74,7 +74,8 @@ def swallow():
 
 
 def reset_signals():
-    for number in signal.valid_signals():
+    # The timer of the limit would end the process, if the worker used enough CPU time meanwhile.
+    for number in signal.valid_signals() - {signal.SIGVTALRM}:
         with suppress(OSError):
             signal.signal(number, signal.SIG_DFL)
     sleep()

@@ -18,8 +18,10 @@ from django_nobroker.worker.claimed import ClaimedJob, Fault, Phase
 from django_nobroker.worker.claimed_jobs import ClaimedJobs
 from django_nobroker.worker.execution import timeouts
 from django_nobroker.worker.execution.handlers import Handler
+from tests.support.rows import HOUR
 from tests.support.work import DEADLINE, Background, Quiet, eventually, fresh, states, work, worker
 from tests.support.workbench import attempt
+from tests.worker.limits import reach_limit
 
 LIMIT = 0.2
 IS_PLAIN = type(sql.dialect(connection)) is sql.Dialect
@@ -32,9 +34,11 @@ ENDLESS = {
 }
 
 
-@policy(timeout=LIMIT)
 def wait_for_the_database(job):
+    """Send an endless query. The time limit of `job`, if given, ends meanwhile."""
     with connection.cursor() as cursor:
+        if job is not None:
+            reach_limit(job, after=LIMIT)
         cursor.execute(ENDLESS[connection.vendor])
         cursor.fetchall()
         if connection.vendor == "mysql":
@@ -42,8 +46,9 @@ def wait_for_the_database(job):
             raise OSError
 
 
-@policy(timeout=LIMIT)
+@policy(timeout=HOUR)
 async def wait_for_ever(job):
+    reach_limit(job, after=LIMIT)
     await asyncio.sleep(DEADLINE)
 
 
@@ -54,15 +59,14 @@ class TimeoutTests(Quiet, TransactionTestCase):
 
     @skipIf(IS_PLAIN, WHY)
     def test_timeout_cancels_the_query_and_later_jobs_run(self):
-        job = Queue(max_attempts=1).enqueue("hangs", timeout=LIMIT)
-        others = Queue(max_attempts=1).enqueue_many([1, 2])
+        job, *others = Queue(max_attempts=1).enqueue_many(["hangs", 1, 2])
 
         def handler(job):
             if job.payload == "hangs":
                 wait_for_the_database(job)
             Group.objects.create(name=job.id)
 
-        self.assertEqual(work(handler).succeeded, 2)
+        self.assertEqual(work(policy(timeout=HOUR)(handler)).succeeded, 2)
         self.assertEqual(states(*others), ["done", "done"])
         attempt = self.last_attempt(job)
         self.assertEqual(attempt.error_class, "django_nobroker.exceptions.JobTimeout")
@@ -70,7 +74,7 @@ class TimeoutTests(Quiet, TransactionTestCase):
 
     @skipIf(IS_PLAIN, WHY)
     def test_timeout_rolls_back_an_atomic_handler(self):
-        @policy(timeout=LIMIT, atomic=True)
+        @policy(timeout=HOUR, atomic=True)
         def handler(job):
             Group.objects.create(name="half")
             wait_for_the_database(job)
