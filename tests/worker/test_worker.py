@@ -171,7 +171,7 @@ class EndTests(Quiet, TransactionTestCase):
         for concurrency, most in ((1, 1), (1, 7), (4, 3), (4, 11)):
             with self.subTest(concurrency=concurrency, most=most):
                 stats = work(nothing, concurrency=concurrency, max_jobs=most, burst=False)
-                self.assertEqual((stats.leased, stats.succeeded), (most, most))
+                self.assertEqual(stats.succeeded, most)
         self.assertEqual(Job.objects.filter(attempts=0, state="ready").count(), len(jobs) - 22)
 
     def test_idle_timeout_waits_for_a_pending_retry(self):

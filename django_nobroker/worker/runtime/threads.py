@@ -32,8 +32,8 @@ class WorkerThread(WatchedThread):
         self._own = own
 
     def join(self, timeout: float | None = None) -> None:
-        """Wait for its end, unless it could not be started."""
-        if self.ident is not None:
+        """Wait for its end, unless it has not started."""
+        if self.is_alive():
             super().join(timeout)
 
     def run(self) -> None:
