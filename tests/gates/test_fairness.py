@@ -57,6 +57,21 @@ class OrderTests(DrainMixin, TestCase):
         admit()
         self.lease("low")
 
+    def test_waiter_that_passes_a_free_gate_and_stops_at_a_full_one_hides_nobody(self):
+        a, b, c = (Limit(1, key=key) for key in "abc")
+        self.queue.enqueue("running", limit=c)
+        self.lease("running")
+        Queue("news").enqueue("unclaimed", limit=a)
+        admit()
+        transitions.pause("default", "default")
+        transitions.pause("default", "news")
+        self.queue.enqueue("all", limit=[a, b, c])
+        self.queue.enqueue("next", limit=a)
+        admit()
+        transitions.resume("default", "default")
+        admit()
+        self.lease("next")
+
     def test_edited_priority_changes_the_place_in_line(self):
         *_, last = self.queue.enqueue_many(["a1", "a2", "a3", "a4"], limit=[SHOP, Limit(1)])
         admit()

@@ -299,6 +299,9 @@ class SlotPass:
         if current.state == WAITING:
             self.changes.update(current, state=IDLE)
         self.changes.update(ticket, state=WAITING, rank=-entry.priority)
+        if ticket is not current and self.yielding[current.gate]:
+            # The next waiter there may be able to use the slot of a less urgent job.
+            self.changes.touch(current)
 
     def _stop(self, entry: Entry, path: list[Ticket], current: Ticket, blocker: Ticket) -> None:
         """Have a job wait at a gate, and give back what it may not keep meanwhile."""
@@ -310,9 +313,6 @@ class SlotPass:
         self.refused.add(blocker.gate)
         if self._is_ahead(blocker):
             self.changes.remind(blocker, self.changes.now + TOP_UP_AFTER)
-        if blocker is not current and self.yielding[current.gate]:
-            # The next waiter there may be able to use the slot of a less urgent job.
-            self.changes.touch(current)
         # Never wait for a slot that a blocked job keeps while keeping one: that may be a cycle.
         may_keep = not any(self.kept[one.gate] for one in path if one.state != HOLDING)
         for position, ticket in enumerate(path):
