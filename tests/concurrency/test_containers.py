@@ -52,6 +52,7 @@ class ContainerTests(ExitCase):
     def test_waiting_worker_touches_the_heartbeat_file_and_can_be_stopped(self):
         self.database = NO_SERVER
         worker = self.work("--wait", 600, "--heartbeat-file", self.scene / "alive")
+        self.wait_until_said(worker, "Waiting for the database")
         self.assert_is_touched(self.scene / "alive")
         self.assertEqual(worker.stop().count("Waiting for the database"), 1)
 
