@@ -359,7 +359,7 @@ class Job(ResumableMixin, PinnedModel):
                 where=Q(subject__isnull=False),
             ),
         )
-        # PostgreSQL has one function in place of these checks: see migration 0021.
+        # PostgreSQL has one constraint in place of these checks: see migration 0022.
         constraints = (
             KeyConstraint(fields=["queue", "job_id"], name="nobroker_job_key"),
             models.CheckConstraint(
