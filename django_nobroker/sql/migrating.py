@@ -9,8 +9,8 @@ import logging
 import pkgutil
 import re
 import time
-from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import contextmanager, suppress
 from functools import partial
 from importlib import import_module
 from typing import Any
@@ -27,12 +27,27 @@ logger = logging.getLogger("django_nobroker")
 # Seconds that other queries may wait behind a request for a table's lock, and between two requests.
 LOCK_WAIT = 0.25
 LOCK_PAUSE = 1.0
-# After this many failed requests, warn or make one that may wait for longer.
-TRIES, LONG_LOCK_WAIT = 10, 10.0
-# The other transactions that have a lock on a table.
-_HOLDERS = """SELECT ARRAY(SELECT virtualtransaction FROM pg_locks
+# The short requests of a round: at least, and at most. A full round lasts for LONG_LOCK_WAIT.
+TRIES, MOST_TRIES = 10, 24
+# Seconds that other queries may wait behind the last request.
+LONG_LOCK_WAIT = 30
+# Give up after this many rounds, which is five minutes.
+ROUNDS = 10
+# The other transactions that have a lock on a table, each with a description. Another role's
+# details are hidden, and a prepared transaction has no process.
+_HOLDERS = """SELECT DISTINCT virtualtransaction, concat_ws(', ',
+    coalesce('PID ' || pid, 'a prepared transaction'), 'user ' || usename,
+    nullif(application_name, ''), state, 'since ' || date_trunc('second', xact_start))
+  FROM pg_locks LEFT JOIN pg_stat_activity USING (pid)
   WHERE relation = %s::regclass AND granted AND pid IS DISTINCT FROM pg_backend_pid()
-  AND database = (SELECT oid FROM pg_database WHERE datname = current_database()))"""
+  AND database = (SELECT oid FROM pg_database WHERE datname = current_database())"""
+# MySQL and MariaDB don't show who has a table's lock by default, so name the oldest transactions.
+_OLDEST = """SELECT CONCAT('connection ', id, ', user ', user, ', since ', trx_started)
+  FROM information_schema.innodb_trx JOIN information_schema.processlist ON id = trx_mysql_thread_id
+  WHERE db = DATABASE() AND id <> CONNECTION_ID() ORDER BY trx_started LIMIT 10"""
+# MariaDB's default for lock_wait_timeout, in seconds. MySQL's is longer.
+_DEFAULT_WAIT = 86400
+_LOCK_WAIT_TIMEOUT = 1205
 # The statements that block writes to a table on PostgreSQL.
 _BLOCKING = re.compile(
     r'(?:ALTER TABLE(?= \S+ (?:ADD|ALTER|DROP) )|CREATE (?:UNIQUE )?INDEX \S+ ON) "(nobroker_\w+)"'
@@ -86,8 +101,8 @@ class RepeatableMigration(migrations.Migration):
 @contextmanager
 def _repeatable(schema_editor: BaseDatabaseSchemaEditor) -> Iterator[None]:
     connection = schema_editor.connection
-    lock_first = partial(_lock_first, [])
-    with connection.execute_wrapper(lock_first), connection.execute_wrapper(_skip_if_applied):
+    wait = _limit_wait if connection.vendor == "mysql" else partial(_lock_first, set())
+    with connection.execute_wrapper(wait), connection.execute_wrapper(_skip_if_applied):
         yield
         # Django would run these later, outside the wrapper. It would also record the migration
         # only after the commit, so an interruption could leave it applied but not recorded.
@@ -96,7 +111,7 @@ def _repeatable(schema_editor: BaseDatabaseSchemaEditor) -> Iterator[None]:
 
 
 def _lock_first(
-    locked: list[str],
+    locked: set[str],
     execute: Callable[..., Any],
     sql: str,
     params: Any,
@@ -106,47 +121,100 @@ def _lock_first(
     connection = context["connection"]
     is_lockable = connection.vendor == "postgresql" and connection.in_atomic_block
     blocking = _BLOCKING.match(sql) if is_lockable else None
-    # A session with its own lock_timeout has chosen how long to wait, and to give up after that.
-    # With one table locked, short requests for another would keep a deadlock from being detected.
-    if blocking and not locked and asked(connection, "SHOW lock_timeout") == "0":
-        locked.append(blocking[1])
-        _lock(connection, blocking[1])
+    if blocking and (table := blocking[1]) not in locked:
+        # A session with its own lock_timeout has chosen how long to wait.
+        if (own := asked(connection, "SHOW lock_timeout")) != "0":
+            is_locked = _try_lock(connection, table, own)
+        elif locked:
+            # Short requests for a second table would keep a deadlock from being detected.
+            is_locked = _try_lock(connection, table, f"{LONG_LOCK_WAIT}s")
+        else:
+            is_locked = _lock(connection, table)
+        if not is_locked:
+            raise _lock_timeout(table, _holders(connection, table).values())
+        locked.add(table)
     return execute(sql, params, many, context)
 
 
-def _lock(connection: Any, table: str) -> None:
+def _lock(connection: Any, table: str) -> bool:
     """Lock a PostgreSQL table by short requests, because all other queries queue behind one."""
-    with connection.cursor() as cursor:
-        # This blocks no reads or writes. Autovacuum gives way only to a request that waits longer.
-        cursor.execute(f"LOCK TABLE {table} IN SHARE UPDATE EXCLUSIVE MODE")
-    while True:
-        holders = set(asked(connection, _HOLDERS, [table]))
-        if any(_try_lock(connection, table, LOCK_WAIT) for _ in range(TRIES)):
-            return
-        if holders.intersection(asked(connection, _HOLDERS, [table])):
-            logger.warning(
-                "The migration is waiting for open transactions that have used %s. End them, "
-                "or run it with a lock_timeout, which blocks other queries for that long.",
-                table,
-            )
-        # No transaction has lasted, but they overlap. Keep new ones out until the current ones end.
-        elif _try_lock(connection, table, LONG_LOCK_WAIT):
-            return
+    # This blocks no reads or writes. Autovacuum gives way only to a request that waits longer.
+    if not _try_lock(connection, table, f"{ROUNDS * LONG_LOCK_WAIT}s", "SHARE UPDATE EXCLUSIVE"):
+        return False
+    for _ in range(ROUNDS):
+        first = _holders(connection, table).keys()
+        for tries in range(1, MOST_TRIES + 1):
+            if _try_lock(connection, table, f"{LOCK_WAIT}s"):
+                return True
+            holders = _holders(connection, table)
+            if tries >= TRIES and first.isdisjoint(holders):
+                # Transactions end in time, but overlap. Keep new ones out until these have ended.
+                return _try_lock(connection, table, f"{LONG_LOCK_WAIT}s")
+            if tries == TRIES:
+                logger.warning(
+                    "The migration is waiting for open transactions that have used %s: %s.",
+                    table,
+                    "; ".join(holders.values()),
+                )
+            time.sleep(LOCK_PAUSE)
+    return False
 
 
-def _try_lock(connection: Any, table: str, seconds: float) -> bool:
-    """Return whether the table was locked within this many seconds. If not, pause first."""
+def _try_lock(connection: Any, table: str, timeout: str, mode: str = "ACCESS EXCLUSIVE") -> bool:
+    """Return whether the table was locked within the timeout."""
+    usual = asked(connection, "SHOW lock_timeout")
     try:
         with transaction.atomic(using=connection.alias), connection.cursor() as cursor:
-            cursor.execute(f"SET LOCAL lock_timeout = '{seconds}s'")
-            cursor.execute(f"LOCK TABLE {table}")
-            cursor.execute("SET LOCAL lock_timeout = 0")
+            cursor.execute(f"SET LOCAL lock_timeout = '{timeout}'")
+            cursor.execute(f"LOCK TABLE {table} IN {mode} MODE")
+            cursor.execute(f"SET LOCAL lock_timeout = '{usual}'")
     except OperationalError as error:
         if sqlstate(error) != LOCK_NOT_AVAILABLE:
             raise
-        time.sleep(LOCK_PAUSE)
         return False
     return True
+
+
+def _holders(connection: Any, table: str) -> dict[str, str]:
+    with connection.cursor() as cursor:
+        # A transaction otherwise keeps its first view of pg_stat_activity.
+        cursor.execute("SELECT pg_stat_clear_snapshot()")
+        cursor.execute(_HOLDERS, [table])
+        return dict(cursor.fetchall())
+
+
+def _limit_wait(
+    execute: Callable[..., Any], sql: str, params: Any, many: bool, context: dict[str, Any]
+) -> Any:
+    """Limit the time for which MySQL waits for a table, because all other queries wait too."""
+    connection = context["connection"]
+    if not sql.startswith(tuple(_ALREADY_APPLIED)):
+        return execute(sql, params, many, context)
+    usual = asked(connection, "SELECT @@lock_wait_timeout")
+    asked(
+        connection, f"SET lock_wait_timeout = {usual if usual < _DEFAULT_WAIT else LONG_LOCK_WAIT}"
+    )
+    try:
+        return execute(sql, params, many, context)
+    except OperationalError as error:
+        if error.args[0] != _LOCK_WAIT_TIMEOUT:
+            raise
+        oldest = ["unknown without the PROCESS privilege"]
+        with suppress(DatabaseError), connection.cursor() as cursor:
+            cursor.execute(_OLDEST)
+            oldest = [text for (text,) in cursor.fetchall()]
+        raise _lock_timeout("a job table", oldest) from error
+    finally:
+        with suppress(DatabaseError):
+            asked(connection, f"SET lock_wait_timeout = {usual}")
+
+
+def _lock_timeout(table: str, transactions: Iterable[str]) -> OperationalError:
+    return OperationalError(
+        f"The migration reached its lock timeout for {table}. Open transactions: "
+        f"{'; '.join(transactions) or 'none any more'}. End them, or stop the processes that keep "
+        "starting them, and run migrate again."
+    )
 
 
 def _skip_if_applied(

@@ -23,7 +23,7 @@ def session_value(connection: BaseDatabaseWrapper, query: str) -> Any:
 
 
 def asked(connection: BaseDatabaseWrapper, query: str, params: Any = None) -> Any:
-    """Return the last column of the query's row, using the driver's cursor.
+    """Return the last column of the query's row, or None, using the driver's cursor.
 
     Django's cursor refuses queries in a broken transaction. A worker would also mistake the query
     for a session change made by a handler.
@@ -33,6 +33,6 @@ def asked(connection: BaseDatabaseWrapper, query: str, params: Any = None) -> An
         cursor = connection.connection.cursor()
         try:
             cursor.execute(query, *([params] if params else []))
-            return cursor.fetchone()[-1]
+            return (cursor.fetchone() or [None])[-1]
         finally:
             cursor.close()

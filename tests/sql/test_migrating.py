@@ -9,7 +9,7 @@ from pathlib import Path
 from unittest import mock, skipIf, skipUnless
 
 from django.core.management import call_command
-from django.db import DatabaseError, connection, migrations
+from django.db import DatabaseError, OperationalError, connection, migrations
 from django.db.migrations.executor import MigrationExecutor
 from django.db.migrations.loader import MigrationLoader
 from django.db.migrations.state import ProjectState
@@ -19,6 +19,7 @@ from django_nobroker import sql
 from django_nobroker.models import Job
 from django_nobroker.sql import migrating
 from django_nobroker.sql.migrating import RepeatableMigration
+from django_nobroker.sql.session_values import asked
 from django_nobroker.tasks import SUPPORTED
 
 WRITE = re.compile(r"\s*(CREATE|ALTER|DROP|RENAME|INSERT|UPDATE|DELETE)\b", re.IGNORECASE)
@@ -109,7 +110,7 @@ class InterruptionTests(TransactionTestCase):
 
 @skipUnless(connection.vendor == "postgresql", "other databases keep their checks")
 class JobCheckTests(TransactionTestCase):
-    """The migration that combines the checks, on a table that is in use."""
+    """The migrations that combine the checks, on a table that is in use."""
 
     def setUp(self):
         self.addCleanup(call_command, "migrate", verbosity=0)
@@ -133,6 +134,34 @@ class JobCheckTests(TransactionTestCase):
         self.assertCountEqual(self.checks(), before)
         self.assertEqual(len(before), 18)
 
+    def functions(self):
+        with connection.cursor() as cursor:
+            cursor.execute("SELECT proname FROM pg_proc WHERE proname LIKE 'nobroker%'")
+            return [name for (name,) in cursor.fetchall()]
+
+    def test_migrations_leave_no_function_unless_reversed(self):
+        call_command("migrate", verbosity=0)
+        self.assertEqual(self.functions(), [])
+        call_command("migrate", "nobroker", "0021", verbosity=0)
+        self.assertEqual(self.functions(), ["nobroker_job_valid"])
+        with self.assertRaisesMessage(DatabaseError, "nobroker_job_valid"):
+            self.insert("INSERT INTO nobroker_job (payload, priority) VALUES ('1', 101)")
+
+    def test_shared_function_is_dropped_with_its_last_user(self):
+        call_command("migrate", "nobroker", "0021", verbosity=0)
+        self.insert(
+            "CREATE SCHEMA clone",
+            "CREATE TABLE clone.nobroker_job (LIKE nobroker_job INCLUDING CONSTRAINTS)",
+        )
+        self.addCleanup(self.insert, "DROP SCHEMA clone CASCADE")
+        call_command("migrate", verbosity=0)
+        self.assertEqual(self.functions(), ["nobroker_job_valid"])
+        migration = MigrationLoader(None).get_migration("nobroker", "0022_plain_job_check")
+        with connection.schema_editor() as editor:
+            editor.execute("SET LOCAL search_path = clone, public")
+            migration.apply(ProjectState(), editor)
+        self.assertEqual(self.functions(), [])
+
     def test_migration_does_not_read_existing_rows(self):
         # A scan would fail on this row.
         self.insert(
@@ -148,7 +177,7 @@ class JobCheckTests(TransactionTestCase):
             self.addCleanup(
                 self.insert, "ALTER DEFAULT PRIVILEGES GRANT EXECUTE ON FUNCTIONS TO PUBLIC"
             )
-            call_command("migrate", verbosity=0)
+            call_command("migrate", "nobroker", "0021", verbosity=0)
             cursor.execute(
                 "SELECT has_function_privilege('public', 'nobroker_job_valid'::regproc, 'EXECUTE')"
             )
@@ -164,9 +193,8 @@ class JobCheckTests(TransactionTestCase):
             with writer.cursor() as cursor:
                 cursor.execute("SET lock_timeout = '5s'")
                 cursor.execute("INSERT INTO nobroker_job (payload) VALUES ('2')")
-            if log.output:
-                with self.other.cursor() as cursor:
-                    cursor.execute("COMMIT")
+            with self.other.cursor() as cursor:
+                cursor.execute("COMMIT")
 
         with (
             mock.patch.object(migrating, "time", mock.Mock(sleep=write_then_commit)),
@@ -174,36 +202,89 @@ class JobCheckTests(TransactionTestCase):
             self.assertLogs("django_nobroker", "WARNING") as log,
         ):
             call_command("migrate", verbosity=0)
-        self.assertIn("open transactions that have used nobroker_job", log.output[0])
-        self.assertCountEqual([job.payload for job in Job.objects.all()], [1, 2, 2])
+        self.assertIn(f"have used nobroker_job: PID {self.other_pid()}, user", log.output[0])
+        self.assertCountEqual([job.payload for job in Job.objects.all()], [1, 2])
         self.assertEqual(self.checks(), ["nobroker_job_valid"])
 
     def test_migration_waits_longer_if_short_transactions_keep_the_table_locked(self):
         waits, try_lock = [], migrating._try_lock
 
-        def after_next_transaction(connection, table, seconds):
-            waits.append(seconds)
-            with self.other.cursor() as cursor:
-                cursor.execute("COMMIT")
-            if seconds == migrating.LOCK_WAIT and len(waits) < 5:
-                self.insert("BEGIN")
-            return try_lock(connection, table, seconds)
+        def after_next_transaction(connection, table, timeout, *mode):
+            if not mode:
+                waits.append(timeout)
+                with self.other.cursor() as cursor:
+                    cursor.execute("COMMIT")
+                if timeout == "0.25s" and len(waits) < 5:
+                    self.insert("BEGIN")
+            return try_lock(connection, table, timeout, *mode)
 
         self.insert("BEGIN")
         with mock.patch.multiple(
             migrating, TRIES=2, LOCK_PAUSE=0, _try_lock=after_next_transaction
         ):
+            call_command("migrate", "nobroker", "0021", verbosity=0)
+        self.assertEqual(waits, ["0.25s", "0.25s", "30s"])
+
+    def other_pid(self):
+        return asked(self.other, "SELECT pg_backend_pid()")
+
+    def assert_gives_up(self, table="nobroker_job"):
+        text = f"lock timeout for {table}. Open transactions: PID {self.other_pid()}, user"
+        return self.assertRaisesMessage(OperationalError, text)
+
+    def test_migration_gives_up_and_names_a_transaction_that_does_not_end(self):
+        self.insert("SET idle_in_transaction_session_timeout = '20s'", "BEGIN")
+        with (
+            mock.patch.multiple(migrating, ROUNDS=2, MOST_TRIES=1, LOCK_PAUSE=0),
+            self.assert_gives_up(),
+        ):
             call_command("migrate", verbosity=0)
-        self.assertEqual(waits, [migrating.LOCK_WAIT] * 2 + [migrating.LONG_LOCK_WAIT])
+        self.assertEqual(len(self.checks()), 18)
+
+    def test_migration_gives_up_on_a_second_table(self):
+        self.insert("SET idle_in_transaction_session_timeout = '20s'")
+        with self.other.cursor() as cursor:
+            cursor.execute("BEGIN; SELECT FROM nobroker_ticket")
+        migration = RepeatableMigration("two", "nobroker")
+        migration.operations = [
+            migrations.RunSQL(f'ALTER TABLE "nobroker_{table}" ADD COLUMN x integer')
+            for table in ("job", "ticket")
+        ]
+        with (
+            mock.patch.object(migrating, "LONG_LOCK_WAIT", 0.1),
+            self.assert_gives_up("nobroker_ticket"),
+            connection.schema_editor() as editor,
+        ):
+            migration.apply(ProjectState(), editor)
 
     def test_migration_gives_up_after_the_lock_timeout_of_its_session(self):
         self.insert("SET idle_in_transaction_session_timeout = '20s'", "BEGIN")
         self.addCleanup(connection.close)
         with connection.cursor() as cursor:
             cursor.execute("SET lock_timeout = 10")
-        with self.assertRaisesMessage(DatabaseError, "lock timeout"):
+        with self.assert_gives_up():
             call_command("migrate", verbosity=0)
         self.assertEqual(len(self.checks()), 18)
+
+
+@skipUnless(connection.vendor == "mysql", "for MySQL and MariaDB")
+class MySQLLockTests(TransactionTestCase):
+    def test_migration_gives_up_and_names_the_open_transaction(self):
+        other = connection.copy()
+        self.addCleanup(other.close)
+        for statement in ("BEGIN", "INSERT INTO nobroker_job (payload) VALUES ('1')"):
+            asked(other, statement)
+        text = f"Open transactions: connection {asked(other, 'SELECT CONNECTION_ID()')}, user"
+        usual = asked(connection, "SELECT @@lock_wait_timeout")
+        migration = RepeatableMigration("blocked", "nobroker")
+        migration.operations = [migrations.RunSQL("ALTER TABLE nobroker_job ADD COLUMN x integer")]
+        with (
+            mock.patch.object(migrating, "LONG_LOCK_WAIT", 1),
+            self.assertRaisesMessage(OperationalError, text),
+            connection.schema_editor() as editor,
+        ):
+            migration.apply(ProjectState(), editor)
+        self.assertEqual(asked(connection, "SELECT @@lock_wait_timeout"), usual)
 
 
 DATA_MIGRATION = """
