@@ -36,6 +36,7 @@ from .policies import (
 from .reports import stats
 from .reports.stats import QueueStats
 from .steps import Checkpoints
+from .tasks import forwarding
 from .tasks.databases import is_same_database
 from .transitions import CompactionResult, moves, settle
 from .transitions.enqueue import EnqueueOptions, check_gates_on_commit, on_commit, options_of
@@ -262,7 +263,7 @@ class Queue:
     def _why_missed(self, job_id: Any, id: Any) -> str | None:
         """Explain why the arguments name no job of this queue; None for an unused key."""
         if isinstance(job_id, str):
-            is_id = job_id.isascii() and job_id.isdecimal() and len(job_id) < 19
+            is_id = job_id.isascii() and job_id.isdecimal() and len(job_id) < 20
             if not (is_id and self.jobs.filter(pk=job_id).exists()):
                 return None
             return (
@@ -288,6 +289,11 @@ class Queue:
         if job is not None and (survivor := job.survivor()) is not job:
             reason = (
                 f"Job {job.pk} was merged into {survivor}. To change that, pass id={survivor.pk}."
+            )
+        elif job is not None and (place := forwarding.place_of(job)):
+            reason = (
+                f"Job {job.pk} in queue {job.queue} was forwarded to {place[0]!r}, where its ID is "
+                f"{place[1]}. Change it there, or keep such tasks here with forward_to."
             )
         if reason:
             logger.warning("Nothing was changed. %s", reason, extra={"queue": self.name})

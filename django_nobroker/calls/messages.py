@@ -32,8 +32,8 @@ def send(
     Only unfinished jobs count, and only the first value for a name. A dead job keeps the message
     for its retry. `replace` corrects the message of a dead or retrying job; dead jobs count then.
 
-    Raises JobNotFound, SerializationError, and QueueError if a step has this name or the message
-    cannot be replaced. Nothing is sent then.
+    Raises JobNotFound, SerializationError, and QueueError if a step has this name, the message
+    cannot be replaced, or the task is forwarded. Nothing is sent then.
     """
     from ..models import UNFINISHED
     from ..transitions import messages
@@ -83,22 +83,22 @@ def _recipients(to: Any, backend: Any, using: str | None) -> tuple[str, set[int]
     """Return the database and the ids of the jobs."""
     from .. import sql
     from ..models import Job, JobQuerySet
+    from ..tasks import forwarding
 
-    is_many = isinstance(to, JobQuerySet)
-    if is_many:
+    if isinstance(to, JobQuerySet):
         jobs = to.using(using) if using else to.for_write()
-        alias = jobs.db
-    else:
-        pk, home = identify(to, backend)
-        alias = sql.database(using or home)
-        jobs = Job.objects.using(alias).filter(pk=pk)
-    ids = set(jobs.values_list("pk", flat=True))
-    if not ids and not is_many:
+        return jobs.db, set(jobs.values_list("pk", flat=True))
+    pk, home = identify(to, backend)
+    alias = sql.database(using or home)
+    found = Job.objects.using(alias).filter(pk=pk).values_list("task", "backend").first()
+    if found is None:
         raise JobNotFound(
             f"Cannot send to job {pk}, which is not in database {alias!r}. Finished jobs are "
             "deleted after KEEP_DONE."
         )
-    return alias, ids
+    if reason := forwarding.obstacle(*found):
+        raise QueueError(f"Cannot send to job {pk}, because {reason}.")
+    return alias, {pk}
 
 
 def _primary_of(alias: str) -> str:

@@ -7,23 +7,29 @@ task's ID there. Requires the tasks framework.
 from __future__ import annotations
 
 import inspect
+import logging
 from collections.abc import Iterator, Mapping
 from contextlib import suppress
 from dataclasses import fields, replace
+from functools import lru_cache
 from typing import TYPE_CHECKING, Any
 
 from django.core.checks import CheckMessage, Error, Info, Warning
 from django.utils.module_loading import import_string
 
-from .. import compat
+from .. import compat, conf
 from ..exceptions import SerializationError
+from ..gates import POLICY_OPTIONS, Gates
 from ..policies import Policy, policy_of
 from ..values import metadata, payloads
+from . import SUPPORTED, if_imported
 from .calls import Call
 
 if TYPE_CHECKING:
     from ..models import Job
     from .framework import Task, TaskResult
+
+logger = logging.getLogger("django_nobroker")
 
 OPTION = "FORWARD_TO"
 # The key in a job's system metadata.
@@ -59,6 +65,25 @@ def targets(task: Task[..., Any]) -> dict[str, str]:
         # Rows of other programs need not name a backend.
         found[""] = found[task.backend]
     return found
+
+
+def obstacle(path: str, backend: str) -> str | None:
+    """Return why a job's row cannot stand for the run of its task; None unless it is forwarded.
+
+    A task that this process has not imported is judged by its backend alone.
+    """
+    if not (path and SUPPORTED):
+        return None
+    from .framework import task_backends
+
+    if task := if_imported(path):
+        to = targets(task).get(backend)
+    else:
+        to = _option(task_backends.settings.get(backend, {}))
+    return to and (
+        f"{path} is forwarded to {to!r}, and its job ends at the hand-over. To run it without "
+        f"forwarding, give it forward_to={backend or 'default'!r}"
+    )
 
 
 def _option(entry: Mapping[str, Any]) -> Any:
@@ -112,6 +137,35 @@ def check_task(task: Task[..., Any], alias: str) -> None:
         # Backends made for the package django-tasks raise a class of their own.
         text = f"{task.module_path} cannot be forwarded to {alias!r}: {error}"
         raise InvalidTask(text) from error
+    # The gates that `using()` sets are not passed on to any backend.
+    if lost := _lost_gates(task, alias, getattr(task, "gates", None)):
+        _warn_once(task.module_path, f"{lost} {_hint(task)}")
+
+
+@lru_cache(maxsize=1000)
+def _warn_once(path: str, text: str) -> None:
+    logger.warning("%s", text, extra={"task": path})
+
+
+def _lost_gates(
+    task: Task[..., Any], alias: str, own: Gates | None, of_queue: Gates | None = None
+) -> str | None:
+    """Describe the gates that should last while a task runs, if there are any."""
+    names = [
+        name
+        for name in POLICY_OPTIONS
+        if getattr(of_queue if getattr(own, name, None) is None else own, name, None)
+    ]
+    if not names:
+        return None
+    return (
+        f"{task.module_path} is forwarded to {alias!r}, which runs it without these options: "
+        f"{', '.join(names)}. They only apply until the hand-over."
+    )
+
+
+def _hint(task: Task[..., Any]) -> str:
+    return f"To run it without forwarding, add @policy(forward_to={task.backend!r})."
 
 
 def hand_over(alias: str, task: Task[..., Any], call: Call) -> str:
@@ -203,7 +257,8 @@ def check(backend: Any) -> list[CheckMessage]:
     for alias, paths in policies.items():
         other = task_backends[alias]
         found += _check_support(backend, other)
-        for path in paths:
+        # Bad settings have a check of their own.
+        for path in () if conf.problems() else paths:
             found += check_guarantees(_forwarded[path], alias)
         if not _is_ours(other):
             found += _check_policies(alias, paths)
@@ -216,7 +271,7 @@ def check_guarantees(task: Task[..., Any], alias: str) -> Iterator[CheckMessage]
 
     other: Any = task_backends[alias]
     own_database = getattr(task.get_backend(), "database", None)
-    hint = f"To run it without forwarding, add @policy(forward_to={task.backend!r})."
+    hint = _hint(task)
     if _is_ours(other):
         if policy_of(task.func).atomic and other.database != own_database:
             yield Warning(
@@ -226,7 +281,11 @@ def check_guarantees(task: Task[..., Any], alias: str) -> Iterator[CheckMessage]
                 hint=hint,
                 id="nobroker.W041",
             )
-    elif task.takes_context:
+        return
+    of_queue, own = conf.current().options(task.queue_name).gates, policy_of(task.func).gates
+    if text := _lost_gates(task, alias, own, of_queue):
+        yield Warning(text, hint=hint, id="nobroker.W043")
+    if task.takes_context:
         code = getattr(inspect.unwrap(task.func), "__code__", None)
         if code is not None and "job" in code.co_names:
             yield Warning(
@@ -289,7 +348,7 @@ def _check_policies(alias: str, paths: list[str]) -> list[CheckMessage]:
         names = [
             field.name
             for field in fields(Policy)
-            if field.name not in {"forward_to", "given"}
+            if field.name not in {"forward_to", "gates", "given"}
             and getattr(policy, field.name) != field.default
         ]
         if names:

@@ -25,6 +25,7 @@ from ...gates import (
     override,
 )
 from ...models import Batch, Job, State, Ticket
+from ...tasks import forwarding
 from ...values.arguments import seconds_of
 from ...values.chunks import chunked
 from . import joining
@@ -67,6 +68,9 @@ class Issuer:
         }
         if gates.batch is not None:
             self._checked_batch(gates.batch)
+            self._check_not_forwarded(
+                "it cannot join a batch", new.columns["task"], new.columns.get("backend", "")
+            )
             parents = {pk for found in self.parents.values() for pk, _ in found}
             self._check_cycle(gates.batch, parents)
 
@@ -148,13 +152,12 @@ class Issuer:
     def _find_parents(self, items: Sequence[Any]) -> list[tuple[int, bool]]:
         """Return the id of each parent, and whether it counts as done if it disappears."""
         parents = [self._identify(item) for item in items]
-        jobs = Job.objects.using(self.alias).values_list("pk", "state", "queue")
+        jobs = Job.objects.using(self.alias).values_list("pk", "state", "queue", "task", "backend")
         found: dict[int, bool] = {}
         for ids in chunked([pk for pk, _ in parents], CHUNK_SIZE):
-            found |= {
-                pk: state == State.DONE or _is_short_lived(queue)
-                for pk, state, queue in jobs.filter(pk__in=ids)
-            }
+            for pk, state, name, task, backend in jobs.filter(pk__in=ids):
+                self._check_not_forwarded(f"it cannot wait for job {pk}", task, backend)
+                found[pk] = state == State.DONE or _is_short_lived(name)
         for pk, queue in parents:
             if pk not in found and not (queue and _is_short_lived(queue)):
                 raise self._error(
@@ -170,6 +173,10 @@ class Issuer:
         elif hasattr(parent, "task") and hasattr(parent, "enqueued_at"):
             pk, queue = parent.id, parent.task.queue_name
             alias = getattr(parent.task.get_backend(), "database", None)
+            # Its row may be gone already.
+            self._check_not_forwarded(
+                f"it cannot wait for job {pk}", parent.task.module_path, parent.backend
+            )
         elif type(parent) is int or (isinstance(parent, str) and _is_id(parent)):
             pk, queue, alias = int(parent), None, self.alias
         else:
@@ -181,6 +188,10 @@ class Issuer:
                 f"it depends on {pk!r}, which is not a job in database {self.alias!r}"
             )
         return int(pk), queue
+
+    def _check_not_forwarded(self, refusal: str, task: str, backend: str) -> None:
+        if reason := forwarding.obstacle(task, backend):
+            raise self._error(f"{refusal}, because {reason}")
 
     def _checked_batch(self, batch: Any) -> Batch:
         if not isinstance(batch, Batch):

@@ -8,7 +8,7 @@ from django.core.checks import run_checks
 from django.test import TestCase, TransactionTestCase, override_settings
 from django.utils import timezone
 
-from django_nobroker import Queue, policy
+from django_nobroker import Batch, Limit, Queue, QueueError, policy, send
 from django_nobroker.models import Job
 from django_nobroker.tasks import SUPPORTED, forwarding
 from django_nobroker.testing import run_due
@@ -48,6 +48,16 @@ if SUPPORTED:
 
 @policy(max_attempts=3, retry_on=KeyError, atomic=True, forward_to="broker")
 def choosy(number):
+    return number
+
+
+@policy(forward_to="default")
+def stays(number):
+    return number
+
+
+@policy(limit=Limit(1))
+def limited(number):
     return number
 
 
@@ -227,6 +237,82 @@ class ForwardingTests(Quiet, TestCase):
                     r"nobroker.W021: .*choosy \(max_attempts, atomic, retry_on\)",
                 ]
             )
+
+    @to(SHELF)
+    def test_waiting_for_a_forwarded_task_is_refused(self):
+        result = samples.add.enqueue(1)
+        for option in ("after", "after_ended"):
+            for parent in (result, result.id, Job.objects.get()):
+                with self.subTest(option=option, parent=parent):
+                    with self.assertRaisesMessage(QueueError, "forward_to='default'"):
+                        samples.add.using(**{option: parent}).enqueue(2)
+                    with self.assertRaisesMessage(QueueError, f"cannot wait for job {result.id}"):
+                        Queue().enqueue(2, **{option: parent})
+        self.assertEqual(Job.objects.count(), 1)
+
+    @to(SHELF)
+    @override_settings(NOBROKER={"KEEP_DONE": 0})
+    def test_waiting_for_a_forwarded_task_is_refused_after_its_job_is_deleted(self):
+        result = samples.add.enqueue(1)
+        run_due()
+        self.assertFalse(Job.objects.exists())
+        with self.assertRaisesMessage(QueueError, "forward_to"):
+            samples.add.using(after=result).enqueue(2)
+
+    @to(SHELF)
+    def test_task_that_is_not_imported_is_judged_by_its_backend(self):
+        job = Job.objects.create(task="elsewhere.charge", backend="default", payload_text="{}")
+        with self.assertRaisesMessage(QueueError, "elsewhere.charge is forwarded to 'broker'"):
+            Queue().enqueue(1, after=job)
+
+    @to(SHELF)
+    def test_forwarded_task_cannot_join_a_batch(self):
+        with self.assertRaisesRegex(QueueError, "cannot join a batch.*forward_to"), Batch() as b:
+            samples.add.using(batch=b).enqueue_many([([1], {}), ([2], {})])
+        self.assertFalse(Job.objects.exists())
+
+    @to(SHELF)
+    def test_forwarded_task_can_wait_for_jobs_that_stay(self):
+        exempt = self.enterContext(mock.patch(f"{__name__}.stays", task(stays)))
+        with Batch() as batch:
+            exempt.using(batch=batch).enqueue(1)
+        samples.add.using(after=[batch, exempt.enqueue(2)]).enqueue(3)
+        self.assertEqual(self.taken(), [])
+        self.assertEqual(run_due().succeeded, 3)
+        self.assertEqual([theirs.args for theirs in self.taken()], [[3]])
+
+    @to(SHELF)
+    def test_message_to_a_forwarded_task_is_refused(self):
+        with self.assertRaisesMessage(QueueError, "forward_to"):
+            send(samples.add.enqueue(1), "approved")
+
+    @to(SHELF)
+    def test_cancel_after_the_hand_over_says_where_the_task_is(self):
+        self.assertEqual(self.taken(), [])
+        result = samples.add.enqueue(1)
+        run_due()
+        with self.assertLogs("django_nobroker", "WARNING") as log:
+            self.assertIs(Queue().cancel(result), False)
+        self.assertIn(f"'broker', where its ID is {self.taken()[0].id}", log.output[0])
+
+    @mock.patch.dict(forwarding._forwarded, clear=True)
+    def test_gates_that_the_target_ignores_warn(self):
+        with to(SHELF):
+            task(limited)
+            self.assert_found(["nobroker.W043: .*limited .* options: limit\\."])
+            with override_settings(NOBROKER={"GATES": {"ordered": "all"}}):
+                self.assert_found(["nobroker.W043: .* options: limit, ordered\\."])
+        with to(OURS):
+            self.assert_found([])
+
+    @to(OURS)
+    def test_gates_of_one_call_warn_once(self):
+        forwarding._warn_once.cache_clear()
+        with self.assertLogs("django_nobroker", "WARNING") as log:
+            for number in range(2):
+                samples.add.using(ordered="sums").enqueue(number)
+        [line] = log.output
+        self.assertRegex(line, "options: ordered.*forward_to='default'")
 
     def assert_found(self, patterns):
         found = [f"{message.id}: {message.msg}" for message in run_checks()]
