@@ -269,7 +269,7 @@ class NobrokerBackend(BaseTaskBackend):
         from .models import Attempt, Job
 
         text = str(getattr(result_id, "id", result_id))
-        if not (text.isascii() and text.isdecimal()) or text.startswith("0") or len(text) > 18:
+        if not (text.isascii() and text.isdecimal()) or text.startswith("0") or len(text) > 19:
             return None
         failed = Attempt.objects.filter(job=OuterRef("pk"))
         jobs = Job.objects.using(self.database).exclude(task="").annotate(has_failed=Exists(failed))

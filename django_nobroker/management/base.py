@@ -23,6 +23,7 @@ from django.utils import timezone
 from django_nobroker import compat, sql
 from django_nobroker.exceptions import BatchNotFound, JobNotFound, NobrokerError
 from django_nobroker.models import JobQuerySet
+from django_nobroker.tasks.databases import job_databases
 from django_nobroker.values.failures import in_a_line
 
 from .database import BAD_USAGE, NO_DATABASE, add_database, require_database
@@ -48,6 +49,8 @@ class Verb(BaseCommand):
     requires_system_checks: list[str] = []
     # Whether to exit immediately if the database or its tables are missing.
     needs_tables = True
+    # Whether it picks the databases itself if --database is not given.
+    picks_databases = False
     # The message to print if the verb is interrupted.
     done = "Nothing was changed."
 
@@ -70,6 +73,8 @@ class Verb(BaseCommand):
             sys.stdout.reconfigure(errors="backslashreplace")
         try:
             alias = sql.database(options["database"])
+            if not self.picks_databases:
+                name_other_databases(self, options)
             if self.needs_tables:
                 require_database(alias)
             self.run(alias, options)
@@ -211,6 +216,15 @@ class Verb(BaseCommand):
     def _write_stderr(self, text: str) -> None:
         self.stderr.write(text, lambda plain: plain, ending="")
         self.stderr.flush()
+
+
+def name_other_databases(command: BaseCommand, options: dict[str, Any]) -> None:
+    """Say on standard error which job databases a command leaves out, unless the user chose one."""
+    main, *others = job_databases()
+    if others and not options["database"] and options["verbosity"]:
+        choices = " or ".join(f"--database {alias}" for alias in others)
+        text = f"This covers only the database {main!r}. For the other jobs, add {choices}."
+        command.stderr.write(text, command.style.WARNING)
 
 
 def counted(number: int, what: str = "job") -> str:

@@ -113,7 +113,7 @@ def _named(alias: str, name: str, queue: str | None) -> int:
     jobs = Job.objects.using(alias)
     if queue is not None:
         jobs = jobs.filter(queue=checked_queue_name(queue))
-    if name.isascii() and name.isdecimal() and len(name) < 19:
+    if name.isascii() and name.isdecimal() and len(name) < 20:
         for pk in jobs.filter(pk=int(name)).values_list("pk", flat=True):
             return pk
     key = checked_key(name, "The key")

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from contextlib import suppress
 from typing import Any
 
 from django.core.checks import CheckMessage, Error, Info, Warning
@@ -11,7 +12,8 @@ from django.db.backends.base.base import BaseDatabaseWrapper
 from django.db.utils import Error as DatabaseError
 
 from .. import conf
-from . import database, dialect, is_tested
+from ..tasks.databases import job_databases
+from . import dialect, is_tested
 from .poolers import OWN, has_pooler, needed_sessions, pool_size
 
 FLOORS = {
@@ -20,22 +22,40 @@ FLOORS = {
     "MySQL": (8, 0, 25),
     "SQLite": (3, 35),
 }
+LOOKALIKES = ("TiDB", "Vitess", "PlanetScale")
 
 
 def check_databases(databases: Sequence[str] | None = None, **kwargs: Any) -> list[CheckMessage]:
-    """Check the job database, if it is among the databases being checked."""
+    """Check the job databases that are among those being checked, and name the others."""
     if not databases or conf.problems():
         # Bad settings have a check of their own.
         return []
-    alias = database()
-    if alias not in databases:
+    aliases = job_databases()
+    if len(aliases) == 1:
+        # If the database is unreachable, Django reports that itself when it matters.
+        with suppress(DatabaseError):
+            return _check(aliases[0]) if aliases[0] in databases else []
         return []
+    found: list[CheckMessage] = []
+    for alias in aliases:
+        reason = f"Run manage.py check --database {alias}."
+        if alias in databases:
+            try:
+                found += _check(alias, obj=alias)
+                continue
+            except DatabaseError as error:
+                reason = f"It cannot be used: {str(error).strip()}"
+        text = f"The job database {alias!r} was not checked."
+        found.append(Info(text, hint=reason, id="nobroker.I003"))
+    return found
+
+
+def _check(alias: str, obj: str | None = None) -> list[CheckMessage]:
     connection = connections[alias]
-    try:
-        return [*_version(connection), *_server(connection), *_sessions(connection)]
-    except DatabaseError:
-        # The database is unreachable. Django reports that itself when it matters.
-        return []
+    found = [*_version(connection), *_server(connection), *_sessions(connection)]
+    for message in found:
+        message.obj = obj
+    return found
 
 
 def _version(connection: BaseDatabaseWrapper) -> list[CheckMessage]:
@@ -45,6 +65,16 @@ def _version(connection: BaseDatabaseWrapper) -> list[CheckMessage]:
                 f"django-nobroker is not tested on {connection.display_name}.",
                 hint="It falls back to the ORM. Tested databases: PostgreSQL, MySQL, MariaDB, "
                 "SQLite.",
+                id="nobroker.W006",
+            )
+        ]
+    # These servers speak MySQL's protocol, so Django takes them for MySQL.
+    server = getattr(connection, "mysql_server_info", "").lower()
+    if names := [name for name in LOOKALIKES if name.lower() in server]:
+        return [
+            Warning(
+                f"django-nobroker is not tested on {names[0]}. Jobs may fail or run twice.",
+                hint="Keep the jobs on PostgreSQL, MySQL or MariaDB, with NOBROKER['DATABASE'].",
                 id="nobroker.W006",
             )
         ]

@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Sequence
 
 from django.apps import apps
-from django.db import connections, transaction
+from django.db import DEFAULT_DB_ALIAS, connections, transaction
 from django.db.models import F, QuerySet, Value
 from django.db.models.lookups import Exact
 from django.db.utils import Error
@@ -53,8 +53,9 @@ def version(alias: str, *, newest: bool = True) -> int:
                     list(model._base_manager.using(alias).filter(Exact(Value(0), 1)))
     except Error as error:
         if missing := _missing(alias):
+            option = "" if alias == DEFAULT_DB_ALIAS else f" --database {alias}"
             raise DatabaseNotReady(
-                f"The database {alias!r} has no {missing}: run manage.py migrate."
+                f"The database {alias!r} has no {missing}: run manage.py migrate{option}."
             ) from error
         raise
     return stored

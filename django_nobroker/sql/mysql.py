@@ -400,10 +400,19 @@ SET {sets}"""
     def server_problems(self, connection: BaseDatabaseWrapper) -> list[Problem]:
         flush = asked(connection, "SELECT @@innodb_flush_log_at_trx_commit")
         found = [LAZY_FLUSH] if flush != 1 else []
+        if int(asked(connection, "SHOW STATUS LIKE 'wsrep_cluster_size'") or 0):
+            found.append(GALERA)
         level = asked(connection, ISOLATION)
         return found if level == READ_COMMITTED else [*found, isolation_problem(connection, level)]
 
 
+GALERA = Problem(
+    "nobroker.W009",
+    "The server is a node of a Galera cluster. If several nodes take writes, simultaneous enqueues "
+    "fail with error 1213 and jobs may run twice.",
+    "Send all connections of web servers and workers to one node at a time, then silence this "
+    'check. See "Scale beyond one database" in the django-nobroker documentation.',
+)
 LAZY_FLUSH = Problem(
     "nobroker.W004",
     "innodb_flush_log_at_trx_commit is not 1, so enqueued jobs may be lost in a crash.",

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping
+
 from django.db import connections
 from django.utils.module_loading import import_string
 
@@ -45,6 +47,7 @@ def _by_backend() -> dict[str, str]:
     return {
         alias: database
         for alias, entry in task_backends.settings.items()
-        if (database := (entry.get("OPTIONS") or {}).get("DATABASE"))
+        if isinstance(options := entry.get("OPTIONS"), Mapping)
+        and isinstance(database := options.get("DATABASE") or None, str)
         and getattr(import_string(entry["BACKEND"]), "task_class", None) is JobTask
     }

@@ -7,9 +7,10 @@ from typing import Any
 
 from django.core.management.base import BaseCommand, CommandError
 
-from django_nobroker import sql, tasks
+from django_nobroker import tasks
 from django_nobroker.management.database import BAD_USAGE, add_database, require_database
 from django_nobroker.reports import readiness
+from django_nobroker.tasks.databases import job_databases
 
 FOUND = 1
 
@@ -29,16 +30,24 @@ class Command(BaseCommand):
     def handle(self, *args: Any, **options: Any) -> None:
         if not tasks.can_run():
             raise CommandError(tasks.INSTALL_BACKPORT, returncode=BAD_USAGE)
-        alias = sql.database(options["database"])
-        # This runs before the deploy, so the new migrations may not be applied yet.
-        require_database(alias, newest=False)
-        jobs = 0
-        for found in readiness.unrunnable(alias):
-            jobs += found.count
-            self.stdout.write(
-                f"{found.task} in queue {found.queue}: {found.count} job(s), starting with job "
-                f"{found.first}. {found.reason}"
-            )
+        aliases = [options["database"]] if options["database"] else job_databases()
+        jobs, errors = 0, []
+        for alias in aliases:
+            try:
+                # This runs before the deploy, so the new migrations may not be applied yet.
+                require_database(alias, newest=False)
+            except CommandError as error:
+                errors.append(error)
+                continue
+            prefix = f"[{alias}] " if len(aliases) > 1 else ""
+            for found in readiness.unrunnable(alias):
+                jobs += found.count
+                self.stdout.write(
+                    f"{prefix}{found.task} in queue {found.queue}: {found.count} job(s), starting "
+                    f"with job {found.first}. {found.reason}"
+                )
+        if errors:
+            raise CommandError("\n".join(map(str, errors)), returncode=errors[0].returncode)
         if jobs:
             raise CommandError(
                 f"{jobs} queued job(s) cannot run on this release. Keep the old name or "

@@ -11,6 +11,7 @@ from django.db import DatabaseError
 from django.utils.connection import ConnectionDoesNotExist
 
 from django_nobroker import sql
+from django_nobroker.management.base import name_other_databases
 from django_nobroker.management.database import add_database, require_database
 from django_nobroker.management.tables import layout
 from django_nobroker.models import SETTLED, QueueControl
@@ -32,6 +33,7 @@ class Command(BaseCommand):
 
     def handle(self, *args: Any, **options: Any) -> None:
         alias = sql.database(options["database"])
+        name_other_databases(self, options)
         try:
             self._report(alias, is_json=options["json"])
         except (DatabaseError, ConnectionDoesNotExist):

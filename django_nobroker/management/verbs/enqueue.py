@@ -54,6 +54,7 @@ class Command(Verb):
         "is invalid, nothing is enqueued."
     )
     done = "Nothing was enqueued."
+    picks_databases = True
 
     def add_options(self, parser: ArgumentParser) -> None:
         add = parser.add_argument

@@ -10,6 +10,7 @@ from django.core.management.base import CommandError
 
 from django_nobroker.management.base import NOT_DONE, Verb, cell, plain
 from django_nobroker.reports import figures, health
+from django_nobroker.tasks.databases import job_databases
 
 # Labels for the lists of queues and periodic jobs in a report, and for those of job IDs.
 LABELS = {
@@ -32,6 +33,7 @@ class Command(Verb):
     )
     # Missing tables are reported like any other problem, also with --json.
     needs_tables = False
+    picks_databases = True
 
     def run(self, alias: str, options: dict[str, Any]) -> None:
         found = health.check(alias) if options["database"] else health.check_all()
@@ -40,6 +42,8 @@ class Command(Verb):
         else:
             for line in lines(found.as_dict()):
                 self.stdout.write(cell(line))
+            if not options["database"] and (others := job_databases()[1:]):
+                self.stdout.write(f"Also checked: {cell(others)}. For details, add --database.")
         if not found.ok:
             raise CommandError("\n".join(map(cell, found.problems)), returncode=NOT_DONE)
 

@@ -23,6 +23,7 @@ class Command(Verb):
     """List the periodic jobs, or enqueue one."""
 
     help = "Lists periodic jobs with their next run, last run and skipped runs, or runs one now."
+    picks_databases = True
 
     def add_options(self, parser: ArgumentParser) -> None:
         parser.add_argument(

@@ -1,0 +1,61 @@
+"""A second job database, `ledger`, for the tests of one class. It is always an SQLite file."""
+
+import shutil
+import tempfile
+from contextlib import contextmanager
+from pathlib import Path
+from unittest import SkipTest, mock
+
+from django.core.management import call_command
+from django.db import connections
+from django.test import override_settings
+
+from django_nobroker.tasks import SUPPORTED
+from tests.settings import sqlite
+
+BACKEND = {"BACKEND": "django_nobroker.backend.NobrokerBackend", "QUEUES": []}
+TASKS = {"default": BACKEND, "books": {**BACKEND, "OPTIONS": {"DATABASE": "ledger"}}}
+
+
+def with_database(alias):
+    """Return settings with a third backend, whose jobs are in this database."""
+    return override_settings(TASKS={**TASKS, "third": {**BACKEND, "OPTIONS": {"DATABASE": alias}}})
+
+
+@contextmanager
+def sqlite_alias(alias, path):
+    """Add an alias to DATABASES."""
+    entry = connections.configure_settings({"default": {**sqlite(), "NAME": str(path)}})["default"]
+    with mock.patch.dict(connections.settings, {alias: entry}):
+        try:
+            yield
+        finally:
+            connections[alias].close()
+            del connections[alias]
+
+
+class LedgerMixin:
+    """Adds the database `ledger`, and the backend `books` that writes to it."""
+
+    @classmethod
+    def setUpClass(cls):
+        if not SUPPORTED:
+            raise SkipTest("needs a tasks framework")
+        cls.folder = Path(tempfile.mkdtemp(prefix="nobroker-ledger-"))
+        cls.addClassCleanup(shutil.rmtree, cls.folder)
+        cls.enterClassContext(sqlite_alias("ledger", cls.folder / "ledger.sqlite3"))
+        cls.enterClassContext(override_settings(TASKS=TASKS))
+        # Set late, or the runner would look for this alias in the settings.
+        cls.enterClassContext(mock.patch.object(cls, "databases", {"default", "ledger"}))
+        call_command("migrate", database="ledger", verbosity=0, skip_checks=True)
+        super().setUpClass()
+
+    @contextmanager
+    def third_database(self, path):
+        """Add the job database `third`, in a file that has no tables or cannot be opened."""
+        with (
+            sqlite_alias("third", self.folder / path),
+            mock.patch.object(type(self), "databases", {*self.databases, "third"}),
+            with_database("third"),
+        ):
+            yield
