@@ -1,0 +1,9 @@
+"""A cluster whose writing node is killed under load. The tests start their own servers.
+
+    python3 runtests.py --database mysql --parallel 1 tests.concurrency.clusters.galera
+    python3 runtests.py --database postgresql --parallel 1 tests.concurrency.clusters.standby
+
+The first needs Debian's mariadb-server, galera-4, rsync and haproxy, and the second PostgreSQL's
+server programs. `--database` installs the driver. Each prints its pauses. CLUSTER_PORT is the
+first of 20 ports to use instead of free ones, and CLUSTER_JOBS the load between two faults.
+"""
