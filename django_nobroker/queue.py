@@ -39,6 +39,7 @@ from .steps import Checkpoints
 from .tasks import forwarding
 from .tasks.databases import is_same_database
 from .transitions import CompactionResult, moves, settle
+from .transitions.conflicts import despite_cursor
 from .transitions.enqueue import EnqueueOptions, check_gates_on_commit, on_commit, options_of
 from .values.arguments import Expires, seconds_of, whole_number
 from .values.failures import Failure
@@ -394,11 +395,12 @@ class Queue:
         Raises LeaseLost if it is no longer held.
         """
         ahead = seconds_of(seconds, "seconds", at_least=0.0)
-        if not settle.extend(self.alias, [(self._held(job), ahead)]):
+        leases = [(self._held(job), ahead)]
+        if not despite_cursor(lambda _: settle.extend(self.alias, leases), connections[self.alias]):
             raise settle.lease_lost(self.alias, job)
         extended = self.get(id=job.id)
         # It is the same lease, unless that was lost before the row was read.
-        extended.held_fence = job.held_fence
+        extended.held_fence, extended.deferred_progress = job.held_fence, job.deferred_progress
         extended.checkpoints = Checkpoints(extended, ahead)
         return extended
 

@@ -298,6 +298,8 @@ class Job(ResumableMixin, PinnedModel):
     stopping = False
     # Set by the worker for each attempt: the dotted path of the task or handler.
     handler_name = ""
+    # Set by a worker with threads for each attempt: a `transitions.reporting.Deferred`.
+    deferred_progress: Any = None
     # The tickets of its limits and rates, once a worker has loaded them.
     slot_tickets: Sequence[Ticket] | None = None
     # The fence of the lease that returned this instance; None if it was only read.
@@ -409,6 +411,7 @@ class Job(ResumableMixin, PinnedModel):
         state = super().__getstate__()
         state.pop("traces", None)
         state.pop("checkpoints", None)
+        state.pop("deferred_progress", None)
         return state
 
     @cached_property

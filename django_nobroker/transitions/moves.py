@@ -177,6 +177,8 @@ PROGRESS = Transition(
         "progress": given("progress"),
         "progress_note": given("note"),
         "progress_at": Now(),
+        # The holder is alive, although consecutive transactions may keep the lease from renewal.
+        "expired_seen_at": None,
     },
     {"progress": "float", "note": "text"},
 )

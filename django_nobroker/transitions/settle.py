@@ -20,7 +20,7 @@ from ..models import FENCE_LIMIT, Attempt, Job, State, Step
 from ..output.logs import about
 from ..sql import Transition
 from ..values.failures import Failure
-from . import endings, messages
+from . import endings, messages, reporting
 from .conflicts import retry_on_conflict
 from .gates import controls, inbox, reservations
 from .moves import (
@@ -31,7 +31,6 @@ from .moves import (
     EXTEND,
     INTERRUPT,
     POSTPONE,
-    PROGRESS,
     RELEASE,
     RENEW,
     RETRY,
@@ -113,6 +112,10 @@ def apply(alias: str, outcomes: Iterable[Outcome], *, skip_locked: bool = False)
     The others were no longer held, and nothing was written for them. With `skip_locked` they may
     also have been locked by another transaction; `still_held` tells which.
     """
+    outcomes = list(outcomes)
+    if unsaved := reporting.unsaved([outcome.job for outcome in outcomes]):
+        missed = reporting.save(alias, unsaved, skip_locked=skip_locked)
+        outcomes = [outcome for outcome in outcomes if outcome.job.id not in missed]
     groups: dict[str, list[Outcome]] = defaultdict(list)
     for outcome in outcomes:
         groups[outcome.move.name].append(outcome)
@@ -326,7 +329,5 @@ def interruptions(alias: str, jobs: Sequence[Job]) -> dict[int, int]:
 
 def progress(alias: str, job: Job, fraction: float, note: str = "") -> None:
     """Record the progress of a leased job; raises LeaseLost if it is no longer held."""
-    connection = connections[alias]
-    row = (job.id, job.lease_fence, fraction, note)
-    if not sql.dialect(connection).move(connection, PROGRESS, [row]):
+    if not reporting.record(alias, job, (fraction, note)):
         raise lease_lost(alias, job)

@@ -22,7 +22,7 @@ from django.db.models.functions import Coalesce
 from .. import sql
 from ..clock import Ahead, Now, monotonic
 from ..models import Job, JobQuerySet, Step
-from . import settle
+from . import reporting, settle
 from .gates import joining
 from .moves import skipping
 
@@ -55,8 +55,10 @@ def save(alias: str, job: Job, step: Step, lease: float) -> None:
     """
     connection = connections[alias]
     # Only a loop replaces the progress that the handler has reported.
-    progress = (step.rows_done / step.rows_total, step.name) if step.rows_total else (None, None)
-    rows = [(job.id, job.lease_fence, lease, *progress)]
+    report = (step.rows_done / step.rows_total, step.name) if step.rows_total else None
+    if report:
+        reporting.supersede(job, report)
+    rows = [(job.id, job.lease_fence, lease, *(report or (None, None)))]
     move = partial(sql.dialect(connection).move, connection, rows=rows)
 
     def renew() -> None:

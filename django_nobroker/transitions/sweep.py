@@ -32,8 +32,8 @@ REAP_CHUNK = 200
 # Whether an expiry was recorded since the last renewal. A time in the future is an error, and is
 # overwritten.
 _SEEN = Q(expired_seen_at__gt=F("lease_expires_at"), expired_seen_at__lte=Now())
-# The fraction of a visibility timeout that reaping may take. A worker that renews on time always
-# has more than this left on its leases.
+# The fraction of a visibility timeout that reaping may take, and that a holder gets after its row
+# was locked. A worker that renews on time always has more than this left on its leases.
 PATIENCE = 0.25
 _REAPED = (
     "id",

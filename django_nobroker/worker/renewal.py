@@ -1,8 +1,8 @@
-"""Renews this worker's leases and reservations, on a thread that does nothing else.
+"""Renews this worker's leases and reservations, and saves deferred progress, on its own thread.
 
-Renewing a lease uses only the job table and skips locked rows, so no claim, commit or maintenance
-task can delay it. Reservations come second, and their wait for a lock on the tickets is limited. On
-SQLite both wait for the write lock, like any write.
+Leases and progress use only the job table and skip locked rows, so no claim, commit or maintenance
+task can delay them. The wait for a lock on the reservations' tickets is limited. On SQLite all wait
+for the write lock, like any write.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ from .. import conf
 from ..clock import monotonic
 from ..output.logs import about
 from ..reports.reasons import LONG_RUN
-from ..transitions import settle
+from ..transitions import PATIENCE, reporting, settle
 from ..transitions.gates import reservations
 from .claimed import ClaimedJob, Lease, Phase
 from .context import Context
@@ -25,8 +25,9 @@ logger = logging.getLogger("django_nobroker")
 
 # A lease is renewed when less than two thirds of it are left.
 RENEW_BELOW = 2 / 3
-# All leases are checked 4 times within the shortest visibility timeout, and at least once a second.
-TICKS_PER_TIMEOUT = 4
+# All leases are checked at least once a second, and twice in the time that the holder of an expired
+# lease gets to renew it.
+TICKS_PER_TIMEOUT = 2 / PATIENCE
 LONGEST_TICK = 1.0
 # Seconds that a renewal waits for the shared connection before it opens a spare one.
 SHARE_WAIT = 0.1
@@ -56,11 +57,15 @@ class Renewer:
         """Renew the leases that are due; return the seconds until the next tick."""
         context = self._context
         pause = tick_interval(context)
-        if not (due := due_for_renewal(context)):
+        due = due_for_renewal(context)
+        unsaved = reporting.unsaved(claimed.job for claimed in context.claimed_jobs.all())
+        if not (due or unsaved):
             context.shared.close_spare()
             return pause
         try:
             self._db.run(lambda: renew(context))
+            if unsaved:
+                self._db.run(lambda: reporting.save(context.alias, unsaved))
         except Unreachable:
             # A new connection may work at once, and leases are running out.
             return min(pause, self._db.retry_delay)
@@ -127,6 +132,10 @@ def _mark_lost(alias: str, missing: list[ClaimedJob]) -> None:
     kept = settle.still_held(alias, [claimed.job for claimed in missing])
     for claimed in missing:
         is_over = claimed.phase is Phase.ENDED or claimed.lease in (Lease.SETTLED, Lease.LOST)
+        if claimed.job.id in kept and claimed.phase is Phase.RUNNING:
+            # The lease can't be ended until this long after the lock is gone.
+            safe_until = monotonic() + claimed.options.visibility_timeout * PATIENCE
+            claimed.deadline = max(claimed.deadline, safe_until)
         if is_over or claimed.job.id in kept:
             continue
         claimed.lose()

@@ -38,14 +38,16 @@ class Account:
     """Compares what was enqueued with the rows of the jobs and the marks of their runs.
 
     `enqueued` and `cancelled` are ids, `killed` has a `Kill` for each process that was killed,
-    `frozen` are those that stood still for a while, and `marks` the lines that handlers left.
+    `frozen` are those that stood still for a while, `cut_off` those that stopped during an outage,
+    and `marks` the lines that handlers left.
     """
 
-    def __init__(self, enqueued, cancelled, killed, frozen, marks):
+    def __init__(self, enqueued, cancelled, killed, frozen, cut_off, marks):
         self.enqueued = enqueued
         self.cancelled = cancelled
         self.killed = killed
         self.frozen = frozen
+        self.cut_off = cut_off
         self.marks = marks
         self.jobs = {job.id: job for job in Job.objects.all()}
         self.attempts = collections.defaultdict(list)
@@ -85,7 +87,20 @@ class Account:
             return "worker killed"
         if last.error_class == LOST and holder(last) in self.frozen:
             return "worker frozen"
+        if self.is_unanswered_claim(last):
+            return "claim unanswered"
         return None
+
+    def is_unanswered_claim(self, attempt):
+        """Whether a lease expired that its worker never started, and stopped before it found."""
+        if attempt.error_class != LOST or holder(attempt) not in self.cut_off:
+            return False
+        begun = (mark.split() for mark in self.marks)
+        return not any(
+            (int(job), int(pid)) == (attempt.job_id, holder(attempt))
+            and float(moment) >= attempt.started_at.timestamp()
+            for job, pid, moment, _ in begun
+        )
 
     def dead_that_waited(self):
         """Return the jobs that a fault made dead while they only waited in their worker.
@@ -135,6 +150,7 @@ class Account:
                 for attempt in attempts
                 if attempt.error_class == LOST
                 and holder(attempt) not in self.killed.keys() | self.frozen
+                and not self.is_unanswered_claim(attempt)
             },
         }
         return {what: ids for what, ids in found.items() if ids}

@@ -30,7 +30,8 @@ WORKERS = (
 if (processes := os.environ.get("CHAOS_PROCESSES")) is not None:
     # One job per process, with and without --preload.
     WORKERS = (("--processes", processes), ("--processes", processes, "--preload"))
-RUN_PREVIOUS = ("-c", 2, "--exclude", "deadly", "--name", "previous")
+# A worker of 0.5 recovers a lease as soon as a long transaction has unlocked its row.
+RUN_PREVIOUS = ("-c", 2, "--exclude", "deadly,imports", "--name", "previous")
 WORKERS += (RUN_PREVIOUS,) if PREVIOUS else ()
 
 
@@ -143,6 +144,11 @@ class WorkerFaults:
         """Return the processes of these workers that have ever begun to work."""
         said = "".join(program.said for program in programs)
         return [int(pid) for pid in re.findall(r"Worker [^ :]+:(\d+):\w+ serves", said)]
+
+    def cut_off(self):
+        """Return the processes that stopped during an outage, and so could release no job."""
+        said = "".join(program.said for program in self.test.programs)
+        return set(map(int, re.findall(r"Worker [^ :]+:(\d+):\w+ could not deregister", said)))
 
     def is_there(self, pid):
         """Whether a process works for this test: its number may be another one's by now."""

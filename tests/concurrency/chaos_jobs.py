@@ -16,6 +16,7 @@ from django_nobroker import Queue, policy
 from django_nobroker.tasks.framework import task
 
 from . import scene
+from .importing import CALLS
 
 HERE = "tests.concurrency.chaos_jobs"
 NOBROKER = {
@@ -28,6 +29,8 @@ NOBROKER = {
         # A broken session costs each job in its transaction an attempt.
         "atomic": {"HANDLER": f"{HERE}.atomic", "MAX_ATTEMPTS": 50},
         "slow": {"HANDLER": f"{HERE}.plain", "VISIBILITY_TIMEOUT": 15.0},
+        # Its jobs hold transactions of their own, which a broken session fails.
+        "imports": {"HANDLER": f"{HERE}.long_transaction", "MAX_ATTEMPTS": 50},
         # Only for workers with a parent: its jobs take their process with them.
         "deadly": {"HANDLER": f"{HERE}.deadly", "MAX_ATTEMPTS": 50},
     },
@@ -84,6 +87,16 @@ def atomic(job):
     run_atomic(job, **job.payload)
 
 
+def long_transaction(job):
+    """Make a call on the job's own row, and keep the transaction open beyond the lease."""
+    begin(job, "")
+    with transaction.atomic():
+        CALLS[job.payload](job)
+        time.sleep(7.0)
+    time.sleep(1.0)
+    mark(job, "ends")
+
+
 @policy(timeout=1)
 def deadly(job):
     """Hang, crash or leave at the first attempt, as the payload says."""
@@ -136,6 +149,8 @@ def enqueue_some(rng):
             return [job.id for job in jobs]
         if rng.random() < 0.02:
             return [Queue("deadly").enqueue(rng.choice(DEADLY)).id]
+        if rng.random() < 0.01:
+            return [Queue("imports").enqueue(rng.choice(sorted(CALLS))).id]
         return [enqueue_one(rng) for _ in range(rng.choice((1, 1, 20)))]
 
 

@@ -65,7 +65,9 @@ class ChaosTests(ProcessTestCase):
         }
         killed = workers.killed | crashes
         marks = self.marks("runs")
-        account = Account(enqueued, rows.cancelled, killed, workers.frozen, marks)
+        account = Account(
+            enqueued, rows.cancelled, killed, workers.frozen, workers.cut_off(), marks
+        )
         ends = ", ".join(f"{count} with {code}" for code, count in codes.items())
         sys.stderr.write(
             f"\n{connection.vendor}, seed {SEED}, {SECONDS:g} s\n{account.figures()}"

@@ -1,5 +1,7 @@
 """Writes rows directly, as another program would, and moves their times."""
 
+from contextlib import contextmanager
+
 from django.db import connection
 
 from django_nobroker.clock import Ahead, Now
@@ -62,3 +64,16 @@ def snapshot(job):
         return None
     del row["expired_seen_at"]
     return row, list(job.failed_attempts.order_by("pk").values())
+
+
+@contextmanager
+def locked_row(job):
+    """Lock a job's row in another session."""
+    other = connection.copy()
+    other.set_autocommit(False)
+    try:
+        with other.cursor() as cursor:
+            cursor.execute("UPDATE nobroker_job SET snoozes = snoozes WHERE id = %s", [job.pk])
+        yield
+    finally:
+        other.close()

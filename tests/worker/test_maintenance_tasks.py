@@ -1,11 +1,11 @@
 """Expired leases are ended, and old jobs deleted. The rows are moved, not the clock."""
 
-from unittest import mock, skipUnless
+from unittest import mock
 
-from django.db import OperationalError, connection
+from django.db import OperationalError
 from django.test import TestCase, TransactionTestCase, override_settings
 
-from django_nobroker import Queue, sql, transitions
+from django_nobroker import Queue, transitions
 from django_nobroker.clock import Ahead
 from django_nobroker.models import Job
 from django_nobroker.worker.maintenance import reaping
@@ -49,8 +49,7 @@ class ReapTests(Quiet, TestCase):
         bench.maintenance.tick()
         self.assertEqual(states(*jobs), ["leased"] * 3)
 
-    @skipUnless(sql.dialect(connection).has_single_writer, "others have more than one writer")
-    def test_reaping_waits_when_a_write_lock_may_have_blocked_renewal(self):
+    def test_reaping_waits_because_a_lock_may_have_blocked_renewal(self):
         bench = Bench()
         bench.be_in_touch()
         [job] = self.expired(1)
@@ -61,6 +60,15 @@ class ReapTests(Quiet, TestCase):
         bench.make_due()
         bench.maintenance.tick()
         self.assertEqual(states(job), ["ready"])
+
+    def test_report_of_progress_restarts_the_wait(self):
+        bench = Bench()
+        bench.be_in_touch()
+        [job] = self.expired(1)
+        seen_expired(job, seconds=8)
+        job.set_progress(0.5)
+        bench.maintenance.tick()
+        self.assertEqual(states(job), ["leased"])
 
     def test_suspended_worker_does_not_reap_on_resuming(self):
         jobs = self.expired()

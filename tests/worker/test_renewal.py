@@ -9,13 +9,13 @@ from django.apps import apps
 from django.db import DataError, OperationalError, connection, connections
 from django.test import TestCase, TransactionTestCase, override_settings
 
-from django_nobroker import Limit, Queue, transitions
+from django_nobroker import Limit, Queue, sql, transitions
 from django_nobroker.clock import Ahead
 from django_nobroker.models import Job, Ticket, WorkerProcess
 from django_nobroker.transitions import settle
 from django_nobroker.worker.completer import Completer
 from django_nobroker.worker.runtime.connection import take_own
-from tests.support.rows import HOUR, alter
+from tests.support.rows import HOUR, alter, locked_row
 from tests.support.work import DEADLINE, Background, Quiet, eventually, fresh, states, worker
 from tests.support.workbench import Bench, end_attempt, fake_task
 
@@ -170,6 +170,21 @@ def sessions():
     with connection.cursor() as cursor:
         cursor.execute(f"SELECT COUNT(*) - 1 FROM {source[connection.vendor]}")
         return cursor.fetchone()[0]
+
+
+@skipIf(connection.vendor == "sqlite", "it has no row locks")
+@skipIf(type(sql.dialect(connection)) is sql.Dialect, "the plain ORM path waits for locks")
+@override_settings(NOBROKER={"VISIBILITY_TIMEOUT": HOUR})
+class LockedRowTests(Quiet, TransactionTestCase):
+    def test_only_a_running_job_keeps_its_lease_while_its_row_is_locked(self):
+        Queue().enqueue_many([1, 2])
+        bench = Bench(concurrency=2)
+        running, waiting = bench.claimer.claim()
+        running.begin()
+        running.deadline = waiting.deadline = time.monotonic()
+        with locked_row(running.job), locked_row(waiting.job):
+            bench.renewer.tick()
+        self.assertEqual(bench.claimed_jobs.mark_lapsed(), [waiting])
 
 
 @override_settings(NOBROKER={"VISIBILITY_TIMEOUT": 1})

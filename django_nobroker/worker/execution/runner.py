@@ -15,6 +15,7 @@ from contextlib import suppress
 
 from ...clock import monotonic
 from ...exceptions import Interrupted
+from ...transitions import reporting
 from ..claimed import ClaimedJob, Phase
 from ..completion import Completion
 from ..context import Context
@@ -143,6 +144,7 @@ class Runner:
             sessions.close()
         if limit := claimed.time_limit:
             self.timeouts.note_limit(limit)
+        claimed.job.deferred_progress = reporting.Deferred()
         sessions.before_job()
         result = self._attempt(claimed, sessions)
         # Thousands of jobs may wait to be settled. Their scopes would slow the garbage collector.

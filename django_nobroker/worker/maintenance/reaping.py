@@ -7,9 +7,7 @@ from collections.abc import Sequence
 from contextlib import suppress
 from functools import partial
 
-from django.db import connections
-
-from ... import sql, transitions
+from ... import transitions
 from ...clock import monotonic
 from ...events import Event
 from ...transitions import settle
@@ -27,6 +25,10 @@ class Reap(MaintenanceTask):
     holder had a whole visibility timeout without an outage to renew it: either this worker has
     watched the database for at least that long, or some worker marked the lease as expired at least
     that long ago.
+
+    Nor can a worker renew a lease while a transaction locks the job's row, or all of SQLite.
+    Marking the lease needs the same lock, and so shows that it is free. From then on, the holder
+    always gets a quarter of a visibility timeout.
 
     `transitions.reap` chooses between retry and dead letter. Neither `outcomes` nor the handler's
     policy is consulted: the backoff is the queue's.
@@ -101,7 +103,7 @@ class Reap(MaintenanceTask):
                     self.context.alias,
                     self.context.queue_options,
                     in_touch=self._in_touch(timeout),
-                    noted_for=self._noted_for(timeout),
+                    noted_for=timeout * transitions.PATIENCE,
                     queues=[queue],
                     asked=asked,
                     report=self._report,
@@ -126,15 +128,6 @@ class Reap(MaintenanceTask):
         if self.first_answer_at is None or self.interval > max(timeout, self.every):
             return 0.0
         return monotonic() - self.first_answer_at
-
-    def _noted_for(self, timeout: float) -> float:
-        """Return the minimum seconds between marking a lease as expired and reaping it.
-
-        On SQLite one transaction keeps all others from writing, and so from renewing: leases may
-        have expired because of it. Marking them needs the same lock, and so shows that it is free.
-        """
-        has_single_writer = sql.dialect(connections[self.context.alias]).has_single_writer
-        return timeout * transitions.PATIENCE if has_single_writer else 0.0
 
     def _note_outage(self, seconds: float) -> None:
         """Note the end of an outage, for all leases that may have expired in it."""

@@ -1,0 +1,93 @@
+"""Saves the progress that handlers report.
+
+A report is written at once, unless it can be left to the job's worker and one of these applies:
+
+- The handler is in a transaction. The report would be invisible there, and its lock on the job's
+  row would block renewals and cancellations until the commit.
+- The write has failed because of a lock.
+"""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Iterable, Sequence
+from contextlib import nullcontext
+
+from django.db import Error, connections, transaction
+from django.db.backends.base.base import BaseDatabaseWrapper
+
+from .. import compat, sql
+from ..models import Job
+from .conflicts import despite_cursor
+from .moves import PROGRESS, skipping
+
+# A fraction and a note.
+Report = tuple[float, str]
+
+
+class Deferred:
+    """Passes the reports of one attempt to its worker. Each attribute has only one writer."""
+
+    # The handler's newest report, and the last one that the worker has written.
+    newest: Report | None = None
+    saved: Report | None = None
+
+    def __init__(self) -> None:
+        # No worker reads the copy in a fork.
+        self.pid = os.getpid()
+
+
+def record(alias: str, job: Job, report: Report) -> bool:
+    """Write a report, or leave it to the worker; return whether the job is still held."""
+    connection, deferred = connections[alias], job.deferred_progress
+    if deferred is None or deferred.pid != os.getpid():
+        return despite_cursor(_write, connection, job, report)
+    if not _should_defer(connection):
+        supersede(job, report)
+        try:
+            with transaction.atomic(using=alias) if connection.in_atomic_block else nullcontext():
+                return despite_cursor(_write, connection, job, report)
+        except Error as error:
+            if connection.needs_rollback or not sql.dialect(connection).is_conflict(error):
+                raise
+    deferred.newest = report
+    return Job.objects.using(alias).filter(pk=job.id, fence=job.lease_fence).exists()
+
+
+def _should_defer(connection: BaseDatabaseWrapper) -> bool:
+    # The worker's write would wait for this transaction on SQLite, and under REPEATABLE READ it
+    # would make a later ack or checkpoint fail.
+    dialect = sql.dialect(connection)
+    return compat.in_transaction(connection) and not (
+        dialect.has_single_writer or dialect.has_one_snapshot(connection)
+    )
+
+
+def _write(connection: BaseDatabaseWrapper, job: Job, report: Report) -> bool:
+    row = (job.id, job.lease_fence, *report)
+    return bool(sql.dialect(connection).move(connection, PROGRESS, [row]))
+
+
+def supersede(job: Job, report: Report) -> None:
+    """Keep the worker from writing an older report over one that the handler's thread writes."""
+    if unsaved([job]):
+        job.deferred_progress.newest = report
+
+
+def unsaved(jobs: Iterable[Job]) -> list[Job]:
+    """Return the jobs whose newest report the worker has yet to write."""
+    return [job for job in jobs if (one := job.deferred_progress) and one.newest is not one.saved]
+
+
+def save(alias: str, jobs: Sequence[Job], *, skip_locked: bool = True) -> set[int]:
+    """Write the jobs' newest reports; return the ids of those that are locked or no longer held."""
+    connection = connections[alias]
+    reports = [(job, job.deferred_progress.newest) for job in jobs]
+    rows = [(job.id, job.lease_fence, *report) for job, report in reports]
+    move = skipping(PROGRESS) if skip_locked else PROGRESS
+    written = sql.dialect(connection).move(connection, move, rows)
+    for job, report in reports:
+        # A transaction may yet be rolled back.
+        if job.id in written and not connection.in_atomic_block:
+            job.deferred_progress.saved = report
+    return {job.id for job in jobs} - written

@@ -1,0 +1,196 @@
+"""Reports of progress inside a job's own transactions and loops, and beside locks."""
+
+import copy
+import os
+import warnings
+from unittest import skipIf, skipUnless
+
+from asgiref.sync import sync_to_async
+from django.contrib.auth.models import Group
+from django.db import connection, transaction
+from django.test import TransactionTestCase, override_settings
+
+from django_nobroker import LeaseLost, Queue, policy, sql
+from django_nobroker.models import Job
+from django_nobroker.transitions import settle
+from tests.sql.test_isolation import project_default, run_sql
+from tests.support.elsewhere import elsewhere
+from tests.support.rows import locked_row
+from tests.support.work import Quiet, eventually, fresh, work
+
+on_servers = skipIf(connection.vendor == "sqlite", "SQLite has only one writer")
+SHORT_LOCK_WAIT = {
+    "postgresql": "SET lock_timeout = 10",
+    "mysql": "SET SESSION innodb_lock_wait_timeout = 1",
+    "sqlite": "PRAGMA busy_timeout = 10",
+}
+REPEATABLE_READ = {
+    "postgresql": "SET default_transaction_isolation = 'repeatable read'",
+    "mysql": "SET SESSION TRANSACTION ISOLATION LEVEL REPEATABLE READ",
+}
+
+
+def visible(job):
+    """Return the progress that another session sees."""
+    return elsewhere(Job.objects.values_list("progress", "progress_note").get, pk=job.pk)
+
+
+@override_settings(NOBROKER={"MAX_ATTEMPTS": 1})
+class ProgressCase(Quiet, TransactionTestCase):
+    def finish(self, handler, state="done"):
+        """Run one job, and return it as it has ended."""
+        job = Queue().enqueue(1)
+        work(handler)
+        job = fresh(job)
+        self.assertEqual(job.state, state, job.last_error)
+        return job
+
+
+class TransactionTests(ProgressCase):
+    def report_and_watch(self, job):
+        for fraction in (0.25, 0.5):
+            job.set_progress(fraction, "rows")
+            eventually(lambda fraction=fraction: visible(job) == (fraction, "rows"))
+
+    @on_servers
+    def test_report_is_visible_before_the_commit(self):
+        self.finish(transaction.atomic(self.report_and_watch))
+
+    @on_servers
+    def test_report_in_a_step_is_visible_before_the_commit(self):
+        self.finish(lambda job: job.step("import", self.report_and_watch, job))
+
+    @on_servers
+    def test_report_of_an_atomic_async_handler_is_visible_before_the_commit(self):
+        @policy(atomic=True)
+        async def handler(job):
+            await job.aset_progress(0.5, "rows")
+            await sync_to_async(eventually)(lambda: visible(job) == (0.5, "rows"))
+
+        self.finish(handler)
+
+    @on_servers
+    def test_job_that_extend_returns_also_reports_without_a_lock(self):
+        self.finish(lambda job: transaction.atomic(self.report_and_watch)(Queue().extend(job, 60)))
+
+    @on_servers
+    def test_cancel_does_not_wait_for_the_commit_and_the_next_report_raises(self):
+        raised = []
+
+        @transaction.atomic
+        def handler(job):
+            Group.objects.create(name="imported")
+            job.set_progress(0.1)
+            elsewhere(Queue().cancel, id=job.id)
+            try:
+                job.set_progress(0.2)
+            except LeaseLost as error:
+                raised.append(type(error))
+
+        self.finish(handler, "cancelled")
+        self.assertEqual((raised, Group.objects.count()), ([LeaseLost], 0))
+
+    def test_last_report_is_saved_with_each_outcome(self):
+        def report(job):
+            with transaction.atomic():
+                job.set_progress(0.5)
+                job.set_progress(0.75, "last")
+
+        def fail(job):
+            report(job)
+            raise ValueError
+
+        def ack(job):
+            with transaction.atomic():
+                report(job)
+                Queue().ack(job)
+
+        atomic = policy(atomic=True)(lambda job: report(job))
+        for handler, state in ((report, "done"), (fail, "dead"), (ack, "done"), (atomic, "done")):
+            with self.subTest(handler.__name__):
+                job = self.finish(handler, state)
+                self.assertEqual((job.progress, job.progress_note), (0.75, "last"))
+
+    def test_report_after_the_commit_replaces_a_deferred_one(self):
+        def handler(job):
+            with transaction.atomic():
+                job.set_progress(0.5, "rows")
+            job.set_progress(1, "mailed")
+
+        self.assertEqual(self.finish(handler).progress_note, "mailed")
+
+    def test_loop_replaces_the_reports_made_in_its_chunks(self):
+        def handler(job):
+            with job.each(Group.objects.all(), name="groups") as groups:
+                for _ in groups:
+                    job.set_progress(0.1, "inside")
+
+        Group.objects.create(name="one")
+        job = self.finish(handler)
+        self.assertEqual((job.progress, job.progress_note), (1.0, "groups"))
+
+    def test_copy_of_a_running_job_can_report(self):
+        handler = transaction.atomic(lambda job: copy.deepcopy(job).set_progress(0.5))
+        self.assertEqual(self.finish(handler).progress, 0.5)
+
+    @skipUnless(hasattr(os, "fork"), "needs fork()")
+    def test_report_in_a_transaction_of_a_forked_child_is_saved(self):
+        def handler(job):
+            with warnings.catch_warnings(action="ignore", category=DeprecationWarning):
+                pid = os.fork()
+            if pid:
+                os.waitpid(pid, 0)
+                return
+            with transaction.atomic():
+                job.set_progress(0.5, "child")
+            connection.close()
+
+        self.assertEqual(self.finish(handler).progress_note, "child")
+
+
+class LockTests(ProgressCase):
+    def test_lock_timeout_does_not_fail_the_job(self):
+        def handler(job):
+            run_sql(SHORT_LOCK_WAIT[connection.vendor])
+            with locked_row(job):
+                job.set_progress(0.5, "kept")
+
+        self.assertEqual(self.finish(handler).progress_note, "kept")
+
+    @on_servers
+    @skipIf(type(sql.dialect(connection)) is sql.Dialect, "needs the database's own SQL")
+    def test_renewal_since_the_snapshot_does_not_fail_the_job(self):
+        @transaction.atomic
+        def handler(job):
+            Group.objects.create(name=str(Group.objects.count()))
+            elsewhere(settle.extend, "default", [(job, 60)])
+            job.set_progress(0.5, "kept")
+            Group.objects.create(name="after")
+
+        with project_default(REPEATABLE_READ[connection.vendor]):
+            self.assertEqual(self.finish(handler).progress_note, "kept")
+        self.assertEqual(Group.objects.count(), 2)
+
+    def test_loop_over_an_iterator_can_report_and_extend_while_others_write(self):
+        def handler(job):
+            for group in Group.objects.order_by("pk").iterator(chunk_size=1):
+                elsewhere(Group.objects.filter(pk=group.pk).update, name=f"seen {group.pk}")
+                job.set_progress(0.5, group.name)
+                Queue().extend(job, 60)
+                self.assertEqual(visible(job), (0.5, group.name))
+
+        Group.objects.bulk_create(Group(name=name) for name in "abcd")
+        self.assertEqual(self.finish(handler).progress_note, "d")
+
+    def test_loop_over_an_iterator_learns_of_a_cancellation(self):
+        reported = []
+
+        def handler(job):
+            for group in Group.objects.order_by("pk").iterator(chunk_size=1):
+                job.set_progress(0.5)
+                reported.append(group.name)
+                elsewhere(Queue().cancel, id=job.id)
+
+        Group.objects.bulk_create(Group(name=name) for name in "abcd")
+        self.finish(handler, "cancelled")
+        self.assertEqual(reported, ["a"])
