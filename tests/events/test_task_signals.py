@@ -5,12 +5,14 @@ from logging.handlers import BufferingHandler
 from unittest import mock, skipUnless
 
 from django.contrib.auth.models import Group
+from django.db import IntegrityError
 from django.test import TestCase, TransactionTestCase
 from django.utils.log import RequireDebugTrue
 
 from django_nobroker import Queue, transitions
 from django_nobroker.models import Job
 from django_nobroker.tasks import FRAMEWORK, SUPPORTED
+from tests.support.elsewhere import elsewhere
 from tests.support.work import Quiet
 from tests.worker.execution.test_tasks import drain
 
@@ -116,6 +118,34 @@ class InlineSignalTests(SignalMixin, TestCase):
 
 @skipUnless(SUPPORTED, "needs a tasks framework")
 class ThreadedSignalTests(SignalMixin, TransactionTestCase):
+    def on_enqueued(self, function):
+        def receive(**kwargs):
+            function()
+
+        signals.task_enqueued.connect(receive, weak=False)
+        self.addCleanup(signals.task_enqueued.disconnect, receive)
+
+    def test_no_worker_sees_a_job_before_task_enqueued_is_received(self):
+        seen = []
+        self.on_enqueued(lambda: seen.append(elsewhere(Job.objects.count)))
+        samples.add.enqueue(1)
+        self.assertEqual((seen, elsewhere(Job.objects.count)), ([0], 1))
+
+    def test_job_stays_enqueued_if_a_receiver_of_task_enqueued_fails(self):
+        Group.objects.create(name="taken")
+        self.on_enqueued(lambda: Group.objects.create(name="taken"))
+        with self.assertRaises(IntegrityError):
+            samples.add.enqueue(1)
+        self.assertEqual(elsewhere(Job.objects.count), 1)
+
+    def test_loop_over_an_iterator_can_enqueue_with_a_receiver(self):
+        heard = self.heard("task_enqueued")
+        Group.objects.bulk_create(Group(name=name) for name in "abcd")
+        for group in Group.objects.iterator(chunk_size=1):
+            elsewhere(Queue().enqueue, group.name)
+            samples.add.enqueue(1)
+        self.assertEqual((len(heard), Job.objects.count()), (4, 8))
+
     def test_cancelled_running_task_sends_task_finished(self):
         heard = self.heard("task_started", "task_finished")
 
