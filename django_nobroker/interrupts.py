@@ -25,6 +25,8 @@ _NO_SIGNAL = (
     "asgiref.local.",
     *_DATABASE,
 )
+# The functions of Django's connections that call the callbacks of on_commit().
+_CALL_HOOKS = ("on_commit", "run_and_clear_commit_hooks")
 # The queries of these record work that is already done, or undo a failed block.
 _NO_QUERY = (
     "django_nobroker.celery.",
@@ -53,6 +55,17 @@ def may_raise_at_signal(frame: FrameType | None) -> bool:
     """Return whether an exception may be raised at whatever instruction this frame has reached."""
     # In contextlib itself, a block may have been entered that would then never be left.
     return next(_modules(frame), "") != "contextlib." and _is_interruptible(frame, _NO_SIGNAL)
+
+
+def may_raise_in_hook(frame: FrameType | None) -> bool:
+    """Like `may_raise_at_signal`, for the project's code in a callback of on_commit()."""
+    caller = frame
+    while caller is not None and not _module(caller).startswith(_NO_SIGNAL):
+        caller = caller.f_back
+    if frame is None or caller is None or caller is frame:
+        return False
+    is_hook = _module(caller).startswith(_DATABASE) and caller.f_code.co_name in _CALL_HOOKS
+    return is_hook and _module(frame) != "contextlib."
 
 
 def may_suspend(frame: FrameType | None) -> bool:

@@ -76,6 +76,13 @@ def flush() -> None:
             thread.join(max(0.0, until - time.monotonic()))
 
 
+def flush_metrics_and_logs() -> None:
+    """Send what OpenTelemetry's own atexit functions would, in a fork that doesn't run them."""
+    for module, name in (("metrics", "get_meter_provider"), ("_logs", "get_logger_provider")):
+        if api := sys.modules.get(f"opentelemetry.{module}"):
+            getattr(getattr(api, name)(), "force_flush", lambda: None)()
+
+
 def send(queue: str, write: Callable[[str | None], list[Job]]) -> list[Job]:
     """Record an enqueue as a span: call `write` with its traceparent, and return the new jobs."""
     from opentelemetry.trace import SpanKind

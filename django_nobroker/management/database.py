@@ -17,6 +17,8 @@ from django_nobroker.exceptions import DatabaseNotReady
 from django_nobroker.models import FORMAT_VERSION
 from django_nobroker.sql import formats
 
+from . import project_migrations
+
 logger = logging.getLogger("django_nobroker")
 
 BAD_USAGE = 2
@@ -58,18 +60,33 @@ def require_database(alias: str, *, newest: bool = True) -> None:
         )
 
 
-def wait_for_database(alias: str, seconds: float, on_try: Callable[[], None]) -> None:
-    """Like `require_database`, but wait up to `seconds` for the server and the migrations."""
-    until, logged = monotonic() + seconds, set()
+def wait_for_database(
+    alias: str, seconds: float, on_try: Callable[[], None], *, outage: float, project: bool
+) -> None:
+    """Like `require_database`, but wait `seconds` for migrations, and `outage` for the server.
+
+    With `project`, wait for the project's migrations too. If only those are missing in the end, log
+    that and return, because some teams apply migrations after a deploy.
+    """
+    began, logged = monotonic(), set()
     while True:
         on_try()
-        if (error := _try_database(alias)) is None:
+        waited = monotonic() - began
+        if error := _try_database(alias):
+            limits = {NO_DATABASE: outage, NOT_MIGRATED: seconds}
+            if waited >= limits.get(error.returncode, 0.0):
+                raise error
+            kind, reason = error.returncode, str(error)
+        elif not (project and (reason := project_migrations.why_not_ready())):
             return
-        if error.returncode not in (NO_DATABASE, NOT_MIGRATED) or monotonic() >= until:
-            raise error
-        if error.returncode not in logged:
-            logged.add(error.returncode)
-            logger.warning("Waiting for the database. %s", " ".join(str(error).split()))
+        elif waited >= seconds:
+            logger.warning("Starting after %.0f s of waiting. %s", waited, reason)
+            return
+        else:
+            kind = 0
+        if kind not in logged:
+            logged.add(kind)
+            logger.warning("Waiting for the database. %s", " ".join(reason.split()))
         connections[alias].close()
         time.sleep(WAIT_INTERVAL)
 

@@ -34,12 +34,15 @@ from django_nobroker.worker.runtime.heartbeat_file import HeartbeatFile
 from django_nobroker.worker.runtime.program import STOOD_STILL, STUCK, Program
 from django_nobroker.worker.runtime.supervisor import Parent
 
+from . import project_migrations
 from .database import BAD_USAGE, require_database, unusable, wait_for_database
 
 logger = logging.getLogger("django_nobroker")
 
 # Seconds that a worker has to stop before --reload starts another.
 STOP_FOR = 5.0
+# Seconds that a replacement waits for migrations, unless --wait is given.
+REPLACEMENT_WAIT = 300.0
 
 
 class Work:
@@ -64,6 +67,11 @@ class Work:
         # Set if this process has restarted in place.
         self._restart = program.handover if program else None
         self._parent: Parent | None = None
+        # Whether this process has loaded migrations that weren't there when the command started.
+        self._has_new_migrations = False
+        if program is not None:
+            before, program.migrations = program.migrations, project_migrations.checksum()
+            self._has_new_migrations = before not in ("", program.migrations)
 
     def check(self) -> None:
         """Exit with code 2 if an option is invalid. Nothing is checked again after a restart."""
@@ -77,26 +85,32 @@ class Work:
             message = f"--heartbeat-file must be a file that this user can write: {error}"
             raise CommandError(message, returncode=BAD_USAGE) from error
 
-    def wait(self, seconds: float) -> None:
-        """Wait for the database and its migrations, or exit with code 3 or 4."""
+    def wait(self) -> None:
+        """Wait for the database and all migrations as --wait asks, or exit with code 3 or 4."""
+        self._wait(self._options["wait"], outage=self._options["wait"], project=True)
+
+    def _wait(self, seconds: float, *, outage: float, project: bool) -> None:
         with bad_usage():
             alias = sql.database(self._options["database"])
-        wait_for_database(alias, seconds, self._beat_or_exit)
+        wait_for_database(alias, seconds, self._beat_or_exit, outage=outage, project=project)
 
     def _beat_or_exit(self) -> None:
         if self._program is not None:
             self._program.exit_if_stopped()
+        if self._parent is not None and not self._parent.report_wait():
+            raise SystemExit(0)
         self._heartbeat.beat()
 
     def serve(self, parent: Parent | None) -> None:
         """Run a worker until it stops."""
         self._parent = parent
         self._heartbeat.beat()
-        if self._restart is not None and not self._wait_again(self._restart):
-            return
         options = self._options
+        handover = parent.handover if parent else self._restart
+        if (self._restart or self._has_new_migrations) and not self._wait_again(handover):
+            return
         with bad_usage():
-            worker = self._worker(parent.handover if parent else self._restart)
+            worker = self._worker(handover)
         if parent is not None:
             worker.on_beat = lambda wait, retiring: parent.heartbeat(
                 wait, retiring, worker.handover
@@ -105,7 +119,7 @@ class Work:
         if self._restart is None:
             # A parent has waited already.
             if options["wait"] and parent is None:
-                self.wait(options["wait"])
+                self.wait()
             require_database(worker.alias)
             warn_of_unknown_queues(worker)
         if parent is not None:
@@ -114,23 +128,31 @@ class Work:
         if parent is not None and not done.leased:
             check_memory(worker.options)
 
-    def _wait_again(self, handover: Handover) -> bool:
-        """Wait out an outage, which ends no worker that has started; return if time is left."""
+    def _wait_again(self, handover: Handover | None) -> bool:
+        """Wait in a replacement, which no outage may end; return whether it has time left."""
+        limit = handover.seconds if handover and self._shares_limits else None
+        left = math.inf if limit is None else limit
+        seconds, until = min(self._options["wait"] or REPLACEMENT_WAIT, left), monotonic() + left
         try:
-            self.wait(math.inf if handover.seconds is None else handover.seconds)
+            self._wait(seconds, outage=left, project=self._has_new_migrations)
         except CommandError:
-            if not handover.is_used_up:
+            if monotonic() < until:
                 raise
-        return not handover.is_used_up
+        return monotonic() < until
+
+    @property
+    def _shares_limits(self) -> bool:
+        """Whether replacements share the limits. An endless parent only recycles with them."""
+        return self._parent is None or is_finite(self._options)
 
     def _worker(self, handover: Handover | None) -> Worker:
         given = self._options
         options = worker_options(given, self._parent)
-        # A parent that runs for ever uses the limits only to recycle its processes.
-        if handover and (self._parent is None or is_finite(given)):
+        if handover and self._shares_limits:
             options = replace(options, max_jobs=handover.jobs, max_time=handover.seconds)
         worker = Worker.serving(options, given["handler"], using=given["database"])
         worker.resumes_after = handover.queue if handover else None
+        worker.is_recycled = bool(options.max_jobs or options.max_time or options.max_memory)
         worker.is_first = self._parent is None and handover is None
         worker.is_last = lambda: self._parent is None and self._next_restart(worker) is None
         return worker

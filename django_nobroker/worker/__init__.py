@@ -173,6 +173,8 @@ class Worker:
         self.is_last: Callable[[], bool] = lambda: True
         # The queue whose turn it was when the previous process was replaced.
         self.resumes_after: str | None = None
+        # Whether a limit ends the run, after which another process is likely to go on.
+        self.is_recycled = False
         self._handlers = Handlers(handler)
         self._queue = queue
         self._is_running = False
@@ -279,6 +281,7 @@ class Worker:
         self._began_at = monotonic()
         if self.resumes_after is not None:
             context.lanes.end_turn(self.resumes_after)
+        context.lanes.starts_at_random = self.is_recycled
         context.on_beat, context.is_replaceable = self.on_beat, self.is_replaceable
         self._dispatcher = SignalDispatcher(context)
         self._completer = Completer(context, self._dispatcher)

@@ -104,6 +104,8 @@ class ClaimedJob:
     on_loop = False
     # The seconds that the attempt may take.
     time_limit: float | None = None
+    # Whether the handler runs for the first time in a process that a time limit would replace.
+    is_cold = False
     # Whether the handler passes the task on to another backend.
     is_forwarded = False
     # When the job expires unless it has started. It is then released, and a claim cancels it.

@@ -11,6 +11,7 @@ import math
 from collections import deque
 from collections.abc import Callable, Iterable, Sequence
 from datetime import timedelta
+from random import SystemRandom
 
 from django.db import connections
 
@@ -301,6 +302,9 @@ class Lanes:
         self._empty: dict[Lane, tuple[object, float, float]] = {}
         # For each rank, the turn of the queue that was served last.
         self._last_turn: dict[int, tuple[int, str]] = {}
+        # Whether any queue may have the first turn. Otherwise, a series of short-lived processes
+        # would never get to the last ones.
+        self.starts_at_random = False
         # Lanes that were leased from since the last scan: another job is now the first there.
         self._served: set[Lane] = set()
 
@@ -402,6 +406,10 @@ class Lanes:
         self._empty = {
             lane: seen for lane, seen in self._empty.items() if heads.get(lane) == seen[0]
         }
+        if self.starts_at_random and lanes and not self._last_turn:
+            # Not the module's generator, which the project may have seeded.
+            for lane in SystemRandom().sample(lanes, len(lanes)):
+                self.end_turn(lane.queue)
         self._served.clear()
         self._lanes = lanes
         self._read_at = self._clock()

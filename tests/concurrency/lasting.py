@@ -8,7 +8,9 @@ import subprocess
 import threading
 import time
 from concurrent.futures import ProcessPoolExecutor
-from functools import cache
+from functools import cache, partial
+
+from django.db import transaction
 
 from django_nobroker import Reject, policy, task
 from django_nobroker.worker.runtime.caches import ThreadCaches
@@ -65,8 +67,21 @@ def log_and_fail(job):
     raise Reject("no")
 
 
+def overrun_on_commit(job):
+    with transaction.atomic():
+        transaction.on_commit(partial(overrun, job))
+
+
+def count(job):
+    from opentelemetry.metrics import get_meter
+
+    get_meter("shop").create_counter("jobs").add(1)
+
+
 ACTIONS = {
     "overrun": overrun,
+    "overrun on commit": overrun_on_commit,
+    "count": count,
     "queue": lambda job: scene.mark("queue", job.queue),
     "wait": lambda job: scene.wait("go"),
     "helper": lambda job: scene.mark("helper", helper().pid),

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import pkgutil
 from argparse import SUPPRESS, ArgumentParser
+from collections.abc import Sequence
 from importlib import import_module
 from typing import Any
 
@@ -33,15 +34,16 @@ class Command(BaseCommand):
     help = "Inspects and manages background jobs. Run `nobroker VERB --help` for details."
     requires_system_checks: list[str] = []
 
-    # The verb, if it is the first argument: then only its module is imported.
-    named = ""
+    # The command line that has started it, unless call_command() has.
+    argv: Sequence[str] = ()
 
     def run_from_argv(self, argv: list[str]) -> None:
-        self.named = argv[2] if len(argv) > 2 else ""
+        self.argv = argv
         super().run_from_argv(argv)
 
     def add_arguments(self, parser: ArgumentParser) -> None:
-        self.verbs = found(self.named)
+        # If the first argument is a verb, only its module is imported.
+        self.verbs = found(*self.argv[2:3])
         # Django's own options may come before or after the verb.
         usual = Usual().create_parser("", "", add_help=False)
         for action in usual._actions:
@@ -64,6 +66,7 @@ class Command(BaseCommand):
         # Only commands with system checks define this option.
         options.setdefault("skip_checks", False)
         compat.inherit_command_line(command, self)
+        command.argv = self.argv
         try:
             command.execute(*args, **options)
         except (DatabaseError, ConnectionDoesNotExist):

@@ -7,6 +7,7 @@ import os
 import sys
 import threading
 from argparse import ArgumentParser, ArgumentTypeError
+from collections.abc import Sequence
 from contextlib import nullcontext
 from contextvars import copy_context
 from functools import partial
@@ -24,7 +25,7 @@ from django_nobroker.management.working import Work, bad_usage, is_finite, worke
 from django_nobroker.output import logs
 from django_nobroker.worker.preload import close_connections, preload
 from django_nobroker.worker.runtime import system
-from django_nobroker.worker.runtime.program import Program
+from django_nobroker.worker.runtime.program import MIGRATIONS_VARIABLE, Program
 from django_nobroker.worker.runtime.supervisor import Parent, Supervisor
 
 logger = logging.getLogger("django_nobroker")
@@ -38,8 +39,8 @@ class Command(BaseCommand):
         "second signal, over a second later, stops the worker immediately."
     )
     requires_system_checks: list[str] = []
-    # Whether the process's own command line is this command.
-    _is_own_command_line = False
+    # The command line that has started it, under this name or as `nobroker work`.
+    argv: Sequence[str] = ()
 
     def add_arguments(self, parser: ArgumentParser) -> None:
         add = parser.add_argument
@@ -128,7 +129,8 @@ class Command(BaseCommand):
             type=float,
             default=0.0,
             metavar="SECONDS",
-            help="On start-up, wait this long for the database and its migrations.",
+            help="On start-up, wait this long for the database and for migrations, also the "
+            "project's.",
         )
         add(
             "--heartbeat-file",
@@ -139,7 +141,7 @@ class Command(BaseCommand):
         add_database(parser)
 
     def run_from_argv(self, argv: list[str]) -> None:
-        self._is_own_command_line = Program.has_arguments(argv[1:])
+        self.argv = argv
         super().run_from_argv(argv)
 
     def execute(self, *args: Any, **options: Any) -> str | None:
@@ -157,7 +159,8 @@ class Command(BaseCommand):
             return
         parent, program = Parent.of_this_process(), None
         if self._owns_process:
-            program = Program(is_replaceable=self._is_own_command_line or parent is not None)
+            is_own = Program.has_arguments(list(self.argv[1:]))
+            program = Program(is_replaceable=is_own or parent is not None)
         work = Work(options, self.stdout, program, self._unsilenced)
         with program.running() if program else nullcontext():
             if parent is None:
@@ -200,7 +203,7 @@ class Command(BaseCommand):
                 returncode=BAD_USAGE,
             )
         if options["wait"]:
-            work.wait(options["wait"])
+            work.wait()
             close_connections()
         supervisor = Supervisor(
             options["processes"] or 1, finite=is_finite(options), max_time=options["max_time"]
@@ -210,6 +213,8 @@ class Command(BaseCommand):
                 with bad_usage():
                     preload(worker_options(options), options["handler"])
                 supervisor.fork_into = lambda one: program.run_forked(partial(work.serve, one))
+            else:
+                os.environ[MIGRATIONS_VARIABLE] = program.migrations
             code = supervisor.run(on_start=program.exit_if_stopped)
         sys.exit(code)
 

@@ -30,8 +30,13 @@ from .loop import ScriptLoop, has_gevent
 from .pipeline import run_attempt
 from .raising import Raiser
 from .runner import STOP_GRACE, Runner
+from .timeouts import GRACE
 
 logger = logging.getLogger("django_nobroker")
+
+# Seconds after an abort until a callback of on_commit() is interrupted. Django then drops the
+# callbacks after it, which may enqueue jobs, so a slow one gets time to finish.
+HOOK_GRACE = GRACE / 2
 
 
 class MainThreadRunner(Runner):
@@ -49,6 +54,7 @@ class MainThreadRunner(Runner):
         self._script_loop = ScriptLoop()
         self._has_ended = threading.Event()
         self._raiser = Raiser()
+        self._handlers_run: set[str] = set()
         signals.share_with_jobs(self._on_interrupt, context.fail)
 
     @staticmethod
@@ -110,6 +116,9 @@ class MainThreadRunner(Runner):
         self._context.started_on_main += 1
         by_signal = not claimed.handler.is_async
         ends_process = by_signal and self._context.is_replaceable
+        if ends_process and claimed.handler.name not in self._handlers_run:
+            self._handlers_run.add(claimed.handler.name)
+            claimed.is_cold = True
         scope = Scope(sessions, by_signal=by_signal, ends_process=ends_process)
         claimed.scope = self._scope = scope
         if limit := claimed.handler.limits.soft or claimed.time_limit:
@@ -136,7 +145,8 @@ class MainThreadRunner(Runner):
         scope = self._scope
         if scope is None or not scope.by_signal or not scope.runner.wants_signal or frame is None:
             return
-        if not self._raiser.raise_at(frame, scope.runner.raise_at_signal):
+        in_hooks = monotonic() > scope.aborted_at + HOOK_GRACE
+        if not self._raiser.raise_at(frame, scope.runner.raise_at_signal, in_hooks=in_hooks):
             # The watcher can only signal when this thread has released the GIL, which a job may
             # never do outside of a log handler. The timer's signal arrives even then.
             self._signals.prepare_limit(0.0)

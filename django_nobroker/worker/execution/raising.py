@@ -20,13 +20,19 @@ class Raiser:
     # Puts back the trace function of a debugger, if it was replaced.
     _restore_trace: Callable[[], None] | None = None
 
-    def raise_at(self, frame: FrameType, raise_error: Callable[[], None]) -> bool:
-        """Call `raise_error` in the job, now or in a moment; return False if that isn't safe."""
+    def raise_at(
+        self, frame: FrameType, raise_error: Callable[[], None], *, in_hooks: bool = False
+    ) -> bool:
+        """Call `raise_error` in the job, now or in a moment; return False if that isn't safe.
+
+        `in_hooks` allows it in a callback of on_commit().
+        """
         if (job := _suspended_job(frame)) is not None:
             is_safe = interrupts.may_suspend(frame) and interrupts.may_raise_at_signal(job.gr_frame)
             raise_error = partial(_raise_in_greenlet, job, raise_error)
         else:
             is_safe = interrupts.may_raise_at_signal(frame)
+            is_safe = is_safe or (in_hooks and interrupts.may_raise_in_hook(frame))
             if sys.version_info >= (3, 13) and _instruction(frame) == "JUMP_BACKWARD":
                 raise_error = partial(self._raise_after_jump, frame, raise_error)
         if is_safe:

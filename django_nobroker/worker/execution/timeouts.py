@@ -38,6 +38,7 @@ GRACE = 5.0
 DRAIN = 60.0
 # Seconds for a session to end, and for the event loop to show that it isn't blocked.
 RESPONSE_TIMEOUT = 2.0
+COLD_START = "It ran in a new process, so the time includes whatever it loads on first use."
 
 
 class Timeouts:
@@ -99,8 +100,8 @@ class Timeouts:
                     self._abandon(claimed, scope, error)
                 scope.kill_subprocesses()
         elif claimed.is_overdue:
-            seconds = claimed.elapsed
-            error = timed_out(f"{claimed.job} exceeded its time limit after {seconds:.1f} s.")
+            text = f"{claimed.job} exceeded its time limit after {claimed.elapsed:.1f} s."
+            error = timed_out(f"{text} {COLD_START}" if claimed.is_cold else text)
             if claimed.task is None:
                 # Show where the thread was. A coroutine's traceback comes with its CancelledError.
                 error.__traceback__ = stack_of(claimed.thread)

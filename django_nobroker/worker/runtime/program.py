@@ -31,6 +31,8 @@ logger = logging.getLogger("django_nobroker")
 
 # Passes the handover, and the children to spare, to the restarted program.
 RESTART_VARIABLE = "NOBROKER_WORKER_RESTART"
+# Passes `Program.migrations` to the processes that replace this one, or that it supervises.
+MIGRATIONS_VARIABLE = "NOBROKER_WORKER_MIGRATIONS"
 # Exit codes: the worker must be started again; a part of the worker stalled.
 STUCK = 6
 STOOD_STILL = 7
@@ -55,6 +57,8 @@ class Program:
         before = json.loads(os.environ.pop(RESTART_VARIABLE, "{}"))
         # None unless this program was restarted in place.
         self.handover = Handover(*before["handover"]) if before else None
+        # A checksum of the migrations that were on disk when the command started.
+        self.migrations = os.environ.pop(MIGRATIONS_VARIABLE, "")
         # Children that no job has started, such as those of an entrypoint script.
         self._inherited = set(before.get("inherited", system.children()))
         # Launchers such as opentelemetry-instrument remove their variables during start-up.
@@ -106,6 +110,7 @@ class Program:
         """
         self.is_replaceable = True
         compat.forget_exit_functions()
+        atexit.register(telemetry.flush_metrics_and_logs)
         code = 1
         try:
             try:
@@ -187,7 +192,8 @@ class Program:
         try:
             os.chdir(self._directory or os.curdir)
             command = [sys.executable, *sys.orig_argv[1:]]
-            os.execve(sys.executable, command, self._environment | {RESTART_VARIABLE: state})
+            variables = {RESTART_VARIABLE: state, MIGRATIONS_VARIABLE: self.migrations}
+            os.execve(sys.executable, command, self._environment | variables)
         except OSError as error:
             message = f"The worker cannot restart itself: {error}. Start it again."
             self.leave(STUCK, lambda: logger.error("%s", message))

@@ -201,6 +201,8 @@ class Scope:
     interruptions: tuple[Interruption, ...] = ()
     # Subprocesses that were started on threads which have since left, or on the event loop.
     pids: frozenset[int] = frozenset()
+    # When the attempt was told to stop for good, unlike by a soft limit.
+    aborted_at = math.inf
     # The subprocesses and their descendants at the interruption, and when they are killed.
     _doomed: Sequence[int] = ()
     _kill_at = math.inf
@@ -257,6 +259,7 @@ class Scope:
                 return
             self.interruptions += (interruption,)
             if kill:
+                self.aborted_at = monotonic()
                 # Listed first: a handler that kills its shell would orphan the children.
                 self._doomed = system.trees(self._subprocesses())
                 interruption.has_struck = interruption.kills = bool(self._doomed)

@@ -54,6 +54,8 @@ STOP, STOP_AT_ONCE = b".", b"!"
 RETIRING = b"R"
 # Message from a child that has run its start-up hooks, and takes jobs.
 WORKING = b"W"
+# Message from a child that has not started up yet, because it waits for migrations.
+WAITING = b"_"
 
 
 @dataclass
@@ -107,7 +109,7 @@ class Child:
     def receive(self) -> None:
         with suppress(OSError):
             while data := self.socket.recv(65536):
-                self.is_ready = True
+                self.is_ready |= bool(data.strip(WAITING))
                 self.is_working |= WORKING in data
                 self.is_retiring |= RETIRING in data
                 if found := re.search(RETIRING + rb"(\[.*?\])", data):
@@ -363,6 +365,15 @@ class Parent:
     def report_start(self) -> None:
         """Report that start-up is over, except for the hooks of other frameworks."""
         self._send(b"<0>")
+
+    def report_wait(self) -> bool:
+        """Report that start-up is waiting; return False if the supervisor stops, or has died."""
+        self._send(WAITING)
+        try:
+            self._socket.recv(1, socket.MSG_PEEK | socket.MSG_DONTWAIT)
+        except OSError as error:
+            return isinstance(error, BlockingIOError)
+        return False
 
     def _send(self, message: bytes) -> None:
         with suppress(OSError):

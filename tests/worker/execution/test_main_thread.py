@@ -27,7 +27,7 @@ from django.utils import translation
 from django_nobroker import Queue, policy, task
 from django_nobroker.exceptions import JobTimeout, NobrokerError, Terminated
 from django_nobroker.signals import job_failed
-from django_nobroker.worker.execution import timeouts
+from django_nobroker.worker.execution import main_thread, timeouts
 from django_nobroker.worker.runtime import scope
 from tests.support.work import (
     DEADLINE,
@@ -42,7 +42,7 @@ from tests.support.work import (
 )
 from tests.task_samples import add
 from tests.worker.execution.test_timeouts import ENDLESS, IS_PLAIN, WHY, wait_for_the_database
-from tests.worker.limits import LimitCase, reach_limit
+from tests.worker.limits import LimitCase, pass_limit, reach_limit
 
 short_grace = mock.patch.object(timeouts, "GRACE", 0.2)
 
@@ -596,5 +596,39 @@ class ScriptTests(LimitCase):
                 signal.setitimer(signal.ITIMER_REAL, 0.01, 0.5)
                 sleep()
             connection.ensure_connection()
+
+        self.assertEqual(self.attempt(handler).state, "done")
+
+
+class CommitHookTests(LimitCase):
+    def commit(self, *hooks):
+        with transaction.atomic():
+            for hook in hooks:
+                transaction.on_commit(hook)
+
+    @mock.patch.object(main_thread, "HOOK_GRACE", DEADLINE)
+    def test_slow_hook_and_those_after_it_finish(self):
+        def handler(job):
+            self.commit(lambda: pass_limit(job), lambda: time.sleep(0.3), lambda: calls.append(1))
+            sleep()
+
+        calls = []
+        self.assert_times_out(handler)
+        self.assertEqual(calls, [1])
+
+    @mock.patch.object(main_thread, "HOOK_GRACE", 0.0)
+    def test_hook_that_hangs_is_interrupted(self):
+        def hang(job):
+            reach_limit(job)
+            sleep()
+
+        self.assert_times_out(lambda job: self.commit(lambda: hang(job)))
+        self.assert_times_out(lambda job: transaction.on_commit(lambda: hang(job)))
+
+    @mock.patch.object(main_thread, "HOOK_GRACE", 0.0)
+    def test_atomic_job_is_done_although_its_hook_hangs(self):
+        @policy(atomic=True)
+        def handler(job):
+            transaction.on_commit(lambda: (reach_limit(job), sleep()))
 
         self.assertEqual(self.attempt(handler).state, "done")

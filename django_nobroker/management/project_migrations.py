@@ -1,0 +1,49 @@
+"""Tells a worker whether the code that it has loaded is ahead of the project's tables."""
+
+from __future__ import annotations
+
+import pkgutil
+import zlib
+from contextlib import suppress
+from importlib import import_module
+
+from django.apps import apps
+from django.db import DEFAULT_DB_ALIAS, connections
+from django.db.migrations.executor import MigrationExecutor
+from django.db.migrations.loader import MigrationLoader
+
+from django_nobroker import sql
+
+MAX_NAMED = 5
+
+
+def checksum() -> str:
+    """Return a checksum of the names of all migrations, without importing them, which is slow."""
+    names: list[str] = []
+    for app in apps.get_app_configs():
+        package, _ = MigrationLoader.migrations_module(app.label)
+        with suppress(ImportError, AttributeError):
+            paths = import_module(package).__path__ if package else []
+            names += [f"{app.label}.{module.name}" for module in pkgutil.iter_modules(paths)]
+    return str(zlib.crc32(" ".join(sorted(names)).encode()))
+
+
+def why_not_ready() -> str:
+    """Return which migrations `migrate` would apply to the default database, or an empty string.
+
+    Those of the job tables don't count, because jobs may be stored in another database.
+    """
+    connection = connections[DEFAULT_DB_ALIAS]
+    if connection.settings_dict["ENGINE"] == "django.db.backends.dummy":
+        return ""
+    try:
+        sql.open_connection(connection, lambda session: None)
+        executor = MigrationExecutor(connection)
+        plan = executor.migration_plan(executor.loader.graph.leaf_nodes())
+    except Exception as error:
+        # The server may be down, or a deploy may be writing the files.
+        connection.close()
+        return f"The project's migrations cannot be checked: {error}"
+    names = [str(migration) for migration, _ in plan if migration.app_label != "nobroker"]
+    listed = ", ".join(names[:MAX_NAMED]) + (" and others" if names[MAX_NAMED:] else "")
+    return f"Migrations are not applied: {listed}. Run manage.py migrate." if names else ""
