@@ -13,8 +13,9 @@ from django_nobroker.clock import Ahead
 from django_nobroker.models import Job
 from django_nobroker.transitions import settle, sweep
 from django_nobroker.worker.claimed import Lease
+from django_nobroker.worker.maintenance import reaping
 from django_nobroker.worker.runtime.threads import WorkerThread
-from tests.support.rows import alter, bring_forward, expire, snapshot
+from tests.support.rows import alter, bring_forward, expire, seen_expired, snapshot
 from tests.support.work import DEADLINE, Background, Quiet, fresh, states, worker
 from tests.support.workbench import Bench, end_attempt, fake_task
 
@@ -185,6 +186,20 @@ class HeldUpTests(Quiet, TestCase):
         bench.make_due()
         bench.maintenance.tick()
         self.assertEqual(states(job), ["ready"])
+
+    def test_long_wait_to_note_an_expiry_ends_no_lease_for_a_whole_timeout(self):
+        bench = Bench()
+        bench.be_in_touch()
+        job, late, note = self.expired(), [], transitions.note_expired
+        with (
+            mock.patch.object(reaping, "monotonic", lambda: time.monotonic() + sum(late)),
+            mock.patch.object(transitions, "note_expired", lambda *a: late.append(8) or note(*a)),
+        ):
+            bench.maintenance.tick()
+        seen_expired(job, seconds=8)
+        bench.make_due()
+        bench.maintenance.tick()
+        self.assertEqual(states(job), ["leased"])
 
     def test_retried_reap_is_timed_from_its_first_try(self):
         self.expired()

@@ -71,8 +71,10 @@ class Reap(MaintenanceTask):
             self._reap_queue(queue, until=now + BUDGET)
             if monotonic() > now + BUDGET:
                 break
-        while True:
+        while expired:
+            asked = monotonic()
             noted = self.db.run(lambda: transitions.note_expired(alias, expired))
+            self._note_lock_wait(asked)
             if noted < transitions.REAP_CHUNK or monotonic() > now + BUDGET:
                 break
 
@@ -110,11 +112,8 @@ class Reap(MaintenanceTask):
                 )
             )
         except transitions.HeldUp:
-            # Renewals may have waited for the same lock: for the holders that is an outage too. A
-            # lease renewed in time has over a quarter left (PATIENCE), so a wait of N seconds can
-            # only have expired leases with a visibility timeout of up to 4 * N.
-            held_up = monotonic() - asked
-            self._note_outage(max(timeout, held_up / transitions.PATIENCE))
+            self._note_outage(timeout)
+            self._note_lock_wait(asked)
             return 0
 
     def _report(self, reaped: Sequence[settle.Outcome]) -> None:
@@ -128,6 +127,14 @@ class Reap(MaintenanceTask):
         if self.first_answer_at is None or self.interval > max(timeout, self.every):
             return 0.0
         return monotonic() - self.first_answer_at
+
+    def _note_lock_wait(self, asked: float) -> None:
+        """Count a wait as an outage: renewals may have waited too, and SQLite's lock isn't fair.
+
+        A lease that is renewed in time has over a quarter left, so a wait of N seconds can only
+        have expired leases with a visibility timeout of up to 4 * N.
+        """
+        self._note_outage((monotonic() - asked) / transitions.PATIENCE)
 
     def _note_outage(self, seconds: float) -> None:
         """Note the end of an outage, for all leases that may have expired in it."""
