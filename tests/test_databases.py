@@ -115,10 +115,13 @@ class CommandTests(LedgerMixin, TestCase):
         from django_nobroker.tasks.framework import TaskResultDoesNotExist
         from tests.task_samples import add
 
-        pk = 2**63 - 1
-        Job.objects.create(pk=pk, task=add.module_path, payload_text='{"args": [1]}')
+        # In SQLite, because MySQL would keep counting from this ID after the rollback.
+        pk, add = 2**63 - 1, add.using(backend="books")
+        Job.objects.using("ledger").create(
+            pk=pk, task=add.module_path, payload_text='{"args": [1]}'
+        )
         self.assertEqual(add.get_result(str(pk)).args, [1])
-        self.assertEqual(run("nobroker", "show", str(pk))[0], 0)
-        self.assertEqual(run("nobroker", "show", "9" * 19)[0], 1)
+        for name, code in ((str(pk), 0), ("9" * 19, 1)):
+            self.assertEqual(run("nobroker", "show", name, "--database", "ledger")[0], code)
         with self.assertRaises(TaskResultDoesNotExist):
             add.get_result("9" * 19)

@@ -87,6 +87,6 @@ class ClusterTests(TransactionTestCase):
 class FloorTests(TransactionTestCase):
     def test_too_old_mysql_fails_the_check(self):
         for version, expected in (((8, 0, 22), ["nobroker.E010"]), ((8, 0, 25), [])):
-            old = mock.Mock(vendor="mysql", display_name="MySQL")
+            old = mock.Mock(mysql_server_info="8.0", vendor="mysql", display_name="MySQL")
             old.get_database_version.return_value = version
             self.assertEqual([error.id for error in checks._version(old)], expected)
