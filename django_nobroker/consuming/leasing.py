@@ -149,6 +149,9 @@ class Leaser:
 
     def _admit(self, alias: str) -> None:
         gatekeeper, connection = shared_gatekeeper(alias), connections[alias]
+        gatekeeper.note_worker(
+            QueueFilter((self.queue,)), lambda queue, is_task, due: self.leases_tasks or not is_task
+        )
         try:
             gatekeeper.catch_up(GATES_BUDGET)
         except Error:

@@ -47,8 +47,9 @@ class Waiting(NamedTuple):
 
     queue: str
     rank: int
-    reached_at: datetime
+    place_in_queue: datetime | None
     job: int
+    reached_at: datetime
 
 
 class Holders(NamedTuple):
@@ -193,13 +194,14 @@ def read_waiters(
         # With an equality, PostgreSQL may scan the whole line for a queue that it takes for large.
         (True, "nobroker_ticket_queue", "AND queue BETWEEN {4} AND {4} ORDER BY queue,"),
     ):
-        select = f"SELECT queue, {place} FROM {_table(dialect, connection, index)}"
+        select = f"SELECT deadline, queue, {place} FROM {_table(dialect, connection, index)}"
         select += f" WHERE gate = {{0}} AND {_IS_WAITING} {rest} {place}"
         some = [line for line in lines if (line.queue is not None) == is_by_queue]
         for line, rows in _read_each(dialect, connection, some, select).items():
-            for queue, rank, time, job in rows:
+            for kept, queue, rank, time, job in rows:
+                kept = kept and field.from_db_value(kept, None, connection)
                 reached_at = field.from_db_value(time, None, connection)
-                found[line.gate].append(Waiting(queue, rank, reached_at, job))
+                found[line.gate].append(Waiting(queue, rank, kept, job, reached_at))
     return found
 
 

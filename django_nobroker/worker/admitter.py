@@ -6,14 +6,16 @@ It sends no query unless some job has gates.
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Collection, Sequence
 from contextlib import suppress
 
+from .. import tasks
 from ..clock import monotonic
 from ..models import Job, Ticket
 from ..transitions.gates import controls, inbox
 from ..transitions.gates.gatekeeper import Gatekeeper
 from .claimed import ClaimedJob, Phase
+from .execution.handlers import Handlers
 from .lanes import Lanes, PausedQueues
 from .peers import Peers
 from .runtime.connection import STATEMENT_ERRORS
@@ -25,6 +27,9 @@ WATCH_EVERY = 0.02
 LONG_RUN = 0.05
 # Seconds for which a Snooze pauses its keys in this worker. By then it is in the database.
 UNTIL_WRITTEN = 1.0
+# A worker passes over a queue once it has claimed only from earlier ones in its list for this many
+# seconds. A short burst between two of the queue's jobs must not cost the next one its slots.
+PASSED_OVER_AFTER = 10.0
 
 
 class PausedKeys:
@@ -59,11 +64,18 @@ class Admitter:
     """Runs a Gatekeeper on the claimer's thread, so that whatever wakes the worker wakes both."""
 
     def __init__(
-        self, alias: str, paused: PausedQueues, lanes: Lanes, peers: Peers, wake: Callable[[], None]
+        self,
+        alias: str,
+        paused: PausedQueues,
+        lanes: Lanes,
+        peers: Peers,
+        handlers: Handlers,
+        wake: Callable[[], None],
     ) -> None:
         self._paused = paused
         self._lanes = lanes
         self._peers = peers
+        self._handlers = handlers
         self._wake = wake
         self._gatekeeper = Gatekeeper(alias, polls=True, ignore_rates=lanes.options.ignore_rates)
         self._alias = alias
@@ -74,6 +86,9 @@ class Admitter:
         # The limits and rates of the jobs that this poll has admitted, and when its round began.
         self._admitted: dict[int, list[Ticket]] = {}
         self._admitted_at = -math.inf
+        # By the rank of a queue: since when this worker has claimed from no later one.
+        self._busy_since: dict[int, float] = {}
+        self._claimed_at = -math.inf
 
     @property
     def has_gates(self) -> bool:
@@ -98,6 +113,7 @@ class Admitter:
         if not self.is_active:
             self._gatekeeper.due_at = 0.0
             return
+        self._gatekeeper.note_worker(self._lanes.options.served, self._will_claim)
         # After any other error, the poll is repeated on a new connection, without a round.
         with suppress(*STATEMENT_ERRORS):
             if self._gatekeeper.step(self._peers.count):
@@ -108,9 +124,27 @@ class Admitter:
     def note_free(self) -> None:
         """Record that a poll has left a slot of this worker free."""
         self._gatekeeper.note_free(self._lanes.options.served)
+        self._busy_since.clear()
+
+    def _note_claim(self, queue: str) -> None:
+        rank, self._claimed_at = self._lanes.options.rank(queue), monotonic()
+        later = {other: since for other, since in self._busy_since.items() if other >= rank}
+        self._busy_since = {rank: self._claimed_at} | later
+
+    def _will_claim(self, queue: str, is_task: bool, due: Collection[str]) -> bool:
+        """Return whether this worker can run the first job of a queue, and will get to it."""
+        options = self._lanes.options
+        if not (tasks.can_run() if is_task else self._handlers.of_queue(queue)):
+            return False
+        rank, long_ago = options.rank(queue), self._claimed_at - PASSED_OVER_AFTER
+        if not any(other < rank and since <= long_ago for other, since in self._busy_since.items()):
+            return True
+        return not any(options.serves(other) and options.rank(other) < rank for other in due)
 
     def watch(self, claimed: Sequence[ClaimedJob]) -> None:
         """Load the keys of jobs that were just claimed, and find out which keys are paused."""
+        if claimed:
+            self._note_claim(claimed[-1].job.queue)
         gated = [one for one in claimed if one.job.gated]
         for one in gated:
             one.job.slot_tickets = self._admitted.get(one.job.id, one.job.slot_tickets)
@@ -157,4 +191,5 @@ class Admitter:
         if not self.is_active and self._lanes.next_due() is not None:
             # A new blocked job may be hidden behind a delayed one.
             self._paused.renew(max_age=0.0)
+        self._gatekeeper.note_worker(self._lanes.options.served, self._will_claim)
         return self.is_active and self._gatekeeper.has_work()

@@ -49,7 +49,9 @@ class Context:
         self.lane_reader = reader = LaneReader(alias, options.served, self.paused, self.watermarks)
         cache = LaneCache(reader.read_all, reader.read_some)
         self.lanes = Lanes(options, cache, self.peers)
-        self.admitter = Admitter(alias, self.paused, self.lanes, self.peers, self.work_event.wake)
+        self.admitter = Admitter(
+            alias, self.paused, self.lanes, self.peers, handlers, self.work_event.wake
+        )
         # Whether the maintenance thread has finished its first tick, in which it enqueues due
         # periodic jobs.
         self.has_ticked = False

@@ -25,6 +25,7 @@ def admit(*free):
     gatekeeper = Gatekeeper("default")
     for _ in range(200):
         if free:
+            gatekeeper.note_worker(QueueFilter(free), lambda queue, is_task, due: True)
             gatekeeper.note_free(QueueFilter(free))
         if not gatekeeper.has_work([None]):
             return

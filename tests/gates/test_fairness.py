@@ -8,7 +8,7 @@ from django_nobroker import Job, Limit, Queue, Rate, Unique, transitions
 from django_nobroker.clock import Ahead
 from django_nobroker.events.counters import waited
 from django_nobroker.models import QueueControl, Ticket, WorkerProcess
-from django_nobroker.transitions.gates import admission, attendance
+from django_nobroker.transitions.gates import admission
 from django_nobroker.transitions.gates.admission import run_round
 from django_nobroker.transitions.gates.changes import Changes
 from django_nobroker.transitions.gates.gatekeeper import Gatekeeper
@@ -251,40 +251,33 @@ class OvertakenTests(Quiet, GatesMixin, TestCase):
         elapse(2)
         self.lease("rated")
 
-    def test_blocked_job_gives_its_unique_key_to_one_that_can_run_and_keeps_its_place(self):
-        for limits in ([self.A], [self.A, self.B]):
-            with self.subTest(limits):
-                self.queue.enqueue("running", limit=self.A)
+    def test_job_that_is_blocked_at_a_limit_or_rate_keeps_its_unique_key(self):
+        for gates in ({"limit": self.A}, {"rate": self.DAILY}):
+            with self.subTest(gates):
+                self.queue.enqueue("running", **gates)
                 [running] = self.lease("running")
-                self.queue.enqueue("both", limit=limits, unique=Unique("7"), priority=1)
-                self.queue.enqueue("later", limit=self.A, priority=1)
+                self.queue.enqueue("both", unique=Unique("7"), **gates)
                 Queue("other").enqueue("free", unique=Unique("7"))
-                self.assertEqual(free_worker("other"), ["free"])
-                admit()
+                self.assertEqual(free_worker("other"), [])
                 self.queue.ack(running)
+                elapse(25 * HOUR)
                 self.finish("both")
-                self.finish("later")
-                elapse(HOUR)
+                self.assertEqual(free_worker("other"), ["free"])
 
-    def test_job_that_has_given_its_unique_key_away_does_not_starve(self):
+    def test_job_whose_unique_key_0_5_has_lent_gets_it_back_and_keeps_its_place(self):
         self.queue.enqueue("running", limit=self.A)
         [running] = self.lease("running")
-        self.queue.enqueue("both", limit=self.A, unique=Unique("7"))
-        for expected in (["free"], []):
-            Queue("other").enqueue("free", unique=Unique("7"))
-            self.assertEqual(free_worker("other"), expected)
-            elapse(HOUR)
+        both = self.queue.enqueue("both", limit=self.A, unique=Unique("7"))
+        admit()
+        self.queue.enqueue("later", limit=self.A)
+        Ticket.objects.filter(job=both.id, kind="unique").update(state="waiting")
+        Ticket.objects.filter(job=both.id, kind="limit").update(state="idle", mode="overtaken")
+        Queue("other").enqueue("free", unique=Unique("7"), priority=1)
+        self.assertEqual(free_worker("other"), ["free"])
+        admit()
         self.queue.ack(running)
         self.finish("both")
-
-    def test_unique_key_is_given_away_throughout_the_period_of_a_rate(self):
-        self.queue.enqueue("rated", rate=self.DAILY)
-        self.finish("rated")
-        self.queue.enqueue("both", rate=self.DAILY, unique=Unique("7"))
-        for _ in range(3):
-            Queue("other").enqueue("free", unique=Unique("7"))
-            self.assertEqual(free_worker("other"), ["free"])
-            elapse(HOUR)
+        self.finish("later")
 
 
 class PausedQueueTests(Quiet, GatesMixin, TestCase):
@@ -307,7 +300,7 @@ class PausedQueueTests(Quiet, GatesMixin, TestCase):
         QueueControl.objects.create(queue="news")
         self.assertEqual(free_worker("default"), ["reset"])
 
-    def test_jobs_that_the_previous_release_has_parked_return_when_their_queue_does(self):
+    def test_jobs_that_0_4_has_parked_return_when_their_queue_does(self):
         transitions.pause("default", "news")
         self.queue.enqueue_many("ab", rate=self.rate)
         self.finish("a", "b")
@@ -318,6 +311,7 @@ class PausedQueueTests(Quiet, GatesMixin, TestCase):
         )
         transitions.resume("default", "news")
         elapse(HOUR + 2)
+        admit()
         self.assertEqual([job.payload for job in Queue("news").lease(9)], [0, 1])
         self.assertFalse(Ticket.objects.filter(gate="queue:news").exists())
 
@@ -385,17 +379,17 @@ class UnclaimedTests(Quiet, GatesMixin, TestCase):
         self.queue.ack(running)
         self.assertEqual(Queue("bulk").lease_one().payload, "bulk")
 
-    @mock.patch.object(attendance, "WAITERS", 2)
-    def test_waiters_at_unique_keys_are_searched_page_by_page(self):
-        Queue("other").enqueue_many(range(5), unique=Unique("{payload}"))
+    def test_markers_of_0_5_expire(self):
+        for gate in ("aside:queue:bulk", "aside:for:default"):
+            Ticket.objects.create(gate=gate, kind="after", state="idle", check_at=Ahead(HOUR))
+        Queue("bulk").enqueue("bulk", limit=self.ERP)
+        self.queue.enqueue_many("ab", limit=self.ERP)
         admit()
-        self.queue.enqueue_many(range(5), unique=Unique("{payload}"))
-        admit()
-        elapse(3)
-        search = attendance.RunnableSearch("default")
-        pages = [search.step(lambda queue: True, 500) for _ in range(4)]
-        self.assertEqual([len(page) for page in pages], [2, 2, 1, 2])
-        self.assertEqual(len(pages[0] | pages[1] | pages[2]), 5)
+        [running] = self.lease("a")
+        elapse(HOUR)
+        self.queue.ack(running)
+        self.assertEqual(Queue("bulk").lease_one().payload, "bulk")
+        self.assertFalse(Ticket.objects.filter(gate__startswith="aside:").exists())
 
     def test_queue_comes_first_again_as_soon_as_it_has_a_free_worker(self):
         Queue("bulk").enqueue("bulk", limit=self.ERP)
@@ -407,13 +401,6 @@ class UnclaimedTests(Quiet, GatesMixin, TestCase):
         admit("bulk")
         self.queue.ack(running)
         self.assertEqual(Queue("bulk").lease_one().payload, "bulk")
-
-    def test_free_worker_that_leaves_a_queues_jobs_unclaimed_does_not_bring_it_back(self):
-        Queue("bulk").enqueue("no handler", limit=self.ERP)
-        admit()
-        self.queue.enqueue_many("ab", limit=self.ERP)
-        self.assertEqual(free_worker("default", "bulk"), ["a"])
-        self.finish("b")
 
     def test_waiter_that_needs_a_running_jobs_key_does_not_hide_the_next(self):
         other = Limit(1, key="other")
@@ -431,7 +418,7 @@ class UnclaimedTests(Quiet, GatesMixin, TestCase):
         elapse(6)
         self.assert_states([waiter], "ready")
 
-    def test_jobs_of_the_previous_release_give_way_too(self):
+    def test_jobs_enqueued_by_0_4_give_way_too(self):
         Queue("bulk").enqueue_many(range(3), limit=self.ERP)
         self.queue.enqueue("urgent", limit=self.ERP)
         admit()
@@ -489,7 +476,7 @@ class RateTests(GatesMixin, TestCase):
 
 
 class UpgradeTests(DrainMixin, TestCase):
-    def test_jobs_blocked_by_the_previous_release_run_fairly(self):
+    def test_jobs_blocked_by_0_3_run_fairly(self):
         self.queue.enqueue_many(["a"] * 8 + ["b"], limit=SHOP, rate=Rate(1, per=60))
         Ticket.objects.filter(gate__startswith="turn:").delete()
         Ticket.objects.filter(kind="limit").update(state="waiting")
@@ -498,13 +485,6 @@ class UpgradeTests(DrainMixin, TestCase):
             Ticket.objects.filter(job=pk, kind="limit").update(state="holding")
             Ticket.objects.filter(job=pk, kind="rate").update(state="waiting")
         self.assertIn("b", self.drain(9)[:4])
-
-    def test_turn_of_a_retry_comes_first_for_the_previous_release(self):
-        self.queue.enqueue("a", limit=SHOP, rate=Rate(1, per=HOUR))
-        self.fail_once("a")
-        admit()
-        tickets = Ticket.objects.filter(job__isnull=False).order_by("pk")
-        self.assertEqual([one.gate.partition(":")[0] for one in tickets], ["turn", "limit", "rate"])
 
     def test_sweep_admits_waiters_that_no_event_reported(self):
         self.queue.enqueue("a", limit=Limit(1))

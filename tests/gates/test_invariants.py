@@ -11,7 +11,6 @@ from unittest import mock
 
 from django.db import transaction
 from django.test import TestCase
-from django.utils import timezone
 
 from django_nobroker import (
     Job,
@@ -268,16 +267,14 @@ class PropertyTests(Quiet, TestCase):
 
         If two keys are never free at the same moment, a job with both starts only if one of them
         stands unused. So a job that others have overtaken may keep a slot until a running job
-        returns. It may keep its unique key too, but for a rate only once it has waited a period.
+        returns. A job that waits at a limit or rate keeps its unique key.
         """
         kept = []
         blocked = {job.pk: job for job in Job.objects.blocked()}
-        overtaken = Ticket.objects.filter(mode="overtaken", job__in=blocked).values("job")
-        for ticket in Ticket.objects.filter(state="holding", job__in=overtaken):
+        for ticket in Ticket.objects.filter(state="holding", job__in=blocked):
             job = blocked[ticket.job]
             full = {gate.partition(":")[0] for gate in job.payload if used[gate] >= COUNTS[gate]}
-            is_old = (timezone.now() - job.created_at).total_seconds() > DAY
-            if "limit" in full or (ticket.kind == "unique" and is_old):
+            if ticket.kind == "unique" or ("limit" in full and ticket.mode == "overtaken"):
                 kept.append((job.pk, ticket.gate))
         return kept
 

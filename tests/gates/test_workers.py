@@ -25,7 +25,6 @@ from django_nobroker.models import Schedule, Ticket, WorkerProcess
 from django_nobroker.reports.readiness import unrunnable
 from django_nobroker.tasks import SUPPORTED
 from django_nobroker.testing import run_due
-from django_nobroker.transitions.gates import attendance
 from django_nobroker.transitions.gates.admission import AdmissionRound
 from tests.support.rows import SELDOM
 from tests.support.work import DEADLINE, Background, Quiet, eventually, states, work, worker
@@ -279,8 +278,6 @@ class ThreadTests(Quiet, GatesMixin, TransactionTestCase):
         Queue("other").enqueue(0, limit=limit)
         job = self.queue.enqueue(0, limit=limit)
         with (
-            mock.patch.multiple(attendance, UNCLAIMED_FOR=0.05, UNCLAIMED_AT_MOST=HOUR),
-            mock.patch.object(attendance, "_idle_holders", attendance._idle_holders.__wrapped__),
             self.assertLogs("django_nobroker", "WARNING"),
             Background(worker(lambda job: None, burst=False)),
         ):

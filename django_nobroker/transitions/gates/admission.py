@@ -23,10 +23,9 @@ from ...values.arguments import EARLIEST
 from .. import messages
 from . import reservations
 from .attendance import (
-    ASIDE_QUEUE,
+    BEHIND,
+    MARKERS,
     SET_ASIDE_FOR,
-    WANTED_FOR,
-    WANTED_QUEUE,
     Aside,
     Idleness,
     anything_aside,
@@ -35,7 +34,7 @@ from .attendance import (
 )
 from .changes import Changes, Entry
 from .dependencies import open_dependencies
-from .merging import open_unique, pass_unused
+from .merging import open_unique
 from .slot_pass import SlotPass
 from .slots import HOLDING, WAITING
 from .tracking import Kind, Starts, Tracker
@@ -66,11 +65,7 @@ def run_round(
             return False
         now, has_aside = locked
         changes = Changes(alias, now, ignore_rates=ignore_rates)
-        for queue in sorted(idleness.unclaimed):
-            changes.create(marker(ASIDE_QUEUE + queue, now + SET_ASIDE_FOR))
-        changes.flush()
-        aside = read_aside(alias) if has_aside or idleness.gates else Aside()
-        aside.wanted |= idleness.wanted
+        aside = read_aside(alias, idleness) if has_aside or idleness else Aside()
         tracker = Tracker(changes, ROUND_SIZE, starts or {}, aside)
         AdmissionRound(tracker, since).run(ids, idleness)
     if admitted is not None:
@@ -111,10 +106,8 @@ class AdmissionRound:
         changes = self.changes
         for gate in sorted(idleness.gates):
             changes.touch(Ticket(gate=gate, kind=gate.partition(":")[0]))
-        self._load(ids)
+        self._load(ids, idleness.unclaimed)
         self._open(open_dependencies, Kind.MEMBER, *Ticket.DEPENDENT)
-        wanted = idleness.wanted | pass_unused(self.tracker, idleness.runnable)
-        self.tracker.aside.wanted |= wanted
         self._open(open_unique, Kind.UNIQUE)
         self._open(_open_ordered, Kind.ORDERED)
         clogged: set[str] = set()
@@ -124,16 +117,22 @@ class AdmissionRound:
             if len(self.tracker.entries) >= 2 * ROUND_SIZE:
                 break
         self.tracker.members.delete_outdated()
-        admitted = {entry.queue for entry in self.tracker.entries.values() if entry.is_admitted}
-        for queue in sorted(admitted & wanted):
-            changes.create(marker(WANTED_QUEUE + queue, changes.now + WANTED_FOR))
+        self._set_aside(idleness)
         for ticket in changes.touched.values():
             changes.touch_at(ticket, changes.now)
         changes.flush()
         messages.hand_over(changes.alias, changes.merged)
 
-    def _load(self, ids: Collection[int]) -> None:
-        changes, jobs = self.changes, [*ids, *(pk for pk, _ in self.tracker.starts)]
+    def _set_aside(self, idleness: Idleness) -> None:
+        """Keep queues aside for later rounds. None is behind unless a job has given way."""
+        has_given_way = any(self.tracker.entries[pk].is_blocked for pk in idleness.unclaimed)
+        until = self.changes.now + SET_ASIDE_FOR
+        for queue, standing in sorted(idleness.queues.items()):
+            if standing != BEHIND or has_given_way:
+                self.changes.create(marker(MARKERS[standing] + queue, until))
+
+    def _load(self, ids: Collection[int], unclaimed: Collection[int]) -> None:
+        changes, jobs = self.changes, [*ids, *unclaimed, *(pk for pk, _ in self.tracker.starts)]
         timers = []
         for row in self._due():
             if (job := row[1]) is None:

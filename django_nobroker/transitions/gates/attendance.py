@@ -1,65 +1,101 @@
-"""Keeps a queue whose jobs go unclaimed from holding keys that other queues need.
+"""Keeps a job that no worker is about to claim from holding keys that other queues need.
 
-It doesn't matter why nobody claims them: the queue may be behind, or lack a worker or a handler.
-Such a queue is *set aside* for a while, or until it has a free worker, and a paused one for as long
-as it is paused. Its jobs then come last at every key, and give the slots that they haven't used to
-the jobs before them.
+An admitted job has its slots before it is claimed. If it goes unclaimed while another queue waits
+at one of its keys, its queue is *set aside* for a while, in one of two ways:
 
-The same search finds the unique keys of blocked or unclaimed jobs that a free worker could use.
+- *Stopped*: no worker will claim from it. Its jobs give their slots to any other queue.
+- *Behind*: other jobs are ahead in the queue, and a free worker can start the waiter. The job gives
+  its slots to that waiter.
+
+The waiters of such a queue come last at every key, and so do those of a paused queue. A job that is
+next in a queue that is only behind is never set aside: otherwise a busy queue would starve it.
 """
 
 from __future__ import annotations
 
 import logging
-import math
-from collections import Counter
-from collections.abc import Callable, Collection
+from collections import defaultdict
+from collections.abc import Callable, Collection, Iterable, Mapping
 from dataclasses import dataclass, field
-from datetime import timedelta
-from functools import lru_cache
-from typing import Any
+from datetime import datetime, timedelta
+from functools import cached_property, lru_cache
+from typing import Any, NamedTuple
 
 from django.db import connections
-from django.db.models import BigIntegerField, Exists, F, OuterRef, Q, Subquery, Value
+from django.db.models import Exists, F, OuterRef, Q, Subquery, Value
 
 from ... import sql
 from ...clock import Ahead, Now
 from ...fields import KeyField
 from ...indexes import WrittenOut
-from ...models import (
-    BLOCKED_OFFSET,
-    Job,
-    KeyControl,
-    QueueControl,
-    State,
-    Ticket,
-    WorkerProcess,
-)
+from ...models import BLOCKED_TIME, Job, QueueControl, State, Ticket, WorkerProcess
+from ...values.queue_filter import QueueFilter
+from .changes import Entry
 
 logger = logging.getLogger("django_nobroker")
 
-# Seconds for which an admitted job may go unclaimed while a free worker serves a waiter of another
-# queue, and while any other queue has a waiter.
+# Seconds for which an admitted job may go unclaimed in any case.
 UNCLAIMED_FOR = 2.0
-UNCLAIMED_AT_MOST = 5.0
 SET_ASIDE_FOR = timedelta(seconds=30)
-# For how long the queue of that free worker comes first, so that it can claim what it was given.
-WANTED_FOR = timedelta(seconds=1)
+# The standing of a queue. Lower ones come first at a key.
+NORMAL, BEHIND, STOPPED, PAUSED = range(4)
 # The gates of tickets that apply until their `check_at`, followed by a queue or a name for the jobs
 # of a `Withholding`.
-ASIDE_QUEUE, WANTED_QUEUE, ASIDE_JOBS = "aside:queue:", "aside:for:", "aside:jobs:"
-# The waiters at unique keys that one search reads, and the name before that of any such key.
-WAITERS, FIRST_UNIQUE = 2000, "unique:"
+MARKERS = {BEHIND: "aside:behind:", STOPPED: "aside:queue:"}
+ASIDE_JOBS = "aside:jobs:"
+
+# A standing, and a negated priority. Lower ones come first at a key.
+Urgency = tuple[int, int]
+# Whether a worker will claim a queue's first job, given whether that is a task, and which queues
+# have due jobs.
+WillClaim = Callable[[str, bool, Collection[str]], bool]
+
+
+class Head(NamedTuple):
+    """The first job of a queue. Jobs that aren't due come last."""
+
+    is_later: bool
+    rank: int
+    available_at: datetime
+    id: int
 
 
 @dataclass
 class Aside:
-    """What is set aside, and for which queues."""
+    """What is set aside, as a round sees it."""
 
-    # Each queue with a number that is higher the later it was set aside.
-    queues: dict[str, float] = field(default_factory=dict)
-    wanted: set[str] = field(default_factory=set)
+    # The standing of each queue, unless it is NORMAL.
+    queues: dict[str, int] = field(default_factory=dict)
+    # The first job of each queue that is BEHIND.
+    heads: dict[str, Head] = field(default_factory=dict)
+    # The admitted jobs that a free worker is waiting for.
+    unclaimed: Collection[int] = ()
+    # The gates of the tickets that withhold jobs.
     jobs: list[str] = field(default_factory=list)
+
+    def in_line(self, queue: str, rank: int, place: datetime | None, job: int) -> Urgency:
+        """Return the urgency of a waiter. Without a `place`, it would join the end of its queue."""
+        standing = self.queues.get(queue, NORMAL)
+        if standing == BEHIND:
+            own = Head(False, rank, place or BLOCKED_TIME, job)
+            if own <= self.heads.get(queue, own):
+                standing = NORMAL
+        return standing, rank
+
+    def holding(self, queue: str, rank: int) -> Urgency:
+        """Return the urgency that a waiter must exceed to take the slots of an admitted job."""
+        standing = self.queues.get(queue, NORMAL)
+        return NORMAL if standing == BEHIND else standing, rank
+
+    def of_waiter(self, entry: Entry) -> Urgency:
+        """Return `in_line` for a job."""
+        return self.in_line(entry.queue, -entry.priority, entry.place_in_queue, entry.id)
+
+    def of_holder(self, entry: Entry) -> Urgency:
+        """Return `holding` for a job, or less if a free worker is waiting for its keys."""
+        if entry.id in self.unclaimed:
+            return self.of_waiter(entry)
+        return self.holding(entry.queue, -entry.priority)
 
 
 @dataclass
@@ -67,15 +103,13 @@ class Idleness:
     """Keys that stand idle, for a round to act on."""
 
     gates: set[str] = field(default_factory=set)
-    # The queues of their holders.
-    unclaimed: set[str] = field(default_factory=set)
-    # The queues of their waiters that have a free worker.
-    wanted: set[str] = field(default_factory=set)
-    # The holders of unused unique keys, each with a waiter that could start.
-    runnable: dict[int, int] = field(default_factory=dict)
+    # The queues to set aside, each with its new standing.
+    queues: dict[str, int] = field(default_factory=dict)
+    # See `Aside.unclaimed`.
+    unclaimed: set[int] = field(default_factory=set)
 
     def __bool__(self) -> bool:
-        return bool(self.gates or self.runnable)
+        return bool(self.gates)
 
 
 def marker(gate: str, until: Any, **values: Any) -> Ticket:
@@ -89,18 +123,23 @@ def anything_aside() -> Q:
     return Q(Exists(QueueControl.objects.all())) | Q(Exists(_markers()))
 
 
-def read_aside(alias: str) -> Aside:
-    """Return the queues and jobs that are set aside."""
-    aside = Aside()
-    for raw, number in _aside(alias).rows():
-        if (name := KeyField.from_raw(raw) or "").startswith(ASIDE_JOBS):
-            aside.jobs.append(name)
-        elif name.startswith(WANTED_QUEUE):
-            aside.wanted.add(name.removeprefix(WANTED_QUEUE))
-        else:
-            queue = name.removeprefix(ASIDE_QUEUE)
-            aside.queues[queue] = max(number or math.inf, aside.queues.get(queue, 0))
-    return aside
+def read_aside(alias: str, idleness: Idleness) -> Aside:
+    """Return what is set aside, together with what `idleness` proposes."""
+    queues, jobs = _read_markers(alias)
+    for queue, standing in idleness.queues.items():
+        queues[queue] = max(standing, queues.get(queue, NORMAL))
+    behind = [queue for queue, standing in queues.items() if standing == BEHIND]
+    return Aside(queues, _heads(alias, behind) if behind else {}, idleness.unclaimed, jobs)
+
+
+def _read_markers(alias: str) -> tuple[dict[str, int], list[str]]:
+    """Return `Aside.queues` and `Aside.jobs`."""
+    names, queues = _aside(alias).texts(), {}
+    # A higher standing replaces a lower one.
+    for standing, prefix in MARKERS.items():
+        queues |= {name.removeprefix(prefix): standing for name in names if name.startswith(prefix)}
+    queues |= {name: PAUSED for name in names if ":" not in name}
+    return queues, [name for name in names if name.startswith(ASIDE_JOBS)]
 
 
 def _markers() -> Any:
@@ -112,10 +151,21 @@ def _markers() -> Any:
 
 @lru_cache
 def _aside(alias: str) -> sql.Precompiled:
-    paused = QueueControl.objects.using(alias).values_list("queue", Value(0, BigIntegerField()))
-    return sql.Precompiled.of(
-        _markers().using(alias).values_list("gate", "pk").union(paused, all=True)
-    )
+    paused = QueueControl.objects.using(alias).values_list("queue")
+    return sql.Precompiled.of(_markers().using(alias).values_list("gate").union(paused, all=True))
+
+
+def _heads(alias: str, queues: list[str] | None = None) -> dict[str, Head]:
+    """Return the first job of each of these queues, or of all, that has a waiting job."""
+    connection = connections[alias]
+    heads: dict[str, Head] = {}
+    for lane in sql.dialect(connection).lanes(connection, queues):
+        pk: Any = lane.head
+        if not isinstance(pk, int):
+            pk = lane.jobs(alias).values_list("pk", flat=True).first() or 0
+        head = Head(lane.due_in > 0, -lane.priority, lane.begins_at or BLOCKED_TIME, pk)
+        heads[lane.queue] = min(head, heads.get(lane.queue, head))
+    return heads
 
 
 def contested() -> Any:
@@ -129,149 +179,139 @@ def contested() -> Any:
     )
 
 
-def _unclaimed(seconds: float) -> Any:
-    """Return the job of a ticket if it has been waiting for a worker for this long."""
-    since = Ahead(-seconds)
+@lru_cache
+def _unclaimed_holders(alias: str) -> sql.Precompiled:
+    since = Ahead(-UNCLAIMED_FOR)
     # An admitted job may keep an earlier `available_at`. See `moves.PLACE`.
     jobs = Job.objects.filter(Q(progress_at=None) | Q(progress_at__lte=since), pk=OuterRef("job"))
-    return jobs.filter(state=State.READY, available_at__lte=since)
-
-
-@lru_cache
-def _idle_holders(alias: str) -> sql.Precompiled:
-    jobs = _unclaimed(UNCLAIMED_FOR)
+    jobs = jobs.filter(state=State.READY, available_at__lte=since)
     # A job that has started keeps its unique key.
     may_yield = ~Q(kind=Ticket.Kind.UNIQUE, due_at=None) | Exists(jobs.filter(started_at=None))
     holders = contested().using(alias).filter(Exists(jobs), may_yield)
-    is_overdue = Exists(_unclaimed(UNCLAIMED_AT_MOST))
-    return sql.Precompiled.of(holders.values_list("gate", "queue", is_overdue))
+    return sql.Precompiled.of(holders.values_list("gate", "queue", "job"))
 
 
-def find_idleness(alias: str, has_free_worker: Callable[[str], bool], most: int) -> Idleness:
-    """Return a page of about `most` keys whose holders should give way."""
-    found, connection = Idleness(), connections[alias]
-    text: Any = KeyField.from_raw
-    holders = [
-        (text(gate), text(queue), late) for gate, queue, late in {*_idle_holders(alias).rows()}
-    ]
-    aside = read_aside(alias).queues if holders else {}
-    while holders and len(found.gates) < most:
-        some, holders = holders[:most], holders[most:]
-        waiting = sql.waiting_queues(sql.dialect(connection), connection, {one[0] for one in some})
-        for gate, queue, is_overdue in some:
-            others = {one for one in waiting[gate] if one and aside.get(one) != math.inf} - {queue}
-            wanted = set(filter(has_free_worker, others))
-            if wanted or (is_overdue and others - aside.keys()):
-                found.gates.add(gate)
-                found.unclaimed.add(queue)
-                found.wanted |= wanted
-    return found
+class Search:
+    """One search for idle keys. It reads nothing about queues and workers unless it finds one."""
 
-
-@lru_cache
-def _behind_unused(alias: str) -> sql.Precompiled:
-    """Select the jobs that are due and wait for an unused unique key, each with its holder."""
-    ready = Job.objects.filter(pk=OuterRef("job"), state=State.READY)
-    waiting = Ticket.objects.filter(WrittenOut("state", ("waiting",)))
-    # A gate with a line is full. This spares the search most of a backlog.
-    line = waiting.filter(gate=OuterRef("gate"), queue=OuterRef("queue"))
-    full = Ticket.objects.filter(Exists(line), job=OuterRef("job"), kind__in=Ticket.PER_ATTEMPT)
-    unused = _unclaimed(UNCLAIMED_FOR) | ready.filter(available_at__gt=Now())
-    may_yield = Exists(unused.filter(started_at=None)) | (~Q(due_at=None) & Exists(unused))
-    holders = Ticket.objects.filter(may_yield, gate=OuterRef("gate"), state=Ticket.State.HOLDING)
-    is_due = Exists(ready.filter(available_at__lte=Ahead(BLOCKED_OFFSET.total_seconds())))
-    after, last = (sql.GivenParameter(name, KeyField()) for name in ("after", "last"))
-    waiters: Any = waiting.using(alias).filter(gate__gt=after, gate__lte=last)
-    waiters = waiters.annotate(holder=Subquery(holders.values("job")[:1]))
-    waiters = waiters.filter(is_due, ~Exists(full), holder__isnull=False)
-    return sql.Precompiled.of(waiters.values_list("job", "queue", "holder"))
-
-
-@lru_cache
-def _unique_waiters(alias: str, most: int) -> sql.Precompiled:
-    after = sql.GivenParameter("after", KeyField())
-    waiting = Ticket.objects.using(alias).filter(WrittenOut("state", ("waiting",)))
-    waiting = waiting.filter(gate__gt=after, gate__lt="unique;").order_by("gate")
-    return sql.Precompiled.of(waiting.values_list("gate")[:most])
-
-
-class RunnableSearch:
-    """Searches the waiters at unique keys, a page at a time."""
-
-    def __init__(self, alias: str) -> None:
+    def __init__(
+        self, alias: str, workers: Mapping[QueueFilter, WillClaim], free: Iterable[QueueFilter]
+    ) -> None:
+        """`workers` are those of this process, by what they serve. Some of them are `free`."""
         self._alias = alias
-        self._after = FIRST_UNIQUE
+        self._connection = connections[alias]
+        self._dialect = sql.dialect(self._connection)
+        self._workers = workers
+        self._free = free
+        self._standings = defaultdict(lambda: NORMAL, _read_markers(alias)[0])
+        self._found = Idleness()
+        # The queues that hold an idle key, and that no worker serves.
+        self.unserved: set[str] = set()
 
-    def step(self, has_free_worker: Callable[[str], bool], most: int) -> dict[int, int]:
-        """Return about `most` holders of unused keys, each with a waiter that could start."""
-        after, self._after = self._after, FIRST_UNIQUE
-        if not (page := _unique_waiters(self._alias, WAITERS).rows(after=after)):
-            return {}
-        last = KeyField.from_raw(page[-1][0]) or ""
-        if len(page) == WAITERS:
-            self._after = last
-        rows = _behind_unused(self._alias).rows(after=after, last=last)
-        return _runnable(self._alias, rows, has_free_worker, most)
+    def run(self, most: int) -> Idleness:
+        """Return a page of about `most` holders that should give way."""
+        self._bring_back()
+        text: Any = KeyField.from_raw
+        holders = defaultdict(list)
+        for gate, queue, job in _unclaimed_holders(self._alias).rows():
+            holders[text(gate), text(queue)].append(job)
+        left, found = [*holders], self._found
+        while left and max(len(found.gates), len(found.unclaimed)) < most:
+            some, left = left[:most], left[most:]
+            waiting = sql.waiting_queues(self._dialect, self._connection, {one[0] for one in some})
+            for gate, queue in some:
+                others = {one for one in waiting[gate] if one and self._standings[one] < STOPPED}
+                if others := others - {queue}:
+                    self._judge(gate, queue, holders[gate, queue], others, most)
+        return found
 
+    def _judge(self, gate: str, queue: str, jobs: list[int], others: set[str], most: int) -> None:
+        """Decide whether the unclaimed jobs of a queue give a key to the waiters of `others`."""
+        found, working = self._found, set(filter(self._is_working, others))
+        free = {one for one in working if any(served.serves(one) for served in self._free)}
+        head = self._heads.get(queue)
+        jobs = [pk for pk in jobs if head and pk != head.id]
+        if self._standings[queue] >= STOPPED or not self._is_working(queue):
+            self._propose({queue}, STOPPED)
+            if self._standings[queue] < STOPPED and not self._is_served(queue):
+                self.unserved.add(queue)
+        elif free and jobs:
+            found.unclaimed.update(sorted(jobs, reverse=True)[: most - len(found.unclaimed)])
+            # The slots would stay idle if they went to another busy queue.
+            self._propose({queue, *working} - free, BEHIND)
+        else:
+            return
+        found.gates.add(gate)
+        # Without a working queue, the others take turns: a program that uses SQL may serve one.
+        self._propose(others - working if working else set(), STOPPED)
 
-def _runnable(
-    alias: str, waiters: Any, has_free_worker: Callable[[str], bool], most: int
-) -> dict[int, int]:
-    rows = [(pk, KeyField.from_raw(queue) or "", by) for pk, queue, by in waiters]
-    aside = read_aside(alias).queues if rows else {}
-    rows = sorted(row for row in rows if has_free_worker(row[1]) and aside.get(row[1]) != math.inf)
-    found: dict[int, int] = {}
-    while rows and len(found) < most:
-        some, rows = rows[:most], rows[most:]
-        held_up = _without_room(alias, [pk for pk, *_ in some])
-        found = {holder: pk for pk, _, holder in reversed(some) if pk not in held_up} | found
-    return found
+    def _propose(self, queues: set[str], standing: int) -> None:
+        self._found.queues |= {one: standing for one in queues if self._standings[one] < standing}
 
+    def _bring_back(self) -> None:
+        """End the time aside of the stopped queues that are known to have a worker."""
+        stopped = [queue for queue, standing in self._standings.items() if standing == STOPPED]
+        if queues := [one for one in stopped if self._is_running(one) or self._will_claim(one)]:
+            tickets = Ticket.objects.using(self._alias)
+            markers = tickets.filter(gate__in=[MARKERS[STOPPED] + queue for queue in queues])
+            # By id: on MySQL, the UPDATE would lock every row that it reads.
+            tickets.filter(pk__in=list(markers.values_list("pk", flat=True))).update(check_at=Now())
+            self._standings.update(dict.fromkeys(queues, NORMAL))
 
-def _without_room(alias: str, jobs: Collection[int]) -> set[int]:
-    """Return those of these jobs that have a limit or rate whose slots are all in use."""
-    connection = connections[alias]
-    dialect = sql.dialect(connection)
-    tickets = sql.read_tickets(dialect, connection, jobs, kinds=Ticket.PER_ATTEMPT)
-    if not (gates := {one.gate for one in tickets if one.is_slot}):
-        return set()
-    used: Counter[str] = Counter()
-    for group in sql.count_holders(dialect, connection, gates):
-        # An admitted job gives way if nobody claims it.
-        used[group.gate] += 0 if group.is_ready and not group.mode else group.size
-    counts = {key.gate: key.capacity for key in sql.read_keys(connection, gates)}
-    paused = KeyControl.objects.using(alias).filter(pk__in=gates, paused_until__gt=Now())
-    closed = set(paused.values_list("gate", flat=True))
-    return {
-        one.job
-        for one in tickets
-        if one.gate in closed or used[one.gate] >= (counts.get(one.gate) or one.slots)
-    }
+    def _is_working(self, queue: str) -> bool:
+        """Return whether a worker will claim the first job of a queue, as far as this one knows."""
+        if self._is_running(queue):
+            return True
+        if any(served.serves(queue) for served in self._workers):
+            return self._will_claim(queue)
+        # If that worker passes over the queue, its own search stops it.
+        return self._is_served(queue)
 
+    def _is_running(self, queue: str) -> bool:
+        """Return whether a job like the first one runs: tasks and payloads may differ in worker."""
+        return (queue, queue in self._with_tasks) in self._running
 
-def bring_back(alias: str, has_free_worker: Callable[[str], bool]) -> set[str]:
-    """End the time aside of queues that have a free worker; return all that were aside."""
-    aside = read_aside(alias).queues
-    if gates := [
-        ASIDE_QUEUE + one for one in aside if aside[one] != math.inf and has_free_worker(one)
-    ]:
-        tickets = Ticket.objects.using(alias)
-        # By id: on MySQL, the UPDATE would lock every row that it reads.
-        ids = list(tickets.filter(gate__in=gates).values_list("pk", flat=True))
-        tickets.filter(pk__in=ids).update(check_at=Now())
-    return set(aside)
-
-
-def warn_of_unserved(alias: str, queues: Collection[str]) -> set[str]:
-    """Log and return the queues that have no worker: the health check sees only their due jobs."""
-    served = WorkerProcess.objects.using(alias).up().served()
-    paused = QueueControl.objects.using(alias).values_list("queue", flat=True)
-    found = {name for name in {*queues} - {*paused} if not any(one.serves(name) for one in served)}
-    for queue in sorted(found):
-        logger.warning(
-            "No worker serves queue %s, so its jobs give their slots to other queues. Start a "
-            "worker for it.",
-            queue,
-            extra={"queue": queue},
+    def _will_claim(self, queue: str) -> bool:
+        return any(
+            served.serves(queue) and will_claim(queue, queue in self._with_tasks, self._due)
+            for served, will_claim in self._workers.items()
         )
-    return found
+
+    def _is_served(self, queue: str) -> bool:
+        return any(served.serves(queue) for served in (*self._workers, *self._served))
+
+    @cached_property
+    def _heads(self) -> dict[str, Head]:
+        return _heads(self._alias)
+
+    @cached_property
+    def _due(self) -> set[str]:
+        due = {queue for queue, head in self._heads.items() if not head.is_later}
+        return {queue for queue in due if self._standings[queue] != PAUSED}
+
+    @cached_property
+    def _with_tasks(self) -> set[str]:
+        """The queues whose first job is a task."""
+        ids = [head.id for head in self._heads.values()]
+        rows = self._dialect.read_jobs(self._connection, ("queue", "task"), ids) if ids else ()
+        return {queue for queue, task in rows if task}
+
+    @cached_property
+    def _running(self) -> set[tuple[str, bool]]:
+        leased = Job.objects.using(self._alias).filter(WrittenOut("state", (State.LEASED,)))
+        rows = leased.filter(lease_expires_at__gt=Now()).values_list("queue", "task")
+        return {(queue, bool(task)) for queue, task in rows}
+
+    @cached_property
+    def _served(self) -> list[QueueFilter]:
+        return WorkerProcess.objects.using(self._alias).up().served()
+
+
+def warn_of_unserved(queue: str) -> None:
+    """Log that a queue has no worker: the health check sees only its due jobs."""
+    logger.warning(
+        "No worker serves queue %s, so its jobs give their slots to other queues. Start a "
+        "worker for it.",
+        queue,
+        extra={"queue": queue},
+    )

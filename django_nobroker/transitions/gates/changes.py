@@ -68,14 +68,14 @@ class Entry:
         return self.state == State.READY and not (self.is_busy or self.is_blocked)
 
     @property
-    def is_overtaken(self) -> bool:
-        """Whether it has given up a slot or its unique key because another gate was full."""
-        return any(ticket.mode == Ticket.Mode.OVERTAKEN for ticket in self.tickets)
-
-    @property
     def due_at(self) -> datetime:
         """When the job is due, gates aside."""
         return self.available_at - BLOCKED_OFFSET if self.is_blocked else self.available_at
+
+    @property
+    def place_in_queue(self) -> datetime | None:
+        """Its `available_at` once it is admitted; None if it will join the end of its queue."""
+        return slots[0].place_in_queue if self.is_blocked and (slots := self.slots) else self.due_at
 
     @property
     def member_state(self) -> str | None:
@@ -214,12 +214,6 @@ class Changes:
     def create(self, ticket: Ticket) -> None:
         """Insert a ticket."""
         self._created.append(ticket)
-
-    def reissue(self, ticket: Ticket) -> None:
-        """Give a ticket that has no result a higher id than those created so far."""
-        self.delete(ticket)
-        ticket.pk = ticket.result = ticket.held_for = None
-        self.create(ticket)
 
     def update(self, ticket: Ticket, **values: Any) -> None:
         """Change a ticket."""

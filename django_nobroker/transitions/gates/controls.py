@@ -15,7 +15,7 @@ from ...clock import Ahead, Now
 from ...exceptions import QueueError
 from ...gates import MAX_COUNT
 from ...models import BLOCKED_TIME, Job, KeyControl, QueueControl, Ticket
-from ...models.tickets import QUEUE_PREFIX, SLOT_PREFIXES, shown
+from ...models.tickets import SLOT_PREFIXES, shown
 from ...values.arguments import seconds_of, whole_number
 from ...values.credentials import MASK
 from ..moves import Outcome
@@ -146,10 +146,10 @@ def _change(alias: str, gates: Sequence[str], only: Q | None = None, **values: A
 
 def _wake(alias: str, timers: list[tuple[str, Any]]) -> None:
     """Have a round look at each gate at some time."""
-    tickets = []
-    for gate, time in timers:
-        kind = Ticket.Kind.LIMIT if gate.startswith(QUEUE_PREFIX) else gate.partition(":")[0]
-        tickets.append(Ticket(gate=gate, kind=kind, state=Ticket.State.IDLE, check_at=time))
+    tickets = [
+        Ticket(gate=gate, kind=gate.partition(":")[0], state=Ticket.State.IDLE, check_at=time)
+        for gate, time in timers
+    ]
     Ticket.objects.using(alias).bulk_create(tickets, batch_size=500)
     announce(connections[alias], [EVERY_QUEUE])
 
@@ -167,9 +167,7 @@ def queue_changed(alias: str, queue: str) -> None:
     """After a queue was paused or resumed, have paused queues give way in the next round."""
     paused = QueueControl.objects.using(alias).values("queue")
     held = contested().using(alias).filter(queue__in=paused)
-    left = Ticket.objects.using(alias).filter(gate=QUEUE_PREFIX + queue)
-    gates = {*held.values_list("gate", flat=True), *left.values_list("gate", flat=True)[:1]}
-    if gates:
+    if gates := set(held.values_list("gate", flat=True)):
         _wake(alias, [(gate, Now()) for gate in gates])
 
 

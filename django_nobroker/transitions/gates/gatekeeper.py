@@ -67,14 +67,17 @@ class Gatekeeper:
         self._sweeper = Sweeper(alias, ROUND_SIZE)
         self._stale: set[int] = set()
         self._starts: dict[tuple[int, int], float] = {}
-        # What the workers serve that have found no job since the last search for idle keys.
+        # The workers that have polled since the last search for idle keys, by what they serve,
+        # and those of them that have found no job.
+        self._workers: dict[QueueFilter, attendance.WillClaim] = {}
         self._free_workers: set[QueueFilter] = set()
         self._idleness = self._last_idleness = attendance.Idleness()
         self._idleness_at = -math.inf
-        self._runnable = attendance.RunnableSearch(alias)
         self._warned_of: set[str] = set()
-        # The queues whose jobs have gone unclaimed beside those workers, which may lack a handler.
-        self._ignored: set[str] = set()
+
+    def note_worker(self, served: QueueFilter, will_claim: attendance.WillClaim) -> None:
+        """Remember that this process has a worker for these queues."""
+        self._workers[served] = will_claim
 
     def note_free(self, served: QueueFilter) -> None:
         """Remember that a worker for these queues has found fewer jobs than it could run."""
@@ -183,24 +186,16 @@ class Gatekeeper:
 
     def _find_idleness(self) -> bool:
         """Search for keys whose holders go unclaimed; return whether there is news."""
-        began, free = monotonic(), self._free_workers.copy()
+        began, workers, free = monotonic(), self._workers.copy(), self._free_workers.copy()
+        self._workers.clear()
         self._free_workers.clear()
-
-        def is_free(queue: str) -> bool:
-            return any(served.serves(queue) for served in free)
-
-        self._idleness = attendance.find_idleness(self.alias, is_free, ROUND_SIZE)
-        self._ignored.update(filter(is_free, self._idleness.unclaimed))
-        if free:
-            self._idleness.runnable = self._runnable.step(is_free, ROUND_SIZE)
-            aside = attendance.bring_back(
-                self.alias, lambda one: is_free(one) and one not in self._ignored
-            )
-            self._ignored &= aside | self._idleness.unclaimed
+        search = attendance.Search(self.alias, workers, free)
+        self._idleness = search.run(ROUND_SIZE)
         rest = IDLENESS_REST * (monotonic() - began)
         self._idleness_at = monotonic() + max(IDLENESS_INTERVAL, rest)
-        if new := self._idleness.unclaimed - self._warned_of:
-            self._warned_of |= attendance.warn_of_unserved(self.alias, new)
+        for queue in sorted(search.unserved - self._warned_of):
+            self._warned_of.add(queue)
+            attendance.warn_of_unserved(queue)
         # If the last round has changed nothing, no waiter can use the keys.
         return bool(self._idleness) and self._idleness != self._last_idleness
 

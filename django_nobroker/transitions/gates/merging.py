@@ -4,18 +4,19 @@ Merging loses nothing. Only jobs that do the same work in the same queue are mer
 survivor runs as early, as urgently and for as long as any of them asked.
 
 A job that has started keeps its key until it ends, also while it sleeps or waits for a retry.
-Until then, it gives the key to a more urgent job, or to one that can run while it cannot.
+Until then, it gives the key to a more urgent job, or to one that is due while it is delayed or
+paused. Waiting at a limit or rate is no reason to give it up.
 """
 
 from __future__ import annotations
 
-from collections.abc import Mapping
-
+from ... import sql
 from ...exceptions import JobMerged
 from ...models import State, Ticket
 from ...sql import Line
+from .attendance import NORMAL, Urgency
 from .changes import RETRY_AFTER, Entry, Waiter
-from .slots import DUE_SOON, HOLDING, START_DELAY, WAITING, Urgency
+from .slots import DUE_SOON, HOLDING, START_DELAY, WAITING
 from .tracking import Tracker
 
 Kind, Mode = Ticket.Kind, Ticket.Mode
@@ -27,6 +28,8 @@ def open_unique(tracker: Tracker, gates: list[Ticket], share: int) -> None:
     """Merge duplicates, and let a survivor pass once the key is free."""
     length = max(share, min(MIN_WAITERS, tracker.size))
     found = tracker.waiters([Line(one.gate, one.kind, WAITING, length) for one in gates])
+    if tracker.aside.queues:
+        _add_other_queues(tracker, found)
     # Holders after waiters: one that hasn't started by now will see what they have committed.
     holders = tracker.changes.first({line.gate for line in found}, [Kind.UNIQUE], [HOLDING])
     tracker.load(first[HOLDING] for first in holders.values())
@@ -36,7 +39,7 @@ def open_unique(tracker: Tracker, gates: list[Ticket], share: int) -> None:
         holder = tracker.entries.get(holder_id or 0)
         _merge(tracker, waiters, holder)
         left = [waiter for waiter in waiters if waiter[0].state == State.READY]
-        may_have_more = len(left) < len(waiters) == line.length
+        may_have_more = len(left) < len(waiters) >= line.length
         if not left or may_have_more:
             continue
         if holder is not None and holder.is_busy:
@@ -44,6 +47,23 @@ def open_unique(tracker: Tracker, gates: list[Ticket], share: int) -> None:
         elif holder_id is None or (holder is not None and _has_key(holder)):
             # If loading the holder has freed the key, it may be reserved: the next round looks.
             _pass_next(tracker, left, holder)
+
+
+def _add_other_queues(tracker: Tracker, found: dict[Line, list[Waiter]]) -> None:
+    """Add to each full page the first waiter of the queue that has the best standing."""
+    changes, standings = tracker.changes, tracker.aside.queues
+    full = {line.gate: line for line, waiters in found.items() if len(waiters) == line.length}
+    lines = [
+        Line(gate, "", WAITING, 1, min(queues, key=lambda queue: standings.get(queue, NORMAL)))
+        for gate, queues in sql.waiting_queues(changes.dialect, changes.connection, full).items()
+    ]
+    first = sql.read_waiters(changes.dialect, changes.connection, lines)
+    tracker.load(one.job for [one] in first.values())
+    for gate, [one] in first.items():
+        entry, waiters = tracker.entries[one.job], found[full[gate]]
+        ticket = entry.next_ticket()
+        if ticket and ticket.gate == gate and not entry.is_busy and entry.id > waiters[-1][0].id:
+            waiters += [(entry, ticket)] if ticket.state == WAITING else []
 
 
 def _pass_next(tracker: Tracker, waiters: list[Waiter], holder: Entry | None) -> None:
@@ -61,29 +81,6 @@ def _pass_next(tracker: Tracker, waiters: list[Waiter], holder: Entry | None) ->
     if holder is not None:
         _displace(tracker, holder)
     tracker.let_pass(*candidates[0])
-
-
-def pass_unused(tracker: Tracker, runnable: Mapping[int, int]) -> set[str]:
-    """Give the keys of these holders, each to a waiter that has room at its limits and rates.
-
-    Return the queues of the waiters that got one.
-    """
-    queues = set()
-    tracker.load([*runnable, *runnable.values()])
-    for ids in runnable.items():
-        holder, entry = map(tracker.entries.__getitem__, ids)
-        ticket = entry.next_ticket()
-        if entry.is_busy or not ticket or (ticket.kind, ticket.state) != (Kind.UNIQUE, WAITING):
-            continue
-        is_aside = holder.queue in tracker.aside.queues and holder.queue != entry.queue
-        is_held_up = holder.is_blocked or not _can_run(tracker, holder)
-        if _may_yield(holder) and (
-            is_aside or (is_held_up and not tracker.slots.is_starving(holder))
-        ):
-            _displace(tracker, holder)
-            tracker.let_pass(entry, ticket)
-            queues.add(entry.queue)
-    return queues
 
 
 def _displace(tracker: Tracker, holder: Entry) -> None:
@@ -106,19 +103,17 @@ def _may_yield(holder: Entry) -> bool:
 
 
 def _may_displace(tracker: Tracker, entry: Entry, holder: Entry) -> bool:
-    if not _may_yield(holder):
+    if not (_may_yield(holder) and _can_run(tracker, entry)):
         return False
-    if entry.is_overtaken and holder.is_admitted:
-        # It could not use the key itself, so its priority doesn't count.
-        return _can_run(tracker, entry) and (
-            tracker.urgency(entry.queue, 0) < tracker.urgency(holder.queue, 0)
-            or not _can_run(tracker, holder)
-        )
-    return _can_run(tracker, entry) and _order(tracker, entry) < _order(tracker, holder)
+    urgency = tracker.aside.of_holder(holder)
+    if {one.gate for one in entry.slots} - {one.gate for one in holder.slots}:
+        # A free worker may not be able to start a job that needs other slots.
+        urgency = tracker.aside.holding(holder.queue, -holder.priority)
+    return _order(tracker, entry) < (not _can_run(tracker, holder), urgency)
 
 
 def _order(tracker: Tracker, entry: Entry) -> tuple[bool, Urgency]:
-    return not _can_run(tracker, entry), tracker.urgency(entry.queue, entry.priority)
+    return not _can_run(tracker, entry), tracker.aside.of_waiter(entry)
 
 
 def _can_run(tracker: Tracker, entry: Entry) -> bool:

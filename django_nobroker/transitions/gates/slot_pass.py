@@ -14,11 +14,12 @@ from django.db.models import Exists, OuterRef
 
 from ... import sql
 from ...models import Job, State, Ticket
-from ...models.tickets import QUEUE_PREFIX, SLOT_PREFIXES
+from ...models.tickets import SLOT_PREFIXES
 from ...sql import Line
 from . import reservations
+from .attendance import BEHIND, NORMAL, Urgency
 from .changes import Entry
-from .slots import HOLDING, IDLE, KEEP_FOR, OVERTAKEN, WAITING, Urgency, path_of
+from .slots import HOLDING, IDLE, KEEP_FOR, OVERTAKEN, WAITING, path_of
 from .tracking import Tracker
 
 # At most this many jobs with the same keys have a turn, and no more than can run at once.
@@ -36,6 +37,7 @@ class SlotPass:
         self.tracker = tracker
         self.changes = tracker.changes
         self.capacities = tracker.capacities
+        self.aside = tracker.aside
         # By gate: the slots in use, and how many of them blocked jobs keep.
         self.used: Counter[str] = Counter()
         self.kept: Counter[str] = Counter()
@@ -104,7 +106,7 @@ class SlotPass:
         heads, left = {}, self.tracker.size
         for gate in gates:
             line = sorted(
-                ((self.tracker.urgency(one.queue, -one.rank), one.reached_at), one.job)
+                ((self.aside.in_line(*one[:4]), one.reached_at), one.job)
                 for one in found[gate.gate]
             )
             free = self._free(gate)
@@ -126,26 +128,28 @@ class SlotPass:
         """Return the lines to read, and the gates at which they leave out some queues."""
         tracker, changes = self.tracker, self.changes
         waiting: dict[str, list[str]] = {}
-        if tracker.aside.queues or tracker.aside.wanted:
+        if self.aside.queues:
             changes.flush()
             waiting = sql.waiting_queues(changes.dialect, changes.connection, lengths)
         lines, partial = [], set()
         for gate, length in lengths.items():
-            urgencies = {queue: tracker.urgency(queue, 0) for queue in waiting.get(gate, ())}
-            best = min(urgencies.values(), default=None)
-            first = [queue for queue, urgency in urgencies.items() if urgency == best]
-            if len(first) == len(urgencies):
+            standings = {one: self.aside.queues.get(one, NORMAL) for one in waiting.get(gate, ())}
+            # The first waiter of a queue that is behind may be next in it.
+            most = max(min(standings.values(), default=NORMAL), BEHIND)
+            first = [queue for queue, standing in standings.items() if standing <= most]
+            if len(standings) < 2 or {*standings.values()} == {NORMAL}:
                 lines.append(Line(gate, "", WAITING, length))
                 continue
             each = min(length, max(tracker.size // len(first), 1))
             lines += [Line(gate, "", WAITING, each, queue) for queue in first]
-            partial.add(gate)
+            if len(first) < len(standings):
+                partial.add(gate)
         return lines, partial
 
     def _enter(self, gate: str, ids: list[int]) -> list[Entry]:
         """Add the jobs that still wait in a line to the heap, and return them."""
         places = {
-            entry: (self._urgency(entry), ticket.reached_at)
+            entry: (self.aside.of_waiter(entry), ticket.reached_at)
             for entry in map(self.tracker.entries.__getitem__, ids)
             if not entry.is_busy
             for ticket in path_of(entry)
@@ -153,9 +157,6 @@ class SlotPass:
         }
         self.heap += [(place, entry.id) for entry, place in places.items()]
         return list(places)
-
-    def _urgency(self, entry: Entry) -> Urgency:
-        return self.tracker.urgency(entry.queue, entry.priority)
 
     def _count(self, tickets: Iterable[Ticket]) -> list[sql.Holders]:
         if not (gates := {ticket.gate for ticket in tickets} - self.ceiling.keys()):
@@ -172,16 +173,17 @@ class SlotPass:
                 self.kept[group.gate] += group.size
             elif group.is_ready and group.newest and group.gate.startswith(SLOT_PREFIXES):
                 unclaimed[group.gate] += group.size
-                urgency = self.tracker.urgency(group.queue, -group.rank)
+                urgency = self.aside.holding(group.queue, group.rank)
                 self.admitted[group.gate].append((urgency, group.newest))
+        for entry in map(self.tracker.entries.__getitem__, self.aside.unclaimed):
+            for ticket in entry.slots if entry.is_admitted else ():
+                if ticket.gate in gates:
+                    self.admitted[ticket.gate].append((self.aside.of_holder(entry), entry.id))
         for gate in gates:
             self.ceiling[gate] = self.used[gate] + max(self.capacities.ahead - unclaimed[gate], 0)
         return holders
 
     def _capacity(self, ticket: Ticket) -> int:
-        if ticket.gate.startswith(QUEUE_PREFIX):
-            # Workers of 0.4 have jobs wait here. Loading puts them back in their own lines.
-            return 0 if ticket.key in self.tracker.aside.queues else self.tracker.size
         if not ticket.is_slot:
             return min(int(ticket.slots), MAX_TURNS)
         return 0 if self.capacities.is_paused(ticket) else self.capacities.count(ticket)
@@ -195,8 +197,8 @@ class SlotPass:
 
     def _has_room(self, entry: Entry, ticket: Ticket) -> bool:
         """Return whether a job can have a slot, if need be that of a less urgent job."""
-        own = self._urgency(entry)
-        spare = sum(own < self._urgency(other) for other in self.yielding[ticket.gate])
+        own = self.aside.of_waiter(entry)
+        spare = sum(own < self.aside.of_holder(other) for other in self.yielding[ticket.gate])
         return self._free(ticket) + spare > 0
 
     def _recall(self, gates: list[Ticket]) -> None:
@@ -230,7 +232,7 @@ class SlotPass:
         asking = defaultdict(list)
         for entry in waiters:
             for ticket in entry.slots:
-                asking[ticket.gate].append((self._urgency(entry), ticket))
+                asking[ticket.gate].append((self.aside.of_waiter(entry), ticket))
         needed: dict[int, Ticket] = {}
         for gate, asked in asking.items():
             first, ticket = min(asked, key=lambda one: one[0])
@@ -238,7 +240,9 @@ class SlotPass:
                 last = sorted(self.admitted[gate], reverse=True)[: len(asked)]
                 needed |= {pk: ticket for urgency, pk in last if first < urgency}
         self.tracker.load(needed)
-        for entry in sorted(map(self.tracker.entries.__getitem__, needed), key=self._urgency):
+        for entry in sorted(
+            map(self.tracker.entries.__getitem__, needed), key=self.aside.of_holder
+        ):
             if entry.is_admitted:
                 for ticket in entry.slots:
                     self.yielding[ticket.gate].append(entry)
@@ -274,7 +278,7 @@ class SlotPass:
                 continue
             if ticket is not current and not ticket.has_reached:
                 self.changes.update(ticket, reached_at=arrival)
-            own = (self._urgency(entry), ticket.reached_at)
+            own = (self.aside.of_waiter(entry), ticket.reached_at)
             is_behind = ticket is not current and own > self.unread.get(ticket.gate, own)
             if is_behind or not self._has_room(entry, ticket):
                 self._stop(entry, path, current, ticket)
@@ -306,10 +310,10 @@ class SlotPass:
     def _stop(self, entry: Entry, path: list[Ticket], current: Ticket, blocker: Ticket) -> None:
         """Have a job wait at a gate, and give back what it may not keep meanwhile."""
         index = path.index(blocker)
-        if blocker.is_slot and (index < path.index(current) or entry.is_overtaken):
+        is_overtaken = any(ticket.mode == OVERTAKEN for ticket in path)
+        if blocker.is_slot and (index < path.index(current) or is_overtaken):
             self.changes.update(blocker, mode=OVERTAKEN)
         self._move(entry, current, blocker)
-        self.tracker.slots.recheck(entry, blocker)
         self.refused.add(blocker.gate)
         if self._is_ahead(blocker):
             self.changes.remind(blocker, self.changes.now + TOP_UP_AFTER)

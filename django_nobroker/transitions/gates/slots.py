@@ -18,18 +18,16 @@ that takes longer to get, and only while it is first in line for the other.
 
 from __future__ import annotations
 
-from collections.abc import Collection
 from datetime import datetime, timedelta
 
 from ... import sql
 from ...models import State, Ticket
 from ...models.tickets import NOT_REACHED, TURN_PREFIX
+from .attendance import NORMAL, Aside
 from .capacities import Capacities
 from .changes import Changes, Entry
 from .keys import turn_gates, turns_for
 
-# See `Tracker.urgency`.
-Urgency = tuple[bool, float, int]
 IDLE, WAITING, HOLDING = Ticket.State.IDLE, Ticket.State.WAITING, Ticket.State.HOLDING
 OVERTAKEN = Ticket.Mode.OVERTAKEN
 # A job that is due within this time may hold slots: giving them up for less isn't worth it.
@@ -38,7 +36,6 @@ DUE_SOON = timedelta(seconds=0.5)
 START_DELAY = timedelta(seconds=1)
 # How often a round checks that a blocked job may still keep a slot.
 KEEP_FOR = timedelta(seconds=1)
-RECHECK_AFTER = timedelta(seconds=10)
 # How long a limit is assumed to take to free a slot, for comparison with the period of a rate.
 LIMIT_WAIT = timedelta(seconds=5)
 
@@ -60,7 +57,7 @@ def waiting_at(entry: Entry) -> Ticket | None:
 class Slots:
     """Derives the tickets for a job's limits and rates from its row."""
 
-    def __init__(self, changes: Changes, capacities: Capacities, aside: Collection[str]) -> None:
+    def __init__(self, changes: Changes, capacities: Capacities, aside: Aside) -> None:
         self.changes = changes
         self.aside = aside
         self.capacities = capacities
@@ -125,14 +122,8 @@ class Slots:
         if ticket.mode != OVERTAKEN or blocker is None or not blocker.is_slot:
             return False
         own, other = ((self._wait(one), -path.index(one)) for one in (ticket, blocker))
-        return own > other and entry.queue not in self.aside and not self.is_paused(entry)
-
-    def is_starving(self, entry: Entry) -> bool:
-        """Return whether an overtaken job is first in line, and could have had a slot by now."""
-        if not entry.is_overtaken or (blocker := waiting_at(entry)) is None:
-            return False
-        waited = self.now - blocker.reached_at
-        return waited > max(map(self._wait, entry.slots)) and self._is_next(entry)
+        is_aside = self.aside.of_waiter(entry)[0] != NORMAL
+        return own > other and not is_aside and not self.is_paused(entry)
 
     def _wait(self, ticket: Ticket) -> timedelta:
         """Return how long the first job in line may have to wait for a slot."""
@@ -143,27 +134,28 @@ class Slots:
             return False
         line = sql.Line(blocker.gate, "", WAITING)
         found = sql.read_waiters(self.changes.dialect, self.changes.connection, [line])
-        return all(one.job == entry.id or one.queue in self.aside for one in found[line.gate])
+        return all(
+            one.job == entry.id or self.aside.in_line(*one[:4])[0] != NORMAL
+            for one in found[line.gate]
+        )
 
     def admit(self, entry: Entry) -> None:
         """Make a job ready that has all its slots: at its old place, or at the end of its queue."""
         self._set_helpers(entry, [])
         first = entry.slots[0]
         available_at = max(entry.due_at, first.place_in_queue or self.now)
-        self.changes.update(first, due_at=entry.due_at, reached_at=available_at, deadline=None)
+        self.changes.update(first, due_at=entry.due_at, reached_at=available_at)
+        for ticket in entry.slots:
+            self.changes.update(ticket, deadline=None)
         self.changes.reschedule(entry, available_at, block=False)
 
     def withdraw(self, entry: Entry) -> None:
         """Block a job that hasn't used its slots, free them, and remember its place."""
-        first = entry.slots[0]
-        due = first.blocked_since(entry.available_at) or entry.due_at
-        place = first.place_in_queue if entry.is_blocked else entry.available_at
-        blocker = waiting_at(entry)
-        overtaken = {"mode": OVERTAKEN, "reached_at": blocker.reached_at} if blocker else {}
+        due = entry.slots[0].blocked_since(entry.available_at) or entry.due_at
+        place = entry.place_in_queue
         self.release(entry, is_unused=True)
         for ticket in entry.slots:
-            self.changes.update(ticket, **overtaken)
-        self.changes.update(first, deadline=place)
+            self.changes.update(ticket, deadline=place)
         self.changes.reschedule(entry, due, block=True)
 
     def recall(self, entry: Entry) -> None:
@@ -206,21 +198,10 @@ class Slots:
             if path[waiting[0]].rank != -entry.priority:
                 self.changes.update(path[waiting[0]], rank=-entry.priority)
                 self.changes.touch(path[waiting[0]])
-            self.recheck(entry, path[waiting[0]])
             return
         for ticket in path[1:]:
             self.changes.set_state(ticket, IDLE)
         self.wait_at(entry, path[0], self._arrival(entry))
-
-    def recheck(self, entry: Entry, ticket: Ticket) -> None:
-        """Have rounds return, ever more rarely, to a job that waits beyond its first slot.
-
-        A round of the previous release sends such a job back to that slot, and then forgets to
-        look at this gate again.
-        """
-        if ticket.is_slot and ticket is not entry.slots[0] and ticket.check_at is None:
-            waited = self.now - ticket.reached_at if ticket.has_reached else RECHECK_AFTER
-            self.changes.remind(ticket, self.now + max(waited, RECHECK_AFTER))
 
     def wait_at(self, entry: Entry, ticket: Ticket, arrival: datetime) -> None:
         """Put a job in a line, at its old place if it has been there before."""
@@ -231,9 +212,6 @@ class Slots:
 
     def _arrival(self, entry: Entry) -> datetime:
         """Return when a job has reached its first limit or rate."""
-        if entry.is_overtaken:
-            arrival: datetime = entry.slots[0].reached_at
-            return arrival
         if any(one.gate in self.changes.vacated for one in entry.of_kind(*Ticket.PER_JOB)):
             return self.now
         return max(entry.due_at, entry.created_at)
@@ -255,10 +233,6 @@ class Slots:
         for ticket in helpers:
             self.changes.create(ticket)
         entry.tickets += helpers
-        if gates:
-            # The previous release takes tickets by id, and could deadlock if turns came last.
-            for ticket in entry.slots:
-                self.changes.reissue(ticket)
         return helpers
 
     def _free(self, entry: Entry, ticket: Ticket, running_until: datetime | None = None) -> None:

@@ -17,7 +17,6 @@ from ...clock import Ahead, monotonic
 from ...fields import KeyField
 from ...models import BLOCKED_TIME, Job, State, Ticket
 from ...models.tickets import QUEUE_PREFIX, SLOT_PREFIXES, TURN_PREFIX
-from . import attendance
 from .controls import forget_keys, paused_gates
 from .slots import DUE_SOON
 
@@ -114,14 +113,12 @@ class Sweeper:
         waiters = {
             gate: job
             for _, gate, job, state in rows
-            if state == Ticket.State.WAITING
-            and gate.startswith((*SLOT_PREFIXES, TURN_PREFIX, QUEUE_PREFIX))
+            if state == Ticket.State.WAITING and gate.startswith((*SLOT_PREFIXES, TURN_PREFIX))
         }
         if not waiters:
             return set()
         held = tickets.filter(gate__in=waiters, state=Ticket.State.HOLDING)
         closed = {*held.values_list("gate", flat=True).distinct(), *paused_gates(self.alias)}
-        closed |= {QUEUE_PREFIX + queue for queue in attendance.read_aside(self.alias).queues}
         return {waiters[gate] for gate in waiters.keys() - closed}
 
     def _sweep(self, state: str | None, cursor: int) -> tuple[set[int], int]:
@@ -155,7 +152,7 @@ def _is_stale(gate: str, kind: str, state: str, has_check: bool, status: str) ->
     if has_check and kind not in Ticket.STAGES:
         # An event, or a member that is new or has outlived its job.
         return False
-    if kind in Ticket.PER_ATTEMPT and status == "later":
+    if gate.startswith(QUEUE_PREFIX) or (kind in Ticket.PER_ATTEMPT and status == "later"):
         return True
     if gate.startswith(SLOT_PREFIXES):
         is_rate = kind == Ticket.Kind.RATE

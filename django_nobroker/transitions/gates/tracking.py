@@ -18,7 +18,7 @@ from .attendance import Aside
 from .capacities import Capacities
 from .changes import RETRY_AFTER, Changes, Entry, Waiter
 from .dependencies import Members
-from .slots import DUE_SOON, HOLDING, IDLE, WAITING, Slots, Urgency
+from .slots import DUE_SOON, HOLDING, IDLE, WAITING, Slots
 from .withholding import withheld
 
 Kind = Ticket.Kind
@@ -39,7 +39,7 @@ class Tracker:
         self.starts = starts
         self.aside = aside
         self.capacities = Capacities(changes, size)
-        self.slots = Slots(changes, self.capacities, aside.queues)
+        self.slots = Slots(changes, self.capacities, aside)
         self.members = Members(changes)
         self.entries: dict[int, Entry] = {}
         self.withheld: set[int] = set()
@@ -63,10 +63,6 @@ class Tracker:
                 if ticket.kind == Kind.MEMBER and entry.state in UNFINISHED:
                     # It may have been requeued: its dependants must not act on the old outcome.
                     self.changes.set_state(ticket, Ticket.State.PENDING)
-
-    def urgency(self, queue: str, priority: int) -> Urgency:
-        """Return a key that sorts the jobs first that others have to give way to."""
-        return queue not in self.aside.wanted, self.aside.queues.get(queue, 0), -priority
 
     def waiters(self, lines: list[Line]) -> dict[Line, list[Waiter]]:
         """Return the jobs that still wait in each line. Nobody overtakes a locked job."""

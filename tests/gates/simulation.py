@@ -1,0 +1,67 @@
+"""Workers that poll and claim as real ones do, on the test's thread and with the test's clock."""
+
+import sys
+from datetime import timedelta
+from unittest import mock
+
+from django.utils import timezone
+
+from django_nobroker import clock
+from django_nobroker.models import WorkerProcess
+from tests.support.work import Quiet
+from tests.support.workbench import Bench
+
+from .base import HOUR, elapse
+
+# Seconds between two polls: long enough for an admitted job to count as unclaimed.
+TICK = 2.5
+
+
+class SimulatedWorker:
+    """A worker with one slot. A job runs for the `seconds` in its payload."""
+
+    def __init__(self, queues, handler=print, **options):
+        self.bench = Bench(handler, queues=queues, concurrency=1, **options)
+        self.options = self.bench.options
+        self.running, self.ends_at = None, 0
+        WorkerProcess.objects.create(
+            identity=f"worker {WorkerProcess.objects.count()}",
+            queues=str(self.options.served),
+            quiet_until=timezone.now() + timedelta(days=1),
+        )
+
+    def poll(self, now):
+        """Finish the running job if its time is up, and poll; return the job that starts."""
+        if self.running and now >= self.ends_at:
+            self.bench.finish(self.running, seconds=HOUR)
+            self.running = None
+        for claimed in self.bench.claimer.claim():
+            assert self.running is None and claimed.begin()
+            self.running, self.ends_at = claimed, now + claimed.job.payload["seconds"]
+            return claimed.job
+        return None
+
+
+class SimulationMixin(Quiet):
+    def setUp(self):
+        super().setUp()
+        self.enterContext(self.settings(NOBROKER={"VISIBILITY_TIMEOUT": HOUR}))
+        self.now, self.workers, self.started = 0.0, [], []
+        real = clock.monotonic
+        for name, module in [*sys.modules.items()]:
+            if name.startswith("django_nobroker") and vars(module).get("monotonic") is real:
+                self.enterContext(mock.patch.object(module, "monotonic", lambda: self.now))
+
+    def add_worker(self, *queues, **options):
+        self.workers.append(SimulatedWorker(queues, **options))
+
+    def poll(self, worker):
+        if job := worker.poll(self.now):
+            self.started.append(job)
+        return job
+
+    def tick(self):
+        self.now += TICK
+        elapse(TICK)
+        for worker in self.workers:
+            self.poll(worker)
