@@ -29,8 +29,9 @@ def send(
 ) -> int:
     """Send a JSON value to a job, or to a queryset of jobs; return how many took it.
 
-    Only unfinished jobs count, and only the first value for a name. A dead job keeps the message
-    for its retry. `replace` corrects the message of a dead or retrying job; dead jobs count then.
+    Only unfinished jobs count, and only the first value for a name. A dead or cancelled job keeps
+    the message for its retry. `replace` corrects the message of a dead, cancelled or retrying job,
+    and counts all of these.
 
     Raises JobNotFound, SerializationError, and QueueError if a step has this name, the message
     cannot be replaced, or the task is forwarded. Nothing is sent then.

@@ -87,11 +87,12 @@ def outcome_of_send(job: Job, name: str, state: str | None, option: str = "") ->
         )
     elif state is None:
         text = _(
-            "Nothing was sent, because %(job)s is done or cancelled, or already has a message "
-            "named “%(name)s”."
+            "Nothing was sent, because %(job)s is done, or already has a message named “%(name)s”."
         )
     elif state == State.DEAD:
         text = _("Sent “%(name)s” to %(job)s, which is dead. Retry the job so that it receives it.")
+    elif state == State.CANCELLED:
+        text = _("Sent “%(name)s” to %(job)s, which is cancelled. It receives it if it is retried.")
     else:
         text = _("Sent “%(name)s” to %(job)s.")
     return text % {"job": job, "name": name, "option": option or _("the option to replace it")}

@@ -24,7 +24,7 @@ from django.db.models import F, Subquery
 from .. import compat, sql
 from ..clock import Ahead, Now
 from ..exceptions import QueueError
-from ..models import UNFINISHED, Job, Message, State, Step
+from ..models import Job, Message, State, Step
 from ..values.chunks import chunked
 from . import duplicates
 from .conflicts import retry_on_conflict
@@ -37,8 +37,6 @@ logger = logging.getLogger("django_nobroker")
 CHUNK = 500
 # The characters of messages per INSERT: MySQL limits the size of a statement.
 INSERT_SIZE = 250_000
-# A dead job keeps a message for its retry.
-RECIPIENTS = (*UNFINISHED, State.DEAD)
 # Seconds for which a delivered row stops a second sender, whose snapshot may not show the step.
 KEEP_DELIVERED = 3600.0
 # Seconds before each further try of a sender to deliver to a job that is locked.
@@ -51,9 +49,9 @@ def send(
 ) -> dict[int, str]:
     """Send a message to these jobs, to all or none; return the state of each that took it.
 
-    A merged duplicate stands for its survivor. A job does not take it if it is done or cancelled,
-    or, without `replace`, has a message of this name. Raises QueueError if a job has a step of
-    this name, or a message that cannot be replaced.
+    A merged duplicate stands for its survivor. A job does not take it if it is done or, without
+    `replace`, has a message of this name. Raises QueueError if a job has a step of this name, or
+    a message that cannot be replaced.
     """
     connection = connections[alias]
     dialect = sql.dialect(connection)
@@ -85,16 +83,21 @@ def _recipients(alias: str, ids: Collection[int]) -> Iterator[dict[int, Job]]:
         merged = []
         for some in chunked(sorted(ids), CHUNK):
             jobs = list(dialect.with_ids(rows, some))
-            yield {job.pk: job for job in jobs if job.state in RECIPIENTS}
+            yield {job.pk: job for job in jobs if is_recipient(job)}
             merged += [job.pk for job in jobs if job.merged_into]
         ids = {*duplicates.survivors(alias, merged).values()} - seen
         seen |= ids
 
 
+def is_recipient(job: Job) -> bool:
+    """Return whether a job takes messages. A dead or cancelled one keeps them for its retry."""
+    return job.state != State.DONE and not (job.state == State.CANCELLED and job.merged_into)
+
+
 def may_replace(job: Job) -> bool:
-    """Return whether a job is dead or retrying, so that its messages can be corrected."""
+    """Return whether a job is dead, cancelled or retrying, so its messages can be corrected."""
     has_failed = bool(job.attempts or job.unknown_since)
-    return bool(job.state == State.DEAD or (job.state == State.READY and has_failed))
+    return job.state in (State.DEAD, State.CANCELLED) or (job.state == State.READY and has_failed)
 
 
 def _send(alias: str, jobs: Mapping[int, Job], name: str, text: str, replace: bool) -> set[int]:
@@ -147,7 +150,7 @@ def not_replaceable(job: Job, name: str) -> QueueError:
     """Return the error for replacing a message that its job may be acting on."""
     return QueueError(
         f"Cannot replace the message {name!r} of {job}, which is neither dead nor retrying. Wait "
-        "until it has failed. Cancelling and restarting it would repeat its finished steps."
+        "until it has failed, or cancel it first."
     )
 
 
@@ -156,7 +159,7 @@ def _deliver_sent(alias: str, ids: Collection[int]) -> None:
     with suppress(Error):
         for some in chunked(sorted(ids), CHUNK):
             _deliver(alias, some)
-        # A worker locks a job for moments. Those of 0.4 deliver nothing, and others a second later.
+        # A worker locks a job only for moments, and would deliver the message a second later.
         left = Message.objects.using(alias).filter(delivered_at=None).values_list("job", flat=True)
         for pause in PAUSES if len(ids) <= CHUNK else ():
             if not (ids := list(left.filter(job__in=list(ids)))):

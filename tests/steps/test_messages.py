@@ -304,12 +304,28 @@ class SendTests(MessageTestCase):
         self.assertEqual(send(Job.objects.order_by("-pk")[:1001], "approval"), 1001)
         self.assertEqual(send(Job.objects.all(), "approval"), 99)
 
-    def test_finished_jobs_are_not_reached(self):
-        done, cancelled = Queue().enqueue_many([1, 2])
-        Queue().cancel(id=cancelled.pk)
+    def test_done_job_is_not_reached(self):
+        done = Queue().enqueue(1)
         run_due(handler=lambda job: None)
-        self.assertEqual([send(to, "a") for to in (done, cancelled, Job.objects.none())], [0] * 3)
+        self.assertEqual([send(to, "a") for to in (done, Job.objects.none())], [0, 0])
         self.assertFalse(Step.objects.exists())
+
+    def test_cancelled_job_keeps_a_message_for_its_retry(self):
+        received = []
+        job = Queue().enqueue(1)
+        jobs = Job.objects.filter(pk=job.pk)
+
+        def handle(job):
+            received.append(job.receive("paid"))
+
+        run_due(handler=handle)
+        jobs.cancel()
+        self.assertEqual(send(job, "paid", "cash"), 0)
+        self.assertEqual(send(job, "paid", "card", replace=True), 1)
+        self.assertEqual(jobs.get().state, "cancelled")
+        jobs.retry()
+        run_due(handler=handle)
+        self.assertEqual(received, ["card"])
 
     def test_merged_duplicate_stands_for_its_survivor(self):
         _, duplicate = (self.waiting(unique=Unique("key", until="finished")) for _ in range(2))

@@ -59,7 +59,7 @@ class MessageForm(forms.Form):
 
 def url(page: BaseJobPage, request: HttpRequest, job: Job) -> str:
     """Return the URL of the form if this user may send to a job as it is now, else ""."""
-    is_offered = job.state in messages.RECIPIENTS and may(request, PERMISSION)
+    is_offered = messages.is_recipient(job) and may(request, PERMISSION)
     return page.address_of(request, "send", job.pk) if is_offered else ""
 
 
