@@ -54,7 +54,9 @@ QUEUE_LENGTH = 128
 BLOCKED_TIME = datetime(9000, 1, 1, tzinfo=UTC)
 BLOCKED_OFFSET = BLOCKED_TIME - EARLIEST
 _BLOCKED = Q(gated=True, available_at__gte=BLOCKED_TIME)
-BLOCKED_AND_DUE = _BLOCKED & Q(available_at__lte=Ahead(BLOCKED_OFFSET.total_seconds()))
+# The `available_at` of a blocked job that is due at this moment.
+BLOCKED_NOW = Ahead(BLOCKED_OFFSET.total_seconds())
+BLOCKED_AND_DUE = _BLOCKED & Q(available_at__lte=BLOCKED_NOW)
 # Jobs whose due time is in the future, blocked or not: those that "run now" changes.
 NOT_DUE = Q(available_at__gt=Now()) & ~BLOCKED_AND_DUE
 Method = TypeVar("Method", bound=Callable[..., Any])

@@ -27,7 +27,7 @@ class Blocker(NamedTuple):
 
 def blockers(alias: str, jobs: Sequence[Any]) -> dict[int, Blocker]:
     """Return the blocker of each blocked job, by ID. The jobs must come from `summarized`."""
-    blocked = {job.pk: job for job in jobs if job.is_blocked}
+    blocked = {job.pk: job for job in jobs if job.is_blocked and job.due_at <= job.now}
     paused = KeyControl.objects.filter(pk=OuterRef("gate"), paused_until__gt=Now())
     dead = Ticket.objects.filter(gate=OuterRef("gate"), state=Ticket.State.DEAD).order_by("job")
     tickets: Any = Ticket.objects.using(alias).filter(job__in=blocked).only("job", "gate", "kind")
@@ -40,7 +40,7 @@ def blockers(alias: str, jobs: Sequence[Any]) -> dict[int, Blocker]:
 
 def _blocker(job: Any, ticket: Any) -> Blocker:
     if ticket is None:
-        return Blocker(_("Not due yet") if job.due_at > job.now else _("Waiting for a worker"))
+        return Blocker(_("Waiting for a worker"))
     if ticket.gate.startswith(QUEUE_PREFIX):
         return Blocker(_("Its queue is paused"))
     if ticket.gate.startswith(TURN_PREFIX):

@@ -24,6 +24,7 @@ from ..models import (
     Ticket,
     WorkerProcess,
 )
+from ..models.job import BLOCKED_NOW
 from ..models.tickets import QUEUE_PREFIX, SLOT_PREFIXES, TURN_PREFIX, shown
 from . import figures
 from .figures import Moment
@@ -162,8 +163,7 @@ def _add_capacities(alias: str, gates: dict[str, Gate]) -> None:
 
 def _blocked_and_due() -> Any:
     """Return the job of a ticket if only gates keep it from running."""
-    due = Ahead(BLOCKED_OFFSET.total_seconds())
-    return Job.objects.blocked().filter(pk=OuterRef("job"), available_at__lte=due)
+    return Job.objects.blocked().filter(pk=OuterRef("job"), available_at__lte=BLOCKED_NOW)
 
 
 def _waiters(alias: str, names: Collection[str]) -> Any:

@@ -1,6 +1,7 @@
 """The job states that people see, and the state filters of the admin and the commands.
 
 The stored state `ready` is shown as Ready, Scheduled, Retrying or Blocked, and `leased` as Running.
+A job with gates counts as Blocked only once it is due.
 No index covers retrying jobs. They are found among the delayed jobs and the jobs of the latest
 failed attempts, which stay few however large the backlog is.
 """
@@ -16,7 +17,8 @@ from django.utils.translation import gettext_lazy as _
 
 from ..clock import Now
 from ..indexes import WrittenOut
-from ..models import BLOCKED_TIME, NOT_DUE, SETTLED, Attempt, Job, State, Step
+from ..models import BLOCKED_OFFSET, BLOCKED_TIME, NOT_DUE, SETTLED, Attempt, Job, State, Step
+from ..sql.counting import BLOCKED_RANGE, DELAYED_RANGES
 
 # A requeued job keeps its last error until it runs, but has 0 attempts.
 HAS_FAILED = Q(attempts__gt=0) | Q(unknown_since__isnull=False)
@@ -49,13 +51,14 @@ FILTERS = {
     AWAITING: _("Waiting for a message"),
     FAILING: Status.RETRYING.label,
 }
-_WAITING = Q(state=State.READY, available_at__lt=BLOCKED_TIME)
+_WAITING = Q(state=State.READY)
+_DELAYED = DELAYED_RANGES[0] | DELAYED_RANGES[1]
 # `status_of` as conditions, for counting. To filter, use `matching`, which can use the indexes.
 CONDITIONS = {
     Status.READY.value: _WAITING & ~HAS_FAILED & Q(available_at__lte=Now()),
-    Status.SCHEDULED.value: _WAITING & ~HAS_FAILED & Q(available_at__gt=Now()),
-    Status.RETRYING.value: _WAITING & HAS_FAILED,
-    Status.BLOCKED.value: Q(state=State.READY, available_at__gte=BLOCKED_TIME),
+    Status.SCHEDULED.value: _WAITING & ~HAS_FAILED & _DELAYED,
+    Status.RETRYING.value: _WAITING & HAS_FAILED & ~BLOCKED_RANGE,
+    Status.BLOCKED.value: _WAITING & BLOCKED_RANGE,
     Status.RUNNING.value: Q(state=State.LEASED),
     **{state: Q(state=state) for state in SETTLED},
 }
@@ -65,7 +68,7 @@ def status_of(job: Job, now: datetime) -> Status:
     """Return the status of a job. `now` is the database's current time."""
     if job.state != State.READY:
         return Status.RUNNING if job.state == State.LEASED else Status(job.state)
-    if job.available_at >= BLOCKED_TIME:
+    if job.available_at >= BLOCKED_TIME and job.available_at - BLOCKED_OFFSET <= now:
         return Status.BLOCKED
     if job.attempts or job.unknown_since:
         return Status.RETRYING
@@ -76,13 +79,12 @@ def matching(alias: str, name: str, scan_limit: int | None = None) -> Match:
     """Return the condition for one of FILTERS. `scan_limit` bounds the search for retries."""
     if name in (FAILING, Status.RETRYING):
         return failing(alias, scan_limit, needs_error_class=name == FAILING)
-    delayed = Q(available_at__gt=Now(), available_at__lt=BLOCKED_TIME)
     waiting = {
         DUE: Q(available_at__lte=Now()),
-        DELAYED: delayed,
+        DELAYED: _DELAYED,
         AWAITING: NOT_DUE & Q(attempts=0, pk__in=Step.objects.awaited().values("job")),
-        Status.SCHEDULED: delayed & ~HAS_FAILED,
-        Status.BLOCKED: Q(available_at__gte=BLOCKED_TIME),
+        Status.SCHEDULED: _DELAYED & ~HAS_FAILED,
+        Status.BLOCKED: BLOCKED_RANGE,
     }
     if name in waiting:
         return Match(stored_as([State.READY]) & waiting[name])
@@ -121,12 +123,11 @@ def failing(alias: str, most: int | None = None, *, needs_error_class: bool = Tr
         failed = failed.exclude(error_class="")
     if most is None:
         return Match(Q(pk__in=failed.values("pk")))
-    delayed = Q(available_at__gt=Now(), available_at__lt=BLOCKED_TIME)
     attempts = Attempt.objects.using(alias)
-    oldest, first = _before(waiting.filter(delayed), most), _before(attempts, most)
+    oldest, first = _before(waiting.filter(_DELAYED), most), _before(attempts, most)
     tried = Q(pk__in=attempts.filter(pk__gt=first).values("job"))
     ids: set[int] = set()
-    for condition in (delayed & Q(pk__gt=oldest), tried):
+    for condition in (_DELAYED & Q(pk__gt=oldest), tried):
         found = failed.filter(condition).order_by("-pk").values_list("pk", flat=True)
         ids.update(found[:most])
     newest = sorted(ids, reverse=True)[:most]

@@ -26,6 +26,7 @@ from ..clock import Now
 from ..fields import UTCDateTimeField
 from ..indexes import WrittenOut
 from ..models import BLOCKED_TIME, SETTLED, Job, JobQuerySet, State
+from ..models.job import BLOCKED_NOW
 from .claims import Lane
 
 # By state
@@ -83,6 +84,12 @@ class LaneCount(NamedTuple):
     blocked: int
 
 
+# The parts of a lane with the jobs that only gates hold back, and with those that aren't due.
+BLOCKED_RANGE = Q(available_at__gte=BLOCKED_TIME, available_at__lte=BLOCKED_NOW)
+DELAYED_RANGES = (
+    Q(available_at__gt=Now(), available_at__lt=BLOCKED_TIME),
+    Q(available_at__gt=BLOCKED_NOW),
+)
 # SQLite refuses a statement with too many parts.
 LANES_AT_ONCE = 100
 # A lane that does not exist: its values are replaced by those of each lane.
@@ -102,7 +109,8 @@ def in_lanes(alias: str, lanes: Sequence[Lane], most: int) -> list[LaneCount]:
         given = [_of_lane(lane).get(param, param) for lane in some for param in params]
         with connections[alias].cursor() as cursor:
             cursor.execute(" UNION ALL ".join(parts), given)
-            for place, due, delayed, blocked, task, pk in cursor.fetchall():
+            for place, due, delayed, gated, blocked, task, pk in cursor.fetchall():
+                delayed = min(delayed + gated, most)
                 found[place] = LaneCount(due, delayed, task or "", pk, blocked)
     return [found[place] for place in range(len(lanes))]
 
@@ -110,11 +118,7 @@ def in_lanes(alias: str, lanes: Sequence[Lane], most: int) -> list[LaneCount]:
 def _lane_count(alias: str, most: int) -> tuple[str, Sequence[Any]]:
     """Return the SQL that counts ANY_LANE, with its parameters: compiled once for all lanes."""
     jobs = _ready_in(alias, ANY_LANE)
-    ranges = (
-        Q(available_at__lte=Now()),
-        Q(available_at__gt=Now(), available_at__lt=BLOCKED_TIME),
-        Q(available_at__gte=BLOCKED_TIME),
-    )
+    ranges = (Q(available_at__lte=Now()), *DELAYED_RANGES, BLOCKED_RANGE)
     parts = [_compiled(jobs.filter(times).values("pk")[:most]) for times in ranges]
     ordered = jobs.order_by("available_at", "id")
     task, task_params = _compiled(ordered.values("task")[:1])

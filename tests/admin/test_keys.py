@@ -36,7 +36,7 @@ class BlockerTests(KeysCase):
         holder, waiter = self.queue.enqueue_many("ab", limit=Limit(1, key="<b>"))
         later = self.queue.enqueue("c", limit=Limit(1, key="<b>"), delay=3600)
         admit()
-        self.assertEqual(self.reason(later), "Not due yet")
+        self.assertEqual(self.reason(later), "")
         link = f'<a href="{gate_url("limit:<b>")}">Limit “&lt;b&gt;”</a>'
         self.assertContains(self.client.get(JOBS), link, count=1)
         cells = self.client.get(reverse("admin:nobroker_job_cells"), {"ids": waiter.pk})

@@ -1,5 +1,6 @@
 """What people and monitoring see of gates."""
 
+import json
 from io import StringIO
 
 from django.contrib.auth.models import User
@@ -10,11 +11,11 @@ from django.utils.html import escape
 
 from django_nobroker import Batch, Limit, Rate, Unique, transitions
 from django_nobroker.clock import Now
-from django_nobroker.reports import health, metrics
+from django_nobroker.reports import health, metrics, states
 from django_nobroker.reports.gates import Gate
 from tests.support.rows import alter
 
-from .base import HOUR, GatesMixin, admit, rows
+from .base import HOUR, GatesMixin, admit, elapse, rows
 
 BLOCKED_YEAR = r"\b90\d\d-\d\d-|, 90\d\d\b|\b7,?0\d\d years"
 
@@ -65,6 +66,32 @@ class PageTests(GatesMixin, TestCase):
         self.assert_shows(waiter, "The next slot is free in")
         self.assert_shows(failing, "Attempt 1 of 21 failed.")
         self.assertContains(self.get("job_failing"), "TimeoutError")
+
+    def test_job_is_blocked_only_once_it_is_due(self):
+        rate = Rate(1, per=9 * HOUR)
+        retrying, blocked = self.queue.enqueue_many("ab", rate=rate)
+        scheduled = self.queue.enqueue("c", rate=rate, delay=HOUR)
+        self.queue.nack(*self.lease("a"), error=TimeoutError(), delay=HOUR)
+        admit()
+        for state, jobs in {
+            "retrying": [retrying],
+            "scheduled": [scheduled],
+            "delayed": [retrying, scheduled],
+            "blocked": [blocked],
+        }.items():
+            with self.subTest(state):
+                listed = self.get("job_changelist", state=state).context["cl"].result_list
+                self.assertCountEqual(listed, jobs)
+                self.assertEqual(
+                    f" {scheduled.id} " in command("list", "--state", state), scheduled in jobs
+                )
+        for job, status in ((retrying, "retrying"), (scheduled, "scheduled"), (blocked, "blocked")):
+            self.assertEqual(json.loads(command("show", job.id, "--json"))["status"], status)
+            self.assertEqual(states.counts_by_queue("default")["default"][status], 1)
+        self.assertIn('state="delayed"} 2', metrics.text("default"))
+        self.assertIn('state="blocked"} 1', metrics.text("default"))
+        elapse(2 * HOUR)
+        self.assertIn('state="blocked"} 3', metrics.text("default"))
 
     def test_page_shows_the_survivor_of_a_debounce(self):
         old, new = self.queue.enqueue_many("aa", unique=Unique(debounce=HOUR))

@@ -35,8 +35,9 @@ class BusyQueueTests(SimulationMixin, TestCase):
         for _ in range(ticks):
             self.tick()
             if len(found := [job for job in self.started[before:] if job.queue == queue]) == count:
-                return found
-        self.fail(f"Only {found} started in queue {queue}.")
+                break
+        self.assertEqual(len(found), count, f"Too few jobs started in queue {queue}.")
+        return found
 
     def test_urgent_job_of_a_busy_queue_is_its_next_to_start(self):
         enqueue("small", ["rate"], count=100)

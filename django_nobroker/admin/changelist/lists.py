@@ -165,8 +165,7 @@ class JobListAdmin(BaseAdmin):
     def when(self, job: Any) -> SafeString:
         """The finish or due time, absolute and relative to the database's clock."""
         moment = Moment(job.finished_at or job.due_at, job.now)
-        is_blocked = job.summary.status == Status.BLOCKED and job.due_at <= job.now
-        is_unknown = is_blocked or job.summary.awaits
+        is_unknown = job.summary.status == Status.BLOCKED or job.summary.awaits
         return cells.live("when", job.pk, "–" if is_unknown else cells.when(moment))
 
 

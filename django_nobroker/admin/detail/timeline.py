@@ -111,7 +111,7 @@ def _last(job: Job, now: datetime) -> Iterator[TimelineEntry]:
         end = ends[State(job.state)]
         yield TimelineEntry(when=moment(job.finished_at, now), what=end, kind=job.state)
     if status_of(job, now) in {Status.SCHEDULED, Status.RETRYING}:
-        yield TimelineEntry(when=moment(job.available_at, now), what=_("Due"), kind="coming")
+        yield TimelineEntry(when=moment(job.due_at, now), what=_("Due"), kind="coming")
     if job.leased_at is not None or job.leased_by:
         yield TimelineEntry(
             when=moment(job.leased_at, now), what=_("Started"), worker=job.leased_by
