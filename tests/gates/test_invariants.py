@@ -278,6 +278,17 @@ class PropertyTests(Quiet, TestCase):
                 kept.append((job.pk, ticket.gate))
         return kept
 
+    def kept_by_working_queues(self):
+        """Return the keys of the jobs that are next in a queue in which a job runs.
+
+        Any other admitted job there gives its unique key only to a job that needs no other slots.
+        """
+        running = Job.objects.filter(state="leased").exclude(queue__in=self.paused)
+        due = Job.objects.due().filter(queue__in=running.values("queue"))
+        heads = {job.queue: job for job in due.order_by("priority", "-available_at", "-id")}
+        unique = [job.payload for job in due if "unique:d" in job.payload]
+        return Counter(gate for job in heads.values() for gate in job.payload), unique
+
     def assert_no_idle_key(self, queue=None):
         """A worker stays free for some seconds, and must get every job whose keys aren't in use."""
         if (queue := queue or self.random.choice(SERVED)) in self.paused:
@@ -288,9 +299,12 @@ class PropertyTests(Quiet, TestCase):
             admit(queue)
             empty = 0 if self.claim(queue) else empty + 1
         used = self.holders()
+        by_heads, with_unique = self.kept_by_working_queues()
+        used += by_heads
         kept = self.kept_against_starvation(used)
         for job in Job.objects.blocked().filter(queue=queue).exclude(pk__in=Job.objects.delayed()):
             taken = used + Counter(gate for pk, gate in kept if pk != job.pk)
+            taken["unique:d"] += any({*job.payload} - {*gates} for gates in with_unique)
             taken["unique:d"] *= job.id not in self.suspended
             self.assertTrue(
                 any(taken[gate] >= COUNTS[gate] or gate in self.paused for gate in job.payload),
