@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from datetime import datetime, timedelta
+from functools import cached_property
 from operator import attrgetter
 from typing import Any, NamedTuple
 
@@ -220,7 +221,7 @@ class Ticket(PinnedModel):
         """Whether the gate is that of a batch, whose id is then the key."""
         return bool(self.gate.startswith(BATCH_PREFIX))
 
-    @property
+    @cached_property
     def is_slot(self) -> bool:
         """Whether the gate is that of a Limit or a Rate."""
         return bool(self.gate.startswith(SLOT_PREFIXES))

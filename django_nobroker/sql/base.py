@@ -271,6 +271,11 @@ class Dialect:
         """Return the SQL condition that a column has one of these IDs, and its parameters."""
         return f"{column} IN ({', '.join(f'{pk:d}' for pk in ids) or 'NULL'})", []
 
+    def one_of_texts(self, column: str, texts: Iterable[str]) -> tuple[str, list[Any]]:
+        """Return the SQL condition that a column has one of these texts, and its parameters."""
+        params = list(texts)
+        return f"{column} IN ({', '.join(['%s'] * len(params)) or 'NULL'})", params
+
     def read_committed(self, connection: BaseDatabaseWrapper) -> AbstractContextManager[None]:
         """Return a transaction in which jobs can be leased."""
         return transaction.atomic(using=connection.alias)

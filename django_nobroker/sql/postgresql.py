@@ -254,6 +254,9 @@ SELECT job.queue, job.priority, job.lease_losses, {self.due_in}, {self.begins_at
         condition = f"{column} = ANY (ARRAY(SELECT unnest(%s::bigint[])))"
         return condition, [array("integer", list(ids))]
 
+    def one_of_texts(self, column: str, texts: Iterable[str]) -> Condition:
+        return f"{column} = ANY (%s::text[])", [array("text", list(texts))]
+
     def change_locked(
         self, jobs: JobQuerySet, ids: Sequence[int], change: Change, *, skip_locked: bool = False
     ) -> int:

@@ -12,6 +12,7 @@ from typing import Any, Literal, NamedTuple
 
 from django.db import connections
 from django.db.backends.base.base import BaseDatabaseWrapper
+from django.db.models.constants import OnConflict
 
 from ..clock import Now
 from ..models import Job, KeyControl, State, Ticket
@@ -102,18 +103,40 @@ def read_due(
     return select(connection, Ticket, names, clauses, params)
 
 
-def read_keys(connection: BaseDatabaseWrapper, gates: Collection[str]) -> list[KeyControl]:
+def read_keys(
+    dialect: Dialect, connection: BaseDatabaseWrapper, gates: Collection[str]
+) -> list[KeyControl]:
     """Return the controls of those of these gates that have one."""
-    clauses = f" WHERE gate IN ({_placeholders(gates)})"
-    return select_instances(connection, KeyControl, _KEY_FIELDS, clauses, list(gates))
+    condition, params = dialect.one_of_texts("gate", gates)
+    return select_instances(connection, KeyControl, _KEY_FIELDS, f" WHERE {condition}", params)
+
+
+def insert_keys(connection: BaseDatabaseWrapper, keys: Sequence[KeyControl], now: datetime) -> None:
+    """Insert the counts of keys that are used `now`, unless they exist. Faster than the ORM."""
+    ops: Any = connection.ops
+    used_at: Any = KeyControl._meta.get_field("used_at")
+    names = ", ".join(map(ops.quote_name, ("gate", "count", "period", "newest_job", "used_at")))
+    head = f"{ops.insert_statement(OnConflict.IGNORE)} {ops.quote_name(KeyControl._meta.db_table)}"
+    tail = ops.on_conflict_suffix_sql([], OnConflict.IGNORE, [], [])
+    time = used_at.get_db_prep_value(now, connection)
+    for start in range(0, len(keys), ROWS_PER_STATEMENT):
+        chunk = keys[start : start + ROWS_PER_STATEMENT]
+        rows = [f"(%s, {one.count:d}, {one.period!r}, {one.newest_job:d}, %s, '')" for one in chunk]
+        with connection.cursor() as cursor:
+            query = f"{head} ({names}, paused_by) VALUES {', '.join(rows)} {tail}"
+            cursor.execute(query, [value for one in chunk for value in (one.gate, time)])
 
 
 def gates_with(
-    connection: BaseDatabaseWrapper, gates: Collection[str], states: Collection[str]
+    dialect: Dialect,
+    connection: BaseDatabaseWrapper,
+    gates: Collection[str],
+    states: Collection[str],
 ) -> set[str]:
     """Return those of these gates that have a ticket in one of these states."""
-    clauses = f" WHERE gate IN ({_placeholders(gates)}) AND state IN ({_placeholders(states)})"
-    params = [*gates, *map(str, states)]
+    condition, params = dialect.one_of_texts("gate", gates)
+    clauses = f" WHERE {condition} AND state IN ({_placeholders(states)})"
+    params += map(str, states)
     return {gate for (gate,) in select(connection, Ticket, ("gate",), clauses, params)}
 
 
@@ -123,9 +146,10 @@ def count_holders(
     """Return the holders of these gates. Reservations can be many, so only their index is read."""
     quote = connection.ops.quote_name
     tickets, jobs = (quote(model._meta.db_table) for model in (Ticket, Job))
+    is_named, params = dialect.one_of_texts("gate", gates)
     # The order keeps PostgreSQL from reading the holders of all gates by their state.
     held = f"""(SELECT {{}} FROM {_table(dialect, connection, "nobroker_ticket_gate")}
-  WHERE gate IN ({_placeholders(gates)}) AND state = '{Ticket.State.HOLDING}' AND {{}}
+  WHERE {is_named} AND state = '{Ticket.State.HOLDING}' AND {{}}
   ORDER BY gate, job, id) held"""
     alike = f"gate, {quote('mode')}, queue, {quote('rank')}"
     query = f"""SELECT {alike},
@@ -136,7 +160,7 @@ UNION ALL SELECT gate, '', '', 0, NULL, size, NULL,
 FROM (SELECT gate, COUNT(*) AS size, MIN(id) AS oldest
   FROM {held.format("gate, id", "job IS NULL")} GROUP BY gate) reserved"""
     with connection.cursor() as cursor:
-        cursor.execute(query, [*gates, *gates])
+        cursor.execute(query, [*params, *params])
         return list(map(Holders._make, cursor.fetchall()))
 
 

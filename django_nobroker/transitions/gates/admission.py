@@ -170,7 +170,8 @@ class AdmissionRound:
     def _take_touched(self, *kinds: str) -> list[Ticket]:
         touched = self.changes.touched
         gates = [gate for gate, ticket in touched.items() if ticket.kind in kinds]
-        return [touched.pop(gate) for gate in gates[:ROUND_SIZE]]
+        # As many as `_due` returns: each gate that is left over costs a timer and a second look.
+        return [touched.pop(gate) for gate in gates[: 2 * ROUND_SIZE]]
 
 
 def _share(gates: list[Ticket]) -> int:
@@ -183,7 +184,7 @@ def _open_ordered(tracker: Tracker, gates: list[Ticket], share: int) -> None:
     changes = tracker.changes
     changes.flush()
     names = [ticket.gate for ticket in gates]
-    taken = sql.gates_with(changes.connection, names, [HOLDING, Ticket.State.DEAD])
+    taken = sql.gates_with(changes.dialect, changes.connection, names, [HOLDING, Ticket.State.DEAD])
     lines = [Line(one.gate, one.kind, WAITING) for one in gates if one.gate not in taken]
     for [(entry, ticket)] in tracker.waiters(lines).values():
         tracker.let_pass(entry, ticket)

@@ -48,7 +48,8 @@ class Capacities:
         """Read the keys of these tickets."""
         if gates := {one.gate for one in tickets if one.is_slot} - self._keys.keys():
             self._keys |= dict.fromkeys(gates)
-            self._keys |= {key.gate: key for key in sql.read_keys(self.changes.connection, gates)}
+            found = sql.read_keys(self.changes.dialect, self.changes.connection, gates)
+            self._keys |= {key.gate: key for key in found}
 
     def learn(self, tickets: Collection[Ticket]) -> None:
         """Read the keys of some jobs' tickets, and store the count of any newer job."""
@@ -63,11 +64,10 @@ class Capacities:
             if self._update(key, ticket):
                 (updated if self._keys[gate] else created).append(key)
                 self._keys[gate] = key
-            if key.period != period:
+            if period is not None and key.period != period:
                 retimed.append(gate)
-        if created:
-            # If a pause has just created the row, the key's next job stores the count.
-            self._rows.bulk_create(created, ignore_conflicts=True)
+        # If a pause has just created the row, the key's next job stores the count.
+        sql.insert_keys(self.changes.connection, created, self.changes.now)
         if updated:
             self._rows.bulk_update(updated, _LEARNED)
         if retimed:

@@ -56,6 +56,8 @@ class Entry:
     is_busy: bool = False
     # In the order in which they were issued.
     tickets: list[Ticket] = field(default_factory=list)
+    # Those of its limits and rates, the narrowest first.
+    slots: list[Ticket] = field(default_factory=list)
 
     @property
     def is_blocked(self) -> bool:
@@ -75,7 +77,7 @@ class Entry:
     @property
     def place_in_queue(self) -> datetime | None:
         """Its `available_at` once it is admitted; None if it will join the end of its queue."""
-        return slots[0].place_in_queue if self.is_blocked and (slots := self.slots) else self.due_at
+        return self.slots[0].place_in_queue if self.is_blocked and self.slots else self.due_at
 
     @property
     def member_state(self) -> str | None:
@@ -83,11 +85,6 @@ class Entry:
         if self.state == State.CANCELLED and self.merged_into:
             return None
         return Ticket.State.PENDING if self.state in UNFINISHED else self.state
-
-    @property
-    def slots(self) -> list[Ticket]:
-        """The tickets of its limits and rates, the narrowest first."""
-        return [ticket for ticket in self.tickets if ticket.is_slot]
 
     def of_kind(self, *kinds: str) -> list[Ticket]:
         """Return its tickets of these kinds."""
@@ -150,6 +147,8 @@ class Changes:
                 entries[row[0]].is_busy = True
         for ticket in sorted(self._read_tickets(entries), key=lambda ticket: ticket.id):
             entries[ticket.job].tickets.append(ticket)
+            if ticket.is_slot:
+                entries[ticket.job].slots.append(ticket)
         return entries
 
     def _read_tickets(self, entries: dict[int, Entry]) -> list[Ticket]:

@@ -140,7 +140,7 @@ class Gatekeeper:
     def _step(self, peers: int) -> bool:
         ids = self._stale | self._ended_parents()
         if not self._stale:
-            ids |= self._sweeper.step(peers, lambda: self._seconds_to_next_check() <= 0)
+            ids |= self._sweeper.step(peers)
         if monotonic() >= self._idleness_at:
             self._find_idleness()
         starts, idleness = self._starts.copy(), self._idleness

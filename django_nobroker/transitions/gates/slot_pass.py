@@ -66,9 +66,9 @@ class SlotPass:
         self._recall(gates)
         heads = self._read_heads(gates, share, clogged)
         self.tracker.load(pk for ids in heads.values() for pk in ids)
-        if self.changes.vacated & self.changes.touched.keys() & self.ceiling.keys():
-            # Loading the jobs has freed slots, so count them again.
-            self.ceiling.clear()
+        for name in self.changes.vacated & self.changes.touched.keys():
+            # Loading the jobs may have freed slots, so count them again.
+            self.ceiling.pop(name, None)
         entered = {gate: self._enter(gate, ids) for gate, ids in heads.items()}
         waiters = [entry for entries in entered.values() for entry in entries]
         self._count([*gates, *(ticket for entry in waiters for ticket in path_of(entry))])
@@ -116,10 +116,12 @@ class SlotPass:
             usable = max(usable, sum(place[0] < last[0] for place, _ in line) if last else 0)
             if not (head := line[: min(usable, lengths.get(gate.gate, 0))]):
                 continue
-            if left <= 0:
+            # Jobs that are loaded already don't add to the size of the round.
+            unloaded = sum(pk not in self.tracker.entries for _, pk in head)
+            if unloaded and left <= 0:
                 self.changes.touch(gate)
                 continue
-            heads[gate.gate], left = [pk for _, pk in head], left - len(head)
+            heads[gate.gate], left = [pk for _, pk in head], left - unloaded
             if len(head) < len(line) or gate.gate in partial:
                 self.unread[gate.gate] = head[-1][0]
         return heads

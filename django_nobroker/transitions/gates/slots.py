@@ -42,7 +42,9 @@ LIMIT_WAIT = timedelta(seconds=5)
 
 def path_of(entry: Entry) -> list[Ticket]:
     """Return the slots of a job, each preceded by its turns."""
-    path = entry.slots
+    if len(entry.slots) < 2:
+        return entry.slots
+    path = [*entry.slots]
     tickets = [ticket for ticket in entry.tickets if ticket.gate.startswith(TURN_PREFIX)]
     for inserted, (turn, ticket) in enumerate(zip(turns_for(len(path)), tickets, strict=False)):
         path.insert(turn.before + inserted, ticket)

@@ -7,9 +7,10 @@ jobs, a page at a time, and returns the jobs that a round has to look at.
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Iterable
+from collections.abc import Iterable
 from functools import lru_cache
 
+from django.db import connections
 from django.db.models import BigIntegerField, Case, Exists, F, OuterRef, Subquery, Value, When
 
 from ... import sql
@@ -61,14 +62,14 @@ class Sweeper:
         self._line_cursor = 0
         self._forget_at = -math.inf
 
-    def step(self, peers: int, has_events: Callable[[], bool]) -> set[int]:
+    def step(self, peers: int) -> set[int]:
         """Sweep the pages that are due; return their stale jobs. `peers` share the work."""
         found: set[int] = set()
         for state, interval in SWEEPS.items():
             if monotonic() >= self._sweep_at[state]:
                 stale, self._cursors[state] = self._sweep(state, self._cursors[state])
-                # Tickets also look stale while the events of their jobs wait for a round.
-                has_backlog = len(stale) > self._size // 2 and not has_events()
+                stale -= self._reported(stale)
+                has_backlog = len(stale) > self._size // 2
                 self._sweep_at[state] = monotonic() + (0 if has_backlog else interval * peers)
                 found |= stale | (self._tidy_up() if state is None else set())
         return found
@@ -81,6 +82,14 @@ class Sweeper:
             while cursor != 0 and not stale:
                 stale, cursor = self._sweep(state, cursor or 0)
         return stale
+
+    def _reported(self, jobs: set[int]) -> set[int]:
+        """Return those of these jobs that have an event, which a round will get to anyway."""
+        if not jobs:
+            return set()
+        connection, kinds = connections[self.alias], [Ticket.Kind.EVENT]
+        events = sql.read_tickets(sql.dialect(connection), connection, jobs, kinds=kinds)
+        return {event.job for event in events}
 
     def _tidy_up(self) -> set[int]:
         """Do the rare chores, and return jobs that the sweeps would take too long to reach."""
