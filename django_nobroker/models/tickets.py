@@ -25,10 +25,10 @@ GATE_LENGTH = 190
 BATCH_PREFIX = "batch:"
 SLOT_PREFIXES = ("limit:", "rate:")
 # Two gates of the kind "limit" that no user names. Jobs with several keys take turns at the first:
-# see `transitions.gates.slots`. Release 0.4 has the jobs of a paused queue wait at the second.
+# see `transitions.gates.slots`. The second is only in rows of 0.4, for paused queues' jobs.
 TURN_PREFIX = "turn:"
 QUEUE_PREFIX = "queue:"
-# The `reached_at` of a ticket that hasn't been in line, or that an earlier release has written.
+# The `reached_at` of a ticket that hasn't been in line, or that 0.3 has written.
 NOT_REACHED = EARLIEST
 
 
@@ -80,6 +80,11 @@ def _any_result() -> Coalesce:
     other = stored.filter(result__isnull=False).values("result")[:1]
     shared = Case(When(state=Ticket.State.DONE, then=Subquery(other)))
     return Coalesce("result", shared, output_field=RawTextField())
+
+
+def _in_deadline() -> Any:
+    """Return another name for `Ticket.deadline`."""
+    return property(attrgetter("deadline"), lambda ticket, time: setattr(ticket, "deadline", time))
 
 
 class Ticket(PinnedModel):
@@ -147,16 +152,17 @@ class Ticket(PinnedModel):
     slots = models.IntegerField(default=1)
     # The window of a rate, in seconds.
     period = models.FloatField(default=0)
-    # For a reservation: when a round found it overdue. For other tickets, one of the times below.
+    # For a reservation: when a round found it overdue. No other ticket needs that, so the column
+    # also stores the four times below, which are read and written by their own names.
     deadline = UTCDateTimeField(null=True, blank=True)
     # For a unique key: the end of its `at_most`.
-    debounce_ends_at = property(attrgetter("deadline"))
+    debounce_ends_at = _in_deadline()
     # For the event of a revoked lease: until when to reserve the job's keys.
-    reserved_until = property(attrgetter("deadline"))
-    # For a rate: the latest time at which its running job has started.
-    started_by = property(attrgetter("deadline"))
-    # For the first slot of a job that has given way: its former `available_at`.
-    place_in_queue = property(attrgetter("deadline"))
+    reserved_until = _in_deadline()
+    # For the rate of a running job: the latest time at which that has started.
+    started_by = _in_deadline()
+    # For the slots of a blocked job that has given way: its former `available_at`.
+    place_in_queue = _in_deadline()
     # When a round has to look at this ticket.
     check_at = UTCDateTimeField(null=True, blank=True)
     # A copy of a member's result, since its job may be pruned before its dependants run.
@@ -168,7 +174,7 @@ class Ticket(PinnedModel):
     # When the job was due before it was admitted. For a unique key, when a job that has run before
     # took it again, until that job starts.
     due_at = UTCDateTimeField(null=True, blank=True)
-    # The queue of its job, for a limit, a rate or a unique key. Earlier releases leave it empty.
+    # The queue of its job, for a limit, a rate or a unique key. Up to 0.4, it is left empty.
     queue = KeyField(max_length=128, default="", db_default="", blank=True)
     # For a ticket without a job: the lease or suspended loop that it is reserved for, or the jobs
     # that it holds back.

@@ -104,7 +104,7 @@ class Capacities:
             changes.touch(Ticket(gate=group.gate, kind=Ticket.Kind.RATE))
             reserved = self._held([group.gate]).filter(job=None).order_by("-pk")
             for ticket in reserved.exclude(period=period.total_seconds())[:left]:
-                # An earlier release didn't store the period.
+                # Release 0.4 didn't store the period.
                 end = ticket.check_at - timedelta(seconds=ticket.period) + period
                 end = end if ticket.period else min(ticket.check_at, changes.now + period)
                 changes.update(ticket, check_at=end, period=period.total_seconds())

@@ -30,6 +30,7 @@ MAX_MEMBERS = 1000
 RETRY_AFTER = timedelta(seconds=0.05)
 # Seconds allowed for the round trip that reads the database's clock.
 CLOCK_MARGIN = 0.05
+_FIELDS = {one.name for one in Ticket._meta.fields}
 _AVAILABLE_AT = Job._meta.get_field("available_at")
 
 
@@ -215,12 +216,12 @@ class Changes:
         self._created.append(ticket)
 
     def update(self, ticket: Ticket, **values: Any) -> None:
-        """Change a ticket."""
+        """Change fields of a ticket, or one of the times that are stored in its `deadline`."""
         for name, value in values.items():
             if getattr(ticket, name) != value:
                 setattr(ticket, name, value)
                 if ticket.id is not None:
-                    self._updated[ticket.id][name] = value
+                    self._updated[ticket.id][name if name in _FIELDS else "deadline"] = value
 
     def set_state(self, ticket: Ticket, state: str) -> None:
         """Change the state of a ticket, and have this round look at its gate."""

@@ -124,8 +124,8 @@ def operate(alias: str, gated: Gated, change: Callable[[list[int]], int], locked
         new, is_blocked = after.get(pk, (None, False))
         state = _event_state(old, new)
         if lease_end is not None and new != State.LEASED:
-            # With a deadline in the past, no round reserves the keys a second time.
-            revocations.append(_event(pk, state, deadline=leased_at or EARLIEST))
+            # With a time in the past, no round reserves the keys a second time.
+            revocations.append(_event(pk, state, reserved_until=leased_at or EARLIEST))
             revoked[pk] = fence, lease_end
         else:
             events[state].append(pk)

@@ -237,8 +237,8 @@ def keyed_tickets(gates: Gates, new: sql.NewJobs, texts: Sequence[str]) -> Keyed
         raise QueueError(f"{option} cannot be combined with delay or run_after ({keys.default}).")
     if unique:
         mode = Ticket.Mode.DEBOUNCE if unique.debounce else unique.until
-        deadline = Ahead(seconds_of(unique.at_most, "at_most")) if unique.at_most else None
-        add(Kind.UNIQUE, unique.key, mode=mode, deadline=deadline, queue=new.columns["queue"])
+        end = Ahead(seconds_of(unique.at_most, "at_most")) if unique.at_most else None
+        add(Kind.UNIQUE, unique.key, mode=mode, debounce_ends_at=end, queue=new.columns["queue"])
     if gates.ordered:
         add(Kind.ORDERED, gates.ordered)
     return found + _slot_tickets(gates, new, keys, texts)

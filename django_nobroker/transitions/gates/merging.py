@@ -148,7 +148,7 @@ def _merge(tracker: Tracker, waiters: list[Waiter], holder: Entry | None) -> Non
             survivors[group] = entry, ticket
         elif ticket.mode == Mode.DEBOUNCE:
             duplicates.append(survivor[0])
-            _inherit_deadline(tracker, (entry, ticket), survivor[1])
+            _inherit_debounce(tracker, (entry, ticket), survivor[1])
             survivors[group] = entry, ticket
         else:
             duplicates.append(entry)
@@ -196,9 +196,9 @@ def _merge_into(tracker: Tracker, duplicate: Entry, survivor: Entry, *, is_debou
     tracker.cancel(duplicate, reason, merged_into=survivor.id)
 
 
-def _inherit_deadline(tracker: Tracker, newer: Waiter, older: Ticket) -> None:
+def _inherit_debounce(tracker: Tracker, newer: Waiter, older: Ticket) -> None:
     entry, ticket = newer
     if older.debounce_ends_at is not None:
-        tracker.changes.update(ticket, deadline=older.debounce_ends_at)
+        tracker.changes.update(ticket, debounce_ends_at=older.debounce_ends_at)
         if older.debounce_ends_at < entry.due_at:
             tracker.changes.reschedule(entry, older.debounce_ends_at, block=True)

@@ -1,6 +1,19 @@
-"""Hands out the slots of limits and rates, by the rules in `slots`.
+"""Hands out the slots of limits and rates. `slots` explains turns, urgency and overtaking.
 
-A pass reads only the waiters that can get a slot, and only the holders that have to give way.
+A pass applies these rules, in this order:
+
+1. A gate has room while fewer slots are in use than its count, and less than a page of its jobs is
+   unclaimed (`_count`).
+2. A key that is paused or was made smaller takes back the slots of unclaimed jobs (`_recall`).
+3. Only the waiters that can get a slot are read: a free one, or one that a less urgent job hasn't
+   used (`_read_heads`, `_load_yielding`).
+4. The waiters try in order of urgency, then of arrival. Each takes its turns and slots one by one,
+   and passes no job that has reached a gate before it (`_walk`).
+5. A job that meets a full gate waits there, and gives back its slots. It keeps one at which it was
+   overtaken, unless that could close a cycle (`_stop`).
+6. A job that has all its slots is admitted. Where that exceeds a count, the least urgent unclaimed
+   job goes back in line (`_admit`).
+7. A gate that still has room and unread waiters gets another pass (`_continue_later`).
 """
 
 from __future__ import annotations
@@ -9,6 +22,7 @@ import heapq
 from collections import Counter, defaultdict
 from collections.abc import Iterable
 from datetime import datetime, timedelta
+from itertools import chain
 
 from django.db.models import Exists, OuterRef
 
@@ -65,30 +79,84 @@ class SlotPass:
         self.capacities.retime(self._count(gates))
         self._recall(gates)
         heads = self._read_heads(gates, share, clogged)
-        self.tracker.load(pk for ids in heads.values() for pk in ids)
-        for name in self.changes.vacated & self.changes.touched.keys():
-            # Loading the jobs may have freed slots, so count them again.
-            self.ceiling.pop(name, None)
-        entered = {gate: self._enter(gate, ids) for gate, ids in heads.items()}
-        waiters = [entry for entries in entered.values() for entry in entries]
-        self._count([*gates, *(ticket for entry in waiters for ticket in path_of(entry))])
-        self._load_yielding(waiters)
+        entered = self._load_waiters(gates, heads)
+        self._load_yielding([entry for entries in entered.values() for entry in entries])
         heapq.heapify(self.heap)
         while self.heap:
             place, pk = heapq.heappop(self.heap)
             self._walk(self.tracker.entries[pk], place)
+        self._continue_later(gates, heads, entered, clogged)
+
+    def _count(self, tickets: Iterable[Ticket]) -> list[sql.Holders]:
+        if not (gates := {ticket.gate for ticket in tickets} - self.ceiling.keys()):
+            return []
+        self.changes.flush()
         for gate in gates:
-            if (name := gate.gate) not in self.unread:
-                continue
-            # Jobs that are withheld or locked have timers of their own.
-            is_held_up = not entered[name] and (
-                name in clogged or self.tracker.withheld.issuperset(heads[name])
-            )
-            if self._free(gate) > 0 and not is_held_up:
+            self.used[gate] = self.kept[gate] = 0
+            self.admitted[gate] = []
+        unclaimed: Counter[str] = Counter()
+        holders = sql.count_holders(self.changes.dialect, self.changes.connection, gates)
+        for group in holders:
+            self.used[group.gate] += group.size
+            if group.mode == OVERTAKEN:
+                self.kept[group.gate] += group.size
+            elif group.is_ready and group.newest and group.gate.startswith(SLOT_PREFIXES):
+                unclaimed[group.gate] += group.size
+                urgency = self.aside.holding(group.queue, group.rank)
+                self.admitted[group.gate].append((urgency, group.newest))
+        for entry in map(self.tracker.entries.__getitem__, self.aside.unclaimed):
+            for ticket in entry.slots if entry.is_admitted else ():
+                if ticket.gate in gates:
+                    self.admitted[ticket.gate].append((self.aside.of_holder(entry), entry.id))
+        for gate in gates:
+            self.ceiling[gate] = self.used[gate] + max(self.capacities.ahead - unclaimed[gate], 0)
+        return holders
+
+    def _capacity(self, ticket: Ticket) -> int:
+        if not ticket.is_slot:
+            return min(int(ticket.slots), MAX_TURNS)
+        return 0 if self.capacities.is_paused(ticket) else self.capacities.count(ticket)
+
+    def _free(self, ticket: Ticket) -> int:
+        return min(self._capacity(ticket), self.ceiling[ticket.gate]) - self.used[ticket.gate]
+
+    def _is_ahead(self, ticket: Ticket) -> bool:
+        """Return whether a key has slots left, but enough jobs that nobody has claimed yet."""
+        return self.ceiling[ticket.gate] <= self.used[ticket.gate] < self._capacity(ticket)
+
+    def _recall(self, gates: list[Ticket]) -> None:
+        """Take back a page of unused slots at keys that have been paused or made smaller."""
+        overbooked = {one.gate: one for one in gates if one.is_slot and self._free(one) < 0}
+        if not (names := [name for name in overbooked if self.admitted[name]]):
+            return
+        is_ready = Exists(Job.objects.filter(pk=OuterRef("job"), state=State.READY))
+        held = self.changes.tickets.filter(is_ready, gate__in=names, state=HOLDING)
+        newest = held.filter(job__isnull=False).order_by("-rank", "-job")
+        ids = list(newest.values_list("job", flat=True)[: self.tracker.size])
+        self.tracker.load(ids)
+        self.ceiling.clear()
+        self._count(gates)
+        entries = [one for one in map(self.tracker.entries.__getitem__, ids) if one.is_admitted]
+        fences = {entry.id: entry.fence for entry in entries if entry.started_at}
+        # A suspended loop overbooks its rates, and continues all the same.
+        loops = reservations.suspended(self.changes.alias, names, fences)
+        for entry in entries:
+            slots = entry.of_kind(Ticket.Kind.LIMIT) if entry.id in loops else entry.slots
+            if any(one.gate in overbooked and self._free(one) < 0 for one in slots):
+                self._take_back(entry)
+        self.ceiling.clear()
+        self._count(gates)
+        if len(ids) == self.tracker.size:
+            for gate in overbooked.values():
                 self.changes.touch(gate)
-                clogged |= {name} - self.served
-            elif name in self.served and self._is_ahead(gate):
-                self.changes.touch(gate)
+
+    def _take_back(self, entry: Entry) -> None:
+        for ticket in entry.slots:
+            self.used[ticket.gate] -= 1
+            if entry in self.yielding[ticket.gate]:
+                self.yielding[ticket.gate].remove(entry)
+        self.tracker.slots.recall(entry)
+        self.tracker.advance(entry)
 
     def _read_heads(
         self, gates: list[Ticket], share: int, clogged: set[str]
@@ -148,6 +216,19 @@ class SlotPass:
                 partial.add(gate)
         return lines, partial
 
+    def _load_waiters(
+        self, gates: list[Ticket], heads: dict[str, list[int]]
+    ) -> dict[str, list[Entry]]:
+        """Lock these waiters and count their other gates; return those that still wait."""
+        self.tracker.load(pk for ids in heads.values() for pk in ids)
+        for name in self.changes.vacated & self.changes.touched.keys():
+            # Loading the jobs may have freed slots, so count them again.
+            self.ceiling.pop(name, None)
+        entered = {gate: self._enter(gate, ids) for gate, ids in heads.items()}
+        paths = [path_of(entry) for entries in entered.values() for entry in entries]
+        self._count(chain(gates, *paths))
+        return entered
+
     def _enter(self, gate: str, ids: list[int]) -> list[Entry]:
         """Add the jobs that still wait in a line to the heap, and return them."""
         places = {
@@ -159,75 +240,6 @@ class SlotPass:
         }
         self.heap += [(place, entry.id) for entry, place in places.items()]
         return list(places)
-
-    def _count(self, tickets: Iterable[Ticket]) -> list[sql.Holders]:
-        if not (gates := {ticket.gate for ticket in tickets} - self.ceiling.keys()):
-            return []
-        self.changes.flush()
-        for gate in gates:
-            self.used[gate] = self.kept[gate] = 0
-            self.admitted[gate] = []
-        unclaimed: Counter[str] = Counter()
-        holders = sql.count_holders(self.changes.dialect, self.changes.connection, gates)
-        for group in holders:
-            self.used[group.gate] += group.size
-            if group.mode == OVERTAKEN:
-                self.kept[group.gate] += group.size
-            elif group.is_ready and group.newest and group.gate.startswith(SLOT_PREFIXES):
-                unclaimed[group.gate] += group.size
-                urgency = self.aside.holding(group.queue, group.rank)
-                self.admitted[group.gate].append((urgency, group.newest))
-        for entry in map(self.tracker.entries.__getitem__, self.aside.unclaimed):
-            for ticket in entry.slots if entry.is_admitted else ():
-                if ticket.gate in gates:
-                    self.admitted[ticket.gate].append((self.aside.of_holder(entry), entry.id))
-        for gate in gates:
-            self.ceiling[gate] = self.used[gate] + max(self.capacities.ahead - unclaimed[gate], 0)
-        return holders
-
-    def _capacity(self, ticket: Ticket) -> int:
-        if not ticket.is_slot:
-            return min(int(ticket.slots), MAX_TURNS)
-        return 0 if self.capacities.is_paused(ticket) else self.capacities.count(ticket)
-
-    def _free(self, ticket: Ticket) -> int:
-        return min(self._capacity(ticket), self.ceiling[ticket.gate]) - self.used[ticket.gate]
-
-    def _is_ahead(self, ticket: Ticket) -> bool:
-        """Return whether a key has slots left, but enough jobs that nobody has claimed yet."""
-        return self.ceiling[ticket.gate] <= self.used[ticket.gate] < self._capacity(ticket)
-
-    def _has_room(self, entry: Entry, ticket: Ticket) -> bool:
-        """Return whether a job can have a slot, if need be that of a less urgent job."""
-        own = self.aside.of_waiter(entry)
-        spare = sum(own < self.aside.of_holder(other) for other in self.yielding[ticket.gate])
-        return self._free(ticket) + spare > 0
-
-    def _recall(self, gates: list[Ticket]) -> None:
-        """Take back a page of unused slots at keys that have been paused or made smaller."""
-        overbooked = {one.gate: one for one in gates if one.is_slot and self._free(one) < 0}
-        if not (names := [name for name in overbooked if self.admitted[name]]):
-            return
-        is_ready = Exists(Job.objects.filter(pk=OuterRef("job"), state=State.READY))
-        held = self.changes.tickets.filter(is_ready, gate__in=names, state=HOLDING)
-        newest = held.filter(job__isnull=False).order_by("-rank", "-job")
-        ids = list(newest.values_list("job", flat=True)[: self.tracker.size])
-        self.tracker.load(ids)
-        self.ceiling.clear()
-        self._count(gates)
-        entries = [one for one in map(self.tracker.entries.__getitem__, ids) if one.is_admitted]
-        fences = {entry.id: entry.fence for entry in entries if entry.started_at}
-        # A suspended loop overbooks its rates, and continues all the same.
-        loops = reservations.suspended(self.changes.alias, names, fences)
-        for entry in entries:
-            slots = entry.of_kind(Ticket.Kind.LIMIT) if entry.id in loops else entry.slots
-            if any(one.gate in overbooked and self._free(one) < 0 for one in slots):
-                self._take_back(entry)
-        self.ceiling.clear()
-        self._count(gates)
-        if len(ids) == self.tracker.size:
-            for gate in overbooked.values():
-                self.changes.touch(gate)
 
     def _load_yielding(self, waiters: list[Entry]) -> None:
         """Lock the admitted jobs whose slots these waiters may need."""
@@ -251,14 +263,6 @@ class SlotPass:
             else:
                 # It is being claimed, and there may be others.
                 self.changes.touch_at(needed[entry.id], self.changes.now + TOP_UP_AFTER)
-
-    def _take_back(self, entry: Entry) -> None:
-        for ticket in entry.slots:
-            self.used[ticket.gate] -= 1
-            if entry in self.yielding[ticket.gate]:
-                self.yielding[ticket.gate].remove(entry)
-        self.tracker.slots.recall(entry)
-        self.tracker.advance(entry)
 
     def _walk(self, entry: Entry, place: Place) -> None:
         """Take a job as far as it gets while all jobs before this place have had their try."""
@@ -293,6 +297,12 @@ class SlotPass:
                 return
             self._take(ticket)
         self._admit(entry, path)
+
+    def _has_room(self, entry: Entry, ticket: Ticket) -> bool:
+        """Return whether a job can have a slot, if need be that of a less urgent job."""
+        own = self.aside.of_waiter(entry)
+        spare = sum(own < self.aside.of_holder(other) for other in self.yielding[ticket.gate])
+        return self._free(ticket) + spare > 0
 
     def _take(self, ticket: Ticket) -> None:
         self.used[ticket.gate] += 1
@@ -343,6 +353,26 @@ class SlotPass:
             self.served.add(ticket.gate)
             self.changes.update(ticket, mode="", check_at=None, rank=-entry.priority)
         self.tracker.slots.admit(entry)
+
+    def _continue_later(
+        self,
+        gates: list[Ticket],
+        heads: dict[str, list[int]],
+        entered: dict[str, list[Entry]],
+        clogged: set[str],
+    ) -> None:
+        for gate in gates:
+            if (name := gate.gate) not in self.unread:
+                continue
+            # Jobs that are withheld or locked have timers of their own.
+            is_held_up = not entered[name] and (
+                name in clogged or self.tracker.withheld.issuperset(heads[name])
+            )
+            if self._free(gate) > 0 and not is_held_up:
+                self.changes.touch(gate)
+                clogged |= {name} - self.served
+            elif name in self.served and self._is_ahead(gate):
+                self.changes.touch(gate)
 
 
 def _is_kept(ticket: Ticket) -> bool:

@@ -2,7 +2,7 @@
 
 Until then it waits in the line of one gate that is full, and holds nothing that another job could
 use. Lines are ordered by urgency, then by when each job reached the gate. Urgency is priority,
-except that the queues which `attendance` has set aside come last. Until it is leased, an admitted
+except that the jobs which `attendance` has set aside come last. Until it is leased, an admitted
 job gives its slots to a more urgent one, and keeps its place both in the line and in its queue.
 
 A job with several keys first needs a *turn*, which it shares with the jobs that have the same keys.
@@ -73,7 +73,7 @@ class Slots:
             if ticket.kind == Ticket.Kind.RATE:
                 if start_delay is not None and entry.leased_at is not None:
                     started_at = entry.leased_at + timedelta(seconds=start_delay)
-                    self.changes.update(ticket, deadline=started_at)
+                    self.changes.update(ticket, started_by=started_at)
                 until = self._start(entry, ticket) + self.capacities.period(ticket)
             if until is None or until > self.now:
                 self.changes.update(ticket, state=HOLDING, check_at=until, mode="")
@@ -148,7 +148,7 @@ class Slots:
         available_at = max(entry.due_at, first.place_in_queue or self.now)
         self.changes.update(first, due_at=entry.due_at, reached_at=available_at)
         for ticket in entry.slots:
-            self.changes.update(ticket, deadline=None)
+            self.changes.update(ticket, place_in_queue=None)
         self.changes.reschedule(entry, available_at, block=False)
 
     def withdraw(self, entry: Entry) -> None:
@@ -157,7 +157,7 @@ class Slots:
         place = entry.place_in_queue
         self.release(entry, is_unused=True)
         for ticket in entry.slots:
-            self.changes.update(ticket, deadline=place)
+            self.changes.update(ticket, place_in_queue=place)
         self.changes.reschedule(entry, due, block=True)
 
     def recall(self, entry: Entry) -> None:
@@ -183,7 +183,8 @@ class Slots:
             if ticket.state == HOLDING and not is_unused:
                 self._free(entry, ticket, running_until)
             self.changes.set_state(ticket, IDLE)
-            self.changes.update(ticket, reached_at=NOT_REACHED, mode="", due_at=None, deadline=None)
+            self.changes.update(ticket, reached_at=NOT_REACHED, mode="", due_at=None)
+            self.changes.update(ticket, started_by=None, place_in_queue=None)
 
     def line_up(self, entry: Entry) -> None:
         """Make sure that a blocked job which is due waits in exactly one line."""

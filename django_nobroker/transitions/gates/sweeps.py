@@ -1,7 +1,7 @@
 """Finds the changes to jobs that nobody has reported.
 
-Older releases and other programs change jobs without an event. A sweep compares tickets with their
-jobs, a page at a time, and returns the jobs that a round has to look at.
+Other programs change jobs without an event. A sweep compares tickets with their jobs, a page at
+a time, and returns the jobs that a round has to look at.
 """
 
 from __future__ import annotations
@@ -113,7 +113,7 @@ class Sweeper:
         return set(found)
 
     def _overlooked(self) -> set[int]:
-        """Return a waiter of each idle limit or rate on a page: an older round can miss them."""
+        """Return a waiter of each idle limit or rate on a page, in case its wake-up is lost."""
         tickets = Ticket.objects.using(self.alias)
         # Not filtered by state: without statistics, PostgreSQL would sort all waiters.
         page = tickets.filter(pk__gt=self._line_cursor).order_by("pk")
@@ -138,7 +138,7 @@ class Sweeper:
             gate, kind, ticket_state, queue, status = (
                 KeyField.from_raw(one) or "" for one in texts
             )
-            # An earlier release has issued it.
+            # Release 0.4 or older has issued it.
             lacks_queue = not queue and status in _UNFINISHED and gate.startswith(_WITH_QUEUE)
             if job is not None and (
                 lacks_queue or _is_stale(gate, kind, ticket_state, check_at is not None, status)

@@ -158,7 +158,7 @@ class Tracker:
     def _correct_stage(self, entry: Entry, ticket: Ticket, running_until: datetime | None) -> None:
         is_head = ticket.kind == Kind.ORDERED and ticket.state in (HOLDING, Ticket.State.DEAD)
         if entry.state == State.LEASED:
-            # Even if an older release has made it due past its gates: it runs, so it counts.
+            # Even if another program has made it due past its gates: it runs, so it counts.
             self._take(ticket)
         elif entry.state == State.DEAD and is_head:
             self.changes.update(ticket, state=Ticket.State.DEAD)
@@ -187,7 +187,7 @@ class Tracker:
     def _running_until(self, entry: Entry, events: list[Ticket]) -> datetime | None:
         """Return until when to reserve the keys of a job that was cancelled while it ran.
 
-        That is in the past if `reservations` has them, which earlier releases and SQL don't use.
+        That is in the past if `reservations` has them, which programs that use SQL don't write.
         """
         ends = [event.reserved_until for event in events if event.reserved_until]
         if not ends and entry.state == State.CANCELLED and entry.leased_at and entry.finished_at:
