@@ -29,7 +29,7 @@ class BoundTests(GatesMixin, TestCase):
             self.assertEqual(due.update(state="leased", lease_expires_at=Ahead(HOUR)), admitted)
             elapse(1)
 
-    def test_pause_takes_back_what_the_previous_release_has_admitted_page_by_page(self):
+    def test_pause_takes_back_many_admitted_jobs_page_by_page(self):
         self.queue.enqueue_many(range(20), rate=Rate(100, HOUR, key="mail"))
         with mock.patch.object(admission, "ROUND_SIZE", 100):
             admit()

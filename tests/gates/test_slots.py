@@ -77,17 +77,10 @@ class LimitTests(GatesMixin, TestCase):
                 self.queue.enqueue_many("ab", limit=Limit(1))
                 revoke(rows(*self.lease("a")))
                 self.lease()
-                elapse(36)
+                elapse(31)
                 self.lease()
-                elapse(11)
+                elapse(16)
                 self.finish("b")
-
-    def test_a_reservation_outlasts_its_lease_for_rounds_that_grant_no_grace(self):
-        self.queue.enqueue("a", limit=Limit(1))
-        [running] = self.lease("a")
-        transitions.cancel(rows(running))
-        reserved = Ticket.objects.filter(job=None, state="holding")
-        self.assertGreater(reserved.get().check_at, running.lease_expires_at)
 
     def test_a_revoked_lease_keeps_its_slot_if_its_holder_renews_it_after_each_outage(self):
         self.queue.enqueue_many("ab", limit=Limit(1))

@@ -134,7 +134,8 @@ def read_aside(alias: str, idleness: Idleness) -> Aside:
 
 def _read_markers(alias: str) -> tuple[dict[str, int], list[str]]:
     """Return `Aside.queues` and `Aside.jobs`."""
-    names, queues = _aside(alias).texts(), {}
+    names = _aside(alias).texts()
+    queues: dict[str, int] = {}
     # A higher standing replaces a lower one.
     for standing, prefix in MARKERS.items():
         queues |= {name.removeprefix(prefix): standing for name in names if name.startswith(prefix)}

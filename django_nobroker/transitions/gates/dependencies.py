@@ -71,9 +71,7 @@ class Members:
                 return
             whole, small = text, text if len(text) <= SMALL else None
         for ticket in tickets:
-            # An earlier release reads only the ticket, and may run the jobs that it has enqueued.
-            needs_all = not is_stored or not ticket.has_reached
-            self.changes.set_result(ticket, whole if needs_all else small)
+            self.changes.set_result(ticket, small if is_stored else whole)
             is_stored = True
 
     def _correct_orphan(self, ticket: Ticket, events: list[Ticket]) -> None:

@@ -20,10 +20,9 @@ from ..notifications import EVERY_QUEUE, announce
 
 # A rate counts starts, however long the jobs run.
 KINDS = (Ticket.Kind.UNIQUE, Ticket.Kind.ORDERED, Ticket.Kind.LIMIT)
-# A reservation is due this long after its lease, because the rounds of 0.4 then remove it at once.
-MARGIN = timedelta(seconds=5)
-# It ends this long after a round has found it due, so its worker can reconnect after an outage.
-GRACE = timedelta(seconds=10)
+# A reservation ends this long after a round has found it overdue, so that its worker can reconnect
+# after an outage.
+GRACE = timedelta(seconds=15)
 
 
 def reserve(alias: str, leases: Mapping[int, tuple[int, datetime]]) -> None:
@@ -39,7 +38,7 @@ def reserve(alias: str, leases: Mapping[int, tuple[int, datetime]]) -> None:
             slots=ticket.slots,
             state=Ticket.State.HOLDING,
             # Another program may have set the lease to end at the latest possible time.
-            check_at=min(leases[ticket.job][1], BLOCKED_TIME) + MARGIN,
+            check_at=min(leases[ticket.job][1], BLOCKED_TIME),
             held_for=_name(ticket.job, leases[ticket.job][0]),
         )
         for ticket in tickets
@@ -84,7 +83,7 @@ def renew(alias: str, jobs: Iterable[Job], seconds: float) -> None:
         # SQLite may refuse a transaction that reads before it writes.
         with nullcontext() if dialect.has_single_writer else dialect.short_transaction(connection):
             dialect.limit_lock_wait(connection)
-            _update(alias, jobs, check_at=Ahead(seconds + MARGIN.total_seconds()), deadline=None)
+            _update(alias, jobs, check_at=Ahead(seconds), deadline=None)
     except Error as error:
         if not dialect.is_conflict(error):
             raise
