@@ -35,9 +35,12 @@ GATES = {
     "ordered": "{ordered}",
     "unique": Unique("{unique}"),
 }
-# Beside "work": a queue without a worker, and one that only this release serves.
-UNSERVED, CURRENT = "unserved", "current"
+# Beside "work": a queue without a worker, one that only this release serves, and one whose only
+# worker is always busy with a long job.
+UNSERVED, CURRENT, BUSY = "unserved", "current", "busy"
+LONG_JOB = min(SECONDS / 3, 8)
 QUOTA = Rate(10 * ROUND_SIZE, per=0.5, key="quota")
+CONTESTED = Rate(1, per=0.1, key="contested")
 
 
 class UniqueTests(ProcessTestCase):
@@ -67,6 +70,8 @@ class ChaosTests(ProcessTestCase):
             self.wait_until_said(self.start_previous(*WORK, "-q", "work"), "Ctrl-C")
             self.forks = True
         self.most_admitted = 0
+        # The jobs that have been admitted and next in BUSY, and those that then lost their slot.
+        self.next_jobs, self.starved = set(), set()
         self.enqueue_unserved()
         kills = self.enqueue_and_kill()
         unfinished = Job.objects.filter(state__in=[*UNFINISHED, "dead"]).exclude(queue=UNSERVED)
@@ -82,14 +87,16 @@ class ChaosTests(ProcessTestCase):
         sys.stderr.write(f"\n{len(history.jobs)} jobs, {kills} kills, runs by {dict(by)}\n")
         sys.stderr.write(f"{len(previous)} of them by the earlier release\n" * bool(PREVIOUS))
         sys.stderr.write(f"{len(self.controls)} keys paused or resized\n")
+        sys.stderr.write(f"{len(self.next_jobs)} jobs were next in a busy queue\n")
         violations = dict(history.violations())
         if not by["previous"]:
             # Release 0.3 admits jobs without regard to the controls.
             violations.update(history.ignored_controls(self.controls))
         if not PREVIOUS:
-            # The rounds of earlier releases don't have these properties.
+            # The rounds of 0.4 have none of these properties, and those of 0.5 lack the last.
             violations.update(history.interleaved())
             self.assertLessEqual(self.most_admitted, ROUND_SIZE)
+            self.assertFalse(self.starved, "Jobs that were next in a busy queue gave way.")
         self.assertFalse(violations, self.everything_said())
         self.assertTrue(previous or not PREVIOUS)
 
@@ -102,8 +109,10 @@ class ChaosTests(ProcessTestCase):
 
     def enqueue_and_kill(self):
         size = 0 if WITHOUT == "admission" else 2
-        work = ("worker", "-m", "django", *WORK, "--exclude", UNSERVED)
+        work = ("worker", "-m", "django", *WORK, "--exclude", UNSERVED, "--exclude", BUSY)
         workers = [self.start(*work) for _ in range(size)]
+        if workers:
+            self.start("busy", "-m", "django", *WORK[:2], "-q", BUSY)
         until, kills = time.monotonic() + SECONDS, 0
         for step in count(1):
             if time.monotonic() > until:
@@ -114,6 +123,7 @@ class ChaosTests(ProcessTestCase):
                 self.enqueue_exclusive()
             admitted = Queue(UNSERVED).jobs.due().filter(payload_text="{}").count()
             self.most_admitted = max(self.most_admitted, admitted)
+            self.keep_busy()
             self.queue.requeue_dead()
             self.operate_key()
             time.sleep(self.random.uniform(0.1, 0.5))
@@ -123,6 +133,23 @@ class ChaosTests(ProcessTestCase):
                 kills += 1
         self.end_controls(force=True)
         return kills
+
+    def keep_busy(self):
+        """Keep an urgent job waiting in BUSY, at a key that other queues need, and watch it."""
+        queue = Queue(BUSY)
+        jobs = list(queue.jobs.filter(state__in=UNFINISHED))
+        urgent = next((job for job in jobs if job.priority), None)
+        if all(job.priority or job.started_at for job in jobs):
+            queue.enqueue({"seconds": LONG_JOB})
+        if urgent is None:
+            # Only beside a running job: otherwise its worker may not have started yet.
+            if any(job.state == "leased" for job in jobs):
+                queue.enqueue({}, rate=CONTESTED, priority=9)
+                Queue(CURRENT).enqueue_many([{}] * 2, rate=CONTESTED)
+        elif not urgent.is_blocked:
+            self.next_jobs.add(urgent.id)
+        elif urgent.id in self.next_jobs and urgent.started_at is None:
+            self.starved.add(urgent.id)
 
     def operate_key(self):
         """Pause a key or make it smaller, or end what the last call began."""
