@@ -16,7 +16,7 @@ from ..models import DeadLetter, State
 from ..reports.states import stored_as
 from .changelist import actions
 from .changelist.exporting import export
-from .changelist.filters import RELATED, ByDay, ByError, ByQueue, ByTask
+from .changelist.filters import RELATED, Before, ByCause, ByDay, ByError, ByQueue, ByTask, Since
 from .changelist.groups import dead_view
 from .changelist.lists import JobListAdmin
 from .detail import base
@@ -29,9 +29,10 @@ class DeadLetterAdmin(JobListAdmin):
     """The list of jobs that are out of attempts, or were rejected; the newest first."""
 
     list_display = ("job", "error", "work", "tries", "died")
-    list_filter = (ByDay, ByQueue, ByTask, ByError, *RELATED)
+    list_filter = (ByDay, Since, Before, ByQueue, ByTask, ByError, ByCause, *RELATED)
     ordering = ("-finished_at", "-id")
     actions = (actions.retry, actions.skip, actions.discard, export)
+    change_list_template = "admin/nobroker/dead_list.html"
     counts_all = True
 
     def get_queryset(self, request: HttpRequest) -> Any:

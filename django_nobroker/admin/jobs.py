@@ -21,6 +21,7 @@ from .changelist.exporting import export
 from .changelist.filters import (
     RELATED,
     ByAnyQueue,
+    ByCause,
     ByError,
     ByState,
     ByTask,
@@ -41,7 +42,7 @@ class JobAdmin(JobListAdmin, JobPage):
 
     styles = ("lists", "job", "batches")
     list_display = ("job", "work", "shown_state", "priority", "tries", "when")
-    list_filter = (ByState, ByAnyQueue, ByTask, ByError, ByWorker, *RELATED)
+    list_filter = (ByState, ByAnyQueue, ByTask, ByError, ByCause, ByWorker, *RELATED)
     ordering = ("-id",)
     actions = (
         actions.retry,

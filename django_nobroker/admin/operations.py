@@ -16,7 +16,7 @@ from django.utils.translation import gettext_lazy as _
 
 from .. import transitions
 from ..models import BLOCKED_TIME, NOT_DUE, SETTLED, Job, JobQuerySet, State
-from ..reports.figures import counted
+from ..reports.figures import about, number
 from ..reports.states import status_of
 from . import journal
 
@@ -105,11 +105,12 @@ class Operation:
 
         return self.stepper(STEP, jobs, change, log, after=after)
 
-    def asked(self, count: int) -> dict[str, Any]:
+    def asked(self, count: int, *, is_estimate: bool = False) -> dict[str, Any]:
         """Return the context of the confirmation page."""
+        shown = about(count) if is_estimate else number(count)
         return {
             "title": self.label,
-            "question": counted(self.question, count),
+            "question": self.question % {"number": count, "count": shown},
             "explanation": self.explanation,
             "loses": self.loses,
         }

@@ -62,7 +62,9 @@ def run(job: Job) -> None:
         continuation.write_now()
     else:
         continuation.attach()
-    if error is not None:
+    # An error that the task lists in `throws` is its answer, which Celery has stored.
+    is_expected = getattr(job, REPORTED, False) and isinstance(error, request.task.throws or ())
+    if error is not None and not is_expected:
         raise error
     if job.attempts >= job.max_attempts:
         continuation.acknowledge()

@@ -30,7 +30,11 @@ def of(job: Job) -> tuple[float | None, float | None]:
     hard, soft = job.system_metadata.get("time_limits", (None, None))
     hard = float(hard or task.time_limit or setting(get_app(), "task_time_limit") or 0)
     soft = float(soft or task.soft_time_limit or setting(get_app(), "task_soft_time_limit") or 0)
-    return hard or (soft + CLEANUP_TIME if soft else None), soft or None
+    hard = hard or (soft + CLEANUP_TIME if soft else 0)
+    if own := job.timeout:
+        # An operator has changed the job's limit. The soft one keeps its share of the time.
+        hard, soft = own, soft and soft * own / hard
+    return hard or None, soft or None
 
 
 def exceptions_of(job: Job) -> Limits:

@@ -125,23 +125,26 @@ class Verb(BaseCommand):
     ) -> None:
         """Print the columns in `header` as a table, or whole rows with --json.
 
-        `display` returns the cells of a row that people see in place of the JSON values.
+        `display` returns the cells of a row that people see in place of the JSON values, and as
+        "below" any lines that follow the row.
         """
         if self.options["json"]:
             self._print_list(rows)
             return
         lines = [list(header)]
         styles: list[Callable[[str], str] | None] = [self.style.HTTP_INFO]
+        below: list[Sequence[str]] = [()]
         for values in rows:
             row = values | display(values)
             lines.append([cell(row[name.replace(" ", "_")]) for name in header])
             styles.append(self.colour(row["state"] if "state" in header else None))
+            below.append(row.get("below", ()))
         if len(lines) == 1:
             self.stdout.write(nothing)
             return
         width = shutil.get_terminal_size().columns if self.stdout.isatty() else None
-        for line, style in zip(layout(lines, width), styles, strict=True):
-            self.stdout.write(line, style)
+        for line, style, more in zip(layout(lines, width), styles, below, strict=True):
+            self.stdout.write("\n".join([line, *map(cell, more)]), style)
 
     def colour(self, state: str | None) -> Callable[[str], str] | None:
         """Return the style of a line about something in this state."""
@@ -183,11 +186,13 @@ class Verb(BaseCommand):
         question: str,
         became: str,
         what: str,
+        nothing: str = "",
     ) -> None:
         """Confirm, change the jobs in batches, and print the count; Ctrl-C stops after a batch."""
         total = jobs.count()
         if not total:
-            self.say(f"No {what}s matched, so nothing was {became}.", **{became: 0})
+            text = f"{nothing} Nothing" if nothing else f"No {what}s matched, so nothing"
+            self.say(f"{text} was {became}.", **{became: 0})
             return
         self.ask(question.format(counted(total, what)))
         changed = self.change(jobs, change, total, became, what)

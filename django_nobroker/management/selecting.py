@@ -8,13 +8,14 @@ from typing import Any
 
 from django.core.management.base import CommandError
 
-from django_nobroker.models import Batch, JobQuerySet
-from django_nobroker.reports import batches, selection, states, stats
+from django_nobroker.models import Batch, Job, JobQuerySet
+from django_nobroker.models.membership import Among
+from django_nobroker.reports import batches, causes, selection, states, stats
 
-from .base import Verb, counted
+from .base import Verb, cell, counted
 from .database import BAD_USAGE
 
-FILTERS = ("queue", "task", "error", "batch", "subject")
+FILTERS = ("queue", "task", "error", "like", "batch", "subject")
 
 
 def add_filters(parser: ArgumentParser) -> None:
@@ -26,6 +27,7 @@ def add_filters(parser: ArgumentParser) -> None:
         metavar="CLASS",
         help="Filter by the class name of the last error (substring match).",
     )
+    parser.add_argument("--like", metavar="ID", help="Only jobs that failed like this one.")
     parser.add_argument("--batch", metavar="ID", help="Only members of this batch.")
     parser.add_argument("--subject", help="Only jobs with this subject, such as shop.order:7.")
 
@@ -35,10 +37,20 @@ def add_yes(parser: ArgumentParser) -> None:
     parser.add_argument("--yes", action="store_true", help="Do not ask for confirmation.")
 
 
-def select(alias: str, options: dict[str, Any], *, state: str | None = None) -> JobQuerySet:
-    """Return the jobs that the options choose."""
+def select(
+    verb: Verb, alias: str, options: dict[str, Any], *, state: str | None = None, **more: str | None
+) -> JobQuerySet:
+    """Return the jobs that the options choose. The jobs of a cause are fixed from here on."""
     chosen = {name: options[name] for name in FILTERS}
-    return selection.select(alias, state=state, **chosen)
+    like = chosen.pop("like")
+    jobs = selection.select(alias, state=state, **chosen, **more)
+    if like is None:
+        return jobs
+    [pk] = selection.named(alias, [str(like)], options["queue"])
+    example = Job.objects.using(alias).get(pk=pk)
+    cause = causes.like(example, jobs)
+    verb.warn(cell(f"Cause: {': '.join(filter(None, [example.error_class, cause.text]))}"))
+    return jobs.filter(Among(cause.ids))
 
 
 def chosen_jobs(
@@ -48,7 +60,7 @@ def chosen_jobs(
     if not _given(options):
         raise CommandError("Specify job IDs, keys or filters.", returncode=BAD_USAGE)
     warn_of_unknown(verb, alias, options["queue"])
-    jobs = select(alias, options, state=state)
+    jobs = select(verb, alias, options, state=state)
     if names := options["jobs"]:
         jobs = jobs.filter(pk__in=selection.named(alias, names, options["queue"]))
     return jobs

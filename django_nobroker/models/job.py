@@ -123,9 +123,9 @@ class JobQuerySet(models.QuerySet["Job"]):
         """Return the members of a batch."""
         return self.filter(MemberOf(batch.gate))
 
-    def row_by_row(self) -> JobQuerySet:
-        """Return the same jobs, for a query that is limited to a few ids. See MemberOf."""
-        return self.alias(**{ROW_BY_ROW: Value(True)})
+    def row_by_row(self, ids: Sequence[int] = ()) -> JobQuerySet:
+        """Return the same jobs, for a query that is limited to a few ids. See `membership`."""
+        return self.alias(**{ROW_BY_ROW: Value(tuple(ids), output_field=models.Field())})
 
     def skippable(self) -> JobQuerySet:
         """Return the dead jobs, and the cancelled ones that may keep other jobs from running."""

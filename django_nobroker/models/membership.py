@@ -1,10 +1,11 @@
-"""The condition that a job is a member of a batch, in forms that cannot get a quadratic plan.
+"""Conditions that a job is in a batch or a set of ids, in forms that cannot get a quadratic plan.
 
 A planner has no statistics on a new batch, and expects it to have one member.
 """
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from typing import Any
 
 from django.db import models
@@ -12,7 +13,7 @@ from django.db.backends.base.base import BaseDatabaseWrapper
 
 from .tickets import Ticket
 
-# A query that has this alias is limited to a few ids, so each is looked up in the tickets.
+# A query that has this alias is limited to a few ids, which are its value. Each is looked up alone.
 ROW_BY_ROW = "row_by_row"
 
 
@@ -45,6 +46,23 @@ class MemberOf(models.Lookup):
             f" AND ({pk} IN (SELECT unnest(ARRAY(SELECT m.job {members})))) IS TRUE)"
         )
         return sql, [self.rhs] * 3
+
+
+class Among(models.Lookup):
+    """The job has one of these ids. Unlike `pk__in`, it takes any number of them."""
+
+    lookup_name = "among"
+    prepare_rhs = False
+
+    def __init__(self, ids: Iterable[int]) -> None:
+        super().__init__(models.F("pk"), frozenset(ids))
+
+    def as_sql(self, compiler: Any, connection: BaseDatabaseWrapper) -> Any:
+        few = compiler.query.annotations.get(ROW_BY_ROW)
+        # Don't send all the ids again with each chunk of a bulk change.
+        ids = self.rhs.intersection(few.value) if few and few.value else self.rhs
+        listed = ", ".join(f"{pk:d}" for pk in sorted(ids)) or "NULL"
+        return f"{self.process_lhs(compiler, connection)[0]} IN ({listed})", []
 
 
 def _members(connection: BaseDatabaseWrapper) -> str:

@@ -8,15 +8,15 @@ from typing import Any
 from django.db.models import Count, Max, Min
 
 from ..models import JobQuerySet
+from . import causes
+from .causes import GROUP
 from .summaries import crash_note, summarized
-
-GROUP = ("queue", "task", "error_class")
 
 
 def by_error(letters: JobQuerySet) -> Iterable[dict[str, Any]]:
     """Return a row for each queue, task and error class, the most frequent first.
 
-    Each row has the masked error message of its newest job, and any note on that error.
+    Each row has the masked error message of its newest job, any note on that error, and its causes.
     """
     groups = letters.order_by().values(*GROUP)
     found = groups.annotate(
@@ -25,6 +25,11 @@ def by_error(letters: JobQuerySet) -> Iterable[dict[str, Any]]:
     rows = list(found.order_by("-jobs", *GROUP))
     newest = summarized(letters.filter(pk__in=[row["newest"] for row in rows]))
     errors = {job.pk: (job.summary.error_message, crash_note(job)) for job in newest}
+    by_group = causes.by_group(letters)
     for row in rows:
         row["error_message"], row["error_note"] = errors.get(row["newest"], ("", ""))
+        row["causes"] = [
+            {"jobs": len(cause.ids), "example": max(cause.ids), "error_message": cause.text}
+            for cause in by_group.get(tuple(row[name] for name in GROUP), ())
+        ]
     return rows

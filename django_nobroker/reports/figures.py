@@ -20,6 +20,11 @@ def number(value: float, decimals: int = 0, *, or_more: bool = False) -> str:
     return f"{text}+" if or_more else text
 
 
+def about(count: int) -> str:
+    """Format an estimated count."""
+    return _("about %(count)s") % {"count": number(count)}
+
+
 def rate(value: float) -> str:
     """Format a per-minute rate, with one decimal if it is below 10."""
     return number(value, 1 if 0 < value < 10 else 0)

@@ -4,19 +4,23 @@ from __future__ import annotations
 
 import re
 from collections.abc import Iterable, Iterator
+from contextlib import suppress
+from datetime import datetime
 from typing import Any
 
 from django.db import connections
 from django.db.models.functions import Lower
+from django.utils import timezone
 
 from .. import sql
 from ..conf import checked_queue_name
 from ..exceptions import JobNotFound, QueueError
 from ..models import SETTLED, Batch, BatchRecord, Job, JobQuerySet
 from ..models.batches import is_batch_id
+from ..models.membership import Among
 from ..values.keys import checked_key
 from .states import matching
-from .summaries import crash_note, summarized
+from .summaries import crash_note, summarized, with_shown_text
 
 # The columns in a list's JSON output.
 LISTED = (
@@ -45,10 +49,14 @@ def select(
     error: str | None = None,
     batch: str | None = None,
     subject: str | None = None,
+    since: str | None = None,
+    before: str | None = None,
+    search: str | None = None,
 ) -> JobQuerySet:
     """Return the jobs that match, the newest first; settled ones by when they ended.
 
-    `error` is the class of the last error, or a part of it.
+    `error` is the class of the last error, or a part of it. `since` and `before` limit the finish
+    time. `search` is text in the masked error or arguments.
     """
     jobs = _in_state(alias, state)
     if queue is not None:
@@ -66,7 +74,22 @@ def select(
         # Not icontains: MySQL compares these columns byte for byte.
         part = (checked_key(error, "error") or "").lower()
         jobs = jobs.alias(error=Lower("error_class")).filter(error__contains=part)
+    if since is not None:
+        jobs = jobs.filter(finished_at__gte=parse_time(since))
+    if before is not None:
+        jobs = jobs.filter(finished_at__lt=parse_time(before))
+    if search is not None:
+        found = with_shown_text(alias, list(jobs.values_list("pk", flat=True)), search, None)
+        jobs = jobs.filter(Among(filter(found.get, found)))
     return jobs
+
+
+def parse_time(text: str) -> datetime:
+    """Parse an ISO 8601 time, by default in the current time zone; or raise QueueError."""
+    with suppress(ValueError):
+        if 1970 <= (time := datetime.fromisoformat(text)).year < 9999:
+            return time if time.tzinfo else timezone.make_aware(time)
+    raise QueueError(f"{text!r:.80} is not a time such as 2026-01-31T03:15.")
 
 
 def find_batch(alias: str, pk: str) -> Batch:

@@ -6,8 +6,10 @@ only up to a budget for the whole list.
 
 from __future__ import annotations
 
-from collections.abc import Iterator
-from typing import Any, NamedTuple
+import math
+from collections.abc import Callable, Iterable, Iterator
+from itertools import islice
+from typing import Any, NamedTuple, TypeVar
 
 from django.db.models import Case, F, When
 from django.db.models.functions import Substr
@@ -18,6 +20,7 @@ from .. import sql
 from ..clock import Now
 from ..fields import RawTextField
 from ..models import Job
+from ..models.membership import Among
 from ..output.texts import JobTexts
 from ..values import payloads
 from .states import Status, status_of
@@ -28,6 +31,8 @@ MAX_FETCHED = 16 * 1024
 # The most bytes of larger payloads that one list fetches.
 BUDGET = payloads.MAX_BYTES
 MAX_LINE = 150
+CHUNK = 500
+T = TypeVar("T")
 
 
 class Summary(NamedTuple):
@@ -43,25 +48,59 @@ class Summary(NamedTuple):
 
 def summarized(jobs: Any, *, with_secrets: bool = False) -> Iterator[Any]:
     """Yield the jobs of a queryset with the attributes `summary` and `now`."""
-    is_small = LessThanOrEqual(sql.Bytes("payload_text"), MAX_FETCHED)
-    rows = jobs.defer("payload_text", "last_error", "result").annotate(
-        now=Now(),
-        payload_bytes=sql.Bytes("payload_text"),
-        awaited=AWAITED,
-        small_payload=Case(When(is_small, then=F("payload_text")), output_field=RawTextField()),
-        error_start=Substr("last_error", 1, MAX_FETCHED, output_field=RawTextField()),
-    )
+    rows = jobs.defer("payload_text", "last_error", "result").annotate(now=Now(), awaited=AWAITED)
     budget = BUDGET
-    for job in rows.iterator():
-        if job.small_payload is not None:
-            job.payload_text = job.small_payload
-        elif not with_secrets and _has_text(job) and job.payload_bytes <= budget:
-            budget -= job.payload_bytes
-            row = Job.objects.using(job._state.db).filter(pk=job.pk)
-            for text in row.values_list("payload_text", flat=True):
-                job.payload_text = text
+    for job in _with_small_texts(rows):
+        is_needed = job.small_payload is None and not with_secrets and _has_text(job)
+        if is_needed and job.payload_bytes <= budget:
+            budget -= _fetch_payload(job)
         job.summary = _summary(job, with_secrets=with_secrets)
         yield job
+
+
+def read_masked(
+    alias: str, ids: Iterable[int], read: Callable[[Job, str], T], most: int | None
+) -> dict[int, T | None]:
+    """Return `read(job, masked last error)` by id, in the order given; None for a deleted job.
+
+    With `most`, it stops after that many jobs, or once large payloads have used up BUDGET.
+    """
+    found: dict[int, T | None] = {}
+    budget, ids = math.inf if most is None else BUDGET, islice(ids, most)
+    jobs = Job.objects.using(alias).only("task", "backend", "metadata_text", "error_class")
+    while chunk := list(islice(ids, CHUNK)):
+        rows = {job.pk: job for job in _with_small_texts(jobs.filter(Among(chunk)))}
+        for pk in chunk:
+            job = rows.pop(pk, None)
+            if job and job.small_payload is None and job.error_start:
+                budget -= _fetch_payload(job)
+                job = job if job.holds("payload_text") else None
+            found[pk] = job and read(job, _masked_error(job, JobTexts(job)))
+            if budget <= 0:
+                return found
+    return found
+
+
+def with_shown_text(
+    alias: str, ids: Iterable[int], text: str, most: int | None
+) -> dict[int, bool | None]:
+    """Return whether each job's masked error or arguments contain `text`, ignoring case.
+
+    The text never reaches the database, and the same jobs are read and masked for every text. So
+    neither the result, nor the limit, nor the time that it takes depends on a masked value.
+    """
+
+    def matches(job: Any, error: str) -> bool:
+        arguments = "" if job.small_payload is None else JobTexts(job).arguments
+        return any(text.casefold() in shown.casefold() for shown in (error, arguments))
+
+    return read_masked(alias, ids, matches, most)
+
+
+def error_line(job: Job, error: str) -> str:
+    """Return the first line of a job's error, without the class, which is shown separately."""
+    name = job.error_class.rpartition(".")[2]
+    return "" if error == name else error.removeprefix(f"{name}: ").strip().partition("\n")[0]
 
 
 def crash_note(job: Job) -> str:
@@ -72,6 +111,33 @@ def crash_note(job: Job) -> str:
     if job.lease_losses and job.error_class and not job.error_class.endswith(".LeaseLost"):
         return _("An earlier attempt lost its lease, so its worker may have crashed.")
     return ""
+
+
+def _with_small_texts(jobs: Any) -> Iterator[Any]:
+    """Yield the jobs with the start of their last error, and their payload unless it is large."""
+    is_small = LessThanOrEqual(sql.Bytes("payload_text"), MAX_FETCHED)
+    rows = jobs.annotate(
+        payload_bytes=sql.Bytes("payload_text"),
+        small_payload=Case(When(is_small, then=F("payload_text")), output_field=RawTextField()),
+        error_start=Substr("last_error", 1, MAX_FETCHED, output_field=RawTextField()),
+    )
+    for job in rows.iterator():
+        if job.small_payload is not None:
+            job.payload_text = job.small_payload
+        yield job
+
+
+def _fetch_payload(job: Any) -> int:
+    """Fetch a large payload, unless the job has been deleted; return its size."""
+    row = Job.objects.using(job._state.db).filter(pk=job.pk)
+    for text in row.values_list("payload_text", flat=True):
+        job.payload_text = text
+    return int(job.payload_bytes)
+
+
+def _masked_error(job: Any, texts: JobTexts) -> str:
+    error = job.error_start or ""
+    return texts.text(error, is_cut=len(error) >= MAX_FETCHED)
 
 
 def _has_text(job: Any) -> bool:
@@ -87,11 +153,7 @@ def _summary(job: Any, *, with_secrets: bool) -> Summary:
     if not with_secrets and not job.holds("payload_text"):
         hint = _("(see the job's details)") if job.error_start else ""
         return Summary(status, arguments, hint, awaits="…" if job.awaited else "")
-    error = job.error_start or ""
-    error = texts.text(error, is_cut=len(error) >= MAX_FETCHED)
-    # Lists show the class separately.
-    name = job.error_class.rpartition(".")[2]
-    message = "" if error == name else _first_line(error.removeprefix(f"{name}: "))
+    message = _first_line(error_line(job, _masked_error(job, texts)))
     note, awaits = texts.text(job.progress_note), texts.text(job.awaited or "")
     return Summary(status, arguments, message, note, awaits)
 

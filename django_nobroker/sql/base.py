@@ -265,7 +265,7 @@ class Dialect:
 
     def with_ids(self, jobs: JobQuerySet, ids: Sequence[int]) -> JobQuerySet:
         """Filter the jobs by these IDs."""
-        return jobs.row_by_row().filter(pk__in=ids)
+        return jobs.row_by_row(ids).filter(pk__in=ids)
 
     def one_of(self, column: str, ids: Iterable[int]) -> tuple[str, list[Any]]:
         """Return the SQL condition that a column has one of these IDs, and its parameters."""

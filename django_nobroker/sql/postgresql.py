@@ -248,7 +248,7 @@ SELECT job.queue, job.priority, job.lease_losses, {self.due_in}, {self.begins_at
     # Changing jobs by their ids
 
     def with_ids(self, jobs: JobQuerySet, ids: Sequence[int]) -> JobQuerySet:
-        return jobs.row_by_row().filter(AmongIds(ids)) if ids else jobs.none()
+        return jobs.row_by_row(ids).filter(AmongIds(ids)) if ids else jobs.none()
 
     def one_of(self, column: str, ids: Iterable[int]) -> Condition:
         condition = f"{column} = ANY (ARRAY(SELECT unnest(%s::bigint[])))"
@@ -262,8 +262,8 @@ SELECT job.queue, job.priority, job.lease_losses, {self.due_in}, {self.begins_at
     ) -> int:
         connection: Any = connections[jobs.db]
         table = self.table(connection)
-        asked = jobs.row_by_row().order_by("pk").values_list("pk").query.get_compiler(using=jobs.db)
-        query, params = asked.as_sql()
+        asked = jobs.row_by_row(ids).order_by("pk").values_list("pk")
+        query, params = asked.query.get_compiler(using=jobs.db).as_sql()
         if " JOIN " in query or query.count(f"FROM {table}") != 1:
             # The query reads other rows too, which the CTE below would hide.
             return super().change_locked(jobs, ids, change, skip_locked=skip_locked)

@@ -27,11 +27,13 @@ def correct(
     *,
     retry: bool = False,
     restart: bool = False,
+    timeout: float | None = None,
     witness: Callable[[], None] = lambda: None,
 ) -> bool:
     """Replace the payload of a ready or dead job; with `retry`, let it run now.
 
     `restart` deletes the job's checkpoints and messages, which may stem from the old payload.
+    `timeout` replaces its own time limit.
 
     Returns False, and changes nothing, if the row has changed since this instance was read: by
     another person, or by a worker that leased it. `witness` is called in the same transaction.
@@ -47,7 +49,7 @@ def correct(
                 return False
             # Without its checkpoints, nothing would end a job's sleep or its wait for a message.
             run_now = retry or (restart and Step.objects.using(alias).filter(job=job.pk).exists())
-            if not edit(jobs, payload_text=payload_text, run_now=run_now):
+            if not edit(jobs, payload_text=payload_text, run_now=run_now, timeout=timeout):
                 return False
             if restart:
                 Step.objects.using(alias).filter(job=job.pk).delete()

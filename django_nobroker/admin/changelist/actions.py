@@ -5,6 +5,9 @@ step, automatically with JavaScript. Each step is committed and logged even if a
 
 An action's `Plan` is passed between requests in a signed form field. Its ranges of ids and finish
 times exclude jobs that only began to match after the confirmation page was shown.
+
+The jobs of a cause are only found by reading their messages. Each step reads the next few thousand,
+so an action covers the whole cause even if its confirmation could only estimate the count.
 """
 
 from __future__ import annotations
@@ -12,7 +15,7 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from dataclasses import asdict, dataclass, replace
 from datetime import datetime
-from typing import Any
+from typing import Any, NamedTuple
 
 from django import forms
 from django.contrib import admin, messages
@@ -26,18 +29,33 @@ from django.utils.translation import gettext_lazy, ngettext_lazy
 
 from ...exceptions import NobrokerError
 from ...models import QueueControl
-from ...reports import figures
-from ...reports.figures import counted, number
+from ...reports import causes, figures
+from ...reports.figures import about, counted, number
 from ...reports.states import stored_as
 from ..operations import CANCEL, DISCARD, RERUN, RETRY, RUN_NOW, SKIP, TERMINATE, Operation
 
 FIELD = "plan"
+# The attribute of a request that holds its `JobList`.
+LIST = "_nobroker_list"
 SALT = "django_nobroker.admin.plans"
 # Up to this many jobs are listed in a plan; a larger one repeats its search at each step.
 MOST_IDS = 5000
 
 # Only the N largest groups are listed.
 MAX_LISTED = 10
+
+
+class Sample(NamedTuple):
+    """Of `total` jobs that may have a cause, only `read` were read, with ids up to `last_id`."""
+
+    jobs: Any
+    total: int
+    read: int
+    last_id: int
+
+    def estimate(self, found: int) -> int:
+        """Scale a count in the sample up to all jobs."""
+        return causes.estimate(found, self.read, self.total)
 
 
 @dataclass(frozen=True, slots=True)
@@ -58,11 +76,12 @@ class Plan:
     # The last id processed, and the number of jobs changed so far.
     after: int = 0
     done: int = 0
+    is_estimate: bool = False
 
     @property
     def skipped(self) -> int:
         """The number of jobs skipped because they had changed or were deleted."""
-        return max(0, self.count - self.done)
+        return 0 if self.is_estimate else max(0, self.count - self.done)
 
     def signed(self) -> str:
         """Return the plan as a value for a form."""
@@ -149,7 +168,7 @@ def discard(pages: Any, request: HttpRequest, jobs: Any) -> HttpResponse | None:
 
 def act(pages: Any, request: HttpRequest, jobs: Any, operation: Operation) -> HttpResponse | None:
     """Ask for confirmation, run a step, or report the result, depending on the POST data."""
-    jobs = operation.among(jobs.filter(stored_as(operation.states)))
+    jobs = _eligible(jobs, operation)
     if FIELD not in request.POST:
         return _ask(pages, request, jobs, operation)
     plan = plan_in(request)
@@ -171,6 +190,8 @@ def act(pages: Any, request: HttpRequest, jobs: Any, operation: Operation) -> Ht
     plan = replace(plan, after=step.after, done=plan.done + step.changed)
     if not step.is_over:
         return _progress(pages, request, operation, plan)
+    if sample := vars(request)[LIST].sample:
+        return _progress(pages, request, operation, replace(plan, after=sample.last_id))
     _report(request, operation, plan, plan.narrowed(jobs))
     return redirect(request.get_full_path())
 
@@ -188,12 +209,25 @@ def answer_fields(request: HttpRequest, action: str, **more: str) -> list[tuple[
     ]
 
 
+def coverage(request: HttpRequest) -> dict[str, Any]:
+    """Return the context that tells a confirmation which list its action applies to, if any."""
+    return {"whole_list": vars(request)[LIST]} if request.POST.get("select_across") == "1" else {}
+
+
+def _eligible(jobs: Any, operation: Operation) -> Any:
+    return operation.among(jobs.filter(stored_as(operation.states)))
+
+
 def _ask(pages: Any, request: HttpRequest, jobs: Any, operation: Operation) -> HttpResponse | None:
     plan = plan_for(operation.name, jobs)
     if not plan.count:
         text = _("“%(what)s” does not apply to any of the selected jobs.")
         messages.warning(request, f"{text % {'what': operation.label}} {operation.instead}".strip())
         return None
+    if sample := vars(request)[LIST].sample:
+        count = sample.estimate(plan.count)
+        plan = plan_for(operation.name, _eligible(sample.jobs, operation))
+        plan = replace(plan, count=count, is_estimate=True)
     ticked = len(request.POST.getlist(ACTION_CHECKBOX_NAME))
     if request.POST.get("select_across") != "1" and ticked > plan.count:
         some = ngettext_lazy(
@@ -214,7 +248,9 @@ def _question(
     form: forms.Form,
 ) -> HttpResponse:
     context = {
-        **operation.asked(plan.count),
+        **operation.asked(plan.count, is_estimate=plan.is_estimate),
+        **coverage(request),
+        "is_estimate": plan.is_estimate,
         **scope(plan.narrowed(jobs), names_pauses=operation.starts),
         "form": form,
         "fields": answer_fields(request, operation.action, plan=plan.signed()),
@@ -230,7 +266,7 @@ def _progress(pages: Any, request: HttpRequest, operation: Operation, plan: Plan
         "title": operation.label,
         "plan": plan,
         "done": number(plan.done),
-        "count": number(plan.count),
+        "count": about(plan.count) if plan.is_estimate else number(plan.count),
         "fields": answer_fields(request, operation.action, plan=plan.signed()),
         "back": request.get_full_path(),
     }

@@ -15,7 +15,7 @@ from ...models import Job
 from ...output.texts import JobTexts
 from ...reports.figures import counted, number
 from ..pages import sees_secrets
-from .actions import answer_fields, plan_for
+from .actions import answer_fields, coverage, plan_for
 
 # Limits per file, which is built within one request.
 MOST_JOBS = 10_000
@@ -51,6 +51,7 @@ def export(pages: Any, request: HttpRequest, jobs: Any) -> HttpResponse:
             "Only the first %(most)s jobs will be exported. Filter the list to export the rest."
         ) % {"most": number(MOST_JOBS)}
     context = {
+        **coverage(request),
         "title": _("Export"),
         "question": counted(text, count),
         "explanation": explanation,

@@ -7,6 +7,7 @@ the page says so.
 from __future__ import annotations
 
 import json
+import re
 from collections import Counter
 from collections.abc import Iterable
 from datetime import date, datetime, timedelta
@@ -24,13 +25,13 @@ from django.utils.translation import gettext as _
 from django.utils.translation import gettext_lazy
 
 from ... import conf, sql
+from ...exceptions import QueueError
 from ...models import Batch, BatchRecord, Job, JobQuerySet, Ticket
 from ...models.batches import is_batch_id
 from ...models.tickets import BATCH_PREFIX
-from ...output.texts import JobTexts
-from ...reports import batches, states
+from ...reports import batches, causes, states
+from ...reports.selection import parse_time
 from ...reports.states import Match
-from ...reports.summaries import MAX_FETCHED
 from ..display.cells import breakable
 
 # Choices come from the newest N jobs; the grouped view finds the others.
@@ -50,7 +51,7 @@ DEPTH = "depth"
 MOST_FOUND = 1000
 # Longer payloads and errors are skipped: a few of them would dominate the search time.
 MOST_BYTES = 64 * 1024
-# Arguments are masked in Python before they are searched: those of N jobs, and in a full scan.
+# Arguments and errors are masked before they are searched: those of N jobs, and in a full scan.
 MASKED = 1000
 MOST_MASKED = 20_000
 LARGEST_ID = 2**63 - 1
@@ -70,6 +71,15 @@ class JobFilter(SimpleListFilter):
             raise IncorrectLookupParameters
         return chosen
 
+    def lookups(self, request: HttpRequest, model_admin: Any) -> Iterable[tuple[str, str]]:
+        """Offer only the current value, which comes from a link or a form."""
+        chosen = self.value()
+        return [] if chosen is None else [(chosen, self.label(chosen))]
+
+    def label(self, name: str) -> str:
+        """Return the label of a choice."""
+        return breakable(name) if name else _("None")
+
 
 class OneOf(JobFilter):
     """A column filter whose choices are the values found in the newest jobs."""
@@ -87,10 +97,6 @@ class OneOf(JobFilter):
     def known(self) -> set[str]:
         """Return choices to offer in addition to those of the newest jobs."""
         return set()
-
-    def label(self, name: str) -> str:
-        """Return the label of a choice."""
-        return breakable(name) if name else _("None")
 
     def queryset(self, request: HttpRequest, queryset: Any) -> Any:
         value = self.value()
@@ -142,6 +148,34 @@ class ByError(OneOf):
     place = 2
 
 
+class ByCause(JobFilter):
+    """By the key of a cause, or by "not" and several keys. `JobList` applies it, with `select`."""
+
+    title = gettext_lazy("cause")
+    parameter_name = "cause"
+    _KEY = r"[0-9a-f]{1,20}-[0-9a-f]{16}"
+
+    def label(self, name: str) -> str:
+        return _("Other") if name.startswith("not") else _("As selected")
+
+    def queryset(self, request: HttpRequest, queryset: Any) -> Any:
+        valid = rf"{self._KEY}|not(\.{self._KEY}){{1,{causes.MOST_SHOWN}}}"
+        if (chosen := self.value()) is not None and not re.fullmatch(valid, chosen):
+            raise IncorrectLookupParameters
+        return queryset
+
+    def select(self, alias: str, ids: list[int], most: int | None) -> dict[int, bool]:
+        """Return whether each of up to `most` jobs has the cause. A match becomes the label."""
+        chosen, found = self.value() or "", {}
+        keys, is_other = chosen.removeprefix("not.").split("."), chosen.startswith("not.")
+        for pk, line in causes.first_lines(alias, ids, most).items():
+            cause = None if line is None else causes.with_key(line, keys)
+            found[pk] = line is not None and (cause is None) == is_other
+            if cause and not is_other:
+                self.lookup_choices = [(chosen, cause.text or _("No message"))]
+        return found
+
+
 class ByWorker(OneOf):
     """By the worker that claimed the job. It is only shown after a link from the worker list."""
 
@@ -150,8 +184,7 @@ class ByWorker(OneOf):
     column = "leased_by"
 
     def lookups(self, request: HttpRequest, model_admin: Any) -> list[tuple[str, str]]:
-        chosen = self.value()
-        return [] if chosen is None else [(chosen, self.label(chosen))]
+        return list(JobFilter.lookups(self, request, model_admin))
 
 
 class BySubject(JobFilter):
@@ -160,11 +193,6 @@ class BySubject(JobFilter):
     title = gettext_lazy("subject")
     parameter_name = "subject"
     by_index = True
-
-    def lookups(self, request: HttpRequest, model_admin: Any) -> list[tuple[str, str]]:
-        """Offer only the current value, which comes from a link."""
-        chosen = self.value()
-        return [] if chosen is None else [(chosen, breakable(chosen))]
 
     def queryset(self, request: HttpRequest, queryset: Any) -> Any:
         chosen = self.value()
@@ -185,7 +213,7 @@ class ByBatch(BySubject):
         alias, chosen = sql.database(), self.value()
         if request.method == "POST":
             # An action shows no choices.
-            return super().lookups(request, model_admin)
+            return list(super().lookups(request, model_admin))
         records = [*BatchRecord.objects.using(alias).order_by("-created_at", "-pk")[:BATCHES]]
         if chosen is not None and chosen not in {record.pk for record in records}:
             records += batches.records_of(alias, [chosen])
@@ -290,6 +318,38 @@ class ByDay(JobFilter):
         return queryset.filter(finished_at__gte=ends[0], finished_at__lt=ends[1])
 
 
+class Since(JobFilter):
+    """By the earliest time at which a job ended, in the time zone of the admin."""
+
+    title = gettext_lazy("failed since")
+    parameter_name = "since"
+    by_index = True
+    lookup = "finished_at__gte"
+
+    def value(self) -> str | None:
+        # The form also submits the field that is left empty.
+        return super().value() or None
+
+    def label(self, name: str) -> str:
+        return name.replace("T", " ")
+
+    def queryset(self, request: HttpRequest, queryset: Any) -> Any:
+        if (chosen := self.value()) is None:
+            return queryset
+        try:
+            return queryset.filter(**{self.lookup: parse_time(chosen)})
+        except QueueError:
+            raise IncorrectLookupParameters from None
+
+
+class Before(Since):
+    """By a time before which a job ended."""
+
+    title = gettext_lazy("failed before")
+    parameter_name = "before"
+    lookup = "finished_at__lt"
+
+
 def _day(text: str) -> date:
     try:
         day = date.fromisoformat(text)
@@ -360,26 +420,6 @@ def with_text(jobs: JobQuerySet, word: str, *, sees_secrets: bool) -> Q:
     # A subquery only for a full scan: combined with `named`, it makes MariaDB read every job.
     ids = list(matches[: LOOKED_THROUGH + 1])
     return Q(pk__in=ids if len(ids) <= LOOKED_THROUGH else matches.order_by())
-
-
-def with_shown_arguments(jobs: JobQuerySet, word: str, most: int) -> Match:
-    """Return which of the first `most` jobs have `word` in their masked arguments.
-
-    The word never reaches the database, and the same jobs are read and masked for every word. So
-    neither the result, nor the limit, nor the time that it takes depends on a masked value.
-    """
-    ids, word = list(jobs.values_list("pk", flat=True)[: most + 1]), word.casefold()
-    small = Job.objects.using(jobs.db).alias(size=sql.Bytes("payload_text"))
-    small = small.filter(size__lte=MAX_FETCHED).only(
-        "task", "backend", "payload_text", "metadata_text"
-    )
-    found = [
-        job.pk
-        for start in range(0, min(len(ids), most), MASKED)
-        for job in small.filter(pk__in=ids[start : min(start + MASKED, most)])
-        if word in JobTexts(job).arguments.casefold()
-    ]
-    return Match(Q(pk__in=found), is_cut=len(ids) > most)
 
 
 def _short(name: str) -> Q:

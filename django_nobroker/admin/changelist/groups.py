@@ -1,7 +1,7 @@
 """Dead letters and currently failing jobs, grouped by error.
 
-A group's jobs share queue, task and error class. Its row shows the newest job's error message,
-links to the filtered list, and has a bulk action button.
+A group's jobs share queue, task and error class. A group and each of its causes link to their list,
+and have buttons for bulk actions. Groups are counted by the database; causes may be estimated.
 """
 
 from __future__ import annotations
@@ -11,7 +11,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field
 from datetime import datetime
 from math import ceil
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, NamedTuple
 from urllib.parse import urlencode
 
 from django.db.models import Case, Count, F, Max, Min, When
@@ -23,12 +23,13 @@ from ... import sql
 from ...clock import Now
 from ...fields import UTCDateTimeField
 from ...models import BLOCKED_OFFSET, BLOCKED_TIME
+from ...reports import causes
 from ...reports.access import may
-from ...reports.figures import Moment, number
+from ...reports.figures import Moment, about, number
 from ...reports.states import Status, matching
 from ..display import cells
 from ..display.charts import sparkline
-from ..operations import RETRY, RUN_NOW, Operation
+from ..operations import CANCEL, DISCARD, RETRY, RUN_NOW
 from . import filters
 from .filters import DEPTH
 
@@ -41,6 +42,17 @@ SLOTS = 240
 BARS = 24
 # Maximum rows per page; the smallest groups are omitted.
 MOST_GROUPS = 200
+# The page of dead letters covers the newest N.
+MOST_LETTERS = 100_000
+
+
+class Row(NamedTuple):
+    """A cause as the page shows it: its text and count, its list, and one of its jobs."""
+
+    text: str
+    figure: str
+    query: str
+    newest: int
 
 
 @dataclass(kw_only=True)
@@ -53,9 +65,16 @@ class Group:
     first: datetime
     last: datetime
     now: datetime
-    # The newest job's id, and the first line of its error.
+    # The newest job's id.
     newest: int = 0
-    sample: str = ""
+    causes: list[Row] = field(default_factory=list)
+    # Whether the counts of its causes come from a sample.
+    is_estimate: bool = False
+
+    @property
+    def sole_cause(self) -> Row | None:
+        """The cause that all its jobs have, if any."""
+        return self.causes[0] if len(self.causes) == 1 and not self.is_estimate else None
 
     @property
     def error(self) -> SafeString:
@@ -123,17 +142,21 @@ def dead_view(pages: JobListAdmin, request: HttpRequest) -> HttpResponse:
     pages.check_access(request)
     dead: Any = pages.get_queryset(request)
     whole = dead.order_by().aggregate(count=Count("pk"))["count"]
-    most = filters.scan_limit(request)
-    condition = None if most is None else filters.newest(dead, most)
+    is_cut = whole > MOST_LETTERS and not filters.is_full_scan(request)
+    if is_cut and (condition := filters.newest(dead, MOST_LETTERS)):
+        dead = dead.filter(condition)
     context = {
         "title": _("Dead letters by error"),
         "tools": [(pages.address("failing", model="job"), _("Retries by error"))],
         "whole": whole,
         "whole_in_digits": number(whole),
-        "is_cut": condition is not None,
+        "is_cut": is_cut,
+        "looked_through": number(MOST_LETTERS),
+        "buttons": [(RETRY, _("Retry all")), (DISCARD, _("Discard all"))],
+        # Otherwise the list of a group, and its actions, would cover fewer jobs than this page.
+        "needs_full_scan": whole > filters.LOOKED_THROUGH,
     }
-    groups = grouped(dead if condition is None else dead.filter(condition))
-    return _show(pages, request, "dead_groups", groups, RETRY, context)
+    return _show(pages, request, "dead_groups", dead, grouped(dead), context)
 
 
 def failing_view(pages: JobListAdmin, request: HttpRequest) -> HttpResponse:
@@ -141,7 +164,8 @@ def failing_view(pages: JobListAdmin, request: HttpRequest) -> HttpResponse:
     pages.check_access(request)
     jobs: Any = pages.get_queryset(request)
     found = matching(jobs.db, Status.RETRYING, filters.scan_limit(request))
-    groups = waiting(jobs.filter(found.condition))
+    jobs = jobs.filter(found.condition)
+    groups = waiting(jobs)
     whole = sum(group.count for group in groups)
     context = {
         "title": _("Retries by error"),
@@ -149,24 +173,25 @@ def failing_view(pages: JobListAdmin, request: HttpRequest) -> HttpResponse:
         "whole": whole,
         "whole_in_digits": number(whole),
         "is_cut": found.is_cut,
+        "looked_through": number(filters.LOOKED_THROUGH),
+        "buttons": [(RUN_NOW, _("Run all now")), (CANCEL, _("Cancel all"))],
         "state": Status.RETRYING.value,
     }
-    return _show(pages, request, "failing", groups, RUN_NOW, context)
+    return _show(pages, request, "failing", jobs, groups, context)
 
 
 def _show(
     pages: JobListAdmin,
     request: HttpRequest,
     template: str,
-    groups: Sequence[Group],
-    operation: Operation,
+    jobs: Any,
+    groups: Sequence[DeadGroup | FailingGroup],
     context: dict[str, Any],
 ) -> HttpResponse:
     shown = groups[:MOST_GROUPS]
-    newest = pages.get_queryset(request).filter(pk__in=[group.newest for group in shown])
-    lines = {job.pk: job.summary.error_message for job in pages.read(request, newest)}
+    found = causes.by_group(jobs, None if filters.is_full_scan(request) else causes.SAMPLE)
     for group in shown:
-        group.sample = lines.get(group.newest, "")
+        _add_causes(group, found.get((group.queue, group.task, group.error_class), []))
     # Links to the changelist keep this page's scan limit.
     kept = {"state": context.get("state"), DEPTH: request.GET.get(DEPTH)}
     given = {
@@ -174,11 +199,25 @@ def _show(
         "kept": urlencode({name: value for name, value in kept.items() if value}),
         "groups": shown,
         "left_out": len(groups) - len(shown),
-        "looked_through": number(filters.LOOKED_THROUGH),
+        "has_estimates": any(group.is_estimate for group in shown),
         "url_of_all": f"?{urlencode({DEPTH: 'all'})}",
-        "operation": operation if may(request, operation.permission) else None,
+        "buttons": [each for each in context["buttons"] if may(request, each[0].permission)],
     }
-    return pages.render(request, template, {**given, **context})
+    return pages.render(request, template, {**context, **given})
+
+
+def _add_causes(group: DeadGroup | FailingGroup, found: list[causes.Cause]) -> None:
+    """Add a row for each of the largest causes, and one for all others."""
+    read = sum(len(cause.ids) for cause in found)
+    group.is_estimate = read < group.count
+    shown = found[: causes.MOST_SHOWN]
+    rows = [(cause.text or _("No message"), cause.key, cause.ids) for cause in shown]
+    if others := [pk for cause in found[len(shown) :] for pk in cause.ids]:
+        rows.append((_("Other causes"), ".".join(["not", *(one.key for one in shown)]), others))
+    for text, key, ids in rows:
+        count = causes.estimate(len(ids), read, group.count)
+        figure = about(count) if group.is_estimate else number(count)
+        group.causes.append(Row(text, figure, f"{group.query}&cause={key}", max(ids)))
 
 
 def grouped(dead: Any) -> list[DeadGroup]:

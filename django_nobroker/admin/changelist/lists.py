@@ -11,10 +11,10 @@ from typing import Any
 from django.contrib import admin
 from django.contrib.admin.helpers import ACTION_CHECKBOX_NAME
 from django.contrib.admin.utils import quote
-from django.contrib.admin.views.main import ChangeList
+from django.contrib.admin.views.main import SEARCH_VAR, ChangeList
 from django.core.exceptions import BadRequest, PermissionDenied
 from django.db import connections, transaction
-from django.db.models import F
+from django.db.models import F, Q
 from django.http import HttpRequest, HttpResponse
 from django.urls import URLPattern
 from django.utils.html import format_html
@@ -24,18 +24,19 @@ from django.utils.translation import gettext
 from django.utils.translation import gettext_lazy as _
 
 from ...models import SETTLED, Job
-from ...reports import blocking
+from ...models.membership import Among
+from ...reports import blocking, causes
 from ...reports.access import may
 from ...reports.figures import Moment, number
 from ...reports.states import Status
-from ...reports.summaries import summarized
+from ...reports.summaries import summarized, with_shown_text
 from ..detail import base
 from ..display import cells
 from ..operations import CANCEL, DISCARD, RETRY
 from ..pages import BaseAdmin, sees_secrets
 from ..subjects import subject_url
 from . import filters
-from .actions import plan_in
+from .actions import LIST, Sample, plan_in
 from .filters import DEPTH, JobFilter, whole_number_in
 
 
@@ -81,7 +82,7 @@ class JobListAdmin(BaseAdmin):
                 "Search by exact ID, job key or subject, or by text in the payload or error."
             )
         return gettext(
-            "Search by exact ID, job key or subject, or by text in the arguments or error class."
+            "Search by exact ID, job key or subject, or by text in the arguments or error."
         )
 
     def get_search_results(
@@ -176,16 +177,24 @@ class JobList(ChangeList):
 
     # Whether the scan limit was reached.
     is_cut = False
-    # The limit that a search of masked arguments has reached, if any.
+    # The limit that a search of masked texts has reached, if any.
     most_masked = 0
+    # Set if only some of the jobs that may have the chosen cause were read.
+    sample: Sample | None = None
+    _found: Any = None
 
     def get_queryset(self, request: HttpRequest, exclude_parameters: Any = None) -> Any:
-        found = super().get_queryset(request, exclude_parameters)
-        if self._word:
-            return self._search(request, found, self._word)
-        if self.model_admin.counts_all and not self._needs_scan():
-            return found
-        return self._in_scan_window(request, found)
+        # Django asks again for an action, which also needs to know how complete the answer is.
+        if self._found is None:
+            vars(request)[LIST] = self
+            found = super().get_queryset(request, exclude_parameters)
+            cause = next((one for one in self._filters() if isinstance(one, filters.ByCause)), None)
+            if self._word:
+                found = self._search(request, found, self._word)
+            elif not self.model_admin.counts_all or (self._needs_scan() and not cause):
+                found = self._in_scan_window(request, found)
+            self._found = self._with_cause(request, found, cause) if cause else found
+        return self._found.all()
 
     def get_filters_params(self, params: Any = None) -> Any:
         found = super().get_filters_params(params)
@@ -228,10 +237,25 @@ class JobList(ChangeList):
     @property
     def in_digits(self) -> dict[str, str]:
         """The result count and the scan limit, formatted for display."""
-        return {
-            "count": number(self.result_count),
-            "looked_through": number(self.most_masked or filters.LOOKED_THROUGH),
+        counts = {
+            "count": self.result_count,
+            "looked_through": self.most_masked or filters.LOOKED_THROUGH,
         }
+        if self.sample:
+            counts |= {"read": self.sample.read, "about": self.sample.estimate(self.result_count)}
+        return {name: number(count) for name, count in counts.items()}
+
+    @property
+    def active_filters(self) -> list[tuple[Any, Any, str]]:
+        """The title and value of each filter in use, and the URL of the list without it."""
+        found: list[tuple[Any, Any, Any]] = [
+            (spec.title, dict(spec.lookup_choices).get(value, value), spec.parameter_name)
+            for spec in self._filters()
+            if (value := spec.value()) is not None
+        ]
+        if self._word:
+            found.append((gettext("search"), self._word, SEARCH_VAR))
+        return [(title, text, self.get_query_string({name: None})) for title, text, name in found]
 
     @property
     def _word(self) -> str:
@@ -257,12 +281,30 @@ class JobList(ChangeList):
         matches = filters.named(found.db, word)
         matches |= filters.with_text(near, word, sees_secrets=sees_secrets(request))
         if not sees_secrets(request):
-            most = filters.MOST_MASKED if filters.is_full_scan(request) else filters.MASKED
-            match = filters.with_shown_arguments(near, word, most)
-            matches |= match.condition
-            if match.is_cut:
-                self.is_cut, self.most_masked = True, most
+            most = causes.SAMPLE if self.model_admin.counts_all else filters.MASKED
+            most = filters.MOST_MASKED if filters.is_full_scan(request) else most
+            ids = list(near.values_list("pk", flat=True)[: most + 1])
+            read = with_shown_text(found.db, ids, word, most)
+            matches |= Q(Among(filter(read.get, read)))
+            if len(read) < len(ids):
+                self.is_cut, self.most_masked = True, len(read)
         return found.filter(matches)
+
+    def _with_cause(self, request: HttpRequest, found: Any, cause: filters.ByCause) -> Any:
+        """Keep the jobs that have the cause, of a sample or of those in an action's next step."""
+        most: int | None = causes.SAMPLE
+        if request.POST.get("action") and request.POST.get("select_across") != "1":
+            found = found.filter(pk__in=request.POST.getlist(ACTION_CHECKBOX_NAME))
+        if plan := plan_in(request):
+            left = plan.narrowed(found).filter(pk__gt=plan.after).order_by("pk")
+            ids = list(left.values_list("pk", flat=True)[: causes.SAMPLE + 1])
+        else:
+            ids = causes.shuffled(found.order_by().values_list("pk", flat=True))
+            most = None if filters.is_full_scan(request) else most
+        read = cause.select(found.db, ids, most)
+        if len(read) < len(ids):
+            self.sample = Sample(found, len(ids), len(read), max(read))
+        return found.filter(Among(filter(read.get, read)))
 
     def _in_scan_window(self, request: HttpRequest, found: Any) -> Any:
         """Restrict the queryset to the scan window."""

@@ -6,23 +6,29 @@ from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from datetime import datetime
 from typing import Any
+from urllib.parse import urlencode
 
+from django.contrib import messages
 from django.contrib.admin.utils import quote
 from django.core.exceptions import PermissionDenied
 from django.http import Http404, HttpRequest, HttpResponse
+from django.shortcuts import redirect
 from django.urls import NoReverseMatch, URLPattern, path
+from django.utils.translation import gettext as _
 
 from ... import transitions
+from ...exceptions import QueueError
+from ...models import UNFINISHED
 from ...output.texts import JobTexts
-from ...reports import gates
+from ...reports import causes, gates
 from ...reports.access import may
 from ...reports.facts import facts
 from ...reports.figures import moment
 from ...reports.graph import Graph
 from ...reports.reasons import reasons, runs_long
-from ...reports.states import status_of
+from ...reports.states import Status, matching, status_of
 from ...reports.summaries import crash_note
-from ..changelist.filters import whole_number_in
+from ..changelist.filters import scan_limit, whole_number_in
 from ..display import cells, graphs
 from ..pages import sees_secrets
 from ..subjects import subject_url
@@ -43,6 +49,7 @@ class JobPage(BaseJobPage):
         return [
             path("<int:pk>/do/<slug:action>/", wrap(self.act_view), name=f"{name}_act"),
             path("<int:pk>/graph/", wrap(self.graph_view), name=f"{name}_graph"),
+            path("<int:pk>/like/", wrap(self.like_view), name=f"{name}_like"),
             path("<int:pk>/payload/", wrap(self.payload_view), name=f"{name}_payload"),
             path("<int:pk>/send/", wrap(self.send_view), name=f"{name}_send"),
             path("<int:pk>/text/<slug:which>/", wrap(self.text_view), name=f"{name}_text"),
@@ -77,6 +84,24 @@ class JobPage(BaseJobPage):
             return self.missing(request, pk)
         graph = Graph(job._state.db, job, graphs.DEPTH, with_secrets=sees_secrets(request))
         return self.show(request, job, "job_graph", {"graph": graphs.drawing(self, graph)})
+
+    def like_view(self, request: HttpRequest, pk: int) -> HttpResponse:
+        """Redirect to the dead letters with this job's cause, or the retries if it is one."""
+        self.check_access(request)
+        if (job := self.find(request, str(pk))) is None:
+            return self.missing(request, pk)
+        query = {"queue": job.queue, "task": job.task, "error": job.error_class}
+        is_retry = job.state in UNFINISHED and job.attempts
+        state = Status.RETRYING if is_retry else Status.DEAD
+        jobs: Any = self.get_queryset(request)
+        jobs = jobs.filter(matching(jobs.db, state, scan_limit(request)).condition)
+        try:
+            query["cause"] = causes.like(job, jobs, causes.SAMPLE).key
+        except QueueError:
+            messages.warning(request, _("This job has no error to compare with others."))
+            return redirect(self.address_of(request, "change", pk))
+        url = self.address("changelist", model="job" if is_retry else "deadletter")
+        return redirect(f"{url}?{urlencode(query | {'state': state} if is_retry else query)}")
 
     def payload_view(self, request: HttpRequest, pk: int) -> HttpResponse:
         """Edit the payload."""
@@ -130,6 +155,7 @@ class JobPage(BaseJobPage):
             "payload": excerpt(texts.payload, text_url("payload")),
             "error": excerpt(texts.text(job.last_error or ""), text_url("error")),
             "error_note": crash_note(job),
+            "like_url": self.address("like", job.pk),
             "result": excerpt(texts.json(job.result or ""), text_url("result")),
             "progress": cells.progress(job.progress, texts.text(job.progress_note)),
             "timeline": timeline(job, now, texts, text_url, before),

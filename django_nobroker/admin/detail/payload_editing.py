@@ -1,4 +1,4 @@
-"""Edits the payload of a ready or dead job: form, diff preview, save.
+"""Edits the payload and time limit of a ready or dead job: form, diff preview, save.
 
 Masks left in the text are restored to their original values. If the job has changed since the form
 was shown, nothing is saved and the form keeps the user's input.
@@ -21,12 +21,14 @@ from django.utils.crypto import constant_time_compare, salted_hmac
 from django.utils.translation import gettext as _
 
 from ... import transitions
-from ...exceptions import SerializationError
+from ...exceptions import QueueError, SerializationError
 from ...models import Job
 from ...output.texts import JobTexts, pretty_json
+from ...policies import checked_limit
 from ...reports import steps
 from ...reports.access import may
-from ...values import masks, payloads
+from ...reports.figures import duration
+from ...values import masks, metadata, payloads
 from .. import journal
 from ..pages import sees_secrets
 from .base import BaseJobPage
@@ -50,6 +52,9 @@ class Edit:
     text: str
     # `state_of(job)` when the form was shown, to detect concurrent changes.
     seen: str
+    # The job's own time limit as it was typed, and in seconds if that changes it.
+    limit: str = ""
+    timeout: float | None = None
     error: str = ""
     changed_meanwhile: bool = False
     differences: list[Line] | None = None
@@ -67,7 +72,8 @@ def edit(page: BaseJobPage, request: HttpRequest, pk: int) -> HttpResponse:
         return page.missing(request, pk)
     if request.method != "POST":
         return _form(page, request, job)
-    edited = Edit(job, request.POST.get("payload", ""), request.POST.get("seen", ""))
+    given = request.POST
+    edited = Edit(job, given.get("payload", ""), given.get("seen", ""), given.get("timeout", ""))
     _check(edited, with_secrets=sees_secrets(request))
     if edited.error or edited.changed_meanwhile or "back" in request.POST:
         return _show(page, request, edited, "payload_form")
@@ -82,12 +88,15 @@ def edit(page: BaseJobPage, request: HttpRequest, pk: int) -> HttpResponse:
     done = _("Payload edited and job retried.") if retry else _("Payload edited.")
     if restart:
         done += " " + _("Its checkpoints and messages were deleted.")
+    if edited.timeout:
+        done += " " + _("Its time limit is %s.") % duration(edited.timeout)
     note = f"{done} {_changes(edited)}"[:MOST_LOGGED]
     if not transitions.correct(
         job,
         edited.stored,
         retry=retry,
         restart=restart,
+        timeout=edited.timeout,
         witness=lambda: journal.record(request, [(job, note)]),
     ):
         edited.changed_meanwhile = True
@@ -115,7 +124,8 @@ def _form(page: BaseJobPage, request: HttpRequest, job: Job) -> HttpResponse:
         messages.warning(request, problem)
         return redirect(page.address_of(request, "change", job.pk))
     text = JobTexts(job, with_secrets=sees_secrets(request)).editable_payload
-    return _show(page, request, Edit(job, text, state_of(job)), "payload_form")
+    limit = str(job.timeout or "").removesuffix(".0")
+    return _show(page, request, Edit(job, text, state_of(job), limit), "payload_form")
 
 
 def _check(edited: Edit, *, with_secrets: bool) -> None:
@@ -130,7 +140,8 @@ def _check(edited: Edit, *, with_secrets: bool) -> None:
         original = _value_of(job)
         value = typed if with_secrets else masks.unmask(typed, original, keys, positions)
         edited.stored = payloads.encode(value, _("The payload"))
-    except SerializationError as error:
+        edited.timeout = _new_limit(edited)
+    except (QueueError, SerializationError) as error:
         edited.error = str(error)
         return
     mark = _("new value, not shown")
@@ -144,6 +155,19 @@ def _check(edited: Edit, *, with_secrets: bool) -> None:
     edited.differences = differences(
         JobTexts(job, with_secrets=with_secrets).editable_payload, shown
     )
+
+
+def _new_limit(edited: Edit) -> float | None:
+    """Return the time limit if the edit changes it; raise QueueError if it is invalid."""
+    try:
+        seconds = checked_limit(float(edited.limit) if edited.limit else None, _("The time limit"))
+    except ValueError:
+        raise QueueError(_("The time limit must be a number of seconds, from 0.1.")) from None
+    if seconds in (None, edited.job.timeout):
+        return None
+    # Raises if another program has written metadata that could not be kept.
+    metadata.decode(edited.job.metadata_text, edited.job)
+    return seconds
 
 
 def _value_of(job: Job) -> Any:

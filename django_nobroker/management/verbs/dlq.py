@@ -18,8 +18,8 @@ from django_nobroker.management.selecting import (
     select,
     warn_of_unknown,
 )
-from django_nobroker.models import JobQuerySet, State
-from django_nobroker.reports import dead, selection
+from django_nobroker.models import State
+from django_nobroker.reports import causes, dead, selection
 from django_nobroker.values.arguments import seconds_of
 
 HEADER = ("id", "queue", "task", "attempts", "finished at", "key", "error")
@@ -31,18 +31,21 @@ class Command(Verb):
 
     help = (
         "Lists, requeues or deletes dead letters (jobs that failed permanently). Without IDs, "
-        "--requeue and --discard apply to every job that matches -q, --task and --error."
+        "--requeue and --discard apply to every job that matches the filters."
     )
 
     def add_options(self, parser: ArgumentParser) -> None:
         add = parser.add_argument
         actions = parser.add_mutually_exclusive_group()
         actions.add_argument(
-            "--by-error", action="store_true", help="Show counts grouped by error."
+            "--by-error", action="store_true", help="Show counts by error and cause."
         )
         actions.add_argument("--requeue", nargs="*", metavar="ID", help="Run these jobs again.")
         actions.add_argument("--discard", nargs="*", metavar="ID", help="Delete these jobs.")
         add_filters(parser)
+        add("--search", metavar="TEXT", help="Only jobs with this text in the error or arguments.")
+        add("--since", metavar="TIME", help="Only jobs that died since, say, 2026-01-31T03:15.")
+        add("--before", metavar="TIME", help="Only jobs that died before this time.")
         add(
             "--spread",
             type=float,
@@ -56,32 +59,49 @@ class Command(Verb):
         if options["spread"] is not None and options["requeue"] is None:
             raise CommandError("--spread requires --requeue.", returncode=BAD_USAGE)
         warn_of_unknown(self, alias, options["queue"])
-        letters = select(alias, options, state=State.DEAD)
+        more = {name: options[name] for name in ("search", "since", "before")}
+        letters = select(self, alias, options, state=State.DEAD, **more)
+        if names := options["requeue"] or options["discard"]:
+            letters = letters.filter(pk__in=selection.named(alias, names, options["queue"]))
+        if not letters.exists() and (total := selection.select(alias, state=State.DEAD).count()):
+            nothing = f"No dead letters match ({total:,} in all)."
+        else:
+            nothing = "There are no dead letters."
         if options["requeue"] is not None:
             spread = seconds_of(options["spread"] or 0.0, "--spread", at_least=0.0)
             requeue = partial(transitions.requeue, spread=spread)
-            letters = self._chosen(letters, options["requeue"])
-            self.change_all(letters, requeue, "Requeue {}?", "requeued", "dead letter")
+            self.change_all(letters, requeue, "Requeue {}?", "requeued", "dead letter", nothing)
         elif options["discard"] is not None:
-            letters = self._chosen(letters, options["discard"])
             question = "Delete {}, including payloads and history?"
-            self.change_all(letters, transitions.delete, question, "discarded", "dead letter")
+            self.change_all(
+                letters, transitions.delete, question, "discarded", "dead letter", nothing
+            )
         elif options["by_error"]:
-            self.print_table(BY_ERROR, dead.by_error(letters), "There are no dead letters.", noted)
+            self.print_table(BY_ERROR, dead.by_error(letters), nothing, with_causes)
         else:
             rows = selection.listed(letters, options["limit"])
-            self.print_table(HEADER, rows, "There are no dead letters.", display)
-
-    def _chosen(self, letters: JobQuerySet, names: list[str]) -> JobQuerySet:
-        if not names:
-            return letters
-        return letters.filter(pk__in=selection.named(letters.db, names, self.options["queue"]))
+            self.print_table(HEADER, rows, nothing, display)
 
 
 def display(row: dict[str, Any]) -> dict[str, Any]:
     """Return the cells that differ from the JSON output."""
     error = ": ".join(filter(None, [row["error"], noted(row)["error_message"]]))
     return {"key": row["job_id"], "error": error}
+
+
+def with_causes(row: dict[str, Any]) -> dict[str, Any]:
+    """Return the cells of a group, and a line for each of its causes if it has several."""
+    if len(row["causes"]) < 2:
+        return noted(row)
+    shown, others = row["causes"][: causes.MOST_SHOWN], row["causes"][causes.MOST_SHOWN :]
+    lines = [
+        f"{one['jobs']:>10}  --like {one['example']:<{len(str(row['newest']))}}  "
+        f"{one['error_message'] or '(no message)'}"
+        for one in shown
+    ]
+    if others:
+        lines.append(f"{sum(one['jobs'] for one in others):>10}  other (--json lists them)")
+    return {"error_message": f"{len(row['causes']):,} causes", "below": lines}
 
 
 def noted(row: dict[str, Any]) -> dict[str, Any]:

@@ -33,7 +33,7 @@ class Command(Verb):
 
     def run(self, alias: str, options: dict[str, Any]) -> None:
         warn_of_unknown(self, alias, options["queue"])
-        jobs = select(alias, options, state=options["state"])
+        jobs = select(self, alias, options, state=options["state"])
         self.print_table(HEADER, listed(jobs, options["limit"]), "No jobs match.", display)
 
 
