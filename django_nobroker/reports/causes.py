@@ -151,8 +151,8 @@ def _is_variable(words: Sequence[str]) -> bool:
     counts = Counter(words)
     if _ADDRESS.fullmatch(words[0]):
         return True
-    # Among a handful of jobs, even order numbers take only a few values. But none of them repeats.
-    if len(counts) == len(words) and not all(map(_CODE.fullmatch, counts)):
+    # Among a handful of jobs, even order numbers take only a few values. But they seldom repeat.
+    if 2 * len(counts) > len(words) and not all(map(_CODE.fullmatch, counts)):
         return True
     return sum(count for _, count in counts.most_common(FEW)) < COVERAGE * len(words)
 

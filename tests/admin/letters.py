@@ -1,5 +1,7 @@
 """Dead letters for the tests of the pages, made as they are found in the table."""
 
+from uuid import uuid4
+
 from django_nobroker.clock import Ahead
 from django_nobroker.models import Job
 
@@ -25,3 +27,16 @@ def dead(count=1, **columns):
     for job in jobs:
         job.save(force_insert=True)
     return list(Job.objects.filter(pk__in=[job.pk for job in jobs]).order_by("pk"))
+
+
+def died_of(*messages, **columns):
+    """Insert a dead letter for each message, and return them."""
+    return [dead(last_error=message, **columns)[0] for message in messages]
+
+
+def outage(unavailable=20, unpaid=10):
+    """Insert dead letters of two causes in one class; return those of 503 and those of 402."""
+    return [
+        died_of(*(f"ValueError: API returned {status} for /orders/{uuid4()}" for _ in range(count)))
+        for status, count in ((503, unavailable), (402, unpaid))
+    ]

@@ -40,7 +40,7 @@ class FailingTests(TestCase):
         response = self.client.get(JOBS, {"state": state, **query})
         return {job.pk for job in response.context["cl"].result_list}
 
-    def test_retries_are_grouped_by_error_with_the_newest_message(self):
+    def test_retries_are_grouped_by_error_with_their_message(self):
         fail(3)
         fail(error=KeyError("x"))
         page = self.client.get(FAILING)
@@ -131,5 +131,5 @@ class FailingTests(TestCase):
         self.client.get(FAILING)
         for place in range(9):
             fail(queue=f"q{place}")
-        with self.assertNumQueries(8):
+        with self.assertNumQueries(9):
             self.client.get(FAILING)

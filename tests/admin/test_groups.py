@@ -7,7 +7,7 @@ from django.contrib.auth.models import User
 from django.test import TestCase
 from django.urls import reverse
 
-from django_nobroker.admin.changelist import filters
+from django_nobroker.admin.changelist import filters, groups
 from tests.support.rows import alter
 
 from .letters import EVIL, dead
@@ -51,8 +51,8 @@ class GroupTests(TestCase):
                 opened = self.client.get(f"{listing}?{group.query}")
                 self.assertEqual(opened.context["cl"].result_count, group.count)
 
-    def test_each_group_shows_its_newest_message(self):
-        dead(last_error="ValueError: old")
+    def test_each_group_shows_its_cause(self):
+        dead(last_error="ValueError: no such order")
         dead(last_error="ValueError: no such order\nmore of it")
         response = self.client.get(URL)
         self.assertContains(response, '<span class="nobroker-sample">no such order</span>')
@@ -84,10 +84,17 @@ class GroupTests(TestCase):
 
     def test_page_groups_the_newest_and_shows_the_total(self):
         dead(5)
-        with mock.patch.object(filters, "LOOKED_THROUGH", 3):
+        with mock.patch.object(groups, "MOST_LETTERS", 3):
             self.assertContains(self.client.get(URL), "the newest 3 of 5 dead letters")
             self.assertEqual(self.groups()[0].count, 3)
             self.assertEqual(self.groups(depth="all")[0].count, 5)
+
+    @mock.patch.object(filters, "LOOKED_THROUGH", 3)
+    def test_list_of_a_group_covers_as_many_jobs_as_the_page(self):
+        dead(5)
+        [group] = self.groups()
+        self.assertEqual(group.count, 5)
+        self.assertContains(self.client.get(URL), 'ValueError&amp;depth=all"')
 
     def test_row_content_is_escaped(self):
         dead(task=EVIL, error_class=EVIL)

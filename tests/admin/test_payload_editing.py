@@ -44,6 +44,25 @@ class PayloadEditingTests(TestCase):
         self.assertIn('- "to": "ann", + "to": "bea",', note)
         self.assertNotIn("canary", note)
 
+    def test_own_time_limit_is_shown_previewed_and_changed(self):
+        alter(self.job, metadata_text='{"tenant": 7, "nobroker": {"timeout": 30.0}}')
+        self.assertContains(self.client.get(page(self.job, "payload")), 'value="30" required')
+        self.assertContains(self.post(self.form(), timeout="600"), "New time limit: 600 s.")
+        self.assertEqual(fresh(self.job).timeout, 30)
+        self.post(self.form(), timeout="600", retry="yes")
+        job = fresh(self.job)
+        self.assertEqual((job.state, job.timeout, job.metadata), ("ready", 600, {"tenant": 7}))
+        self.assertIn("Its time limit is 10", LogEntry.objects.get().change_message)
+
+    def test_invalid_time_limit_saves_nothing(self):
+        for limit in ("0", "-1", "soon", "nan", "inf"):
+            with self.subTest(limit):
+                shown = self.post(self.form(), timeout=limit, retry="yes")
+                self.assertContains(shown, "Nothing was saved. The time limit must be")
+        alter(self.job, metadata_text="[]")
+        self.assertContains(self.post(self.form(), timeout="9", retry="yes"), "Nothing was saved.")
+        self.assertEqual(fresh(self.job).state, "dead")
+
     def test_a_new_secret_is_stored_and_not_shown(self):
         values = self.form()
         values["payload"] = '{"to": "ann", "password": "canary 2"}'

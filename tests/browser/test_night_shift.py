@@ -4,10 +4,11 @@ from django.test import override_settings
 
 from django_nobroker import Queue
 from django_nobroker.models import Job, State
+from tests.admin.letters import outage
 from tests.admin.test_pages import staff
 
 from . import handlers, night
-from .stage import BrowserTestCase, root
+from .stage import PHONE, BrowserTestCase, root
 
 
 @override_settings(NOBROKER=night.NOBROKER)
@@ -67,6 +68,23 @@ class NightShiftTests(BrowserTestCase):
         self.see(page.get_by_text("1,200 jobs are ready again.")).to_be_visible()
         self.assertEqual(self.states(), {"ready": 1_200, "dead": 3})
         self.assertEqual(set(Job.objects.dead().values_list("queue", flat=True)), {"emails"})
+
+    def test_one_cause_is_retried_on_a_phone(self):
+        _, unpaid = outage()
+        user = staff("view_job", "retry_job")
+        page = self.open("nobroker_deadletter_groups", user=user, viewport=PHONE)
+        page.get_by_role("link", name="API returned 402").click()
+        active = page.get_by_role("list", name="Active filters")
+        self.see(active.get_by_text("API returned 402 for …")).to_be_in_viewport()
+        active.get_by_role("link", name="Filters ↓").click()
+        self.see(page.locator("#changelist-filter h2")).to_be_in_viewport()
+
+        page.get_by_role("link", name="Group by error").click()
+        self.press(page, "Retry all… API returned 503")
+        self.see(page.get_by_text("Retry 20 jobs?")).to_be_visible()
+        self.press(page, "Yes, I’m sure")
+        self.see(page.get_by_text("There are 10 dead letters in all.")).to_be_visible()
+        self.assertCountEqual(Job.objects.dead(), unpaid)
 
     def test_a_queue_is_paused_and_resumed(self):
         emails, others = Queue("emails"), Queue("others")

@@ -58,6 +58,17 @@ TROUBLES = (
         frame=(61, "announce_order", "response.raise_for_status()"),
     ),
     Trouble(
+        "webhooks",
+        "shop.jobs.WebhookFailed",
+        "The warehouse answered 402 Payment Required.",
+        count=9,
+        first=240,
+        last=12,
+        attempts=8,
+        payload={"order": 90020, "url": "https://warehouse.example/orders", "token": "wh_51Hx"},
+        frame=(61, "announce_order", "response.raise_for_status()"),
+    ),
+    Trouble(
         "thumbnails",
         "django_nobroker.outcomes.Reject",
         "products/pear-2.heic is not a picture.",
@@ -133,9 +144,7 @@ def before_the_end(attempts, number):
 
 def attempts_of(letter):
     """Yield the failed attempts of a dead letter."""
-    trouble = next(
-        each for each in TROUBLES if (each.queue, each.error) == (letter.queue, letter.error_class)
-    )
+    trouble = next(each for each in TROUBLES if letter.last_error.endswith(each.message))
     line, function, code = trouble.frame
     error = f"{trouble.error.removeprefix('builtins.')}: {trouble.message}"
     for number in range(1, letter.attempts + 1):

@@ -21,8 +21,8 @@ from kombu import Exchange
 from kombu import Queue as CeleryQueue
 from kombu.common import Broadcast
 
-from django_nobroker import Job, Queue, QueueError
-from django_nobroker.celery import outbox
+from django_nobroker import Job, Queue, QueueError, transitions
+from django_nobroker.celery import limits, outbox
 from django_nobroker.celery.app import app_with_tasks
 from django_nobroker.integrations import adapters
 from django_nobroker.models import Schedule
@@ -237,6 +237,35 @@ class RunTests(BridgeMixin, TestCase):
         run_due("mail")
         self.assertEqual((calls, states()), ([0, 1, 2], ["done", "done", "dead"]))
         self.assertIsInstance(result.result, KeyError)
+
+    def test_expected_error_is_a_failure_but_no_dead_letter(self):
+        @self.app.task(name="reserve", throws=(KeyError,), shared=False)
+        def reserve(is_expected):
+            raise KeyError("sold out") if is_expected else OSError("down")
+
+        echo = self.task("echo")
+        first = reserve.s(True).on_error(echo.si("errback"))
+        result = (first | echo.si("next")).delay().parent
+        run_due()
+        self.assertEqual((result.state, calls, states()), ("FAILURE", ["errback"], ["done"] * 2))
+        reserve.delay(False)
+        run_due()
+        self.assertEqual(Job.objects.dead().get().error_class, "builtins.OSError")
+
+    def test_expected_error_fails_its_chord(self):
+        @self.app.task(name="reserve", throws=(KeyError,), shared=False)
+        def reserve():
+            raise KeyError("sold out")
+
+        echo = self.task("echo")
+        result = chord([reserve.s(), echo.s(1)])(echo.si("body"))
+        run_due()
+        self.assertEqual((result.state, calls), ("FAILURE", [1]))
+
+    def test_edited_time_limit_replaces_the_hard_limit_and_scales_the_soft_one(self):
+        self.task("echo").apply_async([1], time_limit=10, soft_time_limit=8)
+        transitions.edit(Job.objects.all(), timeout=100)
+        self.assertEqual(limits.of(Job.objects.get()), (100, 80))
 
     def test_tasks_run_without_djangos_task_framework(self):
         self.task("echo").delay(1)

@@ -21,7 +21,7 @@ from django_nobroker.models import WorkerProcess
 from .pages import page, pages
 
 REFERENCE = "docs/reference/commands.md"
-FILTERS = "`-q`, `--queue`, `--task`, `--error`, `--batch`, `--subject`"
+FILTERS = "`-q`, `--queue`, `--task`, `--error`, `--like`, `--batch`, `--subject`"
 MANAGE = re.compile(r"manage\.py (nobroker(?:_\w+)?)\b(.*)")
 RUNTESTS = re.compile(r"python3 runtests\.py(.*)")
 

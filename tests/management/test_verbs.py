@@ -274,7 +274,7 @@ class DeadLetterTests(VerbCase):
         )
         self.assertIn("builtins.KeyError", nobroker("dlq", "--by-error"))
         self.assertEqual(
-            nobroker("dlq", "-q", "mail", "--error", "Value"), "There are no dead letters.\n"
+            nobroker("dlq", "-q", "mail", "--error", "Value"), "No dead letters match (3 in all).\n"
         )
 
     def test_dlq_requeues_and_discards_dead_letters(self):
@@ -288,7 +288,7 @@ class DeadLetterTests(VerbCase):
             as_json("dlq", "--requeue", "--spread", "9999999", "--yes"), {"requeued": 1}
         )
         self.assertEqual(Queue().stats().delayed, 1)
-        self.assertIn("nothing was requeued", nobroker("dlq", "--requeue"))
+        self.assertIn("Nothing was requeued", nobroker("dlq", "--requeue"))
 
     def test_dlq_refuses_bad_input(self):
         self.refused("dlq", "--requeue", "nobody", "--yes", code=1)

@@ -293,14 +293,15 @@ class JobList(ChangeList):
     def _with_cause(self, request: HttpRequest, found: Any, cause: filters.ByCause) -> Any:
         """Keep the jobs that have the cause, of a sample or of those in an action's next step."""
         most: int | None = causes.SAMPLE
-        if request.POST.get("action") and request.POST.get("select_across") != "1":
+        is_whole_list = not request.POST.get("action") or request.POST.get("select_across") == "1"
+        if not is_whole_list:
             found = found.filter(pk__in=request.POST.getlist(ACTION_CHECKBOX_NAME))
         if plan := plan_in(request):
             left = plan.narrowed(found).filter(pk__gt=plan.after).order_by("pk")
             ids = list(left.values_list("pk", flat=True)[: causes.SAMPLE + 1])
         else:
             ids = causes.shuffled(found.order_by().values_list("pk", flat=True))
-            most = None if filters.is_full_scan(request) else most
+            most = most if is_whole_list and not filters.is_full_scan(request) else None
         read = cause.select(found.db, ids, most)
         if len(read) < len(ids):
             self.sample = Sample(found, len(ids), len(read), max(read))

@@ -1,0 +1,133 @@
+"""How long it takes to see the causes of many dead letters, and to retry or discard one.
+
+    python3 -m benchmarks.causes --database mysql --letters 100000
+
+Fills a database of its own with dead letters of three causes, two of them in one class. Prints the
+median time of each page, the peak memory of the process after the page of groups, and the time of
+each action. Ends with exit code 1 if an action changes other jobs than those of its cause.
+"""
+
+import json
+import resource
+import statistics
+import sys
+import time
+from datetime import timedelta
+from io import StringIO
+
+from . import admin, environment, servers
+
+# Seven in ten, two in ten, and the rest.
+ERRORS = (
+    *[("requests.exceptions.HTTPError", "API returned 503 for https://pay.example/{}")] * 7,
+    *[("requests.exceptions.HTTPError", "API returned 402 for https://pay.example/{}")] * 2,
+    ("builtins.TimeoutError", "The read operation timed out"),
+)
+LETTERS = "/admin/nobroker/deadletter/"
+BATCH = 1000
+
+
+def main():
+    """Fill, measure, print."""
+    parser = environment.parser(__doc__)
+    kinds = (servers.POSTGRESQL, servers.MYSQL, servers.SQLITE)
+    parser.add_argument("--database", choices=kinds, default=servers.POSTGRESQL)
+    parser.add_argument("--letters", type=environment.positive, default=100_000)
+    parser.add_argument("--times", type=environment.positive, default=5, help="requests per page")
+    options = parser.parse_args()
+    environment.enter(options)
+    with servers.fresh(options.database) as name:
+        admin.set_up(options.database, name)
+        try:
+            fill(options.letters)
+            servers.analyze(options.database, name)
+            print(f"{servers.version(options.database)}, {options.letters:,} dead letters")
+            measure(options.times)
+        finally:
+            admin.close()
+
+
+def fill(count):
+    """Create the tables and the dead letters, each with a secret to mask."""
+    from django.core.management import call_command
+    from django.utils import timezone
+
+    from django_nobroker.models import Job
+
+    call_command("migrate", verbosity=0)
+    first = timezone.now() - timedelta(seconds=count)
+
+    def letter(number):
+        name, message = ERRORS[number % len(ERRORS)]
+        return Job(
+            queue="payments",
+            payload_text=json.dumps({"order": number, "amount": "19.90", "token": f"tk_{number}x"}),
+            state="dead",
+            attempts=5,
+            error_class=name,
+            last_error=f"{name.rpartition('.')[2]}: {message.format(number)}",
+            finished_at=first + timedelta(seconds=number),
+        )
+
+    for start in range(0, count, BATCH):
+        Job.objects.bulk_create(map(letter, range(start, min(count, start + BATCH))))
+
+
+def measure(times):
+    """Open the pages, then discard the second cause and retry the first."""
+    from django.contrib.auth.models import User
+    from django.core.management import call_command
+    from django.test import Client
+    from django.test.utils import setup_test_environment
+
+    client = Client()
+    client.force_login(User.objects.create_superuser("ann"))
+    timed("page of groups", lambda: client.get(f"{LETTERS}groups/"), times)
+    # Linux counts in KiB, macOS in bytes.
+    unit = 1 if sys.platform == "darwin" else 1024
+    peak = resource.getrusage(resource.RUSAGE_SELF).ru_maxrss * unit / 1e6
+    print(f"{peak:8.0f} MB  peak memory of the process")
+    timed(
+        "dlq --by-error", lambda: call_command("nobroker", "dlq", "--by-error", stdout=StringIO())
+    )
+    # Gives responses their `context`.
+    setup_test_environment()
+    unavailable, unpaid = client.get(f"{LETTERS}groups/").context["groups"][0].causes
+    timed("list of a cause", lambda: client.get(f"{LETTERS}?{unavailable.query}"), times)
+    act(client, "discard", unpaid, "returned 402")
+    act(client, "retry", unavailable, "returned 503")
+
+
+def act(client, action, cause, text):
+    """Confirm an action on a cause and take its steps; exit unless exactly that cause is gone."""
+    from django_nobroker.models import Job
+
+    url, letters = f"{LETTERS}?{cause.query}", Job.objects.dead()
+    others = letters.exclude(last_error__contains=text).count()
+    asked = {"action": action, "index": 0, "select_across": 1, "_selected_action": cause.newest}
+    page, steps = timed(f"confirmation of {action}", lambda: client.post(url, asked)), []
+    count = letters.count() - others
+    while page.status_code == 200:
+        began = time.perf_counter()
+        page = client.post(url, dict(page.context["fields"]))
+        steps.append(time.perf_counter() - began)
+    print(
+        f"{sum(steps):8.2f} s   {action} {count:,}: {len(steps)} steps of up to {max(steps):.1f} s"
+    )
+    if letters.count() != others or letters.filter(last_error__contains=text).exists():
+        sys.exit(f"{action} did not change exactly the jobs of its cause.")
+
+
+def timed(name, work, times=1):
+    """Print the median time of a function, and return its last result."""
+    seconds = []
+    for _ in range(times):
+        began = time.perf_counter()
+        result = work()
+        seconds.append(time.perf_counter() - began)
+    print(f"{statistics.median(seconds):8.2f} s   {name}")
+    return result
+
+
+if __name__ == "__main__":
+    main()
