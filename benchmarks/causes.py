@@ -3,7 +3,7 @@
     python3 -m benchmarks.causes --database mysql --letters 100000
 
 Fills a database of its own with dead letters of three causes, two of them in one class. Prints the
-median time of each page, the peak memory of the process after the page of groups, and the time of
+median time of each page, the memory that the page of groups needs, and the time of
 each action. Ends with exit code 1 if an action changes other jobs than those of its cause.
 """
 
@@ -82,11 +82,9 @@ def measure(times):
 
     client = Client()
     client.force_login(User.objects.create_superuser("ann"))
+    before = peak_memory()
     timed("page of groups", lambda: client.get(f"{LETTERS}groups/"), times)
-    # Linux counts in KiB, macOS in bytes.
-    unit = 1 if sys.platform == "darwin" else 1024
-    peak = resource.getrusage(resource.RUSAGE_SELF).ru_maxrss * unit / 1e6
-    print(f"{peak:8.0f} MB  peak memory of the process")
+    print(f"{peak_memory() - before:8.0f} MB  added to the process's peak of {before:.0f} MB")
     timed(
         "dlq --by-error", lambda: call_command("nobroker", "dlq", "--by-error", stdout=StringIO())
     )
@@ -116,6 +114,13 @@ def act(client, action, cause, text):
     )
     if letters.count() != others or letters.filter(last_error__contains=text).exists():
         sys.exit(f"{action} did not change exactly the jobs of its cause.")
+
+
+def peak_memory():
+    """Return the most memory that this process has used, in MB."""
+    # Linux counts in KiB, macOS in bytes.
+    unit = 1 if sys.platform == "darwin" else 1024
+    return resource.getrusage(resource.RUSAGE_SELF).ru_maxrss * unit / 1e6
 
 
 def timed(name, work, times=1):

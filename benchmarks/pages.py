@@ -37,8 +37,8 @@ class Page:
 
     @property
     def may_take_long(self):
-        """Whether it looks through all jobs: a link to it says that this may take long."""
-        return "depth=all" in self.address
+        """Whether it looks through all jobs, as its link says, or reads messages for causes."""
+        return bool(re.search("depth=all|cause=|/groups/|/failing/", self.address))
 
     def ask(self, client):
         """Return the answer. No action does anything before its question is answered."""

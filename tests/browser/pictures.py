@@ -11,7 +11,17 @@ FOLDER = DOCS / "how-to" / "images"
 # Enough for the few colours of the admin and the edges of its letters.
 COLOURS = 64
 # Screens that are tested, but not shown in the documentation.
-UNUSED = ("blocked", "graph", "new-schedule", "schedule", "schedules", "tasks")
+UNUSED = (
+    "blocked",
+    "dead-letters",
+    "failing",
+    "retry",
+    "graph",
+    "new-schedule",
+    "schedule",
+    "schedules",
+    "tasks",
+)
 
 
 class Pictures:

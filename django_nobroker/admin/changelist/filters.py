@@ -156,7 +156,7 @@ class ByCause(JobFilter):
     _KEY = r"[0-9a-f]{1,20}-[0-9a-f]{16}"
 
     def label(self, name: str) -> str:
-        return _("Other") if name.startswith("not") else _("As selected")
+        return _("Other causes") if name.startswith("not") else _("No matching jobs")
 
     def queryset(self, request: HttpRequest, queryset: Any) -> Any:
         valid = rf"{self._KEY}|not(\.{self._KEY}){{1,{causes.MOST_SHOWN}}}"
