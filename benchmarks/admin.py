@@ -6,8 +6,8 @@
 Fills a database of its own with 1,000,000 done, 100,000 dead, 100,000 ready and 100,000 gated jobs,
 follows the links of the admin to every page, filter and question, and prints how long each takes
 and how many queries it makes. Ends with exit code 1 if one takes longer, or makes more, than is
-allowed; but pages that look through all jobs, by a link that says so, may take their time, and so may
-those of causes, which `benchmarks.causes` measures.
+allowed; but pages that look through all jobs, by a link that says so, may take their time, and so
+may those of causes, which `benchmarks.causes` measures.
 """
 
 import os

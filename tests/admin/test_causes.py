@@ -198,6 +198,15 @@ class SampleTests(CauseCase):
                 self.assertRegex(told, "^23 jobs")
                 self.assert_dead(unpaid)
 
+    def test_list_does_not_deny_a_cause_that_its_sample_misses(self):
+        jobs = dead(12)
+        alter(Job(pk=causes.shuffled(job.pk for job in jobs)[-1]), last_error="rare")
+        *_, row = self.rows(depth="all")
+        page = self.client.get(f"{LETTERS}?{row.query}")
+        self.assertContains(page, "No job in a sample of 9 has this cause.")
+        self.assertNotContains(page, "No dead letters match")
+        self.assertEqual(self.listed(LETTERS + page.context["cl"].url_of_all), {row.newest})
+
     def test_ticked_jobs_are_changed_alone(self):
         unavailable, unpaid = outage()
         [row] = [row for row in self.rows() if "503" in row.text]
