@@ -18,7 +18,7 @@ import time
 from . import environment, measuring, servers
 
 MOST_MILLISECONDS = 300.0
-MOST_QUERIES = 16
+MOST_QUERIES = 15
 
 
 def main():

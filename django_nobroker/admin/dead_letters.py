@@ -32,7 +32,6 @@ class DeadLetterAdmin(JobListAdmin):
     list_filter = (ByDay, Since, Before, ByQueue, ByTask, ByError, ByCause, *RELATED)
     ordering = ("-finished_at", "-id")
     actions = (actions.retry, actions.skip, actions.discard, export)
-    change_list_template = "admin/nobroker/dead_list.html"
     counts_all = True
 
     def get_queryset(self, request: HttpRequest) -> Any:
@@ -42,7 +41,8 @@ class DeadLetterAdmin(JobListAdmin):
         self, request: HttpRequest, extra_context: dict[str, Any] | None = None
     ) -> HttpResponse:
         """Add a button that retries all matching jobs without selecting them."""
-        context = {"for_all": RETRY if self.has_retry_permission(request) else None}
+        for_all = RETRY if self.has_retry_permission(request) else None
+        context = {"for_all": for_all, "is_dead_letters": True}
         return super().changelist_view(request, {**context, **(extra_context or {})})
 
     def get_urls(self) -> list[URLPattern]:

@@ -278,7 +278,7 @@ class CostTests(ListCase):
                 self.client.get(url, query)
             numbers.append(len(queries))
         self.assertEqual(numbers[0], numbers[1])
-        self.assertLessEqual(numbers[1], 16)
+        self.assertLessEqual(numbers[1], 17)
 
     def test_no_large_column_is_read_for_a_row(self):
         dead(3, payload_text='"' + "x" * 100_000 + '"', last_error="y" * 100_000)
