@@ -29,12 +29,7 @@ BATCH = 1000
 
 def main():
     """Fill, measure, print."""
-    parser = environment.parser(__doc__)
-    kinds = (servers.POSTGRESQL, servers.MYSQL, servers.SQLITE)
-    parser.add_argument("--database", choices=kinds, default=servers.POSTGRESQL)
-    parser.add_argument("--letters", type=environment.positive, default=100_000)
-    parser.add_argument("--times", type=environment.positive, default=5, help="requests per page")
-    options = parser.parse_args()
+    options = parse()
     environment.enter(options)
     with servers.fresh(options.database) as name:
         admin.set_up(options.database, name)
@@ -45,6 +40,16 @@ def main():
             measure(options.times)
         finally:
             admin.close()
+
+
+def parse():
+    """Read the command line."""
+    parser = environment.parser(__doc__)
+    kinds = (servers.POSTGRESQL, servers.MYSQL, servers.SQLITE)
+    parser.add_argument("--database", choices=kinds, default=servers.POSTGRESQL)
+    parser.add_argument("--letters", type=environment.positive, default=100_000)
+    parser.add_argument("--times", type=environment.positive, default=5, help="requests per page")
+    return parser.parse_args()
 
 
 def fill(count):
