@@ -294,7 +294,7 @@ def warn_of_unknown_queues(worker: Worker) -> None:
 
 def check_memory(options: WorkerOptions) -> None:
     """Refuse a --max-memory under which the supervisor would restart idle workers forever."""
-    used = system.resident_bytes() / 2**20
+    used = system.resident_bytes() / system.MEBIBYTE
     if options.max_memory is not None and used > options.max_memory:
         raise CommandError(
             f"--max-memory is {options.max_memory:g} MiB, but a worker uses {used:.0f} MiB before "

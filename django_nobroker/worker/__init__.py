@@ -9,7 +9,7 @@ Read it in this order:
 
 - `Worker`, below, starts the threads, watches them, and ends them. They share a `context`.
 - `claimed` is one leased job, a state machine. `claimed_jobs` holds them, and counts the slots.
-- Claim: `claimer` is the polling loop. It leases jobs lane by lane (`lanes`).
+- Claim: `claiming.claimer` is the polling loop. It leases jobs lane by lane.
 - Run: `execution.pipeline` is the one path of every attempt. `execution.runner` drives it, and
   `execution.timeouts` stops it.
 - Settle: `completer` collects the completions. `retries` decides their outcomes, `writer` writes
@@ -25,6 +25,8 @@ Terms:
 - retire: start no more jobs in a process, and have it replaced.
 - slot: room for one running job. A worker has `concurrency` slots.
 - lane: the ready jobs of one queue with the same priority and number of lost leases.
+- watcher: the thread that runs `Worker._watch`, and ends the other threads.
+- turn: queues of equal rank take turns, one claim each.
 - isolated job: one that has lost a lease, so may have crashed a worker. It stops prefetching while
   it is held, but other jobs still run beside it.
 """
@@ -58,7 +60,8 @@ from ..queue import Queue
 from ..transitions import refuse_transaction
 from ..values.failures import clean
 from .claimed import ClaimedJob, Phase
-from .claimer import Claimer
+from .claiming.claimer import Claimer
+from .claiming.listener import choose_listener
 from .completer import Completer, named
 from .completion import Completion
 from .context import Context
@@ -69,7 +72,6 @@ from .execution.main_thread import MainThreadRunner
 from .execution.pipeline import neutral_context
 from .execution.runner import Runner
 from .handover import Handover
-from .listener import choose_listener
 from .maintenance import Maintenance
 from .options import WorkerOptions
 from .renewal import Renewer, visibility_timeouts
@@ -83,12 +85,10 @@ __all__ = ["Worker", "WorkerOptions", "WorkerStats"]
 
 logger = logging.getLogger("django_nobroker")
 
-# Seconds to wait for all threads to exit, on a normal and on an immediate shutdown.
+# Seconds to wait for all threads to exit, on a normal and on an immediate shutdown. Saving outcomes
+# and signing off always get the second.
 THREAD_GRACE = 5.0
 HARD_GRACE = 1.0
-# Seconds that the maintenance thread always gets, to flush the chart counts and remove the worker's
-# row.
-SIGN_OFF_GRACE = 1.0
 # Seconds that a retired process has to return from `run`, once its threads have ended.
 SHUTDOWN_HOOKS_GRACE = 20.0
 # Seconds between two checks of the watcher: usually, and of a worker that holds no job.
@@ -244,12 +244,12 @@ class Worker:
     @property
     def handover(self) -> Handover | None:
         """What the next process continues with, or None if no job has retired this one."""
-        context, options = self._context, self.options
-        if context.last_queue is None:
+        runner, options = self._runner, self.options
+        if not isinstance(runner, MainThreadRunner) or runner.last_queue is None:
             return None
-        jobs = options.max_jobs and max(0, options.max_jobs - context.started_on_main)
+        jobs = options.max_jobs and max(0, options.max_jobs - runner.started)
         ends_at = None if options.max_time is None else self._began_at + options.max_time
-        return Handover(context.last_queue, 0 if context.stops_for_good else jobs, ends_at)
+        return Handover(runner.last_queue, 0 if self._context.stops_for_good else jobs, ends_at)
 
     def _runs_jobs_here(self) -> bool:
         return self.options.concurrency == 1 and MainThreadRunner.is_possible()
@@ -277,14 +277,14 @@ class Worker:
     def _assemble(self, context: Context) -> None:
         """Create the parts of one run."""
         self._context = context
-        self._runner: Runner
         self._began_at = monotonic()
         if self.resumes_after is not None:
             context.lanes.end_turn(self.resumes_after)
         context.lanes.starts_at_random = self.is_recycled
-        context.on_beat, context.is_replaceable = self.on_beat, self.is_replaceable
         self._dispatcher = SignalDispatcher(context)
         self._completer = Completer(context, self._dispatcher)
+        # `_serve` replaces it if jobs run on the main thread.
+        self._runner = Runner(context, self._completer.put)
         self._listener = choose_listener(context)
         self._claimer = Claimer(context, self._dispatcher, self._listener)
         self._maintenance = Maintenance(context, self._dispatcher)
@@ -321,14 +321,16 @@ class Worker:
             self.is_first,
             self.is_last,
         )
-        with adapters.entered(lambda adapter: adapter.serving(run)) as context.adapter_tasks:
+        with adapters.entered(lambda adapter: adapter.serving(run)) as calls:
+            self._maintenance.adapters.calls = calls
             logs.enable()
             connections[self.alias].close()
             if not on_this_thread:
-                self._runner = Runner(context, self._completer.put)
                 self._work()
                 return
-            self._runner = runner = MainThreadRunner(context, self._completer.put, self._signals)
+            self._runner = runner = MainThreadRunner(
+                context, self._completer.put, self._signals, is_replaceable=self.is_replaceable
+            )
             self._watchdog.add(threading.current_thread(), runner.imports)
             watch = partial(self._work_beside, runner)
             watcher = WorkerThread("nobroker-watcher", watch, context.crash)
@@ -359,6 +361,7 @@ class Worker:
     def _work(self) -> None:
         """Start the threads, watch them until the worker stops, and end them."""
         context = self._context
+        self._runner.timeouts.on_beat = self.on_beat
         try:
             context.shared.start()
             for thread in self._threads:
@@ -439,38 +442,56 @@ class Worker:
         grace = (
             HARD_GRACE if self._context.is_aborting or (is_late and all_finished) else THREAD_GRACE
         )
-        until = monotonic() + grace
+        self._ends_at = monotonic() + grace
+        self._end_claims(grace)
+        self._end_jobs()
+        self._end_settling()
+        self._end_reporting(wait=all_finished)
+        self._sign_off()
 
-        def left() -> float:
-            return max(0.0, until - monotonic())
+    def _end_claims(self, grace: float) -> None:
+        # The completer must outlive a claim that is under way: it releases what that leases. So the
+        # claim gets half of the time.
+        join = partial(self._claiming.join, grace / 2)
+        self._run_all(self._context.stop_leasing, self._listener.stop, join, self._release_waiting)
 
+    def _end_jobs(self) -> None:
         self._run_all(
-            self._context.stop_leasing,
-            self._listener.stop,
-            # The completer must outlive a claim that is under way: it releases what that leases. So
-            # the claim gets half of the time.
-            lambda: self._claiming.join(grace / 2),
-            self._release_waiting,
             self._log_running,
-            lambda: self._runner.stop(0.0 if self.gave_up else left()),
+            lambda: self._runner.stop(0.0 if self.gave_up else self._time_left()),
             self._release_waiting,
             self._interrupt_running,
+        )
+
+    def _end_settling(self) -> None:
+        self._run_all(
             self._completer.stop,
-            lambda: self._completing.join(max(left(), HARD_GRACE)),
+            lambda: self._completing.join(max(self._time_left(), HARD_GRACE)),
             self._completer.abandon,
             # After the completer: a lease is needed until its job is settled.
             self._renewer.stop,
+        )
+
+    def _end_reporting(self, *, wait: bool) -> None:
+        self._run_all(
             self._dispatcher.stop,
-            lambda: self._wait_while(lambda: all_finished and self._dispatcher.is_busy),
-            lambda: self._dispatcher.join(left()),
+            lambda: self._wait_while(lambda: wait and self._dispatcher.is_busy),
+            lambda: self._dispatcher.join(self._time_left()),
+        )
+
+    def _sign_off(self) -> None:
+        self._run_all(
             self._maintenance.stop,
-            lambda: self._maintaining.join(max(left(), SIGN_OFF_GRACE)),
-            lambda: self._renewing.join(left()),
-            lambda: self._claiming.join(left()),
+            lambda: self._maintaining.join(max(self._time_left(), HARD_GRACE)),
+            lambda: self._renewing.join(self._time_left()),
+            lambda: self._claiming.join(self._time_left()),
             # After the claimer, whose last jobs may have come too late to be released.
             self._log_abandoned,
             self._context.shared.close,
         )
+
+    def _time_left(self) -> float:
+        return max(0.0, self._ends_at - monotonic())
 
     def _run_all(self, *steps: Callable[[], object]) -> None:
         for step in steps:

@@ -15,9 +15,10 @@ from ..models import Job, Ticket
 from ..transitions.gates import controls, inbox
 from ..transitions.gates.gatekeeper import Gatekeeper
 from .claimed import ClaimedJob, Phase
+from .claiming.lanes import Lanes
+from .claiming.paused import PausedQueues
+from .claiming.peers import Peers
 from .execution.handlers import Handlers
-from .lanes import Lanes, PausedQueues
-from .peers import Peers
 from .runtime.connection import STATEMENT_ERRORS
 
 # Seconds between two checks for paused keys while claimed jobs wait for a runner.

@@ -11,10 +11,12 @@ from ..models import WorkerProcess
 from ..sql import Lane
 from .admitter import Admitter
 from .claimed_jobs import ClaimedJobs
+from .claiming.lanes import Lanes
+from .claiming.paused import PausedQueues
+from .claiming.peers import Peers
+from .claiming.scans import LaneReader
 from .execution.handlers import Handlers
-from .lanes import LaneCache, LaneReader, Lanes, PausedQueues, Watermarks
 from .options import WorkerOptions
-from .peers import Peers
 from .runtime.connection import SharedConnection
 from .runtime.threads import Waker
 
@@ -44,30 +46,19 @@ class Context:
         self.counters = Counters()
         self.shared = SharedConnection(alias)
         self.peers = Peers()
-        self.watermarks = Watermarks()
         self.paused = PausedQueues(alias)
-        self.lane_reader = reader = LaneReader(alias, options.served, self.paused, self.watermarks)
-        cache = LaneCache(reader.read_all, reader.read_some)
-        self.lanes = Lanes(options, cache, self.peers)
+        self.lanes = Lanes(options, LaneReader(alias, options.served, self.paused), self.peers)
         self.admitter = Admitter(
             alias, self.paused, self.lanes, self.peers, handlers, self.work_event.wake
         )
         # Whether the maintenance thread has finished its first tick, in which it enqueues due
         # periodic jobs.
         self.has_ticked = False
-        # The maintenance of other frameworks; see `Adapter.serving`.
-        self.adapter_tasks: Sequence[Callable[[], None]] = ()
         self.is_stopping = False
         # Whether it was told to stop, or has reached a limit. Then no other process takes over.
         self.stops_for_good = False
         # Whether to exit immediately, even if jobs are running.
         self.is_aborting = False
-        self.on_beat: Callable[[float, bool], None] = lambda patience, retiring: None
-        # Whether a new process can take the place of this one.
-        self.is_replaceable = False
-        # How many jobs the main thread has started, and the queue of the one that retired it.
-        self.started_on_main = 0
-        self.last_queue: str | None = None
         self.crashed_by: BaseException | None = None
 
     def poll_now(self, lanes: Sequence[Lane] = ()) -> None:

@@ -258,8 +258,8 @@ class HotStatements(Quiet):
             bench = Bench(queues=queues, idle_timeout=0)
             with self.subTest(queues=queues):
                 with explained() as plans:
-                    self.assertTrue(bench.claimer.has_due())
-                    self.assertTrue(bench.claimer.has_due_or_retry())
+                    self.assertTrue(bench.stop_conditions.has_due())
+                    self.assertTrue(bench.stop_conditions.has_due_or_retry())
                 self.assert_by(plans, LANE, PRIMARY, whole=[LANE], in_order=True)
 
     def test_counting(self):

@@ -5,7 +5,7 @@ from types import SimpleNamespace
 from django_nobroker import conf
 from django_nobroker.events.log import record
 from django_nobroker.models import Job, WorkerProcess
-from django_nobroker.worker.claimer import Claimer, StopConditions
+from django_nobroker.worker.claiming.claimer import Claimer
 from django_nobroker.worker.completer import Completer
 from django_nobroker.worker.completion import Completion
 from django_nobroker.worker.context import Context
@@ -48,7 +48,7 @@ class Bench:
             put_enqueued=lambda jobs: None,
         )
         self.claimer = Claimer(self.context, dispatcher)
-        self.stop_conditions = StopConditions(self.options, self.claimer)
+        self.stop_conditions = self.claimer.stop_conditions
         self.completer = Completer(self.context, dispatcher)
         self.maintenance = Maintenance(self.context, dispatcher)
         self.renewer = Renewer(self.context)

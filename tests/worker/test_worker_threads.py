@@ -17,7 +17,8 @@ from django_nobroker.clock import Ahead
 from django_nobroker.models import Job, WorkerProcess
 from django_nobroker.transitions import settle
 from django_nobroker.worker import completer
-from django_nobroker.worker.claimer import Claimer
+from django_nobroker.worker.claiming.claimer import Claimer
+from django_nobroker.worker.claiming.leases import Leases
 from django_nobroker.worker.completer import Completer
 from django_nobroker.worker.maintenance import Maintenance
 from django_nobroker.worker.renewal import Renewer
@@ -290,12 +291,12 @@ class ShutdownTests(WorkerCase):
         logging.getLogger("django_nobroker").setLevel(logging.ERROR)
         Queue().enqueue(1)
         asked, abandoned = threading.Event(), threading.Event()
-        send, abandon = Claimer._send, Completer.abandon
+        send, abandon = Leases._send, Completer.abandon
 
-        def send_late(claimer, claim):
+        def send_late(leases, claim):
             asked.set()
             abandoned.wait(DEADLINE)
-            return send(claimer, claim)
+            return send(leases, claim)
 
         def abandon_and_tell(completer):
             abandon(completer)
@@ -303,7 +304,7 @@ class ShutdownTests(WorkerCase):
 
         with (
             mock.patch.object(worker_module, "HARD_GRACE", 4.0),
-            mock.patch.object(Claimer, "_send", send_late),
+            mock.patch.object(Leases, "_send", send_late),
             mock.patch.object(Completer, "abandon", abandon_and_tell),
             self.assertLogs("django_nobroker", "ERROR") as log,
             Background(worker(lambda job: None, burst=False)) as up,

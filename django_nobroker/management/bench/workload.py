@@ -15,8 +15,7 @@ from ...models import Job
 from ...policies import policy
 from ...sql.assignments import compile_expression
 from ...tasks import calls
-from ...worker.claimer import MEBIBYTE
-from ...worker.runtime.system import resident_bytes
+from ...worker.runtime.system import MEBIBYTE, resident_bytes
 
 QUEUE = "bench"
 YEAR = 365 * 86400.0

@@ -28,7 +28,7 @@ GAP = 0.1
 GAP_UNTIL = 0.2
 
 
-class _Turn:
+class _Gaps:
     """Leaves the gaps between back-to-back atomic handlers on SQLite.
 
     Only the thread that has the write lock uses it, so it needs no lock of its own.
@@ -39,7 +39,7 @@ class _Turn:
     ended_at = 0.0
 
     @contextmanager
-    def take(self) -> Iterator[None]:
+    def keep(self) -> Iterator[None]:
         """Run a handler within the block; if it is the first in this second, leave a gap before."""
         now = monotonic()
         if int(now) != self.second and now - self.ended_at < GAP:
@@ -51,14 +51,14 @@ class _Turn:
             self.ended_at = monotonic()
 
 
-_turn = _Turn()
+_gaps = _Gaps()
 
 
 @contextmanager
-def write_turn(alias: str) -> Iterator[None]:
+def exclusive_write(alias: str) -> Iterator[None]:
     """Hold SQLite's write lock for a handler's transaction. Does nothing on other databases."""
     single_writer = sql.dialect(connections[alias]).has_single_writer
-    with write_lock(alias), _turn.take() if single_writer else nullcontext():
+    with write_lock(alias), _gaps.keep() if single_writer else nullcontext():
         yield
 
 
@@ -75,7 +75,7 @@ def run_atomic(claimed: ClaimedJob, call: Callable[[], Any]) -> None:
     if single_writer:
         claimed.pause(Phase.AWAITING_LOCK)
     try:
-        with write_turn(alias), transaction.atomic(using=alias):
+        with exclusive_write(alias), transaction.atomic(using=alias):
             if single_writer and not claimed.begin():
                 # The job was released. This only unwinds the middleware.
                 raise Snooze(1)

@@ -18,7 +18,7 @@ from ...models import Step
 from ...outcomes import Suspend
 from ...steps import Checkpoints
 from ..claimed import ClaimedJob, Fault, Lease, Phase
-from .atomic import lock_if_needed, write_turn
+from .atomic import exclusive_write, lock_if_needed
 
 # Seconds for the worker's other threads to take SQLite's write lock, which is not fair.
 HANDOVER = 0.001
@@ -72,7 +72,7 @@ class WorkerCheckpoints(Checkpoints):
         if (scope := claimed.scope) is not None and not claimed.handler.is_async:
             scope.runner.raise_pending()
         try:
-            with write_turn(self.alias), transaction.atomic(using=self.alias):
+            with exclusive_write(self.alias), transaction.atomic(using=self.alias):
                 self._suspend_if_over()
                 with self._suspend_if_lost():
                     lock_if_needed(connection, claimed)

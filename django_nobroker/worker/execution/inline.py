@@ -14,7 +14,7 @@ from django.db import connections
 
 from ... import sql
 from ..claimed import ClaimedJob
-from ..claimer import Claimer
+from ..claiming.claimer import Claimer
 from ..completer import Completer
 from ..completion import Completion
 from ..context import Context
@@ -49,10 +49,9 @@ class Inline:
         context, claimer = self._context, self._claimer
         while not context.is_stopping:
             busy = self.work_once()
-            claimer.stop_if_due(busy)
-            if not busy and not context.is_stopping:
-                context.work_event.wait(claimer.seconds_to_next_poll())
-                context.lanes.expire_after_wait()
+            claimer.stop_conditions.check(busy=busy)
+            if not busy:
+                claimer.wait()
         self._maintenance.sign_off()
 
     def work_once(self) -> bool:
@@ -60,8 +59,7 @@ class Inline:
         self._maintenance.tick()
         self._announce()
         batch = self._claimer.claim()
-        if self._context.handlers.import_missing():
-            self._context.lanes.retry_empty()
+        if self._claimer.import_handlers():
             batch += self._claimer.claim()
         for claimed in batch:
             if not self._context.is_stopping:

@@ -43,9 +43,19 @@ class MainThreadRunner(Runner):
     """Runs one job at a time on the main thread, where it may do whatever a script may."""
 
     def __init__(
-        self, context: Context, settle: Callable[[Completion], None], signals: process.Signals
+        self,
+        context: Context,
+        settle: Callable[[Completion], None],
+        signals: process.Signals,
+        *,
+        is_replaceable: bool,
     ) -> None:
         super().__init__(context, settle)
+        # Whether a new process can take the place of this one.
+        self._is_replaceable = is_replaceable
+        # How many jobs it has started, and the queue of the one that retired the process.
+        self.started = 0
+        self.last_queue: str | None = None
         # For the watchdog: a job may take any time, but an import may not.
         self.imports = Steps()
         self.imports.is_waiting = True
@@ -113,9 +123,9 @@ class MainThreadRunner(Runner):
             Sessions.of_this_thread().older_children = None
 
     def _attempt(self, claimed: ClaimedJob, sessions: Sessions) -> Completion:
-        self._context.started_on_main += 1
+        self.started += 1
         by_signal = not claimed.handler.is_async
-        ends_process = by_signal and self._context.is_replaceable
+        ends_process = by_signal and self._is_replaceable
         if ends_process and claimed.handler.name not in self._handlers_run:
             self._handlers_run.add(claimed.handler.name)
             claimed.is_cold = True
@@ -138,7 +148,7 @@ class MainThreadRunner(Runner):
         if not self._context.is_stopping:
             message = "%s was interrupted, so this process will be replaced."
             logger.info(message, claimed.job, extra=about(claimed.job))
-        self._context.last_queue = claimed.job.queue
+        self.last_queue = claimed.job.queue
         self.timeouts.retire()
 
     def _on_interrupt(self, number: int, frame: FrameType | None) -> None:

@@ -46,10 +46,10 @@ class Raiser:
             self._restore_trace = None
 
     def _raise_after_jump(self, frame: FrameType, raise_error: Callable[[], None]) -> None:
-        """Raise at the start of a loop's next turn, with a trace function.
+        """Raise at the start of a loop's next iteration, with a trace function.
 
-        Python handles signals at the jump that ends a turn, but may compile that instruction as if
-        it were outside the enclosing `try` and `with` blocks, whose clean-up would be skipped.
+        Python handles signals at the jump that ends an iteration, but may compile that instruction
+        as if it were outside the enclosing `try` and `with` blocks, and so skip their clean-up.
         """
 
         def trace(frame: FrameType, event: str, argument: object) -> Any:

@@ -124,7 +124,7 @@ class Runner:
             while (item := pool.inbox.get()) is not None:
                 self._run_one(item, sessions)
                 pool.jobs.remove(item)
-                # Sync jobs would take turns on all the threads of a burst of async jobs, and leave
+                # Sync jobs would spread over all the threads of a burst of async jobs, and leave
                 # a connection open on each.
                 if self._loop and pool.size > 1 and not item.on_loop and pool.leave_if_surplus():
                     return

@@ -11,7 +11,7 @@ import asyncio
 import logging
 import math
 import sys
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from contextlib import suppress
 from functools import partial
 from threading import Event
@@ -46,6 +46,8 @@ class Timeouts:
 
     def __init__(self, context: Context) -> None:
         self._context = context
+        # See `Worker.on_beat`.
+        self.on_beat: Callable[[float, bool], None] = lambda patience, retiring: None
         self.abandoned: set[ClaimedJob] = set()
         # Whether this process starts no more jobs, because of what a stopped job has left in it.
         self.is_retiring = False
@@ -90,7 +92,7 @@ class Timeouts:
     def _heartbeat(self, patience: float) -> None:
         # If C code holds the GIL, only the supervisor can enforce a limit.
         self._patience = patience
-        self._context.on_beat(patience, self.is_retiring)
+        self.on_beat(patience, self.is_retiring)
 
     def _check(self, claimed: ClaimedJob, scope: Scope) -> None:
         if (error := claimed.aborted_by) is not None:

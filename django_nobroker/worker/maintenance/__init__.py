@@ -9,7 +9,7 @@ from __future__ import annotations
 import logging
 import threading
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 
 from ... import transitions
 from ...clock import monotonic
@@ -48,6 +48,7 @@ class Maintenance:
         self.db = WorkerConnection(context.alias, context.shared)
         self.reap = Reap(context, self.db, dispatcher)
         self.schedules = RunSchedules(context, self.db, dispatcher)
+        self.adapters = MaintainAdapters(context, self.db)
         self.tasks = (
             self.reap,
             Terminate(context, self.db),
@@ -58,7 +59,7 @@ class Maintenance:
             ChartMinutes(context, self.db),
             DeclareSchedules(context, self.db),
             self.schedules,
-            MaintainAdapters(context, self.db),
+            self.adapters,
         )
 
     def run(self) -> None:
@@ -148,7 +149,9 @@ class MaintainAdapters(MaintenanceTask):
     """Runs the maintenance of other frameworks, such as the election of Celery's scheduler."""
 
     every = 1.0
+    # See `Adapter.serving`.
+    calls: Sequence[Callable[[], None]] = ()
 
     def run(self) -> None:
-        for task in self.context.adapter_tasks:
-            self.db.run(task)
+        for call in self.calls:
+            self.db.run(call)

@@ -49,6 +49,6 @@ class CancelExpired(MaintenanceTask):
                 self._lanes.insert(0, lane)
 
     def _read_lanes(self) -> list[sql.Lane]:
-        lanes = self.context.lane_reader.served()
+        lanes = self.context.lanes.reader.served()
         paused = self.context.paused
         return [lane for lane in lanes if lane.queue in paused or lane.due_in < -self.every]

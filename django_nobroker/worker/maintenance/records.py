@@ -27,7 +27,7 @@ class Heartbeat(MaintenanceTask):
 
     def _beat(self) -> None:
         context, process = self.context, self.context.process
-        # A worker that may run nothing serves no queue, and no other takes turns with it.
+        # A worker that may run nothing serves no queue, and is no other worker's peer.
         process.queues = self._queues if context.paused.refusal is None else ""
         workers = WorkerProcess.objects.using(context.alias)
         values = {

@@ -59,7 +59,7 @@ class GiveWay(MaintenanceTask):
         context = self.context
         context.paused.renew()
         rank = self._rank(loop.job.queue, loop.job.priority)
-        for lane in context.lane_reader.served():
+        for lane in context.lanes.reader.served():
             is_ahead = lane.due_in <= -self.every and self._rank(lane.queue, lane.priority) < rank
             if is_ahead and self._can_run(lane):
                 # Otherwise, the claimer may only know of the loop's own lane.

@@ -12,6 +12,7 @@ from contextlib import suppress
 from glob import glob
 from pathlib import Path
 
+MEBIBYTE = 2**20
 CGROUPS = Path("/sys/fs/cgroup")
 OWN_CGROUPS = Path("/proc/self/cgroup")
 

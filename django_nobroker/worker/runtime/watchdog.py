@@ -1,6 +1,6 @@
 """Detects a stalled worker thread, whatever the cause: a lock, a driver or a bug.
 
-Each thread counts its steps, which are turns of its loop and statements, and says when it only
+Each thread counts its steps, which are passes of its loop and statements, and says when it only
 waits. The watcher compares the counts.
 """
 

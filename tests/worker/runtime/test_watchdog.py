@@ -9,9 +9,9 @@ from django.test import TransactionTestCase, tag
 from django_nobroker import Queue, policy, sql
 from django_nobroker.exceptions import Standstill
 from django_nobroker.transitions import settle
-from django_nobroker.worker.claimer import Claimer
+from django_nobroker.worker.claiming.claimer import Claimer
+from django_nobroker.worker.claiming.listener import FileListener, Listener
 from django_nobroker.worker.completer import Completer
-from django_nobroker.worker.listener import Listener, Watcher
 from django_nobroker.worker.maintenance import Maintenance
 from django_nobroker.worker.renewal import Renewer
 from django_nobroker.worker.runtime import watchdog
@@ -60,7 +60,7 @@ class WatchdogTests(Quiet, TransactionTestCase):
         return [str(error) for error in left()]
 
     def test_watchdog_names_each_hung_component(self):
-        listener = Watcher if connection.vendor == "sqlite" else Listener
+        listener = FileListener if connection.vendor == "sqlite" else Listener
         parts = {
             "claimer": (Claimer, "claim"),
             "completer": (Completer, "settle"),

@@ -8,7 +8,7 @@ from django.test import TestCase
 
 from django_nobroker import Queue, sql, transitions
 from django_nobroker.tasks import SUPPORTED
-from django_nobroker.worker import lanes, scans
+from django_nobroker.worker.claiming import lanes, task_search
 from tests.support.rows import insert
 from tests.support.work import Quiet
 from tests.support.workbench import Bench
@@ -26,7 +26,7 @@ class WindowTests(Quiet, TestCase):
         insert(task="shop.tasks.send")
         with mock.patch.object(transitions, "lease", wraps=transitions.lease) as lease:
             bench.claimer.lanes.expire()
-            bench.context.lane_reader.seen = None
+            bench.lanes.reader.seen = None
             self.assertEqual(len(bench.claimer.claim()), 1)
         is_kept = sql.dialect(connection).index_keeps_leased
         self.assertEqual(lease.call_args.args[1].since is not None, is_kept)
@@ -37,21 +37,21 @@ class WindowTests(Quiet, TestCase):
             self.assertEqual(bench.claimer.claim(), [])
             insert(task="shop.tasks.send")
             bench.lanes.notify([LANE])
-            with mock.patch.object(scans.TaskScans, "window") as window:
+            with mock.patch.object(task_search.TaskSearch, "window") as window:
                 self.assertEqual(len(bench.claimer.claim()), 1)
         window.assert_not_called()
 
-    @mock.patch.object(scans, "WINDOW", 2)
+    @mock.patch.object(task_search, "WINDOW", 2)
     def test_a_lane_is_looked_through_again_soon_however_long_that_takes(self):
         Queue().enqueue_many(range(3))
-        search = scans.TaskScans("default")
-        with mock.patch.object(scans, "monotonic", return_value=0.0) as clock:
+        search = task_search.TaskSearch("default")
+        with mock.patch.object(task_search, "monotonic", return_value=0.0) as clock:
             _, until = search.window(LANE, None)
             search.found_none(LANE, until)
             clock.return_value = 100.0
             self.assertEqual(search.window(LANE, None)[0], until)
             search.found_none(LANE, None)
-            clock.return_value += scans.LATEST - 0.1
+            clock.return_value += task_search.LATEST - 0.1
             self.assertEqual(search.window(LANE, None)[0], until)
             clock.return_value += 0.2
             self.assertIsNone(search.window(LANE, None)[0])

@@ -7,7 +7,7 @@ from django.test import TestCase, TransactionTestCase, override_settings
 
 from django_nobroker import Queue, sql, tasks, transitions
 from django_nobroker.models import Job
-from django_nobroker.worker import claimer, scans
+from django_nobroker.worker.claiming import leases, task_search
 from tests.support.rows import alter, insert
 from tests.support.work import Quiet, fresh, states
 from tests.support.workbench import Bench, end_attempt
@@ -136,7 +136,7 @@ class BusyTests(Quiet, TestCase):
         self.assertEqual([claimed.job.id for claimed in bench.claimer.claim()], [once.id])
 
     @mock.patch.object(tasks, "SUPPORTED", True)
-    @mock.patch.object(scans, "WINDOW", 1)
+    @mock.patch.object(task_search, "WINDOW", 1)
     @override_settings(NOBROKER={"QUEUES": {"default": {"HANDLER": "builtins.print"}}})
     def test_a_task_on_its_last_attempt_is_found_as_soon_as_a_slot_is_free(self):
         bench = self.bench(handler=None)
@@ -153,7 +153,7 @@ class SelectionTests(Quiet, TestCase):
         insert(task="shop.tasks.send")
         bench = Bench()
         self.assertEqual(bench.claimer.claim(), [])
-        self.assertFalse(bench.claimer.has_due())
+        self.assertFalse(bench.stop_conditions.has_due())
         self.assertEqual(Job.objects.get().attempts, 0)
 
     @mock.patch.object(tasks, "SUPPORTED", False)
@@ -169,20 +169,20 @@ class SelectionTests(Quiet, TestCase):
         insert(task="shop.tasks.send", queue="orphans")
         Queue("orphans").enqueue(1)
         bench = Bench(handler=None)
-        self.assertTrue(bench.claimer.has_due())
+        self.assertTrue(bench.stop_conditions.has_due())
         [claimed] = bench.claimer.claim()
         self.assertEqual(claimed.job.task, "shop.tasks.send")
         bench.finish(claimed)
         # By what was read before, and by what is there now.
         for _ in range(2):
             self.assertEqual(bench.claimer.claim(), [])
-        self.assertFalse(bench.claimer.has_due())
+        self.assertFalse(bench.stop_conditions.has_due())
 
     def test_job_without_a_handler_is_never_claimed(self):
         job = Queue("orphans").enqueue(1)
         bench = Bench(handler=None)
         self.assertEqual(bench.claimer.claim(), [])
-        self.assertFalse(bench.claimer.has_due())
+        self.assertFalse(bench.stop_conditions.has_due())
         self.assertEqual(fresh(job).attempts, 0)
 
     def test_queue_without_a_handler_is_logged_once(self):
@@ -262,15 +262,15 @@ class BreakTests(Quiet, TransactionTestCase):
             self.bench.claimer.claim()
         self.assertEqual(states(*self.jobs), ["leased", "leased"])
         [first] = self.bench.claimed_jobs.take_new()
-        self.bench.claimer.connection_lost()
+        self.bench.claimer.leases.connection_lost()
         [second] = self.bench.claimer.claim()
         self.assertEqual((first.job.id, second.job.id), tuple(job.id for job in self.jobs))
         self.assertEqual([fresh(job).attempts for job in self.jobs], [1, 1])
 
     def test_lease_committed_after_a_connection_loss_is_released(self):
         Job.objects.all().delete()
-        self.bench.claimer.connection_lost()
-        with mock.patch.object(claimer, "ORPHANS_EVERY", 0.0):
+        self.bench.claimer.leases.connection_lost()
+        with mock.patch.object(leases, "ORPHANS_EVERY", 0.0):
             for _ in range(5):
                 self.assertEqual(self.bench.claimer.claim(), [])
             job = Queue("a", max_attempts=1).enqueue("late")
@@ -283,6 +283,6 @@ class BreakTests(Quiet, TransactionTestCase):
 
     def test_leases_of_other_workers_are_not_released(self):
         claimed = Queue("a").lease_one()
-        self.bench.claimer.connection_lost()
+        self.bench.claimer.leases.connection_lost()
         self.bench.claimer.claim()
         self.assertEqual(fresh(claimed).fence, claimed.fence)

@@ -9,8 +9,8 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable
 
-from .. import transitions
-from ..clock import monotonic
+from ... import transitions
+from ...clock import monotonic
 
 # Seconds between two groups: a little more than the first worker needs to lease a job.
 # It needs longer the more workers there are, since they share the processors.

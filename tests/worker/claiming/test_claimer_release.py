@@ -9,9 +9,10 @@ from django.test import TestCase, TransactionTestCase
 
 from django_nobroker import Queue, tasks
 from django_nobroker.models import Job
-from django_nobroker.worker import claimed_jobs, claimer
-from django_nobroker.worker.claimer import Claimer
-from django_nobroker.worker.peers import Peers
+from django_nobroker.worker import claimed_jobs
+from django_nobroker.worker.claiming import claimer
+from django_nobroker.worker.claiming.claimer import Claimer
+from django_nobroker.worker.claiming.peers import Peers
 from django_nobroker.worker.runtime.connection import Unreachable
 from tests.support.rows import insert
 from tests.support.work import DEADLINE, Background, Quiet, eventually, fresh, states, work, worker
@@ -147,7 +148,7 @@ class OutageTests(Quiet, TransactionTestCase):
         for max_time, is_over in ((None, False), (0.0, True)):
             with self.subTest(max_time=max_time):
                 bench = Bench(burst=True, max_time=max_time)
-                bench.claimer.stop_if_due(busy=False)
+                bench.stop_conditions.check(busy=False)
                 self.assertEqual(bench.context.is_stopping, is_over)
 
 
@@ -157,10 +158,10 @@ class PauseTests(TestCase):
     def pause(self, *, is_notified=False, workers=1, **options):
         bench = Bench(**options)
         bench.context.peers = Peers(workers)
-        lazy = bench.claimer
+        lazy = bench.claimer.pace
         lazy._listener.is_listening = is_notified
         bench.claimed_jobs._moved_at -= 3600
-        return [lazy.seconds_to_next_poll() for _ in range(20)][-1]
+        return [lazy.next_wait() for _ in range(20)][-1]
 
     def test_worker_polls_less_often_with_notifications(self):
         self.assertEqual(self.pause(), 0.1)

@@ -11,9 +11,9 @@ from dataclasses import dataclass
 
 from django.db import connections
 
-from .. import sql
-from ..clock import monotonic
-from ..sql import WINDOW
+from ... import sql
+from ...clock import monotonic
+from ...sql import WINDOW
 
 # After its end a lane is scanned from the start again, after this many times the seconds that the
 # scan took, within these bounds: a job that was released, or committed late, is before the window.
@@ -30,7 +30,7 @@ class Scan:
     again_at: float | None = None
 
 
-class TaskScans:
+class TaskSearch:
     """The scans of one worker's lanes. Uses the caller's connection."""
 
     def __init__(self, alias: str) -> None:

@@ -11,7 +11,7 @@ from django.test import TestCase, TransactionTestCase, skipUnlessDBFeature
 from django_nobroker import Queue, tasks, transitions
 from django_nobroker.models import Job
 from django_nobroker.transitions import settle
-from django_nobroker.worker.claimer import resident_bytes
+from django_nobroker.worker.runtime.system import resident_bytes
 from tests.support.rows import HOUR, alter, bring_forward, insert
 from tests.support.work import Background, Quiet, elsewhere, states, worker
 from tests.support.workbench import Bench
@@ -122,14 +122,14 @@ class IdleTests(Quiet, TestCase):
                 change()
             bench = Bench(idle_timeout=60)
             bench.stop_conditions._busy_at -= HOUR
-            ask = getattr(bench.claimer, query)
+            ask = getattr(bench.stop_conditions, query)
 
             def ask_then_change(ask=ask):
                 found = ask()
                 change()
                 return found
 
-            setattr(bench.claimer, query, ask_then_change)
+            setattr(bench.stop_conditions, query, ask_then_change)
             with self.subTest(is_leased=is_leased, after=query):
                 self.assertIsNone(bench.stop_conditions.reached(busy=False, leased=0))
 
@@ -156,8 +156,8 @@ class IdleTests(Quiet, TestCase):
 
     def test_retry_falling_due_between_queries_is_not_idle(self):
         alter(job := Queue().enqueue(1, delay=HOUR), attempts=1)
-        claimer = Bench(idle_timeout=60).claimer
-        real = claimer.lanes.due_within
+        bench = Bench(idle_timeout=60)
+        real = bench.lanes.due_within
 
         def due_within(seconds):
             lanes = real(seconds)
@@ -165,8 +165,8 @@ class IdleTests(Quiet, TestCase):
                 bring_forward(job)
             return lanes
 
-        with mock.patch.object(claimer.lanes, "due_within", due_within):
-            self.assertTrue(claimer.has_due_or_retry())
+        with mock.patch.object(bench.lanes, "due_within", due_within):
+            self.assertTrue(bench.stop_conditions.has_due_or_retry())
 
     def test_job_running_on_another_worker_is_not_idle(self):
         Queue().enqueue(1)

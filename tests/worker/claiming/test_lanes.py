@@ -2,13 +2,14 @@
 
 import time
 from datetime import UTC, datetime
+from types import SimpleNamespace
 
 from django.test import SimpleTestCase
 
 from django_nobroker.sql import Lane
-from django_nobroker.worker.lanes import LaneCache, Lanes
+from django_nobroker.worker.claiming.lanes import Lanes
+from django_nobroker.worker.claiming.peers import Peers
 from django_nobroker.worker.options import WorkerOptions
-from django_nobroker.worker.peers import Peers
 
 
 class LanesTests(SimpleTestCase):
@@ -19,8 +20,8 @@ class LanesTests(SimpleTestCase):
             self.reads.append("all")
             return list(found)
 
-        cache = LaneCache(read, lambda lanes: [])
-        return Lanes(WorkerOptions.checked(**options), cache, Peers(count, rank))
+        reader = SimpleNamespace(read_all=read, read_some=lambda lanes: [])
+        return Lanes(WorkerOptions.checked(**options), reader, Peers(count, rank))
 
     def order(self, lanes):
         return [(lane.queue, lane.priority) for lane in lanes.due()]
@@ -161,7 +162,7 @@ class LanesTests(SimpleTestCase):
         lanes.mark_empty(lanes.due()[0])
         self.assertEqual(self.order(lanes), [("b", 0)])
         self.assertTrue(0 < lanes.next_due() < 1, "it is asked for again soon")
-        lanes._cache._read_all = lambda: [Lane("a", 0, 0, -1, head=9)]
+        lanes.reader.read_all = lambda: [Lane("a", 0, 0, -1, head=9)]
         lanes.expire()
         self.assertEqual(self.order(lanes), [("a", 0)])
 

@@ -3,7 +3,7 @@
 from django.test import SimpleTestCase
 
 from django_nobroker.transitions import EVERY_QUEUE
-from django_nobroker.worker.peers import Peers, PendingNotifications
+from django_nobroker.worker.claiming.peers import Peers, PendingNotifications
 
 
 class Clock:

@@ -3,6 +3,7 @@
 import itertools
 import math
 from datetime import UTC, datetime, timedelta
+from types import SimpleNamespace
 from unittest import mock
 
 from django.db import connection
@@ -11,10 +12,11 @@ from django.test import SimpleTestCase, TestCase
 from django_nobroker import Queue, sql, transitions
 from django_nobroker.models import Job
 from django_nobroker.sql import Lane, Mark
-from django_nobroker.worker import lanes
-from django_nobroker.worker.lanes import CHEAP, KNOWN, TIMED_SCANS, LaneCache, Lanes, Watermarks
+from django_nobroker.worker.claiming import lanes, scans
+from django_nobroker.worker.claiming.lanes import Lanes
+from django_nobroker.worker.claiming.peers import Peers
+from django_nobroker.worker.claiming.scans import CHEAP, KNOWN, TIMED_SCANS, Watermarks
 from django_nobroker.worker.options import WorkerOptions
-from django_nobroker.worker.peers import Peers
 from tests.support.rows import alter
 from tests.support.work import Quiet
 from tests.support.workbench import Bench
@@ -58,7 +60,7 @@ class MarksTests(SimpleTestCase):
 
     def test_number_of_watermarks_is_bounded(self):
         marks = Watermarks()
-        for number in range(lanes.MAX_LANES + 1):
+        for number in range(scans.MAX_LANES + 1):
             marks.taken(lane("first"), job(NOON))
             marks.taken(lane(f"queue{number}"), job(NOON))
         self.assertIsNotNone(marks[lane("first")])
@@ -82,9 +84,11 @@ class SlowScanTests(SimpleTestCase):
 
         self.alive = {lane.queue for lane in found}
         clock = iter(range(10**9))
-        self.cache = LaneCache(read, read_heads)
+        reader = SimpleNamespace(read_all=read, read_some=read_heads)
+        lanes = Lanes(WorkerOptions.checked(), reader, Peers())
+        self.cache = lanes._cache
         self.cache._clock = lambda: next(clock) * took / 2
-        return Lanes(WorkerOptions.checked(), self.cache, Peers())
+        return lanes
 
     def due(self, lanes):
         lanes.expire()
@@ -187,7 +191,7 @@ class ClaimTests(Quiet, TestCase):
         old, new = Queue().enqueue_many(["old", "new"])
         alter(old, available_at="2020-01-01 00:00:00+00:00")
         bench = Bench(concurrency=100)
-        marks = bench.context.watermarks
+        marks = bench.lanes.reader.watermarks
         [read] = bench.lanes.due()
         self.assertEqual(marks[read], (datetime(2020, 1, 1, tzinfo=UTC), 0))
         self.assertEqual(self.payloads(bench), ["old", "new"])
@@ -199,7 +203,7 @@ class ClaimTests(Quiet, TestCase):
         bench = Bench(concurrency=1)
         [read] = bench.lanes.due_within(math.inf)
         Queue().enqueue("now")
-        [head] = bench.lanes._cache._read_some([read])
+        [head] = bench.lanes.reader.read_some([read])
         self.assertLess(head.begins_at, read.begins_at)
 
     def test_jobs_with_the_same_due_time_are_all_claimed(self):

@@ -12,8 +12,8 @@ from django.test import TransactionTestCase
 from django_nobroker import Queue, sql
 from django_nobroker.sql import listening, postgresql
 from django_nobroker.transitions import notifications
-from django_nobroker.worker import listener
-from django_nobroker.worker.peers import Peers, PendingNotifications
+from django_nobroker.worker.claiming import listener
+from django_nobroker.worker.claiming.peers import Peers, PendingNotifications
 from tests.concurrency.stage import other_sessions
 from tests.support.work import DEADLINE, Quiet, eventually, states, worker
 
@@ -22,7 +22,7 @@ HEARS = DIALECT.can_listen(connection)
 
 
 class RecordingListener:
-    """Runs a listener or a watcher on a thread, and counts how often it woke somebody."""
+    """Runs a listener on a thread, and counts how often it woke somebody."""
 
     def __init__(self, make, test):
         self.wakes = 0
@@ -90,7 +90,8 @@ class ListenerTests(Quiet, TransactionTestCase):
         self.listen()
         with connection.cursor() as cursor:
             cursor.execute(
-                "SELECT state, xact_start FROM pg_stat_activity WHERE query LIKE 'LISTEN%%'"
+                # The listener of an earlier test's worker may not have ended yet.
+                "SELECT DISTINCT state, xact_start FROM pg_stat_activity WHERE query LIKE 'LISTEN%%'"
                 " AND datname = current_database() AND pid <> pg_backend_pid()"
             )
             self.assertEqual(cursor.fetchall(), [("idle", None)])
@@ -152,10 +153,10 @@ class ListenerTests(Quiet, TransactionTestCase):
 
 
 @skipUnless(DIALECT.has_data_version, "only SQLite tells whether its file has changed")
-class WatcherTests(Quiet, TransactionTestCase):
-    def test_watcher_sees_commits_of_other_connections(self):
+class FileListenerTests(Quiet, TransactionTestCase):
+    def test_listener_sees_commits_of_other_connections(self):
         recorder = RecordingListener(
-            lambda woken: listener.Watcher("default", Peers(), lambda: True, woken), self
+            lambda woken: listener.FileListener("default", Peers(), lambda: True, woken), self
         )
         # Once when it begins to look: what was committed before may have been missed.
         eventually(lambda: recorder.wakes == 1)
@@ -169,13 +170,13 @@ class WatcherTests(Quiet, TransactionTestCase):
         with self.assertRaises(Error):
             DIALECT.data_version(connection)
 
-    def test_watcher_retries_a_failed_poll(self):
+    def test_listener_retries_a_failed_poll(self):
         with (
             mock.patch.object(listener, "LONGEST_PAUSE", 0.01),
             mock.patch.object(type(DIALECT), "data_version", side_effect=OperationalError("no")),
         ):
             recorder = RecordingListener(
-                lambda woken: listener.Watcher("default", Peers(), lambda: True, woken), self
+                lambda woken: listener.FileListener("default", Peers(), lambda: True, woken), self
             )
             time.sleep(0.05)
             self.assertEqual(recorder.wakes, 0)

@@ -5,7 +5,7 @@ from unittest import mock
 from django.test import TestCase
 
 from django_nobroker import Queue, transitions
-from django_nobroker.worker import lanes
+from django_nobroker.worker.claiming import scans
 from tests.support.rows import alter, bring_forward
 from tests.support.work import Quiet, fresh, states, work
 
@@ -43,7 +43,7 @@ class OrderTests(Quiet, TestCase):
                 self.fill("high", 1)
 
         # The lanes are believed for some milliseconds after they were read: here, for none.
-        with mock.patch.object(lanes, "FRESH", 0.0):
+        with mock.patch.object(scans, "FRESH", 0.0):
             work(handler, ["high", "low"])
         self.assertEqual(self.seen, ["low0", "high0", "low1"])
 

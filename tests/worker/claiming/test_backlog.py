@@ -9,7 +9,7 @@ from django.test import TestCase
 from django_nobroker import Limit, Queue, sql, transitions
 from django_nobroker.clock import Ahead
 from django_nobroker.tasks import SUPPORTED
-from django_nobroker.worker import lanes
+from django_nobroker.worker.claiming import lanes, scans
 from tests.sql.test_statements import counted
 from tests.support.rows import HOUR, alter, insert
 from tests.support.work import Quiet
@@ -21,7 +21,8 @@ TASK = "shop.tasks.send"
 class Backlog(Quiet, TestCase):
     def setUp(self):
         super().setUp()
-        self.enterContext(mock.patch.multiple(lanes, CHEAP=math.inf, TIME_AGAIN_AFTER=math.inf))
+        self.enterContext(mock.patch.object(scans, "CHEAP", math.inf))
+        self.enterContext(mock.patch.object(lanes, "TIME_AGAIN_AFTER", math.inf))
 
     def start(self, handler=print, **options):
         """Have a worker with one slot run the second of two long jobs."""
@@ -33,7 +34,7 @@ class Backlog(Quiet, TestCase):
         """End the running job after an hour, and return the one that is claimed next, if any."""
         bench = self.bench
         bench.finish(*bench.claimed_jobs.all(), seconds=HOUR)
-        bench.claimer._sent_at -= HOUR
+        bench.claimer.leases._sent_at -= HOUR
         bench.lanes.expire_after_wait()
         return next((one.job for one in bench.claimer.claim()), None)
 
@@ -148,14 +149,14 @@ class StatementTests(Backlog):
         Queue().enqueue_many(range(10))
         self.start()
         self.next()
-        seen = self.bench.context.lane_reader.seen
+        seen = self.bench.lanes.reader.seen
         self.assertEqual(self.next().payload, 3)
-        self.assertIs(self.bench.context.lane_reader.seen, seen)
+        self.assertIs(self.bench.lanes.reader.seen, seen)
 
     def test_lanes_are_scanned_again_after_a_while(self):
         Queue().enqueue_many(range(10))
         self.start()
-        reader = self.bench.context.lane_reader
+        reader = self.bench.lanes.reader
         seen = reader.seen
         with mock.patch.object(lanes, "TIME_AGAIN_AFTER", -1.0):
             self.assertEqual(self.next().payload, 2)
@@ -168,7 +169,7 @@ class StatementTests(Backlog):
         self.start(None)
         with (
             mock.patch("django_nobroker.sql.postgresql.WINDOW", 2),
-            mock.patch("django_nobroker.worker.scans.WINDOW", 2),
+            mock.patch("django_nobroker.worker.claiming.task_search.WINDOW", 2),
         ):
             self.assertIsNone(self.next())
             self.assertEqual(self.next().task, TASK)

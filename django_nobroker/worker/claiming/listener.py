@@ -16,20 +16,25 @@ from typing import Any
 
 from django.db import Error, connections
 
-from .. import conf, sql
-from ..clock import monotonic
-from ..transitions import lane_of
-from .context import Context
+from ... import conf, sql
+from ...clock import monotonic
+from ...transitions import lane_of
+from ..context import Context
+from ..runtime.connection import (
+    FIRST_PAUSE,
+    LONGEST_PAUSE,
+    QueryTimeout,
+    SharedConnection,
+    discard,
+    one_line,
+)
+from ..runtime.watchdog import note_step
 from .peers import Peers, PendingNotifications
-from .runtime.connection import QueryTimeout, SharedConnection, discard, one_line
-from .runtime.watchdog import note_step
 
 logger = logging.getLogger("django_nobroker")
 
 # Seconds of one wait, and so until a stop is noticed.
 CHECK_INTERVAL = 0.5
-FIRST_PAUSE = 0.1
-LONGEST_PAUSE = 5.0
 # Seconds that a test notification is given to arrive, and until the next test.
 PROBE_TIMEOUT = 2.0
 PROBE_INTERVAL = 60.0
@@ -158,7 +163,7 @@ class Listener(BaseListener):
         self._woken([])
 
 
-class Watcher(BaseListener):
+class FileListener(BaseListener):
     """Sees that another connection has committed to a database file."""
 
     def __init__(
@@ -175,7 +180,7 @@ class Watcher(BaseListener):
         self._woken = woken
 
     def run(self) -> None:
-        """Watch until stopped. After an error, wait and reconnect."""
+        """Listen until stopped. After an error, wait and reconnect."""
         seen = None
         while not self._stopped.wait(self._pause()):
             note_step()
@@ -208,7 +213,7 @@ def choose_listener(context: Context) -> BaseListener:
         return Listener(context.alias, pending, context.poll_now, context.shared)
     if dialect.has_data_version:
         claimed_jobs, peers = context.claimed_jobs, context.peers
-        return Watcher(
+        return FileListener(
             context.alias, peers, lambda: claimed_jobs.is_recently_active, context.work_event.wake
         )
     return BaseListener()

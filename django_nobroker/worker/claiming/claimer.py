@@ -1,0 +1,137 @@
+"""The polling loop: leases jobs lane by lane, hands them to the runners, and waits for more.
+
+`claimed_jobs` says how many jobs fit, `lanes` where jobs are due, and `leases` takes them.
+"""
+
+from __future__ import annotations
+
+import logging
+import time
+from collections.abc import Callable, Sequence
+from contextlib import suppress
+
+from ...consuming.leasing import lease_lanes
+from ..claimed import ClaimedJob
+from ..context import Context
+from ..dispatcher import SignalDispatcher
+from ..runtime.connection import STATEMENT_ERRORS, Unreachable, WorkerConnection
+from ..runtime.watchdog import waiting
+from .leases import Leases, NeedsFreeSlot
+from .listener import BaseListener
+from .pace import Pace
+from .stop_conditions import StopConditions
+
+logger = logging.getLogger("django_nobroker")
+
+# Seconds to wait after a failed poll.
+REFUSED_PAUSE = 1.0
+
+Submit = Callable[..., None]
+
+
+class Claimer:
+    """Turns free slots into leased jobs. All its methods use the caller's connection."""
+
+    def __init__(
+        self, context: Context, dispatcher: SignalDispatcher, listener: BaseListener | None = None
+    ) -> None:
+        self._context = context
+        self._dispatcher = dispatcher
+        self._claimed_jobs = context.claimed_jobs
+        self.lanes = context.lanes
+        self.leases = Leases(context)
+        self.pace = Pace(context, listener or BaseListener())
+        self.stop_conditions = StopConditions(context, self.leases)
+
+    def run(self, submit: Submit) -> None:
+        """Poll until the worker stops, and pass each leased job to `submit`."""
+        context = self._context
+        shared = context.shared if context.options.concurrency == 1 else None
+        db = WorkerConnection(context.alias, shared)
+        while not context.is_stopping:
+            try:
+                batch = db.run(self.claim)
+                self._hand_out(batch, submit)
+                has_new_handler = self.import_handlers()
+                self._stop_if_due(db, has_work=bool(batch) or has_new_handler)
+            except (Unreachable, *STATEMENT_ERRORS) as error:
+                self._recover(error, db, submit)
+                continue
+            if batch or self.leases.has_more_to_search:
+                self.pace.speed_up()
+            if not (batch or has_new_handler):
+                self.wait()
+        db.close()
+
+    def claim(self) -> list[ClaimedJob]:
+        """Lease up to `room()` jobs, from the first lanes that have any.
+
+        Return all jobs that no runner was given yet, also those of a poll that failed half-way.
+        """
+        claimed_jobs, admitter = self._claimed_jobs, self._context.admitter
+        claimed_jobs.begin_poll()
+        self.leases.begin_poll()
+        admitter.admit()
+        room = self.room()
+        # Stop at a job that needs a free slot: one from a later lane would take that slot.
+        with suppress(NeedsFreeSlot):
+            if room and not self.leases.continue_backlog(room):
+                self._lease_from_due_lanes(room)
+            claimed_jobs.end_poll()
+        if room and claimed_jobs.unfinished < self._context.options.concurrency:
+            admitter.note_free()
+        admitter.watch(claimed_jobs.new)
+        return claimed_jobs.take_new()
+
+    def _lease_from_due_lanes(self, room: int) -> None:
+        due = self._context.paused.leave_out(self.lanes.due())
+        leased = sum(map(len, lease_lanes(due, room, self.leases.take)))
+        if due and leased < room:
+            self.lanes.expire()
+
+    def room(self) -> int:
+        """Return how many jobs to lease now: for the free slots, and some to prefetch."""
+        # The worker may have been stopped while this poll waited for the connection.
+        if self._context.is_stopping or self._dispatcher.is_behind:
+            return 0
+        room, most = self._claimed_jobs.room(), self._context.options.max_jobs
+        return max(0, room if most is None else min(room, most - self._context.counters.taken))
+
+    def wait(self) -> None:
+        """Wait until the next poll is due, or something wakes the worker."""
+        if not self._context.is_stopping:
+            seconds = self.pace.next_wait()
+            with waiting():
+                self._context.work_event.wait(seconds)
+            self.lanes.expire_after_wait()
+
+    def import_handlers(self) -> bool:
+        """Import the handlers that the last claim lacked; return whether there is a new one."""
+        if has_new := self._context.handlers.import_missing():
+            self.lanes.retry_empty()
+        return has_new
+
+    def _hand_out(self, batch: Sequence[ClaimedJob], submit: Submit) -> None:
+        """Submit the jobs. Once stopping, leave them for release."""
+        if batch and not self._context.is_stopping:
+            submit(*batch)
+            # Release the GIL, so that a runner starts immediately.
+            time.sleep(0)
+
+    def _stop_if_due(self, db: WorkerConnection, *, has_work: bool) -> None:
+        if has_work or len(self._claimed_jobs):
+            self.stop_conditions.check(busy=True)
+        else:
+            db.run(lambda: self.stop_conditions.check(busy=False))
+
+    def _recover(self, error: Exception, db: WorkerConnection, submit: Submit) -> None:
+        """Hand out what a failed poll has leased, and wait before the next."""
+        self._hand_out(self._claimed_jobs.take_new(), submit)
+        # Only the time and memory limits, which need no database.
+        self.stop_conditions.check(busy=True)
+        if isinstance(error, Unreachable):
+            self.leases.connection_lost()
+            self._context.work_event.wait(db.retry_delay)
+        else:
+            logger.error("Polling for jobs failed: %s. Retrying.", type(error).__name__)
+            time.sleep(REFUSED_PAUSE)

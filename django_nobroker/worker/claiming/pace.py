@@ -1,0 +1,49 @@
+"""How long an idle worker waits until its next poll."""
+
+from __future__ import annotations
+
+from django.db import connections
+
+from ... import sql
+from ..context import Context
+from .listener import BaseListener
+
+# Seconds between two polls of an idle worker, alone and beside others, unless --poll-interval is
+# given. The second pair is for workers that something wakes when there are new jobs.
+POLL_INTERVALS = 0.1, 0.4
+NOTIFIED_INTERVALS = 0.4, 0.8
+# Seconds until the first poll after there was work; doubled with each poll that finds nothing.
+FIRST_INTERVAL = 0.005
+
+
+class Pace:
+    """Polls often after there was work: more jobs often follow, perhaps without a notification."""
+
+    def __init__(self, context: Context, listener: BaseListener) -> None:
+        self._context = context
+        self._listener = listener
+        self._interval = self._poll_interval
+
+    def speed_up(self) -> None:
+        """Record that a poll has found work."""
+        self._interval = min(FIRST_INTERVAL, self._poll_interval)
+
+    def next_wait(self) -> float:
+        """Return the seconds until the next poll: the poll interval, or until a job is due."""
+        next_due = self._context.lanes.next_due()
+        interval = min(self._interval, self._context.admitter.seconds_to_next())
+        self._interval = min(2 * self._interval, self._longest_interval())
+        return interval if next_due is None else min(interval, next_due)
+
+    def _longest_interval(self) -> float:
+        dialect = sql.dialect(connections[self._context.alias])
+        if dialect.active_interval is None or not self._context.claimed_jobs.is_recently_active:
+            return self._poll_interval
+        return min(dialect.active_interval, self._poll_interval)
+
+    @property
+    def _poll_interval(self) -> float:
+        if self._context.options.poll_interval is not None:
+            return self._context.options.poll_interval
+        intervals = NOTIFIED_INTERVALS if self._listener.is_listening else POLL_INTERVALS
+        return intervals[self._context.peers.has_others]
