@@ -9,7 +9,7 @@ from typing import Any, NamedTuple
 
 from django.db.backends.base.base import BaseDatabaseWrapper
 
-from ..models import Job, JobQuerySet, State
+from ..models import BLOCKED_TIME, Job, JobQuerySet, State
 from ..policies import Policy
 from .precompiled import Precompiled
 from .rows import LEASED
@@ -36,6 +36,11 @@ class Lane:
     def isolated(self) -> bool:
         """Whether its jobs are leased one at a time, because each has lost a lease before."""
         return self.lease_losses > 0
+
+    @property
+    def is_blocked(self) -> bool:
+        """Whether all its jobs wait at gates."""
+        return self.begins_at is not None and self.begins_at >= BLOCKED_TIME
 
     def jobs(self, alias: str) -> JobQuerySet:
         """Return its jobs, due or not, in the order of the index."""

@@ -5,7 +5,8 @@ after the commit: inside transactions PostgreSQL would let those that notify com
 time.
 
 A notification names a queue, `mail`, or a lane of it, `mail:0`, and has a random number, which
-decides which worker polls first: `mail:0 4711`.
+decides which worker polls first: `mail:0 4711`. A worker that finds the lane empty repeats it as
+`mail:0 4711 empty`, so that the others needn't poll.
 """
 
 from __future__ import annotations
@@ -24,13 +25,14 @@ from ..clock import monotonic
 
 logger = logging.getLogger("django_nobroker")
 
-# Each process notifies of a queue or lane at most once in this many seconds. The worker that takes
-# the first job polls again after that time; others find later jobs by their next poll.
+# Each process notifies of a queue or lane at most once in this many seconds. A worker polls again
+# after that time, and finds the jobs that were enqueued meanwhile.
 MIN_INTERVAL = 0.01
 # The rate limit remembers up to N names, and then starts over.
 MAX_NAMES = 10_000
 # Stands for every queue; it is not a valid queue name.
 EVERY_QUEUE = "*"
+EMPTY = " empty"
 ATTRIBUTE = "_nobroker_notification"
 # Upper bound of the random numbers: far more than there are workers.
 NUMBERS = 100_000
@@ -110,11 +112,18 @@ def _has_notifications(connection: BaseDatabaseWrapper) -> bool:
 def call(alias: str, names: Iterable[str]) -> None:
     """Notify workers now, without the rate limit."""
     number = random.randrange(NUMBERS)
+    _notify(alias, [str(JobNotification(name, number)) for name in names])
+
+
+def call_off(alias: str, notifications: Iterable[JobNotification]) -> None:
+    """Tell the workers that the jobs of these notifications have been taken."""
+    _notify(alias, [f"{notification}{EMPTY}" for notification in notifications])
+
+
+def _notify(alias: str, texts: list[str]) -> None:
     connection = connections[alias]
     try:
-        sql.dialect(connection).notify(
-            connection, [str(JobNotification(name, number)) for name in names]
-        )
+        sql.dialect(connection).notify(connection, texts)
     except Exception as error:
         # No error is fatal here: the jobs are committed, and polling will find them.
         logger.debug("Could not notify workers of new jobs: %s", type(error).__name__)

@@ -11,6 +11,7 @@ from collections.abc import Callable, Sequence
 from contextlib import suppress
 
 from ...consuming.leasing import lease_lanes
+from ...transitions.notifications import JobNotification, call_off, lane_of
 from ..claimed import ClaimedJob
 from ..context import Context
 from ..dispatcher import SignalDispatcher
@@ -42,6 +43,8 @@ class Claimer:
         self.leases = Leases(context)
         self.pace = Pace(context, listener or BaseListener())
         self.stop_conditions = StopConditions(context, self.leases)
+        # Whether the last poll got as many jobs as it had room for.
+        self._may_find_more = False
 
     def run(self, submit: Submit) -> None:
         """Poll until the worker stops, and pass each leased job to `submit`."""
@@ -59,7 +62,7 @@ class Claimer:
                 continue
             if batch or self.leases.has_more_to_search:
                 self.pace.speed_up()
-            if not (batch or has_new_handler):
+            if not (self._may_find_more or has_new_handler):
                 self.wait()
         db.close()
 
@@ -72,22 +75,32 @@ class Claimer:
         claimed_jobs.begin_poll()
         self.leases.begin_poll()
         admitter.admit()
-        room = self.room()
+        room, delayed = self.room(), self._context.peers.take_delayed()
         # Stop at a job that needs a free slot: one from a later lane would take that slot.
         with suppress(NeedsFreeSlot):
             if room and not self.leases.continue_backlog(room):
-                self._lease_from_due_lanes(room)
+                self._lease_from_due_lanes(room, delayed)
             claimed_jobs.end_poll()
         if room and claimed_jobs.unfinished < self._context.options.concurrency:
             admitter.note_free()
         admitter.watch(claimed_jobs.new)
+        self._may_find_more = 0 < room <= len(claimed_jobs.new)
         return claimed_jobs.take_new()
 
-    def _lease_from_due_lanes(self, room: int) -> None:
-        due = self._context.paused.leave_out(self.lanes.due())
+    def _lease_from_due_lanes(self, room: int, delayed: list[JobNotification]) -> None:
+        due = self._context.paused.leave_out(self.lanes.due(must_scan=bool(delayed)))
+        if drained := [one for one in delayed if self._is_drained(one)]:
+            call_off(self._context.alias, drained)
         leased = sum(map(len, lease_lanes(due, room, self.leases.take)))
         if due and leased < room:
             self.lanes.expire()
+
+    def _is_drained(self, notification: JobNotification) -> bool:
+        """Return whether other workers would find nothing in the lane that it names."""
+        lane = lane_of(notification.name)
+        return not (lane is None or lane.queue in self._context.paused) and self.lanes.is_drained(
+            lane
+        )
 
     def room(self) -> int:
         """Return how many jobs to lease now: for the free slots, and some to prefetch."""

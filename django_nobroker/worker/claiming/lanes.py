@@ -25,7 +25,7 @@ MAX_SKIP = 1.0
 # If the lanes were read less than this many seconds ago and nothing was due, a lane that a
 # notification names is leased from without reading them again. Longer than the poll interval of an
 # idle worker that hears notifications.
-NOTHING_DUE_FOR = 0.5
+NOTHING_DUE_FOR = 1.0
 # A worker polls for a delayed job this many seconds after its time, as times are rounded.
 MARGIN = 0.002
 
@@ -58,10 +58,12 @@ class Lanes:
         # Lanes that were leased from since the last scan: another job is now the first there.
         self._served: set[Lane] = set()
 
-    def due(self) -> list[Lane]:
+    def due(self, *, must_scan: bool = False) -> list[Lane]:
         """Return the lanes with jobs that are due now, the one to lease from first."""
         named, self._notified = self._notified, {}
-        if named and self._clock() - self._read_at < NOTHING_DUE_FOR and not self._due():
+        if must_scan:
+            self.expire()
+        elif named and self._clock() - self._read_at < NOTHING_DUE_FOR and not self._due():
             # Nothing else was due a moment ago: lease at once. The next call reads all lanes.
             return self._in_order(named)
         lanes = self._cache.renew()
@@ -70,6 +72,12 @@ class Lanes:
             self._keep(lanes)
         return self._in_order(
             lane for lane in self._due() if lane in named or not self._is_skipped(lane)
+        )
+
+    def is_drained(self, lane: Lane) -> bool:
+        """Return whether a lane has no due or blocked job, according to a full scan."""
+        return self._cache.again_at is None and not any(
+            one == lane and (one.due_in <= MARGIN or one.is_blocked) for one in self._lanes
         )
 
     def first(self) -> Lane | None:

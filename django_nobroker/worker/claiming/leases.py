@@ -173,7 +173,8 @@ class Leases:
 
     def _log_missing_handler(self, lane: Lane) -> None:
         """Log once that the payload jobs of a queue wait for a handler; tasks need none."""
-        if self._handlers.is_missing(lane.queue):
+        # A lane that only a notification has named is empty because another worker was faster.
+        if lane.begins_at is not None and self._handlers.is_missing(lane.queue):
             first = lane.jobs(self._alias).filter(available_at__lte=Now())
             if first.values_list("task", flat=True).first() == "":
                 self._handlers.log_missing(lane.queue)

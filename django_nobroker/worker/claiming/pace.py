@@ -5,6 +5,8 @@ from __future__ import annotations
 from django.db import connections
 
 from ... import sql
+from ...clock import monotonic
+from ...transitions.notifications import MIN_INTERVAL
 from ..context import Context
 from .listener import BaseListener
 
@@ -23,16 +25,23 @@ class Pace:
         self._context = context
         self._listener = listener
         self._interval = self._poll_interval
+        self._follow_up_at = 0.0
 
     def speed_up(self) -> None:
         """Record that a poll has found work."""
         self._interval = min(FIRST_INTERVAL, self._poll_interval)
+        self._follow_up_at = monotonic() + MIN_INTERVAL
 
     def next_wait(self) -> float:
         """Return the seconds until the next poll: the poll interval, or until a job is due."""
+        interval, self._interval = self._interval, min(2 * self._interval, self._longest_interval())
+        if self._listener.is_listening and self._context.peers.has_others:
+            # Together, the workers poll often enough. One more poll finds the jobs that a sender's
+            # rate limit has left unannounced, even if the others are busy.
+            left = self._follow_up_at - monotonic()
+            interval = min(left, self._poll_interval) if left > 0 else self._poll_interval
         next_due = self._context.lanes.next_due()
-        interval = min(self._interval, self._context.admitter.seconds_to_next())
-        self._interval = min(2 * self._interval, self._longest_interval())
+        interval = min(interval, self._context.admitter.seconds_to_next())
         return interval if next_due is None else min(interval, next_due)
 
     def _longest_interval(self) -> float:

@@ -6,7 +6,6 @@ import math
 
 from ...clock import monotonic
 from ...consuming.leasing import Controls, read_controls
-from ...models import BLOCKED_TIME
 from ...sql import Lane, formats
 
 # The names of the paused queues are never used for longer than this many seconds.
@@ -47,7 +46,7 @@ class PausedQueues:
         """Return the lanes of queues that are not paused."""
         if not lanes:
             return lanes
-        has_blocked = any(lane.begins_at and lane.begins_at >= BLOCKED_TIME for lane in lanes)
+        has_blocked = any(lane.is_blocked for lane in lanes)
         self.renew(0.0 if has_blocked and not self.controls.has_gates else PAUSED_MAX_AGE)
         if any(lane.queue in self for lane in lanes):
             # It may have been resumed, which sends no notification.

@@ -1,22 +1,22 @@
-"""Keeps many idle workers from polling for a new job at the same moment.
+"""Keeps idle workers from all polling for one new job.
 
-All workers hear the same notifications. A notification's random number puts them in an order: the
-first polls at once, the others later, in growing groups. Later notifications share that
-one poll.
+All workers hear the same notifications, and a notification's random number puts them in an order.
+The first claims at once. Each of the others waits a little longer than the one before, and then
+scans the lanes. The first to find the lane empty calls the notification off for the rest.
+
+So a job that is one of few costs one more poll, whatever the number of workers. If nobody calls a
+notification off, as in a burst or when workers are busy or dead, every worker polls.
 """
 
 from __future__ import annotations
 
+import math
+from collections import deque
 from collections.abc import Callable, Iterable
+from typing import NamedTuple
 
-from ... import transitions
 from ...clock import monotonic
-
-# Seconds between two groups: a little more than the first worker needs to lease a job.
-# It needs longer the more workers there are, since they share the processors.
-GROUP_DELAY = 0.002
-DELAY_PER_WORKER = 0.0002
-MAX_GROUP_DELAY = 0.012
+from ...transitions.notifications import EMPTY, EVERY_QUEUE, MIN_INTERVAL, JobNotification
 
 
 class Peers:
@@ -24,6 +24,8 @@ class Peers:
 
     def __init__(self, count: int = 1, rank: int = 0) -> None:
         self.update(count, rank)
+        # The notifications that the next poll follows after a delay. A busy worker forgets them.
+        self.delayed: deque[JobNotification] = deque(maxlen=100)
 
     def update(self, count: int, rank: int) -> None:
         """Set how many workers there are, this one included, and how many come before it."""
@@ -42,39 +44,56 @@ class Peers:
         return self._place[0] > 1
 
     def delay(self, number: int) -> float:
-        """Return the seconds that this worker waits before it follows a notification."""
+        """Return the seconds that this worker waits before it follows a notification.
+
+        The second waits for the jobs that the sender's rate limit has left unannounced.
+        """
         count, rank = self._place
-        # The groups are of one, one, two, four, eight…
-        group = ((rank - number) % count).bit_length()
-        return group * min(GROUP_DELAY + DELAY_PER_WORKER * count, MAX_GROUP_DELAY)
+        position = (rank - number) % count
+        return MIN_INTERVAL * (1 + math.log(position)) if position else 0.0
+
+    def take_delayed(self) -> list[JobNotification]:
+        """Return and forget `delayed`, to which another thread may be adding."""
+        return [self.delayed.popleft() for _ in range(len(self.delayed))]
+
+
+class _Pending(NamedTuple):
+    heard_at: float
+    delay: float
 
 
 class PendingNotifications:
-    """Received notifications, each held until it is this worker's turn to act on it."""
+    """Received notifications, each held until this worker's delay is over, or it is called off."""
 
     def __init__(self, serves: Callable[[str], bool], peers: Peers) -> None:
         self._serves = serves
         self._peers = peers
         self._clock = monotonic
-        self._due_at: dict[str, float] = {}
+        self._pending: dict[JobNotification, _Pending] = {}
 
     def add(self, texts: Iterable[str]) -> None:
         """Add notifications of new jobs in the queues that this worker serves."""
-        for notification in filter(None, map(transitions.JobNotification.parse, texts)):
-            if notification.name == transitions.EVERY_QUEUE or self._serves(notification.queue):
-                due_at = self._clock() + self._peers.delay(notification.number)
-                self._due_at[notification.name] = min(
-                    due_at, self._due_at.get(notification.name, due_at)
-                )
+        for text in texts:
+            if (one := JobNotification.parse(text.removesuffix(EMPTY))) is None:
+                continue
+            if text.endswith(EMPTY):
+                self._pending.pop(one, None)
+            elif one.name == EVERY_QUEUE or self._serves(one.queue):
+                self._pending[one] = _Pending(self._clock(), self._peers.delay(one.number))
 
     def seconds_to_next(self, most: float) -> float:
         """Return the seconds until one is due, up to `most`."""
-        return max(0.0, min([most, *(at - self._clock() for at in self._due_at.values())]))
+        now = self._clock()
+        return max(0.0, min([most, *(at + delay - now for at, delay in self._pending.values())]))
 
     def pop_due(self) -> list[str]:
         """Return and forget the names of the lanes to poll now."""
-        now = self._clock()
-        names = [name for name, at in self._due_at.items() if at <= now]
-        for name in names:
-            del self._due_at[name]
-        return names
+        now, pending = self._clock(), self._pending
+        names = {one.name: None for one, (at, delay) in pending.items() if at + delay <= now}
+        # The poll also serves the lane's other notifications, once their jobs have all arrived.
+        for one, (at, delay) in list(pending.items()):
+            if one.name in names and at + min(delay, MIN_INTERVAL) <= now:
+                del pending[one]
+                if delay:
+                    self._peers.delayed.append(one)
+        return list(names)

@@ -95,7 +95,7 @@ class LanesTests(SimpleTestCase):
         lanes.due()
         lanes.expire()
         lanes.notify([Lane("a", 0, 0)])
-        lanes._clock = lanes._cache._clock = lambda: time.monotonic() + 1
+        lanes._clock = lanes._cache._clock = lambda: time.monotonic() + 60
         self.assertEqual(self.order(lanes), [])
         self.assertEqual(len(self.reads), 2)
 
@@ -127,7 +127,7 @@ class LanesTests(SimpleTestCase):
             lanes.due()
             lanes._clock = lambda lanes=lanes: lanes._read_at
             found.append(round(lanes.next_due(), 4))
-        self.assertEqual(len(set(found)), 3, "alone, alone and two together")
+        self.assertEqual(len(set(found)), 4)
 
     def test_wait_is_capped_while_the_cached_scan_may_miss_a_job(self):
         """A worker with a long poll interval is woken once, and must not miss the job."""

@@ -91,8 +91,9 @@ class ListenerTests(Quiet, TransactionTestCase):
         with connection.cursor() as cursor:
             cursor.execute(
                 # The listener of an earlier test's worker may not have ended yet.
-                "SELECT DISTINCT state, xact_start FROM pg_stat_activity WHERE query LIKE 'LISTEN%%'"
-                " AND datname = current_database() AND pid <> pg_backend_pid()"
+                "SELECT DISTINCT state, xact_start FROM pg_stat_activity"
+                " WHERE query LIKE 'LISTEN%%' AND datname = current_database()"
+                " AND pid <> pg_backend_pid()"
             )
             self.assertEqual(cursor.fetchall(), [("idle", None)])
 

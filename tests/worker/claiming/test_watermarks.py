@@ -105,6 +105,14 @@ class SlowScanTests(SimpleTestCase):
         self.assertEqual(self.reads[:TIMED_SCANS], ["all"] * TIMED_SCANS)
         self.assertEqual([sorted(read) for read in self.reads[TIMED_SCANS:]], [["a", "b"]] * 2)
 
+    def test_only_a_full_scan_shows_that_a_lane_is_drained(self):
+        lanes = self.lanes(lane("a"), took=4 * CHEAP)
+        for _ in range(TIMED_SCANS):
+            self.due(lanes)
+        self.assertTrue(lanes.is_drained(lane("b")))
+        self.due(lanes)
+        self.assertFalse(lanes.is_drained(lane("b")))
+
     def test_full_scan_still_runs_periodically(self):
         lanes = self.lanes(lane("a"), took=4 * CHEAP)
         for _ in range(1000):
