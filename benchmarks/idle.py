@@ -1,11 +1,10 @@
 """How soon a job starts on a worker that has nothing to do, or has just been through a lot.
 
     python3 -m benchmarks.idle
-    python3 -m benchmarks.idle --jobs 200 --workers 50 --rounds 3
+    python3 -m benchmarks.idle --jobs 200 --rounds 3
 
 Ours on each database, beside pgqueuer and procrastinate. Then ours alone: after the session that
-listens was ended by the server, after a burst of 1,000 jobs, and with many idle workers, of which
-all but one look for nothing. For fifty workers PostgreSQL needs room for 200 sessions.
+listens was ended by the server, and after a burst of 1,000 jobs.
 """
 
 import time
@@ -13,10 +12,6 @@ import time
 from . import contestants, environment, measuring, projects, rounds, servers
 
 BURST = 1000
-# What a worker has open once it has run a job, and what is left to others.
-SESSIONS, SPARE = 4, 10
-# Seconds until every worker knows how many others there are: their signs of life are so far apart.
-ACQUAINTED = 12.0
 LISTENER = """
 SELECT pid FROM pg_stat_activity WHERE datname = current_database() AND query LIKE 'LISTEN%'
 """
@@ -37,7 +32,6 @@ def main():
         found = {}
         for name in rounds.order(ALONE, number):
             found |= projects.apart(alone, name, options.jobs)
-        found |= projects.apart(crowd, fitting(options.workers), options.jobs)
         taken.append(found)
     for scene, keys in taken[0].items():
         told = (f"{key} {rounds.Figure.of(one[scene][key] for one in taken)}" for key in keys)
@@ -48,7 +42,6 @@ def parse():
     """Read the command line."""
     parser = environment.parser(__doc__)
     parser.add_argument("--jobs", type=environment.positive, default=200, help="in each scene")
-    parser.add_argument("--workers", type=environment.positive, default=50)
     parser.add_argument("--rounds", type=environment.positive, default=3)
     return parser.parse_args()
 
@@ -88,32 +81,6 @@ def end_listener_of(project):
             raise RuntimeError("The session that listens could not be ended.")
 
     return end
-
-
-def fitting(wanted):
-    """Return how many workers the server has room for, at most as many as are wanted."""
-    most = int(servers.ask(servers.POSTGRESQL, "SHOW max_connections"))
-    used = servers.ask(servers.POSTGRESQL, "SELECT count(*) FROM pg_stat_activity")
-    fit = min(wanted, (most - used - SPARE) // SESSIONS)
-    if fit < wanted:
-        measuring.tell(f"  {fit} workers instead of {wanted}: max_connections is {most}.")
-    return fit
-
-
-def crowd(count, jobs):
-    """Return p50, p95 and the claims for nothing a job, with so many workers."""
-    with projects.Project(stamps=jobs) as project:
-        with project.counting(count) as workers:
-            workers.until(lambda: project.workers_up() == count, measuring.PATIENCE)
-            time.sleep(ACQUAINTED)
-            found = measuring.spread(
-                measuring.latencies(project.contestant, workers, project.noted, range(jobs))
-            )
-        claim = workers.counted["claim"]
-        if claim.rows < jobs:
-            raise RuntimeError(f"Only {claim.rows} of {jobs} leases were counted.")
-        scene = f"{projects.ours()}, {count} workers"
-        return {scene: found | {"empty claims a job": claim.empty / jobs}}
 
 
 if __name__ == "__main__":

@@ -66,6 +66,10 @@ class Contestant:
         """Return the command that runs a worker."""
         raise NotImplementedError
 
+    def one_slot_command(self):
+        """Return the command of a worker that runs one job at a time."""
+        return self.worker_command()
+
     def is_empty(self):
         """Whether the queue holds no job that has not been finished and noted as such."""
         raise NotImplementedError

@@ -68,6 +68,9 @@ class Contestant(contract.Contestant):
         command = [sys.executable, "-m", "procrastinate", "--log-level=error"]
         return [*command, f"--app={__name__}.app", "worker", f"--concurrency={self.jobs}"]
 
+    def one_slot_command(self):
+        return [*self.worker_command()[:-1], "--concurrency=1"]
+
     def is_empty(self):
         query = (
             "SELECT EXISTS (SELECT FROM procrastinate_jobs"
