@@ -157,9 +157,9 @@ def run_here(options, directory):
 def excluded(options):
     """Return the tags of the tests to leave out."""
     tags = ["alone"] if options.quick else []
-    # Only of the whole suite: whoever names a test wants it to run.
+    # Whoever names a test wants it to run, unless the names only narrow --all.
     is_other = options.database != "sqlite" or options.sql
-    if not options.labels and is_other:
+    if is_other and (options.all or not options.labels):
         tags.append("any-database")
     return tags
 

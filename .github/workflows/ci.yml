@@ -16,7 +16,11 @@ concurrency:
 jobs:
   checks:
     runs-on: ubuntu-24.04
-    timeout-minutes: 75
+    timeout-minutes: 45
+    strategy:
+      fail-fast: false
+      matrix:
+        part: [1, 2, 3, 4]
     steps:
       - uses: actions/checkout@v5
         with:
@@ -42,4 +46,4 @@ jobs:
         run: sudo sysctl kernel.apparmor_restrict_unprivileged_userns=0
       - name: Start PostgreSQL and MariaDB
         run: docker compose up --wait
-      - run: .ci/run
+      - run: .ci/run --full ${{ matrix.part }}/4
