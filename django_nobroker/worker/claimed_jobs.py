@@ -7,25 +7,22 @@ from __future__ import annotations
 
 import threading
 from collections.abc import Callable, Iterable, Sequence
-from typing import TYPE_CHECKING
 
 from ..clock import monotonic
 from ..models import Job
 from .claimed import ClaimedJob, Fault, Lease, Phase
 from .completion import Completion
 
-if TYPE_CHECKING:
-    pass
-
-# With more finished jobs than this still to be settled, no more are leased. It is twice what one
-# commit settles. All of them run again if the worker is killed.
-MAX_UNSETTLED = 2000
+# The most jobs that are prefetched, or settled in one commit. Payloads of over 32 KB are read when
+# their handlers begin, so that these take 32 MB at most.
+MAX_BATCH = 1000
+# With more finished jobs than this still to be settled, no more are leased. All of them run again
+# if the worker is killed.
+MAX_UNSETTLED = 2 * MAX_BATCH
 # Seconds for which a worker polls more often after it had work.
 RECENTLY_ACTIVE_FOR = 10.0
-# Seconds of work, and jobs, that may be prefetched. Payloads of over 32 KB are read when their
-# handlers begin, so that 1,000 jobs take 32 MB at most.
+# Seconds of work that may be prefetched.
 PREFETCH_SECONDS = 0.1
-MAX_PREFETCH = 1000
 # A claim may be up to 8 times as large as the one before: one quick job proves little.
 GROWTH = 8
 # The share of the newest run time in the mean.
@@ -35,7 +32,7 @@ LONG_RUN_TIME = 0.01
 # When a leased job has waited this many seconds for its start, all unstarted jobs are released to
 # other workers. The first limit is for when all slots are busy. The second is for when some are
 # free: then a handler blocks the event loop, or an import takes long.
-WAIT_FOR_SLOT = 0.2
+WAIT_FOR_SLOT = 2 * PREFETCH_SECONDS
 WAIT_FOR_START = 1.0
 # Seconds without leasing after jobs have waited here although slots were free. Doubled each time,
 # up to LONGEST_BACKOFF.
@@ -309,11 +306,11 @@ class Prefetch:
         if self._mean is None or self._mean > PREFETCH_SECONDS:
             return 0
         by_time = int(PREFETCH_SECONDS * self._concurrency / max(self._mean, 1e-6))
-        return min(by_time, self._limit, MAX_PREFETCH)
+        return min(by_time, self._limit, MAX_BATCH)
 
     def claimed(self, count: int) -> None:
         """Let the next claim be up to 8 times as large as one of `count` jobs."""
-        self._limit = min(MAX_PREFETCH, max(GROWTH, count * GROWTH))
+        self._limit = min(MAX_BATCH, max(GROWTH, count * GROWTH))
 
     def reset(self) -> None:
         """Prefetch nothing until the next claim: prefetched jobs waited for too long."""

@@ -24,6 +24,7 @@ from ..transitions import announce, moves, settle
 from ..transitions.gates import reservations
 from ..values.failures import drop_tracebacks
 from .claimed import ClaimedJob
+from .claimed_jobs import MAX_BATCH
 from .completion import Completion, WriteStatus
 from .context import Context
 from .dispatcher import SignalDispatcher
@@ -35,7 +36,7 @@ from .writer import CompletionWriter
 logger = logging.getLogger("django_nobroker")
 
 # A commit has at most this many jobs, and bytes of results and errors.
-MAX_JOBS = 1000
+MAX_JOBS = MAX_BATCH
 MAX_BYTES = 8 * 1024 * 1024
 # While other jobs run, wait REST × the duration of the last commit, at most PAUSE seconds, to batch
 # outcomes. A commit for each short job would cost a busy machine more than the job itself.

@@ -2,11 +2,11 @@
 
 from django.test import SimpleTestCase
 
-from django_nobroker.worker.claimed_jobs import GROWTH, MAX_PREFETCH, PREFETCH_SECONDS, Prefetch
+from django_nobroker.worker.claimed_jobs import GROWTH, MAX_BATCH, PREFETCH_SECONDS, Prefetch
 
 
 class PrefetchTests(SimpleTestCase):
-    def prefetch(self, concurrency=1, claimed=MAX_PREFETCH):
+    def prefetch(self, concurrency=1, claimed=MAX_BATCH):
         prefetch = Prefetch(concurrency)
         prefetch.claimed(claimed)
         return prefetch
@@ -17,7 +17,7 @@ class PrefetchTests(SimpleTestCase):
     def test_quick_handlers_get_a_large_prefetch(self):
         prefetch = self.prefetch()
         prefetch.ran(0.00001)
-        self.assertEqual(prefetch.count(), MAX_PREFETCH)
+        self.assertEqual(prefetch.count(), MAX_BATCH)
 
     def test_prefetch_is_at_most_a_tenth_of_a_second_of_work(self):
         prefetch = self.prefetch(concurrency=4)
@@ -80,4 +80,4 @@ class PrefetchTests(SimpleTestCase):
     def test_zero_duration_gives_the_maximum_prefetch(self):
         prefetch = self.prefetch()
         prefetch.ran(0.0)
-        self.assertEqual(prefetch.count(), MAX_PREFETCH)
+        self.assertEqual(prefetch.count(), MAX_BATCH)

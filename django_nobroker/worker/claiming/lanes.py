@@ -14,18 +14,17 @@ from ...clock import monotonic
 from ...sql import Lane
 from ..options import WorkerOptions
 from .peers import Peers
-from .scans import LaneCache, LaneReader
+from .scans import MAX_FRESH, LaneCache, LaneReader
 
 # A claim that checks the last scan repeats it. After this many seconds a scan is sent by itself
 # again, to find out whether it is still cheap.
 TIME_AGAIN_AFTER = 10.0
-# A due lane that gave no job is skipped for this many seconds, doubled each time up to a limit.
+# A due lane that gave no job is skipped for this many seconds, doubled up to MAX_FRESH.
 FIRST_SKIP = 0.01
-MAX_SKIP = 1.0
 # If the lanes were read less than this many seconds ago and nothing was due, a lane that a
 # notification names is leased from without reading them again. Longer than the poll interval of an
 # idle worker that hears notifications.
-NOTHING_DUE_FOR = 1.0
+NOTHING_DUE_FOR = MAX_FRESH
 # A worker polls for a delayed job this many seconds after its time, as times are rounded.
 MARGIN = 0.002
 
@@ -139,7 +138,7 @@ class Lanes:
         # A job that this worker has leased itself may soon be the first there again, for a retry.
         first = None if lane in self._served else lane.head
         is_again = head == first and seconds
-        seconds = min(2 * seconds, MAX_SKIP) if is_again else FIRST_SKIP
+        seconds = min(2 * seconds, MAX_FRESH) if is_again else FIRST_SKIP
         self._empty[lane] = (first, self._clock() + seconds, seconds)
 
     def was_empty(self, lane: Lane) -> bool:

@@ -14,11 +14,11 @@ from django.db import connections
 from ... import sql
 from ...clock import monotonic
 from ...sql import WINDOW
+from .scans import FRESH, MAX_FRESH
 
-# After its end a lane is scanned from the start again, after this many times the seconds that the
-# scan took, within these bounds: a job that was released, or committed late, is before the window.
-AGAIN_AFTER = 20.0
-SOONEST, LATEST = 1.0, 10.0
+# After its end a lane is searched from the start again: a job that was released, or committed late,
+# is before the window. The result stays valid like that of a scan, but for up to this many seconds.
+LATEST = 10.0
 
 
 @dataclass(slots=True)
@@ -68,8 +68,8 @@ class TaskSearch:
         if until is not None:
             self._scans.setdefault(lane, Scan(began=self._asked_at)).since = until
         elif (scan := self._scans.get(lane)) is not None and scan.again_at is None:
-            pause = AGAIN_AFTER * (now - scan.began)
-            scan.again_at = now + min(max(SOONEST, pause), LATEST)
+            pause = FRESH * (now - scan.began)
+            scan.again_at = now + min(max(MAX_FRESH, pause), LATEST)
 
     def is_unfinished(self, lane: sql.Lane) -> bool:
         """Return whether a lane has not been scanned to its end."""
