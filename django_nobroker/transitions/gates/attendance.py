@@ -193,7 +193,7 @@ def _unclaimed_holders(alias: str) -> sql.Precompiled:
 
 
 class Search:
-    """One search for idle keys. It reads nothing about queues and workers unless it finds one."""
+    """One search for idle keys. It reads nothing about workers unless it finds one."""
 
     def __init__(
         self, alias: str, workers: Mapping[QueueFilter, WillClaim], free: Iterable[QueueFilter]
@@ -212,6 +212,9 @@ class Search:
     def run(self, most: int) -> Idleness:
         """Return a page of about `most` holders that should give way."""
         self._bring_back()
+        if len(self._heads) < 2:
+            # No two queues can want the same key, which is cheaper to see than every holder.
+            return self._found
         text: Any = KeyField.from_raw
         holders = defaultdict(list)
         for gate, queue, job in _unclaimed_holders(self._alias).rows():

@@ -172,7 +172,7 @@ class SlotPass:
         found = sql.read_waiters(self.changes.dialect, self.changes.connection, lines)
         partial |= {line.gate for line in lines if len(found[line.gate]) >= line.length}
         heads, left = {}, self.tracker.size
-        for gate in gates:
+        for gate in (one for one in gates if found[one.gate]):
             line = sorted(
                 ((self.aside.in_line(*one[:4]), one.reached_at), one.job)
                 for one in found[gate.gate]
@@ -245,7 +245,7 @@ class SlotPass:
         """Lock the admitted jobs whose slots these waiters may need."""
         asking = defaultdict(list)
         for entry in waiters:
-            for ticket in entry.slots:
+            for ticket in (one for one in entry.slots if self.admitted[one.gate]):
                 asking[ticket.gate].append((self.aside.of_waiter(entry), ticket))
         needed: dict[int, Ticket] = {}
         for gate, asked in asking.items():

@@ -24,6 +24,8 @@ from .slots import DUE_SOON
 # Seconds between two pages of each sweep. Holders and members are swept apart from all tickets
 # (None), so that a backlog doesn't delay them.
 SWEEPS = {Ticket.State.HOLDING: 0.25, Ticket.State.PENDING: 0.25, None: 1.0}
+# And at least this many times as long as the last page took, unless that had many stale jobs.
+SWEEP_REST = 40
 # Seconds between two searches for keys to forget.
 FORGET_INTERVAL = 60.0
 
@@ -66,11 +68,12 @@ class Sweeper:
         """Sweep the pages that are due; return their stale jobs. `peers` share the work."""
         found: set[int] = set()
         for state, interval in SWEEPS.items():
-            if monotonic() >= self._sweep_at[state]:
+            if (began := monotonic()) >= self._sweep_at[state]:
                 stale, self._cursors[state] = self._sweep(state, self._cursors[state])
                 stale -= self._reported(stale)
                 has_backlog = len(stale) > self._size // 2
-                self._sweep_at[state] = monotonic() + (0 if has_backlog else interval * peers)
+                rest = max(interval * peers, SWEEP_REST * (monotonic() - began))
+                self._sweep_at[state] = monotonic() + (0 if has_backlog else rest)
                 found |= stale | (self._tidy_up() if state is None else set())
         return found
 
