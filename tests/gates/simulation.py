@@ -47,9 +47,12 @@ class SimulationMixin(Quiet):
         super().setUp()
         self.enterContext(self.settings(NOBROKER={"VISIBILITY_TIMEOUT": HOUR}))
         self.now, self.workers, self.started = 0.0, [], []
-        real = clock.monotonic
-        for name, module in [*sys.modules.items()]:
-            if name.startswith("django_nobroker") and vars(module).get("monotonic") is real:
+        # Not in `clock` itself: a module that is imported during the test would keep the stand-in.
+        modules = [
+            one for name, one in [*sys.modules.items()] if name.startswith("django_nobroker")
+        ]
+        for module in modules:
+            if module is not clock and vars(module).get("monotonic") is clock.monotonic:
                 self.enterContext(mock.patch.object(module, "monotonic", lambda: self.now))
 
     def add_worker(self, *queues, **options):
