@@ -86,7 +86,7 @@ __all__ = ["Worker", "WorkerOptions", "WorkerStats"]
 logger = logging.getLogger("django_nobroker")
 
 # Seconds to wait for all threads to exit, on a normal and on an immediate shutdown. Saving outcomes
-# and signing off always get the second.
+# and signing off always get HARD_GRACE.
 THREAD_GRACE = 5.0
 HARD_GRACE = 1.0
 # Seconds that a retired process has to return from `run`, once its threads have ended.

@@ -55,7 +55,7 @@ class Context:
         # periodic jobs.
         self.has_ticked = False
         self.is_stopping = False
-        # Whether it was told to stop, or has reached a limit. Then no other process takes over.
+        # Whether it was told to stop or has reached a limit, as opposed to retiring.
         self.stops_for_good = False
         # Whether to exit immediately, even if jobs are running.
         self.is_aborting = False

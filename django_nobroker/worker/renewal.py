@@ -124,10 +124,10 @@ def _renew_leases(alias: str, due: list[ClaimedJob]) -> None:
         else:
             missing.append(claimed)
     if missing:
-        _mark_lost(alias, missing)
+        _check_unrenewed(alias, missing)
 
 
-def _mark_lost(alias: str, missing: list[ClaimedJob]) -> None:
+def _check_unrenewed(alias: str, missing: list[ClaimedJob]) -> None:
     """Mark jobs as lost whose lease could not be renewed, unless only their rows are locked."""
     kept = settle.still_held(alias, [claimed.job for claimed in missing])
     for claimed in missing:

@@ -121,7 +121,7 @@ class Claimer:
     def import_handlers(self) -> bool:
         """Import the handlers that the last claim lacked; return whether there is a new one."""
         if has_new := self._context.handlers.import_missing():
-            self.lanes.retry_empty()
+            self.lanes.retry_unclaimable()
         return has_new
 
     def _hand_out(self, batch: Sequence[ClaimedJob], submit: Submit) -> None:

@@ -1,8 +1,8 @@
 """Which lanes to lease from, and in which order.
 
-A lane is the ready jobs of one queue and one priority. Jobs that have ever lost a lease have
-isolated lanes of their own. They may have crashed a worker, so each is leased only into a free
-slot, and while one is held nothing is prefetched.
+A lane is the ready jobs of one queue and one priority. Jobs that have lost leases have isolated
+lanes, one for each number of losses. They may have crashed a worker, so each is leased only into a
+free slot, and while one is held nothing is prefetched.
 """
 
 from __future__ import annotations
@@ -48,7 +48,7 @@ class Lanes:
         self._notified: dict[Lane, None] = {}
         # Due lanes that gave no job: the first job there, when the lane is polled again, and after
         # how many seconds that is.
-        self._empty: dict[Lane, tuple[object, float, float]] = {}
+        self._unclaimable: dict[Lane, tuple[object, float, float]] = {}
         # For each rank, the turn of the queue that was served last.
         self._last_turn: dict[int, tuple[int, str]] = {}
         # Whether any queue may have the first turn. Otherwise, a series of short-lived processes
@@ -104,7 +104,7 @@ class Lanes:
         if self._cache.again_at is not None:
             ahead.append(self._cache.again_at)
         ahead = [instant for instant in ahead if instant > now]
-        ahead += [until for _, until, _ in self._empty.values() if until > now]
+        ahead += [until for _, until, _ in self._unclaimable.values() if until > now]
         return min(ahead) - now if ahead else None
 
     def mark_served(self, lane: Lane) -> None:
@@ -129,34 +129,34 @@ class Lanes:
         """Read the lanes again after the worker has waited, unless that is slow."""
         self._cache.expire_if_cheap()
 
-    def mark_empty(self, lane: Lane) -> None:
+    def mark_unclaimable(self, lane: Lane) -> None:
         """Skip a due lane that gave no job, for a moment or until another job is the first there.
 
         Its first job is one that this worker cannot run, or that another transaction has locked.
         """
-        head, _, seconds = self._empty.get(lane, (None, 0.0, 0.0))
+        head, _, seconds = self._unclaimable.get(lane, (None, 0.0, 0.0))
         # A job that this worker has leased itself may soon be the first there again, for a retry.
         first = None if lane in self._served else lane.head
         is_again = head == first and seconds
         seconds = min(2 * seconds, MAX_FRESH) if is_again else FIRST_SKIP
-        self._empty[lane] = (first, self._clock() + seconds, seconds)
+        self._unclaimable[lane] = (first, self._clock() + seconds, seconds)
 
-    def was_empty(self, lane: Lane) -> bool:
+    def was_unclaimable(self, lane: Lane) -> bool:
         """Return whether a due lane gave no job while the same job was the first there."""
-        return lane in self._empty and self._empty[lane][0] == lane.head
+        return lane in self._unclaimable and self._unclaimable[lane][0] == lane.head
 
-    def retry_empty(self) -> None:
-        """Stop skipping empty lanes, because this worker can run more jobs than before."""
-        self._empty.clear()
+    def retry_unclaimable(self) -> None:
+        """Stop skipping lanes, because this worker can run more jobs than before."""
+        self._unclaimable.clear()
         self.expire()
 
     def _is_skipped(self, lane: Lane) -> bool:
-        return self.was_empty(lane) and self._clock() < self._empty[lane][1]
+        return self.was_unclaimable(lane) and self._clock() < self._unclaimable[lane][1]
 
     def _keep(self, lanes: list[Lane]) -> None:
         heads = {lane: lane.head for lane in lanes}
-        self._empty = {
-            lane: seen for lane, seen in self._empty.items() if heads.get(lane) == seen[0]
+        self._unclaimable = {
+            lane: seen for lane, seen in self._unclaimable.items() if heads.get(lane) == seen[0]
         }
         if self.starts_at_random and lanes and not self._last_turn:
             # Not the module's generator, which the project may have seeded.
@@ -172,9 +172,11 @@ class Lanes:
         return [lane for lane in self._lanes if lane.due_in <= age]
 
     def _in_order(self, lanes: Iterable[Lane]) -> list[Lane]:
-        return sorted(lanes, key=lambda lane: (self._rank(lane.queue), -lane.priority, lane.due_in))
+        return sorted(
+            lanes, key=lambda lane: (self._queue_order(lane.queue), -lane.priority, lane.due_in)
+        )
 
-    def _rank(self, queue: str) -> tuple[int, bool, tuple[int, str]]:
+    def _queue_order(self, queue: str) -> tuple[int, bool, tuple[int, str]]:
         rank, turn = self.options.rank(queue), self._turn(queue)
         # The queues after the one that was served last come first.
         return rank, turn <= self._last_turn.get(rank, (0, "")), turn

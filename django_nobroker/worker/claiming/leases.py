@@ -74,7 +74,7 @@ class Leases:
         if not jobs and self._search.is_unfinished(lane):
             self.has_more_to_search = True
         elif not jobs:
-            self._lanes.mark_empty(lane)
+            self._lanes.mark_unclaimable(lane)
             self._log_missing_handler(lane)
         return jobs
 
@@ -112,6 +112,8 @@ class Leases:
         is_search = not claim.payloads and lane.begins_at is not None
         if is_search:
             since, until = self._search.window(lane, since)
+        elif claim.payloads:
+            self._search.forget(lane)
         claim = replace(claim, since=since, until=until)
         if jobs := self._send(claim):
             return jobs

@@ -2,7 +2,7 @@
 
 All workers hear the same notifications, and a notification's random number puts them in an order.
 The first claims at once. Each of the others waits a little longer than the one before, and then
-scans the lanes. The first to find the lane empty calls the notification off for the rest.
+scans the lanes. The first of them to find the lane empty calls the notification off for the rest.
 
 So a job that is one of few costs one more poll, whatever the number of workers. If nobody calls a
 notification off, as in a burst or when workers are busy or dead, every worker polls.
@@ -22,16 +22,16 @@ from ...transitions.notifications import EMPTY, EVERY_QUEUE, MIN_INTERVAL, JobNo
 class Peers:
     """The workers that are up and serve the same queues, and this worker's place among them."""
 
-    def __init__(self, count: int = 1, rank: int = 0) -> None:
-        self.update(count, rank)
+    def __init__(self, count: int = 1, index: int = 0) -> None:
+        self.update(count, index)
         # The notifications that the next poll follows after a delay. A busy worker forgets them.
         self.delayed: deque[JobNotification] = deque(maxlen=100)
 
-    def update(self, count: int, rank: int) -> None:
+    def update(self, count: int, index: int) -> None:
         """Set how many workers there are, this one included, and how many come before it."""
         # One tuple, so that no other thread reads half of it. The row of a worker that was stopped
         # for long may be gone: it still counts itself.
-        self._place = (max(1, count), rank)
+        self._place = (max(1, count), index)
 
     @property
     def count(self) -> int:
@@ -46,10 +46,10 @@ class Peers:
     def delay(self, number: int) -> float:
         """Return the seconds that this worker waits before it follows a notification.
 
-        The second waits for the jobs that the sender's rate limit has left unannounced.
+        The second worker waits for the jobs that the sender's rate limit has left unannounced.
         """
-        count, rank = self._place
-        position = (rank - number) % count
+        count, index = self._place
+        position = (index - number) % count
         return MIN_INTERVAL * (1 + math.log(position)) if position else 0.0
 
     def take_delayed(self) -> list[JobNotification]:

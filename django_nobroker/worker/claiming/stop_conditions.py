@@ -93,7 +93,7 @@ class StopConditions:
 
     def _has_due_lane(self) -> bool:
         return self._leases.has_more_to_search or any(
-            not self._lanes.was_empty(lane) for lane in self._lanes.due_within(MOMENT)
+            not self._lanes.was_unclaimable(lane) for lane in self._lanes.due_within(MOMENT)
         )
 
     def has_due_or_retry(self) -> bool:

@@ -71,6 +71,10 @@ class TaskSearch:
             pause = FRESH * (now - scan.began)
             scan.again_at = now + min(max(MAX_FRESH, pause), LATEST)
 
+    def forget(self, lane: sql.Lane) -> None:
+        """End the search of a lane, whose payload jobs have got a handler."""
+        self._scans.pop(lane, None)
+
     def is_unfinished(self, lane: sql.Lane) -> bool:
         """Return whether a lane has not been scanned to its end."""
         scan = self._scans.get(lane)

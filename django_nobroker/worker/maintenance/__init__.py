@@ -30,8 +30,8 @@ from .schedules import DeclareSchedules, RunSchedules
 
 logger = logging.getLogger("django_nobroker")
 
-# Seconds spent trying to remove the worker's row, and between two tries. The first must be less
-# than the time for which the watcher waits for this thread.
+# Seconds spent trying to remove the worker's row, and between two tries. An immediate shutdown
+# doesn't wait this long.
 SIGN_OFF_FOR = 4.0
 SIGN_OFF_PAUSE = 0.2
 

@@ -21,14 +21,12 @@ from .base import BUDGET, MaintenanceTask
 class Reap(MaintenanceTask):
     """Ends the leases of workers that are gone: for their jobs that is a failed attempt.
 
-    During an outage no worker can renew its leases. So an expired lease is ended only after its
-    holder had a whole visibility timeout without an outage to renew it: either this worker has
-    watched the database for at least that long, or some worker marked the lease as expired at least
-    that long ago.
+    A live worker must have had the chance to renew, so both of these must hold:
 
-    Nor can a worker renew a lease while a transaction locks the job's row, or all of SQLite.
-    Marking the lease needs the same lock, and so shows that it is free. From then on, the holder
-    always gets a quarter of a visibility timeout.
+    - It had a whole visibility timeout without an outage. Either this worker has watched the
+      database for that long, or some worker marked the lease as expired that long ago.
+    - The lease was marked at least a quarter of a visibility timeout ago. Nobody can renew it while
+      a transaction locks the job's row, or all of SQLite, and the mark shows that the lock is gone.
 
     `transitions.reap` chooses between retry and dead letter. Neither `outcomes` nor the handler's
     policy is consulted: the backoff is the queue's.

@@ -192,7 +192,7 @@ class SelectionTests(Quiet, TestCase):
             for _ in range(3):
                 bench.claimer.claim()
                 bench.context.handlers.import_missing()
-                bench.claimer.lanes.retry_empty()
+                bench.claimer.lanes.retry_unclaimable()
         self.assertEqual(len(log.output), 1)
         self.assertEqual(log.records[0].queue, "orphans")
 
@@ -204,7 +204,7 @@ class SelectionTests(Quiet, TestCase):
             for _ in range(3):
                 bench.claimer.claim()
                 bench.context.handlers.import_missing()
-                bench.claimer.lanes.retry_empty()
+                bench.claimer.lanes.retry_unclaimable()
 
     @override_settings(NOBROKER={"QUEUES": {"slow": {"VISIBILITY_TIMEOUT": 7200}}})
     def test_lease_lasts_for_the_queues_visibility_timeout(self):

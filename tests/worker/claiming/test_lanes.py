@@ -83,9 +83,9 @@ class LanesTests(SimpleTestCase):
         self.assertEqual(self.order(lanes), [("a", 9)])
         self.assertEqual(len(self.reads), 2)
 
-    def test_notification_revives_a_lane_marked_empty(self):
+    def test_notification_revives_a_lane_marked_unclaimable(self):
         lanes = self.lanes(Lane("a", 0, 0, -1, head=7))
-        lanes.mark_empty(lanes.due()[0])
+        lanes.mark_unclaimable(lanes.due()[0])
         self.assertEqual(self.order(lanes), [])
         lanes.notify([Lane("a", 0, 0)])
         self.assertEqual(self.order(lanes), [("a", 0)])
@@ -157,9 +157,9 @@ class LanesTests(SimpleTestCase):
         lanes.due()
         self.assertEqual(len(self.reads), 2)
 
-    def test_empty_lane_is_skipped_until_its_head_changes(self):
+    def test_unclaimable_lane_is_skipped_until_its_head_changes(self):
         lanes = self.lanes(Lane("a", 0, 0, -1, head=7), Lane("b", 0, 0, -1, head=8))
-        lanes.mark_empty(lanes.due()[0])
+        lanes.mark_unclaimable(lanes.due()[0])
         self.assertEqual(self.order(lanes), [("b", 0)])
         self.assertTrue(0 < lanes.next_due() < 1, "it is asked for again soon")
         lanes.reader.read_all = lambda: [Lane("a", 0, 0, -1, head=9)]
@@ -171,5 +171,5 @@ class LanesTests(SimpleTestCase):
         lane = lanes.due()[0]
         lanes.mark_served(lane)
         # The worker asks once more before it has read the lanes again, while the job runs.
-        lanes.mark_empty(lane)
-        self.assertFalse(lanes.was_empty(lanes.due_within(0)[0]))
+        lanes.mark_unclaimable(lane)
+        self.assertFalse(lanes.was_unclaimable(lanes.due_within(0)[0]))

@@ -4,7 +4,7 @@ import math
 from unittest import mock, skipUnless
 
 from django.db import connection
-from django.test import TestCase
+from django.test import TestCase, override_settings
 
 from django_nobroker import Queue, sql, transitions
 from django_nobroker.tasks import SUPPORTED
@@ -40,6 +40,18 @@ class WindowTests(Quiet, TestCase):
             with mock.patch.object(task_search.TaskSearch, "window") as window:
                 self.assertEqual(len(bench.claimer.claim()), 1)
         window.assert_not_called()
+
+    @mock.patch.object(task_search, "WINDOW", 2)
+    @override_settings(NOBROKER={"HANDLER": "tests.worker.test_worker.nothing"})
+    def test_search_ends_once_the_handler_is_imported(self):
+        Queue().enqueue_many(range(5))
+        bench = Bench(None, concurrency=9)
+        self.assertEqual(bench.claimer.claim(), [])
+        bench.claimer.import_handlers()
+        self.assertEqual(len(bench.claimer.claim()), 5)
+        bench.claimer.leases.begin_poll()
+        self.assertEqual(bench.claimer.leases.take(LANE, 1), [])
+        self.assertFalse(bench.stop_conditions.has_due())
 
     @mock.patch.object(task_search, "WINDOW", 2)
     def test_a_lane_is_looked_through_again_soon_however_long_that_takes(self):
