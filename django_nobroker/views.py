@@ -56,7 +56,7 @@ def has_token(request: HttpRequest) -> bool:
 
 def may_see_jobs(request: HttpRequest) -> bool:
     """Return whether the logged-in user may view jobs in the admin."""
-    return may(request, "view_job")
+    return may(request, "view_job", request.GET.get("database"))
 
 
 @for_monitors

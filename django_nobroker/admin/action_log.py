@@ -22,6 +22,8 @@ from django.utils.translation import gettext as _
 from ..models import BatchRecord, Job, KeyControl, QueueControl, Schedule
 from ..reports.figures import number
 from ..reports.gates import Gate
+from ..tasks.databases import job_databases
+from . import databases
 from .changelist.filters import whole_number_in
 from .journal import as_written
 
@@ -98,6 +100,11 @@ def log_view(pages: JobPage, request: HttpRequest) -> HttpResponse:
     models.append(KeyControl)
     types = ContentType.objects.get_for_models(*models)
     entries = LogEntry.objects.filter(content_type__in=types.values()).order_by("-pk")
+    if prefix := databases.prefix():
+        entries = entries.filter(object_id__startswith=prefix)
+    else:
+        for alias in job_databases()[1:]:
+            entries = entries.exclude(object_id__startswith=databases.prefix(alias))
     before = whole_number_in(request.GET.get("before", ""))
     user = _user_id(request.GET.get("user", ""))
     if before is not None:
@@ -159,9 +166,10 @@ def _named(pages: JobPage, lines: list[Line], models: dict[Any, str]) -> list[di
         if entry.action_flag == DELETION:
             return ""
         model = models[entry.content_type_id]
+        object_id = (entry.object_id or "").removeprefix(databases.prefix())
         if model == KeyControl._meta.model_name:
-            return pages.address("gate", Gate(as_written(entry.object_id or "")).slug, model="job")
-        return pages.address("change", quote(entry.object_id or ""), model=model)
+            return pages.address("gate", Gate(as_written(object_id)).slug, model="job")
+        return pages.address("change", quote(object_id), model=model)
 
     return [
         {

@@ -17,14 +17,13 @@ from django.urls import URLPattern, path
 from django.utils.translation import gettext
 from django.utils.translation import gettext_lazy as _
 
-from .. import sql
 from ..models import Batch, BatchRecord, State
 from ..models.batches import is_batch_id
 from ..reports import batches, figures
 from ..reports.access import may
 from ..reports.batches import BatchSummary
 from ..reports.graph import Graph, JobNode, Rest
-from . import journal
+from . import databases, journal
 from .display import graphs
 from .operations import CANCEL, RETRY, SKIP, TERMINATE, Operation
 from .pages import BaseAdmin, choose_again, sees_secrets
@@ -127,6 +126,7 @@ class BatchAdmin(BaseAdmin):
         self, request: HttpRequest, object_id: str, from_field: str | None = None
     ) -> BatchRecord | None:
         """Return the record, or a blank one for a batch that has only tickets."""
+        object_id = object_id.removeprefix(databases.prefix())
         if not is_batch_id(object_id):
             return None
         if record := self.get_queryset(request).filter(pk=object_id).first():
@@ -139,7 +139,7 @@ class BatchAdmin(BaseAdmin):
         """Show a page of batches."""
         self.check_access(request)
         search, before = (request.GET.get(name, "").replace("\0", "") for name in ("q", "before"))
-        search, alias = search.strip()[:200], sql.database()
+        search, alias = search.strip()[:200], databases.current()
         records = batches.newest(alias, PAGE_SIZE + 1, search=search, before=before)
         shown = batches.summarize(alias, records[:PAGE_SIZE], with_secrets=sees_secrets(request))
         older = {"q": search, "before": shown[-1].id} if len(records) > PAGE_SIZE else {}
@@ -171,7 +171,7 @@ class BatchAdmin(BaseAdmin):
         if (record := self.get_object(request, object_id)) is None:
             return self.missing(request, object_id)
         gate = self._batch(object_id).gate
-        graph = Graph(sql.database(), gate, graphs.DEPTH, with_secrets=sees_secrets(request))
+        graph = Graph(databases.current(), gate, graphs.DEPTH, with_secrets=sees_secrets(request))
         batch = graph.batches[gate].summary
         context = {
             "title": batch.title,
@@ -206,7 +206,9 @@ class BatchAdmin(BaseAdmin):
     def _ask(
         self, request: HttpRequest, record: BatchRecord, action: BatchAction, back: str
     ) -> HttpResponse:
-        [batch] = batches.summarize(sql.database(), [record], with_secrets=sees_secrets(request))
+        [batch] = batches.summarize(
+            databases.current(), [record], with_secrets=sees_secrets(request)
+        )
         context = {
             "title": batch.title,
             "question": action.question,
@@ -219,7 +221,7 @@ class BatchAdmin(BaseAdmin):
         return self.render(request, "question", context)
 
     def _batch(self, pk: str) -> Batch:
-        return Batch(pk, using=sql.database())
+        return Batch(pk, using=databases.current())
 
     def _row(
         self, request: HttpRequest, batch: BatchSummary, dependants: set[str] | None = None

@@ -13,13 +13,13 @@ from django.http import Http404, HttpRequest, HttpResponse
 from django.shortcuts import redirect
 from django.utils.translation import gettext as _
 
-from .. import sql, transitions
+from .. import transitions
 from ..exceptions import QueueError
 from ..models import KEY_LENGTH, KeyControl, Ticket
 from ..reports import batches, figures, gates
 from ..reports.access import may
 from ..transitions.gates.controls import stored
-from . import journal
+from . import databases, journal
 from .changelist.lists import JobListAdmin
 from .display import cells
 from .pages import BaseAdmin
@@ -32,7 +32,7 @@ SHEETS = ["nobroker/pages.css", "nobroker/queues.css"]
 def list_view(pages: BaseAdmin, request: HttpRequest) -> HttpResponse:
     """Show the keys in use and the unfinished batches."""
     pages.check_access(request)
-    alias, search = sql.database(), request.GET.get("q", "").replace("\0", "").strip()[:200]
+    alias, search = databases.current(), request.GET.get("q", "").replace("\0", "").strip()[:200]
     prefixes = [prefix for prefix in gates.LABELS if prefix not in Ticket.DEPENDENT]
     found = [gates.in_use(alias, prefix, search, PAGE_SIZE + 1) for prefix in prefixes]
     found.append(batches.unfinished_named(alias, search, PAGE_SIZE + 1) if search else [])
@@ -62,20 +62,20 @@ def detail_view(pages: JobListAdmin, request: HttpRequest, slug: str) -> HttpRes
         name = ""
     if not name.isprintable() or name.partition(":")[0] not in gates.LABELS:
         raise Http404(_("There is no such key or batch."))
-    name = stored(sql.database(), name)
+    name = stored(databases.current(), name)
     if request.method == "POST":
         return _control(pages, request, name)
-    gate = gates.described(sql.database(), [name])[name]
+    gate = gates.described(databases.current(), [name])[name]
     holding = [*gates.CLOSING, Ticket.State.CANCELLED, Ticket.State.DONE]
     states = [state for state in holding if gate.counts[state]]
-    holders = gates.jobs_at(sql.database(), name, states, PAGE_SIZE)
-    batch = batches.titles(sql.database(), [name]).get(name)
+    holders = gates.jobs_at(databases.current(), name, states, PAGE_SIZE)
+    batch = batches.titles(databases.current(), [name]).get(name)
     context = {
         "title": f"{gate.label}: {batch or gate.key}",
         **_figures(gate),
         "may_pause": gate.has_slots and may(request, "pause_key"),
         "may_resize": gate.has_slots and may(request, "resize_key"),
-        "is_stuck": gate.counts["dead"] and gates.dead_blockers(sql.database(), 1, gate=name),
+        "is_stuck": gate.counts["dead"] and gates.dead_blockers(databases.current(), 1, gate=name),
         "tables": [
             (
                 _("Jobs") if gate.has_members else _("Held by"),
@@ -83,7 +83,7 @@ def detail_view(pages: JobListAdmin, request: HttpRequest, slug: str) -> HttpRes
             ),
             (
                 _("Waiting"),
-                _rows(pages, request, gates.first_waiters(sql.database(), name, PAGE_SIZE)),
+                _rows(pages, request, gates.first_waiters(databases.current(), name, PAGE_SIZE)),
             ),
         ],
         "limit": PAGE_SIZE,
@@ -128,7 +128,7 @@ def _control(pages: JobListAdmin, request: HttpRequest, name: str) -> HttpRespon
     action = request.POST.get("action", "")
     pages.check_access(request, "pause_key" if action in ("pause", "resume") else "resize_key")
     try:
-        with transaction.atomic(using=sql.database()):
+        with transaction.atomic(using=databases.current()):
             if done := _apply(request, action, name):
                 journal.record(request, [(KeyControl(gate=gates.Gate(name).shown), done)])
     except QueueError as error:
@@ -145,7 +145,7 @@ def _control(pages: JobListAdmin, request: HttpRequest, name: str) -> HttpRespon
 
 def _apply(request: HttpRequest, action: str, name: str) -> str:
     """Return what was done, or "" if nothing was."""
-    alias = sql.database()
+    alias = databases.current()
     if action == "pause":
         seconds = forms.FloatField(required=False).clean(request.POST.get("seconds"))
         transitions.pause_key(alias, name, seconds, by=request.user.get_username()[:KEY_LENGTH])

@@ -12,6 +12,8 @@ from django.db import DatabaseError, router, transaction
 from django.db.models import Model
 from django.http import HttpRequest
 
+from . import databases
+
 CHUNK = 500
 # MySQL/MariaDB error code for a character outside the column's character set. Unlike ours, Django's
 # tables may use utf8mb3 (no emoji) or an older set.
@@ -27,12 +29,13 @@ def record(request: HttpRequest, done: Iterable[tuple[Model, str]], *, flag: int
     Anyone who may view the history sees the message, so it must contain no masked values. Dead
     letters are logged as Job, whichever page they were changed on.
     """
+    prefix = databases.prefix()
     _write(
         LogEntry(
             user_id=cast(Any, request.user.pk),
             content_type=ContentType.objects.get_for_model(one),
-            object_id=str(one.pk),
-            object_repr=str(one),
+            object_id=f"{prefix}{one.pk}",
+            object_repr=f"[{databases.current()}] {one}" if prefix else str(one),
             action_flag=flag,
             change_message=message,
         )

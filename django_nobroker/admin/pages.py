@@ -18,8 +18,9 @@ from django.urls import reverse
 from django.utils.text import capfirst
 from django.utils.translation import gettext as _
 
-from .. import compat, sql
+from .. import compat
 from ..reports.access import may
+from . import databases
 
 if TYPE_CHECKING:
     _Base = admin.ModelAdmin[Any]
@@ -73,16 +74,26 @@ class BaseAdmin(_Base):
         """The names of our style sheets."""
         return [f"nobroker/{name}.css" for name in ("pages", *self.styles)]
 
+    @property
+    def urls(self) -> list[Any]:
+        """The URLs of `get_urls`, for every job database."""
+        return databases.for_each_database(self, self.get_urls())
+
     def get_queryset(self, request: HttpRequest) -> QuerySet[Any]:
         """Read from the jobs' database, never from a router's read replica."""
-        rows: QuerySet[Any] = self.model._default_manager.using(sql.database())
+        rows: QuerySet[Any] = self.model._default_manager.using(databases.current())
         return rows.order_by(*self.get_ordering(request))
 
     def get_object(
         self, request: HttpRequest, object_id: str, from_field: str | None = None
     ) -> Any:
         """Return the row, or None. PostgreSQL refuses NUL in a query."""
+        object_id = object_id.removeprefix(databases.prefix())
         return None if "\0" in object_id else super().get_object(request, object_id, from_field)
+
+    def history_view(self, request: HttpRequest, object_id: str, *args: Any, **kwargs: Any) -> Any:
+        """Find the object's entries by its ID in the log, which `get_object` accepts too."""
+        return super().history_view(request, quote(databases.prefix()) + object_id, *args, **kwargs)
 
     def lookup_allowed(self, lookup: str, value: str, request: HttpRequest) -> bool:
         """Allow only the lookups of `list_filter`.

@@ -14,12 +14,12 @@ from django.shortcuts import redirect
 from django.urls import path
 from django.utils.translation import gettext as _
 
-from .. import conf, sql, transitions
+from .. import conf, transitions
 from ..exceptions import QueueError
 from ..models import KEY_LENGTH, QueueControl
 from ..reports import activity, figures, health, stats
 from ..reports.access import may
-from . import journal
+from . import databases, journal
 from .display.queue_rows import QueueRow, charted
 from .pages import BaseAdmin, choose_again
 
@@ -47,7 +47,7 @@ class QueueControlAdmin(BaseAdmin):
     ) -> QueueControl | None:
         """Return the queue of that name, which has no row unless it is paused."""
         try:
-            name = conf.checked_queue_name(object_id)
+            name = conf.checked_queue_name(object_id.removeprefix(databases.prefix()))
         except QueueError:
             return None
         return self.get_queryset(request).filter(pk=name).first() or QueueControl(queue=name)
@@ -57,7 +57,7 @@ class QueueControlAdmin(BaseAdmin):
     ) -> HttpResponse:
         """Show all queues."""
         self.check_access(request)
-        alias = sql.database()
+        alias = databases.current()
         queues = stats.queues(alias)
         context = {
             "title": _("Queues"),
@@ -83,7 +83,7 @@ class QueueControlAdmin(BaseAdmin):
             raise PermissionDenied
         self.check_access(request)
         name = self._named(object_id)
-        alias = sql.database()
+        alias = databases.current()
         found = [one for one in stats.queues(alias) if one.queue == name]
         queue = found[0] if found else stats.QueueOverview(name)
         hour = queue.hour or activity.of_queue(alias, name, activity.HOUR)
@@ -100,7 +100,7 @@ class QueueControlAdmin(BaseAdmin):
 
     def pause_view(self, request: HttpRequest, object_id: str) -> HttpResponse:
         """Pause a queue, unless it is already paused."""
-        name, alias = self._authorized_name(request, object_id), sql.database()
+        name, alias = self._authorized_name(request, object_id), databases.current()
         with transaction.atomic(using=alias):
             done = transitions.pause(alias, name, by=request.user.get_username()[:KEY_LENGTH])
             if done:
@@ -113,7 +113,7 @@ class QueueControlAdmin(BaseAdmin):
 
     def resume_view(self, request: HttpRequest, object_id: str) -> HttpResponse:
         """Resume a paused queue."""
-        name, alias = self._authorized_name(request, object_id), sql.database()
+        name, alias = self._authorized_name(request, object_id), databases.current()
         with transaction.atomic(using=alias):
             done = transitions.resume(alias, name)
             if done:

@@ -20,7 +20,7 @@ from django.utils.http import urlencode
 from django.utils.translation import gettext as _
 from django.utils.translation import gettext_lazy
 
-from .. import conf, sql
+from .. import conf
 from ..exceptions import QueueError, SerializationError, UnknownTask
 from ..models import KEY_LENGTH, Schedule
 from ..output.texts import JobTexts
@@ -39,7 +39,7 @@ from ..values.recurrence import (
     checked_timezone,
     step_warning,
 )
-from . import journal
+from . import databases, journal
 from .display import cells
 from .pages import BaseAdmin, sees_secrets
 
@@ -138,7 +138,7 @@ class ScheduleForm(_Form):
 
     def clean_name(self) -> Any:
         name = _checked(lambda: checked_name(self.cleaned_data["name"]))
-        if Schedule.objects.using(sql.database()).filter(pk=name).exists():
+        if Schedule.objects.using(databases.current()).filter(pk=name).exists():
             raise self.instance.unique_error_message(Schedule, ("name",))
         return name
 
@@ -264,7 +264,7 @@ class ScheduleAdmin(BaseAdmin):
         context = {"title": _("Periodic jobs"), **(extra_context or {})}
         response = super().changelist_view(request, context)
         if request.method == "GET" and response.status_code == 200:
-            for problem in health.periodic_problems(sql.database()):
+            for problem in health.periodic_problems(databases.current()):
                 self.message_user(request, problem, messages.WARNING)
         return response
 
@@ -309,7 +309,7 @@ class ScheduleAdmin(BaseAdmin):
 
     def save_model(self, request: HttpRequest, obj: Any, form: Any, change: bool) -> None:
         """Save through `transitions.periodic`, which computes the next slot."""
-        alias, columns = sql.database(), form.columns
+        alias, columns = databases.current(), form.columns
         with transaction.atomic(using=alias):
             if change:
                 # Reload it: a worker may have enqueued a slot meanwhile.
@@ -360,7 +360,7 @@ class ScheduleAdmin(BaseAdmin):
         self, request: HttpRequest, queryset: Any, change: Any, done: str, not_done: str
     ) -> None:
         """Apply `change` to each schedule, log it, and report the changed and the skipped."""
-        alias = sql.database()
+        alias = databases.current()
         changed: list[str] = []
         left: list[str] = []
         for schedule in queryset:

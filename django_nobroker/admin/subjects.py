@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from functools import partial
 from typing import TYPE_CHECKING, Any
 
 from django.apps import apps
@@ -18,9 +19,10 @@ from django.utils.translation import gettext_lazy as _
 from .. import sql
 from ..clock import Now
 from ..models import Job
-from ..reports.access import may
+from ..reports.access import is_hidden, may
 from ..reports.figures import moment
 from ..reports.states import status_of
+from ..tasks.databases import job_databases
 from ..values.keys import subject_of
 
 if TYPE_CHECKING:
@@ -76,7 +78,19 @@ class RelatedJobsMixin(_Base):
             for job in jobs[: self.jobs_shown]
         ]
         context = {"rows": rows, "has_more": len(jobs) > self.jobs_shown, "shown": self.jobs_shown}
-        return render_to_string("admin/nobroker/jobs_about_it.html", context)
+        others = self._other_databases(subject_of(obj) or "")
+        return render_to_string("admin/nobroker/jobs_about_it.html", context | {"others": others})
+
+    def _other_databases(self, subject: str) -> list[tuple[str, str]]:
+        """Return the alias of each further job database, and the URL of a subject's jobs there."""
+        if not self.admin_site.is_registered(Job):
+            return []
+        url = partial(reverse, "admin:nobroker_job_changelist", current_app=self.admin_site.name)
+        return [
+            (alias, url(args=[alias], query={"subject": subject}))
+            for alias in job_databases()[1:]
+            if not is_hidden(alias)
+        ]
 
 
 def address(site: admin.AdminSite, model: type[Model], pk: Any) -> str:

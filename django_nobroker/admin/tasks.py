@@ -9,11 +9,11 @@ from django.contrib.admin.utils import quote
 from django.http import Http404, HttpRequest, HttpResponse
 from django.utils.translation import gettext as _
 
-from .. import sql
 from ..reports import task_stats
 from ..reports.figures import duration, instant, number
 from ..reports.states import STATUS_FILTERS, Status
 from ..reports.task_stats import TaskStats
+from . import databases
 from .changelist import filters
 from .display import cells
 from .display.queue_rows import Figure
@@ -25,7 +25,7 @@ def tasks_view(pages: BaseAdmin, request: HttpRequest, task: str | None) -> Http
     pages.check_access(request)
     if task and "\0" in task:
         raise Http404
-    report = task_stats.report(sql.database(), filters.scan_limit(request), task)
+    report = task_stats.report(databases.current(), filters.scan_limit(request), task)
     tasks = {task: report.tasks.get(task, TaskStats())} if task else report.tasks
     depth = {filters.DEPTH: "all"} if filters.is_full_scan(request) else {}
     context: dict[str, Any] = {

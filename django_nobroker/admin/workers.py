@@ -14,12 +14,12 @@ from django.utils.html import format_html
 from django.utils.translation import gettext as _
 from django.utils.translation import gettext_lazy, ngettext_lazy
 
-from .. import sql
 from ..clock import Now
 from ..models import WorkerProcess
 from ..reports import figures, stats
 from ..reports.figures import Moment, counted
 from ..reports.stats import Holding
+from . import databases
 from .display import cells
 from .pages import BaseAdmin
 
@@ -30,7 +30,7 @@ class WorkerList(ChangeList):
     def get_results(self, request: HttpRequest) -> None:
         """Fetch the page and the lease counts."""
         super().get_results(request)
-        held = stats.held_by(sql.database())
+        held = stats.held_by(databases.current())
         for worker in self.result_list:
             worker.holding = held.get(worker.identity, Holding())
 

@@ -13,7 +13,13 @@ import django
 
 PACKAGE = f"{Path(__file__).resolve().parents[2] / 'django_nobroker'}{os.sep}"
 # Frames that run a query on behalf of their caller.
-LIBRARIES = (f"{Path(django.__file__).parent}{os.sep}", sysconfig.get_path("stdlib"), "<frozen")
+LIBRARIES = (
+    f"{Path(django.__file__).parent}{os.sep}",
+    sysconfig.get_path("stdlib"),
+    "<frozen",
+    # It wraps Django's own admin views, which ask the router where to open a transaction.
+    f"{PACKAGE}admin{os.sep}databases.py",
+)
 
 
 class ImplicitRouting(AssertionError):

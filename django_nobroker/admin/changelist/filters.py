@@ -32,6 +32,7 @@ from ...models.tickets import BATCH_PREFIX
 from ...reports import batches, causes, states
 from ...reports.selection import parse_time
 from ...reports.states import Match
+from .. import databases
 from ..display.cells import breakable
 
 # Choices come from the newest N jobs; the grouped view finds the others.
@@ -123,7 +124,7 @@ class ByAnyQueue(ByQueue):
     """By queue; also offers configured queues and those with ready jobs."""
 
     def known(self) -> set[str]:
-        connection = connections[sql.database()]
+        connection = connections[databases.current()]
         lanes = sql.dialect(connection).lanes(connection)
         return set(conf.current().queues) | {lane.queue for lane in lanes}
 
@@ -210,7 +211,7 @@ class ByBatch(BySubject):
     parameter_name = "batch"
 
     def lookups(self, request: HttpRequest, model_admin: Any) -> list[tuple[str, str]]:
-        alias, chosen = sql.database(), self.value()
+        alias, chosen = databases.current(), self.value()
         if request.method == "POST":
             # An action shows no choices.
             return list(super().lookups(request, model_admin))
