@@ -67,7 +67,7 @@ class Work:
         # Set if this process has restarted in place.
         self._restart = program.handover if program else None
         self._parent: Parent | None = None
-        # Whether this process has loaded migrations that weren't there when the command started.
+        # Whether this process has loaded migrations that the processes before it didn't have.
         self._has_new_migrations = False
         if program is not None:
             before, program.migrations = program.migrations, project_migrations.checksum()
@@ -129,7 +129,7 @@ class Work:
             check_memory(worker.options)
 
     def _wait_again(self, handover: Handover | None) -> bool:
-        """Wait in a replacement, which no outage may end; return whether it has time left."""
+        """Wait for the database in a replacement process; return False if --max-time ran out."""
         limit = handover.seconds if handover and self._shares_limits else None
         left = math.inf if limit is None else limit
         seconds, until = min(self._options["wait"] or REPLACEMENT_WAIT, left), monotonic() + left
@@ -188,8 +188,10 @@ class Work:
         if self._program is not None:
             self._program.exit_if_stopped()
             self._program.has_started = True
-        if self._parent is not None:
-            self._parent.report_start()
+            if self._parent is not None:
+                self._parent.report_start(
+                    self._program.migrations if self._has_new_migrations else ""
+                )
         if not self._options["verbosity"]:
             return
         served = ", ".join(options.queues or ("all queues",))

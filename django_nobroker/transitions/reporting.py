@@ -33,7 +33,7 @@ class Deferred:
     saved: Report | None = None
 
     def __init__(self) -> None:
-        # No worker reads the copy in a fork.
+        # A process that the handler forks must write its reports itself.
         self.pid = os.getpid()
 
 
@@ -45,6 +45,7 @@ def record(alias: str, job: Job, report: Report) -> bool:
     if not _should_defer(connection):
         supersede(job, report)
         try:
+            # In a savepoint, so that an error doesn't break the handler's transaction.
             with transaction.atomic(using=alias) if connection.in_atomic_block else nullcontext():
                 return despite_cursor(_write, connection, job, report)
         except Error as error:

@@ -110,7 +110,8 @@ def apply(alias: str, outcomes: Iterable[Outcome], *, skip_locked: bool = False)
     """Apply the outcomes in one transaction; return the ids of the jobs that they changed.
 
     The others were no longer held, and nothing was written for them. With `skip_locked` they may
-    also have been locked by another transaction; `still_held` tells which.
+    also have been locked by another transaction; `still_held` tells which. Deferred reports of
+    progress are written first.
     """
     outcomes = list(outcomes)
     if unsaved := reporting.unsaved([outcome.job for outcome in outcomes]):

@@ -35,8 +35,7 @@ from .writer import CompletionWriter
 
 logger = logging.getLogger("django_nobroker")
 
-# A commit has at most this many jobs, and bytes of results and errors.
-MAX_JOBS = MAX_BATCH
+# A commit has at most MAX_BATCH jobs, and this many bytes of results and errors.
 MAX_BYTES = 8 * 1024 * 1024
 # While other jobs run, wait REST × the duration of the last commit, at most PAUSE seconds, to batch
 # outcomes. A commit for each short job would cost a busy machine more than the job itself.
@@ -122,7 +121,7 @@ class Completer:
             # The next job may be blocked until this one is saved.
             return group
         pause = STEP
-        while not self._stopping and 0 < len(group) < MAX_JOBS:
+        while not self._stopping and 0 < len(group) < MAX_BATCH:
             # At least once, so that the claimer can lease the next job before this one is saved.
             time.sleep(pause)
             pause = max(0.0, min(2 * pause, self._next_commit_at - monotonic()))
@@ -142,7 +141,7 @@ class Completer:
     def _take_more(self, group: list[Completion], timeout: float | None = 0.0) -> None:
         """Add the jobs in the outbox. Wait up to `timeout` seconds if the group is empty."""
         with contextlib.suppress(queue.Empty):
-            while len(group) < MAX_JOBS:
+            while len(group) < MAX_BATCH:
                 ended = self._outbox.get(block=not group, timeout=timeout)
                 if ended is None:
                     self._stopping = True
@@ -173,7 +172,7 @@ class Completer:
         others = [one for one in group if not one.outcome.has_attempt]
         failed = [one for one in group if one.outcome.has_attempt]
         for some in (others, failed):
-            for chunk in parts(some, [one.size for one in some], MAX_BYTES, MAX_JOBS):
+            for chunk in parts(some, [one.size for one in some], MAX_BYTES, MAX_BATCH):
                 self._writer.write(chunk, db)
                 self._report(chunk, db)
 

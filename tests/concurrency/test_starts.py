@@ -180,12 +180,14 @@ class MigrationTests(StartCase):
                 self.assertNotIn(WAITING, self.pull_during_a_job(work, "--burst").wait())
                 self.assertEqual(self.states(), {"dead": 1, "done": 1})
 
-    def test_wait_of_a_replacement_ends_with_a_warning(self):
+    def test_wait_of_a_replacement_ends_with_a_warning_and_is_not_repeated(self):
         for case, work in self.each((COMMANDS[0], kind) for kind in (PLAIN, SPAWNED)):
             with case:
+                self.queue.enqueue(["wait", "overrun"])
                 said = self.pull_during_a_job(work, "--burst", "--wait", 0.1).wait()
                 self.assertRegex(said, rf"Starting after \d+ s of waiting\. {WAITING}")
-                self.assertEqual(self.states(), {"dead": 1, "done": 1})
+                self.assertEqual((said.count(STARTED), said.count("Starting after")), (3, 1))
+                self.assertEqual(self.states(), {"dead": 2, "done": 1})
 
     def test_wait_of_a_replacement_for_job_tables_ends_with_code_4(self):
         for case, work in self.each((COMMANDS[0], kind) for kind in (PLAIN, SPAWNED)):

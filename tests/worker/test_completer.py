@@ -167,7 +167,7 @@ class PauseTests(RunningCompleter):
         self.end(first)
         self.settled(first)
         self.end_and_wait(second)
-        with mock.patch.object(completer, "MAX_JOBS", 2):
+        with mock.patch.object(completer, "MAX_BATCH", 2):
             self.end(third)
             self.settled(second, third)
         self.assertEqual(self.commits, [1, 2])

@@ -214,6 +214,7 @@ class Command(BaseCommand):
                     preload(worker_options(options), options["handler"])
                 supervisor.fork_into = lambda one: program.run_forked(partial(work.serve, one))
             else:
+                # Forks keep the code that they were forked with.
                 os.environ[MIGRATIONS_VARIABLE] = program.migrations
             code = supervisor.run(on_start=program.exit_if_stopped)
         sys.exit(code)

@@ -98,9 +98,9 @@ class Claimer:
     def _is_drained(self, notification: JobNotification) -> bool:
         """Return whether other workers would find nothing in the lane that it names."""
         lane = lane_of(notification.name)
-        return not (lane is None or lane.queue in self._context.paused) and self.lanes.is_drained(
-            lane
-        )
+        if lane is None or lane.queue in self._context.paused:
+            return False
+        return self.lanes.is_drained(lane)
 
     def room(self) -> int:
         """Return how many jobs to lease now: for the free slots, and some to prefetch."""

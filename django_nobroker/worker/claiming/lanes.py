@@ -24,7 +24,7 @@ FIRST_SKIP = 0.01
 # If the lanes were read less than this many seconds ago and nothing was due, a lane that a
 # notification names is leased from without reading them again. Longer than the poll interval of an
 # idle worker that hears notifications.
-NOTHING_DUE_FOR = MAX_FRESH
+NOTHING_DUE_FOR = 1.0
 # A worker polls for a delayed job this many seconds after its time, as times are rounded.
 MARGIN = 0.002
 

@@ -36,7 +36,13 @@ class PausedQueues:
 
     def renew(self, max_age: float = PAUSED_MAX_AGE) -> None:
         """Read the names again if they are too old."""
-        self._read(older_than=max_age)
+        now = monotonic()
+        if now - self.read_at >= max_age:
+            if not self.is_known:
+                formats.claim(self._alias)
+            self.controls = read_controls(self._alias)
+            self.refusal = formats.refusal(self._alias, self.controls.owners)
+            self.read_at = now
 
     def expire(self) -> None:
         """Read the names again before they are next used."""
@@ -50,14 +56,5 @@ class PausedQueues:
         self.renew(0.0 if has_blocked and not self.controls.has_gates else PAUSED_MAX_AGE)
         if any(lane.queue in self for lane in lanes):
             # It may have been resumed, which sends no notification.
-            self._read(older_than=0.0)
+            self.renew(0.0)
         return [lane for lane in lanes if lane.queue not in self]
-
-    def _read(self, older_than: float) -> None:
-        now = monotonic()
-        if now - self.read_at >= older_than:
-            if not self.is_known:
-                formats.claim(self._alias)
-            self.controls = read_controls(self._alias)
-            self.refusal = formats.refusal(self._alias, self.controls.owners)
-            self.read_at = now

@@ -27,7 +27,7 @@ from ...output.logs import about
 from ..claimed import ClaimedJob, Phase
 from ..context import Context
 from ..runtime.connection import release_write_lock
-from ..runtime.scope import CANCEL_WAIT, Scope
+from ..runtime.scope import Scope
 from .pipeline import run_attempt
 
 logger = logging.getLogger("django_nobroker")
@@ -37,8 +37,8 @@ GRACE = 5.0
 # Seconds that jobs without a limit get beside an abandoned one, unless --shutdown-timeout is set.
 DRAIN = 60.0
 # Seconds for a session to end, and for the event loop to show that it isn't blocked.
-RESPONSE_TIMEOUT = CANCEL_WAIT
-COLD_START = "It ran in a new process, so the time includes whatever it loads on first use."
+RESPONSE_TIMEOUT = 2.0
+COLD_START = "It was the first such job in a new process, so that includes any one-time set-up."
 
 
 class Timeouts:

@@ -57,7 +57,7 @@ class Program:
         before = json.loads(os.environ.pop(RESTART_VARIABLE, "{}"))
         # None unless this program was restarted in place.
         self.handover = Handover(*before["handover"]) if before else None
-        # A checksum of the migrations that were on disk when the command started.
+        # A checksum of the migrations that an earlier process has started with, if any.
         self.migrations = os.environ.pop(MIGRATIONS_VARIABLE, "")
         # Children that no job has started, such as those of an entrypoint script.
         self._inherited = set(before.get("inherited", system.children()))

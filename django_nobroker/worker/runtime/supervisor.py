@@ -27,6 +27,7 @@ from ...clock import monotonic
 from ..handover import Handover
 from . import system
 from .process import STOP_SIGNALS, StopSignals
+from .program import MIGRATIONS_VARIABLE
 from .threads import Waker
 
 logger = logging.getLogger("django_nobroker")
@@ -114,6 +115,8 @@ class Child:
                 self.is_retiring |= RETIRING in data
                 if found := re.search(RETIRING + rb"(\[.*?\])", data):
                     self.handover = Handover.loads(found[1].decode())
+                if found := re.search(rb"\((\d+)\)", data):
+                    os.environ[MIGRATIONS_VARIABLE] = found[1].decode()
                 asked = re.findall(rb"<(\d+)>", data)
                 self.time_left = SILENT_FOR + (int(asked[-1]) if asked else 0)
 
@@ -362,9 +365,12 @@ class Parent:
             message += handover.dumps().encode()
         self._send(message)
 
-    def report_start(self) -> None:
-        """Report that start-up is over, except for the hooks of other frameworks."""
-        self._send(b"<0>")
+    def report_start(self, migrations: str = "") -> None:
+        """Report that start-up is over, except for the hooks of other frameworks.
+
+        `migrations` is the checksum of new ones that it has loaded, for which no sibling need wait.
+        """
+        self._send(b"<0>(%s)" % migrations.encode())
 
     def report_wait(self) -> bool:
         """Report that start-up is waiting; return False if the supervisor stops, or has died."""
