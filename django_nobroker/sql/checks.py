@@ -41,6 +41,7 @@ def check_databases(databases: Sequence[str] | None = None, **kwargs: Any) -> li
         reason = f"Run manage.py check --database {alias}."
         if alias in databases:
             try:
+                connections[alias].ensure_connection()
                 found += _check(alias, obj=alias)
                 continue
             except DatabaseError as error:
