@@ -104,7 +104,10 @@ class CeleryAdapter:
     @contextmanager
     def supervising(self, alias: str, process: WorkerProcess) -> Iterator[Callable[[], None]]:
         app = _loaded_app(alias)
-        with worker.supervising(app, process) if app else nullcontext(lambda: None) as on_ready:
+        with (
+            worker.supervising(app, process) if app else nullcontext(lambda: None) as on_ready,
+            beat.sharing_times(self.periodic() if app else {}),
+        ):
             yield on_ready
 
     @contextmanager

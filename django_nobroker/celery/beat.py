@@ -6,6 +6,10 @@ signals and a custom `apply_async()` all apply.
 
 from __future__ import annotations
 
+import json
+import os
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager
 from copy import copy
 from functools import partial
 from itertools import groupby
@@ -28,6 +32,10 @@ from .continuations import Continuation
 # The only argument of such a job. The task's own arguments need not be JSON, and stay in the code.
 ENTRY = "beat_schedule_entry"
 CLEANUP = "celery.backend_cleanup"
+# The environment variable in which a supervisor passes its entries' times to its workers.
+TIMES_VARIABLE = "NOBROKER_BEAT_TIMES"
+# Its size in bytes, beyond which a process may fail to start.
+LARGEST_VARIABLE = 100_000
 
 
 def entries(app: Celery) -> dict[str, Any]:
@@ -58,6 +66,21 @@ def periodic() -> tuple[dict[str, Any], dict[str, Exception]]:
     return found or {}, errors
 
 
+@contextmanager
+def sharing_times(periodic: Mapping[str, Any]) -> Iterator[None]:
+    """Give child processes this process's times, which an entry may have chosen at import."""
+    times = {
+        name: {key: entry[key] for key in entry.keys() & {"every", "cron", "timezone"}}
+        for name, entry in periodic.items()
+    }
+    if len(text := json.dumps(times)) <= LARGEST_VARIABLE:
+        os.environ[TIMES_VARIABLE] = text
+    try:
+        yield
+    finally:
+        os.environ.pop(TIMES_VARIABLE, None)
+
+
 def log_invalid_entries() -> list[str]:
     """Log the entries of `beat_schedule` that cannot run, and return their names."""
     for name, error in (errors := periodic()[1]).items():
@@ -72,10 +95,10 @@ def _plan() -> tuple[dict[str, Any] | None, dict[str, Exception]]:
     # A custom scheduler may have its own format for entries.
     if has_own_scheduler(app):
         return None, {}
-    found, errors = {}, {}
+    found, errors, shared = {}, {}, json.loads(os.environ.get(TIMES_VARIABLE, "{}"))
     for name, entry in entries(app).items():
         try:
-            found[name] = _as_periodic(app, name, entry)
+            found[name] = _as_periodic(app, name, entry, shared.get(name))
         except Exception as error:
             errors[name] = error
     # A receiver may add entries, or set up the monitoring of schedules.
@@ -83,7 +106,7 @@ def _plan() -> tuple[dict[str, Any] | None, dict[str, Exception]]:
     return None if has_receivers or None in found.values() else found, errors
 
 
-def _as_periodic(app: Celery, name: str, raw: dict[str, Any]) -> dict[str, Any] | None:
+def _as_periodic(app: Celery, name: str, raw: dict[str, Any], shared: Any) -> dict[str, Any] | None:
     """Return an entry in the form of PERIODIC, or None if that would change when it runs."""
     entry = Scheduler.Entry(**{**raw, "name": name, "app": app})
     if not (entry.task and hasattr(entry.schedule, "is_due")):
@@ -92,7 +115,7 @@ def _as_periodic(app: Celery, name: str, raw: dict[str, Any]) -> dict[str, Any] 
     if times is None or entry.task not in app.tasks:
         return None
     # Without the priority, the task would wait behind a backlog twice.
-    found = {"task": entry.task, "kwargs": {ENTRY: name}, "priority": 100, **times}
+    found = {"task": entry.task, "kwargs": {ENTRY: name}, "priority": 100, **(shared or times)}
     try:
         columns_of(found, checked_name(name))
     except QueueError:

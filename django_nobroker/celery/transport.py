@@ -9,11 +9,12 @@ from collections import deque
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from functools import partial
-from types import SimpleNamespace
 from typing import Any, NoReturn
 
+from amqp.protocol import queue_declare_ok_t
 from celery.utils.time import maybe_iso8601, maybe_make_aware, rate
 from django.db import DatabaseError, connections
+from django.utils.encoding import force_bytes
 from kombu import Producer, serialization
 from kombu.transport import virtual
 
@@ -40,13 +41,18 @@ class _Replies(threading.local):
 _replies = _Replies()
 
 
+class _Declared(queue_declare_ok_t):
+    """The reply to a declaration, which counts the jobs only if its attribute is read."""
+
+    message_count = property(lambda self: _length(self.queue))
+
+
 class Channel(virtual.Channel):
     """Publishes messages. Workers claim the jobs themselves, so no task can be consumed."""
 
     def __init__(self, *args: Any, **kwargs: Any) -> None:
         super().__init__(*args, **kwargs)
-        # Code written for Redis reads a queue through channel.client.
-        self.client = SimpleNamespace(llen=_length, lrange=_range)
+        self.client = _RedisReader()
 
     def basic_publish(
         self, message: dict[str, Any], exchange: str, routing_key: str, **kwargs: Any
@@ -101,9 +107,11 @@ class Channel(virtual.Channel):
         )
 
     def queue_declare(self, queue: str = "", passive: bool = False, **kwargs: Any) -> Any:
-        # Monitors declare a queue passively to read its length.
         declared = super().queue_declare(queue, **kwargs)
-        return declared._replace(message_count=_length(queue)) if passive else declared
+        # Monitors read the length. Publishers, whose Kombu Queue passes `nowait`, must not count.
+        if passive or "nowait" not in kwargs:
+            return declared._replace(message_count=_length(queue))
+        return _Declared(*declared)
 
     def _purge(self, queue: str) -> int:
         return 0 if queue.endswith(MAILBOX) else outbox.call(transitions.cancel, _waiting(queue))
@@ -171,15 +179,34 @@ def _length(queue: str) -> int:
     return int(_read(queue, _waiting(queue).count))
 
 
-def _range(queue: str, start: int, end: int) -> list[bytes]:
-    """Return waiting messages as Redis stores them, the newest first."""
-    jobs = _waiting(queue).order_by("-pk")
-    found = _read(queue, lambda: list(jobs[: end + 1] if min(start, end) >= 0 else jobs))
-    raw = []
-    for job in found[start : end + 1 or None]:
-        with suppress(SerializationError, LookupError, TypeError):
-            raw.append(json.dumps(messages.to_redis(job)).encode())
-    return raw
+class _RedisReader:
+    """The commands that read a list, for code that expects Redis behind `channel.client`."""
+
+    def llen(self, name: str) -> int:
+        return _length(name)
+
+    def exists(self, *names: str) -> int:
+        return sum(_read(name, _waiting(name).exists) for name in names)
+
+    def lindex(self, name: str, index: int) -> bytes | None:
+        return next(iter(self.lrange(name, index, index)), None)
+
+    def lpos(self, name: str, value: bytes | str) -> int | None:
+        raw, wanted = self.lrange(name, 0, -1), force_bytes(value)
+        return raw.index(wanted) if wanted in raw else None
+
+    def lrange(self, name: str, start: int, end: int) -> list[bytes]:
+        """Return waiting messages as Redis stores them, the newest first."""
+        jobs = _waiting(name).order_by("-pk")
+        if max(start, end) < 0:
+            found = _read(name, lambda: list(jobs.reverse()[:-start])[::-1])
+        else:
+            found = _read(name, lambda: list(jobs[: end + 1] if min(start, end) >= 0 else jobs))
+        raw = []
+        for job in found[start : end + 1 or None]:
+            with suppress(SerializationError, LookupError, TypeError):
+                raw.append(json.dumps(messages.to_redis(job)).encode())
+        return raw
 
 
 def _options(queue: str, message: dict[str, Any]) -> EnqueueOptions:

@@ -69,6 +69,8 @@ class Wanted:
     problems: tuple[str, ...] = ()
     # The columns that each schedule's task supplies. Missing if the task cannot be imported.
     from_tasks: Mapping[str, Columns] = field(default_factory=dict)
+    # The schedules of other frameworks, whose times each process may choose at random.
+    free_times: frozenset[str] = frozenset()
 
     @cached_property
     def fingerprint(self) -> str:
@@ -117,7 +119,8 @@ def wanted(alias: str | None = None) -> Wanted:
                 del schedules[name]
         except QueueError as error:
             problems.append(str(error))
-    return Wanted(schedules, tuple(problems), from_tasks)
+    free_times = frozenset(schedules.keys() - conf.current().periodic.keys())
+    return Wanted(schedules, tuple(problems), from_tasks, free_times)
 
 
 def _database_of(path: str) -> str:

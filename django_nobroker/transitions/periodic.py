@@ -15,7 +15,7 @@ from functools import lru_cache
 from typing import Any
 
 from django.db import IntegrityError, connections, transaction
-from django.db.models import F, Max, Q
+from django.db.models import F, Max, Q, Value
 from django.db.models.functions import Coalesce
 
 from .. import conf, sql
@@ -111,7 +111,7 @@ def _cancel_obsolete(alias: str, schedules: Sequence[Any]) -> None:
     obsolete = Q()
     for one in schedules:
         if _unfinished(one) is not None and one.last_state == State.READY:
-            has_moved = ~Q(queue=one.queue, task=one.task)
+            has_moved = ~Q(queue=one.queue, task=Value(one.task))
             has_bad_arguments = Q(unknown_since__isnull=False) & ~Q(payload_text=one.payload_text)
             obsolete |= Q(pk=one.last_job) & (has_moved | has_bad_arguments)
     jobs = Job.objects.using(alias).filter(obsolete)
@@ -300,7 +300,8 @@ def declare(alias: str, wanted: Wanted, *, every: float, refresh: bool = False) 
         held_for = (found.held_until - found.now).total_seconds()
         if found.fingerprint != wanted.fingerprint:
             if wanted.fingerprint in _former(found) and held_for > 0:
-                _record_conflict(alias, found)
+                if not _differs_only_in_free_times(alias, wanted):
+                    _record_conflict(alias, found)
                 return False
         elif not refresh:
             # Skip the write if another worker has just extended it.
@@ -310,6 +311,19 @@ def declare(alias: str, wanted: Wanted, *, every: float, refresh: bool = False) 
             return True
     # If another worker was first, compare with what it has applied.
     return _put_in_force(alias, wanted, found, every) or declare(alias, wanted, every=every)
+
+
+def _differs_only_in_free_times(alias: str, wanted: Wanted) -> bool:
+    """Return whether the stored schedules match a setting, apart from its `free_times`."""
+    if not wanted.free_times:
+        return False
+    stored = Schedule.objects.using(alias).filter(from_settings=True).in_bulk()
+    valid = {name for name, columns in wanted.schedules.items() if columns is not None}
+    return valid <= stored.keys() <= wanted.schedules.keys() and all(
+        getattr(stored[name], column) == value or (column in TIMES and name in wanted.free_times)
+        for name in valid
+        for column, value in wanted.definition(name, stored[name]).items()
+    )
 
 
 def _record_conflict(alias: str, setting: Any) -> None:
@@ -338,7 +352,7 @@ def _put_in_force(alias: str, wanted: Wanted, before: PeriodicSetting | None, ev
             _limit_lock_wait(alias)
             given = {"fingerprint": wanted.fingerprint, "held_until": Ahead(REPLACED_FOR + every)}
             if before is None:
-                # The previous release had no periodic jobs, and may still be running.
+                # Workers from before the project's first periodic job may still be running.
                 settings.create(id=1, former=Wanted({}).fingerprint, **given)
             else:
                 former = [*dict.fromkeys([before.fingerprint, *_former(before)])][:MOST_FORMER]

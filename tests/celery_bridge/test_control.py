@@ -4,7 +4,9 @@ import json
 from datetime import UTC, datetime
 from functools import partial
 
+from django.db import connections
 from django.test import TestCase
+from django.test.utils import CaptureQueriesContext
 
 from django_nobroker import Job
 from django_nobroker.celery import control
@@ -110,6 +112,28 @@ class InspectTests(BridgeMixin, TestCase):
         self.configure(imports=[f"{__package__}.needs_library"])
         tasks = self.app.control.inspect().registered()["celery@one"]
         self.assertIn("limited [rate_limit=2/h]", tasks)
+
+    def test_any_declaration_gives_the_length_but_publishing_does_not_count(self):
+        with CaptureQueriesContext(connections["default"]) as queries:
+            self.task("echo").apply_async([1], exchange="celery", routing_key="celery")
+        self.assertNotIn("COUNT(", str(queries.captured_queries))
+        with self.app.connection() as connection:
+            channel = connection.default_channel
+            self.assertEqual(channel.queue_declare("celery", durable=True).message_count, 1)
+            queue = self.app.amqp.queues["celery"](channel)
+            self.assertEqual(queue.queue_declare().message_count, 1)
+
+    def test_messages_can_be_read_by_position(self):
+        for n in range(3):
+            self.task("echo").delay(n)
+        with self.app.connection() as connection:
+            client = connection.default_channel.client
+            raw = client.lrange("celery", 0, -1)
+            found = [client.lindex("celery", index) for index in range(-4, 4)]
+            self.assertEqual(found, [None, *raw, *raw, None])
+            self.assertEqual(client.lrange("celery", -9, -2), raw[:2])
+            self.assertEqual([client.lpos("celery", one) for one in (raw[2], "x")], [2, None])
+            self.assertEqual(client.exists("celery", "empty"), 1)
 
     def test_waiting_messages_can_be_read_as_from_redis(self):
         ids = [self.task("echo").delay(n).id for n in range(3)]

@@ -14,9 +14,11 @@ from kombu import Exchange, Queue
 
 from django_nobroker import Job
 from django_nobroker.celery import app, beat
-from django_nobroker.models import Schedule
+from django_nobroker.models import PeriodicSetting, Schedule
 from django_nobroker.reports import stats
+from django_nobroker.tasks.periodic import wanted
 from django_nobroker.testing import run_due
+from django_nobroker.transitions import periodic
 
 from . import project
 from .base import SETTINGS, BridgeMixin
@@ -152,6 +154,27 @@ class BeatTests(BridgeMixin, TestCase):
         self.configure(beat_schedule={"report": entry}, timezone="Asia/Tokyo")
         found = beat.periodic()[0]["report"]
         self.assertEqual((found["cron"], found["timezone"]), ("0,20,40 7 * * 0,5", "Asia/Tokyo"))
+
+    def plan(self, hour, **options):
+        entry = {"task": "echo", "schedule": crontab(minute=0, hour=hour), "options": options}
+        self.configure(beat_schedule={"report": entry})
+
+    def test_workers_take_the_times_of_their_supervisor(self):
+        self.plan(3)
+        with beat.sharing_times(beat.periodic()[0]):
+            self.plan(5)
+            self.assertEqual(beat.periodic()[0]["report"]["cron"], "0 3 * * *")
+        self.assertEqual(beat.periodic()[0]["report"]["cron"], "0 5 * * *")
+
+    def test_workers_whose_entries_differ_only_in_time_are_not_in_conflict(self):
+        def declare(hour, **options):
+            self.plan(hour, **options)
+            periodic.declare("default", wanted(), every=10)
+            return PeriodicSetting.objects.get().conflict_since is not None
+
+        self.assertEqual([declare(3), declare(5), declare(3)], [False] * 3)
+        self.assertEqual(Schedule.objects.get(pk="report").cron, "0 5 * * *")
+        self.assertEqual([declare(7, queue="other"), declare(3)], [False, True])
 
     def test_long_crontab_is_written_with_ranges(self):
         entry = {"task": "echo", "schedule": crontab(minute="1-59", hour="1-23")}
