@@ -1,19 +1,21 @@
-"""Finds waiting jobs that this release could not run, before it is deployed."""
+"""Finds waiting jobs and schedules that this release could not run, before it is deployed."""
 
 from __future__ import annotations
 
-from collections.abc import Iterator
-from dataclasses import dataclass
+from collections.abc import Iterable, Iterator
+from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Any
 
-from django.db.models import Case, Count, Min, When
+from django.db import connections
+from django.db.models import Case, Count, Min, Q, Value, When
 
 from .. import tasks
 from ..exceptions import NotATask, QueueError, SerializationError, UnknownTask
 from ..integrations import adapters
-from ..models import UNFINISHED, Job, JobQuerySet, Ticket
+from ..models import UNFINISHED, Job, JobQuerySet, Schedule, Ticket
 from ..policies import policy_of
 from ..tasks import calls, typed
+from ..tasks.periodic import wanted
 from ..transitions.gates.keys import gate_name
 
 if TYPE_CHECKING:
@@ -22,20 +24,29 @@ if TYPE_CHECKING:
 CHUNK = 1000
 
 
+# The ID of a job or the name of a schedule, and its payload.
+Row = tuple[int | str, str]
+
+
 @dataclass(slots=True)
 class Unrunnable:
-    """Jobs of one task in one queue that this release could not run, and why."""
+    """Jobs or schedules of one task in one queue that this release could not run, and why."""
 
     queue: str
     task: str
     reason: str
-    # The lowest id, and the number of jobs.
-    first: int
+    # The lowest ID of the jobs or name of the schedules, and their number.
+    first: int | str
     count: int
+
+    @property
+    def kind(self) -> str:
+        """What it counts."""
+        return "job" if isinstance(self.first, int) else "schedule"
 
 
 def unrunnable(alias: str) -> Iterator[Unrunnable]:
-    """Find the waiting jobs whose task is gone, or whose arguments do not fit it.
+    """Find the waiting jobs and schedules whose task is gone, or whose arguments do not fit it.
 
     Reads every payload of the tasks that exist, a thousand at a time.
     """
@@ -43,26 +54,59 @@ def unrunnable(alias: str) -> Iterator[Unrunnable]:
     adapter = Case(When(backend__startswith=adapters.PREFIX, then="backend"))
     groups = waiting.values_list("queue", "task", adapter).annotate(Count("pk"), Min("pk"))
     for queue, path, backend, count, first in groups.order_by("queue", "task"):
-        try:
-            if adapters.find(path, backend or ""):
-                continue
-            task = tasks.find(path)
-        except (NotATask, UnknownTask) as error:
-            yield Unrunnable(queue, path, str(error), first, count)
-        else:
-            yield from _misfits(waiting.filter(queue=queue, task=path), queue, path, task)
-            if reason := _split_key(alias, path, task):
-                yield Unrunnable(queue, path, reason, first, count)
+        rows = _rows(waiting.filter(queue=queue, task=Value(path)))
+        yield from _problems(alias, Unrunnable(queue, path, "", first, count), rows, backend or "")
+    for (queue, path), own in sorted(_schedules(alias).items()):
+        yield from _problems(alias, Unrunnable(queue, path, "", own[0][0], len(own)), own)
 
 
-def _split_key(alias: str, path: str, task: Task[..., Any]) -> str | None:
+def _schedules(alias: str) -> dict[tuple[str, str], list[Row]]:
+    """Return the schedules that this release would have, paused or not, by queue and task."""
+    setting, columns = wanted(alias), ("queue", "task", "payload_text")
+    found = {}
+    # The migrations may not have been applied yet.
+    if Schedule._meta.db_table in connections[alias].introspection.table_names():
+        kept = Q(from_settings=False) | Q(pk__in=[*setting.schedules])
+        stored = Schedule.objects.using(alias).filter(kept).values_list("name", *columns)
+        found = {name: rest for name, *rest in stored}
+    for name in filter(setting.schedules.get, setting.schedules):
+        found[name] = [setting.definition(name)[column] for column in columns]
+    groups: dict[tuple[str, str], list[Row]] = {}
+    for name, (queue, path, text) in sorted(found.items()):
+        if path:
+            groups.setdefault((queue, path), []).append((name, text))
+    return groups
+
+
+def _problems(
+    alias: str, group: Unrunnable, rows: Iterable[Row], backend: str = ""
+) -> Iterator[Unrunnable]:
+    """Return the parts of a group that cannot run, one for each reason."""
+    try:
+        if adapters.find(group.task, backend):
+            return
+        task = tasks.find(group.task)
+    except (NotATask, UnknownTask) as error:
+        yield replace(group, reason=str(error))
+        return
+    misfits: dict[str, Unrunnable] = {}
+    for pk, text in rows:
+        if (reason := _misfit(text, task)) is not None:
+            misfits.setdefault(reason, replace(group, reason=reason, first=pk, count=0)).count += 1
+    yield from misfits.values()
+    if reason := _split_key(alias, group, task):
+        yield replace(group, reason=reason)
+
+
+def _split_key(alias: str, group: Unrunnable, task: Task[..., Any]) -> str | None:
     """Return a warning if a renamed task's jobs would no longer share its default key."""
-    gates = policy_of(task.func).gates
+    path, gates = group.task, policy_of(task.func).gates
     if path == task.module_path or gates is None:
         return None
     for kind, options in (("limit", gates.limits), ("rate", gates.rates)):
         used = Ticket.objects.using(alias).filter(gate=gate_name(kind, path))
-        if any(option.key is None for option in options) and used.exists():
+        is_default = any(option.key is None for option in options)
+        if is_default and (group.kind == "schedule" or used.exists()):
             return (
                 f"The task is now {task.module_path}, which changes the default key of its {kind}, "
                 f"so old and new jobs would each get the whole {kind}. Keep the old key with "
@@ -71,25 +115,11 @@ def _split_key(alias: str, path: str, task: Task[..., Any]) -> str | None:
     return None
 
 
-def _misfits(
-    jobs: JobQuerySet, queue: str, path: str, task: Task[..., Any]
-) -> Iterator[Unrunnable]:
-    """Return the jobs of a task whose arguments do not fit, grouped by the reason."""
-    found: dict[str, Unrunnable] = {}
-    after = 0
-    while batch := list(_next(jobs, after)):
+def _rows(jobs: JobQuerySet) -> Iterator[Row]:
+    rows, after = jobs.order_by("pk").values_list("pk", "payload_text"), 0
+    while batch := list(rows.filter(pk__gt=after)[:CHUNK]):
+        yield from batch
         after = batch[-1][0]
-        for pk, text in batch:
-            reason = _misfit(text, task)
-            if reason is not None:
-                known = found.setdefault(reason, Unrunnable(queue, path, reason, pk, 0))
-                known.count += 1
-    yield from found.values()
-
-
-def _next(jobs: JobQuerySet, after: int) -> Iterator[tuple[int, str]]:
-    rows = jobs.filter(pk__gt=after).order_by("pk").values_list("pk", "payload_text")
-    yield from rows[:CHUNK]
 
 
 def _misfit(text: str, task: Task[..., Any]) -> str | None:

@@ -6,13 +6,21 @@ from unittest import mock, skipUnless
 from django.core.management import CommandError, call_command
 from django.test import TestCase
 
-from django_nobroker import Queue, tasks
+from django_nobroker import Limit, Queue, schedule, tasks
+from django_nobroker.models import Schedule
 from django_nobroker.reports import readiness
 from django_nobroker.tasks import SUPPORTED
-from tests.support.rows import insert
+from django_nobroker.transitions import periodic
+from tests.support.rows import SELDOM, insert
 
 if SUPPORTED:
+    from django_nobroker import task
     from tests import task_samples as samples
+
+    @task(limit=Limit(1))
+    def limited():
+        pass
+
 
 CALL = '{"args": [], "kwargs": {}}'
 
@@ -60,6 +68,34 @@ class CheckTests(TestCase):
         reasons = " ".join(one.reason for one in found)
         for word in ("missing a required argument", "'c'", "too many", "JSON"):
             self.assertIn(word, reasons)
+
+    def test_stored_schedules_fail_the_check_even_if_paused(self):
+        for name in "abc":
+            schedule(name, samples.add, args=[1], every=SELDOM)
+        self.assertEqual(said()[1], 0)
+        periodic.pause_schedule("default", "a")
+        Schedule.objects.exclude(pk="c").update(task="tests.task_samples.nosuch")
+        Schedule.objects.filter(pk="c").update(payload_text=CALL)
+        text, code = said()
+        self.assertEqual(code, 1)
+        self.assertIn("nosuch in queue default: 2 schedule(s), starting with schedule a.", text)
+        self.assertIn("starting with schedule c. missing a required argument", text)
+
+    def test_periodic_setting_is_checked_instead_of_the_rows_that_it_replaces(self):
+        def entry(name):
+            return {"task": f"tests.task_samples.{name}", "args": [1], "every": SELDOM}
+
+        for name in ("renamed", "removed"):
+            schedule(name, **entry("add"))
+        Schedule.objects.update(task="tests.task_samples.nosuch", from_settings=True)
+        for name, code in (("add", 0), ("nosuch", 1)):
+            with self.settings(NOBROKER={"PERIODIC": {"renamed": entry(name)}}):
+                self.assertEqual(said()[1], code)
+
+    def test_schedule_under_an_alias_must_not_split_a_limit(self):
+        with mock.patch.object(samples, "old_name", limited, create=True):
+            schedule("a", "tests.task_samples.old_name", every=SELDOM)
+            self.assertIn('Limit(..., key="tests.task_samples.old_name")', said()[0])
 
     def test_finished_jobs_are_not_checked(self):
         insert(

@@ -13,14 +13,20 @@ from django_nobroker.reports import readiness
 from django_nobroker.tasks.databases import job_databases
 
 FOUND = 1
+ADVICE = {
+    "job": "{} queued job(s) cannot run on this release. Keep the old name or signature until they "
+    "are done.",
+    "schedule": "{} schedule(s) cannot run on this release. Keep the old name or signature until "
+    "you have changed them with schedule(), in the admin or in PERIODIC.",
+}
 
 
 class Command(BaseCommand):
     """Parse, check, render."""
 
     help = (
-        "Lists queued jobs whose task was removed or no longer accepts their arguments. Run "
-        "it with the new code before deploying. Exits with code 1 if it finds any."
+        "Lists queued jobs and schedules whose task was removed or no longer accepts their "
+        "arguments. Run it with the new code before deploying. Exits with code 1 if it finds any."
     )
     requires_system_checks: list[str] = []
 
@@ -31,7 +37,7 @@ class Command(BaseCommand):
         if not tasks.can_run():
             raise CommandError(tasks.INSTALL_BACKPORT, returncode=BAD_USAGE)
         aliases = [options["database"]] if options["database"] else job_databases()
-        jobs, errors = 0, []
+        counts, errors = dict.fromkeys(ADVICE, 0), []
         for alias in aliases:
             try:
                 # This runs before the deploy, so the new migrations may not be applied yet.
@@ -41,17 +47,13 @@ class Command(BaseCommand):
                 continue
             prefix = f"[{alias}] " if len(aliases) > 1 else ""
             for found in readiness.unrunnable(alias):
-                jobs += found.count
+                counts[found.kind] += found.count
                 self.stdout.write(
-                    f"{prefix}{found.task} in queue {found.queue}: {found.count} job(s), starting "
-                    f"with job {found.first}. {found.reason}"
+                    f"{prefix}{found.task} in queue {found.queue}: {found.count} {found.kind}(s), "
+                    f"starting with {found.kind} {found.first}. {found.reason}"
                 )
         if errors:
             raise CommandError("\n".join(map(str, errors)), returncode=errors[0].returncode)
-        if jobs:
-            raise CommandError(
-                f"{jobs} queued job(s) cannot run on this release. Keep the old name or "
-                "signature until they are done.",
-                returncode=FOUND,
-            )
+        if advice := [ADVICE[kind].format(count) for kind, count in counts.items() if count]:
+            raise CommandError(" ".join(advice), returncode=FOUND)
         self.stdout.write("This release can run all queued tasks.")
