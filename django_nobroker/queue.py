@@ -10,6 +10,7 @@ import logging
 from collections.abc import Iterable
 from dataclasses import replace
 from datetime import datetime, timedelta
+from decimal import Decimal
 from functools import partial
 from typing import TYPE_CHECKING, Any, Self, TypeAlias, Unpack
 
@@ -244,8 +245,10 @@ class Queue:
             raise QueueError("job_id must be a string, not int. Pass a job's ID as id=.")
         if isinstance(job_id, str):
             return self.jobs.filter(job_id=checked_key(job_id, "job_id"))
-        pk = self._id_of(job_id if id is None else id)
-        return self.jobs.none() if pk is None else self.jobs.filter(pk=pk)
+        pk = self._id_of(named := job_id if id is None else id)
+        # A job or a result names its row in any queue. A bare ID may be a mistake.
+        jobs = self.jobs if isinstance(named, int | str) else Job.objects.using(self.alias).all()
+        return jobs.none() if pk is None else jobs.filter(pk=pk)
 
     def _id_of(self, named: Any) -> int | None:
         """Return the ID of a job, or None if it can have no row."""
@@ -404,7 +407,7 @@ class Queue:
         extended.checkpoints = Checkpoints(extended, ahead)
         return extended
 
-    def progress(self, job: Job, fraction: float, note: str = "") -> None:
+    def progress(self, job: Job, fraction: float | Decimal, note: str = "") -> None:
         """Record the progress of a leased job: a fraction from 0 to 1, and a text.
 
         Raises LeaseLost if it is no longer held.

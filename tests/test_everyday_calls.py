@@ -49,6 +49,20 @@ if SUPPORTED:
         return context.job.progress
 
 
+class ExpiryTests(TestCase):
+    def test_each_call_that_expires_before_it_is_due_warns(self):
+        later = timezone.now() + timedelta(days=1)
+        for due in ({"delay": HOUR}, {"delay": HOUR}, {"run_after": later}):
+            with self.subTest(due), self.assertLogs("django_nobroker", logging.WARNING) as logs:
+                job = Queue().enqueue(1, expires=60, **due)
+            self.assertIn(f"{job} expires before it is due", logs.output[0])
+
+    def test_call_that_can_run_does_not_warn(self):
+        with self.assertNoLogs("django_nobroker"):
+            Queue().enqueue(1, expires=HOUR, delay=60)
+            Queue().enqueue(1, expires=60)
+
+
 class NamingTests(TestCase):
     def assert_warns(self, text, call, *args, **kwargs):
         with self.assertLogs("django_nobroker", logging.WARNING) as logs:
@@ -84,9 +98,15 @@ class NamingTests(TestCase):
             self.assertFalse(Queue().cancel("unused"))
         self.assertEqual(states(job, keyed), ["ready", "cancelled"])
 
-    def test_job_of_another_queue_or_deleted_job_is_reported(self):
+    @needs_tasks
+    def test_job_and_result_name_their_row_in_any_queue(self):
+        for named in (Queue("mail").enqueue(1), add.using(queue_name="mail").enqueue(1)):
+            self.assertIs(Queue().cancel(named), True)
+            self.assertEqual(Queue().get(named).state, "cancelled")
+
+    def test_id_of_another_queue_or_deleted_job_is_reported(self):
         job = Queue("mail").enqueue(1)
-        self.assert_warns("Queue('mail')", Queue().cancel, job)
+        self.assert_warns("Queue('mail')", Queue().cancel, id=job.id)
         self.assertRaisesMessage(JobNotFound, "Queue('mail')", Queue().get, id=job.id)
         Queue("mail").purge()
         self.assert_warns(f"id {job.id}", Queue("mail").cancel, job)
@@ -225,7 +245,7 @@ class ProgressTests(Quiet, TestCase):
 
     def test_job_that_is_not_held_raises(self):
         job = Queue().enqueue(1)
-        self.assertRaises(QueueError, Queue().lease_one().set_progress, 50)
+        self.assertRaises(QueueError, Queue().lease_one().set_progress, "50%")
         self.assertRaises(LeaseLost, fresh(job).set_progress, 0.5)
 
 

@@ -1,11 +1,12 @@
 """schedule() and unschedule()."""
 
 from datetime import timedelta
+from functools import partial
 from unittest import skipUnless
 from zoneinfo import ZoneInfo
 
 from asgiref.sync import async_to_sync
-from django.db import transaction
+from django.db import DatabaseError, connection, transaction
 from django.test import TestCase, TransactionTestCase, override_settings, skipUnlessDBFeature
 from django.utils import timezone
 
@@ -99,6 +100,18 @@ class ScheduleTests(Quiet, TestCase):
         self.assertEqual(late(), ["passed over"])
         Job.objects.update(created_at=Ahead(-600))
         self.assertEqual(late(), ["next", "passed over"])
+
+    def test_missing_table_names_post_migrate(self):
+        def misname(execute, sql, *args):
+            return execute(sql.replace("nobroker_schedule", "not_migrated"), *args)
+
+        for call in (partial(schedule, "a", **SYNC), partial(unschedule, "a")):
+            with (
+                self.assertRaisesMessage(DatabaseError, "post_migrate"),
+                transaction.atomic(),
+                connection.execute_wrapper(misname),
+            ):
+                call()
 
     def test_applying_the_settings_keeps_it(self):
         schedule("a", **SYNC)

@@ -113,8 +113,7 @@ class ScheduleForm(_Form):
             ),
             "cron": gettext_lazy(
                 "Alternatively, a cron expression (minute, hour, day, month, weekday). For "
-                "example, 0"
-                "7 * * 1-5 runs at 7:00 from Monday to Friday."
+                "example, 0 7 * * 1-5 runs at 7:00 from Monday to Friday."
             ),
             "timezone": gettext_lazy("The time zone of the cron expression."),
             "overlap": gettext_lazy("Run even if the previous job is unfinished."),

@@ -5,12 +5,14 @@ Models are imported inside the functions, so that these can be imported before t
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import contextmanager
 from datetime import timedelta
 from typing import TYPE_CHECKING, Any, TypedDict, Unpack
 from zoneinfo import ZoneInfo
 
 from asgiref.sync import sync_to_async
+from django.db import DatabaseError
 
 from ..values.arguments import Expires
 
@@ -45,7 +47,8 @@ def schedule(
     from ..transitions.periodic import put_schedule
 
     alias, columns = periodic.defined_in_code(name, task, options)
-    put_schedule(alias, name, columns)
+    with _advising_post_migrate():
+        put_schedule(alias, name, columns)
 
 
 def unschedule(name: str) -> bool:
@@ -57,7 +60,21 @@ def unschedule(name: str) -> bool:
     from ..transitions.periodic import delete_schedule
 
     name = periodic.free_name(name)
-    return sum(delete_schedule(alias, name) for alias in databases.job_databases()) > 0
+    with _advising_post_migrate():
+        return sum(delete_schedule(alias, name) for alias in databases.job_databases()) > 0
+
+
+@contextmanager
+def _advising_post_migrate() -> Iterator[None]:
+    from ..sql import migrating
+
+    try:
+        yield
+    except DatabaseError as error:
+        if migrating.is_missing_table_or_column(error):
+            advice = "Change schedules after migrate: in a post_migrate receiver, not in ready()."
+            migrating.advise(error, advice)
+        raise
 
 
 async def aschedule(

@@ -2,14 +2,15 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from typing import Any
 
 from django.db import models
-from django.db.models.lookups import In
+from django.db.models.lookups import Exact, In
 
 from ..exceptions import QueueError
 from ..fields import KeyField
+from ..values import names
 from ..values.keys import subject_of
 
 
@@ -30,7 +31,12 @@ class PinnedModel(models.Model):
 
 
 class _ObjectKeyField(KeyField):
-    """A key whose lookups also take the object that it names."""
+    """A key whose lookups also take the object that it names, and match all of its names.
+
+    To match one name only, pass it as a `Value`.
+    """
+
+    names_of: Callable[[str], list[str]]
 
     def deconstruct(self) -> Any:
         # The column is the same, so migrations need not know this class.
@@ -38,10 +44,34 @@ class _ObjectKeyField(KeyField):
         return name, f"{KeyField.__module__}.KeyField", args, kwargs
 
 
+class _AnyName:
+    """Adds the other names of a lookup's values, once the query runs and the apps are loaded."""
+
+    def as_sql(self: Any, compiler: Any, connection: Any) -> Any:
+        if self.rhs_is_direct_value():
+            given = [self.rhs] if self.lookup_name == "exact" else list(self.rhs)
+            names_of = self.lhs.output_field.names_of
+            every = [
+                name for one in given for name in (names_of(one) if type(one) is str else [one])
+            ]
+            if len(every) > len(given):
+                return compiler.compile(In(self.lhs, every))
+        return super().as_sql(compiler, connection)  # type: ignore[misc]
+
+
+@_ObjectKeyField.register_lookup
+class _Exact(_AnyName, Exact): ...
+
+
+@_ObjectKeyField.register_lookup
+class _In(_AnyName, In): ...
+
+
 class TaskField(_ObjectKeyField):
     """The path of a job's task. Lookups take a task, of Django or of Celery."""
 
     _pyi_lookup_exact_type: object
+    names_of = staticmethod(names.of_task)
 
     def get_prep_value(self, value: Any) -> Any:
         if hasattr(value, "apply_async"):
@@ -54,6 +84,7 @@ class SubjectField(_ObjectKeyField):
 
     # For django-stubs' check of lookups.
     _pyi_lookup_exact_type: str | models.Model
+    names_of = staticmethod(names.of_subject)
 
     def get_prep_value(self, value: Any) -> Any:
         is_instance = isinstance(value, models.Model)
@@ -61,7 +92,7 @@ class SubjectField(_ObjectKeyField):
 
 
 @SubjectField.register_lookup
-class _SubjectIn(In):
+class _SubjectIn(_In):
     def get_prep_lookup(self) -> Any:
         # A subquery would compare subjects with primary keys, and match nothing.
         if not getattr(self.rhs, "has_select_fields", True):

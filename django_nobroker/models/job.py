@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import AsyncIterator, Callable, Iterable, Iterator, Mapping, Sequence
 from datetime import UTC, datetime, timedelta
+from decimal import Decimal
 from functools import cached_property
 from itertools import islice
 from typing import TYPE_CHECKING, Any, ClassVar, TypeVar
@@ -27,7 +28,7 @@ from ..fields import (
 )
 from ..indexes import KeyConstraint, PartialIndex, WrittenOut
 from ..policies import TIMEOUT
-from ..values import metadata, payloads
+from ..values import metadata, names, payloads
 from ..values.arguments import CENTURY, EARLIEST
 from ..values.failures import in_a_line
 from ..values.keys import KEY_LENGTH as KEY_LENGTH
@@ -86,6 +87,14 @@ _BOUNDS: dict[str, Any] = {
 }
 
 
+def has_subject(subject: str) -> Q:
+    """Return the condition for a subject under any of its names, in a form that uses its index."""
+    if len(names.of_subject(subject)) > 1:
+        return Q(subject=subject)
+    # With equality, PostgreSQL would drop the subject from the ordering.
+    return Q(subject__gte=subject, subject__lte=subject)
+
+
 def alters_data(method: Method) -> Method:
     """Keep a method away from templates and, like `delete()`, off the manager."""
     vars(method).update(alters_data=True, queryset_only=True)
@@ -110,14 +119,11 @@ class JobQuerySet(models.QuerySet["Job"]):
         return self.filter(queue=queue, job_id=job_id)
 
     def about(self, subject: str | models.Model) -> JobQuerySet:
-        """Return the jobs that have this subject, the newest first.
-
-        A range filter with this ordering forces the subject index. With equality and ORDER BY id,
-        PostgreSQL may scan the whole table backwards.
-        """
-        key = subject if isinstance(subject, str) else subject_of(subject)
-        about = self.filter(subject__gte=key, subject__lte=key)
-        return about.order_by("-subject", "-pk")
+        """Return the jobs that have this subject, the newest first."""
+        key = subject if isinstance(subject, str) else subject_of(subject) or ""
+        # These orderings keep PostgreSQL from scanning the whole table backwards.
+        order = ["-subject", "-pk"] if len(names.of_subject(key)) == 1 else [(F("pk") + 0).desc()]
+        return self.filter(has_subject(key)).order_by(*order)
 
     def in_batch(self, batch: Batch) -> JobQuerySet:
         """Return the members of a batch."""
@@ -465,7 +471,7 @@ class Job(ResumableMixin, PinnedModel):
         # Another program may have written the row.
         return min(seconds, CENTURY) if isinstance(seconds, int | float) and seconds > 0 else None
 
-    def set_progress(self, fraction: float, note: str = "") -> None:
+    def set_progress(self, fraction: float | Decimal, note: str = "") -> None:
         """Record the progress of this running job: a fraction from 0 to 1, and a text.
 
         Raises LeaseLost if it is no longer held.
@@ -474,7 +480,7 @@ class Job(ResumableMixin, PinnedModel):
 
         transitions.set_progress(self, fraction, note)
 
-    async def aset_progress(self, fraction: float, note: str = "") -> None:
+    async def aset_progress(self, fraction: float | Decimal, note: str = "") -> None:
         """Call `set_progress()` from async code."""
         await sync_to_async(self.set_progress)(fraction, note)
 

@@ -12,7 +12,7 @@ from django.db import connections
 from django.db.models.functions import Lower
 from django.utils import timezone
 
-from .. import sql
+from .. import sql, tasks
 from ..conf import checked_queue_name
 from ..exceptions import JobNotFound, QueueError
 from ..models import SETTLED, Batch, BatchRecord, Job, JobQuerySet
@@ -63,13 +63,13 @@ def select(
         jobs = jobs.filter(queue=checked_queue_name(queue))
     if task is not None:
         jobs = jobs.filter(task=checked_key(task, "task"))
+        # Only an imported task is matched under its other names.
+        tasks.find_or_none(task)
     if batch is not None:
         jobs = jobs.in_batch(find_batch(alias, batch))
     if subject is not None:
-        # A range, as in JobQuerySet.about().
-        subject = checked_key(subject, "subject")
-        jobs = jobs.filter(subject__gte=subject, subject__lte=subject)
-        jobs = jobs if state in SETTLED else jobs.order_by("-subject", "-pk")
+        about = jobs.about(checked_key(subject, "subject") or "")
+        jobs = about.order_by(*jobs.query.order_by) if state in SETTLED else about
     if error is not None:
         # Not icontains: MySQL compares these columns byte for byte.
         part = (checked_key(error, "error") or "").lower()

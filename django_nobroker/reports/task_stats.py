@@ -12,7 +12,7 @@ from datetime import UTC, datetime, timedelta
 from math import ceil
 from typing import Any, NamedTuple
 
-from django.db.models import Count, Q, Sum
+from django.db.models import Count, Q, Sum, Value
 
 from .. import conf
 from ..models import SETTLED, Job, State
@@ -64,7 +64,7 @@ def report(alias: str, scan_limit: int | None, task: str | None = None) -> TaskR
     since = max(filter(None, [retained, *cutoffs]), default=None)
     last_omitted = _cutoff(alias, State.READY, "pk", scan_limit) or 0
     period = Q(finished_at__gte=since) if since else Q()
-    jobs: Any = Job.objects.using(alias).filter(Q(task=task) if task else ~Q(task=""))
+    jobs: Any = Job.objects.using(alias).filter(Q(task=Value(task)) if task else ~Q(task=""))
     tasks: dict[str, TaskStats] = defaultdict(TaskStats)
     # One query per index.
     for condition in (

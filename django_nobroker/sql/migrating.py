@@ -248,18 +248,24 @@ def _name_dependency(execute: Callable[..., Any], sql: str, *args: Any) -> Any:
     try:
         return execute(sql, *args)
     except DatabaseError as error:
-        if _is_missing_table_or_column(error) and _OUR_QUERY.match(str(sql)):
+        if is_missing_table_or_column(error) and _OUR_QUERY.match(str(sql)):
             modules = pkgutil.iter_modules(import_module("django_nobroker.migrations").__path__)
             latest = max(module.name for module in modules)
-            advice = (
+            advise(
+                error,
                 "A migration uses the job tables before they are up to date. Add "
-                f'("nobroker", "{latest}") to its dependencies.'
+                f'("nobroker", "{latest}") to its dependencies.',
             )
-            error.args = (*error.args[:-1], f"{error.args[-1]}. {advice}")
         raise
 
 
-def _is_missing_table_or_column(error: DatabaseError) -> bool:
+def advise(error: DatabaseError, advice: str) -> None:
+    """Append to an error's message. It keeps its class, which callers may catch."""
+    error.args = (*error.args[:-1], f"{str(error.args[-1]).rstrip('.')}. {advice}")
+
+
+def is_missing_table_or_column(error: DatabaseError) -> bool:
+    """Return whether a query has failed because a migration is missing."""
     return bool(error.args) and (
         sqlstate(error) in ("42P01", "42703")  # PostgreSQL
         or error.args[0] in (1146, 1054)  # MySQL

@@ -91,12 +91,19 @@ class EnqueueOptions:
         run_after = checked_time(self.run_after, "run_after")
         if (expires := checked_expires(self.expires)) is not None:
             columns["expires_at"] = expires if isinstance(expires, datetime) else Ahead(expires)
-            if (run_after or delay > 0) and _is_before(expires, run_after or delay):
-                # It can never run. Make it due when it expires, so that a claim cancels it then.
+            if self.expires_first:
+                # Make it due when it expires, so that a claim cancels it then.
                 delay, run_after = (
                     (0, expires) if isinstance(expires, datetime) else (expires, None)
                 )
         return sql.NewJobs(columns, delay, run_after)
+
+    @cached_property
+    def expires_first(self) -> bool:
+        """Whether the job expires before it is due, and so can never run."""
+        due = checked_time(self.run_after, "run_after") or seconds_of(self.delay, "delay")
+        expires = checked_expires(self.expires)
+        return bool(due and expires is not None and _is_before(expires, due))
 
 
 def _is_before(first: float | datetime, second: float | datetime) -> bool:
@@ -216,6 +223,13 @@ def enqueue_texts(
         )
     else:
         jobs = insert(connection, options, _with_metadata(new, options), texts)
+    if options.expires is not None and options.expires_first and jobs[0].created:
+        logger.warning(
+            "%s expires before it is due, so it will never run. A duration counts from the "
+            "enqueue: pass a longer one, or a datetime, as expires.",
+            jobs[0],
+            extra={"job_id": jobs[0].id, "queue": options.queue},
+        )
     if signal and jobs[0].created:
         signal_enqueued(alias, jobs)
     return jobs

@@ -7,10 +7,13 @@ change.
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from datetime import datetime, timedelta
+from decimal import Decimal
 from functools import partial
 from itertools import chain
+from numbers import Real
 from typing import Any, NamedTuple
 
 from django.db import connections
@@ -197,13 +200,13 @@ def reschedule(jobs: JobQuerySet, when: datetime) -> int:
     return edit(jobs, available_at=when)
 
 
-def set_progress(job: Job, fraction: float, note: str) -> None:
+def set_progress(job: Job, fraction: float | Decimal, note: str) -> None:
     """Record the progress of a leased job; raise LeaseLost if it is no longer held."""
-    if isinstance(fraction, bool) or not isinstance(fraction, int | float):
+    is_number = isinstance(fraction, Real | Decimal) and not isinstance(fraction, bool)
+    if not is_number or math.isnan(fraction):
         raise QueueError(f"fraction must be a number from 0 to 1, not {fraction!r:.80}.")
-    if not 0 <= fraction <= 1:
-        raise QueueError(f"fraction must be from 0 to 1, not {fraction}.")
-    values = float(fraction), clean(hide_received(job, str(note)), 200)
+    # A total is often an estimate, and overshooting it must not fail the job.
+    values = max(0.0, min(float(fraction), 1.0)), clean(hide_received(job, str(note)), 200)
     # An immediate backend runs a task without storing its job.
     if (alias := job._state.db) is not None:
         if job.held_fence != job.fence:

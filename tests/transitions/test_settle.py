@@ -1,6 +1,7 @@
 """What ends or renews a lease, and what each of these writes."""
 
 from datetime import timedelta
+from decimal import Decimal
 
 from django.db import connection
 from django.test import TestCase
@@ -303,7 +304,10 @@ class OtherMovesTests(Settled):
         Queue().progress(held, 0.5, "x" * 10_000 + "\x00\ud800")
         stored = self.assertRow(held, state="leased", progress=0.5, fence=held.fence)
         self.assertLessEqual(len(stored.progress_note), 200)
-        for fraction in (-0.1, 1.1, float("nan"), "1", None, True):
+        for fraction, stored in ((-0.1, 0), (1.001, 1), (Decimal("0.25"), 0.25)):
+            Queue().progress(held, fraction)
+            self.assertEqual(Queue().get(held).progress, stored)
+        for fraction in (float("nan"), Decimal("nan"), "1", None, True):
             with self.subTest(fraction=fraction), self.assertRaises(QueueError):
                 Queue().progress(held, fraction)
 

@@ -28,6 +28,7 @@ from ... import conf, sql
 from ...exceptions import QueueError
 from ...models import Batch, BatchRecord, Job, JobQuerySet, Ticket
 from ...models.batches import is_batch_id
+from ...models.job import has_subject
 from ...models.tickets import BATCH_PREFIX
 from ...reports import batches, causes, states
 from ...reports.selection import parse_time
@@ -201,7 +202,7 @@ class BySubject(JobFilter):
 
     def narrow(self, jobs: JobQuerySet, chosen: str) -> JobQuerySet:
         """Return the jobs that match the chosen value."""
-        return jobs.filter(_about(chosen))
+        return jobs.filter(has_subject(chosen))
 
 
 class ByBatch(BySubject):
@@ -262,11 +263,6 @@ def _job_id(text: str) -> int:
     if (pk := whole_number_in(text)) is None:
         raise IncorrectLookupParameters
     return pk
-
-
-def _about(subject: str) -> Q:
-    # A range, as in JobQuerySet.about().
-    return Q(subject__gte=subject, subject__lte=subject)
 
 
 class ByState(JobFilter):
@@ -402,7 +398,7 @@ def named(alias: str, word: str) -> Q:
     ids = list(sql.with_key_anywhere(connections[alias], word).values_list("pk", flat=True))
     if (pk := whole_number_in(word)) is not None:
         ids.append(pk)
-    return Q(pk__in=ids + about) if len(about) < MOST_FOUND else Q(pk__in=ids) | _about(word)
+    return Q(pk__in=ids + about) if len(about) < MOST_FOUND else Q(pk__in=ids) | has_subject(word)
 
 
 def with_text(jobs: JobQuerySet, word: str, *, sees_secrets: bool) -> Q:

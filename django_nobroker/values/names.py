@@ -1,0 +1,79 @@
+"""Finds every name under which a task or a subject may be stored.
+
+The names come from the project's code, never from rows, so a row cannot cause an import.
+"""
+
+from __future__ import annotations
+
+import sys
+from contextlib import suppress
+from functools import cache, lru_cache
+from importlib import import_module
+from types import ModuleType
+from typing import Any
+
+from django.apps import apps
+
+
+def of_subject(subject: str) -> list[str]:
+    """Return a subject under the labels of its model and of that model's proxies."""
+    label, colon, pk = subject.partition(":")
+    labels = _proxy_labels(len(apps.get_models())).get(label, ()) if colon else ()
+    return [f"{other}:{pk}" for other in labels] or [subject]
+
+
+@lru_cache(1)
+def _proxy_labels(count: int) -> dict[str, list[str]]:
+    """Group the labels of models by their concrete model. `count` invalidates the cache."""
+    groups: dict[Any, list[str]] = {}
+    for model in apps.get_models(include_swapped=True):
+        groups.setdefault(model._meta.concrete_model, []).append(model._meta.label_lower)
+    return {label: group for group in groups.values() for label in group}
+
+
+def of_task(path: str) -> list[str]:
+    """Return a path and, if it names an imported task, the paths of that task's aliases."""
+    module, _, name = path.rpartition(".")
+    task: Any = _attributes(module).get(name)
+    if not _is_task(task):
+        return [path]
+    _import_app_tasks()
+    return [
+        f"{home}.{alias}"
+        for home in sorted({module, *_modules_with_tasks(len(sys.modules))})
+        for alias, other in _attributes(home).items()
+        if _is_task(other) and other.func is task.func
+    ]
+
+
+@cache
+def _import_app_tasks() -> None:
+    """A task that has moved to another app leaves an alias in a module that nothing imports."""
+    for app in apps.get_app_configs():
+        # It may not exist, or need a package that only workers have.
+        with suppress(Exception):
+            import_module(f"{app.name}.tasks")
+
+
+@lru_cache(1)
+def _modules_with_tasks(count: int) -> list[str]:
+    """Search all imported modules. `count` invalidates the cache."""
+    return [name for name in sys.modules.copy() if any(map(_is_task, _attributes(name).values()))]
+
+
+def _attributes(name: str) -> dict[str, Any]:
+    module = sys.modules.get(name)
+    # vars() would load a lazy module. A copy, because another thread may be importing it.
+    is_module = issubclass(type(module), ModuleType)
+    return dict(object.__getattribute__(module, "__dict__")) if is_module else {}
+
+
+def _is_task(value: Any) -> bool:
+    # Not isinstance(), which would evaluate lazy objects.
+    return issubclass(type(value), _task_classes(len(sys.modules)))
+
+
+@lru_cache(1)
+def _task_classes(count: int) -> tuple[type, ...]:
+    found = (_attributes(name).get("Task") for name in ("django.tasks.base", "django_tasks.base"))
+    return tuple(filter(None, found))

@@ -1,0 +1,87 @@
+"""Two names for one task or subject find the same jobs."""
+
+import sys
+from io import StringIO
+from types import ModuleType
+from unittest import mock, skipUnless
+
+from django.apps import apps
+from django.contrib.auth.models import Group
+from django.core.management import call_command
+from django.db.models import Value
+from django.test import TestCase
+
+from django_nobroker import Batch, Job, Queue
+from django_nobroker.tasks import SUPPORTED
+from django_nobroker.testing import enqueued
+from tests.support.rows import insert
+
+if SUPPORTED:
+    from tests import task_samples as samples
+
+CALL = '{"args": [1]}'
+OLD = "tests.task_samples.old_name"
+
+
+@skipUnless(SUPPORTED, "needs a tasks framework")
+class AliasTests(TestCase):
+    def setUp(self):
+        self.enterContext(mock.patch.object(samples, "old_name", samples.add, create=True))
+        insert(CALL, task=OLD)
+        samples.add.enqueue(1)
+        samples.tell.enqueue()
+
+    def test_lookups_match_both_names(self):
+        for name in (samples.add, samples.add.using(priority=1), samples.add.module_path, OLD):
+            with self.subTest(name):
+                self.assertEqual(Job.objects.filter(task=name).count(), 2)
+                self.assertEqual(Job.objects.filter(task__in=[name, "other"]).count(), 2)
+                self.assertEqual(Job.objects.exclude(task=name).count(), 1)
+        self.assertEqual(len(enqueued(samples.add)), 2)
+
+    def test_value_matches_one_name(self):
+        self.assertEqual(Job.objects.get(task=Value(OLD)).task, OLD)
+
+    def test_command_cancels_jobs_under_both_names(self):
+        path = samples.add.module_path
+        call_command("nobroker", "cancel", "--task", path, "--yes", stdout=StringIO())
+        self.assertEqual(Job.objects.get(state="ready").task, samples.tell.module_path)
+
+    def test_alias_in_another_module_matches(self):
+        insert(CALL, task="old_home.add")
+        self.assertEqual(Job.objects.filter(task=samples.add).count(), 2)
+        with mock.patch.dict(sys.modules, old_home=ModuleType("old_home")):
+            sys.modules["old_home"].add = samples.add
+            self.assertEqual(Job.objects.filter(task=samples.add).count(), 3)
+
+    def test_lookup_imports_no_module_that_a_row_names(self):
+        insert(CALL, task="tabnanny.check")
+        self.assertEqual(Job.objects.filter(task__in=[samples.add, "tabnanny.check"]).count(), 3)
+        self.assertNotIn("tabnanny", sys.modules)
+
+
+class ProxyTests(TestCase):
+    def setUp(self):
+        self.addCleanup(apps.clear_cache)
+        self.enterContext(mock.patch.dict(apps.all_models["auth"]))
+
+        class Team(Group):
+            class Meta:
+                app_label, proxy = "auth", True
+
+        self.group = Group.objects.create(name="a")
+        self.team = Team.objects.get()
+
+    def test_model_and_proxy_find_the_same_jobs_newest_first(self):
+        jobs = [Queue().enqueue(1, subject=one) for one in (self.group, self.team, self.group)]
+        Queue().enqueue(1, subject=Group.objects.create(name="b"))
+        for name in (self.group, self.team, f"auth.team:{self.team.pk}"):
+            with self.subTest(name):
+                self.assertEqual(list(Job.objects.about(name)), jobs[::-1])
+                self.assertCountEqual(Job.objects.filter(subject=name), jobs)
+                self.assertCountEqual(Job.objects.filter(subject__in=[name]), jobs)
+
+    def test_batch_is_found_through_a_proxy(self):
+        with Batch(subject=self.group) as batch:
+            Queue().enqueue(1, batch=batch)
+        self.assertEqual([one.id for one in Batch.about(self.team)], [batch.id])
