@@ -3,8 +3,8 @@
 Each part records its result under its own id, so a part that runs twice counts once. The part that
 completes the chord enqueues Celery's own joining task, which reads those records.
 
-Workers of the previous release ignore the records. So that they can run parts during a deploy, a
-chord is also kept in the result backend, which is used whenever the records are incomplete.
+A chord without records was started by release 0.3 or through a broker, and ends in the result
+backend.
 """
 
 from __future__ import annotations
@@ -37,19 +37,14 @@ KEEP_OPEN, KEEP_FAILED, KEEP_DONE = 365 * DAY, 30 * DAY, DAY
 
 
 def _legacy_key(group_id: str) -> str:
-    """Return where earlier releases keep a chord, in the result backend."""
+    """Return where releases 0.3 to 0.5 keep a chord, in the result backend."""
     return f"chord-{group_id}"
 
 
 def _counts_parts(backend: Any) -> bool:
-    """Return whether earlier releases leave chords to a backend, as it counts each part once."""
+    """Return whether releases 0.3 to 0.5 also count a chord's parts in this backend."""
     # Importing its class would require redis.
     return type(backend).__module__ == "celery.backends.redis" and celery.VERSION >= (5, 7)
-
-
-def _forget_count(backend: Any, group_id: str) -> None:
-    suffixes = (".j", ".d", ".t", ".s")  # The results, their ids, the added parts and the size.
-    backend.client.delete(*(backend.get_key_for_group(group_id, one) for one in suffixes))
 
 
 def start(backend: Any, header: tuple[str, Any], body: Any, **options: Any) -> None:
@@ -62,13 +57,7 @@ def start(backend: Any, header: tuple[str, Any], body: Any, **options: Any) -> N
         parts = [part.as_tuple() for part in results]
         if any(isinstance(part, GroupResult) for part in results):
             chord["shape"] = parts
-        if not _counts_parts(backend):
-            legacy = _legacy_key(group_id), {**chord, "parts": parts}, "CHORD"
-            outbox.call(retrying, partial(backend.store_result, *legacy))
     continuations.record(partial(_start, group_id, chord))
-    if _counts_parts(backend):
-        _forget_count(backend, group_id)
-        type(backend).apply_chord(backend, header, body, **options)
 
 
 def _start(group_id: str, chord: dict[str, Any]) -> None:
@@ -81,16 +70,15 @@ def _start(group_id: str, chord: dict[str, Any]) -> None:
 def set_size(backend: Any, group_id: str, size: int) -> None:
     """Record how many parts a chord has."""
     continuations.record(partial(Records(Kind.CHORD, group_id).put, {"size": size}, KEEP_OPEN))
-    if _counts_parts(backend):
-        type(backend).set_chord_size(backend, group_id, size)
 
 
 def add_part(backend: Any, group_id: str, result: AsyncResult) -> None:
     """Make a running chord wait for one more part."""
     retrying(partial(Records(Kind.ADDED_PART, group_id).put, {result.id: None}, KEEP_OPEN))
+    # Otherwise a chord that is also kept in the backend would end without this part.
     if _counts_parts(backend):
         type(backend).add_to_chord(backend, group_id, result)
-    else:
+    elif backend.get_result(_legacy_key(group_id)):
         backend.store_result(_legacy_key(group_id), None, "CHORD")
 
 
@@ -112,21 +100,15 @@ def _end_part(
     chord = Records(Kind.CHORD, request.group).read()
     if "done" in chord:
         return
-    legacy = not _counts_parts(backend) and backend.get_result(_legacy_key(request.group))
-    if legacy and backend.get_state(request.id) != state:
-        # The task has ignore_result.
-        backend.store_result(request.id, result, state, request=request)
-    if chord:
+    if "header" in chord or "size" in chord:
         _record_part(backend, request, state, result)
-        if _join_if_complete(backend, request, chord):
-            # The backend has not counted this part, so it cannot call back too.
-            if _counts_parts(backend):
-                _forget_count(backend, request.group)
-            return
-    if legacy:
+        _join_if_complete(backend, request, chord)
+    elif legacy := backend.get_result(_legacy_key(request.group)):
+        if backend.get_state(request.id) != state:
+            # The task has ignore_result.
+            backend.store_result(request.id, result, state, request=request)
         _join_if_stored(backend, request, legacy)
-    elif not chord or _counts_parts(backend):
-        # Without records, the chord may have been started through a broker.
+    else:
         original(request, state, result, **kwargs)
 
 
@@ -140,7 +122,7 @@ def _record_part(backend: Any, request: Any, state: str, result: Any) -> None:
         parts.put({request.id: value}, KEEP_OPEN)
 
 
-def _join_if_complete(backend: Any, request: Any, chord: dict[str, Any]) -> bool:
+def _join_if_complete(backend: Any, request: Any, chord: dict[str, Any]) -> None:
     if "size" not in chord:
         # The last part may have been published, and have ended, before this one was recorded.
         chord = Records(Kind.CHORD, request.group).read()
@@ -148,7 +130,7 @@ def _join_if_complete(backend: Any, request: Any, chord: dict[str, Any]) -> bool
     # Count the ended parts first, because a part may add others before it ends.
     ended, added = rows.count(), Records(Kind.ADDED_PART, request.group).rows.count()
     if "size" not in chord or ended < chord["size"] + added:
-        return False
+        return
     succeeded = not rows.exclude(value__startswith=f'["{states.SUCCESS}"').exists()
     header = chord.get("header", {"id": request.group})
     if (parts := header.get("shape")) is None:
@@ -156,11 +138,10 @@ def _join_if_complete(backend: Any, request: Any, chord: dict[str, Any]) -> bool
         order = sorted(found, key=lambda name: (found[name][1] is None, found[name][1] or 0))
         parts = [((name, None), None) for name in order]
     _join(backend.app, request, header["id"], parts, succeeded=succeeded)
-    return True
 
 
 def _join_if_stored(backend: Any, request: Any, legacy: dict[str, Any]) -> None:
-    """End a chord that the previous release has started, or has run parts of."""
+    """End a chord that release 0.3 has started."""
     app, parts = backend.app, legacy["parts"]
     # The last part is the most likely to be unfinished.
     if all(result_from_tuple(part, app).ready() for part in reversed(parts)):

@@ -26,7 +26,7 @@ from . import messages
 from .app import get_app, get_task
 from .records import Kind, Records
 
-# The task of the cancelled jobs with which earlier releases recorded a revocation.
+# The task of the cancelled jobs with which release 0.3 recorded a revocation.
 MARKER = "celery.revoked"
 # Jobs that were leased together share one query for this many seconds, if nothing is revoked.
 SHARED_FOR = 0.05
@@ -123,7 +123,7 @@ def is_revoked(job: Job, request: Request) -> bool:
 def _follows_cancelled_job(job: Job, request: Request) -> bool:
     """Return whether a cancelled job stops this one, which another task has published.
 
-    That job is a MARKER, or a cancelled run that an earlier release has published a retry of.
+    That job is a MARKER, or a cancelled run that release 0.3 has published a retry of.
     """
     if not request.parent_id:
         return False

@@ -127,7 +127,7 @@ class Batch:
     or a saved model instance, as for a job.
     """
 
-    # For instances that an earlier release has pickled.
+    # For instances that release 0.3 has pickled.
     _record: BatchRecord | None = None
 
     def __init__(

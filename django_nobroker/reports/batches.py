@@ -132,7 +132,7 @@ def newest(
 
 
 def _unrecorded(alias: str, most: int) -> list[BatchRecord]:
-    """Return recent batches that an earlier release has created since the last migration."""
+    """Return recent batches that release 0.3 has created since the last migration."""
     tickets = Ticket.objects.using(alias).order_by("-pk").values_list("gate", flat=True)
     gates = dict.fromkeys(tickets[:RECENT_TICKETS])
     ids = [gate.removeprefix(BATCH_PREFIX) for gate in gates if gate.startswith(BATCH_PREFIX)]

@@ -98,7 +98,7 @@ class Positions:
         while label == LABEL and self._position < position:
             if not (items := self._take(min(position - self._position, SKIP))):
                 break
-        # An earlier release moves the cursor without updating the checksum.
+        # Releases up to 0.4 moved the cursor without updating the checksum.
         if checksum.startswith(f"{position}:"):
             is_same = checksum == self._checksum
         else:
@@ -177,7 +177,7 @@ def _attributes(item: Any) -> dict[str, Any]:
 
 
 def _last_checksum(item: Any) -> int | None:
-    """Return the number in a cursor by which earlier releases check its last item."""
+    """Return the number in a cursor by which releases up to 0.4 checked its last item."""
     if isinstance(item, Model):
         item = str(item.pk)
     elif isinstance(item, dict | list | tuple):

@@ -191,9 +191,9 @@ def metadata_with_place(job: Job, alias: str, result_id: str) -> str | None:
 
 
 def legacy_result(alias: str, result_id: str) -> str:
-    """Return the result column for such a job, which is all that earlier releases read.
+    """Return the result column for such a job, which is all that release 0.2 reads.
 
-    Without it they would report the task as successful during a rolling deploy.
+    Without it 0.2 would report the task as successful during a rolling deploy.
     """
     return " " + payloads.encode({"nobroker.forwarded_to": alias, "id": result_id})
 
@@ -203,7 +203,7 @@ def place_of(job: Job) -> tuple[str, str] | None:
     match job.system_metadata.get(FORWARDED):
         case {"backend": str(alias), "id": str(result_id)}:
             return alias, result_id
-    # Earlier releases store only `legacy_result()`. No return value starts with a space.
+    # Release 0.2 stored only `legacy_result()`. No return value starts with a space.
     if job.result and job.result.startswith(" "):
         with suppress(SerializationError):
             match payloads.decode(job.result):

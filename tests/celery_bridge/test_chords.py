@@ -99,23 +99,14 @@ class ChordTests(BridgeMixin, TestCase):
         run_due()
         self.assertEqual(result.result, [1, 2, 3])
 
-    def test_chord_of_the_previous_release_completes(self):
+    def test_chord_that_release_0_3_has_started_completes(self):
         echo = self.task("echo")
-        result = chord([echo.s(1), echo.s(2)])(echo.s())
+        result = chord([echo.s(1), echo.s(2).set(ignore_result=True)])(echo.s())
         CeleryRecord.objects.all().delete()
+        stored = {"id": "old", "parts": [part.as_tuple() for part in result.parent.results]}
+        self.app.backend.store_result(f"chord-{result.parent.id}", stored, "CHORD")
         run_due()
         self.assertEqual(result.result, [1, 2])
-
-    def test_chord_completes_if_the_previous_release_ran_a_part(self):
-        echo = self.task("echo")
-        for kind in (list, iter):
-            with self.subTest(kind):
-                parts = [echo.s(1).set(queue="old"), echo.s(2).set(ignore_result=True)]
-                result = chord(kind(parts))(echo.s())
-                run_due("old")
-                CeleryRecord.objects.filter(kind="part").delete()
-                run_due()
-                self.assertEqual(result.result, [1, 2])
 
     def test_chord_completes_if_its_size_is_set_while_a_part_ends(self):
         echo, record_part = self.task("echo"), chords._record_part

@@ -10,12 +10,10 @@ import shutil
 import signal
 import subprocess
 from contextlib import suppress
-from functools import partial
 from importlib.util import find_spec
-from itertools import product
 from unittest import mock, skipUnless
 
-from celery import VERSION, chord
+from celery import chord
 from celery.backends.redis import RedisBackend
 from django.db import connection
 from django.test import SimpleTestCase, tag
@@ -76,28 +74,15 @@ class RedisTestCase(ProcessTestCase):
 
 
 @tag("any-database")
-@skipUnless(VERSION >= (5, 7), "The previous release only leaves chords to Redis with Celery 5.7.")
 class RedisChordTests(BridgeMixin, RedisTestCase):
-    def run_chord(self, releases):
-        """Start a chord and run its parts, each as the release that its letter names."""
-        native = RedisBackend(app=self.app, url=self.app.backend.url)
-        backends, echo = {"o": native, "n": self.app.backend}, self.task("echo")
-        work = chord([echo.s(name).set(queue=name) for name in "ab"], echo.s())
-        steps = (work.delay, partial(run_due, "a"), partial(run_due, "b"))
-        names = ("apply_chord", "set_chord_size", "on_chord_part_return")
-        for release, step in zip(releases, steps, strict=True):
-            methods = {name: getattr(backends[release], name) for name in names}
-            with mock.patch.multiple(self.app.backend, **methods):
-                step()
-        run_due()
-
-    def test_chord_calls_back_once_with_any_mix_of_old_and_new_processes(self):
+    def test_chord_that_was_started_through_a_broker_calls_back_once(self):
         self.configure(result_backend=self.start_redis())
-        for releases in product("on", repeat=3):
-            with self.subTest(releases):
-                calls.clear()
-                self.run_chord(releases)
-                self.assertEqual(calls, ["a", "b", ["a", "b"]])
+        native, echo = RedisBackend(app=self.app, url=self.app.backend.url), self.task("echo")
+        methods = {name: getattr(native, name) for name in ("apply_chord", "set_chord_size")}
+        with mock.patch.multiple(self.app.backend, **methods):
+            chord([echo.s("a"), echo.s("b")], echo.s()).delay()
+        run_due()
+        self.assertEqual(calls, ["a", "b", ["a", "b"]])
 
 
 class DifferentialTests(RedisTestCase):
