@@ -11,7 +11,6 @@ from contextlib import suppress
 from functools import partial
 from typing import Any, NoReturn
 
-from amqp.protocol import queue_declare_ok_t
 from celery.utils.time import maybe_iso8601, maybe_make_aware, rate
 from django.db import DatabaseError, connections
 from django.utils.encoding import force_bytes
@@ -41,7 +40,7 @@ class _Replies(threading.local):
 _replies = _Replies()
 
 
-class _Declared(queue_declare_ok_t):
+class _Declared(virtual.base.queue_declare_ok_t):
     """The reply to a declaration, which counts the jobs only if its attribute is read."""
 
     message_count = property(lambda self: _length(self.queue))
