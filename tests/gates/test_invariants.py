@@ -294,7 +294,8 @@ class PropertyTests(Quiet, TestCase):
         if (queue := queue or self.random.choice(SERVED)) in self.paused:
             return
         empty = 0
-        while empty < 2:
+        # A slot may go to a queue without a worker, then to a busy one, and only then to this one.
+        while empty < 3:
             self.elapse(3)
             admit(queue)
             empty = 0 if self.claim(queue) else empty + 1
