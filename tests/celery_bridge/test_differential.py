@@ -36,7 +36,7 @@ WORKERS = {
 
 def statuses():
     """Return the status of each row of the compatibility table, by its first cell."""
-    text = (ROOT / "docs/how-to/celery-bridge.md").read_text()
+    text = (ROOT / "docs/reference/celery.md").read_text()
     return dict(re.findall(r"^\| (.+?) \| (Same|Differs|Unsupported) \|", text, re.MULTILINE))
 
 
