@@ -34,7 +34,8 @@ def send(
     and counts all of these.
 
     Raises JobNotFound, SerializationError, and QueueError if a step has this name, the message
-    cannot be replaced, or the task is forwarded. Nothing is sent then.
+    cannot be replaced, or the task is forwarded. Nothing is sent then. In a queryset, forwarded
+    tasks are left out.
     """
     from ..models import UNFINISHED
     from ..transitions import messages

@@ -13,6 +13,7 @@ from ..exceptions import SerializationError
 from ..fields import RawTextField
 from ..models import NOT_DUE, Job, State, Step
 from ..output.texts import JobTexts, pretty_json
+from ..tasks import forwarding
 from ..transitions.messages import may_replace
 from ..values import payloads
 from ..values.failures import in_a_line
@@ -80,6 +81,8 @@ def describe(step: Any) -> str:
 
 def outcome_of_send(job: Job, name: str, state: str | None, option: str = "") -> str:
     """Say what became of a message, given the state in which the job took it, if it did."""
+    if state is None and (reason := forwarding.obstacle(job.task, job.backend)):
+        return _("Nothing was sent, because %s.") % reason
     if state is None and may_replace(job):
         text = _(
             "Nothing was sent, because %(job)s already has a message named “%(name)s”. To correct "

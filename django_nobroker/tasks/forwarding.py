@@ -70,16 +70,21 @@ def targets(task: Task[..., Any]) -> dict[str, str]:
 def obstacle(path: str, backend: str) -> str | None:
     """Return why a job's row cannot stand for the run of its task; None unless it is forwarded.
 
-    A task that this process has not imported is judged by its backend alone.
+    A task that this process has not imported may be exempt, so it only gets a warning.
     """
     if not (path and SUPPORTED):
         return None
     from .framework import task_backends
 
-    if task := if_imported(path):
-        to = targets(task).get(backend)
-    else:
-        to = _option(task_backends.settings.get(backend, {}))
+    if (task := if_imported(path)) is None:
+        if to := _option(task_backends.settings.get(backend, {})):
+            _warn_once(
+                path,
+                f"{path} may be forwarded to {to!r}. If so, it gets no messages, and jobs that "
+                "wait for it start at the hand-over. Import its module to have this checked.",
+            )
+        return None
+    to = targets(task).get(backend)
     return to and (
         f"{path} is forwarded to {to!r}, and its job ends at the hand-over. To run it without "
         f"forwarding, give it forward_to={backend or 'default'!r}"

@@ -25,6 +25,7 @@ from .. import compat, sql
 from ..clock import Ahead, Now
 from ..exceptions import QueueError
 from ..models import Job, Message, State, Step
+from ..tasks import forwarding
 from ..values.chunks import chunked
 from . import duplicates
 from .conflicts import retry_on_conflict
@@ -41,7 +42,7 @@ INSERT_SIZE = 250_000
 KEEP_DELIVERED = 3600.0
 # Seconds before each further try of a sender to deliver to a job that is locked.
 PAUSES = (0.005, 0.02, 0.05, 0.1)
-_READ = ("queue", "job_id", "state", "attempts", "unknown_since", "merged_into")
+_READ = ("queue", "job_id", "state", "attempts", "unknown_since", "merged_into", "task", "backend")
 
 
 def send(
@@ -49,9 +50,9 @@ def send(
 ) -> dict[int, str]:
     """Send a message to these jobs, to all or none; return the state of each that took it.
 
-    A merged duplicate stands for its survivor. A job does not take it if it is done or, without
-    `replace`, has a message of this name. Raises QueueError if a job has a step of this name, or
-    a message that cannot be replaced.
+    A merged duplicate stands for its survivor. A job does not take it if it is done or forwarded
+    or, without `replace`, has a message of this name. Raises QueueError if a job has a step of this
+    name, or a message that cannot be replaced.
     """
     connection = connections[alias]
     dialect = sql.dialect(connection)
@@ -91,7 +92,8 @@ def _recipients(alias: str, ids: Collection[int]) -> Iterator[dict[int, Job]]:
 
 def is_recipient(job: Job) -> bool:
     """Return whether a job takes messages. A dead or cancelled one keeps them for its retry."""
-    return job.state != State.DONE and not (job.state == State.CANCELLED and job.merged_into)
+    is_over = job.state == State.DONE or (job.state == State.CANCELLED and job.merged_into)
+    return not (is_over or forwarding.obstacle(job.task, job.backend))
 
 
 def may_replace(job: Job) -> bool:

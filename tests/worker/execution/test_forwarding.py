@@ -5,11 +5,12 @@ from importlib.util import find_spec
 from unittest import mock, skipUnless
 
 from django.core.checks import run_checks
+from django.core.management import CommandError, call_command
 from django.test import TestCase, TransactionTestCase, override_settings
 from django.utils import timezone
 
 from django_nobroker import Batch, Limit, Queue, QueueError, policy, send
-from django_nobroker.models import Job
+from django_nobroker.models import Job, Step
 from django_nobroker.tasks import SUPPORTED, forwarding
 from django_nobroker.testing import run_due
 from django_nobroker.transitions import settle
@@ -260,10 +261,14 @@ class ForwardingTests(Quiet, TestCase):
             samples.add.using(after=result).enqueue(2)
 
     @to(SHELF)
-    def test_task_that_is_not_imported_is_judged_by_its_backend(self):
+    def test_task_that_is_not_imported_may_be_exempt_and_only_warns(self):
+        forwarding._warn_once.cache_clear()
         job = Job.objects.create(task="elsewhere.charge", backend="default", payload_text="{}")
-        with self.assertRaisesMessage(QueueError, "elsewhere.charge is forwarded to 'broker'"):
+        with self.assertLogs("django_nobroker", "WARNING") as log:
             Queue().enqueue(1, after=job)
+            self.assertEqual(send(job, "approved"), 1)
+        [line] = log.output
+        self.assertIn("elsewhere.charge may be forwarded to 'broker'", line)
 
     @to(SHELF)
     def test_forwarded_task_cannot_join_a_batch(self):
@@ -285,6 +290,15 @@ class ForwardingTests(Quiet, TestCase):
     def test_message_to_a_forwarded_task_is_refused(self):
         with self.assertRaisesMessage(QueueError, "forward_to"):
             send(samples.add.enqueue(1), "approved")
+        with self.assertRaisesRegex(CommandError, "Nothing was sent.*forward_to"):
+            call_command("nobroker", "send", str(Job.objects.get().pk), "approved")
+
+    @to(SHELF)
+    def test_message_to_a_queryset_leaves_forwarded_tasks_out(self):
+        samples.add.enqueue(1)
+        job = Queue().enqueue(1)
+        self.assertEqual(send(Job.objects.all(), "approved"), 1)
+        self.assertEqual([step.job_id for step in Step.objects.all()], [job.pk])
 
     @to(SHELF)
     def test_cancel_after_the_hand_over_says_where_the_task_is(self):
