@@ -13,6 +13,7 @@ from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager, suppress
 from functools import partial
 from importlib import import_module
+from itertools import count
 from typing import Any
 
 from django.db import DatabaseError, OperationalError, connections, migrations, transaction
@@ -27,12 +28,10 @@ logger = logging.getLogger("django_nobroker")
 # Seconds that other queries may wait behind a request for a table's lock, and between two requests.
 LOCK_WAIT = 0.25
 LOCK_PAUSE = 1.0
-# The short requests of a round: at least, and at most. A full round lasts for LONG_LOCK_WAIT.
-TRIES, MOST_TRIES = 10, 24
-# Seconds that other queries may wait behind the last request.
-LONG_LOCK_WAIT = 30
-# Give up after this many rounds, which is five minutes.
-ROUNDS = 10
+# After N short requests, warn or make one last request, behind which queries may wait for longer.
+TRIES, LONG_LOCK_WAIT = 10, 30
+# Seconds after which no more requests are made.
+TOTAL_WAIT = 300
 # The other transactions that have a lock on a table, each with a description. Another role's
 # details are hidden, and a prepared transaction has no process.
 _HOLDERS = """SELECT DISTINCT virtualtransaction, concat_ws(', ',
@@ -138,25 +137,24 @@ def _lock_first(
 
 def _lock(connection: Any, table: str) -> bool:
     """Lock a PostgreSQL table by short requests, because all other queries queue behind one."""
+    deadline = time.monotonic() + TOTAL_WAIT
     # This blocks no reads or writes. Autovacuum gives way only to a request that waits longer.
-    if not _try_lock(connection, table, f"{ROUNDS * LONG_LOCK_WAIT}s", "SHARE UPDATE EXCLUSIVE"):
+    if not _try_lock(connection, table, f"{TOTAL_WAIT}s", "SHARE UPDATE EXCLUSIVE"):
         return False
-    for _ in range(ROUNDS):
-        first = _holders(connection, table).keys()
-        for tries in range(1, MOST_TRIES + 1):
-            if _try_lock(connection, table, f"{LOCK_WAIT}s"):
-                return True
-            holders = _holders(connection, table)
-            if tries >= TRIES and first.isdisjoint(holders):
-                # Transactions end in time, but overlap. Keep new ones out until these have ended.
-                return _try_lock(connection, table, f"{LONG_LOCK_WAIT}s")
-            if tries == TRIES:
-                logger.warning(
-                    "The migration is waiting for open transactions that have used %s: %s.",
-                    table,
-                    "; ".join(holders.values()),
-                )
-            time.sleep(LOCK_PAUSE)
+    first = _holders(connection, table).keys()
+    for tries in count(1):
+        if _try_lock(connection, table, f"{LOCK_WAIT}s"):
+            return True
+        holders = _holders(connection, table)
+        if tries >= TRIES and first.isdisjoint(holders):
+            # Transactions end in time, but overlap. Keep new ones out until these have ended.
+            return _try_lock(connection, table, f"{LONG_LOCK_WAIT}s")
+        if tries == TRIES:
+            text = "The migration is waiting for open transactions that have used %s: %s."
+            logger.warning(text, table, "; ".join(holders.values()))
+        if time.monotonic() >= deadline:
+            break
+        time.sleep(LOCK_PAUSE)
     return False
 
 

@@ -197,7 +197,7 @@ class JobCheckTests(TransactionTestCase):
                 cursor.execute("COMMIT")
 
         with (
-            mock.patch.object(migrating, "time", mock.Mock(sleep=write_then_commit)),
+            mock.patch.object(migrating, "time", mock.Mock(sleep=write_then_commit, monotonic=int)),
             mock.patch.object(migrating, "TRIES", 1),
             self.assertLogs("django_nobroker", "WARNING") as log,
         ):
@@ -235,7 +235,7 @@ class JobCheckTests(TransactionTestCase):
     def test_migration_gives_up_and_names_a_transaction_that_does_not_end(self):
         self.insert("SET idle_in_transaction_session_timeout = '20s'", "BEGIN")
         with (
-            mock.patch.multiple(migrating, ROUNDS=2, MOST_TRIES=1, LOCK_PAUSE=0),
+            mock.patch.multiple(migrating, TOTAL_WAIT=0.5, LOCK_PAUSE=0),
             self.assert_gives_up(),
         ):
             call_command("migrate", verbosity=0)
