@@ -86,11 +86,7 @@ def ready(request: HttpRequest) -> HttpResponse:
 
     A missing worker must not take a web server out of service.
     """
-    main, *others = job_databases()
-    found = check(main)
-    found.warnings += [
-        f"[{alias}] Not checked here. The health view covers it." for alias in others
-    ]
+    found = check(sql.database())
     return answer(found, is_healthy=found.can_enqueue)
 
 

@@ -37,7 +37,7 @@ class SystemCheckTests(LedgerMixin, TestCase):
     def test_database_that_is_left_out_is_named(self):
         [note] = self.found("default")
         self.assertEqual(note.id, "nobroker.I003")
-        self.assertIn("check --database ledger", note.hint)
+        self.assertIn("check --database default --database ledger", note.hint)
         self.assertEqual(self.found("default", "ledger"), [])
 
     def test_unreachable_database_is_named(self):
@@ -105,11 +105,10 @@ class CommandTests(LedgerMixin, TestCase):
         self.assertNotIn("only the database", err)
 
     @override_settings(NOBROKER={"METRICS_TOKEN": "t" * 32})
-    def test_readiness_names_the_databases_that_it_leaves_out(self):
+    def test_readiness_depends_only_on_the_main_database(self):
         request = RequestFactory().get("/", headers={"Authorization": f"Bearer {'t' * 32}"})
-        self.assertContains(views.ready(request), "[ledger] Not checked")
-        with ONE_DATABASE:
-            self.assertNotContains(views.ready(request), "Not checked")
+        with self.third_database("no/such/folder"):
+            self.assertNotContains(views.ready(request), "third")
 
     def test_ids_of_19_digits_are_found(self):
         from django_nobroker.tasks.framework import TaskResultDoesNotExist

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from contextlib import suppress
 from typing import Any
 
 from django.core.checks import CheckMessage, Error, Info, Warning
@@ -31,28 +30,26 @@ def check_databases(databases: Sequence[str] | None = None, **kwargs: Any) -> li
         # Bad settings have a check of their own.
         return []
     aliases = job_databases()
-    if len(aliases) == 1:
-        # If the database is unreachable, Django reports that itself when it matters.
-        with suppress(DatabaseError):
-            return _check(aliases[0]) if aliases[0] in databases else []
-        return []
+    has_several = len(aliases) > 1
     found: list[CheckMessage] = []
     for alias in aliases:
-        reason = f"Run manage.py check --database {alias}."
+        reason = f"Run manage.py check --database {' --database '.join(aliases)}."
         if alias in databases:
             try:
-                connections[alias].ensure_connection()
-                found += _check(alias, obj=alias)
+                found += _check(alias, obj=alias if has_several else None)
                 continue
             except DatabaseError as error:
                 reason = f"It cannot be used: {str(error).strip()}"
-        text = f"The job database {alias!r} was not checked."
-        found.append(Info(text, hint=reason, id="nobroker.I003"))
+        # If the only database is unreachable, Django reports that itself when it matters.
+        if has_several:
+            text = f"The job database {alias!r} was not checked."
+            found.append(Info(text, hint=reason, id="nobroker.I003"))
     return found
 
 
-def _check(alias: str, obj: str | None = None) -> list[CheckMessage]:
+def _check(alias: str, obj: str | None) -> list[CheckMessage]:
     connection = connections[alias]
+    connection.ensure_connection()
     found = [*_version(connection), *_server(connection), *_sessions(connection)]
     for message in found:
         message.obj = obj
