@@ -464,7 +464,7 @@ class Job(ResumableMixin, PinnedModel):
 
     @property
     def timeout(self) -> float | None:
-        """The time limit in seconds that it was enqueued with, which overrides its policy's."""
+        """Its own time limit in seconds, which overrides its policy's."""
         if TIMEOUT not in (self.metadata_text or ""):
             return None
         seconds = self.system_metadata.get(TIMEOUT)

@@ -12,7 +12,9 @@ from django.db import transaction
 
 from .. import conf
 from ..models import Attempt, Job, Step
+from ..policies import TIMEOUT
 from ..tasks.secrets import secret_positions
+from ..values import metadata
 from ..values.redaction import Redactor
 from .conflicts import retry_on_conflict
 from .operate import edit, requeue
@@ -49,8 +51,11 @@ def correct(
                 return False
             # Without its checkpoints, nothing would end a job's sleep or its wait for a message.
             run_now = retry or (restart and Step.objects.using(alias).filter(job=job.pk).exists())
-            if not edit(jobs, payload_text=payload_text, run_now=run_now, timeout=timeout):
+            if not edit(jobs, payload_text=payload_text, run_now=run_now):
                 return False
+            if timeout is not None:
+                system = {**row.system_metadata, TIMEOUT: timeout}
+                jobs.update(metadata_text=metadata.encode(row.metadata, system))
             if restart:
                 Step.objects.using(alias).filter(job=job.pk).delete()
             _forget_secrets(row, payload_text)

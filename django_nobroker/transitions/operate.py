@@ -17,7 +17,7 @@ from numbers import Real
 from typing import Any, NamedTuple
 
 from django.db import connections
-from django.db.models import F, FloatField, Value
+from django.db.models import FloatField, Value
 from django.db.models.functions import Random
 
 from .. import sql
@@ -25,8 +25,7 @@ from ..clock import Ahead, Now
 from ..exceptions import QueueError
 from ..models import NOT_DUE, UNFINISHED, Job, JobQuerySet, QueueControl, State, Step
 from ..output.texts import hide_received
-from ..policies import TIMEOUT, checked_limit
-from ..values import metadata, payloads
+from ..values import payloads
 from ..values.arguments import checked_time, seconds_of
 from ..values.failures import clean
 from . import duplicates, endings, expiry, settle, steps, termination
@@ -222,13 +221,12 @@ def edit(
     priority: int | None = None,
     available_at: datetime | None = None,
     run_now: bool = False,
-    timeout: float | timedelta | None = None,
     on_progress: OnProgress | None = None,
     tell: OnProgress | None = None,
 ) -> int:
     """Change jobs that are ready or dead; return how many. None leaves a value unchanged.
 
-    `timeout` is the jobs' own time limit. Raises SerializationError and QueueError as enqueue does.
+    Raises SerializationError and QueueError as enqueue does.
     """
     jobs = jobs.for_write()
     values: dict[str, Any] = {}
@@ -244,15 +242,11 @@ def edit(
             values["available_at"] = checked.available_at
     if run_now:
         values["available_at"] = Now()
-    seconds = checked_limit(timeout, "timeout")
-    if not values and seconds is None:
-        raise QueueError(
-            "Nothing to edit. Pass payload_text, priority, available_at, run_now or timeout."
-        )
+    if not values:
+        raise QueueError("Nothing to edit. Pass payload_text, priority, available_at or run_now.")
     if run_now:
         steps.wake(jobs.filter(state=State.READY))
-    jobs = jobs.filter(state__in=EDITABLE)
-    edited = by_ids(jobs, partial(_edit_chunk, jobs, values, seconds), on_progress or tell)
+    edited = _in_chunks(jobs.filter(state__in=EDITABLE), on_progress or tell, **values)
     if edited and "available_at" in values:
         announce(connections[jobs.db], [EVERY_QUEUE])
     return edited
@@ -308,18 +302,9 @@ def resume(alias: str, queue: str) -> bool:
     return resumed
 
 
-def _edit_chunk(
-    jobs: JobQuerySet, values: dict[str, Any], timeout: float | None, ids: list[int]
-) -> int:
+def _in_chunks(jobs: JobQuerySet, on_progress: OnProgress | None = None, **values: Any) -> int:
     dialect = sql.dialect(connections[jobs.db])
-    if timeout is None:
-        return dialect.update(jobs, ids, values)
-    # A write comes first, because SQLite refuses one after a read if others wrote in between.
-    count = dialect.update(jobs, ids, {"priority": F("priority")})
-    for job in list(dialect.with_ids(jobs, ids).only("queue", "job_id", "metadata_text")):
-        text = metadata.encode(job.metadata, {**job.system_metadata, TIMEOUT: timeout})
-        dialect.update(jobs, [job.pk], {**values, "metadata_text": text})
-    return count
+    return by_ids(jobs, lambda ids: dialect.update(jobs, ids, values), on_progress)
 
 
 def by_ids(

@@ -264,7 +264,8 @@ class RunTests(BridgeMixin, TestCase):
 
     def test_edited_time_limit_replaces_the_hard_limit_and_scales_the_soft_one(self):
         self.task("echo").apply_async([1], time_limit=10, soft_time_limit=8)
-        transitions.edit(Job.objects.all(), timeout=100)
+        job = Job.objects.get()
+        transitions.correct(job, job.payload_text, timeout=100)
         self.assertEqual(limits.of(Job.objects.get()), (100, 80))
 
     def test_tasks_run_without_djangos_task_framework(self):

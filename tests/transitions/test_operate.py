@@ -119,16 +119,6 @@ class EditTests(TestCase):
         self.assertEqual(transitions.edit(JOBS.all(), run_now=True), 1)
         self.assertEqual(Queue().lease_one(), job)
 
-    def test_edit_changes_time_limits_and_keeps_other_metadata(self):
-        first, second = dead(timeout=1), dead()
-        alter(second, metadata_text='{"tenant": 7}')
-        self.assertEqual(transitions.edit(JOBS.all(), timeout=timedelta(minutes=1)), 2)
-        self.assertEqual(
-            transitions.edit(JOBS.filter(pk=first.pk, priority=0), timeout=9, priority=1), 1
-        )
-        found = [(job.timeout, job.metadata, job.priority) for job in JOBS.order_by("pk")]
-        self.assertEqual(found, [(9, {}, 1), (60, {"tenant": 7}, 0)])
-
     def test_edit_changes_dead_jobs_but_not_running_ones(self):
         dead()
         Queue().enqueue({}, priority=9)
@@ -144,7 +134,6 @@ class EditTests(TestCase):
             (SerializationError, {"payload_text": "NaN"}),
             (SerializationError, {"payload_text": ""}),
             (QueueError, {"priority": 101}),
-            (QueueError, {"timeout": 0}),
             (QueueError, {"available_at": datetime.max.replace(tzinfo=UTC)}),
             (QueueError, {}),
         ):
