@@ -148,6 +148,7 @@ def _split(line: str) -> list[str]:
 
 
 def _is_variable(words: Sequence[str]) -> bool:
+    """Return whether to blank a word, given its value in each of the similar messages."""
     counts = Counter(words)
     if _ADDRESS.fullmatch(words[0]):
         return True

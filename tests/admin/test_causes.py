@@ -177,6 +177,14 @@ class SampleTests(CauseCase):
         self.assertEqual([row.figure for row in self.rows(depth="all")], ["20", "10"])
         self.assertContains(self.ask_all("retry", row, more="&depth=all"), "Retry 20 jobs?")
 
+    def test_exact_confirmation_stays_exact_after_an_invalid_delay(self):
+        outage()
+        question = self.ask_all("retry", self.rows(depth="all")[0], more="&depth=all")
+        again = self.answer(question, delay="-1")
+        self.assertContains(again, "Retry 20 jobs?")
+        for text in ("in a sample", "nobroker-parts"):
+            self.assertNotContains(again, text)
+
     def test_action_covers_the_whole_cause_in_steps(self):
         for action, seconds, more in (
             ("retry", 5, ""),

@@ -2,6 +2,7 @@
 
 import re
 from html import unescape
+from unittest import mock
 
 from django.contrib.admin.models import LogEntry
 from django.contrib.auth.models import User
@@ -11,6 +12,7 @@ from django.urls import get_urlconf, reverse, set_script_prefix
 from django_nobroker import Batch, Limit, Queue, views
 from django_nobroker.clock import Now
 from django_nobroker.models import Job, QueueControl, Schedule
+from django_nobroker.reports import causes
 from testproject.shop.models import Order
 from tests.support.ledger import BACKEND, LedgerMixin, with_database
 
@@ -100,6 +102,24 @@ class DatabaseTests(LedgerMixin, AskingMixin, TestCase):
     def test_discard_changes_only_its_database(self):
         self.answer(self.ask("discard", [self.letter], LETTERS, across=True))
         self.assertEqual(self.both_states(), [["dead"], []])
+
+    @mock.patch.object(causes, "SAMPLE", 3)
+    def test_cause_is_discarded_in_steps_only_in_its_database(self):
+        for alias, statuses in (("default", (402, 503)), ("ledger", (503, 402))):
+            jobs = Job.objects.using(alias)
+            jobs.filter(pk=7).delete()
+            for pk in range(10, 20):
+                error = f"HTTP {statuses[pk % 2]}"
+                jobs.create(
+                    pk=pk, state="dead", finished_at=Now(), last_error=error, payload_text="1"
+                )
+        like = self.client.get("/admin/nobroker/job/@ledger/10/like/").url
+        self.assertIn(LETTERS, like)
+        page = self.ask("discard", [Job(pk=10)], like, across=True)
+        while page.status_code == 200:
+            page = self.answer(page)
+        self.assertEqual([job.last_error for job in jobs.all()], ["HTTP 402"] * 5)
+        self.assertEqual(Job.objects.count(), 10)
 
     def test_queues_and_schedules_change_only_in_their_database(self):
         self.client.post("/admin/nobroker/queuecontrol/@ledger/default/pause/")

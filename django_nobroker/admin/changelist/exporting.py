@@ -52,6 +52,7 @@ def export(pages: Any, request: HttpRequest, jobs: Any) -> HttpResponse:
         ) % {"most": number(MOST_JOBS)}
     context = {
         **coverage(request),
+        "only_sample": True,
         "title": _("Export"),
         "question": counted(text, count),
         "explanation": explanation,
