@@ -24,6 +24,7 @@ from .exceptions import QueueError
 from .policies import policy_of
 from .tasks import INSTALL_BACKPORT, SUPPORTED, calls, forwarding, typed, why_unfindable
 from .tasks.signals import is_logged, is_received
+from .values.keys import whole_number_in
 
 if TYPE_CHECKING:
     from .models import Job
@@ -300,7 +301,7 @@ class NobrokerBackend(BaseTaskBackend):
         from .models import Attempt, Job
 
         text = str(getattr(result_id, "id", result_id))
-        if not (text.isascii() and text.isdecimal()) or text.startswith("0") or len(text) > 19:
+        if whole_number_in(text) is None or text.startswith("0"):
             return None
         failed = Attempt.objects.filter(job=OuterRef("pk"))
         jobs = Job.objects.using(self.database).exclude(task="").annotate(has_failed=Exists(failed))

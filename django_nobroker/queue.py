@@ -44,7 +44,7 @@ from .transitions.conflicts import despite_cursor
 from .transitions.enqueue import EnqueueOptions, check_gates_on_commit, on_commit, options_of
 from .values.arguments import Expires, seconds_of, whole_number
 from .values.failures import Failure
-from .values.keys import checked_key
+from .values.keys import checked_key, whole_number_in
 from .values.payloads import encode
 
 if TYPE_CHECKING:
@@ -267,8 +267,7 @@ class Queue:
     def _why_missed(self, job_id: Any, id: Any) -> str | None:
         """Explain why the arguments name no job of this queue; None for an unused key."""
         if isinstance(job_id, str):
-            is_id = job_id.isascii() and job_id.isdecimal() and len(job_id) < 20
-            if not (is_id and self.jobs.filter(pk=job_id).exists()):
+            if not (whole_number_in(job_id) and self.jobs.filter(pk=job_id).exists()):
                 return None
             return (
                 f"No job in queue {self.name} has the key {job_id!r}, but one has that ID. Pass "

@@ -23,8 +23,8 @@ from ..models import BatchRecord, Job, KeyControl, QueueControl, Schedule
 from ..reports.figures import number
 from ..reports.gates import Gate
 from ..tasks.databases import job_databases
+from ..values.keys import whole_number_in
 from . import databases
-from .changelist.filters import whole_number_in
 from .journal import as_written
 
 if TYPE_CHECKING:

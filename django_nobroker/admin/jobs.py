@@ -14,6 +14,7 @@ from django.utils.translation import gettext_lazy
 
 from ..models import SETTLED, Job
 from ..reports.states import DELAYED, FAILING, Status
+from ..values.keys import whole_number_in
 from . import gates
 from .action_log import log_view
 from .changelist import actions
@@ -26,7 +27,6 @@ from .changelist.filters import (
     ByState,
     ByTask,
     ByWorker,
-    whole_number_in,
 )
 from .changelist.groups import failing_view
 from .changelist.lists import JobListAdmin

@@ -18,7 +18,7 @@ from ..exceptions import JobNotFound, QueueError
 from ..models import SETTLED, Batch, BatchRecord, Job, JobQuerySet
 from ..models.batches import is_batch_id
 from ..models.membership import Among
-from ..values.keys import checked_key
+from ..values.keys import checked_key, whole_number_in
 from .states import matching
 from .summaries import crash_note, summarized, with_shown_text
 
@@ -79,6 +79,8 @@ def select(
     if before is not None:
         jobs = jobs.filter(finished_at__lt=parse_time(before))
     if search is not None:
+        if not search.strip():
+            raise QueueError("The search text is empty, so it would match every job.")
         found = with_shown_text(alias, list(jobs.values_list("pk", flat=True)), search, None)
         jobs = jobs.filter(Among(filter(found.get, found)))
     return jobs
@@ -136,9 +138,8 @@ def _named(alias: str, name: str, queue: str | None) -> int:
     jobs = Job.objects.using(alias)
     if queue is not None:
         jobs = jobs.filter(queue=checked_queue_name(queue))
-    if name.isascii() and name.isdecimal() and len(name) < 20:
-        for pk in jobs.filter(pk=int(name)).values_list("pk", flat=True):
-            return pk
+    if (pk := whole_number_in(name)) is not None and jobs.filter(pk=pk).exists():
+        return pk
     key = checked_key(name, "The key")
     if queue is None:
         found = sql.with_key_anywhere(connections[alias], key or "")

@@ -18,6 +18,13 @@ UNSTORABLE = re.compile(r"[\x00\ud800-\udfff]")
 _DIGEST = re.compile(r"[0-9a-f]{32}")
 
 
+def whole_number_in(text: str) -> int | None:
+    """Return the ID that a text spells, or None if no row can have it."""
+    # int() raises ValueError for thousands of digits.
+    is_number = text.isascii() and text.isdecimal() and len(text) < 20
+    return int(text) if is_number and int(text) < 2**63 else None
+
+
 def masked_key(key: str, secret_keys: Sequence[str]) -> str:
     """Return a gate's key with its credentials masked, and then a suffix that identifies it."""
     masked = key

@@ -90,6 +90,11 @@ class FilterTests(VerbCase):
         self.assertEqual(ids("dlq", "--search", "100% WRONG"), [job.pk])
         self.assertEqual(ids("dlq", "--search", "hunter"), [])
 
+    def test_empty_search_changes_nothing(self):
+        letters = dead(2)
+        self.assertIn("is empty", self.refused("dlq", "--discard", "--yes", "--search", ""))
+        self.assertCountEqual(Job.objects.dead(), letters)
+
     def test_times_are_filtered_to_the_minute(self):
         jobs = dead(3)
         for job, minute in zip(jobs, (14, 15, 16), strict=True):

@@ -33,6 +33,7 @@ from ...models.tickets import BATCH_PREFIX
 from ...reports import batches, causes, states
 from ...reports.selection import parse_time
 from ...reports.states import Match
+from ...values.keys import whole_number_in
 from .. import databases
 from ..display.cells import breakable
 
@@ -56,7 +57,6 @@ MOST_BYTES = 64 * 1024
 # Arguments and errors are masked before they are searched: those of N jobs, and in a full scan.
 MASKED = 1000
 MOST_MASKED = 20_000
-LARGEST_ID = 2**63 - 1
 
 
 class JobFilter(SimpleListFilter):
@@ -421,10 +421,3 @@ def with_text(jobs: JobQuerySet, word: str, *, sees_secrets: bool) -> Q:
 
 def _short(name: str) -> Q:
     return Q(**{f"{name}_bytes__lte": MOST_BYTES})
-
-
-def whole_number_in(text: str) -> int | None:
-    """Parse an id from user input or a URL; return None if it is invalid."""
-    # int() raises ValueError for thousands of digits.
-    number = int(text) if text.isdecimal() and len(text) < 20 else LARGEST_ID + 1
-    return number if number <= LARGEST_ID else None

@@ -30,6 +30,7 @@ from ...reports.access import may
 from ...reports.figures import Moment, number
 from ...reports.states import Status
 from ...reports.summaries import summarized, with_shown_text
+from ...values.keys import whole_number_in
 from ..detail import base
 from ..display import cells
 from ..operations import CANCEL, DISCARD, RETRY
@@ -37,7 +38,7 @@ from ..pages import BaseAdmin, sees_secrets
 from ..subjects import subject_url
 from . import filters
 from .actions import LIST, Sample, plan_in
-from .filters import DEPTH, JobFilter, whole_number_in
+from .filters import DEPTH, JobFilter
 
 
 class JobListAdmin(BaseAdmin):

@@ -17,7 +17,7 @@ from django.utils.translation import gettext as _
 
 from ...clock import Now
 from ...models import Job
-from ..changelist.filters import whole_number_in
+from ...values.keys import whole_number_in
 from ..pages import BaseAdmin
 
 FILTERS = "_changelist_filters"

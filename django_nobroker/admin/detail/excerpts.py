@@ -6,7 +6,7 @@ from dataclasses import dataclass
 
 from ...models import Attempt, Job
 from ...output.texts import JobTexts
-from ..changelist.filters import whole_number_in
+from ...values.keys import whole_number_in
 
 # Maximum excerpt length. Tracebacks saved by workers are shorter, so they are shown in full.
 SHOWN = 40_000

@@ -28,7 +28,8 @@ from ...reports.graph import Graph
 from ...reports.reasons import reasons, runs_long
 from ...reports.states import Status, matching, status_of
 from ...reports.summaries import crash_note
-from ..changelist.filters import scan_limit, whole_number_in
+from ...values.keys import whole_number_in
+from ..changelist.filters import scan_limit
 from ..display import cells, graphs
 from ..pages import sees_secrets
 from ..subjects import subject_url

@@ -28,6 +28,7 @@ from ...models import Batch, Job, State, Ticket
 from ...tasks import forwarding
 from ...values.arguments import seconds_of
 from ...values.chunks import chunked
+from ...values.keys import whole_number_in
 from . import joining
 from .inbox import MAX_DELAY, blocked_delay, blocked_time
 from .keys import Keys, turn_gates, turns_for
@@ -177,13 +178,13 @@ class Issuer:
             self._check_not_forwarded(
                 f"it cannot wait for job {pk}", parent.task.module_path, parent.backend
             )
-        elif type(parent) is int or (isinstance(parent, str) and _is_id(parent)):
+        elif type(parent) is int or (isinstance(parent, str) and whole_number_in(parent)):
             pk, queue, alias = int(parent), None, self.alias
         else:
             raise self._error(
                 f"'after' accepts jobs, job IDs, task results and batches, not {parent!r:.80}"
             )
-        if alias != self.alias or not str(pk).isdecimal() or int(pk) >= 2**63:
+        if alias != self.alias or whole_number_in(str(pk)) is None:
             raise self._error(
                 f"it depends on {pk!r}, which is not a job in database {self.alias!r}"
             )
@@ -318,11 +319,6 @@ def _member(job: int, gate: str, assume_done: bool, **values: Any) -> Ticket:
     return Ticket(
         job=job, gate=gate, kind=Kind.MEMBER, state=state, mode=mode, reached_at=NOW, **values
     )
-
-
-def _is_id(text: str) -> bool:
-    """Return whether a string is a job's ID, as in `TaskResult.id`."""
-    return text.isascii() and text.isdecimal() and len(text) < 20
 
 
 def _is_delayed(new: sql.NewJobs) -> bool:
