@@ -2,6 +2,8 @@
 
 import sys
 from io import StringIO
+from pathlib import Path
+from tempfile import TemporaryDirectory
 from types import ModuleType
 from unittest import mock, skipUnless
 
@@ -10,6 +12,7 @@ from django.contrib.auth.models import Group
 from django.core.management import call_command
 from django.db.models import Value
 from django.test import TestCase
+from django.test.utils import extend_sys_path
 
 from django_nobroker import Batch, Job, Queue
 from django_nobroker.tasks import SUPPORTED
@@ -53,6 +56,16 @@ class AliasTests(TestCase):
         with mock.patch.dict(sys.modules, old_home=ModuleType("old_home")):
             sys.modules["old_home"].add = samples.add
             self.assertEqual(Job.objects.filter(task=samples.add).count(), 3)
+
+    def test_alias_in_the_tasks_module_of_an_app_matches_before_its_import(self):
+        folder = Path(self.enterContext(TemporaryDirectory()), "old_app")
+        folder.mkdir()
+        (folder / "tasks.py").write_text("from tests.task_samples import add")
+        self.enterContext(mock.patch.dict(sys.modules))
+        self.enterContext(extend_sys_path(str(folder.parent)))
+        self.enterContext(self.modify_settings(INSTALLED_APPS={"append": "old_app"}))
+        insert(CALL, task="old_app.tasks.add")
+        self.assertEqual(Job.objects.filter(task=samples.add).count(), 3)
 
     def test_lookup_imports_no_module_that_a_row_names(self):
         insert(CALL, task="tabnanny.check")

@@ -37,28 +37,27 @@ def of_task(path: str) -> list[str]:
     task: Any = _attributes(module).get(name)
     if not _is_task(task):
         return [path]
-    _import_app_tasks()
+    for app in apps.get_app_configs():
+        _import_tasks_of(app.name)
     return [
         f"{home}.{alias}"
-        for home in sorted({module, *_modules_with_tasks(len(sys.modules))})
+        for home in sorted({module, *_modules_with_tasks(tuple(sys.modules))})
         for alias, other in _attributes(home).items()
         if _is_task(other) and other.func is task.func
     ]
 
 
 @cache
-def _import_app_tasks() -> None:
+def _import_tasks_of(app: str) -> None:
     """A task that has moved to another app leaves an alias in a module that nothing imports."""
-    for app in apps.get_app_configs():
-        # It may not exist, or need a package that only workers have.
-        with suppress(Exception):
-            import_module(f"{app.name}.tasks")
+    # It may not exist, or need a package that only workers have.
+    with suppress(Exception):
+        import_module(f"{app}.tasks")
 
 
 @lru_cache(1)
-def _modules_with_tasks(count: int) -> list[str]:
-    """Search all imported modules. `count` invalidates the cache."""
-    return [name for name in sys.modules.copy() if any(map(_is_task, _attributes(name).values()))]
+def _modules_with_tasks(imported: tuple[str, ...]) -> list[str]:
+    return [name for name in imported if any(map(_is_task, _attributes(name).values()))]
 
 
 def _attributes(name: str) -> dict[str, Any]:

@@ -13,8 +13,8 @@ from django.test import SimpleTestCase, TestCase
 from kombu import Exchange, Queue
 
 from django_nobroker import Job
-from django_nobroker.celery import app, beat
-from django_nobroker.models import PeriodicSetting, Schedule
+from django_nobroker.celery import adapter, app, beat
+from django_nobroker.models import PeriodicSetting, Schedule, WorkerProcess
 from django_nobroker.reports import stats
 from django_nobroker.tasks.periodic import wanted
 from django_nobroker.testing import run_due
@@ -161,7 +161,10 @@ class BeatTests(BridgeMixin, TestCase):
 
     def test_workers_take_the_times_of_their_supervisor(self):
         self.plan(3)
-        with beat.sharing_times(beat.periodic()[0]):
+        with (
+            mock.patch.object(adapter.worker, "supervising"),
+            adapter.CeleryAdapter().supervising("default", WorkerProcess()),
+        ):
             self.plan(5)
             self.assertEqual(beat.periodic()[0]["report"]["cron"], "0 3 * * *")
         self.assertEqual(beat.periodic()[0]["report"]["cron"], "0 5 * * *")
