@@ -151,8 +151,8 @@ def name_taken(job: Job, step: Step) -> QueueError:
 def not_replaceable(job: Job, name: str) -> QueueError:
     """Return the error for replacing a message that its job may be acting on."""
     return QueueError(
-        f"Cannot replace the message {name!r} of {job}, which is neither dead nor retrying. Wait "
-        "until it has failed, or cancel it first."
+        f"Cannot replace the message {name!r} of {job}, which is not dead, cancelled or retrying. "
+        "Wait until it has failed, or cancel it first."
     )
 
 

@@ -61,7 +61,7 @@ class ReplaceTests(MessageTestCase):
     def test_job_that_has_not_failed_is_refused_and_no_job_is_changed(self):
         self.failed()
         send(other := self.waiting(), "approval", None)
-        with self.assertRaisesMessage(QueueError, f"{other}, which is neither dead nor retrying"):
+        with self.assertRaisesMessage(QueueError, f"{other}, which is not dead, cancelled or"):
             send(Job.objects.all(), "approval", 1, replace=True)
         self.assertEqual({step.value for step in Step.objects.filter(name="approval")}, {"null"})
 
@@ -74,7 +74,7 @@ class ReplaceTests(MessageTestCase):
     @override_settings(TASKS=IMMEDIATE)
     def test_immediate_backend_refuses_a_task_that_has_not_failed(self):
         self.assertEqual(send(result := aapprove.enqueue(), "other", replace=True), 1)
-        with self.assertRaisesMessage(QueueError, "neither dead nor retrying"):
+        with self.assertRaisesMessage(QueueError, "not dead, cancelled or retrying"):
             send(result, "other", replace=True)
 
     def test_command_replaces_only_with_its_option(self):
@@ -94,7 +94,7 @@ class ReplaceTests(MessageTestCase):
         self.assertEqual(LogEntry.objects.get().change_message, "Replaced the message “approval”.")
         Job.objects.all().retry()
         self.assertNotContains(self.client.get(url), 'name="replace"')
-        self.assertContains(self.client.post(url, form | {"value": "1"}), "neither dead nor")
+        self.assertContains(self.client.post(url, form | {"value": "1"}), "not dead, cancelled")
         self.assert_corrected()
 
 

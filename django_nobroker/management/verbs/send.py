@@ -38,7 +38,7 @@ class Command(Verb):
         parser.add_argument(
             "--replace",
             action="store_true",
-            help="Correct the message that a dead or retrying job already has.",
+            help="Correct the message that a dead, cancelled or retrying job already has.",
         )
         parser.add_argument("-q", "--queue", help="The queue to look in, if the key is ambiguous.")
 
