@@ -49,7 +49,7 @@ class Waiting(NamedTuple):
     queue: str
     rank: int
     place_in_queue: datetime | None
-    job: int
+    id: int
     reached_at: datetime
 
 

@@ -124,7 +124,7 @@ class AdmissionRound:
         messages.hand_over(changes.alias, changes.merged)
 
     def _set_aside(self, idleness: Idleness) -> None:
-        """Keep queues aside for later rounds. None is behind unless a job has given way."""
+        """Keep queues aside for later rounds, but as BEHIND only if a job has given way."""
         has_given_way = any(self.tracker.entries[pk].is_blocked for pk in idleness.unclaimed)
         until = self.changes.now + SET_ASIDE_FOR
         for queue, standing in sorted(idleness.queues.items()):
@@ -170,7 +170,7 @@ class AdmissionRound:
     def _take_touched(self, *kinds: str) -> list[Ticket]:
         touched = self.changes.touched
         gates = [gate for gate, ticket in touched.items() if ticket.kind in kinds]
-        # As many as `_due` returns: each gate that is left over costs a timer and a second look.
+        # A round reads up to this many due tickets. A gate that is left over costs another round.
         return [touched.pop(gate) for gate in gates[: 2 * ROUND_SIZE]]
 
 

@@ -44,11 +44,17 @@ NORMAL, BEHIND, STOPPED, PAUSED = range(4)
 MARKERS = {BEHIND: "aside:behind:", STOPPED: "aside:queue:"}
 ASIDE_JOBS = "aside:jobs:"
 
-# A standing, and a negated priority. Lower ones come first at a key.
-Urgency = tuple[int, int]
 # Whether a worker will claim a queue's first job, given whether that is a task, and which queues
 # have due jobs.
 WillClaim = Callable[[str, bool, Collection[str]], bool]
+
+
+class Urgency(NamedTuple):
+    """Lower ones come first at a key."""
+
+    standing: int
+    # The job's priority, negated.
+    rank: int
 
 
 class Head(NamedTuple):
@@ -73,29 +79,23 @@ class Aside:
     # The gates of the tickets that withhold jobs.
     jobs: list[str] = field(default_factory=list)
 
-    def in_line(self, queue: str, rank: int, place: datetime | None, job: int) -> Urgency:
-        """Return the urgency of a waiter. Without a `place`, it would join the end of its queue."""
-        standing = self.queues.get(queue, NORMAL)
+    def of_waiter(self, job: Entry | sql.Waiting) -> Urgency:
+        """Return the urgency of a job in line. The next job of a queue is never BEHIND."""
+        standing = self.queues.get(job.queue, NORMAL)
         if standing == BEHIND:
-            own = Head(False, rank, place or BLOCKED_TIME, job)
-            if own <= self.heads.get(queue, own):
+            own = Head(False, job.rank, job.place_in_queue or BLOCKED_TIME, job.id)
+            if own <= self.heads.get(job.queue, own):
                 standing = NORMAL
-        return standing, rank
+        return Urgency(standing, job.rank)
 
-    def holding(self, queue: str, rank: int) -> Urgency:
-        """Return the urgency that a waiter must exceed to take the slots of an admitted job."""
-        standing = self.queues.get(queue, NORMAL)
-        return NORMAL if standing == BEHIND else standing, rank
+    def of_admitted(self, job: Entry | sql.Holders) -> Urgency:
+        """Return the urgency of an admitted job. It keeps its slots if its queue is only BEHIND."""
+        standing = self.queues.get(job.queue, NORMAL)
+        return Urgency(NORMAL if standing == BEHIND else standing, job.rank)
 
-    def of_waiter(self, entry: Entry) -> Urgency:
-        """Return `in_line` for a job."""
-        return self.in_line(entry.queue, -entry.priority, entry.place_in_queue, entry.id)
-
-    def of_holder(self, entry: Entry) -> Urgency:
-        """Return `holding` for a job, or less if a free worker is waiting for its keys."""
-        if entry.id in self.unclaimed:
-            return self.of_waiter(entry)
-        return self.holding(entry.queue, -entry.priority)
+    def of_holder(self, job: Entry) -> Urgency:
+        """Like `of_admitted`, but a job whose keys a free worker needs counts as a waiter."""
+        return self.of_waiter(job) if job.id in self.unclaimed else self.of_admitted(job)
 
 
 @dataclass
@@ -129,7 +129,9 @@ def read_aside(alias: str, idleness: Idleness) -> Aside:
     for queue, standing in idleness.queues.items():
         queues[queue] = max(standing, queues.get(queue, NORMAL))
     behind = [queue for queue, standing in queues.items() if standing == BEHIND]
-    return Aside(queues, _heads(alias, behind) if behind else {}, idleness.unclaimed, jobs)
+    connection = connections[alias]
+    lanes = sql.dialect(connection).lanes(connection, behind) if behind else []
+    return Aside(queues, _first_jobs(alias, lanes), idleness.unclaimed, jobs)
 
 
 def _read_markers(alias: str) -> tuple[dict[str, int], list[str]]:
@@ -156,11 +158,10 @@ def _aside(alias: str) -> sql.Precompiled:
     return sql.Precompiled.of(_markers().using(alias).values_list("gate").union(paused, all=True))
 
 
-def _heads(alias: str, queues: list[str] | None = None) -> dict[str, Head]:
-    """Return the first job of each of these queues, or of all, that has a waiting job."""
-    connection = connections[alias]
+def _first_jobs(alias: str, lanes: list[sql.Lane]) -> dict[str, Head]:
+    """Return the first job of each queue among these lanes. It may take a query for each lane."""
     heads: dict[str, Head] = {}
-    for lane in sql.dialect(connection).lanes(connection, queues):
+    for lane in lanes:
         pk: Any = lane.head
         if not isinstance(pk, int):
             pk = lane.jobs(alias).values_list("pk", flat=True).first() or 0
@@ -192,8 +193,8 @@ def _unclaimed_holders(alias: str) -> sql.Precompiled:
     return sql.Precompiled.of(holders.values_list("gate", "queue", "job"))
 
 
-class Search:
-    """One search for idle keys. It reads nothing about workers unless it finds one."""
+class IdleKeySearch:
+    """One search. It reads about workers only if it finds an idle key or a stopped queue."""
 
     def __init__(
         self, alias: str, workers: Mapping[QueueFilter, WillClaim], free: Iterable[QueueFilter]
@@ -205,6 +206,7 @@ class Search:
         self._workers = workers
         self._free = free
         self._standings = defaultdict(lambda: NORMAL, _read_markers(alias)[0])
+        self._lanes = self._dialect.lanes(self._connection, None)
         self._found = Idleness()
         # The queues that hold an idle key, and that no worker serves.
         self.unserved: set[str] = set()
@@ -212,7 +214,7 @@ class Search:
     def run(self, most: int) -> Idleness:
         """Return a page of about `most` holders that should give way."""
         self._bring_back()
-        if len(self._heads) < 2:
+        if len({lane.queue for lane in self._lanes}) < 2:
             # No two queues can want the same key, which is cheaper to see than every holder.
             return self._found
         text: Any = KeyField.from_raw
@@ -226,30 +228,33 @@ class Search:
             for gate, queue in some:
                 others = {one for one in waiting[gate] if one and self._standings[one] < STOPPED}
                 if others := others - {queue}:
-                    self._judge(gate, queue, holders[gate, queue], others, most)
+                    self._find_yielding(gate, queue, holders[gate, queue], others, most)
         return found
 
-    def _judge(self, gate: str, queue: str, jobs: list[int], others: set[str], most: int) -> None:
+    def _find_yielding(
+        self, gate: str, queue: str, jobs: list[int], others: set[str], most: int
+    ) -> None:
         """Decide whether the unclaimed jobs of a queue give a key to the waiters of `others`."""
         found, working = self._found, set(filter(self._is_working, others))
         free = {one for one in working if any(served.serves(one) for served in self._free)}
         head = self._heads.get(queue)
         jobs = [pk for pk in jobs if head and pk != head.id]
         if self._standings[queue] >= STOPPED or not self._is_working(queue):
-            self._propose({queue}, STOPPED)
+            self._set_aside({queue}, STOPPED)
             if self._standings[queue] < STOPPED and not self._is_served(queue):
                 self.unserved.add(queue)
         elif free and jobs:
             found.unclaimed.update(sorted(jobs, reverse=True)[: most - len(found.unclaimed)])
             # The slots would stay idle if they went to another busy queue.
-            self._propose({queue, *working} - free, BEHIND)
+            self._set_aside({queue, *working} - free, BEHIND)
         else:
             return
         found.gates.add(gate)
-        # Without a working queue, the others take turns: a program that uses SQL may serve one.
-        self._propose(others - working if working else set(), STOPPED)
+        # If no waiter's queue is working, stop none of them: a program that leases with SQL is
+        # invisible here, so each queue must get the key in turn.
+        self._set_aside(others - working if working else set(), STOPPED)
 
-    def _propose(self, queues: set[str], standing: int) -> None:
+    def _set_aside(self, queues: set[str], standing: int) -> None:
         self._found.queues |= {one: standing for one in queues if self._standings[one] < standing}
 
     def _bring_back(self) -> None:
@@ -268,7 +273,7 @@ class Search:
             return True
         if any(served.serves(queue) for served in self._workers):
             return self._will_claim(queue)
-        # If that worker passes over the queue, its own search stops it.
+        # Trust another process's worker. If it passes over the queue, it sets that aside itself.
         return self._is_served(queue)
 
     def _is_running(self, queue: str) -> bool:
@@ -286,7 +291,7 @@ class Search:
 
     @cached_property
     def _heads(self) -> dict[str, Head]:
-        return _heads(self._alias)
+        return _first_jobs(self._alias, self._lanes)
 
     @cached_property
     def _due(self) -> set[str]:
@@ -304,7 +309,7 @@ class Search:
     def _running(self) -> set[tuple[str, bool]]:
         leased = Job.objects.using(self._alias).filter(WrittenOut("state", (State.LEASED,)))
         rows = leased.filter(lease_expires_at__gt=Now()).values_list("queue", "task")
-        return {(queue, bool(task)) for queue, task in rows}
+        return {(queue, bool(task)) for queue, task in rows.order_by().distinct()}
 
     @cached_property
     def _served(self) -> list[QueueFilter]:

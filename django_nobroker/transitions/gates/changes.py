@@ -30,7 +30,7 @@ MAX_MEMBERS = 1000
 RETRY_AFTER = timedelta(seconds=0.05)
 # Seconds allowed for the round trip that reads the database's clock.
 CLOCK_MARGIN = 0.05
-_FIELDS = {one.name for one in Ticket._meta.fields}
+_IN_DEADLINE = {"debounce_ends_at", "reserved_until", "started_by", "place_in_queue"}
 _AVAILABLE_AT = Job._meta.get_field("available_at")
 
 
@@ -59,6 +59,11 @@ class Entry:
     tickets: list[Ticket] = field(default_factory=list)
     # Those of its limits and rates, the narrowest first.
     slots: list[Ticket] = field(default_factory=list)
+
+    @property
+    def rank(self) -> int:
+        """Its priority, negated: lower ones come first."""
+        return -self.priority
 
     @property
     def is_blocked(self) -> bool:
@@ -221,7 +226,7 @@ class Changes:
             if getattr(ticket, name) != value:
                 setattr(ticket, name, value)
                 if ticket.id is not None:
-                    self._updated[ticket.id][name if name in _FIELDS else "deadline"] = value
+                    self._updated[ticket.id]["deadline" if name in _IN_DEADLINE else name] = value
 
     def set_state(self, ticket: Ticket, state: str) -> None:
         """Change the state of a ticket, and have this round look at its gate."""

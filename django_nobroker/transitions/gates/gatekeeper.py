@@ -189,7 +189,7 @@ class Gatekeeper:
         began, workers, free = monotonic(), self._workers.copy(), self._free_workers.copy()
         self._workers.clear()
         self._free_workers.clear()
-        search = attendance.Search(self.alias, workers, free)
+        search = attendance.IdleKeySearch(self.alias, workers, free)
         self._idleness = search.run(ROUND_SIZE)
         rest = IDLENESS_REST * (monotonic() - began)
         self._idleness_at = monotonic() + max(IDLENESS_INTERVAL, rest)

@@ -58,9 +58,9 @@ def _add_other_queues(tracker: Tracker, found: dict[Line, list[Waiter]]) -> None
         for gate, queues in sql.waiting_queues(changes.dialect, changes.connection, full).items()
     ]
     first = sql.read_waiters(changes.dialect, changes.connection, lines)
-    tracker.load(one.job for [one] in first.values())
+    tracker.load(one.id for [one] in first.values())
     for gate, [one] in first.items():
-        entry, waiters = tracker.entries[one.job], found[full[gate]]
+        entry, waiters = tracker.entries[one.id], found[full[gate]]
         ticket = entry.next_ticket()
         if ticket and ticket.gate == gate and not entry.is_busy and entry.id > waiters[-1][0].id:
             waiters += [(entry, ticket)] if ticket.state == WAITING else []
@@ -108,7 +108,7 @@ def _may_displace(tracker: Tracker, entry: Entry, holder: Entry) -> bool:
     urgency = tracker.aside.of_holder(holder)
     if {one.gate for one in entry.slots} - {one.gate for one in holder.slots}:
         # A free worker may not be able to start a job that needs other slots.
-        urgency = tracker.aside.holding(holder.queue, -holder.priority)
+        urgency = tracker.aside.of_admitted(holder)
     return _order(tracker, entry) < (not _can_run(tracker, holder), urgency)
 
 

@@ -102,7 +102,7 @@ class SlotPass:
                 self.kept[group.gate] += group.size
             elif group.is_ready and group.newest and group.gate.startswith(SLOT_PREFIXES):
                 unclaimed[group.gate] += group.size
-                urgency = self.aside.holding(group.queue, group.rank)
+                urgency = self.aside.of_admitted(group)
                 self.admitted[group.gate].append((urgency, group.newest))
         for entry in map(self.tracker.entries.__getitem__, self.aside.unclaimed):
             for ticket in entry.slots if entry.is_admitted else ():
@@ -174,8 +174,7 @@ class SlotPass:
         heads, left = {}, self.tracker.size
         for gate in (one for one in gates if found[one.gate]):
             line = sorted(
-                ((self.aside.in_line(*one[:4]), one.reached_at), one.job)
-                for one in found[gate.gate]
+                ((self.aside.of_waiter(one), one.reached_at), one.id) for one in found[gate.gate]
             )
             free = self._free(gate)
             # At a gate that waits for claims, one waiter has to ask for the next round.

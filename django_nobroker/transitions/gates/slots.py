@@ -124,7 +124,7 @@ class Slots:
         if ticket.mode != OVERTAKEN or blocker is None or not blocker.is_slot:
             return False
         own, other = ((self._wait(one), -path.index(one)) for one in (ticket, blocker))
-        is_aside = self.aside.of_waiter(entry)[0] != NORMAL
+        is_aside = self.aside.of_waiter(entry).standing != NORMAL
         return own > other and not is_aside and not self.is_paused(entry)
 
     def _wait(self, ticket: Ticket) -> timedelta:
@@ -137,7 +137,7 @@ class Slots:
         line = sql.Line(blocker.gate, "", WAITING)
         found = sql.read_waiters(self.changes.dialect, self.changes.connection, [line])
         return all(
-            one.job == entry.id or self.aside.in_line(*one[:4])[0] != NORMAL
+            one.id == entry.id or self.aside.of_waiter(one).standing != NORMAL
             for one in found[line.gate]
         )
 
