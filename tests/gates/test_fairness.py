@@ -8,6 +8,7 @@ from django_nobroker import Job, Limit, Queue, Rate, Unique, transitions
 from django_nobroker.clock import Ahead
 from django_nobroker.events.counters import waited
 from django_nobroker.models import QueueControl, Ticket, WorkerProcess
+from django_nobroker.transitions.gates import admission
 from django_nobroker.transitions.gates.admission import run_round
 from django_nobroker.transitions.gates.changes import Changes
 from django_nobroker.transitions.gates.gatekeeper import Gatekeeper
@@ -339,6 +340,13 @@ class UnclaimedTests(Quiet, GatesMixin, TestCase):
                 self.assertEqual(free_worker("default"), ["urgent"])
                 transitions.delete(Job.objects.all())
                 elapse(2 * HOUR)
+
+    @mock.patch.object(admission, "ROUND_SIZE", 4)
+    def test_free_worker_gets_a_unique_key_behind_more_waiters_than_a_round_reads(self):
+        for number in range(9):
+            Queue(f"org-{number}").enqueue(number, unique=Unique("erp"))
+        self.queue.enqueue("urgent", unique=Unique("erp"))
+        self.assertEqual(free_worker("default"), ["urgent"])
 
     def test_further_jobs_do_not_wait_for_the_unclaimed_queue_again(self):
         Queue("bulk").enqueue_many(range(5), limit=self.ERP)

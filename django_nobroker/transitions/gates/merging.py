@@ -10,10 +10,11 @@ paused. Waiting at a limit or rate is no reason to give it up.
 
 from __future__ import annotations
 
+from ... import sql
 from ...exceptions import JobMerged
 from ...models import State, Ticket
 from ...sql import Line
-from .attendance import Urgency
+from .attendance import NORMAL, Urgency
 from .changes import RETRY_AFTER, Entry, Waiter
 from .slots import DUE_SOON, HOLDING, START_DELAY, WAITING
 from .tracking import Tracker
@@ -27,6 +28,8 @@ def open_unique(tracker: Tracker, gates: list[Ticket], share: int) -> None:
     """Merge duplicates, and let a survivor pass once the key is free."""
     length = max(share, min(MIN_WAITERS, tracker.size))
     found = tracker.waiters([Line(one.gate, one.kind, WAITING, length) for one in gates])
+    if tracker.aside.queues:
+        _add_other_queues(tracker, found)
     # Holders after waiters: one that hasn't started by now will see what they have committed.
     holders = tracker.changes.first({line.gate for line in found}, [Kind.UNIQUE], [HOLDING])
     tracker.load(first[HOLDING] for first in holders.values())
@@ -36,7 +39,7 @@ def open_unique(tracker: Tracker, gates: list[Ticket], share: int) -> None:
         holder = tracker.entries.get(holder_id or 0)
         _merge(tracker, waiters, holder)
         left = [waiter for waiter in waiters if waiter[0].state == State.READY]
-        may_have_more = len(waiters) == line.length and len(left) < len(waiters)
+        may_have_more = len(left) < len(waiters) >= line.length
         if not left or may_have_more:
             continue
         if holder is not None and holder.is_busy:
@@ -44,6 +47,23 @@ def open_unique(tracker: Tracker, gates: list[Ticket], share: int) -> None:
         elif holder_id is None or (holder is not None and _has_key(holder)):
             # If loading the holder has freed the key, it may be reserved: the next round looks.
             _pass_next(tracker, left, holder)
+
+
+def _add_other_queues(tracker: Tracker, found: dict[Line, list[Waiter]]) -> None:
+    """Add to each full page the first waiter of the queue that has the best standing."""
+    changes, standings = tracker.changes, tracker.aside.queues
+    full = {line.gate: line for line, waiters in found.items() if len(waiters) == line.length}
+    lines = [
+        Line(gate, "", WAITING, 1, min(queues, key=lambda queue: standings.get(queue, NORMAL)))
+        for gate, queues in sql.waiting_queues(changes.dialect, changes.connection, full).items()
+    ]
+    first = sql.read_waiters(changes.dialect, changes.connection, lines)
+    tracker.load(one.id for [one] in first.values())
+    for gate, [one] in first.items():
+        entry, waiters = tracker.entries[one.id], found[full[gate]]
+        ticket = entry.next_ticket()
+        if ticket and ticket.gate == gate and not entry.is_busy and entry.id > waiters[-1][0].id:
+            waiters += [(entry, ticket)] if ticket.state == WAITING else []
 
 
 def _pass_next(tracker: Tracker, waiters: list[Waiter], holder: Entry | None) -> None:
