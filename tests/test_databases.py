@@ -104,6 +104,14 @@ class CommandTests(LedgerMixin, TestCase):
         self.assertIn("[third] The database 'third' cannot be used", err)
         self.assertNotIn("only the database", err)
 
+    def test_health_names_the_database_in_the_command_that_it_suggests(self):
+        queue = Queue(using="ledger")
+        queue.enqueue_many(range(3), max_attempts=1)
+        for job in queue.lease(3):
+            queue.nack(job, error="refused")
+        _, out, err = run("nobroker", "health")
+        self.assertIn("nobroker show --database ledger with its ID", out + err)
+
     @override_settings(NOBROKER={"METRICS_TOKEN": "t" * 32})
     def test_readiness_depends_only_on_the_main_database(self):
         request = RequestFactory().get("/", headers={"Authorization": f"Bearer {'t' * 32}"})

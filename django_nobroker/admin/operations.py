@@ -241,7 +241,8 @@ CANCEL = Operation(
     question=ngettext_lazy("Cancel the job?", "Cancel %(count)s jobs?", "number"),
     explanation=_(
         "Cancelled jobs will not start. A running async job is stopped when its lease is next "
-        "renewed. A running synchronous job finishes, but its result is discarded."
+        "renewed. A running synchronous job goes on until its next checkpoint or report of "
+        "progress, and its result is discarded."
     ),
     loses=True,
 )

@@ -94,8 +94,10 @@ def check_all() -> Health:
     """Check the main job database, and add the problems of those that TASKS names."""
     main, *others = map(check, job_databases())
     for other in others:
-        main.problems += [f"[{other.database}] {problem}" for problem in other.problems]
-        main.warnings += [f"[{other.database}] {warning}" for warning in other.warnings]
+        # The same ID is another job in the main database.
+        show = f"nobroker show --database {other.database}"
+        for own, found in ((main.problems, other.problems), (main.warnings, other.warnings)):
+            own += [f"[{other.database}] {text.replace('nobroker show', show)}" for text in found]
     return main
 
 

@@ -14,8 +14,8 @@ from django_nobroker.tasks.databases import job_databases
 
 FOUND = 1
 ADVICE = {
-    "job": "{} queued job(s) cannot run on this release. Keep the old name or signature until they "
-    "are done.",
+    "job": "{} queued job(s) cannot run on this release. Keep the old name, signature or key "
+    "until they are done.",
     "schedule": "{} schedule(s) cannot run on this release. Keep the old name or signature until "
     "you have changed them with schedule(), in the admin or in PERIODIC.",
 }
