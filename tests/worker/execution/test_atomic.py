@@ -235,7 +235,7 @@ class ThreadedTests(AtomicMixin, TransactionTestCase):
         self.assertEqual(groups(), set())
 
 
-class TurnTests(SimpleTestCase):
+class GapTests(SimpleTestCase):
     """Handlers that follow each other leave the write lock of SQLite free from time to time."""
 
     def setUp(self):
@@ -243,7 +243,7 @@ class TurnTests(SimpleTestCase):
         self.slept = []
         self.enterContext(mock.patch.object(atomic, "monotonic", lambda: self.now))
         self.enterContext(mock.patch.object(atomic.time, "sleep", self.sleep))
-        self.turn = atomic._Turn()
+        self.gaps = atomic._Gaps()
 
     def sleep(self, seconds):
         self.slept.append(self.now)
@@ -251,7 +251,7 @@ class TurnTests(SimpleTestCase):
 
     def run_some(self, count, *, takes, pause=0.0):
         for _ in range(count):
-            with self.turn.take():
+            with self.gaps.keep():
                 self.now += takes
             self.now += pause
 
@@ -262,10 +262,10 @@ class TurnTests(SimpleTestCase):
     def test_all_workers_pause_until_the_same_moment(self):
         for takes in (0.11, 0.15):
             with self.subTest(takes):
-                self.now, turn = 100.9, atomic._Turn()
-                with turn.take():
+                self.now, gaps = 100.9, atomic._Gaps()
+                with gaps.keep():
                     self.now += takes
-                with turn.take():
+                with gaps.keep():
                     self.assertAlmostEqual(self.now, 101.2)
 
     def test_long_handlers_release_the_write_lock_after_each_job(self):
