@@ -7,7 +7,7 @@ from django.core.management import CommandError, call_command
 from django.db import connections
 from django.test import RequestFactory, TestCase, override_settings
 
-from django_nobroker import Job, views
+from django_nobroker import Job, Queue, views
 from django_nobroker.sql import checks
 from tests.support.ledger import BACKEND, LedgerMixin, with_database
 
