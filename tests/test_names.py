@@ -57,15 +57,22 @@ class AliasTests(TestCase):
             sys.modules["old_home"].add = samples.add
             self.assertEqual(Job.objects.filter(task=samples.add).count(), 3)
 
-    def test_alias_in_the_tasks_module_of_an_app_matches_before_its_import(self):
-        folder = Path(self.enterContext(TemporaryDirectory()), "old_app")
+    def install_app_with_alias(self, name):
+        folder = Path(self.enterContext(TemporaryDirectory()), name)
         folder.mkdir()
         (folder / "tasks.py").write_text("from tests.task_samples import add")
         self.enterContext(mock.patch.dict(sys.modules))
         self.enterContext(extend_sys_path(str(folder.parent)))
-        self.enterContext(self.modify_settings(INSTALLED_APPS={"append": "old_app"}))
-        insert(CALL, task="old_app.tasks.add")
+        self.enterContext(self.modify_settings(INSTALLED_APPS={"append": name}))
+        insert(CALL, task=f"{name}.tasks.add")
+
+    def test_alias_in_the_tasks_module_of_an_app_matches_before_its_import(self):
+        self.install_app_with_alias("old_app")
         self.assertEqual(Job.objects.filter(task=samples.add).count(), 3)
+
+    def test_path_in_the_tasks_module_of_an_app_matches_before_its_import(self):
+        self.install_app_with_alias("other_app")
+        self.assertEqual(Job.objects.filter(task="other_app.tasks.add").count(), 3)
 
     def test_lookup_imports_no_module_that_a_row_names(self):
         insert(CALL, task="tabnanny.check")

@@ -1,6 +1,7 @@
 """Finds every name under which a task or a subject may be stored.
 
-The names come from the project's code, never from rows, so a row cannot cause an import.
+The names come from the project's code, never from rows. Only the `tasks` modules of installed apps
+are ever imported.
 """
 
 from __future__ import annotations
@@ -32,8 +33,13 @@ def _proxy_labels(count: int) -> dict[str, list[str]]:
 
 
 def of_task(path: str) -> list[str]:
-    """Return a path and, if it names an imported task, the paths of that task's aliases."""
+    """Return a path and, if it names a task, the paths of that task's aliases.
+
+    The task must be imported already, or be in the `tasks` module of an installed app.
+    """
     module, _, name = path.rpartition(".")
+    if module.endswith(".tasks") and apps.is_installed(package := module.removesuffix(".tasks")):
+        _import_tasks_of(package)
     task: Any = _attributes(module).get(name)
     if not _is_task(task):
         return [path]
