@@ -29,6 +29,7 @@ from django_nobroker import (
 from django_nobroker.models import BatchRecord, QueueControl
 from django_nobroker.tasks import SUPPORTED
 from django_nobroker.testing import run_due
+from django_nobroker.transitions import operate
 from tests.gates.base import HOUR, GatesMixin, admit, elapse, rows
 from tests.support.work import DEADLINE, Quiet, fresh, states, work
 
@@ -241,6 +242,19 @@ class ProgressTests(Quiet, TestCase):
 
         job = Queue().enqueue(1)
         run_due("default", handler)
+        self.assertEqual(fresh(job).progress, 1)
+
+    def test_percentage_warns_once_and_overshoot_does_not(self):
+        self.addCleanup(operate._warn_of_scale.cache_clear)
+        Queue("percent").enqueue(1)
+        job = Queue("percent").lease_one()
+        with self.assertNoLogs("django_nobroker"):
+            job.set_progress(1.5)
+        with self.assertLogs("django_nobroker", logging.WARNING) as logs:
+            job.set_progress(50)
+            job.set_progress(51)
+        [line] = logs.output
+        self.assertIn("A job in queue percent reported a progress of 2 or more", line)
         self.assertEqual(fresh(job).progress, 1)
 
     def test_job_that_is_not_held_raises(self):

@@ -7,11 +7,12 @@ change.
 
 from __future__ import annotations
 
+import logging
 import math
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from datetime import datetime, timedelta
 from decimal import Decimal
-from functools import partial
+from functools import lru_cache, partial
 from itertools import chain
 from numbers import Real
 from typing import Any, NamedTuple
@@ -35,6 +36,8 @@ from .gates import inbox, members
 from .gates.controls import queue_changed
 from .gates.withholding import Withholding
 from .notifications import EVERY_QUEUE, announce
+
+logger = logging.getLogger("django_nobroker")
 
 CHUNK = 500
 # Ids read at once: the query may sort all matching jobs, which is too slow for every chunk.
@@ -205,13 +208,26 @@ def set_progress(job: Job, fraction: float | Decimal, note: str) -> None:
     if not is_number or math.isnan(fraction):
         raise QueueError(f"fraction must be a number from 0 to 1, not {fraction!r:.80}.")
     # A total is often an estimate, and overshooting it must not fail the job.
-    values = max(0.0, min(float(fraction), 1.0)), clean(hide_received(job, str(note)), 200)
+    if fraction >= 2:
+        _warn_of_scale(job.queue, job.task)
+    values = float(max(0, min(fraction, 1))), clean(hide_received(job, str(note)), 200)
     # An immediate backend runs a task without storing its job.
     if (alias := job._state.db) is not None:
         if job.held_fence != job.fence:
             raise settle.lease_lost(alias, job)
         settle.progress(alias, job, *values)
     job.progress, job.progress_note = values
+
+
+@lru_cache(maxsize=1000)
+def _warn_of_scale(queue: str, task: str) -> None:
+    """Warn once per process of what is probably a percentage or a count."""
+    logger.warning(
+        "%s reported a progress of 2 or more, which is stored as 1. Pass a fraction from 0 to 1, "
+        "such as done / total.",
+        task or f"A job in queue {queue}",
+        extra={"queue": queue, "task": task},
+    )
 
 
 def edit(
