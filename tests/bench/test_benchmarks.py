@@ -218,7 +218,7 @@ class ReadmeTests(SimpleTestCase):
                     import_module(f"benchmarks.{program}").parse()
         has_main = {path.stem for path in FOLDER.glob("*.py") if "def main()" in path.read_text()}
         # Started by the programs, not by people.
-        self.assertEqual(programs, has_main - {"counting_worker"})
+        self.assertEqual(programs, has_main - {"counting_worker", "fleet_worker"})
 
     def test_links_resolve(self):
         for link in self.page.links:

@@ -133,6 +133,7 @@ class TransactionTests(ProgressCase):
         handler = transaction.atomic(lambda job: copy.deepcopy(job).set_progress(0.5))
         self.assertEqual(self.finish(handler).progress, 0.5)
 
+    @skipIf(connection.vendor == "sqlite", "a fork inherits the locks of the worker's threads")
     @skipUnless(hasattr(os, "fork"), "needs fork()")
     def test_report_in_a_transaction_of_a_forked_child_is_saved(self):
         def handler(job):
