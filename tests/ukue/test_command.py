@@ -321,6 +321,9 @@ file.close()
             programs.append(self.follow(direction))
 
     def tearDown(self):
+        # Otherwise, they may create a journal while the folder is being removed.
+        for program in self.programs:
+            program.kill()
         self.assertEqual(self.sql("PRAGMA integrity_check"), [("ok",)])
         self.assert_calm()
 
