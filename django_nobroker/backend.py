@@ -16,10 +16,9 @@ from django.apps import apps
 from django.conf import settings
 from django.core.checks import CheckMessage, Error
 from django.core.exceptions import ImproperlyConfigured
-from django.db import connections, transaction
 from django.db.models import Exists, OuterRef
 
-from . import compat, conf
+from . import conf
 from .exceptions import QueueError
 from .policies import policy_of
 from .tasks import INSTALL_BACKPORT, SUPPORTED, calls, forwarding, typed, why_unfindable
@@ -164,43 +163,13 @@ class NobrokerBackend(BaseTaskBackend):
     ) -> list[Result]:
         from django_nobroker.tasks.results import enqueued
 
-        is_heard = is_received(task_enqueued)
-        if is_heard and not compat.in_transaction(connection := connections[self.database]):
-            return self._enqueue_in_transaction(connection, task, made, options)
         jobs = self._write(task, made, options)
-        found = enqueued(jobs, task, made, self.alias)
-        if is_heard or is_logged(task_enqueued, logging.DEBUG):
-            self._send_enqueued(jobs, found)
-        return found
-
-    def _enqueue_in_transaction(
-        self, connection: Any, task: Task[..., Any], made: list[calls.Call], options: EnqueueOptions
-    ) -> list[Result]:
-        """Commit after `task_enqueued`, so that no worker's signal can come before it."""
-        from django_nobroker.tasks.results import enqueued
-        from django_nobroker.transitions.conflicts import despite_cursor, retry_on_conflict
-
-        def write() -> list[Result] | Exception:
-            with transaction.atomic(using=connection.alias):
-                jobs = self._write(task, made, options)
-                found = enqueued(jobs, task, made, self.alias)
-                try:
-                    with transaction.atomic(using=connection.alias):
-                        self._send_enqueued(jobs, found)
-                except Exception as error:
-                    # The caller has no transaction to roll back, so the jobs stay.
-                    return error
-                return found
-
-        found = despite_cursor(lambda _: retry_on_conflict(connection.alias, write), connection)
-        if isinstance(found, Exception):
-            raise found
-        return found
-
-    def _send_enqueued(self, jobs: list[Job], results: list[Result]) -> None:
-        for job, result in zip(jobs, results, strict=True):
-            if job.created:
-                task_enqueued.send(type(self), task_result=result)
+        results = enqueued(jobs, task, made, self.alias)
+        if is_received(task_enqueued) or is_logged(task_enqueued, logging.DEBUG):
+            for job, result in zip(jobs, results, strict=True):
+                if job.created:
+                    task_enqueued.send(type(self), task_result=result)
+        return results
 
     async def aenqueue_many(
         self, task: Task[..., Any], arguments: Iterable[Arguments]

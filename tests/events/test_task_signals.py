@@ -5,11 +5,18 @@ from logging.handlers import BufferingHandler
 from unittest import mock, skipUnless
 
 from django.contrib.auth.models import Group
-from django.db import IntegrityError
+from django.db import (
+    IntegrityError,
+    OperationalError,
+    close_old_connections,
+    connection,
+    transaction,
+)
 from django.test import TestCase, TransactionTestCase
+from django.test.utils import CaptureQueriesContext
 from django.utils.log import RequireDebugTrue
 
-from django_nobroker import Queue, transitions
+from django_nobroker import Queue, sql, transitions
 from django_nobroker.models import Job
 from django_nobroker.tasks import FRAMEWORK, SUPPORTED
 from tests.support.elsewhere import elsewhere
@@ -125,11 +132,35 @@ class ThreadedSignalTests(SignalMixin, TransactionTestCase):
         signals.task_enqueued.connect(receive, weak=False)
         self.addCleanup(signals.task_enqueued.disconnect, receive)
 
-    def test_no_worker_sees_a_job_before_task_enqueued_is_received(self):
+    def test_task_enqueued_precedes_the_commit_only_in_the_callers_transaction(self):
         seen = []
         self.on_enqueued(lambda: seen.append(elsewhere(Job.objects.count)))
+        with transaction.atomic():
+            samples.add.enqueue(1)
+        samples.add.enqueue(2)
+        self.assertEqual(seen, [0, 2])
+
+    def test_receiver_adds_no_query_to_an_enqueue(self):
         samples.add.enqueue(1)
-        self.assertEqual((seen, elsewhere(Job.objects.count)), ([0], 1))
+        with CaptureQueriesContext(connection) as plain:
+            samples.add.enqueue(1)
+        self.on_enqueued(lambda: None)
+        with self.assertNumQueries(len(plain)):
+            samples.add.enqueue(1)
+
+    def test_job_is_stored_if_a_receiver_closes_the_connection(self):
+        self.on_enqueued(close_old_connections)
+        result = samples.add.enqueue(1)
+        self.assertEqual(str(Job.objects.get().pk), result.id)
+
+    def test_conflict_in_a_receivers_callback_does_not_repeat_the_enqueue(self):
+        self.on_enqueued(lambda: transaction.on_commit(mock.Mock(side_effect=OperationalError)))
+        with (
+            mock.patch.object(type(sql.dialect(connection)), "is_conflict", return_value=True),
+            self.assertRaises(OperationalError),
+        ):
+            samples.add.enqueue(1)
+        self.assertEqual(Job.objects.count(), 1)
 
     def test_job_stays_enqueued_if_a_receiver_of_task_enqueued_fails(self):
         Group.objects.create(name="taken")
