@@ -1,7 +1,7 @@
 """Gates with real processes, while workers are killed.
 
 CHAOS_SECONDS, CHAOS_SEED  as for test_chaos
-CHAOS_PREVIOUS             a checkout of an earlier release, whose worker then takes part
+CHAOS_PREVIOUS             a checkout of the previous release, whose worker then takes part
 CHAOS_WITHOUT              limit, rate, ordered, unique, after, batch or admission: turns that off,
                            so that its check must fail
 """
@@ -89,14 +89,10 @@ class ChaosTests(ProcessTestCase):
         sys.stderr.write(f"{len(self.controls)} keys paused or resized\n")
         sys.stderr.write(f"{len(self.next_jobs)} jobs were next in a busy queue\n")
         violations = dict(history.violations())
-        if not by["previous"]:
-            # Release 0.3 admits jobs without regard to the controls.
-            violations.update(history.ignored_controls(self.controls))
-        if not PREVIOUS:
-            # The rounds of 0.4 have none of these properties, and those of 0.5 lack the last.
-            violations.update(history.interleaved())
-            self.assertLessEqual(self.most_admitted, ROUND_SIZE)
-            self.assertFalse(self.starved, "Jobs that were next in a busy queue gave way.")
+        violations.update(history.ignored_controls(self.controls))
+        violations.update(history.interleaved())
+        self.assertLessEqual(self.most_admitted, ROUND_SIZE)
+        self.assertFalse(self.starved, "Jobs that were next in a busy queue gave way.")
         self.assertFalse(violations, self.everything_said())
         self.assertTrue(previous or not PREVIOUS)
 

@@ -86,6 +86,16 @@ class BusyQueueTests(SimulationMixin, TestCase):
                 self.assertEqual(self.starts("high", 1), first)
                 Queue("small").purge()
 
+    def test_job_that_would_be_next_gets_the_key_from_the_backlog_of_its_busy_worker(self):
+        enqueue("bulk", count=99, seconds=TICK)
+        self.add_worker("urgent", "bulk")
+        for keys in (["one"], ["rate"], ["unique"]):
+            with self.subTest(keys):
+                enqueue("bulk", keys, count=2)
+                self.tick()
+                urgent = enqueue("urgent", keys)
+                self.assertEqual(self.starts("urgent", 1, ticks=5), urgent)
+
     def test_no_slot_goes_to_a_queue_whose_worker_is_busy_too(self):
         for queue in ("first", "second"):
             enqueue(queue, count=9, seconds=LONG)
@@ -213,15 +223,19 @@ class PropertyTests(SimulationMixin, TestCase):
                     self.unserved_until[queue] = worker.ends_at + self.PASSED_OVER_FOR + 2 * TICK
 
     def check_idle_keys(self, worker, jobs):
-        """A job that isn't next keeps a free worker waiting for a few polls at most."""
+        """A job that isn't next soon gives way to a waiter that is, or that has a free worker."""
         waiters = [one for one in jobs if one.is_blocked and worker.options.serves(one.queue)]
+        if worker.running is not None:
+            backlogs = {one.queue for one in jobs if not one.is_blocked}
+            waiters = [one for one in waiters if one.queue not in backlogs]
+            waiters = [one for one in waiters if self.is_next(one, jobs)]
         wanted = [one.payload["keys"] for one in waiters if has_one_slot(one)]
         last, self.idle_polls[worker] = self.idle_polls.get(worker, {}), {}
-        for job in jobs if worker.running is None else ():
+        for job in jobs:
             if not job.is_blocked and job.payload["keys"] in wanted and not self.is_next(job, jobs):
                 polls = self.idle_polls[worker][job.id] = last.get(job.id, 0) + 1
                 if self.now > self.unserved_until.get(job.queue, -1):
-                    self.assertLess(polls, 5, f"{job} keeps {job.payload} from a free worker.")
+                    self.assertLess(polls, 5, f"{job} keeps {job.payload} from a waiter.")
 
 
 def has_one_slot(job):

@@ -4,8 +4,8 @@ An admitted job has its slots before it is claimed. If it goes unclaimed while a
 at one of its keys, its queue is *set aside* for a while, in one of two ways:
 
 - *Stopped*: no worker will claim from it. Its jobs give their slots to any other queue.
-- *Behind*: other jobs are ahead in the queue, and a free worker can start the waiter. The job gives
-  its slots to that waiter.
+- *Behind*: other jobs are ahead in the queue, while the waiter has a free worker or would be next
+  in its own queue. The job gives its slots to that waiter.
 
 The waiters of such a queue come last at every key, and so do those of a paused queue. A job that is
 next in a queue that is only behind is never set aside: otherwise a busy queue would starve it.
@@ -74,7 +74,7 @@ class Aside:
     queues: dict[str, int] = field(default_factory=dict)
     # The first job of each queue that is BEHIND.
     heads: dict[str, Head] = field(default_factory=dict)
-    # The admitted jobs that a free worker is waiting for.
+    # The admitted jobs that must give way to a waiter of another queue.
     unclaimed: Collection[int] = ()
     # The gates of the tickets that withhold jobs.
     jobs: list[str] = field(default_factory=list)
@@ -94,7 +94,7 @@ class Aside:
         return Urgency(NORMAL if standing == BEHIND else standing, job.rank)
 
     def of_holder(self, job: Entry) -> Urgency:
-        """Like `of_admitted`, but a job whose keys a free worker needs counts as a waiter."""
+        """Like `of_admitted`, but a job that must give way counts as a waiter."""
         return self.of_waiter(job) if job.id in self.unclaimed else self.of_admitted(job)
 
 
@@ -237,6 +237,8 @@ class IdleKeySearch:
         """Decide whether the unclaimed jobs of a queue give a key to the waiters of `others`."""
         found, working = self._found, set(filter(self._is_working, others))
         free = {one for one in working if any(served.serves(one) for served in self._free)}
+        # In a queue without due jobs, the waiter is next, even if its worker is busy right now.
+        free |= working - self._due
         head = self._heads.get(queue)
         jobs = [pk for pk in jobs if head and pk != head.id]
         if self._standings[queue] >= STOPPED or not self._is_working(queue):
