@@ -62,12 +62,17 @@ def run(job: Job) -> None:
         continuation.write_now()
     else:
         continuation.attach()
-    # An error that the task lists in `throws` is its answer, which Celery has stored.
-    is_expected = getattr(job, REPORTED, False) and isinstance(error, request.task.throws or ())
-    if error is not None and not is_expected:
+    if error is not None and not _is_expected(job, request, error):
         raise error
     if job.attempts >= job.max_attempts:
         continuation.acknowledge()
+
+
+def _is_expected(job: Job, request: Request, error: BaseException) -> bool:
+    """Return whether the task lists an error in `throws`, and Celery has stored it as a result."""
+    throws = request.task.throws or ()
+    classes = throws if isinstance(throws, type) else tuple(throws)
+    return getattr(job, REPORTED, False) and isinstance(error, classes)
 
 
 def _attempt(job: Job, request: Request, continuation: Continuation) -> BaseException | None:

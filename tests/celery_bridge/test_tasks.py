@@ -252,6 +252,15 @@ class RunTests(BridgeMixin, TestCase):
         run_due()
         self.assertEqual(Job.objects.dead().get().error_class, "builtins.OSError")
 
+    def test_task_whose_throws_is_a_list_succeeds(self):
+        @self.app.task(name="confirm", throws=[KeyError], shared=False)
+        def confirm():
+            return 1
+
+        result = confirm.delay()
+        run_due()
+        self.assertEqual((result.state, states()), ("SUCCESS", ["done"]))
+
     def test_expected_error_fails_its_chord(self):
         @self.app.task(name="reserve", throws=(KeyError,), shared=False)
         def reserve():
