@@ -16,7 +16,14 @@ from importlib import import_module
 from itertools import count
 from typing import Any
 
-from django.db import DatabaseError, OperationalError, connections, migrations, transaction
+from django.db import (
+    DatabaseError,
+    OperationalError,
+    ProgrammingError,
+    connections,
+    migrations,
+    transaction,
+)
 from django.db.backends.base.schema import BaseDatabaseSchemaEditor
 from django.db.migrations.state import ProjectState
 
@@ -174,11 +181,14 @@ def _try_lock(connection: Any, table: str, timeout: str, mode: str = "ACCESS EXC
 
 
 def _holders(connection: Any, table: str) -> dict[str, str]:
-    with connection.cursor() as cursor:
-        # A transaction otherwise keeps its first view of pg_stat_activity.
-        cursor.execute("SELECT pg_stat_clear_snapshot()")
-        cursor.execute(_HOLDERS, [table])
-        return dict(cursor.fetchall())
+    try:
+        with transaction.atomic(using=connection.alias), connection.cursor() as cursor:
+            # A transaction otherwise keeps its first view of pg_stat_activity.
+            cursor.execute("SELECT pg_stat_clear_snapshot()")
+            cursor.execute(_HOLDERS, [table])
+            return dict(cursor.fetchall())
+    except ProgrammingError:
+        return {"": "unknown without access to pg_locks and pg_stat_activity"}
 
 
 def _limit_wait(

@@ -12,7 +12,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from typing import Any
 
-from django.db import DatabaseError, OperationalError
+from django.db import DatabaseError, OperationalError, ProgrammingError
 from django.db.backends.base.base import BaseDatabaseWrapper
 
 from ..clock import monotonic
@@ -39,18 +39,17 @@ WHERE datname = current_database() AND pid <> pg_backend_pid() AND usesysid IS N
 
 def rebuild_indexes(connection: BaseDatabaseWrapper, table: str) -> None:
     """Rebuild a table's indexes, or log why not. Call it outside a transaction."""
-    if not asked(connection, IS_OWNER, [table]):
-        reason = "this role doesn't own the table"
-    elif not _wait_for_transactions(connection, table):
-        reason = f"a transaction has been open for over {TRANSACTION_WAIT:g} s"
-    else:
-        try:
-            _rebuild(connection, table)
-        except OperationalError as error:
-            # A timeout, a deadlock or a full disk.
-            reason = str(error).partition("\n")[0]
+    try:
+        if not asked(connection, IS_OWNER, [table]):
+            reason = "this role doesn't own the table"
+        elif not _wait_for_transactions(connection, table):
+            reason = f"a transaction has been open for over {TRANSACTION_WAIT:g} s"
         else:
+            _rebuild(connection, table)
             return
+    except (OperationalError, ProgrammingError) as error:
+        # A timeout, a deadlock, a full disk, or no access to pg_stat_activity.
+        reason = str(error).partition("\n")[0]
     logger.warning("The indexes of %s were not all rebuilt: %s.", table, reason)
 
 

@@ -5,11 +5,14 @@ from unittest import mock, skipUnless
 
 from django.core.management import call_command
 from django.db import DatabaseError, connection, transaction
+from django.db.migrations import RunSQL
+from django.db.migrations.state import ProjectState
 from django.test import TransactionTestCase
 
 from django_nobroker import Job, Queue, sql
 from django_nobroker.clock import Now
 from django_nobroker.sql import reindexing, shared
+from django_nobroker.sql.migrating import RepeatableMigration
 from tests.middleware.test_schemas import execute
 from tests.support.elsewhere import PATIENCE, Elsewhere
 from tests.support.work import eventually, work
@@ -147,6 +150,36 @@ class ReindexTests(TransactionTestCase):
         with self.assertLogs("django_nobroker") as logs:
             self.assertEqual(Queue().compact().removed, 1)
         self.assertIn("doesn't own the table", logs.output[0])
+
+
+@postgresql
+class HiddenActivityTests(TransactionTestCase):
+    """The role that owns the job table may not read pg_stat_activity."""
+
+    def setUp(self):
+        if execute("SHOW is_superuser")[0][0] != "on":
+            self.skipTest("needs a superuser")
+        self.addCleanup(
+            execute,
+            "RESET ROLE; GRANT SELECT ON pg_stat_activity TO PUBLIC;"
+            "ALTER TABLE nobroker_job OWNER TO CURRENT_USER",
+        )
+        execute("REVOKE SELECT ON pg_stat_activity FROM PUBLIC")
+        execute("ALTER TABLE nobroker_job OWNER TO pg_database_owner; SET ROLE pg_database_owner")
+
+    def test_migration_can_alter_the_job_table(self):
+        migration = RepeatableMigration("9999_test", "nobroker")
+        migration.operations = [RunSQL("ALTER TABLE nobroker_job ADD COLUMN added int")]
+        with transaction.atomic():
+            with connection.schema_editor() as editor:
+                migration.apply(ProjectState(), editor)
+            self.assertFalse(execute("SELECT added FROM nobroker_job"))
+            transaction.set_rollback(True)
+
+    def test_compact_says_why_it_rebuilds_no_index(self):
+        with self.assertLogs("django_nobroker") as logs:
+            reindexing.rebuild_indexes(connection, "nobroker_job")
+        self.assertIn("pg_stat_activity", logs.output[0])
 
 
 @postgresql
