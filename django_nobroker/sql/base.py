@@ -402,6 +402,10 @@ class Dialect:
         """Return whether this session's transactions use REPEATABLE READ or stricter isolation."""
         return False
 
+    def transaction_has_one_snapshot(self, connection: BaseDatabaseWrapper) -> bool:
+        """Like `has_one_snapshot`, for the open transaction, which may have set its own level."""
+        return self.has_one_snapshot(connection)
+
     def session_is_idle(self, connection: BaseDatabaseWrapper) -> bool:
         """Return whether the session is outside any transaction, as far as the driver knows."""
         return True

@@ -328,6 +328,9 @@ SELECT job.queue, job.priority, job.lease_losses, {self.due_in}, {self.begins_at
         with nullcontext() if is_open else transaction.atomic(using=connection.alias):
             return bool(session_value(connection, ISOLATION) != READ_COMMITTED)
 
+    def transaction_has_one_snapshot(self, connection: BaseDatabaseWrapper) -> bool:
+        return bool(asked(connection, ISOLATION) != READ_COMMITTED)
+
     def session_is_idle(self, connection: BaseDatabaseWrapper) -> bool:
         # 0 is IDLE in libpq, for psycopg 3 and 2 alike.
         return bool(connection.connection.info.transaction_status == 0)

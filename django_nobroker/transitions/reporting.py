@@ -31,6 +31,8 @@ class Deferred:
     # The handler's newest report, and the last one that the worker has written.
     newest: Report | None = None
     saved: Report | None = None
+    # Whether the attempt uses transactions that end with an ack or a checkpoint.
+    writes_job_row = False
 
     def __init__(self) -> None:
         # A process that the handler forks must write its reports itself.
@@ -42,7 +44,7 @@ def record(alias: str, job: Job, report: Report) -> bool:
     connection, deferred = connections[alias], job.deferred_progress
     if deferred is None or deferred.pid != os.getpid():
         return despite_cursor(_write, connection, job, report)
-    if not _should_defer(connection):
+    if not _should_defer(connection, deferred):
         supersede(job, report)
         try:
             # In a savepoint, so that an error doesn't break the handler's transaction.
@@ -55,12 +57,14 @@ def record(alias: str, job: Job, report: Report) -> bool:
     return Job.objects.using(alias).filter(pk=job.id, fence=job.lease_fence).exists()
 
 
-def _should_defer(connection: BaseDatabaseWrapper) -> bool:
+def _should_defer(connection: BaseDatabaseWrapper, deferred: Deferred) -> bool:
     # The worker's write would wait for this transaction on SQLite, and under REPEATABLE READ it
     # would make a later ack or checkpoint fail.
     dialect = sql.dialect(connection)
     return compat.in_transaction(connection) and not (
-        dialect.has_single_writer or dialect.has_one_snapshot(connection)
+        dialect.has_single_writer
+        or dialect.has_one_snapshot(connection)
+        or (deferred.writes_job_row and dialect.transaction_has_one_snapshot(connection))
     )
 
 

@@ -12,7 +12,7 @@ from django.test import TransactionTestCase, override_settings
 
 from django_nobroker import LeaseLost, Queue, policy, sql
 from django_nobroker.models import Job
-from django_nobroker.transitions import settle
+from django_nobroker.transitions import reporting, settle
 from tests.sql.test_isolation import project_default, run_sql
 from tests.support.elsewhere import elsewhere
 from tests.support.rows import locked_row
@@ -147,6 +147,34 @@ class TransactionTests(ProgressCase):
             connection.close()
 
         self.assertEqual(self.finish(handler).progress_note, "child")
+
+
+@skipUnless(connection.vendor == "postgresql", "others set the level before the transaction")
+@skipIf(type(sql.dialect(connection)) is sql.Dialect, "needs the database's own SQL")
+class OwnIsolationTests(ProgressCase):
+    def report(self, job):
+        run_sql("SET TRANSACTION ISOLATION LEVEL REPEATABLE READ")
+        job.set_progress(0.5)
+        # What the worker does a moment later.
+        if unsaved := reporting.unsaved([job]):
+            elsewhere(reporting.save, "default", unsaved)
+
+    def test_report_does_not_conflict_with_the_ack_or_checkpoint(self):
+        for handler in (
+            policy(atomic=True)(lambda job: self.report(job)),
+            lambda job: job.step("report", self.report, job),
+        ):
+            self.assertEqual(self.finish(handler).progress, 0.5)
+
+    def test_report_in_a_read_only_snapshot_is_visible_before_the_commit(self):
+        def handler(job):
+            self.assertFalse(sql.dialect(connection).has_one_snapshot(connection))
+            with transaction.atomic():
+                run_sql("SET TRANSACTION ISOLATION LEVEL REPEATABLE READ READ ONLY")
+                job.set_progress(0.5, "rows")
+                eventually(lambda: visible(job) == (0.5, "rows"))
+
+        self.finish(handler)
 
 
 class LockTests(ProgressCase):
