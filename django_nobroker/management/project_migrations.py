@@ -8,7 +8,7 @@ from contextlib import suppress
 from importlib import import_module
 
 from django.apps import apps
-from django.db import DEFAULT_DB_ALIAS, connections
+from django.db import DEFAULT_DB_ALIAS, connections, router
 from django.db.migrations.executor import MigrationExecutor
 from django.db.migrations.loader import MigrationLoader
 
@@ -44,6 +44,16 @@ def why_not_ready() -> str:
         # The server may be down, or a deploy may be writing the files.
         connection.close()
         return f"The project's migrations cannot be checked: {error}"
-    names = [str(migration) for migration, _ in plan if migration.app_label != "nobroker"]
+    # `migrate` also records the apps that a router excludes, but nobody may ever run it here.
+    recorded = {label for label, _ in executor.loader.applied_migrations}
+    labels = {migration.app_label for migration, _ in plan} - {"nobroker"}
+    awaited = {label for label in labels if label in recorded or _is_routed_to_default(label)}
+    names = [str(migration) for migration, _ in plan if migration.app_label in awaited]
     listed = ", ".join(names[:MAX_NAMED]) + (" and others" if names[MAX_NAMED:] else "")
     return f"Migrations are not applied: {listed}. Run manage.py migrate." if names else ""
+
+
+def _is_routed_to_default(app_label: str) -> bool:
+    if models := list(apps.get_app_config(app_label).get_models()):
+        return any(router.allow_migrate_model(DEFAULT_DB_ALIAS, model) for model in models)
+    return router.allow_migrate(DEFAULT_DB_ALIAS, app_label)
