@@ -78,7 +78,9 @@ def flush() -> None:
 
 def flush_metrics_and_logs() -> None:
     """Send what OpenTelemetry's own atexit functions would, in a fork that doesn't run them."""
-    for module, name in (("metrics", "get_meter_provider"), ("_logs", "get_logger_provider")):
+    # The module is private before OpenTelemetry 1.46.
+    logs = "logs" if "opentelemetry.logs" in sys.modules else "_logs"
+    for module, name in (("metrics", "get_meter_provider"), (logs, "get_logger_provider")):
         if api := sys.modules.get(f"opentelemetry.{module}"):
             getattr(getattr(api, name)(), "force_flush", lambda: None)()
 

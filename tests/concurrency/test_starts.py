@@ -36,6 +36,18 @@ class File:
 reader = export.PeriodicExportingMetricReader(export.ConsoleMetricExporter(out=File))
 metrics.set_meter_provider(MeterProvider(metric_readers=[reader]))
 """
+LOGS = """
+from opentelemetry import logs
+from opentelemetry.sdk.logs import LoggerProvider, export
+from django_nobroker.signals import job_done
+
+exporter = export.ConsoleLogRecordExporter(formatter=lambda record: "exported a record")
+provider = LoggerProvider()
+processor = export.BatchLogRecordProcessor(exporter, schedule_delay_millis=600_000)
+provider.add_log_record_processor(processor)
+logs.set_logger_provider(provider)
+job_done.connect(lambda **kwargs: logs.get_logger("shop").emit(body="done"), weak=False)
+"""
 
 
 class StartCase(ExitCase):
@@ -122,6 +134,16 @@ class SameBehaviorTests(StartCase):
                     if metric["name"] == "jobs"
                 ]
                 self.assertCountEqual(values, [2, 1])
+
+    @skipUnless(
+        find_spec("opentelemetry") and find_spec("opentelemetry.logs"), "needs OpenTelemetry 1.46"
+    )
+    def test_last_logs_of_a_forked_process_are_exported(self):
+        (self.scene / "shipped_settings.py").write_text(SETTINGS + LOGS)
+        for case, work in self.each([(COMMANDS[0], FORKED)]):
+            with case:
+                self.queue.enqueue_many([[], []])
+                self.assertEqual(work("--burst").wait().count("exported a record"), 2)
 
     def test_recycled_processes_reach_every_queue(self):
         for name in "abc":
