@@ -11,9 +11,16 @@ from django.core.management import call_command
 from django.core.management.commands import flush
 from django.db import connections
 from django.test import TransactionTestCase
-from django.test.runner import DiscoverRunner, ParallelTestSuite, iter_test_cases
+from django.test.runner import (
+    DiscoverRunner,
+    ParallelTestSuite,
+    RemoteTestResult,
+    RemoteTestRunner,
+    iter_test_cases,
+)
 
 from . import router
+from .time_limit import TimeLimit
 
 # By default, Hypothesis fails an example that takes 200 ms, and a strategy that draws slowly.
 hypothesis.settings.register_profile(
@@ -22,7 +29,7 @@ hypothesis.settings.register_profile(
 hypothesis.settings.load_profile("any-speed")
 
 
-class CountingResult(unittest.TextTestResult):
+class CountingResult(TimeLimit, unittest.TextTestResult):
     """Counts tests by outcome; `testsRun` leaves out skips on some versions of Python."""
 
     def __init__(self, *args, **kwargs):
@@ -65,6 +72,14 @@ class CountingResult(unittest.TextTestResult):
         self.skipped_ids.add(test.id())
 
 
+class LimitedRemoteResult(TimeLimit, RemoteTestResult):
+    pass
+
+
+class LimitedRemoteRunner(RemoteTestRunner):
+    resultclass = LimitedRemoteResult
+
+
 def run_subsuite(args):
     """Run tests in a process of the pool, which may not start processes while it is daemonic."""
     multiprocessing.current_process().daemon = False
@@ -75,6 +90,7 @@ class ThenAloneSuite(ParallelTestSuite):
     """Runs what is tagged "alone" in this process, after everything else has run in parallel."""
 
     run_subsuite = run_subsuite
+    runner_class = LimitedRemoteRunner
 
     def __init__(self, subsuites, *args, **kwargs):
         subsuites = list(subsuites)
@@ -106,6 +122,11 @@ class Runner(DiscoverRunner):
     def __init__(self, *, exhaustive=None, **options):
         super().__init__(**options)
         self.exhaustive = exhaustive
+
+    def run_tests(self, test_labels, **kwargs):
+        # A test that somebody names may be long on purpose, like a chaos test of an hour.
+        TimeLimit.ends_run = test_labels == ["tests"] or "CI" in os.environ
+        return super().run_tests(test_labels, **kwargs)
 
     def load_tests_for_label(self, *args):
         tests = iter_test_cases(super().load_tests_for_label(*args))

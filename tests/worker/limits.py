@@ -6,7 +6,7 @@ from django.test import TransactionTestCase, override_settings
 
 from django_nobroker import Queue
 from tests.support.rows import HOUR
-from tests.support.work import DEADLINE, Quiet, fresh, run, worker
+from tests.support.work import Quiet, eventually, fresh, run, worker
 
 
 def claim_of(job):
@@ -21,12 +21,10 @@ def reach_limit(job, after=0.0):
 def pass_limit(job):
     """Return once the worker has reacted to the limit, without sending a query."""
     reach_limit(job)
-    until = time.monotonic() + DEADLINE
-    while claim_of(job).aborted_by is None and time.monotonic() < until:
-        time.sleep(0.01)
-    # Released when the interruption has been set up.
-    with claim_of(job)._lock:
-        pass
+    claimed = claim_of(job)
+    # The lock is released once the interruption is set up. Don't take it: the interruption could
+    # arrive while this thread holds it.
+    eventually(lambda: claimed.aborted_by is not None and not claimed._lock.locked())
 
 
 @override_settings(NOBROKER={"TIMEOUT": HOUR, "MAX_ATTEMPTS": 1})

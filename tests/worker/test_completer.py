@@ -252,6 +252,26 @@ class LockedTests(RunningCompleter):
         self.assertEqual(self.bench.claimed_jobs.all(), self.claimed[:1])
 
 
+class LockedInTurnTests(RunningCompleter):
+    def test_outcomes_that_are_locked_in_different_commits_are_all_written(self):
+        apply, tried = settle.apply, set()
+
+        def locked_at_first(alias, outcomes, **options):
+            free = [one for one in outcomes if one.job.id in tried]
+            tried.update(one.job.id for one in outcomes)
+            return apply(alias, free, **options)
+
+        first, second = self.claimed[:2]
+        self.completer.stop()
+        self.running.answer()
+        with mock.patch.object(settle, "apply", locked_at_first):
+            self.bench.finish(first)
+            self.bench.finish(second)
+            self.assertEqual(states(first.job, second.job), ["leased", "leased"])
+            Elsewhere(self.completer.run).answer()
+        self.assertEqual(states(first.job, second.job), ["done", "done"])
+
+
 class InterruptedTests(RunningCompleter):
     def test_job_that_ends_while_interrupted_has_one_outcome(self):
         first, second = self.claimed[:2]
