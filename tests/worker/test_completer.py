@@ -6,7 +6,7 @@ from django.db import OperationalError, connection, transaction
 from django.db.backends.signals import connection_created
 from django.test import TestCase, TransactionTestCase
 
-from django_nobroker import Queue, Reject, Snooze, transitions
+from django_nobroker import Queue, Reject, Snooze, sql, transitions
 from django_nobroker.exceptions import Interrupted
 from django_nobroker.models import Attempt, Job
 from django_nobroker.transitions import settle
@@ -264,7 +264,10 @@ class LockedInTurnTests(RunningCompleter):
         first, second = self.claimed[:2]
         self.completer.stop()
         self.running.answer()
-        with mock.patch.object(settle, "apply", locked_at_first):
+        with (
+            mock.patch.object(type(sql.dialect(connection)), "skips_locked_freely", True),
+            mock.patch.object(settle, "apply", locked_at_first),
+        ):
             self.bench.finish(first)
             self.bench.finish(second)
             self.assertEqual(states(first.job, second.job), ["leased", "leased"])
