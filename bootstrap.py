@@ -1,10 +1,7 @@
-"""Make a virtual environment for one of this repository's programs, and run the program in it.
+"""Lets demo.py, runtests.py and the benchmarks run with nothing installed.
 
-Needs the standard library only. An environment belongs to one Python, one Django and one kind of
-work; it is made once, and again only when what it is made from has changed.
-
-    python bootstrap.py lint ruff check
-    python bootstrap.py --django 5.2 --extra postgresql tests python -m django shell
+Each restarts itself in a virtual environment in .venvs/, which is created at the first use, and
+again when its requirements change. This module may only use the standard library.
 """
 
 import sys
@@ -12,7 +9,6 @@ import sys
 if sys.version_info < (3, 11):  # noqa: UP036 - older ones must be told, not shown a traceback
     sys.exit(f"django-nobroker needs Python 3.11 or newer; this is {sys.version.split()[0]}.")
 
-import argparse
 import contextlib
 import hashlib
 import importlib.util
@@ -30,8 +26,6 @@ KINDS = {
     "benchmarks": (("mysql", "postgresql"), "benchmarks/requirements.txt"),
     "browser": ((), None),
     "demo": ((), "testproject/requirements.txt"),
-    "docs": ((), None),
-    "lint": (("postgresql",), None),
     "tests": ((), None),
 }
 
@@ -166,25 +160,3 @@ def _alone(path):
     with open(path, "w") as file:
         fcntl.flock(file, fcntl.LOCK_EX)
         yield
-
-
-def main():
-    """Run a command in an environment; without one, only make it."""
-    parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
-    parser.add_argument("kind", choices=KINDS)
-    parser.add_argument("--django", choices=DJANGOS)
-    parser.add_argument("--extra", action="append", default=[], help="postgresql or mysql")
-    parser.add_argument("command", nargs=argparse.REMAINDER)
-    options = parser.parse_args()
-    path, _ = prepare(options.kind, django=options.django, extras=options.extra)
-    if options.command:
-        program, *arguments = options.command
-        execute(
-            [program, *arguments],
-            VIRTUAL_ENV=str(path),
-            PATH=f"{_program(path, 'python').parent}{os.pathsep}{os.environ.get('PATH', '')}",
-        )
-
-
-if __name__ == "__main__":
-    main()

@@ -50,11 +50,18 @@ def parse():
     )
     parser.add_argument("labels", nargs="*", help="dotted names, which run all their tests")
     parser.add_argument("--all", action="store_true", help="run the exhaustive tests too")
+    parser.add_argument(
+        "--tag", action="append", default=[], help="only tests with one of these tags"
+    )
     parser.add_argument("--database", choices=(*DATABASES, "all"), default="sqlite")
     parser.add_argument(
         "--driver", choices=("psycopg2",), help="with --database postgresql: not psycopg 3"
     )
-    add_choices(parser, bootstrap.DJANGOS)
+    parser.add_argument("--django", choices=bootstrap.DJANGOS, help="default: the newest")
+    parser.add_argument(
+        "--no-bootstrap", action="store_true", help="use the Python that runs this as it is"
+    )
+    add_choices(parser)
     parser.add_argument(
         "--sql",
         choices=("base", "no-returning"),
@@ -93,14 +100,10 @@ def parse():
     return options
 
 
-def add_choices(parser, djangos):
+def add_choices(parser):
     """Add what every run of tests can be told, Django's own included."""
-    parser.add_argument("--django", choices=djangos, help="default: the newest")
     parser.add_argument("-k", action="append", dest="patterns", help="only tests that match")
     parser.add_argument("-v", "--verbosity", type=int, choices=range(4), default=1)
-    parser.add_argument(
-        "--no-bootstrap", action="store_true", help="use the Python that runs this as it is"
-    )
 
 
 def choose(database, directory, sql=None):
@@ -141,6 +144,7 @@ def run_here(options, directory):
         test_name_patterns=name_patterns(options),
         tags=["alone"] if options.slow else None,
         exhaustive=exhaustive(options),
+        job_tags=options.tag,
         exclude_tags=excluded(options),
         parallel=parallel,
         durations=options.durations,
@@ -218,6 +222,7 @@ def run_leg(options, database, sql):
     command += ["--no-bootstrap"] if options.no_bootstrap else []
     command += ["--browser"] if options.browser else []
     command += [word for pattern in options.patterns or () for word in ("-k", pattern)]
+    command += [f"--tag={tag}" for tag in options.tag]
     line = ""
     with subprocess.Popen([*command, *options.labels], stdout=subprocess.PIPE, text=True) as leg:
         for line in leg.stdout:

@@ -1,6 +1,6 @@
 """Run Django's own tests of its tasks against our backend, from the sources of this Django.
 
-    python tests/django_suite.py --database postgresql --django 6.0
+    tox -e tasks-django61
 
 Nothing of Django's tests is kept here: they are downloaded, changed as SWAPS and LEFT_OUT say in
 a directory of their own, and run from there. Every test of theirs runs, but for those in LEFT_OUT,
@@ -21,10 +21,8 @@ from pathlib import Path
 ROOT = Path(__file__).resolve().parents[1]
 sys.path[0] = str(ROOT)  # instead of tests/, whose modules are to be found in their package only
 
-import bootstrap  # noqa: E402
 import runtests  # noqa: E402
 
-DJANGOS = [version for version in bootstrap.DJANGOS if version != "5.2"]
 # The modules of Django's backends that ours stand in for; tests without them run unchanged.
 BACKENDS = ("django.tasks.backends.dummy", "django.tasks.backends.immediate")
 
@@ -83,9 +81,6 @@ LEFT_OUT = {
 def main():
     """Run what was asked for, and say how it went."""
     options = parse()
-    if not options.no_bootstrap:
-        extras = {options.database} - {"sqlite"}
-        bootstrap.enter("tests", django=options.django, extras=extras)
     os.chdir(ROOT)
     with tempfile.TemporaryDirectory(prefix="nobroker-django-") as directory:
         passed, failed, skipped = run_here(options, Path(directory))
@@ -100,7 +95,7 @@ def parse():
         description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
     )
     parser.add_argument("--database", choices=runtests.DATABASES, default="sqlite")
-    runtests.add_choices(parser, DJANGOS)
+    runtests.add_choices(parser)
     return parser.parse_args()
 
 
@@ -137,10 +132,9 @@ def run_here(options, directory):
 
 
 def downloaded(version):
-    """Return the path of the source distribution of a Django, beside the environments."""
-    kept = ROOT / ".venvs" / f"django-{version}.tar.gz"
+    """Return the path of the source distribution of a Django, which is kept in this environment."""
+    kept = Path(sys.prefix) / f"django-{version}.tar.gz"
     if not kept.exists():
-        kept.parent.mkdir(exist_ok=True)
         with tempfile.TemporaryDirectory(dir=kept.parent) as directory:
             download(version, Path(directory)).rename(kept)
     return kept

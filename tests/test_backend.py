@@ -34,6 +34,8 @@ if SUPPORTED:
     )
     from tests import task_samples as samples
 
+TAGS = ["inserts", "locks"]
+
 BACKEND = "django_nobroker.backend.NobrokerBackend"
 
 

@@ -14,6 +14,8 @@ from django_nobroker.models import Attempt, Job
 from tests.support.rows import HOUR, alter, expire, insert
 from tests.support.work import Quiet, fresh, states, work
 
+TAGS = ["inserts", "locks", "writes"]
+
 # Not JSON: the database does not check it.
 BROKEN = {
     "nothing": "",

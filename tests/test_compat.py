@@ -18,6 +18,8 @@ from django_nobroker import Job, Queue, compat
 from tests.support.processes import finish, spawn
 from tests.task_samples import add
 
+TAGS = ["runtime"]
+
 
 class AtomicBlockTests(TestCase):
     def test_blocks_of_a_test_case_are_recognized(self):

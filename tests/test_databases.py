@@ -11,6 +11,8 @@ from django_nobroker import Job, Queue, views
 from django_nobroker.sql import checks
 from tests.support.ledger import BACKEND, LedgerMixin, with_database
 
+TAGS = ["locks"]
+
 ONE_DATABASE = override_settings(TASKS={"default": BACKEND})
 
 

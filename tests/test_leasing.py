@@ -13,6 +13,8 @@ from tests.support.rows import LATE_RETRIES
 
 from .support.rows import alter, bring_forward, expire, seen_expired
 
+TAGS = ["locks", "writes"]
+
 
 class HolderTests(TestCase):
     """Only the instance that leased a job settles it."""

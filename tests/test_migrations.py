@@ -13,6 +13,8 @@ from django_nobroker.models import Job, State, WorkerProcess
 
 from .support.rows import insert
 
+TAGS = ["locks"]
+
 
 class UpgradeTests(TransactionTestCase):
     def migrate(self, *name):

@@ -17,6 +17,8 @@ from django_nobroker.tasks import SUPPORTED
 
 from .support.processes import ROOT, finish, spawn
 
+TAGS = ["runtime"]
+
 EARLY_TASK = """
 import django
 from django.apps import apps

@@ -18,6 +18,8 @@ from django_nobroker.models import Job
 
 from .support.rows import insert
 
+TAGS = ["inserts", "locks", "writes"]
+
 
 class ConstructionTests(SimpleTestCase):
     def test_invalid_options_are_refused(self):

@@ -25,6 +25,8 @@ from tests.support.work import Quiet, elsewhere
 if SUPPORTED:
     from tests.task_samples import add
 
+TAGS = ["locks"]
+
 SYNC = {"queue": "sync", "payload": 1, "every": SELDOM}
 
 

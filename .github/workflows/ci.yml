@@ -1,4 +1,4 @@
-# Provides the Pythons, databases and programs, and leaves the list of checks to .ci/run.
+# Runs each job of tox.ini with all its tests, and the README's commands on each platform.
 name: CI
 
 on:
@@ -14,13 +14,17 @@ concurrency:
   cancel-in-progress: true
 
 jobs:
-  checks:
-    runs-on: ubuntu-24.04
-    timeout-minutes: 45
+  readme:
+    name: README on ${{ matrix.os }}
+    runs-on: ${{ matrix.os }}
+    timeout-minutes: 30
     strategy:
       fail-fast: false
       matrix:
-        part: [1, 2, 3, 4]
+        os: [ubuntu-latest, macos-latest, windows-latest]
+    defaults:
+      run:
+        shell: bash
     steps:
       - uses: actions/checkout@v5
         with:
@@ -29,14 +33,42 @@ jobs:
           persist-credentials: false
       - uses: actions/setup-python@v6
         with:
-          # The last becomes python3, which runs the README's command with Django 5.2.
-          python-version: |
-            3.14
-            3.13
-            3.12
-            3.11
-      # For MySQL itself, which .ci/run installs and starts.
+          python-version: "3.11"
+      - run: env -u CI python3 demo.py
+      - run: env -u CI python3 runtests.py
+
+  list:
+    runs-on: ubuntu-24.04
+    outputs:
+      jobs: ${{ steps.list.outputs.jobs }}
+    steps:
+      - uses: actions/checkout@v5
+        with:
+          persist-credentials: false
+      - uses: astral-sh/setup-uv@v6
+      # Windows itself is tested above, so Wine is left out.
+      - id: list
+        run: |
+          uvx --with tox-uv tox list --no-desc | grep -vxE 'format|coverage|wine' >jobs
+          echo "jobs=$(jq -Rnc '[inputs]' jobs)" >>"$GITHUB_OUTPUT"
+
+  tox:
+    name: ${{ matrix.job }}
+    needs: list
+    runs-on: ubuntu-24.04
+    timeout-minutes: 45
+    strategy:
+      fail-fast: false
+      matrix:
+        job: ${{ fromJSON(needs.list.outputs.jobs) }}
+    steps:
+      - uses: actions/checkout@v5
+        with:
+          fetch-depth: 0
+          persist-credentials: false
+      - uses: astral-sh/setup-uv@v6
       - uses: mamba-org/setup-micromamba@v2
+        if: matrix.job == 'mysql'
       - name: Install the programs that tests use
         run: |
           sudo apt-get update -qq
@@ -46,4 +78,4 @@ jobs:
         run: sudo sysctl kernel.apparmor_restrict_unprivileged_userns=0
       - name: Start PostgreSQL and MariaDB
         run: docker compose up --wait
-      - run: .ci/run --full ${{ matrix.part }}/4
+      - run: uvx --with tox-uv tox -e ${{ matrix.job }} -- --all

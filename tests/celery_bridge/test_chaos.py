@@ -17,6 +17,8 @@ from tests.concurrency.stage import PREVIOUS, QUICK, ProcessTestCase, cut_other_
 
 from . import workflows
 
+TAGS = ["faults"]
+
 COUNT = math.ceil(int(os.environ.get("CELERY_TASKS", "90")) / workflows.TASKS)
 SETTINGS = f"--settings={__package__}.settings"
 # A fault happens whenever this many more jobs are done.

@@ -29,6 +29,8 @@ if SUPPORTED:
     from .chaos_account import Account, Kill
     from .chaos_faults import RowFaults, SessionFaults, WorkerFaults
 
+TAGS = ["faults"]
+
 SECONDS = float(os.environ.get("CHAOS_SECONDS", 20))
 SEED = os.environ.get("CHAOS_SEED", "1")
 # Seconds after the last fault in which all jobs come to their end. What the dead workers held is

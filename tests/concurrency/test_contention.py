@@ -11,6 +11,8 @@ from django_nobroker.models import Attempt
 
 from .stage import DEADLINE, QUICK, ProcessTestCase
 
+TAGS = ["faults", "load"]
+
 
 class Repeating(threading.Thread):
     """Calls a function over and over, on a connection of its own, until it is stopped."""

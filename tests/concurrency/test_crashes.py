@@ -9,6 +9,8 @@ from django_nobroker.models import Attempt
 
 from .stage import ProcessTestCase
 
+TAGS = ["crashes"]
+
 
 @tag("any-database")
 class PoisonTests(ProcessTestCase):

@@ -11,6 +11,8 @@ from testproject.shop.models import Order, OrderLine, Product
 
 from .stage import QUICK, ProcessTestCase
 
+TAGS = ["faults"]
+
 
 def create_counters(number):
     """Yield new rows for handlers to count in, each of them 0."""

@@ -19,6 +19,8 @@ from tests.task_samples import add
 from .lasting import ignore_limit
 from .stage import ProcessTestCase
 
+TAGS = ["exits"]
+
 ACT = "tests.concurrency.lasting:act"
 STARTING = "tests.concurrency.starting:handle"
 STARTED = "Ctrl-C stops it"

@@ -25,6 +25,8 @@ from django_nobroker.transitions.gates.admission import ROUND_SIZE
 
 from .stage import DEADLINE, PREVIOUS, QUICK, ProcessTestCase
 
+TAGS = ["faults"]
+
 SECONDS = float(os.environ.get("CHAOS_SECONDS", 5))
 WITHOUT = os.environ.get("CHAOS_WITHOUT")
 WORK = ("nobroker_work", "tests.concurrency.gated:handle", "--concurrency", "4")

@@ -9,6 +9,8 @@ from django_nobroker.models import Attempt, WorkerProcess
 
 from .stage import QUICK, ProcessTestCase
 
+TAGS = ["load"]
+
 
 class LoadTests(ProcessTestCase):
     nobroker = {}

@@ -22,6 +22,8 @@ from tests.support.work import Quiet
 
 from .stage import PREVIOUS, QUICK, ProcessTestCase
 
+TAGS = ["faults"]
+
 JOBS = int(os.environ.get("MESSAGE_JOBS", "60"))
 SEED = os.environ.get("CHAOS_SEED", "1")
 GATES = [{}, {}, {"limit": Limit(4, key="limit")}, {"rate": Rate(1000, per=1, key="rate")}]

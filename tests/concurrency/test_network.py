@@ -9,6 +9,8 @@ from django_nobroker import Job
 from .proxy import Proxy
 from .stage import QUICK, ProcessTestCase
 
+TAGS = ["faults"]
+
 
 class NetworkCase(ProcessTestCase):
     """Starts workers that reach their server `through` a proxy."""

@@ -14,6 +14,8 @@ from django_nobroker.models import Attempt, Job
 from .importing import CALLS
 from .stage import QUICK, ProcessTestCase
 
+TAGS = ["faults"]
+
 LEASE = 4.0
 MIXES = [*([name] for name in CALLS), ["progress", "extend"]]
 # On SQLite the transactions take turns, and each blocks all renewals.

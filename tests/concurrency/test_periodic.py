@@ -13,6 +13,8 @@ from django_nobroker.models import Schedule
 
 from .stage import QUICK, ProcessTestCase
 
+TAGS = ["faults"]
+
 SECONDS = float(os.environ.get("PERIODIC_SECONDS") or 6)
 # Seconds between two kills.
 EVERY = 3.0

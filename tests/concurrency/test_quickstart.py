@@ -19,6 +19,8 @@ from tests.support.processes import environment
 
 from .stage import ProcessTestCase, Program
 
+TAGS = ["crashes"]
+
 # SQLite keeps milliseconds.
 GRAIN = timedelta(milliseconds=2)
 

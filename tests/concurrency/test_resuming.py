@@ -19,6 +19,8 @@ from tests.support.work import Quiet
 from . import scene
 from .stage import QUICK, ProcessTestCase
 
+TAGS = ["faults"]
+
 ROWS = int(os.environ.get("RESUME_ROWS", "700"))
 FAULTS = int(os.environ.get("RESUME_FAULTS", "6"))
 # Rows between two faults. Each fault hits the middle of a chunk.

@@ -9,6 +9,8 @@ from django_nobroker.models import Attempt, WorkerProcess
 from .harmful import DIRTY
 from .stage import ProcessTestCase, cut_other_sessions, other_sessions
 
+TAGS = ["faults"]
+
 HARMFUL = "tests.concurrency.harmful"
 
 

@@ -17,6 +17,8 @@ from django_nobroker.models import Format, Job, QueueControl, Schedule, WorkerPr
 from tests.support.rows import HOUR, SELDOM, alter, expire
 from tests.support.work import Quiet, fresh, states
 
+TAGS = ["pages"]
+
 
 def nothing(job):
     pass

@@ -10,3 +10,5 @@ By default each job meets each stop and each worker, but not each pair of them.
 ORDINARY_JOBS     comma-separated names of jobs, or "all", to run with every stop on every worker
 ORDINARY_PACKAGE  a checkout of another release, whose workers are tested instead
 """
+
+TAGS = ["exits"]

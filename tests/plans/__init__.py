@@ -3,3 +3,5 @@
 The statements are those that the package sends: each is explained just before it is run. The
 large tables have 30,000 rows; NOBROKER_PLAN_ROWS=1000000 in the environment makes it a million.
 """
+
+TAGS = ["locks", "plans"]

@@ -1,0 +1,1 @@
+TAGS = ["driver", "inserts", "locks", "writes"]

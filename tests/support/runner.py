@@ -20,6 +20,7 @@ from django.test.runner import (
 )
 
 from . import router
+from .tags import tags_of
 from .time_limit import TimeLimit
 
 # By default, Hypothesis fails an example that takes 200 ms, and a strategy that draws slowly.
@@ -119,9 +120,10 @@ class Runner(DiscoverRunner):
     parallel_test_suite = ThenAloneSuite
     counts = (0, 0, 0)
 
-    def __init__(self, *, exhaustive=None, **options):
+    def __init__(self, *, exhaustive=None, job_tags=(), **options):
         super().__init__(**options)
         self.exhaustive = exhaustive
+        self.job_tags = set(job_tags)
 
     def run_tests(self, test_labels, **kwargs):
         # A test that somebody names may be long on purpose, like a chaos test of an hour.
@@ -130,7 +132,14 @@ class Runner(DiscoverRunner):
 
     def load_tests_for_label(self, *args):
         tests = iter_test_cases(super().load_tests_for_label(*args))
-        return [test for test in tests if self.exhaustive in (None, is_exhaustive(test))]
+        return list(filter(self.is_selected, tests))
+
+    def is_selected(self, test):
+        if type(test).__module__ == "unittest.loader":
+            # It stands for a module that could not be imported, whose tags are unknown.
+            return True
+        has_tag = not self.job_tags or self.job_tags & tags_of(test)
+        return has_tag and self.exhaustive in (None, is_exhaustive(test))
 
     def get_resultclass(self):
         return CountingResult
@@ -216,12 +225,6 @@ def is_exhaustive(test):
     """Return whether only `--all` runs a test: if tagged so, or if "alone" and not "smoke"."""
     tags = tags_of(test)
     return "exhaustive" in tags or ("alone" in tags and "smoke" not in tags)
-
-
-def tags_of(test):
-    """Return the tags of a test and of its class."""
-    method = getattr(test, getattr(test, "_testMethodName", ""), None)
-    return {*getattr(test, "tags", ()), *getattr(method, "tags", ())}
 
 
 def can_clone():

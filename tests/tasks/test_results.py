@@ -21,6 +21,8 @@ if SUPPORTED:
     )
     from tests import task_samples as samples
 
+TAGS = ["inserts"]
+
 BACKEND = "django_nobroker.backend.NobrokerBackend"
 
 

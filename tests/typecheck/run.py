@@ -1,6 +1,6 @@
 """Check the sample project with mypy and pyright.
 
-    python3 bootstrap.py lint python tests/typecheck/run.py
+    tox -e lint
 
 Each must report an error on every line that ends with `# error`, and on no other line.
 """

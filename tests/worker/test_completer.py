@@ -18,6 +18,8 @@ from tests.support.rows import HOUR, expire
 from tests.support.work import Quiet, eventually, fresh, states
 from tests.support.workbench import Bench, end_attempt
 
+TAGS = ["writes"]
+
 
 class GroupTests(Quiet, TestCase):
     def claimed(self, count):

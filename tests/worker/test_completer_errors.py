@@ -19,6 +19,8 @@ from tests.support.rows import HOUR, LATE_RETRIES, expire
 from tests.support.work import Quiet, fresh, states, work
 from tests.support.workbench import Bench, end_attempt
 
+TAGS = ["inserts", "locks", "writes"]
+
 
 @contextlib.contextmanager
 def failing(*errors):

@@ -15,6 +15,8 @@ from django.utils import timezone, translation
 from django_nobroker import Queue, policy
 from tests.support.work import DEADLINE, Quiet, work
 
+TAGS = ["driver"]
+
 CUSTOMER = contextvars.ContextVar("customer", default=None)
 
 

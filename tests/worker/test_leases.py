@@ -19,6 +19,8 @@ from tests.support.rows import alter, bring_forward, expire, seen_expired, snaps
 from tests.support.work import DEADLINE, Background, Quiet, fresh, states, worker
 from tests.support.workbench import Bench, end_attempt, fake_task
 
+TAGS = ["locks", "writes"]
+
 
 def near(*claimed, left=1.0):
     """Let leases have run down to so many seconds, as far as their worker knows."""

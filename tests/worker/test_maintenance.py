@@ -16,6 +16,8 @@ from tests.support.rows import HOUR, alter, expire, seen_expired
 from tests.support.work import Quiet, fresh, states
 from tests.support.workbench import Bench
 
+TAGS = ["inserts", "writes"]
+
 
 class MaintenanceCase(Quiet, TestCase):
     def claimed(self, count=1, **options):

@@ -14,6 +14,8 @@ from tests.support.rows import HOUR, age, alter, expire, seen_expired
 from tests.support.work import Quiet, fresh, states, work
 from tests.support.workbench import Bench
 
+TAGS = ["inserts", "writes"]
+
 
 class ReapTests(Quiet, TestCase):
     def expired(self, count=3, queue="default"):

@@ -19,6 +19,8 @@ from tests.support.rows import HOUR, alter, locked_row
 from tests.support.work import DEADLINE, Background, Quiet, eventually, fresh, states, worker
 from tests.support.workbench import Bench, end_attempt, fake_task
 
+TAGS = ["locks"]
+
 
 class RenewTests(Quiet, TestCase):
     def claimed(self, count=1, **options):

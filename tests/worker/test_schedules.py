@@ -18,6 +18,8 @@ from tests.support.rows import SELDOM
 from tests.support.work import Quiet, work
 from tests.support.workbench import Bench
 
+TAGS = ["inserts", "locks", "writes"]
+
 SYNC = {"queue": "sync", "payload": 1, "every": SELDOM}
 
 

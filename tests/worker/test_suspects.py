@@ -7,6 +7,8 @@ from tests.support.rows import alter
 from tests.support.work import Quiet, fresh
 from tests.support.workbench import Bench, end_attempt
 
+TAGS = ["writes"]
+
 
 class SuspectTests(Quiet, TestCase):
     """A job that lost a lease may be what takes workers down: it is leased alone."""

@@ -25,6 +25,8 @@ from tests.support.work import (
     worker,
 )
 
+TAGS = ["inserts", "writes"]
+
 
 def nothing(job):
     pass

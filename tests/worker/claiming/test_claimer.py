@@ -12,6 +12,8 @@ from tests.support.rows import alter, insert
 from tests.support.work import Quiet, fresh, states
 from tests.support.workbench import Bench, end_attempt
 
+TAGS = ["writes"]
+
 
 class RoomTests(Quiet, TestCase):
     def fill(self, count, **columns):

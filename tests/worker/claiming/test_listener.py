@@ -17,6 +17,8 @@ from django_nobroker.worker.claiming.peers import Peers, PendingNotifications
 from tests.concurrency.stage import other_sessions
 from tests.support.work import DEADLINE, Quiet, eventually, states, worker
 
+TAGS = ["driver"]
+
 DIALECT = sql.dialect(connection)
 HEARS = DIALECT.can_listen(connection)
 

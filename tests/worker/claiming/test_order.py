@@ -9,6 +9,8 @@ from django_nobroker.worker.claiming import scans
 from tests.support.rows import alter, bring_forward
 from tests.support.work import Quiet, fresh, states, work
 
+TAGS = ["writes"]
+
 
 class OrderTests(Quiet, TestCase):
     def setUp(self):

@@ -9,6 +9,8 @@ from django_nobroker import Queue, transitions
 from tests.support.work import Background, Quiet, eventually, worker
 from tests.support.workbench import Bench
 
+TAGS = ["writes"]
+
 # More than the worker can have done at the deadline.
 MANY = 4_000
 

@@ -13,6 +13,8 @@ from tests.support.rows import insert
 from tests.support.work import Quiet
 from tests.support.workbench import Bench
 
+TAGS = ["writes"]
+
 LANE = sql.Lane("default", 0, 0)
 
 

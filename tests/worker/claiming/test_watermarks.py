@@ -21,6 +21,8 @@ from tests.support.rows import alter
 from tests.support.work import Quiet
 from tests.support.workbench import Bench
 
+TAGS = ["writes"]
+
 NOON = datetime(2026, 1, 1, 12, tzinfo=UTC)
 HOUR = timedelta(hours=1)
 

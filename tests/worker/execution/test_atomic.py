@@ -12,6 +12,8 @@ from django_nobroker.transitions import settle
 from django_nobroker.worker.execution import atomic
 from tests.support.work import Quiet, elsewhere, fresh, states, work
 
+TAGS = ["driver", "locks", "writes"]
+
 
 def groups():
     return set(Group.objects.values_list("name", flat=True))

@@ -18,6 +18,8 @@ from tests.support.elsewhere import elsewhere
 from tests.support.rows import locked_row
 from tests.support.work import Quiet, eventually, fresh, work
 
+TAGS = ["locks"]
+
 on_servers = skipIf(connection.vendor == "sqlite", "SQLite has only one writer")
 SHORT_LOCK_WAIT = {
     "postgresql": "SET lock_timeout = 10",

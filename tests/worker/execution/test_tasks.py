@@ -17,6 +17,8 @@ if SUPPORTED:
     from django_nobroker.tasks.framework import TaskResultStatus
     from tests import task_samples as samples
 
+TAGS = ["inserts", "writes"]
+
 CALL = '{"args": [], "kwargs": {}}'
 
 

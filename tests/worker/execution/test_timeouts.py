@@ -23,6 +23,8 @@ from tests.support.work import DEADLINE, Background, Quiet, eventually, fresh, s
 from tests.support.workbench import attempt
 from tests.worker.limits import reach_limit
 
+TAGS = ["driver", "locks"]
+
 LIMIT = 0.2
 IS_PLAIN = type(sql.dialect(connection)) is sql.Dialect
 WHY = "the plain ORM path cannot cancel a statement"

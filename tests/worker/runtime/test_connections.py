@@ -11,6 +11,8 @@ from django_nobroker import Queue, sql
 from tests.support.work import Background, Quiet, eventually, fresh, states, work, worker
 from tests.worker.runtime.test_sessions import MESSES, opened
 
+TAGS = ["driver"]
+
 
 class AsyncTests(Quiet, TransactionTestCase):
     def test_async_handlers_can_use_the_orm_and_leak_no_connections(self):

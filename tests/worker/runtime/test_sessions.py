@@ -16,6 +16,8 @@ from django_nobroker.transitions import notifications
 from django_nobroker.worker.runtime import connection as worker_connection
 from tests.support.work import DEADLINE, Quiet, fresh, work
 
+TAGS = ["driver", "locks"]
+
 # The plain ORM path asks no driver what state its session is in.
 PLAIN = type(sql.dialect(connection)) is sql.Dialect
 

@@ -24,6 +24,8 @@ from django_nobroker.worker.runtime.connection import (
 )
 from tests.support.work import Quiet
 
+TAGS = ["driver"]
+
 
 class Failing:
     """Work that fails with each of these errors in turn, then succeeds."""

@@ -1,0 +1,33 @@
+"""Tags that choose the jobs of tox.ini in which a test runs. Every test also runs on SQLite.
+
+Use Django's `@tag` on a test or a class, or set `TAGS` in a module or a package's `__init__.py`.
+"""
+
+import sys
+from itertools import accumulate
+
+JOB_TAGS = {
+    "locks": "depends on the SQL or the locks of PostgreSQL and MariaDB",
+    "faults": "starts workers, whose behavior under faults depends on the server",
+    "pages": "sends the queries of the admin, the commands or the Celery bridge",
+    "writes": "changes jobs, and so must also pass with the plain ORM",
+    "load": "starts competing workers, and must also pass with the plain ORM",
+    "inserts": "needs the IDs of new rows, which MySQL returns differently from MariaDB",
+    "plans": "depends on query plans, which differ between MySQL and MariaDB",
+    "driver": "depends on the differences between psycopg 2 and 3",
+    "runtime": "depends on the version of Python",
+    "exits": "interrupts or stops workers, which depends on the version of Python",
+    "crashes": "starts and kills workers, and also runs on SQLite with the newest Django",
+}
+
+
+def tags_of(test):
+    """Return the tags of a test, its class, its module and its packages."""
+    method = getattr(test, getattr(test, "_testMethodName", ""), None)
+    tags = {*getattr(test, "tags", ()), *getattr(method, "tags", ())}
+    for name in accumulate(type(test).__module__.split("."), "{}.{}".format):
+        own = set(getattr(sys.modules.get(name), "TAGS", ()))
+        if unknown := own - JOB_TAGS.keys():
+            raise LookupError(f"{name} has tags that no job selects: {sorted(unknown)}")
+        tags |= own
+    return tags
