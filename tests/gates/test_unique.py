@@ -40,6 +40,14 @@ class UniqueTests(GatesMixin, TestCase):
             )
         self.lease("a", "b")
 
+    def test_different_tasks_with_one_key_are_not_merged(self):
+        options = {"queue": "default", "max_attempts": 1, "gates": Gates(unique=Unique("key"))}
+        jobs = [
+            transitions.enqueue("default", {}, EnqueueOptions(task=task, **options))
+            for task in ("shop.index", "shop.remove", "shop.index")
+        ]
+        self.assert_states(jobs, "ready", "blocked", "cancelled")
+
     def test_until_finished_merges_duplicates_into_a_running_job(self):
         unique = Unique("key", until="finished")
         self.queue.enqueue("a", unique=unique)

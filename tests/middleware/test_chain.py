@@ -1,6 +1,7 @@
 """The order of middleware, and what happens when it or its metadata is wrong."""
 
 from contextlib import contextmanager, suppress
+from unittest import mock
 
 from django.contrib.auth.models import Group
 from django.core.checks import run_checks
@@ -156,3 +157,14 @@ class ChainTests(Quiet, TestCase):
                 Queue().enqueue(1)
         work(lambda job: calls.append(f"{translation.get_language()} {timezone.localtime():%z}"))
         self.assertEqual(calls, ["de +0900", "fr -0130"])
+
+
+@installed("Storing")
+class OnCommitTests(TestCase):
+    def test_metadata_is_that_of_the_call_even_if_it_is_mutated_before_the_commit(self):
+        context = {"tenant": "first"}
+        self.enterContext(mock.patch.object(Storing, "values", lambda self: {"context": context}))
+        with self.captureOnCommitCallbacks(execute=True):
+            Queue().enqueue_on_commit(1)
+            context["tenant"] = "second"
+        self.assertEqual(Job.objects.get().metadata, {"context": {"tenant": "first"}})
