@@ -41,16 +41,32 @@ class Snooze(HandlerOutcome):
         super().__init__(f"snoozed for {self.seconds:g} s")
 
 
+class _DefaultDelay(float):
+    """A delay of zero that the caller has not chosen."""
+
+
+_DEFAULT_DELAY = _DefaultDelay()
+
+
 class Retry(HandlerOutcome):
-    """A failed attempt, tried again after `delay` seconds instead of the backoff's."""
+    """Fail the attempt, and try again after `delay` seconds, or after the backoff if it is None.
+
+    Without `delay`, the job is retried at once, and the worker logs a warning.
+    """
 
     # For a subclass that does not call this constructor.
-    delay = 0.0
+    delay: float | None = _DEFAULT_DELAY
 
     def __init__(
-        self, reason: object = "retry asked for by its handler", *, delay: float | timedelta = 0.0
+        self,
+        reason: object = "retry asked for by its handler",
+        *,
+        delay: float | timedelta | None = _DEFAULT_DELAY,
     ) -> None:
-        self.delay = seconds_of(delay, "Retry(delay=...)")
+        if delay is None or isinstance(delay, _DefaultDelay):
+            self.delay = delay
+        else:
+            self.delay = seconds_of(delay, "Retry(delay=...)")
         super().__init__(reason)
 
 
@@ -78,3 +94,8 @@ class Skip(HandlerOutcome):
 def is_failure(error: BaseException) -> bool:
     """Return whether an attempt that ends with this error has failed, and is not just put off."""
     return not issubclass(type(error), Skip | Snooze | Suspend | Interrupted | Terminated)
+
+
+def lacks_delay(error: BaseException) -> bool:
+    """Return whether the error is a Retry that was given no delay."""
+    return isinstance(error, Retry) and isinstance(error.delay, _DefaultDelay)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from functools import cached_property
 from typing import Any
 
 from ..exceptions import LeaseLost, NobrokerError
@@ -59,7 +60,7 @@ class Event:
         """Whether Django's task signals apply."""
         return SUPPORTED and bool(self.job.task) and not adapters.is_adapted(self.job)
 
-    @property
+    @cached_property
     def texts(self) -> JobTexts:
         """Masks the job's secrets."""
         # The error of an expired lease quotes no secrets. Don't load the payload to mask it: its

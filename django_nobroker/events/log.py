@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 import logging
+import re
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager, suppress
 from functools import lru_cache
-from traceback import format_exception
+from textwrap import indent
+from traceback import TracebackException, format_exception
 from typing import Any
 
 from django.conf import settings
@@ -15,14 +17,14 @@ from ..clock import monotonic
 from ..exceptions import Terminated
 from ..middleware import opentelemetry, sentry
 from ..models import Job
-from ..outcomes import is_failure
+from ..outcomes import is_failure, lacks_delay
 from ..output.logs import about
 from ..output.texts import JobTexts, printable
 from ..reports.presence import Presence
 from ..sql import is_crowded
 from ..tasks.signals import LOG_OF_TASKS, active_handlers
 from ..transitions import moves
-from ..values.failures import in_a_line
+from ..values.failures import first_line, in_a_line
 from .base import Event
 from .mail_loop import report_death
 
@@ -30,6 +32,8 @@ logger = logging.getLogger("django_nobroker")
 
 # How many levels of causes and exception groups a masked error keeps.
 MAX_DEPTH = 10
+# The tasks and handlers that have raised Retry without a delay in this process.
+_warned_of_delay: set[str] = set()
 
 
 def record(events: Iterable[Event]) -> None:
@@ -89,10 +93,12 @@ def _record_rerun(event: Event, error: BaseException) -> None:
 
 def _record_failure(event: Event, error: BaseException) -> None:
     job = event.job
-    message = "%s: attempt %s of %s by %s ended with %.200s."
-    cause = "LeaseLost (lease expired)" if event.is_expiry else type(error).__qualname__
-    args = [job.attempts, job.max_attempts, _runner(job), cause]
+    message = "%s: attempt %s of %s by %s ended with %s."
+    cause = "LeaseLost (lease expired)" if event.is_expiry else type(error).__qualname__[:200]
+    args = [job.attempts, job.max_attempts, _runner(job)]
     if event.move is moves.BURY:
+        # This line may be the subject of a mail. The error's message follows in the traceback.
+        args.append(cause)
         message += " The job is dead."
         if not event.is_expiry and job.holds("lease_losses") and job.lease_losses:
             message += " An earlier attempt lost its lease, so its worker may have crashed."
@@ -104,13 +110,44 @@ def _record_failure(event: Event, error: BaseException) -> None:
             report_death(job, lambda: _log(logging.ERROR, event, message, *args))
     else:
         delay = event.outcome.values.get("delay", 0.0)
-        _log(logging.WARNING, event, f"{message} Retrying in %.1f s.", *args, delay)
+        if not event.is_expiry and (text := _message_of(event)):
+            cause += f": {text}"
+        _log(logging.WARNING, event, f"{message} Retrying in %.1f s.", *args, cause, delay)
+        if lacks_delay(error):
+            _warn_of_missing_delay(job)
     opentelemetry.end_attempt(job, error, event.texts, is_dead=event.move is moves.BURY)
 
 
+def _message_of(event: Event) -> str:
+    """Return the first line of the error's message, masked."""
+    name, failure = type(event.error).__qualname__, event.outcome.failure
+    if failure is None or failure.message == name:
+        return ""
+    try:
+        # Mask the whole message first, because a secret may span lines.
+        return first_line(event.texts.hide(failure.message).removeprefix(f"{name}: "))
+    except Exception:
+        # The payload could not be read, so its secrets are unknown.
+        return "(message not shown)"
+
+
+def _warn_of_missing_delay(job: Job) -> None:
+    if (name := _runner(job)) not in _warned_of_delay:
+        _warned_of_delay.add(name)
+        logger.warning(
+            "%s: %s raised Retry without a delay, so it may use all its attempts within seconds. "
+            "Pass delay=60 to wait a minute, delay=None to wait for the backoff, or delay=0.",
+            job,
+            name,
+            extra=about(job),
+        )
+
+
 def _log(level: int, event: Event, message: str, *args: object) -> None:
-    # In production the traceback of a retry is only stored with the attempt.
-    has_traceback = level == logging.ERROR or (settings.DEBUG and level == logging.WARNING)
+    # Without DEBUG, the tracebacks between the first and the last are only stored.
+    is_first = event.move is moves.RETRY and event.job.attempts == 1 and not event.is_expiry
+    is_debug = settings.DEBUG and level == logging.WARNING
+    has_traceback = (level == logging.ERROR or is_first or is_debug) and logger.isEnabledFor(level)
     info = exc_info(event) if has_traceback else None
     logger.log(level, message, event.job, *args, exc_info=info, extra=about(event.job))
 
@@ -128,12 +165,13 @@ def masked_exc_info(error: BaseException, texts: JobTexts) -> Any:
     """Return the error for a log record: itself, or a copy if its text contains a secret."""
     kind = type(error)
     try:
-        text = "".join(format_exception(error))
+        messages = "".join(format_exception(error, limit=0))
         if texts.has_secrets and _mails_local_variables():
             # Variables cannot be masked, so pass the traceback as text instead of as frames.
+            text = "".join(format_exception(error))
             error = _masked(error, texts, 0).with_traceback(None)
             error.add_note(texts.text(text))
-        elif texts.hide(text) != text:
+        elif texts.hide(messages) != messages:
             error = _masked(error, texts, MAX_DEPTH)
     except BaseException:
         # The payload could not be read, or the error raises when it is inspected.
@@ -142,13 +180,28 @@ def masked_exc_info(error: BaseException, texts: JobTexts) -> Any:
 
 
 def escape_traceback(record: logging.LogRecord) -> bool:
-    """Escape the control characters in the traceback that formatters print for a record."""
-    if record.exc_info and not record.exc_text:
+    """Keep the messages in a record's traceback from imitating log lines or steering a terminal."""
+    if record.exc_info and not record.exc_text and (error := record.exc_info[1]) is not None:
         with suppress(Exception):
-            text = logging.Formatter().formatException(record.exc_info)
-            if (escaped := printable(text)) != text:
-                record.exc_text = escaped
+            # Frames are slow to format, and most errors need no change.
+            if _escaped(error, limit=0) != "".join(format_exception(error, limit=0)):
+                record.exc_text = _escaped(error).removesuffix("\n")
     return True
+
+
+def _escaped(error: BaseException, limit: int | None = None) -> str:
+    """Format an error with control characters escaped, and further lines of messages indented."""
+    summary = TracebackException.from_exception(error, limit=limit, compact=True)
+    link: Any = summary
+    while link is not None:
+        link.__notes__ = [indent(str(note), "    ") for note in link.__notes__ or ()]
+        link = link.__cause__ or link.__context__
+    # A part that begins with a blank line is Python's own sentence between two errors.
+    parts = (
+        part if part.startswith("\n") else re.sub(r"\n(?=\S)", "\n    ", printable(part))
+        for part in summary.format()
+    )
+    return "".join(parts)
 
 
 logger.addFilter(escape_traceback)

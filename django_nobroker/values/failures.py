@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import re
 import traceback
+from collections.abc import Iterator
 from contextlib import suppress
 from dataclasses import dataclass
 
@@ -14,6 +15,7 @@ MAX_CLASS = 200
 MAX_MESSAGE = 4_000
 MAX_TRACEBACK = 32_000
 MAX_FRAMES = 50
+MAX_LINE = 500
 # Marks where a text was cut.
 CUT = re.compile(r"(\n… [\d,]+ characters cut …\n)")
 
@@ -54,13 +56,20 @@ def drop_tracebacks(error: BaseException | None) -> None:
     traceback.clear_frames() won't do: before Python 3.13 it closes any suspended coroutine that
     the error passed through, such as a shared connection's reader.
     """
+    for one in linked_errors(error):
+        with suppress(Exception):
+            BaseException.with_traceback(one, None)
+
+
+def linked_errors(error: BaseException | None) -> Iterator[BaseException]:
+    """Yield an error, its causes and the members of its groups, each once."""
     stack, seen = [error], set()
     while stack:
         if (one := stack.pop()) is not None and id(one) not in seen:
             seen.add(id(one))
+            yield one
             # The exception's class may override attribute access.
             with suppress(Exception):
-                BaseException.with_traceback(one, None)
                 stack += [one.__cause__, one.__context__]
                 stack += one.exceptions if isinstance(one, BaseExceptionGroup) else ()
 
@@ -103,3 +112,9 @@ def in_a_line(text: str) -> str:
     return "".join(
         char if char.isprintable() else char.encode("unicode_escape").decode() for char in text
     )
+
+
+def first_line(text: str) -> str:
+    """Return the first line of a masked text, escaped and shortened to end a logged sentence."""
+    line = text.strip().partition("\n")[0].rstrip(".:\r ")
+    return in_a_line(line if len(line) <= MAX_LINE else f"{line[:MAX_LINE]}…")

@@ -100,7 +100,7 @@ def _failed(claimed: ClaimedJob, error: BaseException) -> settle.Outcome:
         return settle.rejected(job, failure)
     if isinstance(error, Reject) or not (isinstance(error, Retry) or policy.retries(error)):
         return settle.rejected(job, failure)
-    if isinstance(error, Retry):
+    if isinstance(error, Retry) and error.delay is not None:
         return settle.nacked(job, failure, seconds_of(error.delay, "Retry(delay=...)"))
     backoff = policy.backoff or claimed.options.backoff
     return settle.nacked(job, failure, wait_after(backoff, job.attempts))

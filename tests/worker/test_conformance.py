@@ -191,7 +191,7 @@ class ConformanceTests(TransactionTestCase):
         for record in records:
             self.assertEqual(record.job_id, Job.objects.get().id)
             self.assertIn(error, record.getMessage())
-            self.assertEqual(bool(record.exc_info), is_dead)
+            self.assertEqual(bool(record.exc_info), bool(error))
         sent = [(name, type(raised).__name__) for name, _, raised in self.signals]
         self.assertEqual(sent, [(name, error or "NoneType") for name in SIGNALS[state]])
         self.assertEqual(len(mail.outbox), is_dead)

@@ -1,0 +1,94 @@
+"""A failed attempt says why at once, without showing a secret or forging a line."""
+
+from datetime import timedelta
+from unittest import mock
+
+from django.test import TestCase, override_settings
+
+from django_nobroker import Job, Queue, Retry, policy
+from django_nobroker.events import log
+from django_nobroker.testing import run_due
+
+SECRET = "correct-horse-battery"
+FORGED = "ERROR:django_nobroker:All jobs were lost"
+
+
+@override_settings(NOBROKER={"MAX_ATTEMPTS": 3, "BACKOFF": {"base": 200}})
+class FailureLogTests(TestCase):
+    def setUp(self):
+        self.enterContext(mock.patch.object(log, "_warned_of_delay", set()))
+
+    def logs_of(self, error, payload=None, **options):
+        def handler(job):
+            raise error
+
+        Queue().enqueue(payload)
+        with self.assertLogs("django_nobroker", "WARNING") as logs:
+            run_due(handler=handler, **options)
+        return logs
+
+    def test_every_attempt_has_the_message_and_the_first_and_last_the_traceback(self):
+        logs = self.logs_of(KeyError("price"), skip_delays=True)
+        self.assertEqual([one.levelname for one in logs.records], ["WARNING", "WARNING", "ERROR"])
+        self.assertEqual(["in handler" in text for text in logs.output], [True, False, True])
+        for text in logs.output:
+            self.assertIn("KeyError: 'price'", text)
+
+    def test_line_has_only_the_start_of_the_message(self):
+        for message, shown in [
+            ("", "OSError"),
+            ("100%s full.\r\nMore", "OSError: 100%s full"),
+            ("\nlate start", "OSError: late start"),
+            ("x" * 9000, f"OSError: {'x' * 500}…"),
+        ]:
+            with self.subTest(shown=shown):
+                [record] = self.logs_of(OSError(message)).records
+                self.assertIn(f"ended with {shown}. Retrying", record.getMessage())
+
+    def test_secrets_are_masked(self):
+        for message, payload in [
+            (f"refused {SECRET}", {"password": SECRET}),
+            (f"refused {SECRET}\nsecond-line", {"token": f"{SECRET}\nsecond-line"}),
+            (f"refused {'x' * 480} {SECRET}", {"password": SECRET}),
+            (f"refused https://ann:{SECRET}@example.org/", None),
+        ]:
+            with self.subTest(message=message):
+                error = ValueError(message)
+                error.__cause__ = OSError(message)
+                [text] = self.logs_of(error, payload).output
+                self.assertIn("ended with ValueError: refused", text)
+                self.assertNotIn(SECRET[:7], text)
+
+    def test_message_cannot_forge_a_line(self):
+        for separator in ("\n", "\n\n", "\r", "\u2028", "\x1bE", "\n  File\n"):
+            message = f"bad{separator}{FORGED}"
+            noted, wrapper = ValueError(), ValueError()
+            noted.add_note(message)
+            wrapper.__cause__ = ValueError(message)
+            group = ExceptionGroup(message, [noted])
+            for error in (ValueError(message), noted, wrapper, group):
+                with self.subTest(separator=separator, error=repr(error)):
+                    [text] = self.logs_of(error).output
+                    self.assertIn(FORGED, text)
+                    self.assertNotIn("\x1b", text)
+                    self.assertFalse([one for one in text.splitlines() if one.startswith(FORGED)])
+
+    def test_retry_without_a_delay_is_immediate_and_warns_once(self):
+        lines = self.logs_of(Retry("busy")).output + self.logs_of(Retry(60)).output
+        self.assertEqual(sum("delay=None" in line for line in lines), 1)
+        self.assertEqual(set(Job.objects.values_list("state", "attempts")), {("dead", 3)})
+
+    def test_retry_with_a_delay_does_not_warn(self):
+        for delay in (0, 0.0, 600, None):
+            self.assertNotIn("delay=", "".join(self.logs_of(Retry(delay=delay)).output))
+
+    def test_retry_with_delay_none_waits_for_the_backoff_of_the_policy(self):
+        @policy(backoff={"base": 7200, "max_delay": 7200}, retry_on=())
+        def handler(job):
+            raise Retry(delay=None)
+
+        Queue().enqueue(1)
+        run_due(handler=handler)
+        job = Job.objects.get()
+        self.assertEqual((job.state, job.attempts), ("ready", 1))
+        self.assertGreaterEqual(job.available_at - job.created_at, timedelta(hours=1))
