@@ -31,17 +31,26 @@ def run_due(
     ignore_rates: bool = False,
     skip_delays: bool = False,
     time_out: bool = False,
+    raise_errors: bool = False,
 ) -> WorkerStats:
     """Run all due jobs, of one queue or of all, on this thread; return the counts.
 
     `skip_delays` also runs scheduled, retrying, debounced and sleeping jobs, the earliest first.
     `time_out` lets each `job.receive()` that has a timeout and no message time out.
+    `raise_errors` stops at the first failed attempt, records it, and raises the job's exception.
 
     Raises LeaseInTransaction inside an `atomic()` of the test's own, and QueueError once jobs have
     re-enqueued or delayed themselves `max_recursion` times.
     """
     return _run(
-        queue, handler, using, max_recursion, skip_delays, time_out, ignore_rates=ignore_rates
+        queue,
+        handler,
+        using,
+        max_recursion,
+        skip_delays,
+        time_out,
+        ignore_rates=ignore_rates,
+        raise_errors=raise_errors,
     )
 
 
@@ -133,6 +142,7 @@ def run_interrupted(
     using: str | None = None,
     max_steps: int = 1000,
     ignore_rates: bool = False,
+    raise_errors: bool = False,
 ) -> WorkerStats:
     """Run jobs like `run_due`, but interrupt and resume them at every checkpoint.
 
@@ -154,7 +164,14 @@ def run_interrupted(
             steps.wake(Job.objects.using(self.alias).filter(pk=self.job.pk))
             super().suspend(0)
 
-    stats = _run(queue, handler, using, ignore_rates=ignore_rates, checkpoints=Interrupting)
+    stats = _run(
+        queue,
+        handler,
+        using,
+        ignore_rates=ignore_rates,
+        raise_errors=raise_errors,
+        checkpoints=Interrupting,
+    )
     if endless:
         raise QueueError(
             f"run_interrupted() stopped {endless[0]} after more than {max_steps} steps. Give its "

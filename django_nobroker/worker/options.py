@@ -42,6 +42,8 @@ class WorkerOptions:
     # For `testing`: whether rates reserve no slots, and an inline worker's class of checkpoints.
     ignore_rates: bool = False
     checkpoints: Any = None
+    # Whether an inline worker stops at the first failed attempt, and raises its error.
+    raise_errors: bool = False
     # Derived from `queues` and `exclude`.
     served: QueueFilter = field(init=False, repr=False, compare=False)
 

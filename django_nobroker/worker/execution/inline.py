@@ -13,10 +13,13 @@ from typing import Any
 from django.db import connections
 
 from ... import sql
+from ...outcomes import is_failure
+from ...transitions import moves
+from ...values.failures import linked_errors
 from ..claimed import ClaimedJob
 from ..claiming.claimer import Claimer
 from ..completer import Completer
-from ..completion import Completion
+from ..completion import Completion, WriteStatus
 from ..context import Context
 from ..dispatcher import SignalDispatcher
 from ..maintenance import Maintenance
@@ -75,6 +78,23 @@ class Inline:
         with protect_transaction(self._db.alias):
             checkpoints = self._context.options.checkpoints
             ended = neutral_context().run(run_attempt, claimed, checkpoints=checkpoints)
+        if self._context.options.raise_errors and ended.error is not None:
+            self._settle_and_fail(ended, ended.error)
+        else:
+            self._settle(ended)
+
+    def _settle_and_fail(self, ended: Completion, error: BaseException) -> None:
+        """Settle an attempt, and end the run with its error unless the job was only put off."""
+        # Reporting an error frees its tracebacks.
+        tracebacks = [(one, one.__traceback__) for one in linked_errors(error)]
+        self._settle(ended)
+        is_excused = ended.status is WriteStatus.LOST or ended.outcome.move is moves.SNOOZE
+        if is_failure(error) and not is_excused:
+            for one, traceback in tracebacks:
+                one.with_traceback(traceback)
+            self._context.fail(error)
+
+    def _settle(self, ended: Completion) -> None:
         group: list[Completion] = []
         self._claimed_jobs.finish(ended, group.append)
         self._completer.settle(group, self._db)
