@@ -11,7 +11,7 @@ from django.db import DEFAULT_DB_ALIAS, router
 
 from . import conf
 from .policies import policy_of
-from .values.arguments import find_function
+from .values.arguments import can_call, find_function
 
 
 def check_settings(**kwargs: Any) -> list[CheckMessage]:
@@ -88,4 +88,4 @@ def _fault(path: str) -> str | None:
         return f"cannot be imported: {type(error).__name__}: {error!s:.300}".rstrip(".")
     if policy_of(found).gates is not None:
         return "has gates in its @policy instead of in the queue's GATES setting"
-    return None if callable(found) else f"is a {type(found).__name__}, not a function"
+    return None if can_call(found) else f"is a {type(found).__name__}, not a function"

@@ -17,7 +17,7 @@ from ..interrupts import interruptible
 from ..models import Step
 from ..output.texts import remember_secrets
 from ..values import payloads
-from ..values.arguments import CENTURY, seconds_of, whole_number
+from ..values.arguments import CENTURY, can_call, seconds_of, whole_number
 from .base import BaseCheckpoints
 from .keyset import Keyset
 from .loops import Loop
@@ -50,7 +50,7 @@ class Checkpoints(BaseCheckpoints):
         kwargs: Mapping[str, Any],
     ) -> Any:
         """See `Job.step`."""
-        if not callable(function):
+        if not can_call(function):
             raise self.error(f"step {name!r} requires a function: job.step(name, function, *args).")
         step = self.begin(name, Step.Kind.STEP)
         if step.finished_at is None:

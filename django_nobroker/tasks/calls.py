@@ -11,12 +11,14 @@ import inspect
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from datetime import datetime
+from enum import Enum
 from functools import lru_cache
 from typing import TYPE_CHECKING, Any
 
 from ..exceptions import SerializationError
 from ..values import payloads
 from ..values.arguments import plain_signature
+from . import typed
 
 RETURN_VALUE = "the return value"
 
@@ -151,6 +153,8 @@ def _plain(value: Any, where: str) -> Any:
     except (TypeError, ValueError) as error:
         place, refused = _refused(value, where)
         advice = payloads.instead_of(refused)
+        if where != RETURN_VALUE and isinstance(refused, (*typed.SCALARS, Enum)):
+            advice += ", or annotate the parameter and use @task(typed=True)"
         raise type(error)(f"{error} in {place or 'the value'}; {advice}.") from None
 
 

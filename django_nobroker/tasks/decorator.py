@@ -12,6 +12,7 @@ from django.core.exceptions import ImproperlyConfigured
 
 from .. import policies
 from ..policies import PolicyOptions
+from ..values.arguments import can_call
 from . import INSTALL_BACKPORT, SUPPORTED
 
 if TYPE_CHECKING or SUPPORTED:
@@ -90,7 +91,7 @@ def task(function: Callable[..., Any] | None = None, **options: Any) -> Any:
     fields = {name: options.pop(name, default) for name, default in DJANGO_OPTIONS.items()}
 
     def define(function: Callable[..., Any]) -> Any:
-        if not callable(function):
+        if not can_call(function):
             raise TypeError(
                 f"@task takes a function, not {function!r:.80}. Pass options by name, as in "
                 '@task(queue_name="emails"), and use @task only once for each function.'

@@ -53,6 +53,15 @@ CHOICES = (
     *("priority", "queue_name", "run_after", "backend", "job_id", "subject", "expires", "timeout"),
     *GateOptions.__annotations__,
 )
+# The methods of Celery's tasks, and their equivalents.
+INSTEAD_OF_CELERY = {
+    "delay": "enqueue()",
+    "delay_on_commit": "enqueue_on_commit()",
+    "apply_async": "using(...).enqueue()",
+    "apply_async_on_commit": "using(...).enqueue_on_commit()",
+    "apply": "call()",
+    "run": "call()",
+}
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -97,6 +106,24 @@ class JobTask(_Task[P, R]):
     if TYPE_CHECKING:
 
         def get_backend(self) -> NobrokerBackend: ...
+
+    else:
+        # Hidden from type checkers, so that they still report these mistakes.
+
+        def __getattr__(self, name: str) -> NoReturn:
+            message = f"{type(self).__name__!r} object has no attribute {name!r}"
+            if name in INSTEAD_OF_CELERY:
+                message += f". Use {self.name}.{INSTEAD_OF_CELERY[name]} instead."
+            raise AttributeError(message)
+
+        def __call__(self, /, *args: Any, **kwargs: Any) -> NoReturn:
+            """Raise TypeError, with what to write instead."""
+            raise TypeError(
+                f"The task {self.module_path} is not callable. Use {self.name}.enqueue() to "
+                f"have a worker run it, or {self.name}.call() to run it now."
+            )
+
+        do_not_call_in_templates = True
 
     def using(
         self,

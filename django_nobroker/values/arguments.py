@@ -91,6 +91,12 @@ def whole_number(value: Any, name: str, *, least: int, most: int | None = None) 
     return int(value)
 
 
+def can_call(value: Any) -> bool:
+    """Like callable(), but false for a task, whose __call__() only explains the mistake."""
+    kind = type(value)
+    return callable(value) and not (hasattr(kind, "module_path") and hasattr(kind, "enqueue"))
+
+
 def find_function(path: str) -> Any:
     """Import `package.module.function` or `package.module:Class.method`.
 

@@ -29,7 +29,7 @@ from ...policies import Policy, policy_of
 from ...tasks import calls, typed
 from ...tasks.calls import mismatch
 from ...tasks.signals import is_received, log_state, send_signal
-from ...values.arguments import find_function
+from ...values.arguments import can_call, find_function
 from ..claimed import ClaimedJob, Fault
 from ..options import WorkerOptions
 
@@ -101,7 +101,7 @@ class Handler:
         name = function if isinstance(function, str) else _name_of(function)
         if isinstance(function, str):
             function = find_function(function)
-        if not callable(function):
+        if not can_call(function):
             raise HandlerNotFound(f"The handler {name!r:.200} is not a function.")
         if policy_of(function).gates is not None:
             raise QueueError(f"The @policy of the handler {name} cannot have gates. {FOR_PAYLOADS}")
