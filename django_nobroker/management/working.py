@@ -15,7 +15,7 @@ from dataclasses import replace
 from functools import partial
 from typing import Any, NoReturn, TextIO
 
-from django.conf import settings
+from django.conf import global_settings, settings
 from django.core.exceptions import ImproperlyConfigured
 from django.core.management.base import CommandError, OutputWrapper
 from django.db import Error, connections
@@ -29,6 +29,7 @@ from django_nobroker.values.arguments import seconds_of
 from django_nobroker.values.queue_filter import checked_patterns
 from django_nobroker.worker import Worker, WorkerOptions, WorkerStats
 from django_nobroker.worker.handover import Handover
+from django_nobroker.worker.project import find_tasks
 from django_nobroker.worker.runtime import system
 from django_nobroker.worker.runtime.heartbeat_file import HeartbeatFile
 from django_nobroker.worker.runtime.program import STOOD_STILL, STUCK, Program
@@ -43,6 +44,8 @@ logger = logging.getLogger("django_nobroker")
 STOP_FOR = 5.0
 # Seconds that a replacement waits for migrations, unless --wait is given.
 REPLACEMENT_WAIT = 300.0
+# The exit code at which Django's autoreloader starts a new process.
+RELOAD = 3
 
 
 class Work:
@@ -122,6 +125,7 @@ class Work:
                 self.wait()
             require_database(worker.alias)
             warn_of_unknown_queues(worker)
+            warn_of_missing_backend()
         if parent is not None:
             check_memory(worker.options)
         done = self._run(worker)
@@ -176,6 +180,8 @@ class Work:
         atexit.unregister(stop_and_wait)
         if program and (worker.gave_up or worker.is_retired):
             self._leave(program, worker, done, None)
+        if worker.limit_was_ignored and self._options["reload"]:
+            Program(is_replaceable=True).leave(RELOAD, partial(self._report, worker, done))
         self._report(worker, done)
         return done
 
@@ -198,19 +204,25 @@ class Work:
         without = f" except {', '.join(options.exclude)}" if options.exclude else ""
         order = ", in turn" if options.round_robin else ""
         dialect = sql.dialect(connections[worker.alias])
-        self._stdout.write(
+        self._say(
             f"Worker {worker.identity} serves {served}{without}{order}, {options.concurrency} at a "
             f"time, on {worker.alias!r} ({dialect.name}). Ctrl-C stops it."
         )
         if settings.DEBUG and self._program and not (self._parent or self._restart):
-            self._stdout.write("It won't see changes to your code. For that, pass --reload.")
+            self._say("It won't see changes to your code. For that, pass --reload.")
 
     def _report(self, worker: Worker, done: WorkerStats | None) -> None:
         if self._options["verbosity"] and done:
             told = ", ".join(f"{name.replace('_', ' ')} {n}" for name, n in done._asdict().items())
-            # A handler may have closed it.
-            with contextlib.suppress(OSError, ValueError):
-                self._stdout.write(f"Worker {worker.identity} ended: {told}.")
+            self._say(f"Worker {worker.identity} ended: {told}.")
+
+    def _say(self, text: str) -> None:
+        try:
+            self._stdout.write(text)
+        except (OSError, ValueError):
+            # Its reader is gone, or a handler has closed it. Neither is a reason to stop.
+            if self._program is not None:
+                system.flush_output()
 
     def _leave(
         self,
@@ -288,9 +300,24 @@ def warn_of_unknown_queues(worker: Worker) -> None:
         unknown = stats.unknown_queues(worker.alias, worker.options.served.named)
     except Error as error:
         raise unusable(worker.alias, error) from error
-    for name in unknown:
+    suspects = set(unknown) - {"default"}
+    if suspects:
+        suspects -= {task.queue_name for task in find_tasks()}
+    for name in sorted(suspects):
         logger.warning(
-            "Queue %s is not in NOBROKER['QUEUES'] and has no jobs. Check its name.", name
+            "Queue %s is not in NOBROKER['QUEUES'] and has no jobs or tasks. Check its name.", name
+        )
+
+
+def warn_of_missing_backend() -> None:
+    """Log if the project has tasks, but no TASKS setting that would send them to a worker."""
+    is_unset = getattr(settings, "TASKS", None) is getattr(global_settings, "TASKS", None)
+    if is_unset and (tasks := find_tasks()):
+        logger.warning(
+            "There is no TASKS setting, so tasks such as %s run inline, as soon as they are "
+            'enqueued, and never reach this worker. Add to your settings: TASKS = {"default": '
+            '{"BACKEND": "django_nobroker.backend.NobrokerBackend", "QUEUES": []}}',
+            tasks[-1].module_path,
         )
 
 

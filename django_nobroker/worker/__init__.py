@@ -74,6 +74,7 @@ from .execution.runner import Runner
 from .handover import Handover
 from .maintenance import Maintenance
 from .options import WorkerOptions
+from .project import import_urlconf
 from .renewal import Renewer, visibility_timeouts
 from .runtime import process
 from .runtime.connection import cut_overdue
@@ -197,6 +198,7 @@ class Worker:
         if not inline and self._runs_jobs_here():
             # A module may need the main thread, which the claimer can't wait for.
             self._handlers.import_modules(self.options)
+        import_urlconf()
         logs.enable()
         if self._has_run:
             # A new identity for each run: the leases of an earlier one are not its own.

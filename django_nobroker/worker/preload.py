@@ -12,10 +12,7 @@ import socket
 import threading
 from concurrent.futures import ProcessPoolExecutor
 from contextlib import suppress
-from importlib import import_module
 
-from django.apps import apps
-from django.conf import settings
 from django.core.cache import caches
 from django.db import connections
 
@@ -24,6 +21,7 @@ from ..middleware import chain
 from ..output import logs
 from .execution.handlers import Handlers
 from .options import WorkerOptions
+from .project import import_task_modules, import_urlconf
 from .runtime import system
 
 logger = logging.getLogger("django_nobroker")
@@ -36,11 +34,8 @@ def preload(options: WorkerOptions, handler: str | None) -> None:
     """Import what jobs are likely to need, and close what that has opened."""
     chain.installed()
     Handlers(handler).import_modules(options)
-    # A module that fails is left to the workers, which report it when a job needs it.
-    modules = [f"{app.name}.tasks" for app in apps.get_app_configs()]
-    for module in [*modules, getattr(settings, "ROOT_URLCONF", "")]:
-        with suppress(Exception):
-            import_module(module)
+    import_task_modules()
+    import_urlconf()
     for adapter in adapters.registry.values():
         # This loads the framework and its tasks.
         adapter.periodic()

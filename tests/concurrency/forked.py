@@ -53,7 +53,7 @@ def run(args, env, log):
         os.dup2(output.fileno(), sys.stdout.fileno())
         os.dup2(output.fileno(), sys.stderr.fileno())
     for stream in (sys.stdout, sys.stderr):
-        stream.reconfigure(write_through=True)
+        stream.reconfigure(line_buffering=True)
     # All of this is made again when it is next asked for.
     for name in ("tests.settings", "tests.concurrency.settings"):
         del sys.modules[name]

@@ -16,6 +16,7 @@ INSTALLED_APPS = [
     "django.contrib.admin.apps.SimpleAdminConfig" if app == "django.contrib.admin" else app
     for app in INSTALLED_APPS
 ]
+ROOT_URLCONF = None
 
 DEBUG = _changes.get("DEBUG", False)
 NOBROKER = _changes.get("NOBROKER", {})

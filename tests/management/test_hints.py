@@ -1,17 +1,19 @@
 """Commands say what has happened, or what is missing."""
 
+import re
 import sys
 from io import StringIO
 from unittest import mock
 
 from django.apps import apps
-from django.core.management import CommandError, call_command
+from django.core.management import BaseCommand, CommandError, call_command
 from django.db import ProgrammingError
 from django.test import TestCase, TransactionTestCase, tag
 
 from django_nobroker import Queue
 from django_nobroker.events import log
 from django_nobroker.exceptions import DatabaseNotReady
+from django_nobroker.management.commands import nobroker
 from django_nobroker.models import WorkerProcess
 from django_nobroker.signals import job_enqueued
 from tests.support.processes import environment, finish, spawn
@@ -24,6 +26,24 @@ class HintTests(TestCase):
         with self.assertRaisesMessage(CommandError, "migrate") as caught:
             call_command("nobroker_stats")
         self.assertEqual(caught.exception.returncode, 4)
+
+    def test_help_lists_each_verb_once_under_a_heading(self):
+        text = nobroker.Command().create_parser("manage.py", "nobroker").format_help()
+        self.assertCountEqual(re.findall(r"^  ([a-z]+) ", text, re.MULTILINE), [*nobroker.found()])
+        self.assertIn("Run jobs:\n  work ", text)
+
+    def test_verbs_work_if_create_parser_takes_no_options(self):
+        original, out = BaseCommand.create_parser, StringIO()
+
+        # django-configurations replaces the method in this way.
+        def create_parser(self, prog_name, subcommand):
+            parser = original(self, prog_name, subcommand)
+            parser.add_argument("--configuration")
+            return parser
+
+        with mock.patch.object(BaseCommand, "create_parser", create_parser):
+            call_command("nobroker", "list", "--json", "--configuration=Dev", stdout=out)
+        self.assertEqual(out.getvalue(), "[]\n")
 
     def test_terminate_after_a_cancel_says_that_it_asked(self):
         Queue().enqueue(1)

@@ -60,6 +60,11 @@ class ReloadTests(TransactionTestCase):
     def starts(self):
         return self.log.read_text().count("Ctrl-C stops it")
 
+    def test_worker_restarts_after_a_job_ignores_its_time_limit(self):
+        long = Queue(max_attempts=1).enqueue("long", timeout=1)
+        short = Queue().enqueue("short")
+        eventually(lambda: states(long, short) == ["dead", "done"])
+
     @tag("smoke")
     def test_worker_restarts_after_every_code_change(self):
         eventually(lambda: self.starts() == 1)

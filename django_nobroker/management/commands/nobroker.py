@@ -6,7 +6,8 @@ Each file in `verbs/` is a verb, and so is each of the other commands, without i
 from __future__ import annotations
 
 import pkgutil
-from argparse import SUPPRESS, ArgumentParser
+import textwrap
+from argparse import SUPPRESS, ArgumentParser, RawDescriptionHelpFormatter
 from collections.abc import Sequence
 from importlib import import_module
 from typing import Any
@@ -20,6 +21,18 @@ from django_nobroker.management import commands, verbs
 from django_nobroker.management.database import require_database
 
 PREFIX = "nobroker_"
+# The sections of --help. Any other verb is listed under OTHERS.
+SECTIONS = {
+    "Run jobs": ("work", "enqueue", "send"),
+    "See what is happening": ("health", "stats", "list", "show", "inspect", "workers", "batches"),
+    "Repair or cancel jobs": ("dlq", "retry", "cancel", "skip", "recover"),
+    "Control queues": ("pause", "resume", "keys", "schedules", "purge"),
+}
+OTHERS = "Deploy and maintain"
+
+
+class HelpFormatter(DjangoHelpFormatter, RawDescriptionHelpFormatter):
+    """Keeps the layout of the list of verbs."""
 
 
 class Usual(BaseCommand):
@@ -45,14 +58,18 @@ class Command(BaseCommand):
         # If the first argument is a verb, only its module is imported.
         self.verbs = found(*self.argv[2:3])
         # Django's own options may come before or after the verb.
-        usual = Usual().create_parser("", "", add_help=False)
+        usual = Usual().create_parser("", "")
         for action in usual._actions:
             action.default = SUPPRESS
-        choices = parser.add_subparsers(dest="verb", metavar="VERB", required=True)
+        parser.formatter_class = HelpFormatter
+        parser.description = f"{self.help}\n{overview(self.verbs)}"
+        choices = parser.add_subparsers(
+            dest="verb", metavar="VERB", required=True, help="One of the verbs above."
+        )
         for name, command in sorted(self.verbs.items()):
             verb = choices.add_parser(
                 name,
-                help=command.help.partition(". ")[0].removesuffix("."),
+                add_help=False,
                 description=command.help,
                 parents=[usual],
                 formatter_class=DjangoHelpFormatter,
@@ -73,6 +90,19 @@ class Command(BaseCommand):
             # Not every command checks the database and its tables first.
             require_database(sql.database(options.get("database")))
             raise
+
+
+def overview(by_verb: dict[str, Any]) -> str:
+    """Return the verbs by section, each with the first sentence of its help."""
+    others = sorted(set(by_verb).difference(*SECTIONS.values()))
+    lines = []
+    for title, names in (*SECTIONS.items(), (OTHERS, others)):
+        lines.append(f"\n{title}:")
+        for name in names:
+            if name in by_verb:
+                summary = by_verb[name].help.partition(". ")[0].removesuffix(".")
+                lines += textwrap.wrap(f"  {name:<11}{summary}", 79, subsequent_indent=" " * 13)
+    return "\n".join(lines)
 
 
 def found(named: str = "") -> dict[str, Any]:

@@ -47,7 +47,8 @@ class Command(BaseCommand):
         add(
             "handler",
             nargs="?",
-            help="module:function that runs all jobs. Default: the HANDLER of each queue.",
+            help="module:function that runs the payload jobs; tasks need none. Default: the "
+            "HANDLER of each queue.",
         )
         add(
             "-q",
@@ -154,7 +155,6 @@ class Command(BaseCommand):
         show_log(int(options["verbosity"]))
         if options["reload"]:
             self._check_reload(options)
-            options["reload"] = False
             autoreload.run_with_reloader(self._work_until_reload, **options)
             return
         parent, program = Parent.of_this_process(), None
@@ -172,7 +172,7 @@ class Command(BaseCommand):
     def _work_until_reload(self, **options: Any) -> None:
         """Run the worker in the child process of Django's autoreloader."""
         try:
-            self.handle(**options)
+            Work(options, self.stdout, None, self._unsilenced).serve(None)
         except CommandError as error:
             cause = error.__cause__
             if isinstance(cause, ImportError) and not isinstance(cause, QueueError):

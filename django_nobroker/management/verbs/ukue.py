@@ -31,7 +31,7 @@ class Command(Verb):
     """Move jobs in one pass, or repeatedly until interrupted."""
 
     help = (
-        "Moves jobs from a ukue file into the project, or from the project into a ukue file. "
+        "Moves jobs to or from ukue, a separate job queue that is stored in one SQLite file. "
         "Waiting jobs and dead letters keep their priority, due time and attempts. Other programs "
         "can keep using the file."
     )

@@ -263,14 +263,9 @@ def _call_within(function: Callable[[], None], seconds: float = telemetry.FLUSH_
 
 def _flush() -> None:
     with suppress(RuntimeError):
-        sql.call_all([_flush_output, logging.shutdown, telemetry.flush], telemetry.FLUSH_WITHIN)
-
-
-def _flush_output() -> None:
-    for stream in (sys.stdout, sys.stderr):
-        # A handler may have closed or replaced it.
-        with suppress(OSError, ValueError, AttributeError):
-            stream.flush()
+        sql.call_all(
+            [system.flush_output, logging.shutdown, telemetry.flush], telemetry.FLUSH_WITHIN
+        )
 
 
 def _cancel_queries() -> None:

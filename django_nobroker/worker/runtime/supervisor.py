@@ -294,8 +294,7 @@ class Supervisor:
 
     def _fork(self) -> Fork | None:
         """Return the new process, or None in that process, whose stop signals stay blocked."""
-        for stream in filter(None, (sys.stdout, sys.stderr)):
-            stream.flush()
+        system.flush_output()
         # The child must not run the supervisor's handlers.
         mask = signal.pthread_sigmask(signal.SIG_BLOCK, self._older_handlers)
         try:

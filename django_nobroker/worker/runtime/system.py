@@ -133,3 +133,15 @@ def _read(path: str | Path) -> str:
             return os.fsdecode(file.read())
     except OSError:
         return ""
+
+
+def flush_output() -> None:
+    """Flush standard output and error. If the reader of one is gone, discard it from now on."""
+    for stream in (sys.stdout, sys.stderr):
+        # A job may have closed or replaced it.
+        with suppress(OSError, ValueError, AttributeError):
+            try:
+                stream.flush()
+            except BrokenPipeError:
+                with open(os.devnull, "wb") as nowhere:
+                    os.dup2(nowhere.fileno(), stream.fileno())

@@ -6,7 +6,9 @@ import queue
 from collections.abc import Callable
 from contextvars import Context
 
+from django.conf import settings
 from django.db import connections
+from django.urls import set_script_prefix
 
 from ...integrations import telemetry
 from .connection import take_own
@@ -43,6 +45,9 @@ class WorkerThread(WatchedThread):
     def _run(self) -> None:
         self.steps = own_steps()
         try:
+            if settings.FORCE_SCRIPT_NAME is not None:
+                # django.setup() sets it only for the main thread.
+                set_script_prefix(settings.FORCE_SCRIPT_NAME)
             if self._own is None:
                 self._work()
             else:

@@ -1,0 +1,127 @@
+"""Under every kind of worker, a job sees the project that a management command sees."""
+
+import json
+import os
+import tempfile
+from pathlib import Path
+from unittest import skipUnless
+
+from django.test import TransactionTestCase, tag
+
+from django_nobroker import Job, Queue
+from tests.ordinary.matrix import KINDS, PLAIN, PRELOAD, PROCESSES, SLOTS
+from tests.support.processes import alone, environment, finish, spawn
+from tests.support.work import eventually, states
+
+FILES = {
+    "settings": """
+from tests.concurrency.settings import *
+
+INSTALLED_APPS += ["site_app"]
+ROOT_URLCONF = "site_app.urls"
+FORCE_SCRIPT_NAME = "/shop"
+""",
+    "urls": """
+from .tasks import asked
+
+asked.connect(lambda **kwargs: None, weak=False)
+urlpatterns = []
+""",
+    "tasks": """
+from django.dispatch import Signal
+from django.urls import get_script_prefix
+from django_nobroker import task
+
+asked = Signal()
+
+@task
+def look():
+    return [len(asked.send(None)), get_script_prefix()]
+
+@task
+async def alook():
+    return look.func()
+""",
+}
+CAN_FORK = hasattr(os, "fork")
+
+
+@alone
+@tag("any-database")
+class ProjectTests(TransactionTestCase):
+    def setUp(self):
+        folder = self.enterContext(tempfile.TemporaryDirectory())
+        self.app = Path(folder, "site_app")
+        self.app.mkdir()
+        for name, text in FILES.items():
+            self.append(name, text)
+        self.env = environment() | {"DJANGO_SETTINGS_MODULE": "site_app.settings"}
+        self.env["PYTHONPATH"] += os.pathsep + folder
+
+    def append(self, name, text):
+        with (self.app / f"{name}.py").open("a") as file:
+            file.write(text)
+
+    def start(self, *options):
+        return spawn("-m", "django", "nobroker_work", *options, env=self.env)
+
+    def enqueue(self):
+        jobs = Queue().enqueue_many([{}, {}])
+        for job, name in zip(jobs, ("look", "alook"), strict=True):
+            Job.objects.filter(pk=job.pk).update(task=f"site_app.tasks.{name}", backend="default")
+        return jobs
+
+    def assert_project_is_seen(self, kind):
+        jobs = self.enqueue()
+        self.assertNotIn("WARNING", finish(self.start("--burst", *kind.options)))
+        for job in jobs:
+            self.assertEqual(json.loads(Job.objects.get(pk=job.pk).result), [1, "/shop/"])
+
+    @tag("smoke")
+    def test_threads_have_the_receivers_and_the_script_prefix(self):
+        self.assert_project_is_seen(SLOTS)
+
+    def test_every_kind_has_the_receivers_and_the_script_prefix(self):
+        for kind in KINDS if CAN_FORK else [PLAIN]:
+            with self.subTest(options=kind.options):
+                self.assert_project_is_seen(kind)
+
+    def test_broken_urlconf_warns_once_and_jobs_run(self):
+        for source, reason, kind in [
+            ("raise OSError('no redis://u:hunter2hunter2@host')", "OSError: no redis", PLAIN),
+            ("raise SystemExit('no key')", "SystemExit: no key", PRELOAD if CAN_FORK else SLOTS),
+            (None, "ModuleNotFoundError", PLAIN),
+        ]:
+            with self.subTest(reason=reason):
+                (self.app / "urls.py").unlink()
+                if source:
+                    self.append("urls", source)
+                jobs = self.enqueue()
+                output = finish(self.start("--burst", *kind.options))
+                self.assertEqual(output.count(f"site_app.urls cannot be imported: {reason}"), 1)
+                self.assertNotIn("hunter2", output)
+                self.assertEqual(states(*jobs), ["done", "done"])
+
+    def test_missing_tasks_setting_warns_only_in_a_project_with_tasks(self):
+        self.append("settings", "del TASKS, ROOT_URLCONF\nINSTALLED_APPS = ['django_nobroker']\n")
+        self.assertNotIn("WARNING", finish(self.start("--burst")))
+        self.append("settings", "INSTALLED_APPS += ['site_app']\n")
+        self.assertRegex(finish(self.start("--burst")), "no TASKS setting.*site_app.tasks")
+
+    def test_only_a_queue_that_nothing_names_is_suspected_of_a_typo(self):
+        self.append("tasks", "@task(queue_name='reports')\ndef report(): pass\n")
+        output = finish(self.start("--burst", "-q", "default,reports,reprots"))
+        [warning] = [line for line in output.splitlines() if "WARNING" in line]
+        self.assertIn("Queue reprots", warning)
+
+    @skipUnless(CAN_FORK, "needs fork()")
+    def test_workers_are_replaced_when_nobody_reads_their_output(self):
+        del self.env["PYTHONUNBUFFERED"]
+        for kind in (PROCESSES, PRELOAD):
+            jobs = self.enqueue() + self.enqueue()
+            with self.start("--max-jobs", 1, *kind.options) as parent:
+                try:
+                    parent.stdout.close()
+                    eventually(lambda jobs=jobs: set(states(*jobs)) == {"done"})
+                finally:
+                    parent.terminate()
