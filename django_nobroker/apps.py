@@ -45,6 +45,7 @@ class NobrokerConfig(AppConfig):
         django_checks.register(check_policies)
         django_checks.register(backend.check_django)
         django_checks.register(database_checks.check_databases, django_checks.Tags.database)
+        django_checks.register(database_checks.check_foreign_keys, django_checks.Tags.models)
         pre_migrate.connect(migrating.watch_queries, sender=self)
         post_migrate.connect(migrating.unwatch_queries, sender=self)
         post_migrate.connect(write_format, sender=self, dispatch_uid="nobroker.format")

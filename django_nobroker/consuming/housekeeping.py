@@ -19,6 +19,8 @@ class Cleanup(NamedTuple):
 
     # Handles a batch in a database, and returns something true if there may be more.
     run: Callable[[str], object]
+    # What it does, for the log.
+    activity: str
     # Seconds between two runs.
     every: float
     # Whether it also runs if the database belongs to another ENVIRONMENT: see `formats`.
@@ -36,11 +38,11 @@ def _forget_workers(alias: str) -> None:
 
 
 CLEANUPS = (
-    Cleanup(_prune_jobs, every=10.0),
-    Cleanup(transitions.steps.delete_orphans, every=60.0),
-    Cleanup(transitions.messages.deliver, every=1.0),
-    Cleanup(transitions.messages.prune, every=600.0),
-    Cleanup(transitions.batches.prune, every=3600.0),
-    Cleanup(_forget_workers, every=60.0, any_environment=True),
-    Cleanup(forget_minutes, every=60.0),
+    Cleanup(_prune_jobs, "deleting old jobs", every=10.0),
+    Cleanup(transitions.steps.delete_orphans, "deleting old checkpoints", every=60.0),
+    Cleanup(transitions.messages.deliver, "delivering messages", every=1.0),
+    Cleanup(transitions.messages.prune, "deleting old messages", every=600.0),
+    Cleanup(transitions.batches.prune, "deleting old batches", every=3600.0),
+    Cleanup(_forget_workers, "deleting offline workers", every=60.0, any_environment=True),
+    Cleanup(forget_minutes, "deleting old counts", every=60.0),
 )

@@ -14,6 +14,7 @@ from .. import conf
 from ..tasks.databases import job_databases
 from . import dialect, is_tested
 from .poolers import OWN, has_pooler, needed_sessions, pool_size
+from .refusals import foreign_keys_to_jobs
 
 FLOORS = {
     "MariaDB": (10, 6),
@@ -22,6 +23,21 @@ FLOORS = {
     "SQLite": (3, 35),
 }
 LOOKALIKES = ("TiDB", "Vitess", "PlanetScale")
+
+
+def check_foreign_keys(**kwargs: Any) -> list[CheckMessage]:
+    """Return a warning for each foreign key that keeps jobs from being deleted."""
+    return [
+        Warning(
+            "A foreign key to Job keeps workers from deleting old jobs, and the admin from "
+            "discarding them. Jobs are deleted in SQL, which ignores on_delete.",
+            hint="Link the job to the object with using(subject=obj), or store the job's ID in a "
+            "BigIntegerField.",
+            obj=field,
+            id="nobroker.W010",
+        )
+        for field in foreign_keys_to_jobs()
+    ]
 
 
 def check_databases(databases: Sequence[str] | None = None, **kwargs: Any) -> list[CheckMessage]:

@@ -402,6 +402,9 @@ SET {sets}"""
         found = [LAZY_FLUSH] if flush != 1 else []
         if int(asked(connection, "SHOW STATUS LIKE 'wsrep_cluster_size'") or 0):
             found.append(GALERA)
+        if asked(connection, LOGS_STATEMENTS):
+            # The isolation level cannot be corrected before this is.
+            return [*found, STATEMENT_BINLOG]
         level = asked(connection, ISOLATION)
         return found if level == READ_COMMITTED else [*found, isolation_problem(connection, level)]
 
@@ -412,6 +415,13 @@ GALERA = Problem(
     "fail with error 1213 and jobs may run twice.",
     "Send all connections of web servers and workers to one node at a time, then silence this "
     'check. See "Scale beyond one database" in the django-nobroker documentation.',
+)
+LOGS_STATEMENTS = "SELECT @@log_bin AND @@sql_log_bin AND @@binlog_format = 'STATEMENT'"
+STATEMENT_BINLOG = Problem(
+    "nobroker.W011",
+    "binlog_format is STATEMENT, so no job can run: workers claim jobs under READ COMMITTED, and "
+    "the server refuses such writes.",
+    "Set binlog_format to ROW or MIXED in the server's configuration.",
 )
 LAZY_FLUSH = Problem(
     "nobroker.W004",

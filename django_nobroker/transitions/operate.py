@@ -26,6 +26,7 @@ from ..clock import Ahead, Now
 from ..exceptions import QueueError
 from ..models import NOT_DUE, UNFINISHED, Job, JobQuerySet, QueueControl, State, Step
 from ..output.texts import hide_received
+from ..sql.refusals import explaining_references
 from ..values import payloads
 from ..values.arguments import checked_time, seconds_of
 from ..values.failures import clean
@@ -279,7 +280,8 @@ def delete(
     jobs = jobs.for_write()
     if states is not None:
         jobs = jobs.filter(state__in=states)
-    return _end(jobs, endings.delete, on_progress or tell)
+    with explaining_references():
+        return _end(jobs, endings.delete, on_progress or tell)
 
 
 def compact(alias: str, jobs: JobQuerySet) -> CompactionResult:

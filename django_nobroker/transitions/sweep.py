@@ -22,6 +22,7 @@ from ..models import Job, JobQuerySet, State, Ticket
 from ..models.tickets import split_marker
 from ..output.logs import about
 from ..policies import wait_after
+from ..sql.refusals import reason
 from ..values.failures import Failure
 from . import duplicates, settle, termination
 from .moves import BURY
@@ -204,11 +205,10 @@ def _end_alone(
     try:
         return _applied(alias, [_expiry(job, options)])
     except DatabaseError as error:
-        # Without the text of the error, which may show the whole row.
         logger.error(
             "%s cannot be recovered: %s. Check its row. Other jobs are not affected.",
             job,
-            type(error).__name__,
+            reason(error),
             extra=about(job),
         )
         return []

@@ -16,6 +16,7 @@ from django.db import connections
 from .. import sql
 from ..clock import monotonic
 from ..models import Job, JobQuerySet, State
+from ..sql.refusals import explaining_references
 from . import operate
 from .conflicts import retry_on_conflict
 from .gates.withholding import Withholding
@@ -59,7 +60,8 @@ def change_for(
     until = monotonic() + seconds
     jobs, changed = jobs.for_write(), 0
     for chunk, is_last in operate.chunks(jobs, after):
-        changed += change_chunk(jobs, list(chunk), change, witness)
+        with explaining_references():
+            changed += change_chunk(jobs, list(chunk), change, witness)
         after = max(chunk)
         if monotonic() >= until:
             return Round(changed, after, is_last)

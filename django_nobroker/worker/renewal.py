@@ -38,7 +38,9 @@ class Renewer:
 
     def __init__(self, context: Context) -> None:
         self._context = context
-        self._db = WorkerConnection(context.alias, context.shared, SHARE_WAIT)
+        self._db = WorkerConnection(
+            context.alias, context.shared, SHARE_WAIT, activity="renewing leases"
+        )
         self._stopped = threading.Event()
         self._long_running: set[ClaimedJob] = set()
 
@@ -70,7 +72,7 @@ class Renewer:
             # A new connection may work at once, and leases are running out.
             return min(pause, self._db.retry_delay)
         except STATEMENT_ERRORS as error:
-            logger.error("Leases could not be renewed: %s. Retrying.", type(error).__name__)
+            self._db.log_refusal(error)
         self._warn_of_long_runs(due)
         return pause
 

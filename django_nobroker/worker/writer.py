@@ -14,6 +14,7 @@ from ..clock import monotonic
 from ..models import Job
 from ..output.logs import about
 from ..policies import wait_after
+from ..sql.refusals import reason
 from ..transitions import moves, settle
 from ..values.failures import Failure, drop_tracebacks
 from .claimed import Lease
@@ -51,12 +52,11 @@ class CompletionWriter:
                 self.write([one], db)
             return
         [one] = group
-        # Not the text of the error, in which some databases show the whole row.
         name, job = type(error).__name__, one.job
         logger.error(
             "%s cannot be settled, because the database rejected its outcome: %s",
             job,
-            name,
+            reason(error),
             extra=about(job),
         )
         one.outcome = _refused(one, Failure.of(f"its outcome could not be stored: {name}"))
@@ -64,8 +64,9 @@ class CompletionWriter:
         error = self._write_or_refuse(group, db)
         if error is not None:
             one.status = WriteStatus.REFUSED
-            name = type(error).__name__
-            logger.error("%s stays leased until its lease expires: %s", job, name, extra=about(job))
+            logger.error(
+                "%s stays leased until its lease expires: %s", job, reason(error), extra=about(job)
+            )
 
     def _write_or_refuse(
         self, group: Sequence[Completion], db: WorkerConnection

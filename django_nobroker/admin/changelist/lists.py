@@ -58,11 +58,12 @@ class JobListAdmin(BaseAdmin):
     def get_urls(self) -> list[URLPattern]:
         """Exempt the changelist from ATOMIC_REQUESTS, so that bulk actions commit per batch.
 
-        Otherwise a step would block workers until it ends, and on SQLite all writers.
+        Otherwise a step would block workers until it ends, and on SQLite all writers. The
+        actions on one job are exempt too, so that they can report a commit that is refused.
         """
         urls: list[URLPattern] = super().get_urls()
         for url in urls:
-            if str(url.name).endswith("_changelist"):
+            if str(url.name).endswith(("_changelist", "_act")):
                 for alias in connections:
                     transaction.non_atomic_requests(alias)(url.callback)
         return urls

@@ -16,6 +16,8 @@ from ... import sql
 from ...clock import Now, monotonic
 from ...fields import UTCDateTimeField
 from ...models import Job, Ticket
+from ...output.repeats import RepeatLog
+from ...sql.refusals import reason
 from ...values.arguments import EARLIEST
 from ...values.queue_filter import QueueFilter
 from ..conflicts import retry_on_conflict
@@ -64,6 +66,7 @@ class Gatekeeper:
         # When to call `step` again at the latest, by the monotonic clock.
         self.due_at = 0.0
         self._failures, self._retry_at = 0, 0.0
+        self._errors = RepeatLog()
         self._sweeper = Sweeper(alias, ROUND_SIZE)
         self._stale: set[int] = set()
         self._starts: dict[tuple[int, int], float] = {}
@@ -129,12 +132,11 @@ class Gatekeeper:
         # A single broken connection or deadlock is no fault of the round.
         if self._failures > 1 or not isinstance(error, InterfaceError | OperationalError):
             rest = max(rest, min(FAILURE_REST * seconds, LONGEST_REST))
-            # The text of a database's error may show a whole row.
-            logger.error(
-                "Blocked jobs could not be admitted: %s. Retrying.",
-                type(error).__name__,
-                exc_info=not isinstance(error, Error),
-            )
+            message, why = "Blocked jobs could not be admitted: %s. Retrying.", reason(error)
+            if isinstance(error, Error):
+                self._errors.log(why, logging.ERROR, message, why)
+            else:
+                logger.error(message, why, exc_info=error)
         self.due_at = self._retry_at = monotonic() + rest
 
     def _step(self, peers: int) -> bool:

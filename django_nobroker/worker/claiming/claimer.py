@@ -5,7 +5,6 @@
 
 from __future__ import annotations
 
-import logging
 import time
 from collections.abc import Callable, Sequence
 from contextlib import suppress
@@ -21,8 +20,6 @@ from .leases import Leases, NeedsFreeSlot
 from .listener import BaseListener
 from .pace import Pace
 from .stop_conditions import StopConditions
-
-logger = logging.getLogger("django_nobroker")
 
 # Seconds to wait after a failed poll.
 REFUSED_PAUSE = 1.0
@@ -50,7 +47,7 @@ class Claimer:
         """Poll until the worker stops, and pass each leased job to `submit`."""
         context = self._context
         shared = context.shared if context.options.concurrency == 1 else None
-        db = WorkerConnection(context.alias, shared)
+        db = WorkerConnection(context.alias, shared, activity="polling for jobs")
         while not context.is_stopping:
             try:
                 batch = db.run(self.claim)
@@ -146,5 +143,5 @@ class Claimer:
             self.leases.connection_lost()
             self._context.work_event.wait(db.retry_delay)
         else:
-            logger.error("Polling for jobs failed: %s. Retrying.", type(error).__name__)
+            db.log_refusal(error)
             time.sleep(REFUSED_PAUSE)

@@ -86,9 +86,9 @@ class Maintenance:
         """Run the due tasks; return the seconds until the next tick."""
         pause = tick_interval(self._context)
         try:
-            self._attempt(self._check_environment)
+            self._attempt("checking the environment", self._check_environment)
             for task in self.tasks:
-                self._attempt(task.run_if_due)
+                self._attempt(task.activity, task.run_if_due)
             # A periodic job starts when it is due, and not up to a second later.
             pause = min(pause, max(0.0, self.schedules.due_at - monotonic()))
         except Unreachable:
@@ -103,17 +103,19 @@ class Maintenance:
         return pause
 
     def _try_to_sign_off(self) -> bool:
+        self.db.activity = "deregistering"
         try:
             return self.db.run(self.sign_off)
         except (Unreachable, *STATEMENT_ERRORS):
             return False
 
-    def _attempt(self, work: Callable[[], None]) -> None:
+    def _attempt(self, activity: str, work: Callable[[], None]) -> None:
         """Run one step. Log a database error instead of raising it, so the next step runs."""
+        self.db.activity = activity
         try:
             work()
         except STATEMENT_ERRORS as error:
-            logger.error("Queue maintenance failed: %s. Retrying.", type(error).__name__)
+            self.db.log_refusal(error)
 
     def _check_environment(self) -> None:
         """Check that the database belongs to this ENVIRONMENT; log when that changes."""

@@ -13,6 +13,8 @@ BUDGET = 0.5
 class MaintenanceTask:
     """Runs every `every` seconds, or once in each poll interval if that is longer."""
 
+    # What it does, for the log.
+    activity = "maintaining the queue"
     every: float
     # Whether it also runs if the database belongs to another ENVIRONMENT: see `formats`.
     any_environment = False

@@ -18,7 +18,7 @@ class CleanUp(MaintenanceTask):
 
     def __init__(self, context: Context, db: WorkerConnection, cleanup: Cleanup) -> None:
         super().__init__(context, db)
-        self._delete, self.every, self.any_environment = cleanup
+        self._delete, self.activity, self.every, self.any_environment = cleanup
 
     def run(self) -> None:
         until = monotonic() + BUDGET
@@ -32,6 +32,7 @@ class CleanUp(MaintenanceTask):
 class CancelExpired(MaintenanceTask):
     """Cancels expired jobs that no claim reaches, because their queue is paused or behind."""
 
+    activity = "cancelling expired jobs"
     every = 10.0
 
     def __init__(self, context: Context, db: WorkerConnection) -> None:

@@ -32,6 +32,7 @@ class Reap(MaintenanceTask):
     policy is consulted: the backoff is the queue's.
     """
 
+    activity = "recovering expired leases"
     every = 1.0
 
     def __init__(

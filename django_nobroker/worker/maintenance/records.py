@@ -15,6 +15,7 @@ from .base import MaintenanceTask
 class Heartbeat(MaintenanceTask):
     """Updates this worker's row in the worker list, and counts the other workers."""
 
+    activity = "recording the heartbeat"
     every = HEARTBEAT_EVERY
     any_environment = True
 
@@ -59,6 +60,7 @@ def _up(alias: str, queues: str) -> sql.Precompiled:
 class ChartMinutes(MaintenanceTask):
     """Writes the per-minute counts for the charts. An idle worker has nothing to write."""
 
+    activity = "saving the counts for the charts"
     every = 10.0
 
     @property

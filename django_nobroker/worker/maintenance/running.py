@@ -14,6 +14,7 @@ from .base import MaintenanceTask
 class Terminate(MaintenanceTask):
     """Stops the handlers of jobs that were cancelled with `terminate`. Short jobs cost no query."""
 
+    activity = "looking for cancelled jobs"
     every = 0.5
 
     @property
@@ -41,6 +42,7 @@ class GiveWay(MaintenanceTask):
     That job must have waited for a second, so that an idle worker has had time to take it.
     """
 
+    activity = "looking for more urgent jobs"
     every = 1.0
 
     def run(self) -> None:

@@ -8,6 +8,7 @@ import math
 from ... import conf
 from ...clock import monotonic
 from ...models import Schedule
+from ...sql.refusals import reason
 from ...tasks.databases import is_same_database, job_databases
 from ...tasks.periodic import load_tasks, wanted
 from ...transitions import periodic
@@ -22,6 +23,7 @@ logger = logging.getLogger("django_nobroker")
 class DeclareSchedules(MaintenanceTask):
     """Applies the PERIODIC setting, and records that a worker with it is still running."""
 
+    activity = "saving the schedules"
     every = 10.0
 
     def __init__(self, context: Context, db: WorkerConnection) -> None:
@@ -73,6 +75,7 @@ class RunSchedules(MaintenanceTask):
     It sleeps until the next scheduled time, and polls every 10 seconds for changed schedules.
     """
 
+    activity = "enqueueing periodic jobs"
     every = 10.0
 
     def __init__(
@@ -128,9 +131,8 @@ class RunSchedules(MaintenanceTask):
 
     def _refuse(self, schedule: Schedule, error: Exception) -> None:
         self.refused[schedule.name] = schedule.revision
-        # A driver's error text may show the whole row.
-        said = "check its database row" if isinstance(error, STATEMENT_ERRORS) else error
-        problem = f"{type(error).__name__}: {said}"
+        is_refusal = isinstance(error, STATEMENT_ERRORS)
+        problem = reason(error) if is_refusal else f"{type(error).__name__}: {error}"
         if self._problems.get(schedule.name) == problem:
             return
         self._problems[schedule.name] = problem

@@ -10,6 +10,7 @@ from __future__ import annotations
 import logging
 import math
 import random
+import re
 import threading
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
@@ -28,6 +29,8 @@ from django.db.utils import NotSupportedError
 
 from ... import sql
 from ...clock import monotonic
+from ...output.repeats import RepeatLog
+from ...sql import refusals
 from ...transitions.conflicts import retry_on_conflict
 from .watchdog import note_step, waiting
 
@@ -165,9 +168,20 @@ class WorkerConnection:
     """Runs the database work of one thread of a worker, on its own or a shared connection."""
 
     def __init__(
-        self, alias: str, shared: SharedConnection | None = None, share_wait: float | None = None
+        self,
+        alias: str,
+        shared: SharedConnection | None = None,
+        share_wait: float | None = None,
+        *,
+        activity: str = "saving outcomes",
     ) -> None:
         self.alias = alias
+        # What the thread is doing, for the log.
+        self.activity = activity
+        self._errors = RepeatLog()
+        # The first error of the current outage, and whether its end is to be logged.
+        self._outage = ""
+        self._logs_recovery = False
         self._share_wait = share_wait
         self._shared = shared or SharedConnection(alias)
         self._query_timeout = QueryTimeout()
@@ -207,6 +221,12 @@ class WorkerConnection:
                 return False
         return True
 
+    def log_refusal(self, error: Exception) -> None:
+        """Log one of the STATEMENT_ERRORS, or count it if it is a repeat."""
+        reason = refusals.reason(error)
+        message = f"{self.activity.capitalize()} failed: %s. Retrying."
+        self._errors.log(message + reason, logging.ERROR, message, reason)
+
     @property
     def retry_delay(self) -> float:
         """Seconds to wait before the next try: 0, or longer with each failure, up to 5."""
@@ -214,6 +234,7 @@ class WorkerConnection:
 
     def close(self) -> None:
         """Close this thread's connection, unless it is in a transaction of the caller's."""
+        self._errors.flush()
         connection = connections[self.alias]
         if not connection.in_atomic_block:
             connection.close()
@@ -231,28 +252,35 @@ class WorkerConnection:
         ):
             return work()
 
-    def _drop(self, error: Exception) -> None:
+    def _drop(self, error: Error) -> None:
         global _last_break
         _last_break = monotonic()
         self._pause = min(LONGEST_PAUSE, max(FIRST_PAUSE, self._pause * 2))
         if self._down_since is None:
-            self._down_since = monotonic()
-            logger.warning(
-                "The worker cannot use the database %r: %s. Retrying.",
-                self.alias,
-                one_line(error),
-            )
-            if sql.is_crowded(error):
-                logger.warning(
-                    "A worker process uses up to 2 connections per concurrent job, plus %s. "
-                    "Allow that many in the database %r, or lower --concurrency or --processes.",
-                    sql.OWN + 1,
-                    self.alias,
-                )
+            self._down_since, self._outage = monotonic(), one_line(error)
+            self._logs_recovery = False
+        self._log_outage(error)
         discard(self.alias)
 
+    def _log_outage(self, error: Error) -> None:
+        is_full = sql.dialect(connections[self.alias]).is_full(error)
+        message = "The worker cannot use the database %r while %s: %s. "
+        message += "Check its free disk space. Retrying." if is_full else "Retrying."
+        args = self.alias, self.activity, one_line(error)
+        if not self._errors.log(self._outage, logging.WARNING, message, *args):
+            return
+        # A full database still answers queries, which is no sign of recovery.
+        self._logs_recovery = not is_full
+        if sql.is_crowded(error):
+            logger.warning(
+                "A worker process uses up to 2 connections per concurrent job, plus %s. "
+                "Allow that many in the database %r, or lower --concurrency or --processes.",
+                sql.OWN + 1,
+                self.alias,
+            )
+
     def _up(self) -> None:
-        if self._down_since is not None:
+        if self._down_since is not None and self._logs_recovery:
             logger.warning(
                 "The worker reconnected to the database %r after %.1f s.",
                 self.alias,
@@ -264,7 +292,9 @@ class WorkerConnection:
 
 def one_line(error: Exception) -> str:
     """Return the text of a driver's error in one line, without a full stop."""
-    return " ".join(str(error).split()).rstrip(".?! ") or type(error).__name__
+    # PostgreSQL quotes rows and the statement in these lines.
+    text = re.split(r"\n(?:DETAIL|CONTEXT|LINE \d+):", str(error))[0]
+    return " ".join(text.split()).rstrip(".?! ") or type(error).__name__
 
 
 def discard(alias: str) -> None:

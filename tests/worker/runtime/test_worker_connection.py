@@ -15,6 +15,7 @@ from django.db import (
 from django.test import TestCase, TransactionTestCase, override_settings
 
 from django_nobroker import sql
+from django_nobroker.output import repeats
 from django_nobroker.worker.runtime import connection as worker_connection
 from django_nobroker.worker.runtime.connection import (
     LONGEST_PAUSE,
@@ -116,6 +117,35 @@ class WorkerConnectionTests(Quiet, TransactionTestCase):
         self.assertEqual(len(log.output), 2)
         self.assertIn("gone away", log.output[0])
         self.assertIn("reconnected", log.output[1])
+
+    def test_repeated_refusal_is_logged_once_and_then_as_a_count(self):
+        db = WorkerConnection("default", activity="polling for jobs")
+        with self.assertLogs("django_nobroker", "ERROR") as log:
+            for now, text in [(0, "a"), (1, "a"), (2, "b"), (60, "a"), (61, "a")]:
+                with mock.patch.object(repeats, "monotonic", return_value=now):
+                    db.log_refusal(DataError(text))
+            db.close()
+        first, other, count, rest = (record.getMessage() for record in log.records)
+        self.assertEqual(first, "Polling for jobs failed: DataError: a. Retrying.")
+        self.assertIn("DataError: b", other)
+        self.assertEqual(count, f"{first} This happened 2 more time(s) in the last 60 s.")
+        self.assertIn("1 more time", rest)
+
+    @mock.patch.object(repeats, "monotonic", lambda: 0.0)
+    def test_writes_that_fail_between_working_reads_are_logged_once(self):
+        for is_full, last, lines in [(True, "free disk space", 1), (False, "reconnected", 2)]:
+            db = WorkerConnection("default")
+            with (
+                mock.patch.object(type(sql.dialect(connection)), "is_full", return_value=is_full),
+                self.assertLogs("django_nobroker", "WARNING") as log,
+            ):
+                for _ in range(5):
+                    with self.assertRaises(Unreachable):
+                        db.run(Failing(OperationalError("cannot write\nDETAIL: a row")))
+                    db.run(Group.objects.count)
+            self.assertEqual(len(log.output), lines)
+            self.assertIn("while saving outcomes: cannot write. ", log.output[0])
+            self.assertIn(last, log.output[-1])
 
     def test_each_failure_lengthens_the_pause_up_to_a_limit(self):
         pauses = []
