@@ -29,6 +29,8 @@ SHOWN_ONLY = "not-run"
 NEEDS_TASKS = "tasks"
 # Mark of a copy of a file in the test project, whose own tests run it.
 COPIED = "testproject"
+# Mark of a file that `test_new_project` runs with pytest.
+PYTEST = "pytest"
 
 
 def for_this_django(source):
@@ -56,7 +58,7 @@ class Play(contextlib.ExitStack):
     def run(self):
         """Run every block of the page."""
         for block in self.page.of("python", "pycon"):
-            if {SHOWN_ONLY, COPIED} & {*block.marks} or (
+            if {SHOWN_ONLY, COPIED, PYTEST} & {*block.marks} or (
                 NEEDS_TASKS in block.marks and not SUPPORTED
             ):
                 continue
