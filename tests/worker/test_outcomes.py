@@ -193,4 +193,4 @@ class LogTests(TestCase):
             bring_forward(*Job.objects.all())
             work(handler)
         found = [(record.levelname, record.exc_info is not None) for record in logs.records]
-        self.assertEqual(found, [("WARNING", False), ("ERROR", True)])
+        self.assertEqual(found, [("WARNING", True), ("ERROR", True)])
