@@ -2,6 +2,9 @@
 
 Not CURRENT_TIMESTAMP: PostgreSQL's is the start of the transaction, and MySQL's is in the session's
 time zone. Migrations import Now for db_default, so its path must stay.
+
+On PostgreSQL, these expressions avoid what Citus refuses in an UPDATE: the clock inside CASE or
+COALESCE, and arithmetic on a column that could depend on the session's time zone.
 """
 
 from __future__ import annotations
@@ -12,7 +15,8 @@ from functools import partial
 from typing import Any
 
 from django.db.backends.base.base import BaseDatabaseWrapper
-from django.db.models import DurationField, Expression, FloatField, Func, Value
+from django.db.models import DurationField, Expression, F, FloatField, Func, Q, Value
+from django.db.models.functions import Coalesce, Greatest, Least
 from django.db.models.functions import Now as DjangoNow
 
 from .fields import UTCDateTimeField
@@ -84,6 +88,11 @@ class Ahead(Func):
         self, compiler: Any, connection: BaseDatabaseWrapper, **context: Any
     ) -> Compiled:
         template = "STATEMENT_TIMESTAMP() + (%(expressions)s) * INTERVAL '1 second'"
+        # Converting to UTC and back would slow down filters, which compute this for every row.
+        if self.contains_column_references:
+            template = _add_in_utc(
+                "STATEMENT_TIMESTAMP()", "(%(expressions)s) * INTERVAL '1 second'"
+            )
         return self.as_sql(compiler, connection, template=f"({template})", **context)
 
     def as_mysql(self, compiler: Any, connection: BaseDatabaseWrapper, **context: Any) -> Compiled:
@@ -97,3 +106,65 @@ class Ahead(Func):
             " PRINTF('%%%%+.3f seconds', %(expressions)s))"
         )
         return self.as_sql(compiler, connection, template=template, **context)
+
+
+class Shifted(Func):
+    """The time in a column, moved by a duration."""
+
+    template = "%(expressions)s"
+
+    def __init__(self, column: str, by: timedelta) -> None:
+        super().__init__(F(column) + by, output_field=UTCDateTimeField())
+
+    def as_postgresql(
+        self, compiler: Any, connection: BaseDatabaseWrapper, **context: Any
+    ) -> Compiled:
+        [total] = self.get_source_expressions()
+        (column, _), (by, params) = map(compiler.compile, total.get_source_expressions())
+        return f"({_add_in_utc(column, by)})", params
+
+
+class TimeOr(Coalesce):
+    """The time in a column, or `default` if the column is NULL."""
+
+    def __init__(self, column: str, default: Expression) -> None:
+        super().__init__(column, default, output_field=UTCDateTimeField())
+
+    def as_postgresql(
+        self, compiler: Any, connection: BaseDatabaseWrapper, **context: Any
+    ) -> Compiled:
+        # Here, both functions ignore NULL. GREATEST keeps a time that is later than the default.
+        column, default = self.get_source_expressions()
+        sql, params = compiler.compile(Greatest(column, Least(column, default)))
+        return sql, params
+
+
+class BroughtForward(Func):
+    """The time in a column, or the current time in the rows that match `where`.
+
+    `where` must match only rows in which the column is in the future.
+    """
+
+    template = "CASE WHEN {condition} THEN {now} ELSE {column} END"
+
+    def __init__(self, column: str, *, where: Q) -> None:
+        super().__init__(where, Now(), column, output_field=UTCDateTimeField())
+
+    def as_sql(self, compiler: Any, connection: BaseDatabaseWrapper, **context: Any) -> Compiled:  # type: ignore[override]
+        parts = map(compiler.compile, self.get_source_expressions())
+        (condition, params), (now, _), (column, _) = parts
+        template = context.get("template", self.template)
+        return template.format(condition=condition, now=now, column=column), params
+
+    def as_postgresql(
+        self, compiler: Any, connection: BaseDatabaseWrapper, **context: Any
+    ) -> Compiled:
+        # The interval is zero if the condition holds. Otherwise it is NULL, which LEAST ignores.
+        interval = "NULLIF(({condition})::integer, 0) * INTERVAL '0 seconds'"
+        template = "LEAST({column}, " + _add_in_utc("{now}", interval) + ")"
+        return self.as_sql(compiler, connection, template=template)
+
+
+def _add_in_utc(instant: str, interval: str) -> str:
+    """Return PostgreSQL's SQL for a sum that is immutable, unlike `timestamptz + interval`."""
+    return f"({instant} AT TIME ZONE 'UTC' + {interval}) AT TIME ZONE 'UTC'"

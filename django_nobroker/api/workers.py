@@ -16,11 +16,11 @@ from typing import Any
 
 from django.core.signals import setting_changed
 from django.db import Error
-from django.db.models.functions import Coalesce, Greatest
+from django.db.models.functions import Greatest
 from django.dispatch import receiver
 
 from .. import conf, events, sql, transitions
-from ..clock import Ahead, Now, monotonic
+from ..clock import Ahead, Now, TimeOr, monotonic
 from ..conf import QueueOptions
 from ..consuming.housekeeping import CLEANUPS
 from ..consuming.leasing import Leaser
@@ -217,7 +217,7 @@ class RemoteWorker(Leaser):
             defaults = {"name": self.client, "queues": self.queue, "concurrency": 0}
             row.get_or_create(identity=self.identity, defaults=defaults)
             row.update(
-                heartbeat_at=Now(), quiet_until=Greatest(Coalesce("quiet_until", until), until)
+                heartbeat_at=Now(), quiet_until=Greatest(TimeOr("quiet_until", until), until)
             )
 
     def _write_charts(self) -> None:

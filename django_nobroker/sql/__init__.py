@@ -35,6 +35,7 @@ from .own_sessions import (
 from .poolers import OWN, has_pooler, is_crowded, needed_sessions, pool_size
 from .postgresql import PostgreSQL
 from .precompiled import Precompiled
+from .randomness import RandomPerRow
 from .sessions import Session, call_all
 from .sqlite import SQLite
 from .tickets import (
@@ -70,6 +71,7 @@ __all__ = [
     "Mark",
     "NewJobs",
     "Precompiled",
+    "RandomPerRow",
     "Row",
     "Seen",
     "Session",

@@ -26,6 +26,8 @@ KINDS: dict[str, Field[Any, Any]] = {
     "float": FloatField(),
     "integer": IntegerField(),
     "text": TextField(),
+    # A time is passed as text, which the move casts.
+    "time": TextField(),
 }
 
 
@@ -52,6 +54,8 @@ class Transition:
 class GivenColumn(Expression):
     """A column of the derived table `given`."""
 
+    contains_column_references = True
+
     def __init__(self, name: str, output_field: Field[Any, Any]) -> None:
         super().__init__(output_field=output_field)
         self.name = name
@@ -62,6 +66,8 @@ class GivenColumn(Expression):
 
 class GivenParameter(GivenColumn):
     """A parameter of the statement, filled in when the statement is run."""
+
+    contains_column_references = False
 
     def as_sql(self, compiler: Any, connection: BaseDatabaseWrapper) -> tuple[str, tuple[Any, ...]]:
         return "%s", (Placeholder(self.name),)

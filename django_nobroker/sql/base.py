@@ -22,7 +22,7 @@ from django.db.models.functions import Greatest
 from .. import compat
 from ..clock import Ahead, Now
 from ..fields import UTCDateTimeField
-from ..models import Attempt, Job, JobQuerySet, State
+from ..models import Attempt, Job, JobQuerySet, State, Step
 from .assignments import Row, Transition
 from .claims import Claim, Lane, Mark, Start
 from .rows import LEASED
@@ -353,6 +353,12 @@ class Dialect:
         with connection.cursor() as cursor:
             for statement in connection.ops.sequence_reset_sql(no_style(), [Job]):
                 cursor.execute(statement)
+
+    # Steps
+
+    def insert_steps(self, connection: BaseDatabaseWrapper, steps: Sequence[Step]) -> None:
+        """Insert steps whose values may be subqueries. Call it in a transaction."""
+        Step.objects.using(connection.alias).bulk_create(steps, batch_size=100)
 
     # Gates
 

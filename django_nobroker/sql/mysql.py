@@ -40,7 +40,8 @@ NO_LOCKS = {1105, 1235}
 ISOLATION = "SHOW VARIABLES WHERE variable_name IN ('tx_isolation', 'transaction_isolation')"
 READ_COMMITTED = "READ-COMMITTED"
 
-KINDS = {"float": "DOUBLE", "integer": "BIGINT", "text": "LONGTEXT CHARACTER SET utf8mb4"}
+TEXT = "LONGTEXT CHARACTER SET utf8mb4"
+KINDS = {"float": "DOUBLE", "integer": "BIGINT", "text": TEXT, "time": TEXT}
 UPDATE = "UPDATE {table} FORCE INDEX (PRIMARY) SET {sets} WHERE id IN ({ids})"
 # Read N times as many expired leases as needed, because others may have locked the first ones.
 LOOK_AHEAD = 10

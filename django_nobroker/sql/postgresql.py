@@ -15,7 +15,7 @@ from django.db.backends.base.base import BaseDatabaseWrapper
 from django.db.models import BooleanField, F, Func
 
 from .. import compat
-from ..models import Attempt, Job, JobQuerySet
+from ..models import Attempt, Job, JobQuerySet, Step
 from .assignments import GivenParameter, Transition, assignments, filled
 from .base import IDLE_TIMEOUT, Change, NewJobs, Problem
 from .claims import WINDOW, Claim, Mark, time_parameter
@@ -26,18 +26,27 @@ from .sessions import PostgreSQLSession
 from .shared import Condition, NewRow, SharedDialect
 from .statements import REOPENS
 
-ARRAYS = {"float": "double precision[]", "integer": "bigint[]", "text": "text[]"}
+ARRAYS = {
+    "float": "double precision[]",
+    "integer": "bigint[]",
+    "text": "text[]",
+    "time": "timestamptz[]",
+}
 KEY_INDEX = "nobroker_job_key"
 
 ISOLATION = "SHOW transaction_isolation"
 READ_COMMITTED = "read committed"
 # Tickets come and go faster than their statistics are updated, so the planner gets no choice but to
 # follow the indexes. It would compile (JIT) any plan that it considers expensive for that reason.
-SHORT_TRANSACTION = f"""SELECT
-  set_config('idle_in_transaction_session_timeout', '{IDLE_TIMEOUT}s', true),
-  set_config('enable_seqscan', 'off', true), set_config('enable_bitmapscan', 'off', true),
-  set_config('enable_sort', 'off', true), set_config('enable_incremental_sort', 'off', true),
-  set_config('jit', 'off', true)"""
+# Citus can pass SET LOCAL on to the node that plans the queries, but not set_config().
+SHORT_TRANSACTION = (
+    f"SET LOCAL idle_in_transaction_session_timeout = '{IDLE_TIMEOUT}s'",
+    "SET LOCAL enable_seqscan = off",
+    "SET LOCAL enable_bitmapscan = off",
+    "SET LOCAL enable_sort = off",
+    "SET LOCAL enable_incremental_sort = off",
+    "SET LOCAL jit = off",
+)
 # Vacuum after 1,000 dead rows and 1% of the table, instead of a fifth of it, and at full speed.
 AUTOVACUUM = {
     "autovacuum_vacuum_scale_factor": 0.01,
@@ -290,6 +299,18 @@ SELECT job.queue, job.priority, job.lease_losses, {self.due_in}, {self.begins_at
             compat.raw_delete(Attempt.objects.using(jobs.db).filter(AmongIds(ids, "job_id")))
         return compat.raw_delete(self.with_ids(Job.objects.using(jobs.db), ids))
 
+    # Steps
+
+    def insert_steps(self, connection: BaseDatabaseWrapper, steps: Sequence[Step]) -> None:
+        # Citus refuses a subquery in VALUES, so the values follow in an UPDATE.
+        values = [step.value for step in steps]
+        for step in steps:
+            step.value = None
+        super().insert_steps(connection, steps)
+        for step, value in zip(steps, values, strict=True):
+            step.value = value
+        Step.objects.using(connection.alias).bulk_update(steps, ["value"], batch_size=100)
+
     # Gates
 
     @contextmanager
@@ -299,7 +320,10 @@ SELECT job.queue, job.priority, job.lease_losses, {self.due_in}, {self.begins_at
         with transaction.atomic(using=connection.alias), connection.cursor() as cursor:
             if is_outermost:
                 cursor.execute("SET TRANSACTION ISOLATION LEVEL READ COMMITTED")
-                cursor.execute(SHORT_TRANSACTION)
+                # Send them together, unless psycopg would try to prepare them as one statement.
+                prepares_all = getattr(connection.connection, "prepare_threshold", None) == 0
+                for sql in SHORT_TRANSACTION if prepares_all else ["; ".join(SHORT_TRANSACTION)]:
+                    cursor.execute(sql)
             yield
 
     # Errors and sessions
@@ -493,7 +517,7 @@ def literal(text: str) -> str:
 
 def array(kind: str, values: Sequence[Any]) -> str:
     """Return an array as one text parameter: the driver converts lists slowly, quote by quote."""
-    item = _quoted if kind == "text" else repr
+    item = _quoted if kind in {"text", "time"} else repr
     if None not in values:
         return "{" + ",".join(map(item, values)) + "}"
     return "{" + ",".join("NULL" if value is None else item(value) for value in values) + "}"

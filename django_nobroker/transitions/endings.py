@@ -11,10 +11,9 @@ from collections.abc import Mapping, Sequence
 from typing import Any, NamedTuple
 
 from django.db import connections, transaction
-from django.db.models import Case, F, When
 
 from .. import compat, sql
-from ..clock import Now
+from ..clock import BroughtForward
 from ..exceptions import DependencyCancelled, JobExpired, JobMerged
 from ..integrations import adapters
 from ..models import BLOCKED_AND_DUE, Job, JobQuerySet, State
@@ -32,7 +31,7 @@ _LOGGED: dict[type[Exception], tuple[int, str]] = {
     JobMerged: (logging.DEBUG, "were merged into another job with the same unique key"),
 }
 # Saves `inbox.operate` a second write to each blocked job that is due.
-_UNBLOCKED = Case(When(BLOCKED_AND_DUE, then=Now()), default=F("available_at"))
+_UNBLOCKED = BroughtForward("available_at", where=BLOCKED_AND_DUE)
 
 
 class Dropped(NamedTuple):

@@ -8,12 +8,11 @@ from dataclasses import replace
 from django.db import Error, connections
 from django.db.backends.base.base import BaseDatabaseWrapper
 from django.db.models import F
-from django.db.models.functions import Coalesce, Least
+from django.db.models.functions import Least
 
 from .. import compat, sql
-from ..clock import Ahead, Now, monotonic
+from ..clock import Ahead, Now, TimeOr, monotonic
 from ..exceptions import LeaseInTransaction
-from ..fields import UTCDateTimeField
 from ..models import COUNT_LIMIT, Job, State, fence_after
 from . import expiry, on_dead, settle
 
@@ -28,7 +27,7 @@ LEASE = sql.Transition(
         "leased_by": given("worker"),
         "leased_at": Now(),
         "lease_expires_at": Ahead(given("seconds")),
-        "started_at": Coalesce("started_at", Now(), output_field=UTCDateTimeField()),
+        "started_at": TimeOr("started_at", Now()),
         "progress": None,
         "progress_note": "",
     },

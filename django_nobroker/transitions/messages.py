@@ -250,9 +250,8 @@ def _store(alias: str, messages: Sequence[Step]) -> None:
         awaited.append(step)
     for step in first.values():
         step.kind = Step.Kind.MESSAGE
-    steps = Step.objects.using(alias)
-    steps.bulk_update(awaited, ["value", "finished_at"], batch_size=100)
-    steps.bulk_create(reversed(first.values()), batch_size=100)
+    Step.objects.using(alias).bulk_update(awaited, ["value", "finished_at"], batch_size=100)
+    sql.dialect(connections[alias]).insert_steps(connections[alias], [*reversed(first.values())])
     _wake(alias, waiting)
 
 

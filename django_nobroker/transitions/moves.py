@@ -13,7 +13,7 @@ from typing import Any
 from django.db.models import F, TextField
 from django.db.models.functions import Cast, Coalesce, Greatest, Least
 
-from ..clock import Ahead, Now
+from ..clock import Ahead, Now, TimeOr
 from ..exceptions import JobExpired
 from ..fields import UTCDateTimeField
 from ..models import COUNT_LIMIT, SNOOZE_LIMIT, Job, State, fence_after
@@ -121,7 +121,7 @@ POSTPONE = Transition(
         **_GIVE_BACK,
         "state": State.READY.value,
         "available_at": Ahead(given("delay")),
-        "unknown_since": Coalesce("unknown_since", Now(), output_field=UTCDateTimeField()),
+        "unknown_since": TimeOr("unknown_since", Now()),
         "error_class": given("error_class"),
         "last_error": given("last_error"),
     },
@@ -146,7 +146,7 @@ RESCHEDULE = Transition(
 PLACE = Transition(
     "place",
     lambda given: {"available_at": _time(given("time")), "progress_at": Now()},
-    {"time": "text"},
+    {"time": "time"},
 )
 AMEND = Transition(
     "amend",
@@ -154,7 +154,7 @@ AMEND = Transition(
         "priority": given("priority"),
         **{name: _time(given(name)) for name in ("expires_at", "created_at")},
     },
-    {"priority": "integer", "expires_at": "text", "created_at": "text"},
+    {"priority": "integer", "expires_at": "time", "created_at": "time"},
 )
 DROP = Transition(
     "drop",

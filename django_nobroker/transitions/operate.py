@@ -19,7 +19,6 @@ from typing import Any, NamedTuple
 
 from django.db import connections
 from django.db.models import FloatField, Value
-from django.db.models.functions import Random
 
 from .. import sql
 from ..clock import Ahead, Now
@@ -127,7 +126,7 @@ def requeue(
     seconds = seconds_of(spread, "spread", at_least=0.0)
     due: Any = Ahead(first) if first else Now()
     if seconds:
-        wait = Random() * Value(seconds, output_field=FloatField())
+        wait = sql.RandomPerRow() * Value(seconds, output_field=FloatField())
         due = Ahead(Value(first, output_field=FloatField()) + wait)
     return make_ready(
         jobs.filter(state__in=[State.DEAD, State.CANCELLED]), due, on_progress or tell

@@ -8,11 +8,11 @@ from unittest import mock
 from django.apps import apps
 from django.contrib.auth.models import User
 from django.db import connection, transaction
-from django.db.models import F
 from django.template import Context, Template
 from django.test import TestCase, override_settings
 
 from django_nobroker import Batch, BatchNotFound, Job, Limit, QueueError, transitions
+from django_nobroker.clock import Shifted
 from django_nobroker.models import BatchProgress, BatchRecord, Step
 from django_nobroker.transitions import termination
 from django_nobroker.transitions.gates.gatekeeper import Gatekeeper
@@ -44,7 +44,7 @@ class RecordTests(WorkflowMixin, TestCase):
 
     def test_about_returns_the_newest_first_and_includes_empty_batches(self):
         with Batch(subject="upload:1") as old, Batch(subject="upload:2"):
-            BatchRecord.objects.update(created_at=F("created_at") - timedelta(seconds=1))
+            BatchRecord.objects.update(created_at=Shifted("created_at", -timedelta(seconds=1)))
         new = Batch(subject="upload:1")
         self.queue.enqueue("a", batch=new)
         self.assertEqual(Batch.about("upload:1"), [new, old])
@@ -92,7 +92,7 @@ class RecordTests(WorkflowMixin, TestCase):
         self.finish("report")
         waiting = self.workflow("b")
         self.queue.compact()
-        BatchRecord.objects.update(created_at=F("created_at") - timedelta(days=2))
+        BatchRecord.objects.update(created_at=Shifted("created_at", -timedelta(days=2)))
         admit()
         self.assertEqual(transitions.batches.prune("default"), 0)
         elapse(25 * HOUR)

@@ -4,9 +4,8 @@ import os
 from datetime import timedelta
 from unittest import mock
 
-from django.db.models import F
-
 from django_nobroker import Job, Queue
+from django_nobroker.clock import Shifted
 from django_nobroker.consuming import leasing
 from django_nobroker.consuming.leasing import shared_gatekeeper
 from django_nobroker.models import KeyControl, Ticket
@@ -59,9 +58,9 @@ def elapse(seconds):
         KeyControl: ("paused_until", "used_at"),
     }
     for model, names in times.items():
-        model.objects.update(**{name: F(name) - timedelta(seconds=seconds) for name in names})
+        model.objects.update(**{name: Shifted(name, -timedelta(seconds=seconds)) for name in names})
     reached = Ticket.objects.exclude(reached_at=NOT_REACHED)
-    reached.update(reached_at=F("reached_at") - timedelta(seconds=seconds))
+    reached.update(reached_at=Shifted("reached_at", -timedelta(seconds=seconds)))
 
 
 def rows(*jobs):

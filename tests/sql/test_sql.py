@@ -156,11 +156,10 @@ class BatchTests(TestCase):
         self.assertEqual(Queue().get(id=job.id).fence, 0)
 
     def test_single_row_update_matches_the_batch_update(self):
-        values = {"float": 0.5, "integer": 1, "text": "%s"}
-        times = dict.fromkeys(("time", "expires_at", "created_at"), "2030-01-02 03:04:05.678")
+        values = {"float": 0.5, "integer": 1, "text": "%s", "time": "2030-01-02 03:04:05.678"}
         for move in [one for one in vars(moves).values() if isinstance(one, sql.Transition)]:
             for each in (move, moves.skipping(move)):
-                given = [times.get(name) or values[kind] for name, kind in each.columns.items()]
+                given = [values[kind] for kind in each.columns.values()]
                 alone, *others = [(job.id, job.lease_fence, *given) for job in self.held(3)]
                 move_rows = partial(sql.dialect(connection).move, connection, each)
                 changed = [move_rows(rows) for rows in ([alone], others)]

@@ -17,6 +17,7 @@ from django.db import connections, transaction
 from django.db.models import F, Max
 
 from ... import sql
+from ...clock import Shifted
 from ...models import Batch, BatchRecord, Job, State, Step, Ticket
 from ...models.tickets import BATCH_PREFIX
 from ..conflicts import retry_on_conflict
@@ -71,7 +72,7 @@ def _shift(alias: str, ids: list[int], by: timedelta, *, skip_locked: bool) -> l
     """Move the due time of those of these members that are ready; return them."""
     dialect, shifted = sql.dialect(connections[alias]), []
     ready = Job.objects.using(alias).filter(state=State.READY)
-    update = partial(dialect.update, ready, values={"available_at": F("available_at") + by})
+    update = partial(dialect.update, ready, values={"available_at": Shifted("available_at", by)})
 
     def change(locked: list[int]) -> int:
         shifted.extend(locked)
