@@ -4,6 +4,8 @@ NOBROKER_TEST_DATABASE  sqlite (the default), postgresql or mysql
 NOBROKER_TEST_RUN       a word of this run's own, so that two runs on one server do not meet
 NOBROKER_TEST_DIR       where this run keeps its SQLite files
 NOBROKER_TEST_DBNAME    for a process that a test starts: the database that the test is using
+
+`tests/support/citus.py` describes how to run the suite on a Citus cluster.
 """
 
 import os

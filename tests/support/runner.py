@@ -19,7 +19,7 @@ from django.test.runner import (
     iter_test_cases,
 )
 
-from . import router
+from . import citus, router
 from .tags import tags_of
 from .time_limit import TimeLimit
 
@@ -154,6 +154,9 @@ class Runner(DiscoverRunner):
         if self.parallel > 1 and not can_clone():
             self.log("One process only: cloning a MySQL test database needs mysqldump.")
             self.parallel = 1
+        if self.parallel > 1 and citus.WORKERS:
+            self.log("One process only: a Citus database cannot be cloned.")
+            self.parallel = 1
         return super().build_suite(*args, **kwargs)
 
     def setup_databases(self, **kwargs):
@@ -172,6 +175,8 @@ class Runner(DiscoverRunner):
                     connection.creation.clone_test_db(
                         suffix=str(number + 1), verbosity=self.verbosity, keepdb=self.keepdb
                     )
+        if created and citus.WORKERS:
+            citus.set_up()
         if not os.environ.get("NOBROKER_TEST_BROWSER"):
             make_flush_cheap()
         return created
@@ -179,6 +184,8 @@ class Runner(DiscoverRunner):
     def teardown_databases(self, old_config, **kwargs):
         # Where a test replaced the connection, Django closes only the first one.
         connections.close_all()
+        if old_config and citus.WORKERS:
+            citus.tear_down()
         super().teardown_databases(old_config, **kwargs)
 
     def run_checks(self, databases):

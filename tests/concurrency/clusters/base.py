@@ -1,4 +1,4 @@
-"""What the tests of both clusters share: servers, the load, and the guarantees."""
+"""What the tests of all clusters share: servers, the load, and the guarantees."""
 
 import json
 import os
@@ -49,7 +49,7 @@ def query(entry, statement):
 class ClusterTestCase(SimpleTestCase):
     """Subclasses start the servers, and set `database` to the address of the cluster."""
 
-    # Directories to search for programs, in addition to PATH.
+    # Directories to search for programs, before PATH.
     places = ()
 
     def setUp(self):
@@ -60,7 +60,7 @@ class ClusterTestCase(SimpleTestCase):
         self.programs, self.faults = [], []
 
     def require(self, name):
-        path = os.pathsep.join([os.environ["PATH"], *map(str, self.places)])
+        path = os.pathsep.join([*map(str, self.places), os.environ["PATH"]])
         return shutil.which(name, path=path) or self.skipTest(f"needs {name}")
 
     def run_tool(self, name, *args):
@@ -111,11 +111,14 @@ class ClusterTestCase(SimpleTestCase):
         lines = path.read_text().split("\n")[:-1] if path.exists() else []
         return [(value, float(at)) for value, at in map(str.split, lines)]
 
-    def start_load(self):
+    def create_tables(self):
         self.start("django", "migrate").wait()
         query(
             self.database, "CREATE TABLE effect (id serial PRIMARY KEY, kind text, number bigint)"
         )
+
+    def start_load(self):
+        self.create_tables()
         self.workers = [self.start("django", "nobroker_work", "-c", "4") for _ in range(2)]
         self.web = [self.start(f"{__package__}.load", str(first), "2") for first in range(2)]
         self.wait_for_progress()
@@ -155,10 +158,15 @@ class ClusterTestCase(SimpleTestCase):
             self.assertEqual({int(number) for number, _ in self.notes(name)}, requests)
         self.assertEqual(self.notes("overlap"), [])
         # Each web server has enqueued its numbers in order.
-        lines = {}
+        lines, late = {}, self.committed_late(requests)
         for number in (int(number) for number, _ in self.notes("ordered")):
-            lines.setdefault(number % (2 * KEYS), []).append(number)
+            if number not in late:
+                lines.setdefault(number % (2 * KEYS), []).append(number)
         self.assertEqual(lines, {line: sorted(numbers) for line, numbers in lines.items()})
+
+    def committed_late(self, requests):
+        """Return the requests whose commits may have finished after those of later requests."""
+        return set()
 
     def report(self, requests):
         lines = [f"\n{requests} requests committed, {len(self.notes('failed'))} failed"]

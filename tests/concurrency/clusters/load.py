@@ -54,6 +54,24 @@ def ordered(job):
     limited(job)
 
 
+def reader(job):
+    """Read a row that the job's transaction has inserted, and fail if it is missing."""
+    with connection.cursor() as cursor:
+        cursor.execute("SELECT kind FROM effect WHERE id = %s", [job.payload])
+        [kind] = cursor.fetchone() or ["missing"]
+    note("reader", kind)
+    if kind == "missing":
+        raise LookupError(job.payload)
+
+
+@policy(atomic=True)
+def locker(job):
+    """Lock and read a row that the job's transaction has updated."""
+    with connection.cursor() as cursor:
+        cursor.execute("SELECT kind FROM effect WHERE id = %s FOR UPDATE", [job.payload])
+        note("locker", *cursor.fetchone())
+
+
 def serve(first, step):
     from django_nobroker import Limit, Queue
 

@@ -11,7 +11,7 @@ NOBROKER = {
     "BACKOFF": {"base": 0.1, "factor": 2.0, "max_delay": 1.0},
     "QUEUES": {
         name: {"HANDLER": f"tests.concurrency.clusters.load.{name}"}
-        for name in ("atomic", "limited", "ordered", "tick")
+        for name in ("atomic", "limited", "ordered", "tick", "reader", "locker")
     },
     "PERIODIC": {"tick": {"queue": "tick", "every": 1}},
 }

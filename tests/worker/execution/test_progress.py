@@ -14,6 +14,7 @@ from django_nobroker import LeaseLost, Queue, policy, sql
 from django_nobroker.models import Job
 from django_nobroker.transitions import reporting, settle
 from tests.sql.test_isolation import project_default, run_sql
+from tests.support.citus import not_on_citus
 from tests.support.elsewhere import elsewhere
 from tests.support.rows import locked_row
 from tests.support.work import Quiet, eventually, fresh, work
@@ -180,6 +181,7 @@ class OwnIsolationTests(ProgressCase):
 
 
 class LockTests(ProgressCase):
+    @not_on_citus("a session's lock timeout doesn't reach the jobs' node")
     def test_lock_timeout_does_not_fail_the_job(self):
         def handler(job):
             run_sql(SHORT_LOCK_WAIT[connection.vendor])
