@@ -173,14 +173,21 @@ class PropertyTests(SimulationMixin, TestCase):
                 self.skipped_since, self.unserved_until = {}, {}
                 # By worker: how many of its polls in a row each job has kept it waiting.
                 self.idle_polls = {}
-                self.history()
+                self.history(has_backlog=seed % 2 == 0)
 
-    def history(self):
+    def history(self, has_backlog):
         for _ in range(self.random.randint(2, 3)):
             queues = self.random.sample(self.QUEUES, self.random.choice([1, 1, 2]))
+            if has_backlog:
+                # Every worker falls back to the backlog, so none is ever free.
+                queues.append("bulk")
             self.add_worker(*queues, round_robin=self.random.random() < 0.2)
         lists = self.random.sample([["one"], ["two"], ["rate"], ["unique"], ["one", "rate"]], 2)
         busy = self.random.sample(self.QUEUES, 2)
+        if has_backlog:
+            enqueue("bulk", count=60, seconds=TICK)
+            for keys in lists:
+                enqueue("bulk", keys, count=2)
         for _ in range(20):
             queue, priority = self.random.choice(self.QUEUES), self.random.choice([0, 0, 5])
             if queue in busy and self.random.random() < 0.5:
