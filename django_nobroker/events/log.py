@@ -9,6 +9,7 @@ from contextlib import contextmanager, suppress
 from functools import lru_cache
 from textwrap import indent
 from traceback import TracebackException, format_exception
+from types import TracebackType
 from typing import Any
 
 from django.conf import settings
@@ -24,7 +25,7 @@ from ..reports.presence import Presence
 from ..sql import is_crowded
 from ..tasks.signals import LOG_OF_TASKS, active_handlers
 from ..transitions import moves
-from ..values.failures import first_line, in_a_line
+from ..values.failures import first_line, in_a_line, linked_errors
 from .base import Event
 from .mail_loop import report_death
 
@@ -149,7 +150,18 @@ def _log(level: int, event: Event, message: str, *args: object) -> None:
     is_debug = settings.DEBUG and level == logging.WARNING
     has_traceback = (level == logging.ERROR or is_first or is_debug) and logger.isEnabledFor(level)
     info = exc_info(event) if has_traceback else None
+    if info and is_first:
+        info = (*info[:2], _without_worker_frames(info[2]))
     logger.log(level, message, event.job, *args, exc_info=info, extra=about(event.job))
+
+
+def _without_worker_frames(traceback: TracebackType | None) -> TracebackType | None:
+    """Skip to the job's own code. The frames before it are always the same, and slow to format."""
+    while traceback and traceback.tb_next:
+        if not traceback.tb_frame.f_globals.get("__name__", "").startswith("django_nobroker."):
+            break
+        traceback = traceback.tb_next
+    return traceback
 
 
 def _runner(job: Job) -> str:
@@ -184,14 +196,19 @@ def escape_traceback(record: logging.LogRecord) -> bool:
     if record.exc_info and not record.exc_text and (error := record.exc_info[1]) is not None:
         with suppress(Exception):
             # Frames are slow to format, and most errors need no change.
-            if _escaped(error, limit=0) != "".join(format_exception(error, limit=0)):
+            if not all(map(_is_one_line, linked_errors(error))):
                 record.exc_text = _escaped(error).removesuffix("\n")
     return True
 
 
-def _escaped(error: BaseException, limit: int | None = None) -> str:
+def _is_one_line(error: BaseException) -> bool:
+    has_more_lines = hasattr(error, "__notes__") or isinstance(error, SyntaxError)
+    return not has_more_lines and str(error).isprintable()
+
+
+def _escaped(error: BaseException) -> str:
     """Format an error with control characters escaped, and further lines of messages indented."""
-    summary = TracebackException.from_exception(error, limit=limit, compact=True)
+    summary = TracebackException.from_exception(error, compact=True)
     link: Any = summary
     while link is not None:
         link.__notes__ = [indent(str(note), "    ") for note in link.__notes__ or ()]

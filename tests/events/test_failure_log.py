@@ -31,6 +31,7 @@ class FailureLogTests(TestCase):
         logs = self.logs_of(KeyError("price"), skip_delays=True)
         self.assertEqual([one.levelname for one in logs.records], ["WARNING", "WARNING", "ERROR"])
         self.assertEqual(["in handler" in text for text in logs.output], [True, False, True])
+        self.assertNotIn("pipeline.py", logs.output[0])
         for text in logs.output:
             self.assertIn("KeyError: 'price'", text)
 
