@@ -10,6 +10,8 @@ import sys
 import warnings
 
 warnings.simplefilter("error")
+# Tests fork inside jobs on purpose. Python 3.15 raises this warning; earlier versions drop it.
+warnings.filterwarnings("ignore", r"This process .* is multi-threaded", DeprecationWarning)
 if os.environ.get("NOBROKER_TEST_DRIVER") == "psycopg2":
     # Django prefers psycopg 3 where it can be imported.
     sys.modules["psycopg"] = None

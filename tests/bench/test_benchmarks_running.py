@@ -98,6 +98,7 @@ class WorkersTests(SimpleTestCase):
         with self.python(code, **options) as both, self.assertRaisesMessage(Ended, text):
             both.until(lambda: False, 30)
 
+    @skipUnless(os.path.exists("/proc/self"), "needs /proc")
     def test_worker_not_done_in_time_fails(self):
         with self.python("import time; time.sleep(60)") as both:
             with self.assertRaisesMessage(Ended, "not done after 0 s"):

@@ -3,7 +3,7 @@
 import json
 import os
 import signal
-from unittest import mock
+from unittest import mock, skipUnless
 
 from django.db import connection
 from django.test import SimpleTestCase, TransactionTestCase
@@ -59,6 +59,7 @@ class ChildTests(TransactionTestCase):
             child.answer(mock.Mock(side_effect=[None, Interrupted(signal.SIGTERM)]))
         self.assertFalse(child.is_running())
 
+    @skipUnless(os.path.exists("/proc/self"), "needs /proc")
     def test_child_exits_with_its_parent(self):
         with spawn("-c", PARENT, json.dumps(task("produce", **ENDLESS))) as parent:
             pid = int(parent.stdout.readline())
