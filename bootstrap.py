@@ -26,6 +26,7 @@ KINDS = {
     "benchmarks": (("mysql", "postgresql"), "benchmarks/requirements.txt"),
     "browser": ((), None),
     "demo": ((), "testproject/requirements.txt"),
+    "portable": ((), None),
     "tests": ((), None),
 }
 
@@ -69,7 +70,7 @@ def prepare(kind, *, django=None, extras=()):
         if current and wanted <= present:
             return path, False
         doing = f"Adding {', '.join(sorted(wanted - present))} to" if current else "Setting up"
-        print(f"{doing} .venvs/{name} (first run only)…", file=sys.stderr, flush=True)
+        print(f"{doing} .venvs/{name} (first run only)...", file=sys.stderr, flush=True)
         stamp.unlink(missing_ok=True)
         if not current:
             _create(path)

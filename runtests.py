@@ -1,7 +1,8 @@
 """Run the suite with Django's own runner, in an environment of its own.
 
 The last line says `N passed, N failed, N skipped`; the exit code is 0 only if something ran and
-nothing failed. Without labels, -k or --all, the exhaustive tests are left out.
+nothing failed. Without labels, -k or --all, the exhaustive tests are left out. On Windows, only
+the portable tests run unless labels name others.
 
 Servers are found by POSTGRES_HOST, _PORT, _USER, _PASSWORD and MYSQL_HOST, _PORT, _USER,
 _PASSWORD; without them, on this machine at their usual ports.
@@ -21,6 +22,32 @@ import warnings
 import bootstrap
 
 DATABASES = ("sqlite", "postgresql", "mysql")
+IS_WINDOWS = os.name == "nt"
+# The tests that run on Windows. Many others need fork(), signals or /proc.
+PORTABLE = (
+    "tests.admin.test_job_actions",
+    "tests.admin.test_pages",
+    "tests.batches.test_batches",
+    "tests.docs.test_new_project",
+    "tests.docs.test_readme",
+    "tests.events.test_failure_log",
+    "tests.gates.test_slots",
+    "tests.management.test_hints",
+    "tests.management.test_verbs",
+    "tests.steps.test_steps",
+    "tests.tasks.test_decorator",
+    "tests.tasks.test_mistakes",
+    "tests.tasks.test_typed",
+    "tests.test_backend",
+    "tests.test_periodic",
+    "tests.test_queue",
+    "tests.test_raise_errors",
+    "tests.test_testing",
+    "tests.worker.execution.test_atomic",
+    "tests.worker.execution.test_loop",
+    "tests.worker.test_outcomes",
+    "tests.worker.test_project",
+)
 
 
 def main():
@@ -31,9 +58,12 @@ def main():
         counts = run_each(options)
     else:
         if not options.no_bootstrap:
-            kind = "browser" if options.browser else "tests"
+            kind = "browser" if options.browser else "portable" if IS_WINDOWS else "tests"
             bootstrap.enter(kind, django=options.django, extras={options.database} - {"sqlite"})
-        with tempfile.TemporaryDirectory(prefix="nobroker-tests-") as directory:
+        # Windows cannot delete a database file that a thread still has open.
+        with tempfile.TemporaryDirectory(
+            prefix="nobroker-tests-", ignore_cleanup_errors=IS_WINDOWS
+        ) as directory:
             counts = run_here(options, directory)
     passed, failed, skipped = counts
     # What the tests of hung handlers leave open must not be reported after the last line.
@@ -150,12 +180,22 @@ def run_here(options, directory):
         durations=options.durations,
     )
     try:
-        runner.run_tests(options.labels or ["tests.browser" if options.browser else "tests"])
+        runner.run_tests(options.labels or default_labels(options))
     except (Exception, SystemExit):  # Django exits where a test database cannot be created
         traceback.print_exc()
         passed, failed, skipped = runner.counts
         return passed, failed + 1, skipped
     return runner.counts
+
+
+def default_labels(options):
+    """Return the tests to run if none are named."""
+    if options.browser:
+        return ["tests.browser"]
+    if IS_WINDOWS:
+        print("On Windows, only the portable tests run. Use WSL for the whole suite.", flush=True)
+        return list(PORTABLE)
+    return ["tests"]
 
 
 def excluded(options):

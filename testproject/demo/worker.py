@@ -9,6 +9,8 @@ from typing import Any
 from django.conf import settings
 
 PATIENCE = 15.0
+# On Windows, terminate() kills a process at once, with exit code 1.
+STOPS_GRACEFULLY = os.name != "nt"
 
 
 class WorkerProcess:

@@ -40,7 +40,7 @@ class Page:
 
     def __init__(self, path):
         self.path = path
-        self.name = str(path.relative_to(ROOT))
+        self.name = path.relative_to(ROOT).as_posix()
         self.text = path.read_text(encoding="utf-8")
         self.prose = FENCE.sub("", self.text)
 

@@ -3,7 +3,6 @@
 It succeeds only if the database says at the end what was promised at the beginning.
 """
 
-import os
 import shutil
 import signal
 import sys
@@ -22,7 +21,7 @@ from django_nobroker.models import Job
 from testproject.demo import promises, stage, tally, visitors
 from testproject.demo.progress import Progress
 from testproject.demo.warehouse import Warehouse
-from testproject.demo.worker import WorkerProcess
+from testproject.demo.worker import STOPS_GRACEFULLY, WorkerProcess
 from testproject.shop.models import Order, OrderLine, Product
 from testproject.shop.tasks import add_to_order
 
@@ -65,13 +64,14 @@ class Command(BaseCommand):
                 self._wait(worker)
                 code = worker.stop()
             after = tally.count()
-            self._say("Done", f"the worker was asked to stop, and left with exit code {code}.")
+            ending = f"was asked to stop, and left with exit code {code}"
+            self._say("Done", f"the worker {ending if STOPS_GRACEFULLY else 'was ended'}.")
         self.stdout.write("\n" + "\n".join(tally.table(before, requeued, after)))
         self.stdout.write(
             "\nJobs, counted in the database; retried: tried again before the requeue.\n"
         )
         broken = promises.broken(before, requeued, after, warehouse)
-        if code:
+        if code and STOPS_GRACEFULLY:
             broken.append("the worker left with exit code 0")
         if broken:
             raise CommandError(f"Not as promised: {'; '.join(broken)}.")
@@ -197,5 +197,5 @@ def _reason(job: Job) -> str:
 
 def _relative(path: Path | str) -> str:
     """Return the path as one would type it here."""
-    relative = os.path.relpath(path)
-    return str(path) if relative.startswith(os.pardir) else relative
+    path, here = Path(path), Path.cwd()
+    return str(path.relative_to(here) if path.is_relative_to(here) else path)
