@@ -24,7 +24,7 @@ from ..clock import Ahead, Now, monotonic
 from ..output import logs
 from ..sql import formats
 from ..values.failures import Failure
-from ..worker import new_identity
+from ..worker.base import new_identity
 from . import outbox, schedulers
 from .beat_records import (
     POLL,

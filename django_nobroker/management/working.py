@@ -29,6 +29,7 @@ from django_nobroker.values.arguments import seconds_of
 from django_nobroker.values.queue_filter import checked_patterns
 from django_nobroker.worker import Worker, WorkerOptions, WorkerStats
 from django_nobroker.worker.handover import Handover
+from django_nobroker.worker.host import Host
 from django_nobroker.worker.project import find_tasks
 from django_nobroker.worker.runtime import system
 from django_nobroker.worker.runtime.heartbeat_file import HeartbeatFile
@@ -115,9 +116,6 @@ class Work:
         with bad_usage():
             worker = self._worker(handover)
         if parent is not None:
-            worker.on_beat = lambda wait, retiring: parent.heartbeat(
-                wait, retiring, worker.handover
-            )
             parent.watch(worker.stop)
         if self._restart is None:
             # A parent has waited already.
@@ -154,21 +152,27 @@ class Work:
         options = worker_options(given, self._parent)
         if handover and self._shares_limits:
             options = replace(options, max_jobs=handover.jobs, max_time=handover.seconds)
-        worker = Worker.serving(options, given["handler"], using=given["database"])
-        worker.resumes_after = handover.queue if handover else None
-        worker.is_recycled = bool(options.max_jobs or options.max_time or options.max_memory)
-        worker.is_first = self._parent is None and handover is None
-        worker.is_last = lambda: self._parent is None and self._next_restart(worker) is None
+        parent, program = self._parent, self._program
+        host = Host(
+            resumes_after=handover.queue if handover else None,
+            is_recycled=bool(options.max_jobs or options.max_time or options.max_memory),
+            is_replaceable=program is not None and program.is_replaceable,
+            is_first=parent is None and handover is None,
+            is_last=lambda: parent is None and self._next_restart(worker) is None,
+            on_start=lambda: self._on_start(worker),
+            on_progress=self._heartbeat.beat,
+            on_beat=lambda wait, retiring: (
+                parent.heartbeat(wait, retiring, worker.handover) if parent else None
+            ),
+            on_standstill=lambda: program.leave_soon() if program else None,
+            on_stuck=lambda *end: self._leave(program, worker, *end) if program else None,
+        )
+        worker = Worker.serving(options, given["handler"], using=given["database"], host=host)
         return worker
 
     def _run(self, worker: Worker) -> WorkerStats:
-        worker.on_progress = self._heartbeat.beat
-        worker.on_start = partial(self._on_start, worker)
         if (program := self._program) is not None:
             keep_open(sys.stdout, sys.stderr)
-            worker.is_replaceable = program.is_replaceable
-            worker.on_standstill = program.leave_soon
-            worker.on_stuck = partial(self._leave, program, worker)
         # A restart of --reload ends the process while the worker is on another thread.
         atexit.register(stop_and_wait, worker)
         try:

@@ -17,10 +17,10 @@ from django.db import connections, transaction
 from django.test import TransactionTestCase, override_settings, tag
 
 from django_nobroker import Job, Queue, policy
-from django_nobroker import worker as worker_module
 from django_nobroker.exceptions import JobTimeout, Terminated
 from django_nobroker.models import Attempt
 from django_nobroker.worker import maintenance, renewal
+from django_nobroker.worker import run as run_module
 from django_nobroker.worker.runtime.scope import ScopedThread
 from tests.support.processes import alone
 from tests.support.rows import HOUR
@@ -35,7 +35,7 @@ SETTINGS = {"TIMEOUT": HOUR, "MAX_ATTEMPTS": 100, "BACKOFF": {"base": 0.0}}
 
 @alone
 @override_settings(NOBROKER=SETTINGS)
-@mock.patch.multiple(worker_module, CHECK_INTERVAL=0.001, IDLE_CHECK_INTERVAL=0.001)
+@mock.patch.multiple(run_module, CHECK_INTERVAL=0.001, IDLE_CHECK_INTERVAL=0.001)
 @mock.patch.object(renewal, "LONGEST_TICK", 0.005)
 @mock.patch.object(maintenance.Terminate, "every", 0.0)
 class InterruptionTests(Quiet, TransactionTestCase):

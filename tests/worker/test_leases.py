@@ -8,10 +8,10 @@ from django.db import OperationalError
 from django.test import TestCase, TransactionTestCase
 
 from django_nobroker import LeaseLost, Queue, Reject, Snooze, transitions
-from django_nobroker import worker as worker_module
 from django_nobroker.clock import Ahead
 from django_nobroker.models import Job
 from django_nobroker.transitions import settle, sweep
+from django_nobroker.worker import shutdown
 from django_nobroker.worker.claimed import Lease
 from django_nobroker.worker.maintenance import reaping
 from django_nobroker.worker.runtime.threads import WorkerThread
@@ -265,9 +265,9 @@ class LateAnswerTests(Quiet, TransactionTestCase):
         self.assertEqual((fresh(job).state, fresh(job).attempts), ("ready", 0))
 
     def test_late_claim_is_released_without_a_shutdown_timeout(self):
-        with mock.patch.multiple(worker_module, THREAD_GRACE=0.0):
+        with mock.patch.multiple(shutdown, THREAD_GRACE=0.0):
             self.end()
 
     def test_late_claim_is_released_after_the_shutdown_timeout(self):
-        with mock.patch.multiple(worker_module, THREAD_GRACE=DEADLINE, HARD_GRACE=DEADLINE):
+        with mock.patch.multiple(shutdown, THREAD_GRACE=DEADLINE, HARD_GRACE=DEADLINE):
             self.end(shutdown_timeout=0)

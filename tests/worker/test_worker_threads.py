@@ -12,11 +12,10 @@ from django.db import OperationalError, connection, transaction
 from django.test import TransactionTestCase
 
 from django_nobroker import Queue, transitions
-from django_nobroker import worker as worker_module
 from django_nobroker.clock import Ahead
 from django_nobroker.models import Job, WorkerProcess
 from django_nobroker.transitions import settle
-from django_nobroker.worker import completer
+from django_nobroker.worker import completer, shutdown
 from django_nobroker.worker.claiming.claimer import Claimer
 from django_nobroker.worker.claiming.leases import Leases
 from django_nobroker.worker.completer import Completer
@@ -139,7 +138,7 @@ class DeathTests(WorkerCase):
         def start(part):
             if part.name == "nobroker-runner-1":
                 needed.set()
-                eventually(lambda: up.worker._context.claimed_jobs.unfinished < 2)
+                eventually(lambda: up.worker._run.context.claimed_jobs.unfinished < 2)
                 raise error
             real(part)
 
@@ -241,7 +240,7 @@ class ShutdownTests(WorkerCase):
             is_away.set()
             up.worker.stop()
             free.set()
-            eventually(lambda: up.worker._context.claimed_jobs.unfinished == 0)
+            eventually(lambda: up.worker._run.context.claimed_jobs.unfinished == 0)
             self.assertEqual(states(job), ["leased"])
             is_away.clear()
             up.wait()
@@ -255,7 +254,9 @@ class ShutdownTests(WorkerCase):
             self.assertLogs("django_nobroker", "ERROR") as log,
             Background(worker(lambda job: None, burst=False, shutdown_timeout=0)) as up,
         ):
-            eventually(lambda: up.worker.is_running and up.worker._context.counters.stats.leased)
+            eventually(
+                lambda: up.worker.is_running and up.worker._run.context.counters.stats.leased
+            )
         self.assertIn("in queue default", log.output[-1])
 
     @skipIf(connection.vendor == "sqlite", "it has no row locks")
@@ -272,7 +273,7 @@ class ShutdownTests(WorkerCase):
             with (
                 self.subTest(burst=is_burst),
                 mock.patch.object(completer, "STUCK_AFTER", 0.0),
-                mock.patch.object(worker_module, "THREAD_GRACE", 1.0),
+                mock.patch.object(shutdown, "THREAD_GRACE", 1.0),
                 self.assertLogs("django_nobroker", "WARNING") as log,
                 Background(worker(handler, burst=is_burst)) as up,
             ):
@@ -303,14 +304,14 @@ class ShutdownTests(WorkerCase):
             abandoned.set()
 
         with (
-            mock.patch.object(worker_module, "HARD_GRACE", 4.0),
+            mock.patch.object(shutdown, "HARD_GRACE", 4.0),
             mock.patch.object(Leases, "_send", send_late),
             mock.patch.object(Completer, "abandon", abandon_and_tell),
             self.assertLogs("django_nobroker", "ERROR") as log,
             Background(worker(lambda job: None, burst=False)) as up,
         ):
             self.assertTrue(asked.wait(DEADLINE))
-            up.worker._context.stop(at_once=True)
+            up.worker._run.context.stop(at_once=True)
             up.wait()
         self.assertIn("in queue default", log.output[-1])
 
@@ -323,7 +324,7 @@ class ShutdownTests(WorkerCase):
 
         Queue().enqueue(1)
         with (
-            mock.patch.object(worker_module, "THREAD_GRACE", 0.0),
+            mock.patch.object(shutdown, "THREAD_GRACE", 0.0),
             mock.patch.object(Maintenance, "sign_off", sign_off_slowly),
         ):
             work(lambda job: eventually(WorkerProcess.objects.exists))

@@ -46,7 +46,7 @@ class Timeouts:
 
     def __init__(self, context: Context) -> None:
         self._context = context
-        # See `Worker.on_beat`.
+        # See `Host.on_beat`.
         self.on_beat: Callable[[float, bool], None] = lambda patience, retiring: None
         self.abandoned: set[ClaimedJob] = set()
         # Whether this process starts no more jobs, because of what a stopped job has left in it.

@@ -74,7 +74,9 @@ class BlockedTests(Quiet, TransactionTestCase):
     def assert_given_back(self, up, jobs):
         self.assertTrue(self.started.wait(DEADLINE))
         eventually(
-            lambda: up.worker.is_running and up.worker._context.counters.stats.leased >= len(jobs)
+            lambda: (
+                up.worker.is_running and up.worker._run.context.counters.stats.leased >= len(jobs)
+            )
         )
         eventually(lambda: states(*jobs).count("ready") == len(jobs) - 1)
         self.free.set()

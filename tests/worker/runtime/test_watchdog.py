@@ -48,8 +48,8 @@ class WatchdogTests(Quiet, TransactionTestCase):
         No part needs to stand still for long: its watch is told that it is late.
         """
         eventually(lambda: up.worker.is_running)
-        eventually(lambda: all(part.steps for part in up.worker._threads))
-        watches = [Watchdog([part]) for part in up.worker._threads]
+        eventually(lambda: all(part.steps for part in up.worker._run.threads))
+        watches = [Watchdog([part]) for part in up.worker._run.threads]
         for watch in watches:
             watch.check(0.0)
 
@@ -105,7 +105,7 @@ class WatchdogTests(Quiet, TransactionTestCase):
         add.enqueue(1)
         with (
             mock.patch("django_nobroker.tasks.find", find),
-            mock.patch("django_nobroker.worker.Watchdog", lambda threads: Watchdog([])),
+            mock.patch("django_nobroker.worker.run.Watchdog", lambda threads: Watchdog([])),
             self.assertRaisesMessage(Standstill, "MainThread"),
         ):
             working.run()

@@ -1,0 +1,206 @@
+"""The public class of a worker: its options, its identity, `run()` and `stop()`."""
+
+from __future__ import annotations
+
+import os
+import platform
+import socket
+import uuid
+from collections.abc import Callable
+from dataclasses import fields, replace
+from datetime import timedelta
+from typing import Any
+
+import django
+from django.db import connections
+
+from .. import __version__, conf, sql
+from ..events.counters import WorkerStats
+from ..integrations import telemetry
+from ..middleware import chain
+from ..models import WorkerProcess
+from ..output import logs
+from ..queue import Queue
+from ..transitions import refuse_transaction
+from ..values.failures import clean
+from .context import Context
+from .execution.handlers import Handlers
+from .handover import Handover
+from .host import Host
+from .options import WorkerOptions
+from .project import import_urlconf
+from .run import Run, runs_jobs_here
+
+
+class Worker:
+    """Runs the jobs of a queue, with `handler` or the HANDLER of the queue's settings.
+
+    `handler` is a function that takes a job, plain or async, or a dotted path to one. Up to
+    `concurrency` jobs run at a time: async handlers on an event loop, and plain ones on threads, or
+    on the main thread if there is one slot and `run` is called there.
+    `idle_timeout` ends the run this many seconds after a job was last due, leased or waiting for a
+    retry. Durations are seconds or timedeltas.
+
+    Raises QueueError for values out of range, HandlerNotFound for a path that leads nowhere.
+    """
+
+    def __init__(
+        self,
+        queue: Queue | str,
+        handler: Callable[..., Any] | str | None = None,
+        *,
+        concurrency: int = 1,
+        poll_interval: float | timedelta | None = None,
+        max_jobs: int | None = None,
+        idle_timeout: float | timedelta | None = None,
+        handle_signals: bool = True,
+    ) -> None:
+        queue = queue if isinstance(queue, Queue) else Queue(queue)
+        self._set_up(
+            WorkerOptions.checked(
+                queues=[queue.name],
+                concurrency=concurrency,
+                poll_interval=poll_interval,
+                max_jobs=max_jobs,
+                idle_timeout=idle_timeout,
+                handle_signals=handle_signals,
+            ),
+            handler,
+            queue.alias,
+            queue,
+            Host(),
+        )
+
+    @classmethod
+    def serving(
+        cls,
+        options: WorkerOptions,
+        handler: Any = None,
+        *,
+        using: str | None = None,
+        host: Host | None = None,
+    ) -> Worker:
+        """Return a worker built from WorkerOptions, which allow several queues and more limits."""
+        worker = cls.__new__(cls)
+        worker._set_up(options, handler, sql.database(using), None, host or Host())
+        return worker
+
+    def _set_up(
+        self, options: WorkerOptions, handler: Any, alias: str, queue: Queue | None, host: Host
+    ) -> None:
+        self.options = options
+        self.alias = alias
+        self.identity = new_identity()
+        self.host = host
+        # The current run, or the last one.
+        self._run: Run | None = None
+        self._handlers = Handlers(handler)
+        self._queue = queue
+        self._is_running = False
+        self._stop_asked = False
+
+    def run(self, *, inline: bool = False) -> WorkerStats:
+        """Work until stopped; return what was done.
+
+        SIGINT or SIGTERM lets running jobs finish; another, over a second later, interrupts them.
+        Inside a test's own transaction, on an in-memory database, and with `inline`, it works
+        without threads, on the caller's connection. Raises LeaseInTransaction inside any other
+        transaction, and Standstill if a part of the worker makes no progress for minutes.
+        """
+        connection = connections[self.alias]
+        refuse_transaction(connection)
+        # Unusable middleware must fail here, and not each job.
+        chain.installed()
+        inline = inline or connection.in_atomic_block
+        inline = inline or sql.dialect(connection).is_private(connection)
+        if not inline and runs_jobs_here(self.options):
+            # A module may need the main thread, which the claimer can't wait for.
+            self._handlers.import_modules(self.options)
+        import_urlconf()
+        logs.enable()
+        if self._run is not None:
+            # A new identity for each run: the leases of an earlier one are not its own.
+            self.identity = new_identity()
+        context = Context(
+            self.alias, self.describe(), self.options, self._handlers, self._queue_options
+        )
+        with telemetry.silence():
+            self._run = run = Run(context, self.host)
+        self._is_running = True
+        if self._stop_asked:
+            context.stop()
+        try:
+            run.execute(inline=inline)
+        finally:
+            self._is_running = self._stop_asked = False
+        if context.crashed_by is not None:
+            raise context.crashed_by
+        return context.counters.stats
+
+    def stop(self, *, at_once: bool = False) -> None:
+        """Stop the worker, after running jobs finish or immediately. Thread-safe."""
+        self._stop_asked = True
+        if self._is_running and self._run is not None:
+            self._run.context.stop(at_once=at_once)
+
+    @property
+    def is_running(self) -> bool:
+        """Whether the worker is running."""
+        return self._is_running
+
+    @property
+    def gave_up(self) -> bool:
+        """Whether handlers still ran when the run ended. Python may wait for them at exit."""
+        return self._run is not None and self._run.shutdown.gave_up
+
+    @property
+    def limit_was_ignored(self) -> bool:
+        """Whether it stopped because code of a job may have run on after its time limit."""
+        return self._run is not None and self._run.shutdown.limit_was_ignored
+
+    @property
+    def is_retired(self) -> bool:
+        """Whether a job was interrupted on the main thread, so this process must run no other."""
+        return self._run is not None and self._run.shutdown.is_retired
+
+    @property
+    def handover(self) -> Handover | None:
+        """See `Run.handover`."""
+        return self._run.handover if self._run else None
+
+    def _queue_options(self, name: str) -> conf.QueueOptions:
+        if self._queue is not None and name == self._queue.name:
+            return self._queue.options
+        return conf.current().options(name)
+
+    def describe(self) -> WorkerProcess:
+        """Return the worker's row, unsaved."""
+        return WorkerProcess(
+            identity=self.identity,
+            name=clean(self.options.name, 190),
+            host=clean(socket.gethostname(), 250),
+            pid=os.getpid(),
+            queues=str(self.options.served),
+            concurrency=self.options.concurrency,
+            versions=(
+                f"django-nobroker {__version__}, Django {django.__version__}, "
+                f"Python {platform.python_version()}, {sql.driver(connections[self.alias])}"
+            ),
+        )
+
+
+def _host_alias(name: str) -> property:
+    def assign(worker: Worker, value: object) -> None:
+        worker.host = replace(worker.host, **{name: value})  # type: ignore[arg-type]
+
+    return property(lambda worker: getattr(worker.host, name), assign)
+
+
+# Programs may set these on the worker itself, as in `worker.on_start = ...`.
+for _field in fields(Host):
+    setattr(Worker, _field.name, _host_alias(_field.name))
+
+
+def new_identity() -> str:
+    """Return a unique worker id: host, pid and a random suffix."""
+    return f"{clean(socket.gethostname(), 100)}:{os.getpid()}:{uuid.uuid4().hex[:8]}"

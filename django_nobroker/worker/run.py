@@ -1,0 +1,203 @@
+"""Starts the threads of one run, and watches them until the worker stops."""
+
+from __future__ import annotations
+
+import logging
+import threading
+from functools import partial
+
+from django.db import connections
+
+from ..clock import monotonic
+from ..integrations import adapters, telemetry
+from ..output import logs
+from ..output.logs import about
+from .claiming.claimer import Claimer
+from .claiming.listener import choose_listener
+from .completer import Completer
+from .completion import Completion
+from .context import Context
+from .dispatcher import SignalDispatcher
+from .execution.inline import Inline
+from .execution.main_thread import MainThreadRunner
+from .execution.pipeline import neutral_context
+from .execution.runner import Runner
+from .handover import Handover
+from .host import Host
+from .maintenance import Maintenance
+from .options import WorkerOptions
+from .renewal import Renewer, visibility_timeouts
+from .runtime import process
+from .runtime.connection import cut_overdue
+from .runtime.sessions import log_connection_needs
+from .runtime.threads import WorkerThread
+from .runtime.watchdog import Watchdog
+from .shutdown import Shutdown
+
+logger = logging.getLogger("django_nobroker")
+
+# Seconds that a retired process has to return from `run`, once its threads have ended.
+SHUTDOWN_HOOKS_GRACE = 20.0
+# Seconds between two checks of the watcher: usually, and of a worker that holds no job.
+CHECK_INTERVAL = 0.1
+IDLE_CHECK_INTERVAL = 0.3
+
+
+def runs_jobs_here(options: WorkerOptions) -> bool:
+    """Return whether jobs will run on the calling thread, where a signal can interrupt them."""
+    return options.concurrency == 1 and MainThreadRunner.is_possible()
+
+
+class Run:
+    """The parts of a worker and their threads, which last for one call of `Worker.run()`."""
+
+    def __init__(self, context: Context, host: Host) -> None:
+        self._host = host
+        self.context = context
+        self._began_at = monotonic()
+        if self._host.resumes_after is not None:
+            context.lanes.end_turn(self._host.resumes_after)
+        context.lanes.starts_at_random = self._host.is_recycled
+        self.dispatcher = SignalDispatcher(context)
+        self.completer = Completer(context, self.dispatcher)
+        # `_serve` replaces it if jobs run on the main thread.
+        self.runner = Runner(context, self.completer.put)
+        self.listener = choose_listener(context)
+        self.claimer = Claimer(context, self.dispatcher, self.listener)
+        self.maintenance = Maintenance(context, self.dispatcher)
+        self.renewer = Renewer(context)
+        own = (context.crash, context.alias)
+        self.claiming = WorkerThread(
+            "nobroker-claimer", lambda: self.claimer.run(self.runner.submit), *own
+        )
+        self.completing = WorkerThread("nobroker-completer", self.completer.run, *own)
+        self.maintaining = WorkerThread("nobroker-maintenance", self.maintenance.run, *own)
+        self.renewing = WorkerThread("nobroker-renewer", self.renewer.run, *own)
+        listening = WorkerThread("nobroker-listener", self.listener.run, *own)
+        self.threads = (
+            self.claiming,
+            self.completing,
+            self.maintaining,
+            self.renewing,
+            listening,
+        )
+        self._watchdog = Watchdog(self.threads)
+        self.shutdown = Shutdown(self)
+
+    @property
+    def handover(self) -> Handover | None:
+        """What the next process continues with, or None if no job has retired this one."""
+        runner, options = self.runner, self.context.options
+        if not isinstance(runner, MainThreadRunner) or runner.last_queue is None:
+            return None
+        jobs = options.max_jobs and max(0, options.max_jobs - runner.started)
+        ends_at = None if options.max_time is None else self._began_at + options.max_time
+        return Handover(runner.last_queue, 0 if self.context.stops_for_good else jobs, ends_at)
+
+    def execute(self, *, inline: bool) -> None:
+        """Work until stopped. With `inline`, no thread is started."""
+        context = self.context
+        with process.running(
+            context.stop, handle_signals=context.options.handle_signals
+        ) as signals:
+            self._signals = signals
+            if self._host.on_start is not None:
+                self._host.on_start()
+            if inline:
+                parts = self.claimer, self.completer, self.dispatcher, self.maintenance
+                Inline(context, *parts).run()
+            else:
+                with telemetry.silence():
+                    log_connection_needs(connections[context.alias], context.options.concurrency)
+                neutral_context().run(self._serve)
+
+    def _serve(self) -> None:
+        """Work with threads. The calling thread either runs the jobs or watches."""
+        context = self.context
+        on_this_thread = runs_jobs_here(context.options)
+        run = adapters.Run(
+            context.alias,
+            context.process,
+            context.options.burst,
+            on_this_thread,
+            self._host.is_first,
+            self._host.is_last,
+        )
+        with adapters.entered(lambda adapter: adapter.serving(run)) as calls:
+            self.maintenance.adapters.calls = calls
+            logs.enable()
+            connections[context.alias].close()
+            if not on_this_thread:
+                self._work()
+                return
+            self.runner = runner = MainThreadRunner(
+                context, self.completer.put, self._signals, is_replaceable=self._host.is_replaceable
+            )
+            self._watchdog.add(threading.current_thread(), runner.imports)
+            watch = partial(self._work_beside, runner)
+            watcher = WorkerThread("nobroker-watcher", watch, context.crash)
+            watcher.start()
+            try:
+                runner.serve()
+            except BaseException as error:
+                context.crash(error)
+            watcher.join()
+
+    def _work_beside(self, runner: MainThreadRunner) -> None:
+        """Call `_work`, and then make sure that the main thread ends too."""
+        try:
+            self._work()
+        except BaseException as error:
+            self.context.crash(error)
+        stuck = partial(self._host.on_stuck, self.context.counters.stats, self.context.crashed_by)
+        if not runner.has_ended(CHECK_INTERVAL):
+            stuck()
+        elif self.shutdown.is_retired:
+            # The shutdown hooks of another framework may wait for a lock that the job has left.
+            timer = threading.Timer(SHUTDOWN_HOOKS_GRACE, stuck)
+            timer.daemon = True
+            timer.start()
+        while not runner.has_ended(CHECK_INTERVAL):
+            runner.interrupt_again()
+
+    def _work(self) -> None:
+        """Start the threads, watch them until the worker stops, and end them."""
+        context = self.context
+        self.runner.timeouts.on_beat = self._host.on_beat
+        try:
+            context.shared.start()
+            for thread in self.threads:
+                thread.start()
+            while not context.is_stopping:
+                self.watch(CHECK_INTERVAL if len(context.claimed_jobs) else IDLE_CHECK_INTERVAL)
+            self.shutdown.drain()
+        finally:
+            self.shutdown.end()
+
+    def watch(self, seconds: float = CHECK_INTERVAL) -> None:
+        """Wait a moment, and do what other threads cannot do while they are blocked."""
+        self.context.stop_event.wait(seconds)
+        self._signals.poll()
+        standstill = self._watchdog.check(cut_overdue())
+        if standstill is not None:
+            # Before crash(), which logs: logging may be what hangs.
+            self._host.on_standstill()
+            self.context.crash(standstill)
+        elif self._watchdog.is_progressing:
+            self._host.on_progress()
+        self.dispatcher.warn_if_stuck()
+        self.release_waiting()
+        self.runner.timeouts.check(max(visibility_timeouts(self.context)))
+        for claimed in self.context.claimed_jobs.mark_lapsed():
+            logger.warning(
+                "%s: lease lost because it expired before it could be renewed. Another worker may "
+                "have taken the job.",
+                claimed.job,
+                extra=about(claimed.job),
+            )
+
+    def release_waiting(self) -> None:
+        """Release all unstarted jobs, if the worker stops or one of them has waited for long."""
+        jobs = self.context.claimed_jobs
+        for claimed in jobs.withdraw() if self.context.is_stopping else jobs.withdraw_overdue():
+            self.completer.put(Completion(claimed))
