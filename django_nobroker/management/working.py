@@ -91,12 +91,12 @@ class Work:
 
     def wait(self) -> None:
         """Wait for the database and all migrations as --wait asks, or exit with code 3 or 4."""
-        self._wait(self._options["wait"], outage=self._options["wait"], project=True)
+        seconds = self._options["wait"]
+        wait_for_database(self._alias(), seconds, self._beat_or_exit, outage=seconds, project=True)
 
-    def _wait(self, seconds: float, *, outage: float, project: bool) -> None:
+    def _alias(self) -> str:
         with bad_usage():
-            alias = sql.database(self._options["database"])
-        wait_for_database(alias, seconds, self._beat_or_exit, outage=outage, project=project)
+            return sql.database(self._options["database"])
 
     def _beat_or_exit(self) -> None:
         if self._program is not None:
@@ -136,7 +136,13 @@ class Work:
         left = math.inf if limit is None else limit
         seconds, until = min(self._options["wait"] or REPLACEMENT_WAIT, left), monotonic() + left
         try:
-            self._wait(seconds, outage=left, project=self._has_new_migrations)
+            wait_for_database(
+                self._alias(),
+                seconds,
+                self._beat_or_exit,
+                outage=left,
+                project=self._has_new_migrations,
+            )
         except CommandError:
             if monotonic() < until:
                 raise
