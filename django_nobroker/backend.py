@@ -74,6 +74,10 @@ class NobrokerBackend(BaseTaskBackend):
     supports_async_task = True
     supports_get_result = True
     supports_priority = True
+    # Whether it takes the options of JobTask. Other packages' backends lack this attribute.
+    supports_job_options = True
+    # Whether each task gets a row.
+    stores_jobs = True
 
     def __init__(self, alias: str, params: Mapping[str, Any]) -> None:
         super().__init__(alias, dict(params))

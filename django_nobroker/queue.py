@@ -38,6 +38,7 @@ from .reports import stats
 from .reports.stats import QueueStats
 from .steps import Checkpoints
 from .tasks import forwarding
+from .tasks.backends import backend_of, is_immediate
 from .tasks.databases import is_same_database
 from .transitions import CompactionResult, moves, settle
 from .transitions.conflicts import despite_cursor
@@ -252,10 +253,10 @@ class Queue:
 
     def _id_of(self, named: Any) -> int | None:
         """Return the ID of a job, or None if it can have no row."""
-        backend = named.task.get_backend() if hasattr(named, "is_finished") else None
+        backend = backend_of(named)
         pk, alias = identify(named, backend, "look up")
         # An immediate backend numbers its jobs itself.
-        if hasattr(backend, "deliver_message") or (isinstance(named, Job) and alias is None):
+        if is_immediate(backend) or (isinstance(named, Job) and alias is None):
             return None
         if alias is not None and not is_same_database(alias, self.alias):
             raise QueueError(

@@ -12,6 +12,7 @@ from asgiref.sync import sync_to_async
 from django.db import router
 
 from ..exceptions import JobNotFound, QueueError
+from ..tasks.backends import backend_of, is_immediate, is_ours
 from ..values import payloads
 from ..values.keys import checked_key
 
@@ -43,8 +44,8 @@ def send(
     text = payloads.encode(value, f"message {checked_name(name)!r}")
     if isinstance(to, str) and using is None:
         to = immediate_result(to) or to
-    backend: Any = to.task.get_backend() if hasattr(to, "is_finished") else None  # type: ignore[union-attr]
-    if hasattr(backend, "deliver_message"):
+    backend = backend_of(to)
+    if is_immediate(backend):
         return int(backend.deliver_message(to, name, text, replace=replace))
     alias, ids = _recipients(to, backend, using)
     reached = messages.send(alias, ids, name, text, replace=replace)
@@ -75,7 +76,7 @@ def immediate_result(result_id: str) -> Any:
     from ..tasks.framework import TaskResultDoesNotExist, task_backends
 
     for backend in task_backends.all(initialized_only=True):
-        if hasattr(backend, "deliver_message"):
+        if is_immediate(backend):
             with suppress(TaskResultDoesNotExist):
                 return backend.get_result(result_id)
     return None
@@ -119,7 +120,7 @@ def identify(to: Any, backend: Any, action: str = "send to") -> tuple[int, str |
     if isinstance(to, Job):
         pk, alias = to.pk, to._state.db and _primary_of(to._state.db)
     elif backend is not None:
-        if not hasattr(backend, "database"):
+        if not is_ours(backend):
             raise QueueError(
                 f"Cannot {action} task {to.task.module_path}, because its backend "
                 f"{backend.alias!r} does not store jobs. Enqueue it with NobrokerBackend."

@@ -14,6 +14,7 @@ from django.db import connections
 from .. import compat
 from ..clock import monotonic
 from ..exceptions import JobNotFound, QueueError
+from ..tasks.backends import backend_of, database_of, is_ours
 from ..values.arguments import seconds_of
 from .messages import identify, immediate_result
 
@@ -92,8 +93,8 @@ def _pauses(awaited: Any, timeout: float) -> Iterator[float]:
         f"Timed out after {timeout:g} s waiting for {_name(awaited)}, which may still run. "
         f"For its state, run: manage.py nobroker show {awaited.id}"
     )
-    backend = awaited.task.get_backend() if hasattr(awaited, "is_finished") else None
-    if backend is None or hasattr(backend, "database"):
+    backend = backend_of(awaited)
+    if backend is None or is_ours(backend):
         error.awaited_job = identify(awaited, backend)
     raise error
 
@@ -141,7 +142,7 @@ def _ended(awaited: Any) -> Any:
     if not hasattr(awaited, "is_finished"):
         raise TypeError(f"wait() takes an ID, a Job or a TaskResult, not {type(awaited).__name__}.")
     backend = awaited.task.get_backend()
-    _refuse_transaction(awaited, getattr(backend, "database", None))
+    _refuse_transaction(awaited, database_of(backend))
     if backend.supports_get_result or not awaited.is_finished:
         awaited.refresh()
     return awaited if awaited.is_finished else None

@@ -18,6 +18,7 @@ from ..exceptions import QueueError
 from ..gates import Gates, Limit, Rate
 from ..values.arguments import seconds_of
 from . import SUPPORTED, typed, why_unfindable
+from .backends import is_ours
 from .calls import check_arguments
 
 if SUPPORTED:
@@ -50,7 +51,7 @@ def _discover() -> Iterator[CheckMessage]:
     settings = conf.current()
     for options in (settings.defaults, *settings.queues.values()):
         options.handler_policy()
-    if SUPPORTED and any(hasattr(backend, "enqueue_on_commit") for backend in task_backends.all()):
+    if SUPPORTED and any(is_ours(backend) for backend in task_backends.all()):
         for app in apps.get_app_configs():
             try:
                 import_module(f"{app.name}.tasks")

@@ -9,6 +9,7 @@ from django.utils.module_loading import import_string
 
 from .. import sql
 from . import SUPPORTED
+from .backends import is_ours
 
 
 def job_databases() -> list[str]:
@@ -41,7 +42,6 @@ def _by_backend() -> dict[str, str]:
     if not SUPPORTED:
         return {}
     from .framework import task_backends
-    from .job_task import JobTask
 
     # Other backends are not instantiated: some connect to their broker.
     return {
@@ -49,5 +49,5 @@ def _by_backend() -> dict[str, str]:
         for alias, entry in task_backends.settings.items()
         if isinstance(options := entry.get("OPTIONS"), Mapping)
         and isinstance(database := options.get("DATABASE") or None, str)
-        and getattr(import_string(entry["BACKEND"]), "task_class", None) is JobTask
+        and is_ours(import_string(entry["BACKEND"]))
     }

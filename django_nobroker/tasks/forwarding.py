@@ -23,6 +23,7 @@ from ..gates import POLICY_OPTIONS, Gates
 from ..policies import Policy, policy_of
 from ..values import metadata, payloads
 from . import SUPPORTED, if_imported
+from .backends import database_of, is_ours
 from .calls import Call
 
 if TYPE_CHECKING:
@@ -120,7 +121,7 @@ def as_taken_by(alias: str, task: Task[..., Any]) -> Task[..., Any]:
         changes["priority"] = 0
     if backend.queues and task.queue_name not in backend.queues:
         changes["queue_name"] = DEFAULT_TASK_QUEUE_NAME
-    if _is_ours(backend) and backend.database == getattr(task.get_backend(), "database", None):
+    if is_ours(backend) and backend.database == database_of(task.get_backend()):
         # There the key is taken by the job that is handed over.
         changes["job_id"] = None
     return replace(task, **changes)
@@ -136,7 +137,7 @@ def check_task(task: Task[..., Any], alias: str) -> None:
     _forwarded[task.module_path] = task
     try:
         # One of our own takes any task. It may hand tasks back, by a mistake in the settings.
-        if not _is_ours(task_backends[alias]):
+        if not is_ours(task_backends[alias]):
             as_taken_by(alias, task)
     except Exception as error:
         # Backends made for the package django-tasks raise a class of their own.
@@ -265,7 +266,7 @@ def check(backend: Any) -> list[CheckMessage]:
         # Bad settings have a check of their own.
         for path in () if conf.problems() else paths:
             found += check_guarantees(_forwarded[path], alias)
-        if not _is_ours(other):
+        if not is_ours(other):
             found += _check_policies(alias, paths)
     return found
 
@@ -275,9 +276,9 @@ def check_guarantees(task: Task[..., Any], alias: str) -> Iterator[CheckMessage]
     from .framework import task_backends
 
     other: Any = task_backends[alias]
-    own_database = getattr(task.get_backend(), "database", None)
+    own_database = database_of(task.get_backend())
     hint = _hint(task)
-    if _is_ours(other):
+    if is_ours(other):
         if policy_of(task.func).atomic and other.database != own_database:
             yield Warning(
                 f"{task.module_path} has atomic=True, but is forwarded to the database "
@@ -367,9 +368,3 @@ def _check_policies(alias: str, paths: list[str]) -> list[CheckMessage]:
             id="nobroker.W021",
         )
     ]
-
-
-def _is_ours(backend: Any) -> bool:
-    from .job_task import JobTask
-
-    return getattr(backend, "task_class", None) is JobTask

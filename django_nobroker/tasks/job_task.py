@@ -22,6 +22,7 @@ from ..policies import checked_limit, refuse_unknown
 from ..values.arguments import Expires, checked_expires
 from ..values.keys import checked_key, subject_of
 from . import calls, framework, typed
+from .backends import is_ours
 from .framework import InvalidTask, Task, task_backends
 
 P = ParamSpec("P")
@@ -246,8 +247,3 @@ class JobTask(_Task[P, R]):
             f"{self.module_path} reads its dependencies, which the backend {self.backend!r} "
             "doesn't keep. In tests, use django_nobroker.testing.ImmediateBackend or run_due()."
         )
-
-
-def is_ours(backend: Any) -> bool:
-    """Return whether a backend, or its class, is NobrokerBackend or a subclass."""
-    return issubclass(getattr(backend, "task_class", object), JobTask)

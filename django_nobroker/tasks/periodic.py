@@ -38,6 +38,7 @@ from . import (
     typed,
     why_unfindable,
 )
+from .backends import database_of
 from .calls import check_arguments
 from .databases import default_database, is_same_database
 
@@ -128,7 +129,7 @@ def _database_of(path: str) -> str:
     if not path or adapters.find(path):
         return sql.database()
     try:
-        return getattr(find(path).get_backend(), "database", None) or sql.database()
+        return database_of(find(path).get_backend()) or sql.database()
     except UnknownTask:
         return default_database()
 

@@ -9,6 +9,7 @@ from .. import sql
 from ..models import Job, State
 from ..queue import Queue
 from ..tasks import calls, typed
+from ..tasks.backends import database_of
 
 
 def enqueued(
@@ -19,7 +20,7 @@ def enqueued(
     With `state=None`, in any state.
     """
     if using is None and hasattr(task_or_queue, "module_path"):
-        using = getattr(task_or_queue.get_backend(), "database", None)
+        using = database_of(task_or_queue.get_backend())
     jobs = Job.objects.using(sql.database(using)).order_by("id")
     if isinstance(task_or_queue, Queue):
         jobs = Job.objects.using(task_or_queue.alias).in_queue(task_or_queue.name).order_by("id")

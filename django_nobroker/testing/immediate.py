@@ -50,6 +50,8 @@ class ImmediateBackend(NobrokerBackend):
     stays READY, as do its dependants, and resumes inside `send()`.
     """
 
+    stores_jobs = False
+
     def __init__(self, alias: str, params: Any) -> None:
         super().__init__(alias, params)
         self._results: dict[str, Any] = {}

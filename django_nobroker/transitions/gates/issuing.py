@@ -26,6 +26,7 @@ from ...gates import (
 )
 from ...models import Batch, Job, State, Ticket
 from ...tasks import forwarding
+from ...tasks.backends import database_of
 from ...values.arguments import seconds_of
 from ...values.chunks import chunked
 from ...values.keys import whole_number_in
@@ -173,7 +174,7 @@ class Issuer:
             pk, queue, alias = parent.pk, parent.queue, parent._state.db
         elif hasattr(parent, "task") and hasattr(parent, "enqueued_at"):
             pk, queue = parent.id, parent.task.queue_name
-            alias = getattr(parent.task.get_backend(), "database", None)
+            alias = database_of(parent.task.get_backend())
             # Its row may be gone already.
             self._check_not_forwarded(
                 f"it cannot wait for job {pk}", parent.task.module_path, parent.backend
