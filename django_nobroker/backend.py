@@ -9,7 +9,7 @@ import logging
 from collections.abc import Iterable, Mapping, Sequence
 from functools import partial
 from operator import is_not
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, ParamSpec, TypeVar
 
 from asgiref.sync import sync_to_async
 from django.apps import apps
@@ -31,6 +31,7 @@ if TYPE_CHECKING:
         BaseTaskBackend,
         InvalidTask,
         Task,
+        TaskResult,
         TaskResultDoesNotExist,
         task_enqueued,
     )
@@ -56,7 +57,8 @@ else:
 
 NAME = "django_nobroker.backend.NobrokerBackend"
 OPTIONS = ("DATABASE", "FORWARD_TO")
-Result = Any  # a TaskResult, whatever its task takes and returns
+P = ParamSpec("P")
+R = TypeVar("R")
 # Positional and keyword arguments of one call.
 Arguments = tuple[Sequence[Any], Mapping[str, Any]]
 
@@ -88,10 +90,9 @@ class NobrokerBackend(BaseTaskBackend):
     @property
     def database(self) -> str:
         """The alias of the database that the jobs are in."""
-        # `from . import sql` takes Python longer.
-        import django_nobroker.sql
+        from . import sql
 
-        return django_nobroker.sql.database(self.options.get("DATABASE"))
+        return sql.database(self.options.get("DATABASE"))
 
     def validate_task(self, task: Task[..., Any]) -> None:
         """Raise InvalidTask for a task that cannot be a job."""
@@ -106,8 +107,8 @@ class NobrokerBackend(BaseTaskBackend):
             forwarding.check_task(task, target)
 
     def enqueue(
-        self, task: Task[..., Any], args: Sequence[Any], kwargs: Mapping[str, Any]
-    ) -> Result:
+        self, task: Task[P, R], args: Sequence[Any], kwargs: Mapping[str, Any]
+    ) -> TaskResult[P, R]:
         """Write one job in the current transaction; return its result, which is READY.
 
         Raises TypeError for arguments that the task's function does not take, TypeError or
@@ -116,7 +117,9 @@ class NobrokerBackend(BaseTaskBackend):
         """
         return self.enqueue_many(task, [(args, kwargs)])[0]
 
-    def enqueue_many(self, task: Task[..., Any], arguments: Iterable[Arguments]) -> list[Result]:
+    def enqueue_many(
+        self, task: Task[P, R], arguments: Iterable[Arguments]
+    ) -> list[TaskResult[P, R]]:
         """Write one job for each pair of args and kwargs, all or none; return their results.
 
         Raises what enqueue() raises.
@@ -153,8 +156,7 @@ class NobrokerBackend(BaseTaskBackend):
 
     def _resolve(self, task: Task[..., Any]) -> EnqueueOptions:
         """Return the options of a task's jobs; raise InvalidTask if no worker could run them."""
-        # Absolute: Python resolves a relative import again at each call.
-        from django_nobroker.transitions.enqueue import task_options
+        from .transitions.enqueue import task_options
 
         self._refuse_foreign(task)
         self.validate_task(task)
@@ -164,8 +166,8 @@ class NobrokerBackend(BaseTaskBackend):
 
     def _enqueue(
         self, task: Task[..., Any], made: list[calls.Call], options: EnqueueOptions
-    ) -> list[Result]:
-        from django_nobroker.tasks.results import enqueued
+    ) -> list[TaskResult[Any, Any]]:
+        from .tasks.results import enqueued
 
         jobs = self._write(task, made, options)
         results = enqueued(jobs, task, made, self.alias)
@@ -176,12 +178,12 @@ class NobrokerBackend(BaseTaskBackend):
         return results
 
     async def aenqueue_many(
-        self, task: Task[..., Any], arguments: Iterable[Arguments]
-    ) -> list[Result]:
+        self, task: Task[P, R], arguments: Iterable[Arguments]
+    ) -> list[TaskResult[P, R]]:
         """Write jobs as enqueue_many() does, from async code."""
         return await sync_to_async(self.enqueue_many)(task, arguments)
 
-    def get_result(self, result_id: str) -> Result:
+    def get_result(self, result_id: str) -> TaskResult[..., Any]:
         """Return the result with this id as it is now; raises TaskResultDoesNotExist.
 
         That of a task that was handed to another backend is asked for there. A task that was
@@ -254,7 +256,7 @@ class NobrokerBackend(BaseTaskBackend):
         self, task: Task[..., Any], made: Sequence[calls.Call], options: EnqueueOptions
     ) -> list[Job]:
         """Insert the jobs, or return the one with the key; raise QueueError if its task differs."""
-        from django_nobroker.transitions.enqueue import enqueue_texts
+        from .transitions.enqueue import enqueue_texts
 
         jobs = enqueue_texts(self.database, [call.text for call in made], options, with_times=True)
         job = jobs[0] if jobs and not jobs[0].created else None

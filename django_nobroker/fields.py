@@ -7,7 +7,7 @@ lookups <, <=, > and >= therefore format their bound to sort before, or after, a
 from __future__ import annotations
 
 from datetime import UTC, datetime
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, TypeVar
 
 from django.conf import settings
 from django.db import models
@@ -20,14 +20,18 @@ from django.utils import timezone
 
 from .constraints import ValidTime
 
-if TYPE_CHECKING:
-    from django.db.backends.base.base import BaseDatabaseWrapper
+T = TypeVar("T")
 
+if TYPE_CHECKING:
+    # Annotates a field with the type of its values, which pyright cannot infer.
+    Column = models.Field[Any, T]
     DateTimeField = models.DateTimeField[Any, Any]
     CharField = models.CharField[Any, Any]
     TextField = models.TextField[Any, Any]
 else:
     from django.db.models import CharField, DateTimeField, TextField
+
+    Column = models.Field
 
 # Collations that compare and sort by bytes: keys that differ in case, accents or trailing spaces
 # are different keys. They also allow four-byte UTF-8, whatever the character set of the database.

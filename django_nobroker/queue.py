@@ -216,6 +216,7 @@ class Queue:
         except SynchronousOnlyOperation as error:
             raise would_block("aenqueue_on_commit") from error
 
+    # Not `async def` as elsewhere, which would have to repeat three long signatures.
     aenqueue = sync_to_async(enqueue)
     aenqueue_many = sync_to_async(enqueue_many)
     aenqueue_on_commit = sync_to_async(enqueue_on_commit)

@@ -9,7 +9,7 @@ from contextlib import suppress
 from datetime import UTC, datetime, timedelta
 from itertools import groupby
 from operator import attrgetter
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, cast
 
 from django.db import Error, IntegrityError, connections, transaction
 from django.db.models import F
@@ -149,7 +149,7 @@ def _tally(minutes: Counts, group: Sequence[Event]) -> None:
     if first.move not in COLUMNS:
         return
     # By the database's clock, if the duration is known.
-    began = first.job.leased_at if first.seconds else datetime.now(UTC)
+    began = cast(datetime, first.job.leased_at) if first.seconds else datetime.now(UTC)
     minute = (began + timedelta(seconds=first.seconds)).replace(second=0, microsecond=0)
     counts = minutes.setdefault((first.job.queue, minute), defaultdict(float))
     for name in COLUMNS[first.move]:
@@ -161,7 +161,7 @@ def _tally(minutes: Counts, group: Sequence[Event]) -> None:
 def waited(job: Job) -> float:
     """Return the seconds from when a job was due until it was leased, blocked or not."""
     if job.slot_tickets and (due := job.slot_tickets[0].blocked_since(job.available_at)):
-        return max(0.0, float((job.leased_at - due).total_seconds()))
+        return max(0.0, (cast(datetime, job.leased_at) - due).total_seconds())
     return max(0.0, seconds_between(job, "available_at", "leased_at"))
 
 

@@ -11,9 +11,9 @@ import threading
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from contextvars import ContextVar
-from datetime import timedelta
+from datetime import datetime, timedelta
 from functools import partial
-from typing import Any
+from typing import Any, cast
 
 from django.conf import settings
 from django.utils.log import AdminEmailHandler
@@ -118,7 +118,7 @@ def _task_finished(event: Event, read: Callable[[Event], Any]) -> Callable[[], o
         state = "SUCCESSFUL" if event.move is moves.ACK else "FAILED"
         return None if event.is_lost else partial(log_state, task_finished, job, state)
     if event.move is moves.ACK and result is not None:
-        finished_at = job.leased_at + timedelta(seconds=event.seconds)
+        finished_at = cast(datetime, job.leased_at) + timedelta(seconds=event.seconds)
         results.finish(result, finished_at, event.outcome.values["result"])
     elif (result := read(event)) is None:
         return None

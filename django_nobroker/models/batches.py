@@ -166,10 +166,13 @@ class Batch:
         return hash(self.id)
 
     def __enter__(self) -> Self:
+        # Imported late, here and below, because transitions import the models.
+        from ..transitions import batches
+
         block = transaction.atomic(using=self.alias)
         block.__enter__()
         try:
-            _transitions().save(self)
+            batches.save(self)
         except BaseException as error:
             block.__exit__(type(error), error, error.__traceback__)
             raise
@@ -277,8 +280,10 @@ class Batch:
 
         With `terminate`, running members are stopped as at a time limit.
         """
+        from ..transitions import batches
+
         self.check_exists()
-        return int(_transitions().cancel(self, terminate=terminate))
+        return batches.cancel(self, terminate=terminate)
 
     @alters_data
     def retry(self, *, cancelled: bool = False) -> int:
@@ -286,19 +291,37 @@ class Batch:
 
         With `cancelled`, cancelled members are requeued too. Returns the number of jobs.
         """
+        from ..transitions import batches
+
         self.check_exists()
-        return int(_transitions().retry(self, cancelled=cancelled))
+        return batches.retry(self, cancelled=cancelled)
 
     @alters_data
     def skip(self) -> int:
         """Let the dependants continue without the dead and discarded members; return how many."""
-        self.check_exists()
-        return int(_transitions().skip(self))
+        from ..transitions import batches
 
-    aprogress = sync_to_async(progress)
-    acancel = sync_to_async(cancel)
-    aretry = sync_to_async(retry)
-    askip = sync_to_async(skip)
+        self.check_exists()
+        return batches.skip(self)
+
+    async def aprogress(self) -> BatchProgress:
+        """Call `progress()` from async code."""
+        return await sync_to_async(self.progress)()
+
+    @alters_data
+    async def acancel(self, *, terminate: bool = False) -> int:
+        """Call `cancel()` from async code."""
+        return await sync_to_async(self.cancel)(terminate=terminate)
+
+    @alters_data
+    async def aretry(self, *, cancelled: bool = False) -> int:
+        """Call `retry()` from async code."""
+        return await sync_to_async(self.retry)(cancelled=cancelled)
+
+    @alters_data
+    async def askip(self) -> int:
+        """Call `skip()` from async code."""
+        return await sync_to_async(self.skip)()
 
 
 def is_batch_id(value: object) -> bool:
@@ -308,10 +331,3 @@ def is_batch_id(value: object) -> bool:
 
 def _alias(using: str | None) -> str:
     return using or conf.current().database or str(router.db_for_write(Ticket))
-
-
-def _transitions() -> Any:
-    # Imported late, because transitions import the models.
-    from ..transitions import batches
-
-    return batches

@@ -1,4 +1,7 @@
-"""The job table. Nothing here writes: every change of a job is in `transitions`."""
+"""The job table. Nothing here writes: every change of a job is in `transitions`.
+
+Methods import `transitions` when they are called, because it imports the models.
+"""
 
 from __future__ import annotations
 
@@ -20,6 +23,7 @@ from ..constraints import Between, ValidName, ValidTime
 from ..exceptions import SerializationError
 from ..fields import (
     AsciiField,
+    Column,
     KeyField,
     LateState,
     RawTextField,
@@ -170,32 +174,44 @@ class JobQuerySet(models.QuerySet["Job"]):
 
         With `terminate`, running handlers are stopped as at a time limit.
         """
-        return self._change("cancel", terminate=terminate)
+        from .. import transitions
+
+        return transitions.cancel(self._changeable(), terminate=terminate)
 
     @alters_data
     def retry(self, *, delay: float | timedelta = 0, spread: float | timedelta = 0) -> int:
         """Requeue the dead and cancelled jobs, due after `delay` and spread over `spread`."""
-        return self._change("requeue", delay=delay, spread=spread)
+        from .. import transitions
+
+        return transitions.requeue(self._changeable(), delay=delay, spread=spread)
 
     @alters_data
     def run_now(self) -> int:
         """Make the scheduled, retrying and sleeping jobs due. They still wait at their gates."""
-        return self._change("run_now")
+        from .. import transitions
+
+        return transitions.run_now(self._changeable())
 
     @alters_data
     def reschedule(self, when: datetime) -> int:
         """Make the waiting jobs due at another time. They still wait at their gates."""
-        return self._change("reschedule", when=when)
+        from .. import transitions
+
+        return transitions.reschedule(self._changeable(), when=when)
 
     @alters_data
     def skip(self) -> int:
         """Give up on the dead and cancelled jobs, and let the jobs that wait for them continue."""
-        return self._change("skip")
+        from .. import transitions
+
+        return transitions.skip(self._changeable())
 
     @alters_data
     def rerun(self) -> int:
         """Run the done jobs again, from the beginning."""
-        return self._change("rerun")
+        from .. import transitions
+
+        return transitions.rerun(self._changeable())
 
     @alters_data
     async def acancel(self, *, terminate: bool = False) -> int:
@@ -227,10 +243,8 @@ class JobQuerySet(models.QuerySet["Job"]):
         """Call `rerun()` from async code."""
         return await sync_to_async(self.rerun)()
 
-    def _change(self, transition: str, **options: Any) -> int:
-        # Imported late, because transitions import the models.
-        from .. import transitions
-
+    def _changeable(self) -> JobQuerySet:
+        """Return these jobs in a form that a transition can lock, and forget cached rows."""
         query = self.query
         if query.is_sliced or query.combinator or query.distinct_fields:
             raise TypeError(
@@ -242,54 +256,56 @@ class JobQuerySet(models.QuerySet["Job"]):
             # Such a query may be unable to lock its rows.
             jobs = Job.objects.using(jobs.db).filter(pk__in=jobs.values("pk"))
         self._result_cache = None
-        return int(getattr(transitions, transition)(jobs, **options))
+        return jobs
 
 
 class Job(ResumableMixin, PinnedModel):
     """A payload, and the state of its delivery."""
 
-    id = models.BigAutoField(primary_key=True)
-    queue = KeyField(max_length=QUEUE_LENGTH, db_default="default")
-    task = TaskField(max_length=255, db_default="", blank=True)
-    backend = KeyField(max_length=64, db_default="", blank=True)
-    payload_text = RawTextField(db_column="payload")
-    state = KeyField(max_length=10, choices=State.choices, db_default=State.READY.value)
-    priority = models.SmallIntegerField(db_default=0)
-    available_at = UTCDateTimeField(db_default=Now())
-    attempts = models.SmallIntegerField(db_default=0)
-    max_attempts = models.SmallIntegerField(db_default=5)
-    fence = models.BigIntegerField(db_default=0)
-    lease_losses = models.SmallIntegerField(db_default=0)
-    snoozes = models.IntegerField(db_default=0)
-    leased_by = KeyField(max_length=KEY_LENGTH, db_default="", blank=True)
-    leased_at = UTCDateTimeField(null=True, blank=True)
-    lease_expires_at = UTCDateTimeField(null=True, blank=True)
+    id: Column[int] = models.BigAutoField(primary_key=True)
+    queue: Column[str] = KeyField(max_length=QUEUE_LENGTH, db_default="default")
+    task: Column[str] = TaskField(max_length=255, db_default="", blank=True)
+    backend: Column[str] = KeyField(max_length=64, db_default="", blank=True)
+    payload_text: Column[str] = RawTextField(db_column="payload")
+    state: Column[str] = KeyField(
+        max_length=10, choices=State.choices, db_default=State.READY.value
+    )
+    priority: Column[int] = models.SmallIntegerField(db_default=0)
+    available_at: Column[datetime] = UTCDateTimeField(db_default=Now())
+    attempts: Column[int] = models.SmallIntegerField(db_default=0)
+    max_attempts: Column[int] = models.SmallIntegerField(db_default=5)
+    fence: Column[int] = models.BigIntegerField(db_default=0)
+    lease_losses: Column[int] = models.SmallIntegerField(db_default=0)
+    snoozes: Column[int] = models.IntegerField(db_default=0)
+    leased_by: Column[str] = KeyField(max_length=KEY_LENGTH, db_default="", blank=True)
+    leased_at: Column[datetime | None] = UTCDateTimeField(null=True, blank=True)
+    lease_expires_at: Column[datetime | None] = UTCDateTimeField(null=True, blank=True)
     # When the lease was first seen expired. A renewal does not clear it, but it only counts while
     # it is later than lease_expires_at.
-    expired_seen_at = UncheckedTimeField(null=True, blank=True)
-    started_at = UTCDateTimeField(null=True, blank=True)
-    job_id = KeyField(max_length=KEY_LENGTH, null=True, blank=True)
-    subject = SubjectField(max_length=KEY_LENGTH, null=True, blank=True)
-    error_class = KeyField(max_length=200, db_default="", blank=True)
-    last_error = RawTextField(null=True, blank=True)
+    expired_seen_at: Column[datetime | None] = UncheckedTimeField(null=True, blank=True)
+    started_at: Column[datetime | None] = UTCDateTimeField(null=True, blank=True)
+    job_id: Column[str | None] = KeyField(max_length=KEY_LENGTH, null=True, blank=True)
+    subject: Column[str | None] = SubjectField(max_length=KEY_LENGTH, null=True, blank=True)
+    error_class: Column[str] = KeyField(max_length=200, db_default="", blank=True)
+    last_error: Column[str | None] = RawTextField(null=True, blank=True)
     # When a worker first failed to resolve its task; null while the task is known.
-    unknown_since = UTCDateTimeField(null=True, blank=True)
-    progress = models.FloatField(null=True, blank=True)
-    progress_note = KeyField(max_length=200, db_default="", blank=True)
+    unknown_since: Column[datetime | None] = UTCDateTimeField(null=True, blank=True)
+    progress: Column[float | None] = models.FloatField(null=True, blank=True)
+    progress_note: Column[str] = KeyField(max_length=200, db_default="", blank=True)
     # For the health check: when a handler last reported progress, or a gate admitted the job.
-    progress_at = UncheckedTimeField(null=True, blank=True)
-    result = RawTextField(null=True, blank=True)
+    progress_at: Column[datetime | None] = UncheckedTimeField(null=True, blank=True)
+    result: Column[str | None] = RawTextField(null=True, blank=True)
     # The span that enqueued it, as in the HTTP header of this name.
-    traceparent = AsciiField(max_length=55, null=True, blank=True)
-    metadata_text = RawTextField(db_column="metadata", null=True, blank=True)
+    traceparent: Column[str | None] = AsciiField(max_length=55, null=True, blank=True)
+    metadata_text: Column[str | None] = RawTextField(db_column="metadata", null=True, blank=True)
     # The job is cancelled if it has not started by then.
-    expires_at = UncheckedTimeField(null=True, blank=True)
+    expires_at: Column[datetime | None] = UncheckedTimeField(null=True, blank=True)
     # Whether it has tickets, so that gates must be told of changes to it.
-    gated = models.BooleanField(null=True, blank=True)
+    gated: Column[bool | None] = models.BooleanField(null=True, blank=True)
     # For a duplicate of a unique job, which is cancelled: the job that runs in its place.
-    merged_into = models.BigIntegerField(null=True, blank=True)
-    created_at = UTCDateTimeField(db_default=Now())
-    finished_at = UTCDateTimeField(null=True, blank=True)
+    merged_into: Column[int | None] = models.BigIntegerField(null=True, blank=True)
+    created_at: Column[datetime] = UTCDateTimeField(db_default=Now())
+    finished_at: Column[datetime | None] = UTCDateTimeField(null=True, blank=True)
 
     if TYPE_CHECKING:
         # Only mypy's plugin knows which methods as_manager() and related_name add.
@@ -492,7 +508,7 @@ class Job(ResumableMixin, PinnedModel):
     @property
     def due_at(self) -> datetime:
         """When it is due, gates aside. Unlike `available_at`, meaningful for a blocked job too."""
-        time: datetime = self.available_at
+        time = self.available_at
         return time - BLOCKED_OFFSET if time >= BLOCKED_TIME and self.gated else time
 
     @cached_property

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from datetime import datetime
 from functools import reduce
 from operator import and_
 
@@ -11,7 +12,7 @@ from django.utils.translation import gettext_lazy as _
 
 from ..clock import Ahead, Now
 from ..constraints import Between, ValidName, ValidTime
-from ..fields import KeyField, RawTextField, UncheckedTimeField, UTCDateTimeField
+from ..fields import Column, KeyField, RawTextField, UncheckedTimeField, UTCDateTimeField
 from ..values.queue_filter import QueueFilter
 from .base import PinnedModel
 from .job import KEY_LENGTH, QUEUE_LENGTH, Job
@@ -37,18 +38,18 @@ def readable(
 class Attempt(PinnedModel):
     """One failed attempt of a job. A success writes none."""
 
-    id = models.BigAutoField(primary_key=True)
+    id: Column[int] = models.BigAutoField(primary_key=True)
     job = models.ForeignKey(
         Job, models.DO_NOTHING, related_name="failed_attempts", db_constraint=False
     )
-    fence = models.BigIntegerField()
-    number = models.SmallIntegerField()
-    worker = KeyField(max_length=KEY_LENGTH, db_default="", blank=True)
-    started_at = UTCDateTimeField(null=True, blank=True)
-    ended_at = UTCDateTimeField(db_default=Now())
-    error_class = KeyField(max_length=200, db_default="", blank=True)
-    message = RawTextField(null=True, blank=True)
-    traceback = RawTextField(null=True, blank=True)
+    fence: Column[int] = models.BigIntegerField()
+    number: Column[int] = models.SmallIntegerField()
+    worker: Column[str] = KeyField(max_length=KEY_LENGTH, db_default="", blank=True)
+    started_at: Column[datetime | None] = UTCDateTimeField(null=True, blank=True)
+    ended_at: Column[datetime] = UTCDateTimeField(db_default=Now())
+    error_class: Column[str] = KeyField(max_length=200, db_default="", blank=True)
+    message: Column[str | None] = RawTextField(null=True, blank=True)
+    traceback: Column[str | None] = RawTextField(null=True, blank=True)
 
     class Meta:
         db_table = "nobroker_attempt"

@@ -11,6 +11,7 @@ from collections.abc import Sequence
 from dataclasses import replace
 from datetime import datetime, timedelta
 from functools import partial
+from typing import cast
 
 from django.db import connections
 from django.db.models import Q
@@ -50,11 +51,12 @@ def seconds_left(job: Job, default: float | datetime | None) -> float:
             if isinstance(default, datetime)
             else job.created_at + timedelta(seconds=default)
         )
-    elif job.started_at >= deadline:
+    elif cast(datetime, job.started_at) >= deadline:
         # Also true if a worker died between leasing the job and cancelling it.
         return 0.0
     is_untried = job.attempts == 1 and not job.snoozes and job.error_class in UNTRIED
-    return (deadline - job.leased_at).total_seconds() if is_untried else math.inf
+    leased_at = cast(datetime, job.leased_at)
+    return (deadline - leased_at).total_seconds() if is_untried else math.inf
 
 
 def cancel_leased(alias: str, expired: Sequence[Job]) -> None:
