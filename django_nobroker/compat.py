@@ -1,9 +1,19 @@
-"""The uses of private APIs of Django, asgiref and the standard library.
+"""Access to private attributes of Django, asgiref and the standard library.
 
 Each function has a test that fails when the API changes, and a fallback that works without it.
 
-Two uses are elsewhere, without a fallback: `sql` compiles querysets with `Query.get_compiler()`,
-and `sql.own_sessions` and `worker.runtime.sessions` replace a connection's `connect()`.
+Other modules use parts of Django that have public names but no documentation. These have no
+fallback, so check them first when you add support for a version of Django:
+
+- `sql`, `fields`, `indexes` and `constraints`: the query compiler, `UpdateQuery`, `OnConflict`,
+  `ModelState`, `DeferredAttribute`, and the attributes of connections and schema editors.
+- `sql.own_sessions` and `worker.runtime.sessions`: they replace a connection's `connect()`.
+- `admin`: `ChangeList`, and `django.contrib.admin`'s `helpers` and `utils`.
+- `api.urls`: `RoutePattern`.
+- `management`: the loader and executor of migrations, the autoreloader, and command output.
+- `tasks.framework`: the modules of `django.tasks`, and `normalize_json`.
+- `worker.execution.loop`: asgiref's `CurrentThreadExecutor`.
+- Several modules: small helpers from `django.utils`, such as `salted_hmac` and `Truncator`.
 """
 
 from __future__ import annotations
