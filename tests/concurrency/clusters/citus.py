@@ -71,6 +71,16 @@ class CitusTests(PostgreSQLTestCase):
             self.wait_for_progress()
         self.assert_guarantees()
 
+    def test_guide_keeps_existing_jobs_and_the_next_id_and_can_be_repeated(self):
+        super().create_tables()
+        insert = "INSERT INTO nobroker_job (queue, payload) VALUES ('default', '{}')"
+        query(self.database, insert)
+        for move_jobs in (False, True, True):
+            citus.follow_guide(self.database, move_jobs=move_jobs)
+            query(self.database, insert)
+        ids = query(self.database, "SELECT id FROM jobs.nobroker_job ORDER BY id")
+        self.assertEqual(ids, [(1,), (2,), (3,), (4,)])
+
     def test_remedies_for_a_late_commit_with_jobs_on_the_coordinator(self):
         self.create_tables(move_jobs=False)
         self.assert_jobs_start_early_and_recover()

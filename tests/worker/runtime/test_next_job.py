@@ -177,8 +177,10 @@ class ConnectionTests(NextJobCase):
 
     @postgresql
     def test_search_path_is_reset_on_the_same_session(self):
+        usual = ask("SHOW search_path")
+
         def set_up(**kwargs):
-            execute("SET search_path = public, pg_temp")
+            execute(f"SET search_path = {usual}, pg_temp")
 
         def enter_tenant():
             connection.tenant = "acme"
