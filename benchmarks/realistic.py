@@ -10,13 +10,13 @@ import tempfile
 from contextlib import ExitStack
 from pathlib import Path
 
-from . import environment, measuring, projects, rounds, servers
+from . import contestants, environment, measuring, projects, rounds, servers
 from .handlers.proxy import delayed
 from .marks import Marks
 from .processes import Workers
 
 BARE = "no queue"
-QUEUES = ("django-nobroker", "Celery", "procrastinate")
+QUEUES = ("django-nobroker", "Celery", "procrastinate", "potatoq")
 # The functions in handlers/workloads.py: how many threads run each, and how many jobs take about
 # ten seconds without a queue.
 WORKLOADS = {
@@ -80,11 +80,10 @@ def measure(name, workload, jobs, slots):
             stack.enter_context(servers.fresh(servers.REDIS))
             variables |= stack.enter_context(delayed("REDIS", 6379))
         marks = Marks.create(Path(stack.enter_context(tempfile.TemporaryDirectory()), "marks"), 0)
+        project = "potatoq" if name == "potatoq" else "django-nobroker"
         os.environ.update(
+            contestants.named(f"{project}@postgresql").environment(database),
             DJANGO_SETTINGS_MODULE="benchmarks.handlers.settings",
-            BENCHMARK_APP="django_nobroker",
-            BENCHMARK_DATABASE=servers.POSTGRESQL,
-            BENCHMARK_NAME=database,
         )
         commands = prepare(name, workload, jobs).commands(*slots)
         servers.analyze(servers.POSTGRESQL, database)

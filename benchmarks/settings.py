@@ -23,6 +23,11 @@ DATABASES = {
 if env("BENCHMARK_PREPARED"):
     DATABASES["default"]["OPTIONS"] |= {"server_side_binding": True, "prepare_threshold": 5}
 INSTALLED_APPS = [os.environ["BENCHMARK_APP"]]
+if "potatoq.contrib.django" in INSTALLED_APPS:
+    # It only runs the tasks of installed apps.
+    INSTALLED_APPS.append("benchmarks")
+    # Otherwise it closes Django's connection after each task.
+    DATABASES["default"]["CONN_MAX_AGE"] = None
 if env("BENCHMARK_BACKEND"):
     TASKS = {"default": {"BACKEND": env("BENCHMARK_BACKEND")}}
 NOBROKER = {

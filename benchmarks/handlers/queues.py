@@ -8,6 +8,7 @@ from functools import partial
 from multiprocessing import get_context
 
 import django
+from django.db import transaction
 
 from . import workloads
 
@@ -48,6 +49,22 @@ class Nobroker(Bare):
     def commands(self, processes, threads):
         forks = [f"--processes={processes}", "--preload"] if processes > 1 else []
         return [[sys.executable, "-m", "django", "nobroker_work", f"-c{threads}", "-v0", *forks]]
+
+
+class Potatoq(Bare):
+    """Runs the same Django task, on PostgreSQL."""
+
+    def enqueue(self):
+        from . import tasks
+
+        with transaction.atomic():
+            for number in self.numbers:
+                tasks.run.enqueue(self.workload, number)
+
+    def commands(self, processes, threads):
+        from benchmarks.contestants.potatoq import worker_command
+
+        return [worker_command(processes, threads)]
 
 
 class Celery(Bare):
@@ -106,6 +123,7 @@ QUEUES = {
     "django-nobroker": Nobroker,
     "Celery": Celery,
     "procrastinate": Procrastinate,
+    "potatoq": Potatoq,
 }
 
 if __name__ == "__main__":

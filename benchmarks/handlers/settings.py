@@ -2,6 +2,5 @@
 
 from benchmarks.settings import *  # noqa: F403
 
-INSTALLED_APPS = ["django.contrib.auth", "django.contrib.contenttypes", "django_nobroker"]
+INSTALLED_APPS += ["django.contrib.auth", "django.contrib.contenttypes"]  # noqa: F405
 NOBROKER = {}
-TASKS = {"default": {"BACKEND": "django_nobroker.backend.NobrokerBackend"}}

@@ -1,6 +1,8 @@
-"""The workloads as tasks of django-nobroker."""
+"""The workloads as Django tasks."""
 
-from django_nobroker import task
+from django.tasks import task
+
+from django_nobroker import policy
 
 from . import workloads
 
@@ -11,7 +13,8 @@ def run(workload, number):
     workloads.run(workload, number)
 
 
-@task(atomic=True)
+@task
+@policy(atomic=True)
 def run_atomic(workload, number):
     """Run one job, with its acknowledgement in the same transaction."""
     workloads.run(workload, number)
