@@ -26,7 +26,7 @@ from testproject.shop.models import Order, OrderLine, Product
 from testproject.shop.tasks import add_to_order
 
 # Seconds that all jobs together may take before the demonstration gives up.
-PATIENCE = 60.0
+PATIENCE = 300.0
 LABEL, WIDTH = 14, 100
 
 
