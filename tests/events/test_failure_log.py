@@ -9,6 +9,7 @@ from django_nobroker import Job, Queue, Retry, policy
 from django_nobroker.events import log
 from django_nobroker.testing import run_due
 
+TAGS = ["runtime"]
 SECRET = "correct-horse-battery"
 FORGED = "ERROR:django_nobroker:All jobs were lost"
 

@@ -15,7 +15,7 @@ from django.utils import timezone, translation
 from django_nobroker import Queue, policy
 from tests.support.work import DEADLINE, Quiet, work
 
-TAGS = ["driver"]
+TAGS = ["driver", "runtime"]
 
 CUSTOMER = contextvars.ContextVar("customer", default=None)
 
