@@ -166,7 +166,7 @@ def sessions():
     """Return how many other sessions the test database has."""
     source = {
         "postgresql": "pg_stat_activity WHERE datname = current_database()"
-        " AND backend_type = 'client backend'",
+        " AND backend_type = 'client backend' AND application_name !~ '^citus_internal'",
         "mysql": "information_schema.processlist WHERE db = DATABASE()",
     }
     with connection.cursor() as cursor:
