@@ -18,7 +18,7 @@ from django.db.utils import ConnectionHandler
 
 from .processes import ROOT
 
-GUIDE = ROOT / "docs" / "how-to" / "outgrow-the-database.md"
+GUIDE = ROOT / "docs" / "how-to" / "citus.md"
 # The host and port of each worker node. The list is empty unless the suite runs on Citus.
 WORKERS = [
     address.strip().rsplit(":", 1)
@@ -49,7 +49,7 @@ def form_cluster(coordinator, workers):
 
 def follow_guide(coordinator, *, move_jobs):
     """Run the guide's statements, which add all tables to Citus and then move the job tables."""
-    add, move = re.findall(r"```sql\n(.*?)```", GUIDE.read_text("utf-8"), re.DOTALL)
+    add, move = re.findall(r"```sql citus \w+\n(.*?)```", GUIDE.read_text("utf-8"), re.DOTALL)
     execute(coordinator, add)
     if move_jobs:
         execute(coordinator, move)
