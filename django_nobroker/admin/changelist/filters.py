@@ -43,7 +43,8 @@ MOST_CHOICES = 50
 DAYS = 7
 BATCHES = 5
 
-Sample = set[tuple[str, str, str]]
+# The queue, task and error class of some jobs.
+Names = set[tuple[str, str, str]]
 
 # Fetching this many scattered rows takes 0.1 s on MariaDB, and a third of that on PostgreSQL.
 LOOKED_THROUGH = 10_000
@@ -90,7 +91,7 @@ class OneOf(JobFilter):
     place = 0
 
     def lookups(self, request: HttpRequest, model_admin: Any) -> list[tuple[str, str]]:
-        names = {row[self.place] for row in _sample(request, model_admin)} | self.known()
+        names = {row[self.place] for row in _newest_names(request, model_admin)} | self.known()
         names = set(sorted(names)[:MOST_CHOICES])
         if (chosen := self.value()) is not None:
             names.add(chosen)
@@ -357,9 +358,9 @@ def _day(text: str) -> date:
     return day
 
 
-def _sample(request: HttpRequest, pages: Any) -> Sample:
+def _newest_names(request: HttpRequest, pages: Any) -> Names:
     """Return (queue, task, error class) of the newest jobs, cached per request."""
-    kept: dict[str, Sample] = request.__dict__.setdefault("_nobroker_seen", {})
+    kept: dict[str, Names] = request.__dict__.setdefault("_nobroker_seen", {})
     if pages.opts.model_name not in kept:
         jobs = pages.get_queryset(request).order_by(*pages.ordering)
         kept[pages.opts.model_name] = set(
