@@ -35,8 +35,6 @@ from ...reports.states import stored_as
 from ..operations import CANCEL, DISCARD, RERUN, RETRY, RUN_NOW, SKIP, TERMINATE, Operation
 
 FIELD = "plan"
-# The attribute of a request that holds its `JobList`.
-LIST = "_nobroker_list"
 SALT = "django_nobroker.admin.plans"
 # Up to this many jobs are listed in a plan; a larger one repeats its search at each step.
 MOST_IDS = 5000
@@ -190,7 +188,7 @@ def act(pages: Any, request: HttpRequest, jobs: Any, operation: Operation) -> Ht
     plan = replace(plan, after=step.after, done=plan.done + step.changed)
     if not step.is_over:
         return _progress(pages, request, operation, plan)
-    if sample := vars(request)[LIST].sample:
+    if sample := pages.current_list(request).sample:
         return _progress(pages, request, operation, replace(plan, after=sample.last_id))
     _report(request, operation, plan, plan.narrowed(jobs))
     return redirect(request.get_full_path())
@@ -209,9 +207,10 @@ def answer_fields(request: HttpRequest, action: str, **more: str) -> list[tuple[
     ]
 
 
-def coverage(request: HttpRequest) -> dict[str, Any]:
+def coverage(pages: Any, request: HttpRequest) -> dict[str, Any]:
     """Return the context that tells a confirmation which list its action applies to, if any."""
-    return {"whole_list": vars(request)[LIST]} if request.POST.get("select_across") == "1" else {}
+    is_whole = request.POST.get("select_across") == "1"
+    return {"whole_list": pages.current_list(request)} if is_whole else {}
 
 
 def _eligible(jobs: Any, operation: Operation) -> Any:
@@ -224,7 +223,7 @@ def _ask(pages: Any, request: HttpRequest, jobs: Any, operation: Operation) -> H
         text = _("“%(what)s” does not apply to any of the selected jobs.")
         messages.warning(request, f"{text % {'what': operation.label}} {operation.instead}".strip())
         return None
-    if sample := vars(request)[LIST].sample:
+    if sample := pages.current_list(request).sample:
         count = sample.estimate(plan.count)
         plan = plan_for(operation.name, _eligible(sample.jobs, operation))
         plan = replace(plan, count=count, is_estimate=True)
@@ -249,7 +248,7 @@ def _question(
 ) -> HttpResponse:
     context = {
         **operation.asked(plan.count, is_estimate=plan.is_estimate),
-        **coverage(request),
+        **coverage(pages, request),
         "is_estimate": plan.is_estimate,
         **scope(plan.narrowed(jobs), names_pauses=operation.starts),
         "form": form,

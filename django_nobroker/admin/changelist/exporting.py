@@ -51,7 +51,7 @@ def export(pages: Any, request: HttpRequest, jobs: Any) -> HttpResponse:
             "Only the first %(most)s jobs will be exported. Filter the list to export the rest."
         ) % {"most": number(MOST_JOBS)}
     context = {
-        **coverage(request),
+        **coverage(pages, request),
         "only_sample": True,
         "title": _("Export"),
         "question": counted(text, count),

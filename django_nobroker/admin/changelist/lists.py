@@ -37,7 +37,7 @@ from ..operations import CANCEL, DISCARD, RETRY
 from ..pages import BaseAdmin, sees_secrets
 from ..subjects import subject_url
 from . import filters
-from .actions import LIST, Sample, plan_in
+from .actions import Sample, plan_in
 from .filters import DEPTH, JobFilter
 
 
@@ -71,11 +71,15 @@ class JobListAdmin(BaseAdmin):
     def get_changelist(self, request: HttpRequest, **kwargs: Any) -> type[ChangeList]:
         return JobList
 
-    def get_changelist_instance(self, request: HttpRequest) -> Any:
+    def get_changelist_instance(self, request: Any) -> Any:
         """Set the search help text, which may depend on the user."""
-        found = super().get_changelist_instance(request)
+        found = request.nobroker_list = super().get_changelist_instance(request)
         found.search_help_text = self.search_help(request)
         return found
+
+    def current_list(self, request: HttpRequest) -> Any:
+        """Return the list of this request. Django passes only its queryset to an action."""
+        return getattr(request, "nobroker_list", None) or self.get_changelist_instance(request)
 
     def search_help(self, request: HttpRequest) -> str:
         """Return the help text of the search box."""
@@ -188,7 +192,6 @@ class JobList(ChangeList):
     def get_queryset(self, request: HttpRequest, exclude_parameters: Any = None) -> Any:
         # Django asks again for an action, which also needs to know how complete the answer is.
         if self._found is None:
-            vars(request)[LIST] = self
             found = super().get_queryset(request, exclude_parameters)
             cause = next((one for one in self._filters() if isinstance(one, filters.ByCause)), None)
             if self._word:
