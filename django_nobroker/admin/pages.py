@@ -20,7 +20,7 @@ from django.utils.translation import gettext as _
 
 from .. import compat
 from ..reports.access import may
-from . import databases
+from . import databases, routing
 
 if TYPE_CHECKING:
     _Base = admin.ModelAdmin[Any]
@@ -77,7 +77,7 @@ class BaseAdmin(_Base):
     @property
     def urls(self) -> list[Any]:
         """The URLs of `get_urls`, for every job database."""
-        return databases.for_each_database(self, self.get_urls())
+        return routing.for_each_database(self, self.get_urls())
 
     def get_queryset(self, request: HttpRequest) -> QuerySet[Any]:
         """Read from the jobs' database, never from a router's read replica."""

@@ -18,7 +18,7 @@ LIBRARIES = (
     sysconfig.get_path("stdlib"),
     "<frozen",
     # It wraps Django's own admin views, which ask the router where to open a transaction.
-    f"{PACKAGE}admin{os.sep}databases.py",
+    f"{PACKAGE}admin{os.sep}routing.py",
 )
 
 

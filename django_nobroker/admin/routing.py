@@ -1,0 +1,164 @@
+"""Serves every page once for each job database, with `@alias/` after the model's name in its URL.
+
+IDs repeat between databases, so every link and form on a page must stay in that page's database.
+Its URL alone decides that, so two browser tabs cannot get in each other's way.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Callable
+from functools import cache, partial, wraps
+from http import HTTPStatus
+from typing import Any, Protocol, runtime_checkable
+
+from django.apps import apps
+from django.contrib.admin.utils import quote, unquote
+from django.db import Error
+from django.http import HttpRequest
+from django.shortcuts import redirect
+from django.template.response import TemplateResponse
+from django.urls import (
+    URLPattern,
+    get_resolver,
+    get_script_prefix,
+    get_urlconf,
+    include,
+    path,
+    re_path,
+    reverse,
+    set_urlconf,
+)
+from django.utils.connection import ConnectionDoesNotExist
+from django.utils.encoding import uri_to_iri
+from django.utils.translation import gettext as _
+
+from .. import sql
+from ..exceptions import DatabaseNotReady
+from ..reports.access import is_hidden, viewed
+from ..sql import formats
+from ..tasks.databases import job_databases
+from .databases import prefix
+
+View = Callable[..., Any]
+
+
+@runtime_checkable
+class Pages(Protocol):
+    """What routing needs of a ModelAdmin."""
+
+    admin_site: Any
+    opts: Any
+
+    def get_urls(self) -> list[Any]:
+        """Return the URLs for one database."""
+
+    def address(self, page: str, *args: Any) -> str:
+        """Reverse one of those URLs."""
+
+    def check_access(self, request: HttpRequest) -> None:
+        """Raise PermissionDenied unless the user may view the pages."""
+
+    def render(self, request: HttpRequest, template: str, context: dict[str, Any]) -> Any:
+        """Return a page."""
+
+
+def for_each_database(pages: Pages, urls: list[Any]) -> list[Any]:
+    """Return a model's URLs, and the same again with a database as their first argument."""
+    own = [
+        URLPattern(url.pattern, _in_database(pages, url.callback), url.default_args, url.name)
+        if isinstance(url, URLPattern)
+        else url
+        for url in urls
+    ]
+    views = [url for url in own if isinstance(url, URLPattern)]
+    return [path("@<str:database>/", include(views)), *own]
+
+
+def _in_database(pages: Pages, view: View) -> View:
+    @wraps(view)
+    def wrapper(request: HttpRequest, *args: Any, database: str = "", **kwargs: Any) -> Any:
+        if not database and len(job_databases()) == 1:
+            return view(request, *args, **kwargs)
+        # The admin's "Recent actions" link to the object IDs of the log.
+        logged = unquote(kwargs.get("object_id", ""))
+        for alias in job_databases()[1:]:
+            if not database and logged.startswith(prefix(alias)):
+                object_id = quote(logged.removeprefix(prefix(alias)))
+                return redirect(pages.address("change", alias, object_id))
+        serve = partial(_serve, pages, sql.database(database), view)
+        return pages.admin_site.admin_view(serve)(request, *args, **kwargs)
+
+    return wrapper
+
+
+def _serve(
+    pages: Pages, alias: str, view: View, request: HttpRequest, *args: Any, **kwargs: Any
+) -> Any:
+    """Call a view for one database, and add the links to the others to its page."""
+    links = _links(pages, request, has_arguments=bool(args or kwargs))
+    urlconf, token = get_urlconf(), viewed.set(alias)
+    try:
+        if problem := _problem(alias):
+            pages.check_access(request)
+            about = {"title": _("Database unavailable"), "tools": []}
+            response: Any = pages.render(request, "page", about)
+            response.status_code, response.context_data["database_problem"] = problem
+        else:
+            if prefix():
+                root = reverse("admin:index", current_app=pages.admin_site.name)
+                root = uri_to_iri(root).removeprefix(get_script_prefix())
+                set_urlconf(_urlconf(get_resolver(urlconf), pages.admin_site, root, prefix()))
+            response = view(request, *args, **kwargs)
+        if isinstance(response, TemplateResponse) and not response.is_rendered:
+            shown = response.resolve_template(response.template_name)
+            context = {"nobroker_page": shown, "databases": links.items(), "database": alias}
+            response.context_data = {**(response.context_data or {}), **context}
+            response.template_name = "admin/nobroker/databases.html"
+            # Templates read rows and reverse URLs too.
+            response.render()
+        return response
+    finally:
+        viewed.reset(token)
+        set_urlconf(urlconf)
+
+
+def _links(pages: Pages, request: HttpRequest, *, has_arguments: bool) -> dict[str, str]:
+    """Return the URL of this page for each database; for a page about one object, of its list."""
+    match, name = request.resolver_match, f"admin:nobroker_{pages.opts.model_name}_changelist"
+    if match and match.url_name and not has_arguments:
+        name = match.view_name
+    return {
+        alias: reverse(
+            name, args=[alias] if prefix(alias) else [], current_app=pages.admin_site.name
+        )
+        for alias in job_databases()
+        if not is_hidden(alias)
+    }
+
+
+def _problem(alias: str) -> tuple[int, str] | None:
+    """Return the status and the message for a database that cannot be shown."""
+    if alias not in job_databases():
+        return HTTPStatus.NOT_FOUND, _("No jobs are stored in a database named “%s”.") % alias
+    try:
+        formats.version(alias)
+    except (DatabaseNotReady, ConnectionDoesNotExist, Error) as error:
+        text = _("The database “%(alias)s” cannot be used: %(error)s")
+        return HTTPStatus.SERVICE_UNAVAILABLE, text % {"alias": alias, "error": error}
+    return None
+
+
+@cache
+def _urlconf(project: Any, site: Any, root: str, marker: str) -> Any:
+    """Return a URLconf in which our pages reverse to one database, also in Django's own views."""
+    models = apps.get_app_config("nobroker").get_models()
+    admins = [site.get_model_admin(model) for model in models if site.is_registered(model)]
+    marked = [
+        re_path(re.escape(f"nobroker/{one.opts.model_name}/{marker}"), include(one.get_urls()))
+        for one in admins
+        if isinstance(one, Pages)
+    ]
+    # reverse() uses the first namespace of a name, and the last pattern of a name in it.
+    urls = ([*site.get_urls(), *marked], "admin", site.name)
+    return (re_path(re.escape(root), urls), *project.url_patterns)
