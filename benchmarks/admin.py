@@ -7,7 +7,7 @@ Fills a database of its own with 1,000,000 done, 100,000 dead, 100,000 ready and
 follows the links of the admin to every page, filter and question, and prints how long each takes
 and how many queries it makes. Ends with exit code 1 if one takes longer, or makes more, than is
 allowed; but pages that look through all jobs, by a link that says so, may take their time, and so
-may those of causes, which `benchmarks.causes` measures.
+may searches for jobs, which read tracebacks, and the causes, which `benchmarks.causes` measures.
 """
 
 import os
@@ -18,6 +18,7 @@ import time
 from . import environment, measuring, servers
 
 MOST_MILLISECONDS = 300.0
+# Besides those of the bar of counts, which is measured by itself.
 MOST_QUERIES = 15
 
 
@@ -33,8 +34,10 @@ def main():
         servers.analyze(options.database, name)
         measuring.tell(f"Filled in {time.monotonic() - began:.0f} s.")
         print(f"{servers.version(options.database)}, median of {options.times}")
+        milliseconds, in_bar = measure_bar(options.times)
+        print(f"{milliseconds:8.1f} ms {in_bar:4} queries   the bar of counts, on every page")
         for page, milliseconds, queries in measure(options.times):
-            over = milliseconds > MOST_MILLISECONDS or queries > MOST_QUERIES
+            over = milliseconds > MOST_MILLISECONDS or queries - in_bar > MOST_QUERIES
             over = over and not page.may_take_long
             slow += over
             print(f"{milliseconds:8.1f} ms {queries:4} queries {'!' if over else ' '} {page}")
@@ -88,6 +91,30 @@ def measure(times):
     client.force_login(User.objects.get())
     for page, queries in Walk(client):
         yield page, statistics.median(timed(client, page) for _ in range(times)), queries
+
+
+def measure_bar(times):
+    """Return the median time of the bar of counts, and its number of queries."""
+    from django.contrib import admin
+    from django.contrib.auth.models import User
+    from django.db import connection
+    from django.template.loader import render_to_string
+    from django.test import RequestFactory
+    from django.test.utils import CaptureQueriesContext
+
+    from django_nobroker.admin.navigation import Bar
+
+    request = RequestFactory().get("/")
+    request.user = User.objects.get()
+
+    def render():
+        began = time.perf_counter()
+        render_to_string("admin/nobroker/bar.html", {"nobroker_bar": Bar(admin.site, request)})
+        return 1000 * (time.perf_counter() - began)
+
+    with CaptureQueriesContext(connection) as queries:
+        render()
+    return statistics.median(render() for _ in range(times)), len(queries)
 
 
 def timed(client, page):

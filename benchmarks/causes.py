@@ -23,6 +23,14 @@ ERRORS = (
     *[("requests.exceptions.HTTPError", "API returned 402 for https://pay.example/{}")] * 2,
     ("builtins.TimeoutError", "The read operation timed out"),
 )
+STACK = "Traceback (most recent call last):\n" + 12 * (
+    '  File "/srv/venv/lib/python3.13/site-packages/requests/sessions.py", line 589, in request\n'
+    "    resp = self.send(prep, **send_kwargs)\n"
+)
+TRACEBACK = (
+    f"{STACK}pay.GatewayError: Request {{}} failed upstream\n\n"
+    f"The above exception was the direct cause of the following exception:\n\n{STACK}{{}}\n"
+)
 LETTERS = "/admin/nobroker/deadletter/"
 BATCH = 1000
 
@@ -53,11 +61,11 @@ def parse():
 
 
 def fill(count):
-    """Create the tables and the dead letters, each with a secret to mask."""
+    """Create the tables and the dead letters, each with a secret to mask and a traceback."""
     from django.core.management import call_command
     from django.utils import timezone
 
-    from django_nobroker.models import Job
+    from django_nobroker.models import Attempt, Job
 
     call_command("migrate", verbosity=0)
     first = timezone.now() - timedelta(seconds=count)
@@ -76,6 +84,13 @@ def fill(count):
 
     for start in range(0, count, BATCH):
         Job.objects.bulk_create(map(letter, range(start, min(count, start + BATCH))))
+        jobs = Job.objects.filter(finished_at__gte=first + timedelta(seconds=start), state="dead")
+        Attempt.objects.bulk_create(
+            Attempt(
+                job_id=pk, fence=9, number=5, message=error, traceback=TRACEBACK.format(pk, error)
+            )
+            for pk, error in jobs.values_list("pk", "last_error")
+        )
 
 
 def measure(times):

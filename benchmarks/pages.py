@@ -37,8 +37,9 @@ class Page:
 
     @property
     def may_take_long(self):
-        """Whether it looks through all jobs, as its link says, or reads messages for causes."""
-        return bool(re.search("depth=all|cause=|/groups/|/failing/", self.address))
+        """Whether it looks through all jobs, as its link says, or reads errors in Python."""
+        slow = r"depth=all|cause=|/groups/|/failing/|/(job|deadletter)/\?q="
+        return bool(re.search(slow, self.address))
 
     def ask(self, client):
         """Return the answer. No action does anything before its question is answered."""

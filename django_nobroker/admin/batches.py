@@ -150,10 +150,6 @@ class BatchAdmin(BaseAdmin):
             "rows": [self._row(request, batch) for batch in shown],
             "search": search,
             "older": urlencode(older),
-            "tools": [
-                (self.address("changelist", model="job"), gettext("Jobs")),
-                (self.address("log", model="job"), gettext("Activity log")),
-            ],
         }
         return self.render(request, "batches", context | (extra_context or {}))
 

@@ -9,7 +9,6 @@ from django.http import HttpRequest, HttpResponse
 from django.shortcuts import redirect
 from django.urls import URLPattern, path
 from django.utils.safestring import SafeString
-from django.utils.translation import gettext as _
 from django.utils.translation import gettext_lazy
 
 from ..models import DeadLetter, State
@@ -62,12 +61,9 @@ class DeadLetterAdmin(JobListAdmin):
         """Redirect to the job's history."""
         return redirect(self.address("history", object_id, model="job"))
 
-    def tools(self) -> list[tuple[str, str]]:
-        return [(self.address("groups"), _("Group by error")), *super().tools()]
-
     @admin.display(description=gettext_lazy("error"))
     def error(self, job: Any) -> SafeString:
-        """The error class and the first line of its message."""
+        """The error class, the first line of its message, and the error behind it."""
         return cells.error(job)
 
     @admin.display(description=gettext_lazy("failed at"))

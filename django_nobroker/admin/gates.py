@@ -48,7 +48,7 @@ def list_view(pages: BaseAdmin, request: HttpRequest) -> HttpResponse:
         "search": search,
         "limit": PAGE_SIZE if any(len(names) > PAGE_SIZE for names in found) else None,
         "sheets": SHEETS,
-        "tools": [(pages.address("changelist", model="job"), _("Jobs"))],
+        "crumbs": [],
     }
     return pages.render(request, "gates", context)
 
@@ -88,7 +88,7 @@ def detail_view(pages: JobListAdmin, request: HttpRequest, slug: str) -> HttpRes
         ],
         "limit": PAGE_SIZE,
         "sheets": SHEETS,
-        "tools": [(pages.address("gates"), _("Keys and batches"))],
+        "crumbs": [(pages.address("gates"), _("Keys and batches"))],
     }
     return pages.render(request, "gate", context)
 

@@ -85,6 +85,8 @@ class Operation:
     instead: Any = ""
     # Why it may leave a job alone even though the job hasn't changed.
     refusal: Any = ""
+    # What to say of jobs that another request got to first, as after a double click.
+    already: Any = ""
 
     @property
     def action(self) -> str:
@@ -147,6 +149,11 @@ RETRY = Operation(
         "Retrying resets a job's attempt count. Earlier failures remain in its timeline."
     ),
     form=Times,
+    already=ngettext_lazy(
+        "%(count)s job had already been retried, so it was not retried twice.",
+        "%(count)s jobs had already been retried, so they were not retried twice.",
+        "number",
+    ),
     refusal=_(
         "A job cannot be retried while a job that it waits for is cancelled. Retry or skip that "
         "job first."

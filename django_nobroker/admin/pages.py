@@ -15,6 +15,7 @@ from django.http import HttpRequest, HttpResponse
 from django.shortcuts import redirect
 from django.template.response import TemplateResponse
 from django.urls import reverse
+from django.utils.encoding import escape_uri_path
 from django.utils.text import capfirst
 from django.utils.translation import gettext as _
 
@@ -144,14 +145,18 @@ class BaseAdmin(_Base):
     ) -> HttpResponse:
         """Render a template with the standard admin context.
 
-        Pass an object as `original` to get a link to its history.
+        Pass an object as `original` to get a link to its history. `crumbs` are the (URL, label)
+        pairs between the app and the title in the breadcrumbs.
         """
         request.current_app = self.admin_site.name
+        original, listing = context.get("original"), self.address("changelist")
+        is_list = request.method != "POST" and escape_uri_path(request.path) == listing
         given = {
             **self.admin_site.each_context(request),
             "opts": self.opts,
             "sheets": self.sheets,
-            "tools": self.object_tools(context.get("original")),
+            "tools": [] if original is None else self.object_tools(original),
+            "crumbs": [] if is_list else [(listing, capfirst(self.opts.verbose_name_plural))],
             **_refresh_context(request),
             **context,
         }

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
+from functools import partial
 from typing import Any
 
 from django.contrib import admin, messages
@@ -16,10 +17,11 @@ from django.utils.translation import gettext as _
 
 from .. import conf, transitions
 from ..exceptions import QueueError
-from ..models import KEY_LENGTH, QueueControl
+from ..models import KEY_LENGTH, KeyControl, QueueControl
 from ..reports import activity, figures, health, stats
 from ..reports.access import may
 from . import databases, journal
+from .display import cells
 from .display.queue_rows import QueueRow, charted
 from .pages import BaseAdmin, choose_again
 
@@ -59,15 +61,13 @@ class QueueControlAdmin(BaseAdmin):
         self.check_access(request)
         alias = databases.current()
         queues = stats.queues(alias)
+        keys = (self.address("gates", model="job"), _("Keys and batches"))
         context = {
             "title": _("Queues"),
             "rows": [QueueRow(one) for one in queues],
-            "health": health.of_queues(alias, queues, periodic=True),
-            "tools": [
-                (self.address("tasks", model="job"), _("Tasks")),
-                (self.address("gates", model="job"), _("Keys and batches")),
-                (self.address("log", model="job"), _("Activity log")),
-            ],
+            "health": self._linked(health.of_queues(alias, queues, periodic=True)),
+            # A site without KeyAdmin has no other link to them.
+            "tools": [] if self.admin_site.is_registered(KeyControl) else [keys],
         }
         return self._show(request, "queues", context | (extra_context or {}))
 
@@ -92,7 +92,7 @@ class QueueControlAdmin(BaseAdmin):
             "title": _("Queue %(name)s") % {"name": name},
             "original": QueueControl(queue=name),
             "row": QueueRow(queue),
-            "health": health.of_queues(alias, found),
+            "health": self._linked(health.of_queues(alias, found)),
             "is_known": bool(found),
             "periods": [charted(_("Last hour"), hour), charted(_("Last 24 hours"), day)],
         }
@@ -120,6 +120,13 @@ class QueueControlAdmin(BaseAdmin):
                 self._log(request, name, _("Resumed."))
         text = _("The queue %(name)s was resumed.")
         return self._back(request, name, done, text, _("The queue %(name)s is not paused."))
+
+    def _linked(self, found: health.Health) -> health.Health:
+        """Turn the jobs that the findings name into links."""
+        url_of = partial(self.address, "change", model="job")
+        for texts in (found.problems, found.warnings):
+            texts[:] = [cells.with_job_links(text, url_of) for text in texts]
+        return found
 
     def _by_post(self, view: Callable[..., HttpResponse]) -> Callable[..., HttpResponse]:
         def by_post(request: HttpRequest, object_id: str) -> HttpResponse:

@@ -17,6 +17,7 @@ from django.contrib.admin.utils import quote, unquote
 from django.db import Error
 from django.http import HttpRequest
 from django.shortcuts import redirect
+from django.template.backends.django import DjangoTemplates
 from django.template.response import TemplateResponse
 from django.urls import (
     URLPattern,
@@ -39,6 +40,7 @@ from ..reports.access import is_hidden, viewed
 from ..sql import formats
 from ..tasks.databases import job_databases
 from .databases import prefix
+from .navigation import Bar
 
 View = Callable[..., Any]
 
@@ -79,7 +81,9 @@ def _in_database(pages: Pages, view: View) -> View:
     @wraps(view)
     def wrapper(request: HttpRequest, *args: Any, database: str = "", **kwargs: Any) -> Any:
         if not database and len(job_databases()) == 1:
-            return view(request, *args, **kwargs)
+            response = view(request, *args, **kwargs)
+            _frame(pages, request, response, "frame")
+            return response
         # The admin's "Recent actions" link to the object IDs of the log.
         logged = unquote(kwargs.get("object_id", ""))
         for alias in job_databases()[1:]:
@@ -101,7 +105,7 @@ def _serve(
     try:
         if problem := _problem(alias):
             pages.check_access(request)
-            about = {"title": _("Database unavailable"), "tools": []}
+            about = {"title": _("Database unavailable")}
             response: Any = pages.render(request, "page", about)
             response.status_code, response.context_data["database_problem"] = problem
         else:
@@ -110,17 +114,26 @@ def _serve(
                 root = uri_to_iri(root).removeprefix(get_script_prefix())
                 set_urlconf(_urlconf(get_resolver(urlconf), pages.admin_site, root, prefix()))
             response = view(request, *args, **kwargs)
-        if isinstance(response, TemplateResponse) and not response.is_rendered:
-            shown = response.resolve_template(response.template_name)
-            context = {"nobroker_page": shown, "databases": links.items(), "database": alias}
-            response.context_data = {**(response.context_data or {}), **context}
-            response.template_name = "admin/nobroker/databases.html"
+        if _frame(pages, request, response, "databases", databases=links.items(), database=alias):
             # Templates read rows and reverse URLs too.
             response.render()
         return response
     finally:
         viewed.reset(token)
         set_urlconf(urlconf)
+
+
+def _frame(pages: Pages, request: HttpRequest, response: Any, name: str, **context: Any) -> bool:
+    """Extend a page with the template that adds the bar; return False if it is no such page."""
+    if not isinstance(response, TemplateResponse) or response.is_rendered:
+        return False
+    shown: Any = response.resolve_template(response.template_name)
+    if not isinstance(getattr(shown, "backend", None), DjangoTemplates):
+        return False
+    context |= {"nobroker_page": shown, "nobroker_bar": Bar(pages.admin_site, request)}
+    response.context_data = {**(response.context_data or {}), **context}
+    response.template_name = f"admin/nobroker/{name}.html"
+    return True
 
 
 def _links(pages: Pages, request: HttpRequest, *, has_arguments: bool) -> dict[str, str]:

@@ -36,8 +36,7 @@ def tasks_view(pages: BaseAdmin, request: HttpRequest, task: str | None) -> Http
         "is_cut": report.is_cut,
         "limit": number(filters.LOOKED_THROUGH),
     }
-    if task:
-        context["tools"] = [(pages.address("tasks"), _("Tasks"))]
+    context["crumbs"] = [(pages.address("tasks"), _("Tasks"))] if task else []
     return pages.render(request, "task" if task else "tasks", context)
 
 

@@ -1,8 +1,10 @@
 """Tells the causes of failures apart, such as HTTP 503 and HTTP 402 in one error class.
 
 A cause is what jobs of one queue, task and error class share once the variable words of their
-message's first line are blanked. It is computed from masked messages, for every user, so neither a
-cause nor its count depends on a secret.
+error are blanked: of the message's first line, and of the error behind it. It is computed from
+masked texts, for every user, so neither a cause nor its count depends on a secret.
+
+A cause can be discarded as a whole, so a rule that is in doubt splits rather than merges.
 """
 
 from __future__ import annotations
@@ -14,9 +16,12 @@ from hashlib import sha256
 from itertools import chain, zip_longest
 from typing import NamedTuple
 
+from django.db.models import Value
+
 from ..exceptions import QueueError
 from ..models import Job, JobQuerySet
-from .summaries import error_line, read_masked
+from .errors import LastError
+from .summaries import read_masked
 
 GROUP = ("queue", "task", "error_class")
 # Masking takes about 0.1 ms per job, so a web request reads up to N messages.
@@ -25,20 +30,50 @@ SAMPLE = 5000
 MOST_SHOWN = 8
 # A word tells causes apart if its FEW most common values cover this share of similar messages.
 FEW, COVERAGE = 8, 0.9
+# If this many jobs all have a different name or number, it is data rather than a reason.
+HANDFUL = 5
+# The same holds for a name with more than this many values.
+MANY = 50
 # Only the start of a long line counts. It is cut by words, so that their lengths don't matter.
 MOST_WORDS = 80
+# A key has one bit for each word that may be variable.
+MOST_VARIABLES = 400
 # The characters of a pattern that are shown. HTTP clients name the cause at the end of a long line.
 MAX_PATTERN = 400
 
 # Words also end at brackets and quotes, as in JSON, and at scripts that are written without spaces.
 _ENDS = r"""\s"'`,;()<>\[\]{}\u0e00-\u0eff\u2e80-\ud7af\uff00-\uffef"""
-_VARIABLE = re.compile(rf"(?<![^{_ENDS}])([^{_ENDS}\d/@●]*+[\d/@●][^{_ENDS}]*+)")
+_VALUE = "|".join(
+    [
+        # The host of a URL counts apart from its path, because it says which service is down.
+        rf"https?://[^{_ENDS}/]++",
+        # A word with a digit, a path, an address or a mask.
+        rf"[^{_ENDS}\d/@●]*+[\d/@●][^{_ENDS}]*+",
+        # An ID that happens to have no digit, such as req_vcRCQXKPKllcks.
+        rf"[a-z]++_(?=[a-z]*+[A-Z])[A-Za-z]{{12}}[^{_ENDS}]*+",
+        # The values of a row, as PostgreSQL quotes them.
+        r"(?:(?<=\)=\()|(?<=row contains \()).+(?=\))",
+    ]
+)
+# A quoted or dotted word. It may be data, such as a host, but often names a field or an error code.
+_NAME = rf"""(?<=['"])\w[^{_ENDS}]*+(?=['"])|[\w-]++\.\w[^{_ENDS}]*+"""
+# The class of a wrapped error, such as Http404, is never variable.
+_START = rf"(?:(?<![^{_ENDS}])|(?=/))(?!(?<=\n)[A-Z]\w*+:)"
+_VARIABLE = re.compile(f"{_START}(?:({_VALUE})|({_NAME}))")
 # A status, an errno or an exit code.
 _CODE = re.compile(r"[^\d/@]*+\d{1,3}\W*")
+_HTTP_ERROR = re.compile(r"\D*+[45]\d\d\W*")
+# The words before a position, and after an amount. Such numbers are no codes.
+_POSITION = re.compile(r"\b(?:line|column|char|position|row|index) $", re.IGNORECASE)
+_UNIT = re.compile(r" (?:seconds?|bytes?)\b")
+_ID_IN_PATH = re.compile(r"/\d+\b")
+_MEMBERS = re.compile(r" \(\d+ sub-exceptions?\)$")
 # A memory address in a repr(). It often takes few values, but means nothing.
 _ADDRESS = re.compile(r"0x[0-9a-fA-F]{9,}")
-# Marks a blanked word. Masked text has no NUL.
-_BLANK = "\0"
+# Mark a blanked value and a blanked name. Masked text has no control characters.
+_BLANK, _BLANK_NAME = "\0", "\1"
+# Change this with the rules, so that an old link cannot come to select other jobs.
+KEY_PREFIX = "v2-"
 
 
 class Cause(NamedTuple):
@@ -53,13 +88,27 @@ class Cause(NamedTuple):
     @property
     def key(self) -> str:
         """A short name for URLs, which keeps its meaning after these jobs are gone."""
-        return f"{self.blanks:x}-{sha256(self.pattern.encode()).hexdigest()[:16]}"
+        return f"{KEY_PREFIX}{self.blanks:x}-{sha256(self.pattern.encode()).hexdigest()[:16]}"
+
+    @property
+    def lines(self) -> list[str]:
+        """The pattern as it is shown: the message, which may be empty, and the error behind it."""
+        lines = re.sub(f"[{_BLANK}{_BLANK_NAME}]+", "…", self.pattern).split("\n")
+        return [line if len(line) <= MAX_PATTERN else f"{line[:MAX_PATTERN]}…" for line in lines]
 
     @property
     def text(self) -> str:
-        """The pattern as it is shown."""
-        text = self.pattern.replace(_BLANK, "…")
-        return text if len(text) <= MAX_PATTERN else f"{text[:MAX_PATTERN]}…"
+        """The same in one line."""
+        return " – ".join(filter(None, self.lines))
+
+
+class _Parts(NamedTuple):
+    """An error, split into words that may be variable and the fixed texts around them."""
+
+    fixed: tuple[str, ...]
+    words: list[str]
+    # What replaces each word if it is blanked.
+    marks: str
 
 
 def by_group(jobs: JobQuerySet, most: int | None = None) -> dict[tuple[str, ...], list[Cause]]:
@@ -81,7 +130,8 @@ def by_group(jobs: JobQuerySet, most: int | None = None) -> dict[tuple[str, ...]
 def like(example: Job, jobs: JobQuerySet, most: int | None = None) -> Cause:
     """Return the cause of a job, as it is among `jobs`; raise QueueError if it has no error."""
     if example.error_class or example.last_error:
-        peers = jobs.filter(**{name: getattr(example, name) for name in GROUP})
+        # Value() leaves out the task's other names, which are groups of their own.
+        peers = jobs.filter(**{name: Value(getattr(example, name)) for name in GROUP})
         ids = [example.pk, *shuffled(peers.exclude(pk=example.pk).values_list("pk", flat=True))]
         for cause in tally(first_lines(jobs.db, ids, most).items()):
             if example.pk in cause.ids:
@@ -96,17 +146,18 @@ def with_key(line: str, keys: Iterable[str]) -> Cause | None:
     """Return the cause of a line, without ids, if it has one of these keys."""
     parts = _split(line)
     for key in keys:
-        blanks = int(key.partition("-")[0], 16)
+        blanks = int(key.split("-")[1], 16)
         if (cause := Cause(blanks, _blanked(parts, blanks), [])).key == key:
             return cause
     return None
 
 
 def first_lines(alias: str, ids: Iterable[int], most: int | None) -> dict[int, str | None]:
-    """Return the first line of the masked messages of up to `most` jobs; None for deleted jobs."""
+    """Return the first lines of the masked errors of up to `most` jobs; None for deleted jobs."""
 
-    def line(job: Job, error: str) -> str:
-        return " ".join(error_line(job, error).split(maxsplit=MOST_WORDS)[:MOST_WORDS])
+    def line(job: Job, error: LastError) -> str:
+        lines = [_MEMBERS.sub("", error.line), *error.details]
+        return "\n".join(" ".join(one.split(maxsplit=MOST_WORDS)[:MOST_WORDS]) for one in lines)
 
     return read_masked(alias, ids, line, most)
 
@@ -117,11 +168,15 @@ def tally(lines: Iterable[tuple[int, str | None]]) -> list[Cause]:
     for pk, line in lines:
         if line is not None:
             parts = _split(line)
-            similar[tuple(parts[::2])].append((pk, parts))
+            similar[parts.fixed, parts.marks].append((pk, parts))
     causes: dict[str, Cause] = {}
-    for members in similar.values():
-        columns = zip(*(parts[1::2] for _, parts in members), strict=True)
-        blanks = sum(1 << place for place, words in enumerate(columns) if _is_variable(words))
+    for (fixed, marks), members in similar.items():
+        blanks = 0
+        for at, words in enumerate(zip(*(parts.words for _, parts in members), strict=True)):
+            if marks[at] == _BLANK_NAME:
+                blanks |= _is_variable_name(words) << at
+            else:
+                blanks |= _is_variable(words, fixed[at], fixed[at + 1]) << at
         for pk, parts in members:
             pattern = _blanked(parts, blanks)
             causes.setdefault(pattern, Cause(blanks, pattern, [])).ids.append(pk)
@@ -142,23 +197,40 @@ def estimate(found: int, read: int, total: int) -> int:
     return min(total, round(count, 2 - len(str(count))))
 
 
-def _split(line: str) -> list[str]:
-    """Return fixed text at the even indexes, and words that may be variable at the odd ones."""
-    return _VARIABLE.split(line)[: 2 * MOST_WORDS + 1]
+def _split(line: str) -> _Parts:
+    found = _VARIABLE.split(line)[: 3 * MOST_VARIABLES + 1]
+    values, names = found[1::3], found[2::3]
+    words = [value or name for value, name in zip(values, names, strict=True)]
+    marks = "".join([_BLANK if value else _BLANK_NAME for value in values])
+    return _Parts(tuple(found[::3]), words, marks)
 
 
-def _is_variable(words: Sequence[str]) -> bool:
+def _is_variable(words: Sequence[str], before: str, after: str) -> bool:
     """Return whether to blank a word, given its value in each of the similar messages."""
     counts = Counter(words)
-    if _ADDRESS.fullmatch(words[0]):
+    if _ADDRESS.fullmatch(words[0]) or _is_scattered(counts):
         return True
+    if len(counts) > 1:
+        is_one_path = len({_ID_IN_PATH.sub("/", word) for word in counts}) == 1
+        if is_one_path or _POSITION.search(before) or _UNIT.match(after):
+            return True
+    if all(map(_CODE.fullmatch, counts)):
+        return len(counts) == len(words) >= HANDFUL and not all(map(_HTTP_ERROR.fullmatch, counts))
     # Among a handful of jobs, even order numbers take only a few values. But they seldom repeat.
-    if 2 * len(counts) > len(words) and not all(map(_CODE.fullmatch, counts)):
-        return True
-    return sum(count for _, count in counts.most_common(FEW)) < COVERAGE * len(words)
+    return 2 * len(counts) > len(words)
 
 
-def _blanked(parts: Sequence[str], blanks: int) -> str:
-    return "".join(
-        _BLANK if at % 2 and blanks >> at // 2 & 1 else part for at, part in enumerate(parts)
-    )
+def _is_variable_name(words: Sequence[str]) -> bool:
+    """Return whether to blank a name, which takes more evidence than a number does."""
+    counts = Counter(words)
+    is_rarely_repeated = len(counts) > min(len(words) / 2, MANY)
+    return len(counts) == len(words) >= HANDFUL or (is_rarely_repeated and _is_scattered(counts))
+
+
+def _is_scattered(counts: Counter[str]) -> bool:
+    return sum(count for _, count in counts.most_common(FEW)) < COVERAGE * counts.total()
+
+
+def _blanked(parts: _Parts, blanks: int) -> str:
+    words = (parts.marks[at] if blanks >> at & 1 else word for at, word in enumerate(parts.words))
+    return "".join(chain.from_iterable(zip_longest(parts.fixed, words, fillvalue="")))

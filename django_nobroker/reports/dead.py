@@ -24,10 +24,14 @@ def by_error(letters: JobQuerySet) -> Iterable[dict[str, Any]]:
     )
     rows = list(found.order_by("-jobs", *GROUP))
     newest = summarized(letters.filter(pk__in=[row["newest"] for row in rows]))
-    errors = {job.pk: (job.summary.error_message, crash_note(job)) for job in newest}
+    errors = {
+        job.pk: (job.summary.error_message, job.summary.error_details, crash_note(job))
+        for job in newest
+    }
     by_group = causes.by_group(letters)
     for row in rows:
-        row["error_message"], row["error_note"] = errors.get(row["newest"], ("", ""))
+        error = errors.get(row["newest"], ("", (), ""))
+        row["error_message"], row["error_details"], row["error_note"] = error
         row["causes"] = [
             {"jobs": len(cause.ids), "example": max(cause.ids), "error_message": cause.text}
             for cause in by_group.get(tuple(row[name] for name in GROUP), ())

@@ -23,6 +23,7 @@ from ..models import Job
 from ..models.membership import Among
 from ..output.texts import JobTexts
 from ..values import payloads
+from .errors import LastError, last_tracebacks
 from .states import Status, status_of
 from .steps import AWAITED
 
@@ -44,6 +45,8 @@ class Summary(NamedTuple):
     progress_note: str = ""
     # The name of the message that it waits for.
     awaits: str = ""
+    # The error behind the error, in a few lines.
+    error_details: tuple[str, ...] = ()
 
 
 def summarized(jobs: Any, *, with_secrets: bool = False) -> Iterator[Any]:
@@ -59,7 +62,12 @@ def summarized(jobs: Any, *, with_secrets: bool = False) -> Iterator[Any]:
 
 
 def read_masked(
-    alias: str, ids: Iterable[int], read: Callable[[Job, str], T], most: int | None
+    alias: str,
+    ids: Iterable[int],
+    read: Callable[[Job, LastError], T],
+    most: int | None,
+    *,
+    with_secrets: bool = False,
 ) -> dict[int, T | None]:
     """Return `read(job, masked last error)` by id, in the order given; None for a deleted job.
 
@@ -72,17 +80,19 @@ def read_masked(
         rows = {job.pk: job for job in _with_small_texts(jobs.filter(Among(chunk)))}
         for pk in chunk:
             job = rows.pop(pk, None)
-            if job and job.small_payload is None and job.error_start:
+            if job and job.small_payload is None and job.error_start and not with_secrets:
                 budget -= _fetch_payload(job)
                 job = job if job.holds("payload_text") else None
-            found[pk] = job and read(job, _masked_error(job, JobTexts(job)))
+            found[pk] = job and read(
+                job, _masked_error(job, JobTexts(job, with_secrets=with_secrets))
+            )
             if budget <= 0:
                 return found
     return found
 
 
 def with_shown_text(
-    alias: str, ids: Iterable[int], text: str, most: int | None
+    alias: str, ids: Iterable[int], text: str, most: int | None, *, with_secrets: bool = False
 ) -> dict[int, bool | None]:
     """Return whether each job's masked error or arguments contain `text`, ignoring case.
 
@@ -90,17 +100,12 @@ def with_shown_text(
     neither the result, nor the limit, nor the time that it takes depends on a masked value.
     """
 
-    def matches(job: Any, error: str) -> bool:
-        arguments = "" if job.small_payload is None else JobTexts(job).arguments
-        return any(text.casefold() in shown.casefold() for shown in (error, arguments))
+    def matches(job: Any, error: LastError) -> bool:
+        arguments = "" if job.small_payload is None else error.texts.arguments
+        shown = (error.message, arguments, *error.details)
+        return any(text.casefold() in one.casefold() for one in shown)
 
-    return read_masked(alias, ids, matches, most)
-
-
-def error_line(job: Job, error: str) -> str:
-    """Return the first line of a job's error, without the class, which is shown separately."""
-    name = job.error_class.rpartition(".")[2]
-    return "" if error == name else error.removeprefix(f"{name}: ").strip().partition("\n")[0]
+    return read_masked(alias, ids, matches, most, with_secrets=with_secrets)
 
 
 def crash_note(job: Job) -> str:
@@ -114,17 +119,21 @@ def crash_note(job: Job) -> str:
 
 
 def _with_small_texts(jobs: Any) -> Iterator[Any]:
-    """Yield the jobs with the start of their last error, and their payload unless it is large."""
+    """Yield the jobs with the start of their last error, its traceback, and any small payload."""
     is_small = LessThanOrEqual(sql.Bytes("payload_text"), MAX_FETCHED)
     rows = jobs.annotate(
         payload_bytes=sql.Bytes("payload_text"),
         small_payload=Case(When(is_small, then=F("payload_text")), output_field=RawTextField()),
         error_start=Substr("last_error", 1, MAX_FETCHED, output_field=RawTextField()),
     )
-    for job in rows.iterator():
-        if job.small_payload is not None:
-            job.payload_text = job.small_payload
-        yield job
+    left = rows.iterator()
+    while chunk := list(islice(left, CHUNK)):
+        tracebacks = last_tracebacks(jobs.db, {job.pk: job.error_start for job in chunk})
+        for job in chunk:
+            if job.small_payload is not None:
+                job.payload_text = job.small_payload
+            job.last_traceback = tracebacks.pop(job.pk, "")
+            yield job
 
 
 def _fetch_payload(job: Any) -> int:
@@ -135,9 +144,10 @@ def _fetch_payload(job: Any) -> int:
     return int(job.payload_bytes)
 
 
-def _masked_error(job: Any, texts: JobTexts) -> str:
+def _masked_error(job: Any, texts: JobTexts) -> LastError:
     error = job.error_start or ""
-    return texts.text(error, is_cut=len(error) >= MAX_FETCHED)
+    message = texts.text(error, is_cut=len(error) >= MAX_FETCHED)
+    return LastError(job.error_class, message, job.last_traceback, texts)
 
 
 def _has_text(job: Any) -> bool:
@@ -153,9 +163,10 @@ def _summary(job: Any, *, with_secrets: bool) -> Summary:
     if not with_secrets and not job.holds("payload_text"):
         hint = _("(see the job's details)") if job.error_start else ""
         return Summary(status, arguments, hint, awaits="…" if job.awaited else "")
-    message = _first_line(error_line(job, _masked_error(job, texts)))
+    error = _masked_error(job, texts)
+    message, details = _first_line(error.line), tuple(map(_first_line, error.details))
     note, awaits = texts.text(job.progress_note), texts.text(job.awaited or "")
-    return Summary(status, arguments, message, note, awaits)
+    return Summary(status, arguments, message, note, awaits, details)
 
 
 def _first_line(text: str) -> str:

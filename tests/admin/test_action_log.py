@@ -10,6 +10,7 @@ from django.urls import reverse
 
 from django_nobroker import Queue
 from django_nobroker.admin import action_log
+from tests.support.admin_pages import BAR_QUERIES
 
 from .letters import EVIL, dead
 from .test_actions import AskingMixin
@@ -123,5 +124,5 @@ class ActionLogTests(AskingMixin, TestCase):
         self.client.post(PAUSE)
         self.client.get(LOG)
         self.answer(self.ask("retry", dead(9)))
-        with self.assertNumQueries(4):
+        with self.assertNumQueries(4 + BAR_QUERIES):
             self.client.get(LOG)

@@ -118,7 +118,8 @@ class RetryTests(Asking):
             self.told(response),
             [
                 "The job is ready again.",
-                "3 jobs were skipped because they changed in the meantime.",
+                "1 job had already been retried, so it was not retried twice.",
+                "2 jobs were skipped because they changed in the meantime.",
             ],
         )
         self.assertEqual(Job.objects.get(pk=kept.pk).state, "ready")

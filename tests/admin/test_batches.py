@@ -13,6 +13,7 @@ from django.urls import reverse
 from django_nobroker import Batch, Job, transitions
 from django_nobroker.models import BatchRecord
 from tests.gates.base import HOUR, GatesMixin, admit, rows
+from tests.support.admin_pages import BAR_QUERIES
 
 from .letters import EVIL, dead
 
@@ -196,7 +197,7 @@ class GraphTests(BatchTestCase):
     def graph(self, name, pk):
         with CaptureQueriesContext(connection) as queries:
             graph = self.client.get(url(name, pk)).context["graph"]
-        self.assertLessEqual(len(queries), 15)
+        self.assertLessEqual(len(queries), 15 + BAR_QUERIES)
         self.boxes = {box.key: box for row in graph["rows"] for box in row}
         return [[box.key for box in row] for row in graph["rows"]]
 

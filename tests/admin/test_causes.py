@@ -65,7 +65,7 @@ class RowTests(CauseCase):
     def test_button_of_a_group_with_one_cause_applies_to_that_cause(self):
         outage(unpaid=0)
         [row] = self.rows()
-        self.assertContains(self.client.get(GROUPS), row.query.replace("&", "&amp;"), count=2)
+        self.assertContains(self.client.get(GROUPS), row.query.replace("&", "&amp;"), count=3)
 
     def test_markup_and_wildcards_are_text(self):
         jobs = died_of(EVIL, "100%", "100_", "1000 ", "Zoë 🙂", "")
@@ -210,7 +210,7 @@ class SampleTests(CauseCase):
         jobs = dead(12)
         alter(Job(pk=causes.shuffled(job.pk for job in jobs)[-1]), last_error="rare")
         *_, row = self.rows(depth="all")
-        page = self.client.get(f"{LETTERS}?{row.query}")
+        page = self.client.get(f"{LETTERS}?{row.query}".replace("&depth=all", ""))
         self.assertContains(page, "No job in a sample of 9 has this cause.")
         self.assertNotContains(page, "No dead letters match")
         self.assertEqual(self.listed(LETTERS + page.context["cl"].url_of_all), {row.newest})

@@ -81,9 +81,7 @@ class DatabaseTests(LedgerMixin, AskingMixin, TestCase):
                 page = self.client.get(url, follow=True)
                 self.assertEqual(page.status_code, 200)
                 self.assertIn("/@ledger/", page.request["PATH_INFO"])
-            text = re.sub(
-                r'(?s)<nav class="nobroker-databases".*?</nav>', "", page.content.decode()
-            )
+            text = re.sub(r'(?s)nobroker-databases".*?</details>', "", page.content.decode())
             waiting += map(unescape, re.findall(r'="(/admin/nobroker/\w[^"?#]*)', text))
         for part in ("7/history", "schedule/@ledger/sync/delete", "gates/", batch.id, "worker"):
             self.assertTrue(any(part in url for url in seen), part)
@@ -139,7 +137,7 @@ class DatabaseTests(LedgerMixin, AskingMixin, TestCase):
         self.answer(self.ask("retry", [self.letter], LETTERS))
         entry = LogEntry.objects.get()
         self.assertRedirects(self.client.get(entry.get_admin_url()), f"{JOB}change/")
-        what = entry.change_message.partition(". ")[0]
+        what = entry.change_message.partition(". ")[0] + "."
         for url in (f"{JOB}history/", "/admin/nobroker/job/@ledger/log/"):
             with self.subTest(url):
                 self.assertContains(self.client.get(url), what)

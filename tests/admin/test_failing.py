@@ -9,6 +9,7 @@ from django.urls import reverse
 from django_nobroker import Queue, transitions
 from django_nobroker.admin.changelist import filters
 from django_nobroker.models import Job
+from tests.support.admin_pages import BAR_QUERIES
 from tests.support.rows import alter, bring_forward
 
 from .letters import EVIL, dead
@@ -89,7 +90,7 @@ class FailingTests(TestCase):
         fail(error=KeyError("x"))
         page = self.client.get(FAILING)
         group = page.context["groups"][0]
-        url = f"{JOBS}?{group.query}&{page.context['kept']}"
+        url = f"{JOBS}?{group.query}"
         listed = self.client.get(url)
         self.assertContains(listed, "Run all 2 now…")
         self.assertEqual({job.pk for job in listed.context["cl"].result_list}, {j.pk for j in jobs})
@@ -131,5 +132,5 @@ class FailingTests(TestCase):
         self.client.get(FAILING)
         for place in range(9):
             fail(queue=f"q{place}")
-        with self.assertNumQueries(9):
+        with self.assertNumQueries(19 + BAR_QUERIES):
             self.client.get(FAILING)

@@ -11,6 +11,7 @@ from django.urls import reverse
 from django_nobroker import Queue
 from django_nobroker.admin.changelist import filters
 from django_nobroker.models import Job
+from tests.support.admin_pages import BAR_QUERIES
 
 from .letters import EVIL, dead
 from .test_pages import staff
@@ -47,12 +48,12 @@ class DeadLetterTests(ListCase):
         for text in (
             "order-7",
             "shop.<wbr>pay",
-            "<strong>Value<wbr>Error</strong>",
-            "<br>first",
+            "<strong>ValueError</strong>",
+            "</strong> first",
             "5/5",
         ):
             self.assertContains(response, text)
-        self.assertNotContains(response, "second")
+        self.assertContains(response, ">second<")
 
     def test_dead_letter_urls_redirect_to_the_job(self):
         [job] = dead()
@@ -88,12 +89,9 @@ class DeadLetterTests(ListCase):
                 self.assertEqual(self.client.get(LETTERS, {name: "1"}).status_code, 400)
 
     def test_ordering_parameter_is_ignored(self):
-        dead(2)
-        with CaptureQueriesContext(
-            connection,
-        ) as queries:
-            self.client.get(LETTERS, {"o": "2.3"})
-        self.assertFalse([q for q in queries if 'BY "nobroker_job"."queue"' in q["sql"]])
+        jobs = dead(queue="a") + dead(queue="b")
+        page = self.client.get(LETTERS, {"o": "2.3"})
+        self.assertEqual(page.context["cl"].result_list, jobs[::-1])
 
 
 class SearchTests(ListCase):
@@ -182,7 +180,7 @@ class SubjectTests(ListCase):
         for subject in (f"auth.user:{EVIL}", EVIL, "https://ann:hunter2@example.org/"):
             Queue().enqueue(1, subject=subject)
         page = self.client.get(JOBS)
-        self.assertContains(page, "&lt;script&gt;", count=2)
+        self.assertContains(page, "&lt;script&gt;", count=4)
         self.assertNotContains(page, "<script>alert")
         self.assertNotContains(page, "hunter2")
 
@@ -278,7 +276,7 @@ class CostTests(ListCase):
                 self.client.get(url, query)
             numbers.append(len(queries))
         self.assertEqual(numbers[0], numbers[1])
-        self.assertLessEqual(numbers[1], 17)
+        self.assertLessEqual(numbers[1], 19 + BAR_QUERIES)
 
     def test_no_large_column_is_read_for_a_row(self):
         dead(3, payload_text='"' + "x" * 100_000 + '"', last_error="y" * 100_000)

@@ -4,6 +4,7 @@ from django.test import TestCase
 from django.urls import reverse
 
 from django_nobroker import Queue
+from tests.support.admin_pages import BAR_QUERIES
 
 from .test_pages import staff
 from .test_queues import address
@@ -19,7 +20,7 @@ class LiveTests(TestCase):
         Queue().enqueue_many(range(20))
         url = self.client.get(reverse("admin:nobroker_job_changelist")).context["cl"].live_url
         # Four are for the session, the user and the permissions.
-        with self.assertNumQueries(5):
+        with self.assertNumQueries(5 + BAR_QUERIES):
             self.assertContains(self.client.get(url), "live.js")
         for job in Queue().lease(20):
             Queue().ack(job)

@@ -12,13 +12,14 @@ from django_nobroker import Limit, Queue, transitions
 from django_nobroker.clock import Ahead
 from django_nobroker.models import Format, QueueControl, Schedule, WorkerProcess
 from tests.reports.test_activity import minute
+from tests.support.admin_pages import BAR_QUERIES
 from tests.support.rows import alter, expire
 
 from .test_pages import staff
 
 LIST = "admin:nobroker_queuecontrol_changelist"
 # With the one for the session, the user, and what the user may do, twice.
-MOST_QUERIES = 15
+MOST_QUERIES = 15 + BAR_QUERIES
 
 
 def address(name, page="change"):
@@ -131,7 +132,7 @@ class QueuePageTests(TestCase):
     def test_queue_page_takes_a_fixed_number_of_queries(self):
         Queue("mail").enqueue(1)
         minute("mail", done=1)
-        with self.assertNumQueries(13):
+        with self.assertNumQueries(13 + BAR_QUERIES):
             self.client.get(address("mail"))
 
     def test_unknown_queue_has_a_note(self):

@@ -10,6 +10,7 @@ from django.urls import reverse
 from django_nobroker.admin.changelist import filters
 from django_nobroker.models import Job
 from tests.reports.test_states import one_of_each
+from tests.support.admin_pages import BAR_QUERIES
 
 from .letters import EVIL
 from .test_pages import staff
@@ -33,7 +34,7 @@ class TaskPageTests(TestCase):
     def test_task_pages_count_jobs_by_state(self):
         one_of_each(task=TASK)
         one_of_each(task="other.task")
-        with self.assertNumQueries(12):
+        with self.assertNumQueries(12 + BAR_QUERIES):
             self.assertContains(self.client.get(LIST), f'href="{PAGE}"')
         counts = "Ready 1 Scheduled 1 Retrying 1 Blocked 1 Running 1 Done 1 Dead 1 Cancelled 1"
         self.assertIn(counts, text(self.client.get(PAGE)))

@@ -11,7 +11,9 @@ from tests.support.processes import ROOT, alone, finish, spawn
 
 TEMPLATES = Path(django_nobroker.__file__).parent / "templates"
 # What Django documents for pages of one's own. All else of its templates is its own business.
-BASES = {"admin/base_site.html": {"extrastyle", "extrahead", "content_title", "content"}}
+BASES = {
+    "admin/base_site.html": {"extrastyle", "extrahead", "breadcrumbs", "content_title", "content"}
+}
 BASES["admin/change_list.html"] = BASES["admin/base_site.html"] | {"result_list"}
 LIBRARIES = {"i18n", "l10n", "static", "tz"}
 THEMES = ("unfold", "jazzmin", "admin_interface,colorfield")

@@ -6,6 +6,7 @@ from django.urls import reverse
 from django_nobroker import Queue
 from django_nobroker.clock import Ahead
 from django_nobroker.models import Job, WorkerProcess
+from tests.support.admin_pages import BAR_QUERIES
 
 from .test_pages import staff
 from .test_queues import text
@@ -68,5 +69,5 @@ class WorkerTests(TestCase):
     def test_query_count_does_not_grow_with_workers(self):
         for number in range(30):
             self.add(f"w{number}")
-        with self.assertNumQueries(7):
+        with self.assertNumQueries(7 + BAR_QUERIES):
             self.listed()

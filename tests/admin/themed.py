@@ -57,14 +57,14 @@ def pages(letter):
     """Return the addresses of pages, each with what must be on it."""
     job, history = f"job/{letter.pk}/", f'/{letter.pk}/history/">History<'
     return [
-        ("job/", f"{job}change/", "Retries by error"),
+        ("job/", f"{job}change/", "nobroker-count-dead"),
         ("job/failing/", "waiting to be retried"),
         ("job/tasks/shop.pay/", "Failure rate"),
         ("job/log/", "No activity has been"),
         (f"{job}change/", history, "Last error", "nobroker/job.css", "Discard"),
         (f"{job}payload/", "Payload as JSON"),
         (f"{job}history/",),
-        ("deadletter/", "Retry all 3", "Group by error", 'x-model="action"'),
+        ("deadletter/", "Retry all 3", "By cause", 'x-model="action"'),
         ("deadletter/groups/", "ValueError", "Retry all"),
         ("queuecontrol/", "emails", "Pause"),
         ("queuecontrol/emails/change/", "Last hour", 'history/">History<'),

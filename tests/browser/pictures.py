@@ -9,13 +9,12 @@ from tests.docs.pages import DOCS
 
 FOLDER = DOCS / "how-to" / "images"
 # Enough for the few colours of the admin and the edges of its letters.
-COLOURS = 64
+COLOURS = 256
 # Screens that are tested, but not shown in the documentation.
 UNUSED = (
     "blocked",
     "dead-letters",
     "failing",
-    "retry",
     "graph",
     "new-schedule",
     "schedule",
@@ -37,6 +36,8 @@ class Pictures:
         # "initial": Playwright would hide the caret by an inline style, which the page refuses.
         shot = page.screenshot(caret="initial", animations="allow")
         with Image.open(BytesIO(shot)) as picture:
-            small = picture.convert("RGB").quantize(COLOURS, dither=Image.Dither.NONE)
+            small = picture.convert("RGB").quantize(
+                COLOURS, Image.Quantize.MAXCOVERAGE, dither=Image.Dither.NONE
+            )
         FOLDER.mkdir(exist_ok=True)
         small.save(FOLDER / f"{name}.png", optimize=True)

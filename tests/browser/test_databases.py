@@ -11,7 +11,8 @@ class DatabaseTests(LedgerMixin, BrowserTestCase):
     def test_dead_letter_in_the_second_database_is_found_and_retried(self):
         add_letters()
         page = self.open("nobroker_deadletter_changelist", user=root())
-        databases = page.get_by_role("navigation", name="Job databases")
+        databases = page.locator(".nobroker-databases")
+        databases.get_by_text("Database:").click()
         databases.get_by_role("link", name="ledger").click()
         page.locator("#result_list").get_by_role("link", name="7", exact=True).click()
         self.see(databases.locator("[aria-current]")).to_have_text("ledger")

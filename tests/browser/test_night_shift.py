@@ -6,6 +6,7 @@ from django_nobroker import Queue
 from django_nobroker.models import Job, State
 from tests.admin.letters import outage
 from tests.admin.test_pages import staff
+from tests.support.failures import bury, in_task_group
 
 from . import handlers, night
 from .stage import PHONE, BrowserTestCase, root
@@ -35,8 +36,8 @@ class NightShiftTests(BrowserTestCase):
         page.get_by_label("Password").fill("a password for Ann")
         self.press(page, "Log in")
         page.get_by_role("link", name="Dead letters").first.click()
-        page.get_by_role("link", name="Group by error").click()
-        page.get_by_role("link", name="builtins.ValueError").click()
+        page.get_by_role("link", name="By cause", exact=True).click()
+        page.get_by_role("link", name="ValueError", exact=True).click()
         letter = Job.objects.dead().get()
         page.get_by_role("link", name=str(letter.pk), exact=True).click()
         self.see(page.get_by_text("no such address").first).to_be_visible()
@@ -76,15 +77,53 @@ class NightShiftTests(BrowserTestCase):
         page.get_by_role("link", name="API returned 402").click()
         active = page.get_by_role("list", name="Active filters")
         self.see(active.get_by_text("API returned 402 for …")).to_be_in_viewport()
-        active.get_by_role("link", name="Filters ↓").click()
+        page.get_by_role("link", name="Filters ↓").click()
         self.see(page.locator("#changelist-filter h2")).to_be_in_viewport()
 
-        page.get_by_role("link", name="Group by error").click()
+        page.get_by_role("link", name="By cause", exact=True).click()
         self.press(page, "Retry all… API returned 503")
         self.see(page.get_by_text("Retry 20 jobs?")).to_be_visible()
         self.press(page, "Yes, I’m sure")
-        self.see(page.get_by_text("There are 10 dead letters in all.")).to_be_visible()
+        self.see(page.get_by_text("10 dead letters.")).to_be_visible()
         self.assertCountEqual(Job.objects.dead(), unpaid)
+
+    def test_tonights_cause_is_understood_and_retried_without_scrolling(self):
+        others = [bury(in_task_group, "down", hours_ago=720), bury(in_task_group, "unpaid")]
+        for _ in range(3):
+            bury(in_task_group, "down")
+        page = self.open("nobroker_deadletter_groups", user=root())
+        page.get_by_text("Time", exact=True).click()
+        page.get_by_role("link", name="Last 12 hours").click()
+        page.get_by_role("link", name="Newest job").first.click()
+        self.see(page.locator("code", has_text="raise OSError(reason)")).to_be_in_viewport()
+        self.see(page.get_by_role("button", name="Retry")).to_be_in_viewport()
+        page.go_back()
+        self.press(page, "Retry all… unhandled errors in a TaskGroup – OSError: down")
+        self.see(page.get_by_text("Retry 3 jobs?")).to_be_visible()
+        page.wait_for_load_state()
+        self.press(page, "Yes, I’m sure")
+        self.see(page.get_by_text("3 jobs are ready again.")).to_be_visible()
+        self.assertCountEqual(Job.objects.dead(), others)
+        page.go_back()
+        self.see(page.get_by_role("link", name="OSError: unpaid")).to_be_visible()
+
+    def test_double_click_submits_once(self):
+        job = bury(in_task_group, "down")
+        page = self.open("nobroker_job_change", job.pk, user=root())
+        twice = """button => {
+            const sent = [];
+            addEventListener("submit", event => sent.push(!event.defaultPrevented));
+            button.click();
+            button.click();
+            return sent;
+        }"""
+        self.assertEqual(page.get_by_role("button", name="Retry").evaluate(twice), [True, False])
+        self.see(page.get_by_text("The job is ready again.")).to_be_visible()
+
+    def test_first_screen_of_a_phone_has_a_whole_job(self):
+        bury(in_task_group, "down")
+        page = self.open("nobroker_deadletter_changelist", user=root(), viewport=PHONE)
+        self.see(page.locator("#result_list tbody tr")).to_be_in_viewport(ratio=0.99)
 
     def test_a_queue_is_paused_and_resumed(self):
         emails, others = Queue("emails"), Queue("others")

@@ -51,7 +51,9 @@ class ScreenTests(BrowserTestCase):
         """Return {name: function that opens it} of all screens."""
         return {
             **{name: partial(self.go, *address) for name, address in ADDRESSES.items()},
-            "job": partial(self.go, "job_change", self.letter.pk),
+            "job": partial(
+                self.go, "job_change", Job.objects.dead().filter(queue="webhooks")[0].pk
+            ),
             "payload": self.change_payload,
             "retry": self.ask_to_retry,
             # Last, so that the pictures of the other screens don't show the import.
@@ -85,10 +87,9 @@ class ScreenTests(BrowserTestCase):
 
     def ask_to_retry(self):
         """Go as far as the question."""
-        self.go("deadletter_changelist")
-        self.page.locator("#action-toggle").check()
-        self.page.locator("select[name=action]").select_option("retry")
-        self.page.locator("button[name=index]").click()
+        self.go("deadletter_groups")
+        row = self.page.get_by_role("row").filter(has_text="503 Service Unavailable")
+        row.get_by_role("button", name="Retry all").click()
         self.see(self.page.get_by_role("button", name="Yes, I’m sure")).to_be_visible()
 
     @skipIf(django.VERSION < (6, 0), "Django 5.2 itself does not underline links within text.")

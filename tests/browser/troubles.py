@@ -32,6 +32,8 @@ class Trouble:
     # Where it was raised: line, function, code.
     frame: tuple
     task: str = ""
+    # The error that it wraps.
+    behind: str = ""
 
 
 TROUBLES = (
@@ -49,7 +51,8 @@ TROUBLES = (
     Trouble(
         "webhooks",
         "shop.jobs.WebhookFailed",
-        "The warehouse answered 503 Service Unavailable.",
+        "Could not announce order {order}",
+        behind="requests.exceptions.HTTPError: 503 Service Unavailable",
         count=38,
         first=74,
         last=3,
@@ -60,7 +63,8 @@ TROUBLES = (
     Trouble(
         "webhooks",
         "shop.jobs.WebhookFailed",
-        "The warehouse answered 402 Payment Required.",
+        "Could not announce order {order}",
+        behind="requests.exceptions.HTTPError: 402 Payment Required",
         count=9,
         first=240,
         last=12,
@@ -117,7 +121,8 @@ def letters(trouble, now, chance):
             for key, value in trouble.payload.items()
         }
         order = payload.get("order")
-        yield Job(
+        message = trouble.message.format(order=order)
+        letter = Job(
             queue=trouble.queue,
             task=trouble.task,
             backend="default" if trouble.task else "",
@@ -129,12 +134,26 @@ def letters(trouble, now, chance):
             job_id=f"confirmation-{order}" if "mail" in payload and order else None,
             subject=f"shop.order:{order}" if order else None,
             error_class=trouble.error,
-            last_error=f"{trouble.error.rpartition('.')[2]}: {trouble.message}",
+            last_error=f"{trouble.error.rpartition('.')[2]}: {message}",
             created_at=began - timedelta(milliseconds=30),
             available_at=died - RUN,
             started_at=began,
             finished_at=died,
         )
+        letter.traceback = traceback_of(trouble, message)
+        yield letter
+
+
+def traceback_of(trouble, message):
+    """Return the traceback of one of its letters."""
+    line, function, code = trouble.frame
+    error = f"{trouble.error.removeprefix('builtins.')}: {message}"
+    text = TRACEBACK.format(line=line, function=function, code=code, error=trouble.behind or error)
+    if trouble.behind:
+        code = f"raise {trouble.error.rpartition('.')[2]}(order) from error"
+        text += "\nThe above exception was the direct cause of the following exception:\n\n"
+        text += TRACEBACK.format(line=line + 2, function=function, code=code, error=error)
+    return text
 
 
 def before_the_end(attempts, number):
@@ -144,9 +163,6 @@ def before_the_end(attempts, number):
 
 def attempts_of(letter):
     """Yield the failed attempts of a dead letter."""
-    trouble = next(each for each in TROUBLES if letter.last_error.endswith(each.message))
-    line, function, code = trouble.frame
-    error = f"{trouble.error.removeprefix('builtins.')}: {trouble.message}"
     for number in range(1, letter.attempts + 1):
         ended = letter.finished_at - before_the_end(letter.attempts, number)
         yield Attempt(
@@ -156,7 +172,7 @@ def attempts_of(letter):
             worker=WORKERS[number % 2],
             started_at=ended - RUN,
             ended_at=ended,
-            error_class=trouble.error,
+            error_class=letter.error_class,
             message=letter.last_error,
-            traceback=TRACEBACK.format(line=line, function=function, code=code, error=error),
+            traceback=letter.traceback,
         )

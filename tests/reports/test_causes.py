@@ -53,6 +53,32 @@ class PatternTests(SimpleTestCase):
         lines = [f"<Socket at 0x7f3a5c00{n % 2}e80> closed" for n in range(10)]
         self.assertEqual(texts(*lines), {"<Socket at …> closed": 10})
 
+    def test_ids_without_a_digit_are_blanked(self):
+        lines = ["req_vcRCQXKPKllcks declined", "req_a1B2c3D4e5F6g7 declined"]
+        self.assertEqual(texts(*lines), {"… declined": 2})
+
+    def test_names_are_blanked_only_if_they_do_not_repeat(self):
+        names = ["ann", "bea", "kim", "lou", "max"]
+        self.assertEqual(texts(*(f"no user '{name}'" for name in names)), {"no user '…'": 5})
+        self.assertEqual(len(texts(*(f"no field '{name}'" for name in names * 2))), 5)
+        self.assertEqual(len(texts(*(f"no field '{name}'" for name in names[:3]))), 3)
+
+    def test_name_is_not_merged_with_ids_in_its_place(self):
+        lines = [f"no '{n}'" for n in range(1000, 1030)]
+        self.assertEqual(texts(*lines, "no 'locale'"), {"no '…'": 30, "no 'locale'": 1})
+
+    def test_urls_are_told_apart_by_host_but_not_by_id(self):
+        lines = [f"503 https://{host}/shops/{n % 3}" for host in "ab" for n in range(12)]
+        self.assertEqual(texts(*lines), {"503 https://a…": 12, "503 https://b…": 12})
+
+    def test_positions_amounts_and_row_values_are_blanked(self):
+        for form in ("bad line {}", "wait {} seconds", "Key (name)=(Ann {} Lee) exists"):
+            with self.subTest(form):
+                self.assertEqual(len(texts(form.format(1), form.format(2))), 1)
+
+    def test_five_statuses_of_five_jobs_stay_apart(self):
+        self.assertEqual(len(texts(*(f"got {n}" for n in (402, 404, 429, 500, 503)))), 5)
+
     def test_words_end_without_spaces(self):
         for form in (
             "订单{n}失败，状态{status}",
@@ -182,9 +208,13 @@ class LibraryTests(TestCase):
 
 
 class ReadingTests(TestCase):
-    def test_only_the_first_line_counts(self):
-        died_of("ValueError: no stock\nfor Ann", "ValueError: no stock\nfor Bea")
-        self.assertEqual(counts(), {"no stock": 2})
+    def test_only_the_first_two_lines_count(self):
+        died_of("invalid\ntotal\nfor Ann", "invalid\n\ntotal\nfor Bea", "invalid\nemail")
+        self.assertEqual(counts(), {"invalid – total": 2, "invalid – email": 1})
+
+    def test_indented_json_counts_as_one_line(self):
+        died_of(*(f"Refused:\n{json.dumps({'why': why}, indent=2)}" for why in ("a", "a", "b")))
+        self.assertEqual(list(counts().values()), [2, 1])
 
     def test_empty_messages_are_one_cause(self):
         died_of(None, "", "ValueError", " \n ")

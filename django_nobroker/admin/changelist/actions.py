@@ -14,7 +14,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from dataclasses import asdict, dataclass, replace
-from datetime import datetime
+from datetime import UTC, datetime
 from typing import Any, NamedTuple
 
 from django import forms
@@ -28,11 +28,13 @@ from django.utils.translation import gettext as _
 from django.utils.translation import gettext_lazy, ngettext_lazy
 
 from ...exceptions import NobrokerError
-from ...models import QueueControl
+from ...models import Job, QueueControl
+from ...models.membership import Among
 from ...reports import causes, figures
-from ...reports.figures import about, counted, number
+from ...reports.figures import Moment, about, counted, number
 from ...reports.states import stored_as
 from ..operations import CANCEL, DISCARD, RERUN, RETRY, RUN_NOW, SKIP, TERMINATE, Operation
+from .filters import ROW
 
 FIELD = "plan"
 SALT = "django_nobroker.admin.plans"
@@ -191,7 +193,13 @@ def act(pages: Any, request: HttpRequest, jobs: Any, operation: Operation) -> Ht
     if sample := pages.current_list(request).sample:
         return _progress(pages, request, operation, replace(plan, after=sample.last_id))
     _report(request, operation, plan, plan.narrowed(jobs))
-    return redirect(request.get_full_path())
+    return redirect(_causes_url(pages, request) or request.get_full_path())
+
+
+def _causes_url(pages: Any, request: HttpRequest) -> str:
+    """Return the URL of the causes if the action covers one of their rows, and otherwise ""."""
+    is_row = ROW in request.GET and request.POST.get("select_across") == "1"
+    return str(pages.current_list(request).toolbar.causes_url) if is_row else ""
 
 
 def answer_fields(request: HttpRequest, action: str, **more: str) -> list[tuple[str, str]]:
@@ -222,7 +230,7 @@ def _ask(pages: Any, request: HttpRequest, jobs: Any, operation: Operation) -> H
     if not plan.count:
         text = _("“%(what)s” does not apply to any of the selected jobs.")
         messages.warning(request, f"{text % {'what': operation.label}} {operation.instead}".strip())
-        return None
+        return redirect(url) if (url := _causes_url(pages, request)) else None
     if sample := pages.current_list(request).sample:
         count = sample.estimate(plan.count)
         plan = plan_for(operation.name, _eligible(sample.jobs, operation))
@@ -251,7 +259,10 @@ def _question(
         **coverage(pages, request),
         "is_estimate": plan.is_estimate,
         **scope(plan.narrowed(jobs), names_pauses=operation.starts),
+        **_period(plan, jobs),
         "form": form,
+        "causes_url": _causes_url(pages, request),
+        "is_from_causes": "from_causes" in request.POST,
         "fields": answer_fields(request, operation.action, plan=plan.signed()),
         "back": request.get_full_path(),
     }
@@ -259,11 +270,20 @@ def _question(
     return shown
 
 
+def _period(plan: Plan, jobs: Any) -> dict[str, Any]:
+    """Return when the oldest and the newest of the jobs ended, if they have."""
+    # The plan of an estimate spans all the jobs that may have the cause.
+    plan = plan_for(plan.operation, jobs) if plan.is_estimate else plan
+    ends, now = {"oldest": plan.first_end, "newest": plan.last_end}, datetime.now(UTC)
+    return {name: Moment(datetime.fromisoformat(end), now) for name, end in ends.items() if end}
+
+
 def _progress(pages: Any, request: HttpRequest, operation: Operation, plan: Plan) -> HttpResponse:
     """Render the progress page, which submits the next step."""
     context = {
         "title": operation.label,
         "plan": plan,
+        "causes_url": _causes_url(pages, request),
         "done": number(plan.done),
         "count": about(plan.count) if plan.is_estimate else number(plan.count),
         "fields": answer_fields(request, operation.action, plan=plan.signed()),
@@ -282,13 +302,19 @@ def _report(request: HttpRequest, operation: Operation, plan: Plan, left: Any) -
             "%(count)s job was left out.", "%(count)s jobs were left out.", "number"
         )
         messages.warning(request, f"{counted(text, refused)} {operation.refusal}")
-    if plan.skipped > refused:
+    repeated = 0
+    if plan.skipped > refused and operation.already:
+        planned = Job.objects.using(left.db).filter(Among(plan.ids))
+        repeated = max(0, planned.exclude(state__in=operation.states).count() - plan.done)
+    if repeated:
+        messages.info(request, counted(operation.already, repeated))
+    if plan.skipped > refused + repeated:
         text = ngettext_lazy(
             "%(count)s job was skipped because it changed in the meantime.",
             "%(count)s jobs were skipped because they changed in the meantime.",
             "number",
         )
-        messages.warning(request, counted(text, plan.skipped - refused))
+        messages.warning(request, counted(text, plan.skipped - refused - repeated))
 
 
 @dataclass(frozen=True, slots=True)

@@ -17,7 +17,8 @@ from django.contrib.admin import SimpleListFilter
 from django.contrib.admin.options import IncorrectLookupParameters
 from django.db import connections
 from django.db.models import CharField, Q, Value
-from django.db.models.functions import Coalesce
+from django.db.models.functions import Coalesce, Lower
+from django.db.models.lookups import Contains
 from django.http import HttpRequest
 from django.utils import timezone
 from django.utils.formats import date_format
@@ -50,6 +51,9 @@ Names = set[tuple[str, str, str]]
 LOOKED_THROUGH = 10_000
 # The query parameter that lifts the limit.
 DEPTH = "depth"
+# Marks the list of a row on the page of causes. It names the filters that the row added to those of
+# that page, separated by dots.
+ROW = "row"
 
 # A search by subject that has fewer matches than this goes on with their ids.
 MOST_FOUND = 1000
@@ -138,6 +142,12 @@ class ByTask(OneOf):
     parameter_name = column = "task"
     place = 1
 
+    def queryset(self, request: HttpRequest, queryset: Any) -> Any:
+        if ROW in request.GET and (name := self.value()) is not None:
+            # Value() leaves out the task's other names, which have rows of their own.
+            return queryset.filter(task=Value(name))
+        return super().queryset(request, queryset)
+
     def label(self, name: str) -> str:
         return super().label(name) if name else _("No task (queue handler)")
 
@@ -156,10 +166,22 @@ class ByCause(JobFilter):
 
     title = gettext_lazy("cause")
     parameter_name = "cause"
-    _KEY = r"[0-9a-f]{1,20}-[0-9a-f]{16}"
+    _KEY = r"(v\d-)?[0-9a-f]{1,100}-[0-9a-f]{16}"
+
+    @property
+    def keys(self) -> list[str]:
+        """The keys in the chosen value."""
+        return (self.value() or "").removeprefix("not.").split(".")
+
+    @property
+    def is_outdated(self) -> bool:
+        """Whether the link was made by a release that told causes apart by other rules."""
+        return not all(key.startswith(causes.KEY_PREFIX) for key in self.keys)
 
     def label(self, name: str) -> str:
-        return _("Other causes") if name.startswith("not") else _("No matching jobs")
+        if self.is_outdated:
+            return _("Out of date")
+        return _("Other causes") if name.startswith("not") else _("No jobs left")
 
     def queryset(self, request: HttpRequest, queryset: Any) -> Any:
         valid = rf"{self._KEY}|not(\.{self._KEY}){{1,{causes.MOST_SHOWN}}}"
@@ -170,7 +192,7 @@ class ByCause(JobFilter):
     def select(self, alias: str, ids: list[int], most: int | None) -> dict[int, bool]:
         """Return whether each of up to `most` jobs has the cause. A match becomes the label."""
         chosen, found = self.value() or "", {}
-        keys, is_other = chosen.removeprefix("not.").split("."), chosen.startswith("not.")
+        keys, is_other = self.keys, chosen.startswith("not.")
         for pk, line in causes.first_lines(alias, ids, most).items():
             cause = None if line is None else causes.with_key(line, keys)
             found[pk] = line is not None and (cause is None) == is_other
@@ -329,7 +351,10 @@ class Since(JobFilter):
         return super().value() or None
 
     def label(self, name: str) -> str:
-        return name.replace("T", " ")
+        try:
+            return f"{timezone.localtime(parse_time(name)):%Y-%m-%d %H:%M:%S}".removesuffix(":00")
+        except QueueError:
+            return name
 
     def queryset(self, request: HttpRequest, queryset: Any) -> Any:
         if (chosen := self.value()) is None:
@@ -346,6 +371,10 @@ class Before(Since):
     title = gettext_lazy("failed before")
     parameter_name = "before"
     lookup = "finished_at__lt"
+
+
+# The admin's own links use these, so they apply even if a project's `list_filter` omits them.
+LINKED = (ByState, ByDay, Since, Before, ByQueue, ByTask, ByError, ByCause, ByWorker, *RELATED)
 
 
 def _day(text: str) -> date:
@@ -407,17 +436,22 @@ def with_text(jobs: JobQuerySet, word: str, *, sees_secrets: bool) -> Q:
 
     Errors and payloads require `sees_secrets`: other users could guess secrets letter by letter.
     """
-    found = Q(error_class__icontains=word)
+    found = _contains("error_class", word)
     if sees_secrets:
-        found |= _short("last_error") & Q(last_error__icontains=word)
+        found |= _short("last_error") & _contains("last_error", word)
         # Also try the JSON form, in which non-ASCII characters are escaped.
         for form in {word, json.dumps(word)[1:-1]}:
-            found |= _short("payload_text") & Q(payload_text__icontains=form)
+            found |= _short("payload_text") & _contains("payload_text", form)
     sizes = {f"{name}_bytes": sql.Bytes(name) for name in ("last_error", "payload_text")}
     matches = jobs.alias(**sizes).filter(found).values_list("pk", flat=True)
     # A subquery only for a full scan: combined with `named`, it makes MariaDB read every job.
     ids = list(matches[: LOOKED_THROUGH + 1])
     return Q(pk__in=ids if len(ids) <= LOOKED_THROUGH else matches.order_by())
+
+
+def _contains(name: str, word: str) -> Q:
+    # Not icontains: MySQL compares these columns byte for byte.
+    return Q(Contains(Lower(name), Lower(Value(word))))
 
 
 def _short(name: str) -> Q:

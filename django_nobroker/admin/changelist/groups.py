@@ -2,36 +2,46 @@
 
 A group's jobs share queue, task and error class. A group and each of its causes link to their list,
 and have buttons for bulk actions. Groups are counted by the database; causes may be estimated.
+
+The jobs are those that the list selects for the same query string, and every row passes that on.
 """
 
 from __future__ import annotations
 
+import re
 from collections import Counter
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
+from copy import copy
 from dataclasses import dataclass, field
 from datetime import datetime
 from math import ceil
-from typing import TYPE_CHECKING, Any, NamedTuple
-from urllib.parse import urlencode
+from typing import TYPE_CHECKING, Any
 
+from django.contrib import messages
+from django.contrib.admin.options import IncorrectLookupParameters
 from django.db.models import Case, Count, F, Max, Min, When
 from django.http import HttpRequest, HttpResponse
+from django.shortcuts import redirect
 from django.utils.safestring import SafeString
 from django.utils.translation import gettext as _
 
 from ... import sql
 from ...clock import Now
 from ...fields import UTCDateTimeField
-from ...models import BLOCKED_OFFSET, BLOCKED_TIME
+from ...models import BLOCKED_OFFSET, BLOCKED_TIME, Job
+from ...models.membership import Among
 from ...reports import causes
 from ...reports.access import may
 from ...reports.figures import Moment, about, number
-from ...reports.states import Status, matching
+from ...reports.states import Status
+from ...reports.summaries import read_masked
+from ...reports.tracebacks import Frame
+from ..detail import base
 from ..display import cells
 from ..display.charts import sparkline
 from ..operations import CANCEL, DISCARD, RETRY, RUN_NOW
 from . import filters
-from .filters import DEPTH
+from .filters import DEPTH, ROW
 
 if TYPE_CHECKING:
     from .lists import JobListAdmin
@@ -44,31 +54,78 @@ BARS = 24
 MOST_GROUPS = 200
 # The page of dead letters covers the newest N.
 MOST_LETTERS = 100_000
-
-
-class Row(NamedTuple):
-    """A cause as the page shows it: its text and count, its list, and one of its jobs."""
-
-    text: str
-    figure: str
-    query: str
-    newest: int
+_WRAPPED = re.compile(r"[A-Z]+[a-z]\w*: ")
+# When a waiting job is due, whether or not it has gates.
+DUE = Case(
+    When(available_at__gte=BLOCKED_TIME, then=F("available_at") - BLOCKED_OFFSET),
+    default="available_at",
+    output_field=UTCDateTimeField(),
+)
 
 
 @dataclass(kw_only=True)
-class Group:
-    """A snapshot of the jobs with the same queue, task and error class."""
+class Span:
+    """Some jobs, and the period in which they died or are due."""
 
-    queue: str
-    task: str
-    error_class: str
     first: datetime
     last: datetime
     now: datetime
     # The newest job's id.
     newest: int = 0
+    # The query string of their list.
+    query: str = ""
+
+    @property
+    def begin(self) -> SafeString:
+        """When the first of them died, or is due."""
+        return cells.when(Moment(self.first, self.now))
+
+    @property
+    def end(self) -> SafeString:
+        """When the last of them died, or is due."""
+        return cells.when(Moment(self.last, self.now))
+
+
+@dataclass(kw_only=True)
+class Row(Span):
+    """A cause as the page shows it."""
+
+    lines: list[str]
+    figure: str
+    times: list[datetime]
+    # The page of its newest job, and the line at which that job failed.
+    job_url: str = ""
+    frame: Frame | None = None
+
+    @property
+    def text(self) -> str:
+        """The cause in one line."""
+        return " – ".join(self.lines)
+
+    @property
+    def main_line(self) -> str:
+        """The line to emphasize: the innermost wrapped error, or else the message."""
+        return next(filter(_WRAPPED.match, reversed(self.lines)), self.lines[0])
+
+    @property
+    def spark(self) -> SafeString:
+        """A sparkline of when its jobs died."""
+        length = self.last - self.first
+        bars = [0] * (BARS if length else 1)
+        for time in self.times:
+            bars[min(BARS - 1, (time - self.first) * BARS // length) if length else 0] += 1
+        return _spark(bars)
+
+
+@dataclass(kw_only=True)
+class Group(Span):
+    """A snapshot of the jobs with the same queue, task and error class."""
+
+    queue: str
+    task: str
+    error_class: str
     causes: list[Row] = field(default_factory=list)
-    # Whether the counts of its causes come from a sample.
+    # Whether the counts and times of its causes come from a sample.
     is_estimate: bool = False
 
     @property
@@ -87,19 +144,9 @@ class Group:
         return cells.two_lines(cells.work(self.task, self.queue), self.queue)
 
     @property
-    def begin(self) -> SafeString:
-        """When the first of them died, or is due."""
-        return cells.when(Moment(self.first, self.now))
-
-    @property
-    def end(self) -> SafeString:
-        """When the last of them died, or is due."""
-        return cells.when(Moment(self.last, self.now))
-
-    @property
-    def query(self) -> str:
-        """The query string that filters the changelist to this group."""
-        return urlencode({"queue": self.queue, "task": self.task, "error": self.error_class})
+    def name(self) -> str:
+        """The error class without its module."""
+        return self.error_class.rpartition(".")[2] or _("Unknown error")
 
 
 @dataclass(kw_only=True)
@@ -126,8 +173,7 @@ class DeadGroup(Group):
     @property
     def spark(self) -> SafeString:
         """A sparkline of when they died, with a text alternative."""
-        params = {"counts": ", ".join(map(str, self.bars))}
-        return sparkline(self.bars, _("Dead letters over time: %(counts)s") % params)
+        return _spark(self.bars)
 
 
 @dataclass(kw_only=True)
@@ -139,85 +185,146 @@ class FailingGroup(Group):
 
 def dead_view(pages: JobListAdmin, request: HttpRequest) -> HttpResponse:
     """Show the dead letters in groups, the largest first."""
-    pages.check_access(request)
-    dead: Any = pages.get_queryset(request)
+    if (cl := _selection(pages, request)) is None:
+        return redirect(request.path)
+    dead = cl.get_queryset(request)
     whole = dead.order_by().aggregate(count=Count("pk"))["count"]
     is_cut = whole > MOST_LETTERS and not filters.is_full_scan(request)
     if is_cut and (condition := filters.newest(dead, MOST_LETTERS)):
         dead = dead.filter(condition)
+    groups, bounds = grouped(dead), {}
+    if groups and (is_cut or cl.is_cut or cl.most_read):
+        # Within one group, the same limit would reach older jobs than this page counts.
+        bounds["since"] = min(group.first for group in groups).isoformat()
+    # Otherwise the list of a group, and its actions, would cover fewer jobs than this page.
+    needs_full_scan = cl.root_queryset[filters.LOOKED_THROUGH :].exists()
     context = {
-        "title": _("Dead letters by error"),
-        "tools": [(pages.address("failing", model="job"), _("Retries by error"))],
+        "title": _("Dead letters by cause"),
+        "is_dead_letters": True,
         "whole": whole,
         "whole_in_digits": number(whole),
         "is_cut": is_cut,
         "looked_through": number(MOST_LETTERS),
         "buttons": [(RETRY, _("Retry all")), (DISCARD, _("Discard all"))],
-        # Otherwise the list of a group, and its actions, would cover fewer jobs than this page.
-        "needs_full_scan": whole > filters.LOOKED_THROUGH,
     }
-    return _show(pages, request, "dead_groups", dead, grouped(dead), context)
+    _add_causes(cl, dead, groups[:MOST_GROUPS], F("finished_at"), bounds)
+    for group in groups[:MOST_GROUPS]:
+        group.query = _query(cl, group, bounds | ({DEPTH: "all"} if needs_full_scan else {}))
+    return _show(cl, request, "dead_groups", groups, context)
 
 
 def failing_view(pages: JobListAdmin, request: HttpRequest) -> HttpResponse:
     """Show the jobs awaiting a retry, grouped by error, the largest group first."""
-    pages.check_access(request)
-    jobs: Any = pages.get_queryset(request)
-    found = matching(jobs.db, Status.RETRYING, filters.scan_limit(request))
-    jobs = jobs.filter(found.condition)
+    if (cl := _selection(pages, request, state=Status.RETRYING.value)) is None:
+        return redirect(request.path)
+    jobs = cl.get_queryset(request)
     groups = waiting(jobs)
     whole = sum(group.count for group in groups)
     context = {
-        "title": _("Retries by error"),
-        "tools": [(pages.address("groups", model="deadletter"), _("Dead letters by error"))],
+        "title": _("Retries by cause"),
         "whole": whole,
         "whole_in_digits": number(whole),
-        "is_cut": found.is_cut,
+        "is_cut": cl.is_cut,
         "looked_through": number(filters.LOOKED_THROUGH),
         "buttons": [(RUN_NOW, _("Run all now")), (CANCEL, _("Cancel all"))],
         "state": Status.RETRYING.value,
     }
-    return _show(pages, request, "failing", jobs, groups, context)
+    _add_causes(cl, jobs, groups[:MOST_GROUPS], DUE, {})
+    for group in groups[:MOST_GROUPS]:
+        group.query = _query(cl, group, {})
+    return _show(cl, request, "failing", groups, context)
+
+
+def _selection(pages: JobListAdmin, request: HttpRequest, **fixed: str) -> Any:
+    """Return the `JobList` for this request's filters; None, with a message, if one is invalid."""
+    pages.check_access(request)
+    asked: Any = copy(request)
+    asked.GET = request.GET.copy()
+    for name in ("cause", ROW, *fixed):
+        asked.GET.pop(name, None)
+    asked.GET.update(fixed)
+    try:
+        return pages.get_changelist_instance(asked)
+    except IncorrectLookupParameters:
+        if not request.GET:
+            raise
+        messages.error(request, _("The filters were removed because one of them is invalid."))
+        return None
 
 
 def _show(
-    pages: JobListAdmin,
-    request: HttpRequest,
-    template: str,
-    jobs: Any,
-    groups: Sequence[DeadGroup | FailingGroup],
-    context: dict[str, Any],
+    cl: Any, request: HttpRequest, template: str, groups: Sequence[Group], context: dict[str, Any]
 ) -> HttpResponse:
+    pages: JobListAdmin = cl.model_admin
     shown = groups[:MOST_GROUPS]
-    found = causes.by_group(jobs, None if filters.is_full_scan(request) else causes.SAMPLE)
-    for group in shown:
-        _add_causes(group, found.get((group.queue, group.task, group.error_class), []))
-    # Links to the changelist keep this page's scan limit.
-    kept = {"state": context.get("state"), DEPTH: request.GET.get(DEPTH)}
+    rows = {row.newest: row for group in shown for row in group.causes}
+    frames = read_masked(cl.root_queryset.db, rows, lambda _job, error: error.frame, MOST_GROUPS)
+    for pk, row in rows.items():
+        way_back = base.to_list(row.query, str(pages.opts.model_name))
+        row.frame, row.job_url = frames.get(pk), pages.address("change", pk, model="job") + way_back
     given = {
+        "selection": cl,
         "list_url": pages.address("changelist"),
-        "kept": urlencode({name: value for name, value in kept.items() if value}),
         "groups": shown,
         "left_out": len(groups) - len(shown),
         "has_estimates": any(group.is_estimate for group in shown),
-        "url_of_all": f"?{urlencode({DEPTH: 'all'})}",
+        "url_of_all": cl.get_query_string({DEPTH: "all"}),
         "buttons": [each for each in context["buttons"] if may(request, each[0].permission)],
     }
     return pages.render(request, template, {**context, **given})
 
 
-def _add_causes(group: DeadGroup | FailingGroup, found: list[causes.Cause]) -> None:
-    """Add a row for each of the largest causes, and one for all others."""
-    read = sum(len(cause.ids) for cause in found)
-    group.is_estimate = read < group.count
+def _query(cl: Any, group: Group, more: dict[str, str]) -> str:
+    """Return the query string that narrows the selection to a group."""
+    own = {"queue": group.queue, "task": group.task, "error": group.error_class, **more}
+    added = ".".join(name for name in own if not cl.params.get(name))
+    return str(cl.get_query_string({**own, ROW: added})).removeprefix("?")
+
+
+def _add_causes(
+    cl: Any,
+    jobs: Any,
+    groups: Sequence[DeadGroup | FailingGroup],
+    time: Any,
+    bounds: dict[str, str],
+) -> None:
+    """Give each group its rows. `time` is the expression for a job's time."""
+    found = causes.by_group(jobs, None if cl.params.get(DEPTH) == "all" else causes.SAMPLE)
+    sampled = Among(pk for group in found.values() for cause in group for pk in cause.ids)
+    times = dict(Job.objects.using(jobs.db).filter(sampled).values_list("pk", time))
+    for group in groups:
+        own = found.get((group.queue, group.task, group.error_class), [])
+        read = sum(len(cause.ids) for cause in own)
+        group.is_estimate = read < group.count
+        for lines, key, ids in _largest(own):
+            count = causes.estimate(len(ids), read, group.count)
+            # Its jobs may have been retried or deleted in the meantime.
+            known = list(filter(None, map(times.get, ids))) or [group.last]
+            row = Row(
+                lines=lines,
+                figure=about(count) if group.is_estimate else number(count),
+                query=_query(cl, group, {**bounds, "cause": key}),
+                newest=max(ids),
+                first=min(known),
+                last=max(known),
+                now=group.now,
+                times=known,
+            )
+            group.causes.append(row)
+
+
+def _largest(found: list[causes.Cause]) -> Iterator[tuple[list[str], str, list[int]]]:
+    """Yield the lines, key and jobs of each of the largest causes, then of all others together."""
     shown = found[: causes.MOST_SHOWN]
-    rows = [(cause.text or _("No message"), cause.key, cause.ids) for cause in shown]
+    for cause in shown:
+        yield list(filter(None, cause.lines)) or [_("No message")], cause.key, cause.ids
     if others := [pk for cause in found[len(shown) :] for pk in cause.ids]:
-        rows.append((_("Other causes"), ".".join(["not", *(one.key for one in shown)]), others))
-    for text, key, ids in rows:
-        count = causes.estimate(len(ids), read, group.count)
-        figure = about(count) if group.is_estimate else number(count)
-        group.causes.append(Row(text, figure, f"{group.query}&cause={key}", max(ids)))
+        yield [_("Other causes")], ".".join(["not", *(one.key for one in shown)]), others
+
+
+def _spark(bars: list[int]) -> SafeString:
+    params = {"counts": ", ".join(map(str, bars))}
+    return sparkline(bars, _("Dead letters over time: %(counts)s") % params)
 
 
 def grouped(dead: Any) -> list[DeadGroup]:
@@ -246,11 +353,6 @@ def waiting(jobs: Any) -> list[FailingGroup]:
     """Return the groups of these jobs, which wait for another attempt; the largest first."""
     columns = ("queue", "task", "error_class")
     figures = {"count": Count("pk"), "newest": Max("pk")}
-    due = Case(
-        When(available_at__gte=BLOCKED_TIME, then=F("available_at") - BLOCKED_OFFSET),
-        default="available_at",
-        output_field=UTCDateTimeField(),
-    )
-    times = {"first": Min(due), "last": Max(due), "now": Max(Now())}
+    times = {"first": Min(DUE), "last": Max(DUE), "now": Max(Now())}
     found = jobs.order_by().values(*columns).annotate(**figures, **times)
     return [FailingGroup(**row) for row in found.order_by("-count", "queue", "task")]

@@ -17,7 +17,7 @@ from django.db import connections, transaction
 from django.db.models import F, Q
 from django.http import HttpRequest, HttpResponse
 from django.urls import URLPattern
-from django.utils.html import format_html
+from django.utils.html import format_html, format_html_join
 from django.utils.safestring import SafeString
 from django.utils.text import capfirst
 from django.utils.translation import gettext
@@ -28,7 +28,7 @@ from ...models.membership import Among
 from ...reports import blocking, causes
 from ...reports.access import may
 from ...reports.figures import Moment, number
-from ...reports.states import Status
+from ...reports.states import FAILING, Status
 from ...reports.summaries import summarized, with_shown_text
 from ...values.keys import whole_number_in
 from ..detail import base
@@ -38,7 +38,8 @@ from ..pages import BaseAdmin, sees_secrets
 from ..subjects import subject_url
 from . import filters
 from .actions import Sample, plan_in
-from .filters import DEPTH, JobFilter
+from .filters import DEPTH, ROW, JobFilter
+from .toolbar import Toolbar
 
 
 class JobListAdmin(BaseAdmin):
@@ -109,12 +110,12 @@ class JobListAdmin(BaseAdmin):
         return super().changelist_view(request, {**context, **(extra_context or {})})
 
     def tools(self) -> list[tuple[str, str]]:
-        """Return (URL, label) pairs for the related views."""
-        return [
-            (self.address("failing", model="job"), gettext("Retries by error")),
-            (self.address("tasks", model="job"), gettext("Tasks")),
-            (self.address("log", model="job"), gettext("Activity log")),
-        ]
+        """Return (URL, label) pairs for a project's own links above the list."""
+        return []
+
+    def lookup_allowed(self, lookup: str, value: str, request: HttpRequest) -> bool:
+        is_linked = any(lookup == each.parameter_name for each in filters.LINKED)
+        return is_linked or super().lookup_allowed(lookup, value, request)
 
     def has_retry_permission(self, request: HttpRequest) -> bool:
         """Return whether this user may run jobs again."""
@@ -137,6 +138,7 @@ class JobListAdmin(BaseAdmin):
             subject = blocking.masked(job, job.subject) if job.subject else ""
             # A link would spell out the masked part.
             url = subject_url(request, self.admin_site, subject) if subject == job.subject else ""
+            job.masked_subject = subject
             job.shown_subject = subject and cells.link(url, subject)
             text, gate = blockers.get(job.pk, ("", None))
             url = self.address("gate", gate.slug, model="job") if gate else ""
@@ -145,14 +147,13 @@ class JobListAdmin(BaseAdmin):
 
     @admin.display(description=_("job"))
     def job(self, job: Any) -> SafeString:
-        """The number, as a link to the job's page, and the key."""
+        """The number, as a link to the job's page."""
         url = self.address("change", job.pk, model="job") + job.way_back
-        link = format_html('<a href="{}">{}</a>', url, job.pk)
-        return cells.two_lines(link, job.job_id) if job.job_id else link
+        return cells.link(url, str(job.pk))
 
     @admin.display(description=_("task or handler"))
     def work(self, job: Any) -> SafeString:
-        """The task or handler, the masked arguments, the queue and the subject."""
+        """The task or handler, the masked arguments, the queue, the subject and the key."""
         name = cells.work(job.task, job.queue)
         if job.task:
             url = self.address("task", quote(job.task), model="job")
@@ -160,8 +161,10 @@ class JobListAdmin(BaseAdmin):
         call = format_html(
             '{} <code class="nobroker-arguments">{}</code>', name, job.summary.arguments
         )
-        about = format_html("<br>{}", job.shown_subject) if job.subject else ""
-        return cells.two_lines(call, format_html("{}{}", job.queue, about))
+        about = [(job.masked_subject, job.shown_subject), (job.job_id, job.job_id)]
+        line = ' <span class="nobroker-line" title="{}">{}</span>'
+        lines = format_html_join("", line, filter(all, about))
+        return cells.two_lines(call, format_html("{}{}", job.queue, lines))
 
     @admin.display(description=_("attempts"))
     def tries(self, job: Job) -> str:
@@ -185,6 +188,10 @@ class JobList(ChangeList):
     is_cut = False
     # The limit that a search of masked texts has reached, if any.
     most_masked = 0
+    # The same for a user whose search also covers the stored texts of older jobs.
+    most_read = 0
+    # Whether the chosen cause comes from the link of an earlier release.
+    is_outdated = False
     # Set if only some of the jobs that may have the chosen cause were read.
     sample: Sample | None = None
     _found: Any = None
@@ -196,14 +203,32 @@ class JobList(ChangeList):
             cause = next((one for one in self._filters() if isinstance(one, filters.ByCause)), None)
             if self._word:
                 found = self._search(request, found, self._word)
-            elif not self.model_admin.counts_all or (self._needs_scan() and not cause):
+            elif not self.model_admin.counts_all or (
+                self._needs_scan() and not cause and not _is_grouped(request)
+            ):
                 found = self._in_scan_window(request, found)
             self._found = self._with_cause(request, found, cause) if cause else found
         return self._found.all()
 
+    def get_filters(self, request: HttpRequest) -> Any:
+        own = {getattr(each, "parameter_name", str(each)) for each in self.list_filter}
+        missing = request.GET.keys() - own
+        linked = [each for each in filters.LINKED if each.parameter_name in missing]
+        self.list_filter = [*self.list_filter, *linked]
+        return super().get_filters(request)
+
+    def get_query_string(self, new_params: Any = None, remove: Any = None) -> str:
+        new_params = new_params or {}
+        if ROW in self.params:
+            # A filter that the user changes is their own from then on.
+            added = (name for name in str(self.params[ROW]).split(".") if name not in new_params)
+            new_params = {ROW: ".".join(added), **new_params}
+        return super().get_query_string(new_params, remove)
+
     def get_filters_params(self, params: Any = None) -> Any:
         found = super().get_filters_params(params)
         found.pop(DEPTH, None)
+        found.pop(ROW, None)
         return found
 
     def get_ordering(self, request: HttpRequest, queryset: Any) -> Any:
@@ -218,8 +243,8 @@ class JobList(ChangeList):
         return {}
 
     def get_results(self, request: HttpRequest) -> None:
-        if request.POST.get("action"):
-            # An action renders another page, so skip the list's queries.
+        if request.POST.get("action") or _is_grouped(request):
+            # Another page is rendered, so skip the list's queries.
             self.queryset = self.queryset.none()
         super().get_results(request)
         # Skip the query if nothing matches: that is the slowest case. Paginate over ids, which the
@@ -227,6 +252,11 @@ class JobList(ChangeList):
         found = self.result_list.values_list("pk", flat=True) if self.result_count else ()
         rows = self.root_queryset.filter(pk__in=list(found)).order_by(*self.queryset.query.order_by)
         self.result_list = self.model_admin.read(request, rows)
+
+    @property
+    def toolbar(self) -> Toolbar:
+        """The links above the list."""
+        return Toolbar(self)
 
     @property
     def live_url(self) -> str:
@@ -285,18 +315,30 @@ class JobList(ChangeList):
         )
         matches = filters.named(found.db, word)
         matches |= filters.with_text(near, word, sees_secrets=sees_secrets(request))
-        if not sees_secrets(request):
-            most = causes.SAMPLE if self.model_admin.counts_all else filters.MASKED
-            most = filters.MOST_MASKED if filters.is_full_scan(request) else most
-            ids = list(near.values_list("pk", flat=True)[: most + 1])
-            read = with_shown_text(found.db, ids, word, most)
-            matches |= Q(Among(filter(read.get, read)))
-            if len(read) < len(ids):
-                self.is_cut, self.most_masked = True, len(read)
-        return found.filter(matches)
+        # The database can neither read a traceback nor ignore the case of letters in escaped JSON.
+        most = self._most_searched(request)
+        ids = list(near.values_list("pk", flat=True)[: most + 1])
+        read = with_shown_text(found.db, ids, word, most, with_secrets=sees_secrets(request))
+        if len(read) < len(ids) and sees_secrets(request):
+            self.most_read = len(read)
+        elif len(read) < len(ids):
+            self.is_cut, self.most_masked = True, len(read)
+        return found.filter(matches | Q(Among(filter(read.get, read))))
+
+    def _most_searched(self, request: HttpRequest) -> int:
+        """Return how many jobs a search reads as they are shown."""
+        if filters.is_full_scan(request):
+            return filters.MOST_MASKED
+        if self.params.get("state") in (Status.RETRYING, FAILING):
+            # All that are listed, or the search in one group would find more than its row counts.
+            return filters.LOOKED_THROUGH
+        return causes.SAMPLE if self.model_admin.counts_all else filters.MASKED
 
     def _with_cause(self, request: HttpRequest, found: Any, cause: filters.ByCause) -> Any:
         """Keep the jobs that have the cause, of a sample or of those in an action's next step."""
+        if cause.is_outdated:
+            self.is_outdated = True
+            return found.none()
         most: int | None = causes.SAMPLE
         is_whole_list = not request.POST.get("action") or request.POST.get("select_across") == "1"
         if not is_whole_list:
@@ -328,3 +370,9 @@ class JobList(ChangeList):
 
     def _filters(self) -> list[JobFilter]:
         return [spec for spec in self.filter_specs if isinstance(spec, JobFilter)]
+
+
+def _is_grouped(request: HttpRequest) -> bool:
+    """Return whether the request is for a page of causes, which has its own limits."""
+    match = request.resolver_match
+    return bool(match and match.url_name in {"nobroker_deadletter_groups", "nobroker_job_failing"})

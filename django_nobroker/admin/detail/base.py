@@ -15,8 +15,9 @@ from django.http import HttpRequest, HttpResponse
 from django.utils.text import capfirst
 from django.utils.translation import gettext as _
 
+from ... import conf
 from ...clock import Now
-from ...models import Job
+from ...models import DeadLetter, Job, State
 from ...values.keys import whole_number_in
 from ..pages import BaseAdmin
 
@@ -38,8 +39,12 @@ class BaseJobPage(BaseAdmin):
         self, request: HttpRequest, job: Job, template: str, context: Mapping[str, Any]
     ) -> HttpResponse:
         """Render a page about a job."""
+        is_letter = job.state == State.DEAD and self.admin_site.is_registered(DeadLetter)
+        opts = DeadLetter._meta if is_letter else self.opts
+        listing = self.address("changelist", model=str(opts.model_name))
         given = {
-            "title": capfirst(str(job)),
+            "title": title(job),
+            "crumbs": [(listing, capfirst(opts.verbose_name_plural))],
             "original": job,
             "job": job,
             "job_url": self.address_of(request, "change", job.pk),
@@ -62,9 +67,20 @@ class BaseJobPage(BaseAdmin):
         return self.address("changelist", model=model) + filters, str(name)
 
 
+def title(job: Job) -> str:
+    """Return the title of a job's pages, which names its task or handler if it has one."""
+    if name := job.task or conf.current().options(job.queue).handler:
+        return _("%(name)s, job %(id)s") % {"name": name, "id": job.pk}
+    return str(capfirst(str(job)))
+
+
 def from_list(request: HttpRequest, model: str) -> str:
     """Return the query string for links from a list to its jobs; "" if unfiltered."""
-    filters = request.GET.urlencode()
+    return to_list(request.GET.urlencode(), model)
+
+
+def to_list(filters: str, model: str) -> str:
+    """Return the query string that leads from a job's page to the list with these filters."""
     if not filters:
         return ""
     return _query({FILTERS: filters, LIST: LETTERS if model == LETTERS else ""})

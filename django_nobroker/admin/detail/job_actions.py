@@ -12,7 +12,6 @@ from django.contrib import messages
 from django.contrib.admin.models import DELETION
 from django.http import Http404, HttpRequest, HttpResponse
 from django.shortcuts import redirect
-from django.utils.text import capfirst
 from django.utils.translation import gettext as _
 
 from ...exceptions import NobrokerError
@@ -34,7 +33,7 @@ from ..operations import (
     Operation,
 )
 from ..pages import choose_again
-from .base import BaseJobPage
+from .base import BaseJobPage, title
 
 OPERATIONS = {
     each.name: each
@@ -104,7 +103,7 @@ def _question(
 ) -> HttpResponse:
     context = {
         **operation.asked(1),
-        "title": capfirst(str(job)),
+        "title": title(job),
         "fields": [("state", job.state), ("confirmed", "yes")],
         "back": page.address_of(request, "change", job.pk),
     }

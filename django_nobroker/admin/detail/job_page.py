@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
 from datetime import datetime
 from typing import Any
-from urllib.parse import urlencode
+from urllib.parse import parse_qsl, urlencode
 
 from django.contrib import messages
 from django.contrib.admin.utils import quote
@@ -14,29 +14,37 @@ from django.core.exceptions import PermissionDenied
 from django.http import Http404, HttpRequest, HttpResponse
 from django.shortcuts import redirect
 from django.urls import NoReverseMatch, URLPattern, path
+from django.utils.text import Truncator
 from django.utils.translation import gettext as _
 
-from ... import transitions
+from ... import conf, transitions
 from ...exceptions import QueueError
 from ...models import UNFINISHED
 from ...output.texts import JobTexts
 from ...reports import causes, gates
 from ...reports.access import may
+from ...reports.errors import LastError, last_tracebacks
 from ...reports.facts import facts
 from ...reports.figures import moment
 from ...reports.graph import Graph
 from ...reports.reasons import reasons, runs_long
 from ...reports.states import Status, matching, status_of
-from ...reports.summaries import crash_note
+from ...reports.summaries import MAX_FETCHED, crash_note
+from ...values.failures import MAX_TRACEBACK
 from ...values.keys import whole_number_in
-from ..changelist.filters import scan_limit
+from ..changelist.filters import ROW, scan_limit
 from ..display import cells, graphs
+from ..operations import RETRY, RUN_NOW
 from ..pages import sees_secrets
 from ..subjects import subject_url
 from . import job_actions, payload_editing, sending
-from .base import BaseJobPage
+from .base import BaseJobPage, list_of
 from .excerpts import excerpt, whole_text
 from .timeline import timeline
+
+# The most characters of the arguments that the top of the page shows.
+MAX_CALL = 200
+TIMES = ("day", "since", "before")
 
 
 class JobPage(BaseJobPage):
@@ -92,6 +100,7 @@ class JobPage(BaseJobPage):
         if (job := self.find(request, str(pk))) is None:
             return self.missing(request, pk)
         query = {"queue": job.queue, "task": job.task, "error": job.error_class}
+        query[ROW] = ".".join(query)
         is_retry = job.state in UNFINISHED and job.attempts
         state = Status.RETRYING if is_retry else Status.DEAD
         jobs: Any = self.get_queryset(request)
@@ -102,7 +111,12 @@ class JobPage(BaseJobPage):
             messages.warning(request, _("This job has no error to compare with others."))
             return redirect(self.address_of(request, "change", pk))
         url = self.address("changelist", model="job" if is_retry else "deadletter")
-        return redirect(f"{url}?{urlencode(query | {'state': state} if is_retry else query)}")
+        # Someone who came from tonight's failures doesn't mean last month's.
+        period = {
+            name: value for name, value in parse_qsl(list_of(request)[1][1:]) if name in TIMES
+        }
+        query |= {"state": state} if is_retry else period
+        return redirect(f"{url}?{urlencode(query)}")
 
     def payload_view(self, request: HttpRequest, pk: int) -> HttpResponse:
         """Edit the payload."""
@@ -139,24 +153,28 @@ class JobPage(BaseJobPage):
         # The graph, the reasons and the details all need them.
         job.prefetched_tickets = gates.tickets_of(job)
         graph = Graph(job._state.db, job, 1, with_secrets=sees_secrets(request))
+        actions = [
+            (operation, self.address_of(request, "act", job.pk, operation.name))
+            for operation in job_actions.offered(request, job)
+        ]
         return {
+            **_error_context(job, texts, text_url),
+            "call": _call(job),
+            "ended": moment(job.finished_at, now),
             "graph": graphs.drawing(self, graph),
             "graph_url": self.address_of(request, "graph", job.pk) if graph.is_cut else "",
             "status": status_of(job, now),
             "badge": cells.badge(status_of(job, now)),
             "reasons": reasons(job, now),
             "runs_long": runs_long(job, now),
-            "actions": [
-                (operation, self.address_of(request, "act", job.pk, operation.name))
-                for operation in job_actions.offered(request, job)
-            ],
+            "actions": actions,
+            "main_actions": [each for each in actions if each[0] in (RETRY, RUN_NOW)],
+            "other_actions": [each for each in actions if each[0] not in (RETRY, RUN_NOW)],
             "may_edit": job.state in transitions.EDITABLE and may(request, "edit_job_payload"),
             "send_url": sending.url(self, request, job),
             "facts": list(self._facts(request, job, texts, graph)),
             "payload": excerpt(texts.payload, text_url("payload")),
-            "error": excerpt(texts.text(job.last_error or ""), text_url("error")),
-            "error_note": crash_note(job),
-            "like_url": self.address("like", job.pk),
+            "like_url": self.address_of(request, "like", job.pk),
             "result": excerpt(texts.json(job.result or ""), text_url("result")),
             "progress": cells.progress(job.progress, texts.text(job.progress_note)),
             "timeline": timeline(job, now, texts, text_url, before),
@@ -182,3 +200,26 @@ class JobPage(BaseJobPage):
                 value = moment(value, job.now)
             if value:
                 yield fact.label, value, url
+
+
+def _call(job: Any) -> str:
+    """Return the job as a function call. As in lists, its arguments are masked for everyone."""
+    name = job.task or conf.current().options(job.queue).handler or ""
+    arguments = JobTexts(job).arguments if len(job.payload_text) <= MAX_FETCHED else "…"
+    arguments = Truncator(arguments).chars(MAX_CALL)
+    return f"{name.rpartition('.')[2]}({arguments})" if name else arguments
+
+
+def _error_context(job: Any, texts: JobTexts, text_url: Callable[[str], str]) -> dict[str, Any]:
+    """Return the last error, the errors behind it, its line of code and its traceback."""
+    traceback = last_tracebacks(job._state.db, {job.pk: job.last_error}).get(job.pk, "")
+    error = LastError(job.error_class, texts.text(job.last_error or ""), traceback, texts)
+    frame = error.frame
+    return {
+        "error": excerpt(error.message, text_url("error")),
+        "error_note": crash_note(job),
+        "behind": [line for line in error.behind if not frame or line != frame.code.strip()],
+        "frame": frame,
+        # The timeline offers a longer one as a download.
+        "traceback": texts.text(traceback) if len(traceback) <= MAX_TRACEBACK else "",
+    }

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+from collections.abc import Callable, Iterable
 from typing import Any
 
 from django.utils.html import format_html, format_html_join
@@ -15,7 +16,7 @@ from ...reports.states import Status
 from ...reports.summaries import crash_note
 
 MAY_BREAK = SafeString("<wbr>")
-_BETWEEN_WORDS = re.compile(r"(?<=[._])(?=[^._])|(?<=[a-z])(?=[A-Z])")
+_BETWEEN_WORDS = re.compile(r"(?<=[._:])(?=[^._:\d])")
 
 
 def breakable(name: str) -> SafeString:
@@ -38,15 +39,28 @@ def link(url: str, text: str) -> SafeString:
     return format_html('<a href="{}">{}</a>', url, text) if url else format_html("{}", text)
 
 
+def with_job_links(text: str, url_of: Callable[[str], str]) -> SafeString:
+    """Return a text in which each "job 41" is a link."""
+    parts = re.split(r"\b(job \d+)\b", text)
+    parts[1::2] = [link(url_of(name.removeprefix("job ")), name) for name in parts[1::2]]
+    return format_html_join("", "{}", zip(parts))
+
+
+def details(lines: Iterable[str]) -> SafeString:
+    """Return the error behind an error, as lines below it."""
+    return format_html_join("", ' <span class="nobroker-behind" title="{0}">{0}</span>', zip(lines))
+
+
 def when(moment: Moment) -> SafeString:
     """Return a cell with the relative and the absolute time."""
     return two_lines(moment.away, moment.short)
 
 
 def error(job: Any) -> SafeString:
-    """Return the class of a job's last error and the first line of its message."""
+    """Return the class of a job's last error, its first line, and the error behind it."""
     name = breakable(job.error_class.rpartition(".")[2])
-    cell = format_html("<strong>{}</strong><br>{}", name, job.summary.error_message)
+    behind = details(job.summary.error_details)
+    cell = format_html("<strong>{}</strong> {}{}", name, job.summary.error_message, behind)
     return two_lines(cell, note) if (note := crash_note(job)) else cell
 
 

@@ -53,8 +53,8 @@ def sparkline(values: Sequence[float], label: str) -> SafeString:
     """
     top = max(values, default=0) or 1
     return format_html(
-        '<svg class="nobroker-sparkline" role="img" width="{0}" height="{1}" viewBox="0 0 {0} {1}">'
-        '<title>{2}</title><path d="{3}"/></svg>',
+        '<svg class="nobroker-sparkline" role="img" width="{0}" height="{1}" viewBox="0 0 {0} {1}"'
+        ' preserveAspectRatio="none"><title>{2}</title><path d="{3}"/></svg>',
         max(1, len(values)) * SPARK_STEP,
         SPARK_HEIGHT,
         label,

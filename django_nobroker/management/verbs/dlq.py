@@ -86,13 +86,18 @@ class Command(Verb):
 def display(row: dict[str, Any]) -> dict[str, Any]:
     """Return the cells that differ from the JSON output."""
     error = ": ".join(filter(None, [row["error"], noted(row)["error_message"]]))
-    return {"key": row["job_id"], "error": error}
+    return {"key": row["job_id"], "error": error, "below": behind(row)}
+
+
+def behind(row: dict[str, Any]) -> list[str]:
+    """Return the lines for the error behind a row's error, which a cell would cut off."""
+    return [f"{'':>10}  {line}" for line in row["error_details"]]
 
 
 def with_causes(row: dict[str, Any]) -> dict[str, Any]:
     """Return the cells of a group, and a line for each of its causes if it has several."""
     if len(row["causes"]) < 2:
-        return noted(row)
+        return {**noted(row), "below": behind(row)}
     shown, others = row["causes"][: causes.MOST_SHOWN], row["causes"][causes.MOST_SHOWN :]
     lines = [
         f"{one['jobs']:>10}  --like {one['example']:<{len(str(row['newest']))}}  "

@@ -1,0 +1,70 @@
+"""The controls that the list and the causes share, as two views of one selection."""
+
+from __future__ import annotations
+
+from datetime import UTC, datetime, timedelta
+from typing import Any, NamedTuple
+
+from django.utils import timezone
+from django.utils.translation import gettext as _
+
+from ...models import DeadLetter
+from ...reports.states import FAILING, STATUS_FILTERS, Status
+from .filters import ROW, ByQueue, ByState, ByTask
+
+
+class Toolbar(NamedTuple):
+    """The links above a `JobList`."""
+
+    cl: Any
+
+    @property
+    def list_url(self) -> str:
+        """The URL of the selection as a list."""
+        return self._url(self.cl.model_admin.address("changelist"), [])
+
+    @property
+    def causes_url(self) -> str:
+        """The URL of the causes, without the filters that a row added; "" if there are none."""
+        cl, state = self.cl, self.cl.params.get("state")
+        pages, added = cl.model_admin, cl.params.get(ROW, "").split(".")
+        if issubclass(cl.model, DeadLetter):
+            url = pages.address("groups")
+        elif state in (Status.RETRYING, FAILING):
+            url = pages.address("failing", model="job")
+        else:
+            return ""
+        return self._url(url, [ROW, "cause", "state", *added])
+
+    @property
+    def periods(self) -> list[tuple[str, str]]:
+        """Labels and URLs of recent periods. Their start is fixed, so the selection stays put."""
+        found: dict[str, str | None] = {}
+        for label, hours in (
+            (_("Last hour"), 1),
+            (_("Last 12 hours"), 12),
+            (_("Last 24 hours"), 24),
+            (_("Last 7 days"), 7 * 24),
+        ):
+            start = timezone.localtime(datetime.now(UTC) - timedelta(hours=hours))
+            found[label] = f"{start:%Y-%m-%dT%H:%M}"
+        found[_("Any time")] = None
+        return [
+            (label, self.cl.get_query_string({"since": since, "before": None, "day": None}))
+            for label, since in found.items()
+        ]
+
+    @property
+    def chips(self) -> list[Any]:
+        """The filters in use, except for a state that the bar already shows."""
+        has_tab = self.cl.params.get("state") in STATUS_FILTERS
+        return [one for one in self.cl.active_filters if not (has_tab and one[0] is ByState.title)]
+
+    @property
+    def menus(self) -> list[tuple[Any, list[Any]]]:
+        """The title and choices of the filters for a page without Django's sidebar."""
+        specs = (spec for spec in self.cl.filter_specs if isinstance(spec, ByQueue | ByTask))
+        return [(spec.title, list(spec.choices(self.cl))) for spec in specs]
+
+    def _url(self, path: str, without: list[str]) -> str:
+        return f"{path}{self.cl.get_query_string(dict.fromkeys(without))}".removesuffix("?")

@@ -1,0 +1,109 @@
+"""The bar above every page: the states with their counts, and the pages without a model.
+
+A count comes from the ModelAdmin that its link opens, so it follows a project's own
+`get_queryset()` and `has_view_permission()`.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from functools import cached_property
+from typing import Any, NamedTuple
+
+from django.http import HttpRequest
+from django.urls import NoReverseMatch, reverse
+from django.utils.translation import gettext as _
+
+from ..models import DeadLetter, Job, State
+from ..reports import counts
+from ..reports.counts import JobCount
+from ..reports.figures import number
+from ..reports.states import DUE, FAILING, Status
+
+# The tab of each page, and of each value of the state filter that isn't a tab's own name.
+_PAGES = {
+    "deadletter_changelist": "dead",
+    "deadletter_groups": "dead",
+    "job_failing": "retrying",
+    "job_tasks": "tasks",
+    "job_task": "tasks",
+    "job_log": "log",
+}
+_FILTERS = {DUE: "ready", "ready": "", "leased": "running", FAILING: "retrying"}
+
+
+class Tab(NamedTuple):
+    """A link in the bar."""
+
+    name: str
+    label: str
+    url: str
+    total: JobCount | None = None
+
+    @property
+    def figure(self) -> str:
+        """The count, with a plus sign if there may be more."""
+        return number(self.total.jobs, or_more=self.total.or_more) if self.total else ""
+
+
+@dataclass
+class Bar:
+    """The bar for one request. It sends its queries only if a template shows it."""
+
+    site: Any
+    request: HttpRequest
+
+    @cached_property
+    def current(self) -> str:
+        """The name of this page's tab, if it has one."""
+        match = self.request.resolver_match
+        page = str(match and match.url_name).removeprefix("nobroker_")
+        state = self.request.GET.get("state", "all")
+        return _FILTERS.get(state, state) if page == "job_changelist" else _PAGES.get(page, "")
+
+    @cached_property
+    def states(self) -> list[Tab]:
+        """The states that this user may view. Those with errors open their causes."""
+        jobs, letters = (
+            self._visible(Job, "job_failing"),
+            self._visible(DeadLetter, "deadletter_groups"),
+        )
+        listing, found, tabs = self._url("job_changelist"), {}, []
+        urls = {Status.READY: f"{listing}?state={DUE}", Status.RETRYING: self._url("job_failing")}
+        if jobs is not None:
+            tabs.append(Tab("all", _("All jobs"), listing))
+            found = counts.waiting(jobs)
+            found[Status.RUNNING] = counts.in_state(jobs, State.LEASED)
+            found[Status.DONE] = counts.in_state(jobs, State.DONE)
+            found[Status.CANCELLED] = counts.in_state(jobs, State.CANCELLED)
+        if letters is not None:
+            found[Status.DEAD] = counts.in_state(letters, State.DEAD)
+            urls[Status.DEAD] = self._url("deadletter_groups")
+        return tabs + [
+            Tab(one.value, str(one.label), urls.get(one, f"{listing}?state={one}"), found[one])
+            for one in Status
+            if one in found
+        ]
+
+    @cached_property
+    def pages(self) -> list[Tab]:
+        """The pages that the admin's sidebar doesn't list."""
+        if self._visible(Job, "job_tasks") is None:
+            return []
+        return [
+            Tab("tasks", _("Tasks"), self._url("job_tasks")),
+            Tab("log", _("Activity log"), self._url("job_log")),
+        ]
+
+    def _visible(self, model: type[Job], page: str) -> Any:
+        """Return the jobs that a page shows to this user; None if the user cannot open it."""
+        if not self._url(page) or not self.site.is_registered(model):
+            return None
+        pages = self.site.get_model_admin(model)
+        return pages.get_queryset(self.request) if pages.has_view_permission(self.request) else None
+
+    def _url(self, page: str) -> str:
+        try:
+            return reverse(f"admin:nobroker_{page}", current_app=self.site.name)
+        except NoReverseMatch:
+            return ""

@@ -1,0 +1,139 @@
+"""The list and the causes are two views of one selection, and a button acts on its row's jobs."""
+
+from unittest import mock
+
+from django.contrib import admin
+
+from django_nobroker import task
+from django_nobroker.admin.changelist import filters, groups
+from django_nobroker.clock import Ahead
+from django_nobroker.models import DeadLetter, Job
+from django_nobroker.reports import causes
+from tests.support.admin_pages import CAUSES, JOBS, LETTERS, RETRIES, PageTestCase
+from tests.support.failures import bury, wrapped
+
+
+@task
+def charge():
+    pass
+
+
+bill = charge
+
+
+class SelectionTests(PageTestCase):
+    def setUp(self):
+        super().setUp()
+        self.old = bury(wrapped, "down", hours_ago=720)
+        self.down = [bury(wrapped, "down", hours_ago=hours) for hours in (3, 2)]
+        self.unpaid = bury(wrapped, "unpaid")
+
+    def tonight(self):
+        return self.click(self.click(self.client.get(LETTERS), "Last 12 hours"), "By cause")
+
+    def assert_retried(self, jobs):
+        self.assertCountEqual(Job.objects.due(), jobs)
+
+    def test_retry_keeps_the_period_and_returns_to_its_causes(self):
+        page = self.tonight()
+        question = self.press(page, "Retry all", "OSError: down")
+        row, times = page.context["groups"][0].causes[0], [job.finished_at for job in self.down]
+        self.assertEqual([row.first, row.last], times)
+        for text in ("Retry 2 jobs?", "OSError: down", *(time.isoformat() for time in times)):
+            self.assertContains(question, text)
+        for after in (self.click(question, "take me back"), self.confirm(question)):
+            self.assertEqual(after.wsgi_request.get_full_path(), page.wsgi_request.get_full_path())
+        self.assertContains(after, "2 jobs are ready again.")
+        self.assert_retried(self.down)
+
+    def test_search_carries_over_both_ways(self):
+        page = self.click(self.client.get(LETTERS, {"q": "UNPAID"}), "By cause")
+        self.assertEqual(page.context["whole"], 1)
+        self.assertEqual(self.listed(self.click(page, "List")), {self.unpaid.pk})
+
+    def test_way_back_drops_the_rows_filters_and_keeps_the_users(self):
+        listing = self.click(self.tonight(), "OSError: down")
+        self.assertEqual(set(self.click(listing, "By cause").wsgi_request.GET), {"since"})
+        chosen = self.click(self.click(listing, ">orders"), "By cause")
+        self.assertEqual(set(chosen.wsgi_request.GET), {"since", "queue"})
+
+    def test_jobs_like_one_of_tonight_are_those_of_tonight(self):
+        page = self.click(self.tonight(), "Newest job")
+        self.assertContains(page, "<code>raise OSError(reason)</code>")
+        similar = self.click(page, "failed like this one")
+        self.assertEqual(self.listed(similar), {job.pk for job in self.down})
+
+    def test_retries_keep_their_search(self):
+        Job.objects.update(state="ready", finished_at=None, available_at=Ahead(3600))
+        page = self.click(self.client.get(JOBS, {"state": "retrying", "q": "unpaid"}), "By cause")
+        after = self.confirm(self.press(page, "Run all now"))
+        self.assertEqual(after.wsgi_request.get_full_path(), f"{RETRIES}?q=unpaid")
+        self.assert_retried([self.unpaid])
+
+    @mock.patch.object(groups, "MOST_LETTERS", 3)
+    def test_button_leaves_jobs_beyond_the_pages_limit(self):
+        self.confirm(self.press(self.client.get(CAUSES), "Retry all", "OSError: down"))
+        self.assert_retried(self.down)
+
+    @mock.patch.object(causes, "SAMPLE", 3)
+    def test_button_leaves_jobs_beyond_the_limit_of_a_search(self):
+        Job.objects.filter(pk=self.unpaid.pk).update(queue="other")
+        page = self.client.get(CAUSES, {"q": "down"})
+        self.assertContains(page, "searched only in the newest 3 jobs")
+        self.confirm(self.press(page, "Retry all"))
+        self.assert_retried(self.down)
+
+    def test_each_name_of_a_renamed_task_is_retried_alone(self):
+        Job.objects.update(task=f"{__name__}.charge")
+        Job.objects.filter(pk=self.old.pk).update(task=f"{__name__}.bill")
+        self.assertEqual(
+            len(self.listed(self.client.get(LETTERS, {"task": charge.module_path}))), 4
+        )
+        example = Job.objects.get(pk=self.old.pk)
+        self.assertEqual(causes.like(example, Job.objects.using("default")).ids, [example.pk])
+        self.confirm(self.press(self.client.get(CAUSES), "Retry all", ".bill"))
+        self.assert_retried([self.old])
+
+    def test_projects_list_filter_keeps_the_buttons_working(self):
+        pages = admin.site.get_model_admin(DeadLetter)
+        for own in ([], [filters.ByQueue], ["priority"]):
+            with self.subTest(own), mock.patch.object(pages, "list_filter", own):
+                question = self.press(self.tonight(), "Retry all", "OSError: down")
+                self.assertContains(question, "Retry 2 jobs?")
+
+    def test_link_of_an_earlier_release_selects_nothing(self):
+        asked = {"action": "discard", "index": 0, "select_across": 1, "_selected_action": 1}
+        for key in ("0-0123456789abcdef", "not.0-0123456789abcdef"):
+            with self.subTest(key):
+                page = self.client.post(f"{LETTERS}?cause={key}", asked, follow=True)
+                self.assertContains(page, "This link is out of date")
+                self.assertEqual(self.listed(page), set())
+
+    def test_invalid_filter_is_removed_with_a_message(self):
+        page = self.client.get(CAUSES, {"since": "soon"}, follow=True)
+        self.assertContains(page, "one of them is invalid")
+        self.assertEqual(self.client.get(CAUSES, {"payload_text__contains": "a"}).status_code, 400)
+
+    def test_second_click_says_that_the_jobs_were_retried(self):
+        question = self.press(self.tonight(), "Retry all", "OSError: down")
+        self.confirm(question)
+        again = self.confirm(question)
+        self.assertContains(again, "2 jobs had already been retried")
+        self.assertNotContains(again, "skipped")
+
+    def test_superusers_search_ignores_case(self):
+        for name in ("Иванов", "Öztürk", "Smith"):
+            with self.subTest(name):
+                job = bury(wrapped, "down", payload={"name": name})
+                self.assertEqual(self.listed(self.client.get(JOBS, {"q": name.lower()})), {job.pk})
+
+    def test_wrapped_error_is_masked_and_escaped_on_every_page(self):
+        secret = "swordfish"
+        job = bury(wrapped, f"<b>{secret}", payload={"password": secret})
+        self.log_in_with("view_job")
+        for url in (LETTERS, CAUSES, JOBS, f"{JOBS}{job.pk}/change/"):
+            with self.subTest(url):
+                page = self.client.get(url)
+                self.assertContains(page, "OSError: &lt;b&gt;")
+                self.assertNotContains(page, secret)
+                self.assertNotContains(page, "<b>")
