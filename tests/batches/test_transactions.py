@@ -13,6 +13,7 @@ from django_nobroker import Batch, Job, Limit, QueueError, transitions
 from django_nobroker.models import Step, Ticket
 from django_nobroker.transitions import endings
 from tests.gates.base import admit, elapse
+from tests.support.citus import not_on_citus
 from tests.support.work import elsewhere
 
 from .test_batches import WorkflowMixin
@@ -111,6 +112,7 @@ class LoaddataTests(WorkflowMixin, TransactionTestCase):
             call_command("loaddata", path, verbosity=0)
         return highest
 
+    @not_on_citus("loaddata cannot reset the sequences of a distributed schema")
     def test_new_jobs_get_no_id_that_a_loaded_row_refers_to(self):
         member = {"kind": "member", "state": "done"}
         for name, change in {
