@@ -13,7 +13,7 @@ from django_nobroker.reports.gates import Gate
 from django_nobroker.tasks import SUPPORTED
 from django_nobroker.testing import run_due
 from django_nobroker.values import masks
-from tests.management.test_verbs import nobroker
+from tests.support.commands import nobroker
 from tests.support.work import Quiet, fresh
 
 # Generated, so that it cannot appear in the source lines of a traceback.

@@ -26,9 +26,9 @@ from django_nobroker.output.texts import JobTexts
 from django_nobroker.tasks import FRAMEWORK, SUPPORTED
 from django_nobroker.values.masks import MASK
 from tests.admin.letters import dead
-from tests.admin.test_pages import staff
-from tests.management.test_verbs import nobroker
-from tests.middleware.test_sentry import events, server
+from tests.support.admin.users import staff
+from tests.support.commands import nobroker
+from tests.support.sentry import events, server
 from tests.support.work import work
 
 if SUPPORTED:

@@ -1,7 +1,6 @@
 """Signals for what becomes of jobs: after the commit, each once, and none that harms a job."""
 
 import threading
-from contextlib import contextmanager
 from unittest import mock
 
 from django.db import connection, transaction
@@ -9,32 +8,10 @@ from django.test import TestCase, TransactionTestCase, override_settings, tag
 
 from django_nobroker import Queue, Reject, Snooze, signals
 from django_nobroker.exceptions import LeaseLost
-from django_nobroker.models import Job
 from django_nobroker.worker import dispatcher
+from tests.support.hooks import heard
 from tests.support.rows import HOUR, LATE_RETRIES, expire, seen_expired
 from tests.support.work import DEADLINE, Quiet, states, work
-
-NAMES = ("job_enqueued", "job_done", "job_failed", "job_dead", "lease_lost")
-
-
-@contextmanager
-def heard(*names):
-    """Collect what is sent by these signals, or by all: name, payload and error."""
-    found, receivers = [], []
-    for name in names or NAMES:
-
-        def receive(sender, job, error=None, name=name, **kwargs):
-            assert sender is Job
-            found.append((name, job.payload, error))
-
-        receivers.append((getattr(signals, name), receive))
-    for signal, receive in receivers:
-        signal.connect(receive)
-    try:
-        yield found
-    finally:
-        for signal, receive in receivers:
-            signal.disconnect(receive)
 
 
 def fail(job):

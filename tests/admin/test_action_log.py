@@ -10,12 +10,12 @@ from django.urls import reverse
 
 from django_nobroker import Queue
 from django_nobroker.admin import action_log
+from tests.support.admin.actions import AskingMixin
+from tests.support.admin.schedules import ADD, LIST, filled, page
+from tests.support.admin.users import staff
 from tests.support.admin_pages import BAR_QUERIES
 
 from .letters import EVIL, dead
-from .test_actions import AskingMixin
-from .test_pages import staff
-from .test_schedules import ADD, LIST, filled, page
 
 LOG = reverse("admin:nobroker_job_log")
 PAUSE = reverse("admin:nobroker_queuecontrol_pause", args=["emails"])

@@ -3,9 +3,8 @@
 from unittest import mock
 
 from django.contrib.admin.models import DELETION, LogEntry
-from django.contrib.auth.models import User
 from django.db import connection
-from django.test import TestCase, TransactionTestCase
+from django.test import TransactionTestCase
 from django.urls import reverse
 
 from django_nobroker import Queue, transitions
@@ -13,40 +12,11 @@ from django_nobroker.admin import operations
 from django_nobroker.admin.changelist import filters
 from django_nobroker.models import Job
 from django_nobroker.transitions import operate, timeboxed
+from tests.support.admin.actions import JOBS, LETTERS, Asking, AskingMixin
+from tests.support.admin.users import staff
 from tests.support.rows import age, alter
 
 from .letters import EVIL, dead
-from .test_pages import staff
-
-LETTERS = reverse("admin:nobroker_deadletter_changelist")
-JOBS = reverse("admin:nobroker_job_changelist")
-
-
-class AskingMixin:
-    """Goes through the pages as a browser does: what a form has in it is what is sent."""
-
-    def setUp(self):
-        self.client.force_login(User.objects.create_superuser("root"))
-
-    def ask(self, action, jobs, url=LETTERS, across=False):
-        data = {"action": action, "index": 0, "select_across": int(across)}
-        return self.client.post(url, {**data, "_selected_action": [job.pk for job in jobs]})
-
-    def answer(self, question, **more):
-        data = {}
-        for name, value in question.context["fields"]:
-            data.setdefault(name, []).append(value)
-        return self.client.post(question.context["back"], {**data, "delay": 0, **more})
-
-    def told(self, response):
-        return [str(message) for message in self.client.get(response.url).context["messages"]]
-
-    def states(self):
-        return sorted(Job.objects.values_list("state", flat=True))
-
-
-class Asking(AskingMixin, TestCase):
-    pass
 
 
 class RetryTests(Asking):

@@ -12,13 +12,13 @@ from django_nobroker.admin.changelist import filters
 from django_nobroker.models import Job
 from django_nobroker.reports import causes
 from django_nobroker.transitions import operate
+from tests.support.admin.actions import JOBS, LETTERS, Asking
+from tests.support.admin.actions import URL as GROUPS
+from tests.support.admin.failures import FAILING, fail
+from tests.support.admin.users import staff
 from tests.support.rows import alter
 
 from .letters import EVIL, dead, died_of, outage
-from .test_actions import JOBS, LETTERS, Asking
-from .test_failing import FAILING, fail
-from .test_groups import URL as GROUPS
-from .test_pages import staff
 
 
 class CauseCase(Asking):

@@ -14,32 +14,17 @@ from django_nobroker.clock import Now
 from django_nobroker.models import Job, QueueControl, Schedule
 from django_nobroker.reports import causes
 from testproject.shop.models import Order
+from tests.support.admin.actions import AskingMixin
+from tests.support.admin.failures import add_letters
+from tests.support.admin.schedules import add, filled
+from tests.support.admin.users import schema, staff
 from tests.support.ledger import BACKEND, LedgerMixin, with_database
 
 from .letters import EVIL
-from .test_actions import AskingMixin
-from .test_pages import staff
-from .test_schedules import add, filled
-from .test_tenants import schema
 
 MAIN = "/admin/nobroker/deadletter/"
 LETTERS = "/admin/nobroker/deadletter/@ledger/"
 JOB = "/admin/nobroker/job/@ledger/7/"
-
-
-def add_letters():
-    """Insert a dead letter with the ID 7 in each database."""
-    return [
-        Job.objects.using(alias).create(
-            pk=7,
-            state="dead",
-            finished_at=Now(),
-            error_class=f"{alias}.Declined",
-            last_error="no",
-            payload_text='{"password": "s3cret"}',
-        )
-        for alias in ("default", "ledger")
-    ]
 
 
 class DatabaseTests(LedgerMixin, AskingMixin, TestCase):

@@ -8,9 +8,9 @@ from django.test import TestCase
 from django.urls import reverse
 
 from django_nobroker.admin.changelist import exporting
+from tests.support.admin.users import staff
 
 from .letters import dead
-from .test_pages import staff
 
 URL = reverse("admin:nobroker_deadletter_changelist")
 

@@ -9,25 +9,14 @@ from django.urls import reverse
 from django_nobroker import Queue, transitions
 from django_nobroker.admin.changelist import filters
 from django_nobroker.models import Job
+from tests.support.admin.failures import FAILING, fail
+from tests.support.admin.users import staff
 from tests.support.admin_pages import BAR_QUERIES
 from tests.support.rows import alter, bring_forward
 
 from .letters import EVIL, dead
-from .test_pages import staff
 
-FAILING = reverse("admin:nobroker_job_failing")
 JOBS = reverse("admin:nobroker_job_changelist")
-
-
-def fail(count=1, *, queue="emails", error=None, payload=None):
-    """Return jobs that failed and are due again in an hour."""
-    jobs = Queue(queue).enqueue_many([payload or {}] * count)
-    # The newest first: others may wait before them.
-    alter_all = Job.objects.filter(pk__in=[job.pk for job in jobs])
-    alter_all.update(priority=100)
-    for job in Queue(queue).lease(count):
-        Queue(queue).nack(job, error=error or ConnectionError("the server is down"), delay=3600)
-    return [Job.objects.get(pk=job.pk) for job in jobs]
 
 
 class FailingTests(TestCase):

@@ -8,13 +8,12 @@ from django.test import TestCase
 from django.urls import reverse
 
 from django_nobroker.admin.changelist import filters, groups
+from tests.support.admin.actions import URL
+from tests.support.admin.users import staff
 from tests.support.admin_pages import BAR_QUERIES
 from tests.support.rows import alter
 
 from .letters import EVIL, dead
-from .test_pages import staff
-
-URL = reverse("admin:nobroker_deadletter_groups")
 
 
 class GroupTests(TestCase):

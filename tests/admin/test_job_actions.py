@@ -6,10 +6,9 @@ from django.urls import reverse
 
 from django_nobroker import Queue, transitions
 from django_nobroker.models import Job
+from tests.support.admin.jobs import fail, page
+from tests.support.admin.users import staff
 from tests.support.work import fresh
-
-from .test_job_page import fail, page
-from .test_pages import staff
 
 PERMISSIONS = {
     "retry": "retry_job",

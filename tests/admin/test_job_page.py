@@ -12,24 +12,11 @@ from django_nobroker import Queue
 from django_nobroker.admin.detail.timeline import ATTEMPTS
 from django_nobroker.clock import Ahead
 from django_nobroker.models import Attempt, Job
+from tests.support.admin.jobs import SCRIPT, fail, page
+from tests.support.admin.users import staff
 from tests.support.rows import alter, insert
 
-from .test_pages import staff
-
-SCRIPT = "\"><script>alert('x')</script></pre>{{ 7|add:7 }}"
 CANARY = "canary-5f3c\"é'"
-
-
-def page(job, name="change", *more):
-    """Return the address of a job's page, or of what belongs to it."""
-    return reverse(f"admin:nobroker_job_{name}", args=[job.pk, *more])
-
-
-def fail(job, error, **options):
-    """Let one attempt of a job fail."""
-    held = Queue(job.queue).lease_one()
-    assert held == job, held
-    return Queue(job.queue).nack(held, error=error, **options)
 
 
 class JobPageTests(TestCase):

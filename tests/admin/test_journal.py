@@ -8,9 +8,9 @@ from django.test import TransactionTestCase
 from django.urls import reverse
 
 from django_nobroker.models import Job
+from tests.support.admin.actions import AskingMixin
 
 from .letters import dead
-from .test_actions import AskingMixin
 
 CONVERT = "ALTER TABLE django_admin_log CONVERT TO CHARACTER SET {}"
 

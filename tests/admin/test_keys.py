@@ -10,8 +10,7 @@ from django_nobroker import Batch, Limit, Queue, Rate, transitions
 from django_nobroker.models import Ticket
 from django_nobroker.reports.gates import Gate
 from tests.gates.base import admit
-
-from .test_pages import staff
+from tests.support.admin.users import staff
 
 JOBS = reverse("admin:nobroker_job_changelist")
 KEYS = reverse("admin:nobroker_keycontrol_changelist")

@@ -11,10 +11,10 @@ from django.urls import reverse
 from django_nobroker import Queue
 from django_nobroker.admin.changelist import filters
 from django_nobroker.models import Job
+from tests.support.admin.users import staff
 from tests.support.admin_pages import BAR_QUERIES
 
 from .letters import EVIL, dead
-from .test_pages import staff
 
 LETTERS = reverse("admin:nobroker_deadletter_changelist")
 JOBS = reverse("admin:nobroker_job_changelist")

@@ -4,10 +4,9 @@ from django.test import TestCase
 from django.urls import reverse
 
 from django_nobroker import Queue
+from tests.support.admin.queues import address
+from tests.support.admin.users import staff
 from tests.support.admin_pages import BAR_QUERIES
-
-from .test_pages import staff
-from .test_queues import address
 
 CELLS = reverse("admin:nobroker_job_cells")
 

@@ -8,10 +8,10 @@ from django.urls import reverse
 from django_nobroker import Queue
 from django_nobroker.admin.operations import Operation
 from django_nobroker.clock import Now
+from tests.support.admin.actions import AskingMixin
 from tests.support.rows import alter
 
 from .letters import dead
-from .test_actions import AskingMixin
 
 
 class ChangedJobTests(AskingMixin, TestCase):

@@ -1,21 +1,15 @@
 """What all pages have in common: who sees them, and that they change nothing by themselves."""
 
 from django.contrib import admin
-from django.contrib.auth.models import Permission, User
+from django.contrib.auth.models import User
 from django.test import TestCase, override_settings, tag
 from django.urls import reverse
 
 from django_nobroker import Queue
 from django_nobroker.models import Job
+from tests.support.admin.users import staff
 
 NAMES = ("deadletter", "job", "queuecontrol", "schedule", "workerprocess", "keycontrol")
-
-
-def staff(*permissions, name="staff"):
-    """Return a user of the admin who may do this, and nothing else."""
-    user = User.objects.create_user(name, is_staff=True)
-    user.user_permissions.set(Permission.objects.filter(codename__in=permissions))
-    return user
 
 
 class PageTests(TestCase):

@@ -8,11 +8,10 @@ from django.test import TestCase
 from django_nobroker import Queue, transitions
 from django_nobroker.admin.detail import payload_editing
 from django_nobroker.models import Job
+from tests.support.admin.jobs import SCRIPT, fail, page
+from tests.support.admin.users import staff
 from tests.support.rows import alter, insert
 from tests.support.work import fresh
-
-from .test_job_page import SCRIPT, fail, page
-from .test_pages import staff
 
 
 class PayloadEditingTests(TestCase):

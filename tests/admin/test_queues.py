@@ -1,9 +1,6 @@
 """The pages of the queues: their figures and charts, and who may pause what."""
 
-import re
-
 from django.contrib.admin.models import LogEntry
-from django.contrib.admin.utils import quote
 from django.test import TestCase, override_settings
 from django.urls import reverse
 from django.utils import timezone
@@ -11,26 +8,15 @@ from django.utils import timezone
 from django_nobroker import Limit, Queue, transitions
 from django_nobroker.clock import Ahead
 from django_nobroker.models import Format, QueueControl, Schedule, WorkerProcess
-from tests.reports.test_activity import minute
+from tests.support.admin.queues import address, text
+from tests.support.admin.users import staff
 from tests.support.admin_pages import BAR_QUERIES
+from tests.support.reports import minute
 from tests.support.rows import alter, expire
-
-from .test_pages import staff
 
 LIST = "admin:nobroker_queuecontrol_changelist"
 # With the one for the session, the user, and what the user may do, twice.
 MOST_QUERIES = 15 + BAR_QUERIES
-
-
-def address(name, page="change"):
-    """Return where a queue has its page, or one of its buttons."""
-    return reverse(f"admin:nobroker_queuecontrol_{page}", args=[quote(name)])
-
-
-def text(response):
-    """Return what is read on a page, in one line."""
-    body = re.sub(r"<[^>]+>", " ", response.content.decode())
-    return re.sub(r"\s+", " ", body)
 
 
 class ListTests(TestCase):

@@ -8,9 +8,8 @@ from django.urls import reverse
 
 from django_nobroker import Queue
 from testproject.shop.models import Order
-
-from .test_job_page import SCRIPT, page
-from .test_pages import staff
+from tests.support.admin.jobs import SCRIPT, page
+from tests.support.admin.users import staff
 
 
 class RelatedJobsTests(TestCase):

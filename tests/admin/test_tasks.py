@@ -9,12 +9,12 @@ from django.urls import reverse
 
 from django_nobroker.admin.changelist import filters
 from django_nobroker.models import Job
-from tests.reports.test_states import one_of_each
+from tests.support.admin.queues import text
+from tests.support.admin.users import staff
 from tests.support.admin_pages import BAR_QUERIES
+from tests.support.reports import one_of_each
 
 from .letters import EVIL
-from .test_pages import staff
-from .test_queues import text
 
 TASK = "shop.send_25_mails"
 LIST = reverse("admin:nobroker_job_tasks")

@@ -1,19 +1,12 @@
 """With django-tenants, the users of a tenant have no access to a shared job table."""
 
-from unittest import mock
-
 from django.contrib import admin
 from django.contrib.auth.models import User
-from django.db import connection
 from django.test import RequestFactory, TestCase, override_settings
 from django.urls import reverse
 
 from django_nobroker import Queue, views
-
-
-def schema(name):
-    """Set the attribute that the database backend of django-tenants sets."""
-    return mock.patch.object(connection, "schema_name", name, create=True)
+from tests.support.admin.users import schema
 
 
 class TenantTests(TestCase):

@@ -8,9 +8,9 @@ from django.test import TestCase
 from django.urls import reverse
 
 from django_nobroker import Queue
+from tests.support.admin.jobs import page
 
 from .letters import EVIL, dead
-from .test_job_page import page
 
 LETTERS = reverse("admin:nobroker_deadletter_changelist")
 JOBS = reverse("admin:nobroker_job_changelist")

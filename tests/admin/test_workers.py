@@ -6,10 +6,9 @@ from django.urls import reverse
 from django_nobroker import Queue
 from django_nobroker.clock import Ahead
 from django_nobroker.models import Job, WorkerProcess
+from tests.support.admin.queues import text
+from tests.support.admin.users import staff
 from tests.support.admin_pages import BAR_QUERIES
-
-from .test_pages import staff
-from .test_queues import text
 
 EVIL = "<script>alert(1)</script>"
 

@@ -34,8 +34,9 @@ def find_faults():
     from django.contrib.auth.models import User
     from django.test import Client
 
+    from tests.support.admin.schedules import add
+
     from .letters import dead
-    from .test_schedules import add
 
     client = Client()
     client.force_login(User.objects.create_superuser("root"))

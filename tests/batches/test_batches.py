@@ -17,21 +17,7 @@ from django_nobroker.models import BatchProgress, BatchRecord, Step
 from django_nobroker.transitions import termination
 from django_nobroker.transitions.gates.gatekeeper import Gatekeeper
 from tests.gates.base import HOUR, GatesMixin, admit, elapse, rows
-
-
-class WorkflowMixin(GatesMixin):
-    def workflow(self, payloads="ab", **options):
-        """Enqueue a report before its batch's members, so that it has the lowest ID."""
-        with Batch(name="Import") as batch:
-            self.report = self.queue.enqueue("report", after=batch)
-            self.members = self.queue.enqueue_many(payloads, batch=batch, max_attempts=1, **options)
-        return batch
-
-    def bury_second(self):
-        first, second = self.lease("a", "b")
-        self.queue.ack(first)
-        self.queue.nack(second)
-        return second
+from tests.support.workflows import WorkflowMixin
 
 
 class RecordTests(WorkflowMixin, TestCase):

@@ -8,8 +8,7 @@ from django.test import TestCase
 
 from django_nobroker import Batch
 from django_nobroker.models import BatchRecord
-
-from .test_batches import WorkflowMixin
+from tests.support.workflows import WorkflowMixin
 
 
 class CommandTests(WorkflowMixin, TestCase):

@@ -9,9 +9,8 @@ from django_nobroker import Job, Limit, QueueError, Rate, Unique, send, transiti
 from django_nobroker.conf import QueueOptions
 from django_nobroker.models import Step
 from tests.gates.base import HOUR, admit, elapse, rows
+from tests.support.workflows import WorkflowMixin
 from tests.task_samples import add
-
-from .test_batches import WorkflowMixin
 
 small_chunks = mock.patch("django_nobroker.transitions.operate.CHUNK", 2)
 

@@ -15,8 +15,7 @@ from django_nobroker.transitions import endings
 from tests.gates.base import admit, elapse
 from tests.support.citus import not_on_citus
 from tests.support.work import elsewhere
-
-from .test_batches import WorkflowMixin
+from tests.support.workflows import WorkflowMixin
 
 # On SQLite, IDs follow the clock in microseconds.
 STRIDE = 10**8 if connection.vendor == "sqlite" else 100

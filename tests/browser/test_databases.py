@@ -1,7 +1,7 @@
 """A second job database, used in a browser."""
 
 from django_nobroker.models import Job
-from tests.admin.test_databases import add_letters
+from tests.support.admin.failures import add_letters
 from tests.support.ledger import LedgerMixin
 
 from .stage import BrowserTestCase, root

@@ -5,7 +5,7 @@ from django.test import override_settings
 from django_nobroker import Queue
 from django_nobroker.models import Job, State
 from tests.admin.letters import outage
-from tests.admin.test_pages import staff
+from tests.support.admin.users import staff
 from tests.support.failures import bury, in_task_group
 
 from . import handlers, night

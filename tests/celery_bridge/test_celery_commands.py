@@ -11,10 +11,10 @@ from django.test import TestCase, tag
 
 from django_nobroker import Job
 from django_nobroker.celery import cli  # noqa: F401
+from tests.support.bridge import WorkerTestCase
 from tests.support.processes import ROOT
 
 from .base import BridgeMixin
-from .test_workers import WorkerTestCase
 
 APP = "--app=tests.celery_bridge.project.app"
 

@@ -15,11 +15,11 @@ from django_nobroker.models import CeleryRecord
 from django_nobroker.signals import job_enqueued
 from django_nobroker.testing import run_due
 from django_nobroker.worker.completer import Completer
+from tests.support.bridge import states
 
 from .base import SETTINGS, BridgeMixin
 from .dropping import drop_connection
 from .project import calls
-from .test_tasks import states
 
 
 class ContinuationTests(BridgeMixin, TestCase):

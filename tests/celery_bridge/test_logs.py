@@ -6,9 +6,9 @@ from uuid import uuid4
 from django.test import TestCase, tag
 
 from django_nobroker.testing import run_due
+from tests.support.bridge import WorkerTestCase
 
 from .base import BridgeMixin
-from .test_workers import WorkerTestCase
 
 
 @tag("any-database")

@@ -14,12 +14,12 @@ from django_nobroker.models import CeleryRecord
 from django_nobroker.output.texts import JobTexts
 from django_nobroker.sql import formats
 from django_nobroker.testing import run_due
-from tests.admin.test_job_page import page
-from tests.admin.test_pages import staff
+from tests.support.admin.jobs import page
+from tests.support.admin.users import staff
+from tests.support.bridge import states
 
 from .base import SETTINGS, BridgeMixin
 from .project import calls
-from .test_tasks import states
 
 
 class AdminTests(BridgeMixin, TestCase):

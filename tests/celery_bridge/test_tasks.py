@@ -28,13 +28,10 @@ from django_nobroker.integrations import adapters
 from django_nobroker.models import Schedule
 from django_nobroker.reports.readiness import unrunnable
 from django_nobroker.testing import JobAssertions, run_due
+from tests.support.bridge import states
 
 from .base import SETTINGS, BridgeMixin
 from .project import calls, make_app
-
-
-def states():
-    return list(Job.objects.order_by("pk").values_list("state", flat=True))
 
 
 class PublishTests(BridgeMixin, JobAssertions, TestCase):

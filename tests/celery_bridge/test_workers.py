@@ -8,25 +8,10 @@ from django.test import tag
 
 from django_nobroker import Job
 from django_nobroker.models import WorkerProcess
-from tests.concurrency.stage import QUICK, ProcessTestCase
+from tests.concurrency.stage import QUICK
+from tests.support.bridge import WorkerTestCase
 
-from .base import SETTINGS, BridgeMixin
-
-
-class WorkerTestCase(BridgeMixin, ProcessTestCase):
-    nobroker = QUICK | SETTINGS
-    forks = False
-
-    def setUp(self):
-        super().setUp()
-        self.configure(result_backend=f"file://{self.scene}")
-
-    def work_until(self, condition):
-        """Run a worker, and replace it whenever it dies."""
-        while not condition():
-            self.worker()
-            self.wait_for(lambda: self.programs[-1].has_ended or condition(), "the end")
-            self.assertLess(len(self.programs), 20, self.everything_said())
+from .base import SETTINGS
 
 
 class CrashTests(WorkerTestCase):

@@ -11,10 +11,10 @@ from django.db import connection
 
 from django_nobroker.models import Attempt
 from testproject.shop.models import OrderLine
+from tests.support.counters import create_counters
 
 from .hanging import KINDS
 from .stage import ProcessTestCase
-from .test_exactly_once import create_counters
 
 # One in five hangs at its first attempt, in one way or the other. There are fewer on SQLite, where
 # each of these keeps all others waiting for seven seconds.

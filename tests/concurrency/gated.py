@@ -46,7 +46,7 @@ def handle(job):
 
 
 def work_with_sql():
-    from tests.docs.test_sql import blocks, run
+    from tests.support.manual import blocks, run
 
     steps = blocks(connection.vendor)
     given = {"queue": "work", "priority": 0, "lease_losses": 0, "id": None, "seconds": 5.0}

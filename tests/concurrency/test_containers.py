@@ -8,8 +8,9 @@ from unittest import mock
 from django.core.management import CommandError, call_command
 from django.test import SimpleTestCase, tag
 
+from tests.support.exits import STARTED, ExitCase
+
 from . import stage
-from .test_exits import STARTED, ExitCase
 
 NO_SERVER = {"NAME": "/nonexistent/db.sqlite3"}
 

@@ -3,24 +3,16 @@
 import random
 import time
 
-from django.contrib.auth.models import Group, User
+from django.contrib.auth.models import Group
 
 from django_nobroker import Job
 from django_nobroker.models import Attempt
-from testproject.shop.models import Order, OrderLine, Product
+from testproject.shop.models import OrderLine
+from tests.support.counters import create_counters
 
 from .stage import QUICK, ProcessTestCase
 
 TAGS = ["faults"]
-
-
-def create_counters(number):
-    """Yield new rows for handlers to count in, each of them 0."""
-    customer = User.objects.create(username="customer")
-    product = Product.objects.create(name="a thing", price=1)
-    orders = Order.objects.bulk_create([Order(customer=customer) for _ in range(number)])
-    for order in Order.objects.all() if orders[0].pk is None else orders:
-        yield OrderLine.objects.create(order=order, product=product, quantity=0, price=1)
 
 
 class ExactlyOnceTests(ProcessTestCase):

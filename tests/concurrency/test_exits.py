@@ -3,51 +3,25 @@
 import os
 import signal
 import sys
-from contextlib import contextmanager
 from pathlib import Path
 from unittest import skipUnless
 
-from django.db import connection, transaction
+from django.db import transaction
 from django.test import tag
 
 from django_nobroker import Job, Queue
 from django_nobroker.models import Attempt
 from django_nobroker.worker.runtime import system
+from tests.support.exits import ACT, STARTED, ExitCase, missing_table
 from tests.support.processes import ROOT
 from tests.task_samples import add
 
 from .lasting import ignore_limit
-from .stage import ProcessTestCase
 
 TAGS = ["exits"]
 
-ACT = "tests.concurrency.lasting:act"
 STARTING = "tests.concurrency.starting:handle"
-STARTED = "Ctrl-C stops it"
 on_linux = skipUnless(sys.platform == "linux", "needs /proc")
-
-
-@contextmanager
-def missing_table():
-    """Make the database look as if it had not been migrated."""
-    with connection.cursor() as cursor:
-        cursor.execute("ALTER TABLE nobroker_step RENAME TO missing")
-        try:
-            yield
-        finally:
-            cursor.execute("ALTER TABLE missing RENAME TO nobroker_step")
-
-
-class ExitCase(ProcessTestCase):
-    forks = False
-    nobroker = {"MAX_ATTEMPTS": 1}
-
-    def setUp(self):
-        super().setUp()
-        self.enterContext(self.settings(NOBROKER=self.nobroker))
-
-    def work(self, *options, handler=ACT):
-        return self.start("worker", "-m", "django", "nobroker_work", handler, *options)
 
 
 @tag("any-database")

@@ -10,8 +10,7 @@ from django.db.migrations.recorder import MigrationRecorder
 from django.test import tag
 
 from django_nobroker import Job, Queue
-
-from .test_exits import ACT, STARTED, ExitCase, missing_table
+from tests.support.exits import ACT, STARTED, ExitCase, missing_table
 
 COMMANDS = (("nobroker_work",), ("nobroker", "work"), ("nobroker", "-v", "1", "work"))
 PLAIN, SPAWNED, FORKED = KINDS = ((), ("--processes", 1), ("--preload",))

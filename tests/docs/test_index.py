@@ -8,9 +8,9 @@ from django.test import SimpleTestCase
 
 import django_nobroker
 from django_nobroker import Queue, exceptions, testing
+from tests.support.manual import errors_in, public
 
 from .pages import DOCS, page
-from .test_reference import errors_in, public
 
 python_names = runpy.run_path(str(DOCS / "python_names.py"))
 DIRECTIVE = re.compile(r"```\{py:\w+\} ([\w.]+).*\n:module: (.+)")

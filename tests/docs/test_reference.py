@@ -26,25 +26,12 @@ from django_nobroker import (
 from django_nobroker.tasks.job_task import JobTask
 from django_nobroker.testing import JobAssertions
 from django_nobroker.values import masks
+from tests.support.manual import errors_in, public
 
 from .pages import cells, page, pages
 
 PACKAGE = Path(django_nobroker.__file__).parent
 CALL = re.compile(r"`(\w+)\((.*)\)(?: -> [^`]+)?`")
-
-
-def public(cls):
-    """Return the names of a class and of its bases in the package."""
-    found = [vars(base) for base in cls.__mro__ if base.__module__.startswith("django_nobroker")]
-    return {name for names in found for name in names if not name.startswith("_")}
-
-
-def errors_in(module):
-    return {
-        name
-        for name, value in vars(module).items()
-        if inspect.isclass(value) and value.__module__ == module.__name__ and name[0] != "_"
-    }
 
 
 def signatures(name):

@@ -4,7 +4,6 @@ import logging
 import threading
 from unittest import mock, skipUnless
 
-import django
 from django.core import mail
 from django.test import TransactionTestCase, override_settings, tag
 from django.utils.log import AdminEmailHandler
@@ -12,14 +11,13 @@ from django.utils.log import AdminEmailHandler
 from django_nobroker import Queue
 from django_nobroker.models import Job
 from django_nobroker.tasks import SUPPORTED
+from tests.support.alerts import ADMIN, MAILERS
 from tests.support.rows import HOUR, expire, seen_expired
 from tests.support.work import DEADLINE, Background, eventually, fresh, work, worker
 
 if SUPPORTED:
     from tests import task_samples as samples
 
-ADMIN = "ops@example.org" if django.VERSION >= (6, 0) else ("Ops", "ops@example.org")
-MAILERS = {"default": {"BACKEND": "django.core.mail.backends.locmem.EmailBackend"}}
 logger = logging.getLogger("django_nobroker")
 
 

@@ -13,28 +13,10 @@ from django.utils.log import AdminEmailHandler
 
 from django_nobroker import Queue
 from django_nobroker.models import Total
-from django_nobroker.tasks.framework import task
-from tests.events.test_admin_mail import ADMIN, MAILERS
+from tests.support.alerts import ADMIN, MAILERS, SECRET, leaking_handler, leaking_task
+from tests.support.hooks import heard
 from tests.support.rows import HOUR, expire, seen_expired
 from tests.support.work import work
-from tests.test_signals import heard
-
-SECRET = "correct-horse"
-
-
-def leak(secret):
-    member = OSError(2, "refused\x1b[2J\r", secret)
-    member.add_note(f"tried {secret}")
-    raise ValueError(f"bad {secret}") from ExceptionGroup(secret, [member])
-
-
-def leaking_handler(job):
-    leak(job.payload["token"])
-
-
-@task
-def leaking_task(user, password):
-    leak(password)
 
 
 @tag("any-database")

@@ -20,8 +20,8 @@ from django_nobroker import Queue, sql, transitions
 from django_nobroker.models import Job
 from django_nobroker.tasks import FRAMEWORK, SUPPORTED
 from tests.support.elsewhere import elsewhere
+from tests.support.tasks import drain
 from tests.support.work import Quiet
-from tests.worker.execution.test_tasks import drain
 
 if SUPPORTED:
     from django_nobroker.tasks import results

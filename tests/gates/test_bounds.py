@@ -11,9 +11,9 @@ from django_nobroker.clock import Ahead
 from django_nobroker.transitions.gates import admission
 from django_nobroker.transitions.gates.admission import run_round
 from django_nobroker.transitions.gates.withholding import Withholding
+from tests.support.workflows import SHOP
 
 from .base import HOUR, GatesMixin, admit, elapse, rows
-from .test_fairness import SHOP
 
 
 class BoundTests(GatesMixin, TestCase):

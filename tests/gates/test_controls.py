@@ -13,10 +13,10 @@ from django_nobroker.models import KeyControl
 from django_nobroker.reports.gates import Gate
 from django_nobroker.testing import run_due
 from django_nobroker.transitions.gates.controls import forget_keys
+from tests.support.commands import command
 from tests.support.work import Quiet
 
 from .base import HOUR, GatesMixin, admit, elapse, rows
-from .test_reports import command
 
 ERP = {"limit": Limit(2, key="erp"), "rate": Rate(100, per=60, key="erp")}
 

@@ -11,7 +11,7 @@ from django_nobroker.models import Ticket
 from django_nobroker.transitions.gates.admission import AdmissionRound, run_round
 from django_nobroker.transitions.gates.gatekeeper import Gatekeeper
 from django_nobroker.worker import admitter
-from tests.sql.test_statements import Fast, counted
+from tests.support.statements import Fast, counted
 from tests.support.work import Quiet, eventually, fresh, work
 
 

@@ -13,10 +13,9 @@ from django_nobroker.transitions.gates.admission import run_round
 from django_nobroker.transitions.gates.changes import Changes
 from django_nobroker.transitions.gates.gatekeeper import Gatekeeper
 from tests.support.work import Quiet
+from tests.support.workflows import SHOP
 
 from .base import HOUR, GatesMixin, admit, elapse, free_worker, rows
-
-SHOP = Limit(2, key="shop:{payload[0]}")
 
 
 class DrainMixin(GatesMixin):

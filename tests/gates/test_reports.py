@@ -1,10 +1,8 @@
 """What people and monitoring see of gates."""
 
 import json
-from io import StringIO
 
 from django.contrib.auth.models import User
-from django.core.management import call_command
 from django.test import TestCase, override_settings
 from django.urls import reverse
 from django.utils.html import escape
@@ -13,17 +11,12 @@ from django_nobroker import Batch, Limit, Rate, Unique, transitions
 from django_nobroker.clock import Now
 from django_nobroker.reports import health, metrics, states
 from django_nobroker.reports.gates import Gate
+from tests.support.commands import command
 from tests.support.rows import alter
 
 from .base import HOUR, GatesMixin, admit, elapse, rows
 
 BLOCKED_YEAR = r"\b90\d\d-\d\d-|, 90\d\d\b|\b7,?0\d\d years"
-
-
-def command(*args):
-    out = StringIO()
-    call_command("nobroker", *map(str, args), stdout=out)
-    return " ".join(out.getvalue().split())
 
 
 class PageTests(GatesMixin, TestCase):

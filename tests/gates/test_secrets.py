@@ -8,7 +8,7 @@ from django.urls import reverse
 
 from django_nobroker import Limit, Queue
 from django_nobroker.models import KeyControl, Ticket
-from tests.management.test_verbs import as_json, nobroker
+from tests.support.commands import as_json, nobroker
 
 from .base import admit
 

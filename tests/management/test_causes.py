@@ -9,10 +9,9 @@ from django_nobroker.models import Job
 from django_nobroker.reports import causes
 from django_nobroker.transitions import operate
 from tests.admin.letters import dead, died_of, outage
-from tests.admin.test_failing import fail
+from tests.support.admin.failures import fail
+from tests.support.commands import VerbCase, as_json, nobroker
 from tests.support.rows import alter
-
-from .test_verbs import VerbCase, as_json, nobroker
 
 
 def ids(*args):

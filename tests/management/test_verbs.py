@@ -7,47 +7,22 @@ import tempfile
 from pathlib import Path
 from unittest import mock, skipUnless
 
-from django.core.management import CommandError, call_command
-from django.test import TestCase, override_settings
+from django.core.management import CommandError
+from django.test import override_settings
 
 from django_nobroker import Queue, tasks, transitions
 from django_nobroker.clock import Ahead
 from django_nobroker.management.verbs import inspect
 from django_nobroker.models import Format, Job, QueueControl, Schedule, WorkerProcess
+from tests.support.commands import VerbCase, as_json, dead, nobroker
 from tests.support.rows import HOUR, SELDOM, alter, expire
-from tests.support.work import Quiet, fresh, states
+from tests.support.work import fresh, states
 
 TAGS = ["pages"]
 
 
 def nothing(job):
     pass
-
-
-def nobroker(*args, **options):
-    """Run a verb here; return what it printed to standard output."""
-    given = {"stdout": io.StringIO(), "stderr": io.StringIO(), **options}
-    call_command("nobroker", *args, **given)
-    return given["stdout"].getvalue()
-
-
-def as_json(*args):
-    return json.loads(nobroker(*args, "--json"))
-
-
-def dead(error="no luck", queue="default", **terms):
-    """Return a dead letter."""
-    queue = Queue(queue)
-    queue.enqueue({"n": 1}, max_attempts=1, priority=100, **terms)
-    return queue.nack(queue.lease_one(), error=error)
-
-
-class VerbCase(Quiet, TestCase):
-    def refused(self, *args, code=2, **options):
-        with self.assertRaises(CommandError) as caught:
-            nobroker(*args, **options)
-        self.assertEqual(caught.exception.returncode, code, caught.exception)
-        return str(caught.exception)
 
 
 class BaseTests(VerbCase):

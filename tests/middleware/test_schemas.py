@@ -9,18 +9,12 @@ from django.test import TransactionTestCase
 from django_nobroker import Queue
 from django_nobroker.models import Job
 from tests.docs.pages import page
+from tests.support.statements import execute
 from tests.support.work import Quiet, states, work
 
 queue = Queue()
 TENANTS = ("nobroker_t1", "nobroker_t2")
 NONE = ["none", ""]
-
-
-def execute(statement, params=None):
-    """Run a statement; return the rows that it answers with."""
-    with connection.cursor() as cursor:
-        cursor.execute(statement, params)
-        return cursor.fetchall() if cursor.description else []
 
 
 def write(job):

@@ -1,78 +1,26 @@
 """What Sentry gets, with the real package and a local server in its place."""
 
-import gzip
 import io
-import json
-import logging
 import pickle
 import sys
-import threading
-from contextlib import contextmanager
-from http.server import BaseHTTPRequestHandler, HTTPServer
 from types import SimpleNamespace
 from unittest import mock, skipUnless
 
 import sentry_sdk
 from django.core.management import call_command
 from django.test import TransactionTestCase
-from sentry_sdk.integrations.dedupe import DedupeIntegration
-from sentry_sdk.integrations.logging import LoggingIntegration
 
 from django_nobroker import Queue, Snooze
 from django_nobroker.integrations import telemetry
 from django_nobroker.tasks import SUPPORTED
-from tests.events.test_deaths import SECRET, leaking_handler, leaking_task
+from tests.support.alerts import SECRET, leaking_handler, leaking_task
 from tests.support.rows import HOUR, alter, expire
+from tests.support.sentry import events, server
+from tests.support.tasks import drain
 from tests.support.work import states, work
-from tests.worker.execution.test_tasks import drain
 
 if SUPPORTED:
     from tests import task_samples as samples
-
-
-class Server(BaseHTTPRequestHandler):
-    """Keeps the items of each envelope, by their type."""
-
-    def do_POST(self):
-        body = self.rfile.read(int(self.headers["Content-Length"]))
-        if self.headers.get("Content-Encoding") == "gzip":
-            body = gzip.decompress(body)
-        lines = [json.loads(line) for line in body.splitlines() if line]
-        self.server.items += zip(lines[1::2], lines[2::2], strict=True)
-        self.send_response(200)
-        self.end_headers()
-
-    def log_message(self, *args):
-        pass
-
-
-@contextmanager
-def server():
-    """Set Sentry up for a server that runs here; return the items that it gets."""
-    with HTTPServer(("127.0.0.1", 0), Server) as http:
-        http.items = []
-        thread = threading.Thread(target=http.serve_forever, args=[0.01])
-        thread.start()
-        sentry_sdk.init(
-            dsn=f"http://key@127.0.0.1:{http.server_port}/1",
-            traces_sample_rate=1.0,
-            default_integrations=False,
-            auto_enabling_integrations=False,
-            integrations=[DedupeIntegration(), LoggingIntegration(event_level=logging.ERROR)],
-        )
-        try:
-            yield http.items
-        finally:
-            sentry_sdk.flush(10)
-            sentry_sdk.get_client().close()
-            sentry_sdk.get_global_scope().set_client(None)
-            http.shutdown()
-            thread.join()
-
-
-def events(items):
-    """Return the errors that Sentry was sent."""
-    return [item for head, item in items if head["type"] == "event"]
 
 
 def attempts(items):

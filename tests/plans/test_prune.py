@@ -6,7 +6,7 @@ from django.test import TestCase
 from django_nobroker import Queue, conf, transitions
 from django_nobroker.clock import Ahead
 from django_nobroker.models import Job
-from tests.sql.test_statements import Fast
+from tests.support.statements import Fast
 from tests.support.work import states
 
 KEPT, CHUNK = 2000, 5

@@ -7,12 +7,7 @@ from django.test import SimpleTestCase, TestCase
 from django_nobroker.models import Minute
 from django_nobroker.reports import activity
 from django_nobroker.reports.activity import DAY, HOUR, Activity
-
-
-def minute(queue="mail", back=0, **sums):
-    """Write the minute that began `back` minutes ago."""
-    now = datetime.now(UTC).replace(second=0, microsecond=0)
-    return Minute.objects.create(queue=queue, minute=now - timedelta(minutes=back), **sums)
+from tests.support.reports import minute
 
 
 class PeriodTests(TestCase):

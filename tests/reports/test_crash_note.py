@@ -6,8 +6,8 @@ from django.urls import reverse
 from django_nobroker import Queue
 from django_nobroker.clock import Now
 from django_nobroker.models import Job
-from tests.admin.test_pages import staff
-from tests.management.test_verbs import nobroker
+from tests.support.admin.users import staff
+from tests.support.commands import nobroker
 from tests.support.rows import expire
 from tests.support.work import Quiet, work
 

@@ -14,18 +14,10 @@ from django_nobroker.events import counters
 from django_nobroker.models import Job, Minute, Total, WorkerProcess
 from django_nobroker.reports import metrics
 from tests.docs.pages import page
+from tests.support.reports import scrape
 from tests.support.rows import HOUR, age, alter
 from tests.support.work import Quiet
 from tests.support.workbench import Bench
-
-
-def scrape():
-    """Return the samples, by name and labels."""
-    lines = metrics.text("default").splitlines()
-    pairs = [line.rsplit(" ", 1) for line in lines if not line.startswith("#")]
-    samples = {key: float(value) for key, value in pairs}
-    assert len(samples) == len(pairs), "a sample comes twice"
-    return samples
 
 
 def run(queue, *errors):

@@ -9,9 +9,8 @@ from django_nobroker.clock import Ahead
 from django_nobroker.models import WorkerProcess
 from django_nobroker.reports import stats
 from django_nobroker.reports.stats import QueueWaitReason
+from tests.support.reports import minute
 from tests.support.rows import alter
-
-from .test_activity import minute
 
 
 class QueuesTests(TestCase):

@@ -26,10 +26,10 @@ from django_nobroker.reports import health
 from django_nobroker.reports.metrics import text as metrics_text
 from django_nobroker.tasks import SUPPORTED
 from django_nobroker.transitions import periodic
-from tests.admin.test_pages import staff
 from tests.gates.base import admit, elapse
-from tests.management.test_verbs import nobroker
-from tests.reports.test_metrics import scrape
+from tests.support.admin.users import staff
+from tests.support.commands import nobroker
+from tests.support.reports import scrape
 from tests.support.rows import HOUR, alter, expire, insert
 from tests.support.work import Quiet, work
 from tests.support.workbench import Bench

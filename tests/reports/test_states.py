@@ -3,35 +3,12 @@
 from django.contrib.auth.models import User
 from django.urls import reverse
 
-from django_nobroker.clock import Ahead
-from django_nobroker.models import BLOCKED_TIME, Job
+from django_nobroker.models import Job
 from django_nobroker.reports.states import CONDITIONS, STATUS_FILTERS
-from tests.management.test_verbs import VerbCase, as_json, dead, nobroker
+from tests.support.commands import VerbCase, as_json, dead, nobroker
+from tests.support.reports import COLUMNS, one_of_each
 
-COLUMNS = {
-    "ready": {"available_at": Ahead(-1)},
-    "scheduled": {"available_at": Ahead(600)},
-    "retrying": {"available_at": Ahead(600), "attempts": 1, "error_class": "KeyError"},
-    "blocked": {"available_at": BLOCKED_TIME, "gated": True},
-    "running": {"state": "leased", "lease_expires_at": Ahead(600), "attempts": 1},
-    "done": {"state": "done", "finished_at": Ahead(0), "attempts": 1},
-    "dead": {"state": "dead", "finished_at": Ahead(0), "attempts": 5},
-    "cancelled": {
-        "state": "cancelled",
-        "finished_at": Ahead(0),
-        "available_at": BLOCKED_TIME,
-        "gated": True,
-    },
-}
 JOBS = reverse("admin:nobroker_job_changelist")
-
-
-def one_of_each(**columns):
-    """Create a job for each status, and return their IDs by status."""
-    return {
-        status: Job.objects.create(payload_text='{"to": "ann"}', **own, **columns).pk
-        for status, own in COLUMNS.items()
-    }
 
 
 class StateTests(VerbCase):

@@ -9,7 +9,7 @@ from django.test.utils import CaptureQueriesContext
 from django_nobroker import Queue, sql, transitions
 from django_nobroker.models import Job
 from django_nobroker.transitions.lease import LEASE
-from tests.sql.test_statements import Fast
+from tests.support.statements import Fast
 from tests.support.work import Quiet, elsewhere
 
 CHUNK = 10

@@ -4,21 +4,16 @@ from contextlib import contextmanager
 from unittest import skipUnless
 
 from django.db import connection, transaction
-from django.db.backends.signals import connection_created
 from django.test import TransactionTestCase
 
 from django_nobroker import Queue, policy, sql
 from django_nobroker.models import Job
 from django_nobroker.sql import checks
 from django_nobroker.sql.session_values import session_value
+from tests.support.statements import project_default, run_sql
 from tests.support.work import Quiet, elsewhere, states, work
 
 DIALECT = sql.dialect(connection)
-
-
-def run_sql(statement):
-    with connection.cursor() as cursor:
-        cursor.execute(statement)
 
 
 @contextmanager
@@ -31,23 +26,6 @@ def database_default(level):
         yield
     finally:
         run_sql(f"ALTER DATABASE {name} RESET default_transaction_isolation")
-        connection.close()
-
-
-@contextmanager
-def project_default(statement):
-    """Have the project set up each session with a statement."""
-
-    def set_up(*, connection, **kwargs):
-        with connection.cursor() as cursor:
-            cursor.execute(statement)
-
-    connection_created.connect(set_up)
-    connection.close()
-    try:
-        yield
-    finally:
-        connection_created.disconnect(set_up)
         connection.close()
 
 

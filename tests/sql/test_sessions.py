@@ -11,10 +11,10 @@ from django_nobroker.sql import sessions
 from django_nobroker.worker.runtime import connection as worker_connection
 from django_nobroker.worker.runtime.connection import Unreachable, WorkerConnection
 from tests.concurrency.proxy import Proxy
-from tests.middleware.test_schemas import execute
 from tests.support.elsewhere import Elsewhere
+from tests.support.statements import execute
+from tests.support.timeouts import pass_time
 from tests.support.work import Quiet, eventually
-from tests.worker.runtime.test_query_timeout import pass_time
 
 postgresql = skipUnless(sql.dialect(connection).name == "PostgreSQL", "needs PostgreSQL")
 mysql = skipUnless(sql.dialect(connection).name == "MySQL", "needs MySQL or MariaDB")

@@ -1,85 +1,16 @@
 """How many statements a job takes, without those that control transactions."""
 
-import threading
-from contextlib import contextmanager
 from unittest import mock, skipUnless
 
 from django.db import connection, transaction
-from django.db.backends.signals import connection_created
 from django.test import TestCase, TransactionTestCase, tag
 
-from django_nobroker import Queue, policy, sql, tasks
+from django_nobroker import Queue, policy, tasks
 from django_nobroker.models import Job
 from django_nobroker.worker import completer
 from django_nobroker.worker.claimed_jobs import Prefetch
+from tests.support.statements import Fast, counted
 from tests.support.work import Quiet, work
-
-CONTROL = (
-    "SAVEPOINT",
-    "RELEASE",
-    "ROLLBACK",
-    "BEGIN",
-    "COMMIT",
-    "START TRANSACTION",
-    "SET TRANSACTION",
-)
-WRITING = ("INSERT", "UPDATE", "DELETE")
-
-
-class Counter:
-    """An execute wrapper that records the statements of its connections."""
-
-    def __init__(self):
-        self.statements = []
-        self.threads = set()
-        self._lock = threading.Lock()
-
-    def __call__(self, execute, statement, params, many, context):
-        if not str(statement).lstrip().upper().startswith(CONTROL):
-            with self._lock:
-                self.statements.append(str(statement))
-                self.threads.add(threading.get_ident())
-        return execute(statement, params, many, context)
-
-    def __len__(self):
-        return len(self.statements)
-
-    @property
-    def writes(self):
-        """Those that lock or change rows. How often a worker looks for jobs is a matter of time."""
-        return [one for one in self.statements if any(word in one for word in WRITING)]
-
-    def __str__(self):
-        return "\n".join(statement[:160] for statement in self.statements)
-
-
-@contextmanager
-def counted():
-    """Count the statements of this thread's connection and of all opened meanwhile."""
-    counter = Counter()
-
-    def attach(*, connection, **kwargs):
-        if counter not in connection.execute_wrappers:
-            connection.execute_wrappers.append(counter)
-
-    connection_created.connect(attach)
-    try:
-        with connection.execute_wrapper(counter):
-            yield counter
-    finally:
-        connection_created.disconnect(attach)
-
-
-class Fast:
-    """Mixin: these limits hold for the databases' own SQL, not for the plain ORM path."""
-
-    def setUp(self):
-        super().setUp()
-        if type(sql.dialect(connection)) is sql.Dialect:
-            self.skipTest("the plain ORM path goes row by row")
-
-    def assert_at_most(self, most, counter):
-        self.assertLessEqual(len(counter), most, str(counter))
 
 
 class EnqueueTests(Fast, TestCase):

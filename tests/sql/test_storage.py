@@ -13,8 +13,8 @@ from django_nobroker import Job, Queue, sql
 from django_nobroker.clock import Now
 from django_nobroker.sql import reindexing, shared
 from django_nobroker.sql.migrating import RepeatableMigration
-from tests.middleware.test_schemas import execute
 from tests.support.elsewhere import PATIENCE, Elsewhere
+from tests.support.statements import execute
 from tests.support.work import eventually, work
 
 postgresql = skipUnless(sql.dialect(connection).name == "PostgreSQL", "needs PostgreSQL")

@@ -16,12 +16,10 @@ from django_nobroker import (
     transitions,
 )
 from django_nobroker.models import Step
-from tests.admin.test_pages import staff
+from tests.support.admin.users import staff
 from tests.support.rows import LATE_RETRIES
+from tests.support.steps import IMMEDIATE, MessageTestCase, aapprove, nobroker
 from tests.support.work import fresh
-
-from .test_messages import IMMEDIATE, MessageTestCase, aapprove
-from .test_steps import nobroker
 
 
 @override_settings(NOBROKER=LATE_RETRIES)

@@ -15,10 +15,10 @@ from django.test import TestCase, tag
 from django_nobroker import Job, Queue, Reject
 from django_nobroker.models import Step
 from django_nobroker.testing import run_due, run_interrupted
+from tests.support.steps import nobroker
 from tests.support.work import Quiet, fresh
 
 from .tables import Row, Tables, counts, increment
-from .test_steps import nobroker
 
 
 @dataclass(slots=True)

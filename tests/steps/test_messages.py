@@ -10,7 +10,7 @@ from django.contrib.admin.models import LogEntry
 from django.contrib.auth.models import User
 from django.core.management import CommandError
 from django.db import transaction
-from django.test import TestCase, override_settings
+from django.test import override_settings
 from django.urls import reverse
 from django.utils import timezone
 
@@ -35,14 +35,12 @@ from django_nobroker.exceptions import MessageTimeout, StepError
 from django_nobroker.models import Message, Step
 from django_nobroker.tasks.framework import task
 from django_nobroker.testing import run_due, run_interrupted
-from tests.admin.test_pages import staff
 from tests.gates.base import admit
-from tests.support.work import Quiet, fresh, states
-
-from .test_steps import nobroker
+from tests.support.admin.users import staff
+from tests.support.steps import IMMEDIATE, MessageTestCase, aapprove, nobroker
+from tests.support.work import fresh, states
 
 WEEK = timedelta(days=7)
-IMMEDIATE = {"default": {"BACKEND": "django_nobroker.testing.ImmediateBackend"}}
 
 
 @task(takes_context=True)
@@ -50,11 +48,6 @@ def approve(context):
     context.job.step("ask", lambda: User.objects.create(username=f"asked {context.job.id}").pk)
     context.job.sleep("pause", 0)
     return context.job.receive("approval", timeout=WEEK)
-
-
-@task(takes_context=True)
-async def aapprove(context):
-    return await context.job.areceive("approval")
 
 
 @task(takes_context=True)
@@ -72,25 +65,6 @@ def atomic_step(context):
 def nested_step(context):
     with transaction.atomic():
         context.job.step("a", int)
-
-
-class MessageTestCase(Quiet, TestCase):
-    timeout = None
-
-    def setUp(self):
-        super().setUp()
-        self.received = []
-
-    def handler(self, job):
-        self.received.append(job.receive("approval", self.timeout))
-
-    def run_due(self, **options):
-        return run_due(handler=self.handler, **options)
-
-    def waiting(self, payload=None, **options):
-        job = Queue().enqueue(payload, **options)
-        self.run_due()
-        return fresh(job)
 
 
 class ReceiveTests(MessageTestCase):

@@ -1,12 +1,10 @@
 """job.step() and job.sleep(), and what people can see and do with a resumable job."""
 
-import io
 import json
 from contextlib import suppress
 from datetime import timedelta
 
 from django.contrib.auth.models import User
-from django.core.management import call_command
 from django.test import TestCase, TransactionTestCase, override_settings
 from django.urls import reverse
 from django.utils import timezone
@@ -17,6 +15,7 @@ from django_nobroker.exceptions import Interrupted, QueueError
 from django_nobroker.models import Step
 from django_nobroker.tasks.framework import task, task_finished
 from django_nobroker.testing import run_due, run_interrupted
+from tests.support.steps import nobroker
 from tests.support.work import Quiet, fresh, run, work, worker
 
 from .tables import Row, Tables, counts, increment
@@ -29,11 +28,6 @@ def everything(context):
             increment(row)
     context.job.sleep("wait", timedelta(days=3))
     return context.job.step("total", dict, name=sum(counts()))
-
-
-def nobroker(*args):
-    call_command("nobroker", *map(str, args), stdout=(out := io.StringIO()))
-    return out.getvalue()
 
 
 class StepTests(Quiet, Tables, TestCase):

@@ -5,8 +5,8 @@ from django.test import TransactionTestCase
 from django_nobroker import policy
 from django_nobroker.testing import JobAssertions
 from tests.api.base import APIMixin
+from tests.support.hooks import clean_up
 from tests.support.work import states
-from tests.tasks.test_on_dead import clean_up
 
 
 @policy(on_dead=clean_up)

@@ -13,16 +13,10 @@ from django_nobroker.output.texts import JobTexts
 from django_nobroker.reports.facts import facts
 from django_nobroker.tasks.framework import task
 from django_nobroker.testing import JobAssertions, run_due
+from tests.support.hooks import clean_up, received
 from tests.support.rows import expire, insert
 
 HANDLED = {"QUEUES": {"default": {"HANDLER": f"{__name__}.handler"}}}
-received = []
-
-
-@task(queue_name="hooks", priority=5)
-@policy(max_attempts=7)
-def clean_up(dead_id):
-    received.append(dead_id)
 
 
 @task

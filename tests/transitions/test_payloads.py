@@ -6,8 +6,7 @@ from hypothesis.extra.django import TestCase as HypothesisTestCase
 
 from django_nobroker import Queue, QueueError
 from django_nobroker.models import Job
-
-from ..values.test_payloads import JSON, TEXT, is_paired
+from tests.support.strategies import JSON, TEXT, is_paired
 
 
 class ComesBackEqualTests(HypothesisTestCase):

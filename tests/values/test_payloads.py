@@ -7,7 +7,6 @@ from collections import OrderedDict, namedtuple
 from dataclasses import dataclass
 from datetime import date, datetime, timedelta
 from decimal import Decimal
-from itertools import pairwise
 from uuid import UUID
 
 from django.contrib.auth.models import User
@@ -16,10 +15,10 @@ from django.test import SimpleTestCase
 from django.utils.timezone import now
 from django.utils.translation import gettext_lazy
 from hypothesis import given
-from hypothesis import strategies as st
 
 from django_nobroker import SerializationError
 from django_nobroker.values import payloads
+from tests.support.strategies import JSON, TEXT, is_paired
 
 
 def nested(depth):
@@ -27,26 +26,6 @@ def nested(depth):
     for _ in range(depth):
         value = [value]
     return value
-
-
-TEXT = st.text(st.characters(codec=None))
-JSON = st.recursive(
-    st.none()
-    | st.booleans()
-    | st.integers()
-    | st.floats(allow_nan=False, allow_infinity=False)
-    | st.text(),
-    lambda inner: st.lists(inner, max_size=5) | st.dictionaries(st.text(), inner, max_size=5),
-    max_leaves=25,
-)
-
-
-def is_paired(text):
-    """Tell whether half a surrogate pair meets its other half, which JSON makes one character."""
-    return text.encode("utf-16", "surrogatepass").decode("utf-16", "replace") != text and any(
-        "\ud800" <= first <= "\udbff" and "\udc00" <= second <= "\udfff"
-        for first, second in pairwise(text)
-    )
 
 
 class RoundTripTests(SimpleTestCase):

@@ -13,8 +13,8 @@ from django.utils import translation
 
 from django_nobroker import Queue, Snooze, policy
 from django_nobroker.tasks.framework import task
+from tests.support.timeouts import wait_for_the_database
 from tests.support.work import DEADLINE
-from tests.worker.execution.test_timeouts import wait_for_the_database
 
 CRASHED = 9
 steps, threads = [], set()

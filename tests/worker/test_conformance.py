@@ -18,13 +18,13 @@ from django_nobroker.models import Total, WorkerProcess
 from django_nobroker.tasks.framework import task_finished
 from django_nobroker.testing import run_due
 from django_nobroker.worker import maintenance, renewal
-from tests.events.test_admin_mail import ADMIN, MAILERS
+from tests.support.alerts import ADMIN, MAILERS
+from tests.support.hooks import NAMES, heard
 from tests.support.processes import finish, spawn
 from tests.support.rows import HOUR, expire, seen_expired
+from tests.support.timeouts import IS_PLAIN, WHY
 from tests.support.work import DEADLINE, eventually, run, worker
-from tests.test_signals import NAMES, heard
 from tests.worker import conformance_jobs as jobs
-from tests.worker.execution.test_timeouts import IS_PLAIN, WHY
 
 SETTINGS = {"MIDDLEWARE": [f"{jobs.__name__}.Middleware"], "MAX_ATTEMPTS": 1}
 MODES = ("thread", "async", "atomic", "async_atomic")

@@ -16,8 +16,8 @@ from django_nobroker.worker import dispatcher, writer
 from django_nobroker.worker.claimed import ClaimedJob
 from django_nobroker.worker.runtime.connection import Unreachable, WorkerConnection
 from tests.support.rows import alter, expire, seen_expired
+from tests.support.tasks import drain
 from tests.support.work import DEADLINE, Background, Quiet, eventually, fresh, worker
-from tests.worker.execution.test_tasks import drain
 
 if SUPPORTED:
     from django_nobroker.tasks.framework import signals

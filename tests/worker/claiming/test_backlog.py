@@ -10,8 +10,8 @@ from django_nobroker import Limit, Queue, sql, transitions
 from django_nobroker.clock import Ahead
 from django_nobroker.tasks import SUPPORTED
 from django_nobroker.worker.claiming import lanes, scans
-from tests.sql.test_statements import counted
 from tests.support.rows import HOUR, alter, insert
+from tests.support.statements import counted
 from tests.support.work import Quiet
 from tests.support.workbench import Bench
 

@@ -12,9 +12,9 @@ from django_nobroker.models import Job
 from django_nobroker.tasks import SUPPORTED
 from tests.support.elsewhere import Elsewhere
 from tests.support.rows import HOUR, bring_forward, expire
+from tests.support.tasks import drain
 from tests.support.work import Quiet, elsewhere, fresh, states, work
 from tests.support.workbench import Bench, attempt
-from tests.worker.execution.test_tasks import drain
 
 if SUPPORTED:
     from tests import task_samples as samples

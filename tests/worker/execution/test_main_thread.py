@@ -29,6 +29,14 @@ from django_nobroker.exceptions import JobTimeout, NobrokerError, Terminated
 from django_nobroker.signals import job_failed
 from django_nobroker.worker.execution import main_thread, timeouts
 from django_nobroker.worker.runtime import scope
+from tests.support.timeouts import (
+    ENDLESS,
+    IS_PLAIN,
+    WHY,
+    query_in_a_loop,
+    short_grace,
+    wait_for_the_database,
+)
 from tests.support.work import (
     DEADLINE,
     Background,
@@ -41,10 +49,7 @@ from tests.support.work import (
     worker,
 )
 from tests.task_samples import add
-from tests.worker.execution.test_timeouts import ENDLESS, IS_PLAIN, WHY, wait_for_the_database
 from tests.worker.limits import LimitCase, pass_limit, reach_limit
-
-short_grace = mock.patch.object(timeouts, "GRACE", 0.2)
 
 
 def sleep():
@@ -74,13 +79,6 @@ def run_subprocess():
 
 def run_event_loop():
     asyncio.run(asyncio.sleep(DEADLINE))
-
-
-def query_in_a_loop():
-    until = time.monotonic() + DEADLINE
-    while time.monotonic() < until:
-        with transaction.atomic():
-            Group.objects.count()
 
 
 def fetch_for_ever():

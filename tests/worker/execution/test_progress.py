@@ -13,10 +13,10 @@ from django.test import TransactionTestCase, override_settings
 from django_nobroker import LeaseLost, Queue, policy, sql
 from django_nobroker.models import Job
 from django_nobroker.transitions import reporting, settle
-from tests.sql.test_isolation import project_default, run_sql
 from tests.support.citus import not_on_citus
 from tests.support.elsewhere import elsewhere
 from tests.support.rows import locked_row
+from tests.support.statements import project_default, run_sql
 from tests.support.work import Quiet, eventually, fresh, work
 
 TAGS = ["locks"]

@@ -8,8 +8,8 @@ from django.test import TestCase, TransactionTestCase
 from django_nobroker import Queue
 from django_nobroker.models import Job
 from django_nobroker.tasks import SUPPORTED
-from django_nobroker.worker import Worker, WorkerOptions
 from tests.support.rows import insert
+from tests.support.tasks import drain
 from tests.support.work import Quiet
 
 if SUPPORTED:
@@ -18,14 +18,6 @@ if SUPPORTED:
     from tests import task_samples as samples
 
 TAGS = ["inserts", "writes"]
-
-CALL = '{"args": [], "kwargs": {}}'
-
-
-def drain(**options):
-    """Run what is due with a worker for all queues; return what it did."""
-    options = {"burst": True, "handle_signals": False, "poll_interval": 0.01, **options}
-    return Worker.serving(WorkerOptions.checked(**options)).run()
 
 
 class RunMixin(Quiet):

@@ -19,33 +19,12 @@ from django_nobroker.worker.claimed_jobs import ClaimedJobs
 from django_nobroker.worker.execution import timeouts
 from django_nobroker.worker.execution.handlers import Handler
 from tests.support.rows import HOUR
+from tests.support.timeouts import IS_PLAIN, LIMIT, WHY, wait_for_the_database
 from tests.support.work import DEADLINE, Background, Quiet, eventually, fresh, states, work, worker
 from tests.support.workbench import attempt
 from tests.worker.limits import reach_limit
 
 TAGS = ["driver", "locks"]
-
-LIMIT = 0.2
-IS_PLAIN = type(sql.dialect(connection)) is sql.Dialect
-WHY = "the plain ORM path cannot cancel a statement"
-# What keeps a server, or SQLite, busy for longer than any test.
-ENDLESS = {
-    "postgresql": "SELECT pg_sleep(600)",
-    "mysql": "SELECT SLEEP(600)",
-    "sqlite": "WITH RECURSIVE n(x) AS (SELECT 1 UNION ALL SELECT x FROM n) SELECT MAX(x) FROM n",
-}
-
-
-def wait_for_the_database(job):
-    """Send an endless query. The time limit of `job`, if given, ends meanwhile."""
-    with connection.cursor() as cursor:
-        if job is not None:
-            reach_limit(job, after=LIMIT)
-        cursor.execute(ENDLESS[connection.vendor])
-        cursor.fetchall()
-        if connection.vendor == "mysql":
-            # SLEEP returns 1 when it is cut off; any other statement fails.
-            raise OSError
 
 
 @policy(timeout=HOUR)

@@ -15,8 +15,8 @@ from django_nobroker.exceptions import NotATask, UnknownTask
 from django_nobroker.models import Attempt, Job
 from django_nobroker.tasks import SUPPORTED
 from tests.support.rows import alter, bring_forward, insert
+from tests.support.tasks import CALL, drain
 from tests.support.work import Quiet, fresh
-from tests.worker.execution.test_tasks import CALL, drain
 
 if SUPPORTED:
     from tests import task_samples as samples

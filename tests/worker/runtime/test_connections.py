@@ -8,8 +8,8 @@ from django.db import connection, connections
 from django.test import TransactionTestCase
 
 from django_nobroker import Queue, sql
+from tests.support.sessions import MESSES, opened
 from tests.support.work import Background, Quiet, eventually, fresh, states, work, worker
-from tests.worker.runtime.test_sessions import MESSES, opened
 
 TAGS = ["driver"]
 

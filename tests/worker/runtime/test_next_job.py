@@ -17,10 +17,10 @@ from django.test import TransactionTestCase, tag
 from django_nobroker import Queue, policy
 from django_nobroker.worker.execution.runner import SPARE_THREADS
 from django_nobroker.worker.runtime.sessions import Sessions
-from tests.middleware.test_schemas import execute
 from tests.sql import test_poolers
+from tests.support.sessions import PLAIN, ask, never_left
+from tests.support.statements import execute
 from tests.support.work import DEADLINE, Quiet, fresh, work
-from tests.worker.runtime.test_sessions import PLAIN, ask, never_left
 
 SESSION_ID = {"postgresql": "SELECT pg_backend_pid()", "mysql": "SELECT CONNECTION_ID()"}
 postgresql = skipIf(connection.vendor != "postgresql" or PLAIN, "needs PostgreSQL")

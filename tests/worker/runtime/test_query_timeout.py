@@ -24,12 +24,8 @@ from django_nobroker.worker.runtime.connection import (
     take_own,
 )
 from tests.concurrency.proxy import Proxy
+from tests.support.timeouts import pass_time
 from tests.support.work import DEADLINE, Quiet, eventually
-
-
-def pass_time(seconds):
-    worker_connection._watch.now += seconds
-    cut_overdue()
 
 
 class DeadlineTests(SimpleTestCase):

@@ -18,9 +18,14 @@ from django_nobroker import Job, Queue, Snooze, policy
 from django_nobroker.exceptions import JobTimeout
 from django_nobroker.worker.execution import timeouts
 from django_nobroker.worker.runtime import system
+from tests.support.timeouts import (
+    IS_PLAIN,
+    WHY,
+    query_in_a_loop,
+    short_grace,
+    wait_for_the_database,
+)
 from tests.support.work import DEADLINE, Background, eventually, fresh, run, states, work, worker
-from tests.worker.execution.test_main_thread import query_in_a_loop, short_grace
-from tests.worker.execution.test_timeouts import IS_PLAIN, WHY, wait_for_the_database
 from tests.worker.limits import LimitCase, pass_limit, reach_limit
 
 LIMIT = 0.5

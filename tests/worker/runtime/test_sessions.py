@@ -1,106 +1,27 @@
 """A handler's connection is clean for the next job, whatever the one before did to it."""
 
-import contextlib
 import threading
 import time
 from unittest import mock, skipIf
 
 from django.contrib.auth.models import Group
 from django.db import connection, connections, transaction
-from django.db.backends.signals import connection_created
-from django.db.utils import IntegrityError
 from django.test import TransactionTestCase, override_settings
 
-from django_nobroker import Queue, policy, sql
+from django_nobroker import Queue, policy
 from django_nobroker.transitions import notifications
 from django_nobroker.worker.runtime import connection as worker_connection
-from tests.support.work import DEADLINE, Quiet, fresh, work
+from tests.support.sessions import MESSES, PLAIN, ask, close_under_the_wrapper, opened
+from tests.support.work import Quiet, fresh, work
 
 TAGS = ["driver", "locks"]
 
-# The plain ORM path asks no driver what state its session is in.
-PLAIN = type(sql.dialect(connection)) is sql.Dialect
 
-
-def swallow():
-    with transaction.atomic():
-        Group.objects.create(name="left over")
-        with contextlib.suppress(IntegrityError):
-            Group.objects.create(name="left over")
-
-
-def autocommit_off():
-    transaction.set_autocommit(False)
-    Group.objects.create(name="left over")
-
-
-def begin():
-    with connection.cursor() as cursor:
-        cursor.execute("BEGIN")
-    Group.objects.create(name="left over")
-
-
-def never_left():
-    transaction.atomic().__enter__()
-    Group.objects.create(name="left over")
-
-
-def close_inside():
-    with transaction.atomic():
-        Group.objects.create(name="left over")
-        connection.close()
-
-
-def fail_inside():
-    transaction.atomic().__enter__()
-    Group.objects.create(name="left over")
-    raise ValueError("and never left")
-
-
-def close_under_the_wrapper():
-    connection.ensure_connection()
-    connection.connection.close()
-
-
-MESSES = (
-    swallow,
-    autocommit_off,
-    begin,
-    never_left,
-    close_inside,
-    fail_inside,
-    close_under_the_wrapper,
-)
 SETTINGS = {
     "postgresql": ("SET lock_timeout = 1234", "SHOW lock_timeout"),
     "mysql": ("SET SESSION innodb_lock_wait_timeout = 1234", "SELECT @@innodb_lock_wait_timeout"),
     "sqlite": ("PRAGMA cache_size = 1234", "PRAGMA cache_size"),
 }
-
-
-def ask(statement):
-    """Return the first value that a statement answers."""
-    with connection.cursor() as cursor:
-        cursor.execute(statement)
-        return cursor.fetchone()[0]
-
-
-@contextlib.contextmanager
-def opened():
-    """Keep every connection that is opened meanwhile, of whatever thread."""
-    found = []
-
-    def keep(*, connection, **kwargs):
-        if connection not in found:
-            found.append(connection)
-
-    connection_created.connect(keep)
-    try:
-        # A thread opens its own connection when the shared one stays busy.
-        with mock.patch.object(worker_connection, "SHARE_WAIT", DEADLINE):
-            yield found
-    finally:
-        connection_created.disconnect(keep)
 
 
 class MessTests(Quiet, TransactionTestCase):

@@ -1,0 +1,36 @@
+"""The pages and forms of periodic jobs."""
+
+from django.urls import reverse
+
+from django_nobroker.models import Schedule
+from django_nobroker.transitions import periodic
+
+LIST = reverse("admin:nobroker_schedule_changelist")
+ADD = reverse("admin:nobroker_schedule_add")
+ALIAS = "default"
+
+
+def page(name):
+    return reverse("admin:nobroker_schedule_change", args=[name])
+
+
+def filled(**given):
+    """Return a form as a browser sends it."""
+    return {
+        "name": "sync",
+        "task": "",
+        "queue": "sync",
+        "payload_text": '{"all": true}',
+        "priority": "",
+        "every": "300",
+        "cron": "",
+        "timezone": "UTC",
+        **given,
+    }
+
+
+def add(name="sync", *, from_settings=False, **given):
+    columns = {"queue": "sync", "task": "", "payload_text": '{"token": "s3cret", "n": 1}', **given}
+    columns = {"every": 300, "cron": "", "timezone": "UTC", **columns}
+    periodic.add_schedule(ALIAS, name, {**columns, "from_settings": from_settings})
+    return Schedule.objects.get(pk=name)

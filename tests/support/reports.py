@@ -1,0 +1,47 @@
+"""Rows for the reports, and a reader of the metrics."""
+
+from datetime import UTC, datetime, timedelta
+
+from django_nobroker.clock import Ahead
+from django_nobroker.models import BLOCKED_TIME, Job, Minute
+from django_nobroker.reports import metrics
+
+
+def minute(queue="mail", back=0, **sums):
+    """Write the minute that began `back` minutes ago."""
+    now = datetime.now(UTC).replace(second=0, microsecond=0)
+    return Minute.objects.create(queue=queue, minute=now - timedelta(minutes=back), **sums)
+
+
+def scrape():
+    """Return the samples, by name and labels."""
+    lines = metrics.text("default").splitlines()
+    pairs = [line.rsplit(" ", 1) for line in lines if not line.startswith("#")]
+    samples = {key: float(value) for key, value in pairs}
+    assert len(samples) == len(pairs), "a sample comes twice"
+    return samples
+
+
+COLUMNS = {
+    "ready": {"available_at": Ahead(-1)},
+    "scheduled": {"available_at": Ahead(600)},
+    "retrying": {"available_at": Ahead(600), "attempts": 1, "error_class": "KeyError"},
+    "blocked": {"available_at": BLOCKED_TIME, "gated": True},
+    "running": {"state": "leased", "lease_expires_at": Ahead(600), "attempts": 1},
+    "done": {"state": "done", "finished_at": Ahead(0), "attempts": 1},
+    "dead": {"state": "dead", "finished_at": Ahead(0), "attempts": 5},
+    "cancelled": {
+        "state": "cancelled",
+        "finished_at": Ahead(0),
+        "available_at": BLOCKED_TIME,
+        "gated": True,
+    },
+}
+
+
+def one_of_each(**columns):
+    """Create a job for each status, and return their IDs by status."""
+    return {
+        status: Job.objects.create(payload_text='{"to": "ann"}', **own, **columns).pk
+        for status, own in COLUMNS.items()
+    }

@@ -1,0 +1,57 @@
+"""A local server that receives Sentry's events."""
+
+import gzip
+import json
+import logging
+import threading
+from contextlib import contextmanager
+from http.server import BaseHTTPRequestHandler, HTTPServer
+
+import sentry_sdk
+from sentry_sdk.integrations.dedupe import DedupeIntegration
+from sentry_sdk.integrations.logging import LoggingIntegration
+
+
+class Server(BaseHTTPRequestHandler):
+    """Keeps the items of each envelope, by their type."""
+
+    def do_POST(self):
+        body = self.rfile.read(int(self.headers["Content-Length"]))
+        if self.headers.get("Content-Encoding") == "gzip":
+            body = gzip.decompress(body)
+        lines = [json.loads(line) for line in body.splitlines() if line]
+        self.server.items += zip(lines[1::2], lines[2::2], strict=True)
+        self.send_response(200)
+        self.end_headers()
+
+    def log_message(self, *args):
+        pass
+
+
+@contextmanager
+def server():
+    """Set Sentry up for a server that runs here; return the items that it gets."""
+    with HTTPServer(("127.0.0.1", 0), Server) as http:
+        http.items = []
+        thread = threading.Thread(target=http.serve_forever, args=[0.01])
+        thread.start()
+        sentry_sdk.init(
+            dsn=f"http://key@127.0.0.1:{http.server_port}/1",
+            traces_sample_rate=1.0,
+            default_integrations=False,
+            auto_enabling_integrations=False,
+            integrations=[DedupeIntegration(), LoggingIntegration(event_level=logging.ERROR)],
+        )
+        try:
+            yield http.items
+        finally:
+            sentry_sdk.flush(10)
+            sentry_sdk.get_client().close()
+            sentry_sdk.get_global_scope().set_client(None)
+            http.shutdown()
+            thread.join()
+
+
+def events(items):
+    """Return the errors that Sentry was sent."""
+    return [item for head, item in items if head["type"] == "event"]
