@@ -14,7 +14,7 @@ from django.db import Error, connections
 from django.utils.connection import ConnectionDoesNotExist
 from django.utils.translation import gettext as _
 
-from .. import conf
+from .. import conf, sql
 from ..clock import Now
 from ..exceptions import DatabaseNotReady
 from ..integrations import adapters
@@ -94,10 +94,8 @@ def check_all() -> Health:
     """Check the main job database, and add the problems of those that TASKS names."""
     main, *others = map(check, job_databases())
     for other in others:
-        # The same ID is another job in the main database.
-        show = f"nobroker show --database {other.database}"
-        for own, found in ((main.problems, other.problems), (main.warnings, other.warnings)):
-            own += [f"[{other.database}] {text.replace('nobroker show', show)}" for text in found]
+        main.problems += [f"[{other.database}] {text}" for text in other.problems]
+        main.warnings += [f"[{other.database}] {text}" for text in other.warnings]
     return main
 
 
@@ -276,8 +274,8 @@ def _check_failures(
         [f"{queue} (job {found[queue]})" if found[queue] else queue for queue in health.failing],
         _(
             "Every recent job in %s has failed. To see the error, open the job in the admin or "
-            "run manage.py nobroker show with its ID."
-        ),
+            "run {show} with its ID."
+        ).format(show=_show_command(health.database)),
     )
 
 
@@ -301,8 +299,8 @@ def _report_stalls(health: Health, presence: Presence, found: stalls.Stalls) -> 
         [f"{name} (job {found.stalled[name]})" for name in found.stalled.keys() - found.unserved],
         _(
             "Jobs are due in %s, but none has started, progressed or finished within MAX_WAIT. To "
-            "see why, open the job in the admin or run manage.py nobroker show with its ID."
-        ),
+            "see why, open the job in the admin or run {show} with its ID."
+        ).format(show=_show_command(health.database)),
     )
     if found.expired and presence.is_silenced:
         message = _(
@@ -361,6 +359,11 @@ def _check_environment(health: Health) -> None:
     if guard := formats.guard(health.database):
         # This causes any other findings, so report it alone.
         health.problems, health.warnings = [guard], []
+
+
+def _show_command(alias: str) -> str:
+    # The same ID is another job in the main database.
+    return "manage.py nobroker show" + ("" if alias == sql.database() else f" --database {alias}")
 
 
 def job_names(ids: Iterable[int]) -> list[str]:
