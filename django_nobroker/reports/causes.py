@@ -208,6 +208,8 @@ def _split(line: str) -> _Parts:
 def _is_variable(words: Sequence[str], before: str, after: str) -> bool:
     """Return whether to blank a word, given its value in each of the similar messages."""
     counts = Counter(words)
+    if all(word.startswith(("http://", "https://")) for word in counts):
+        return _is_variable_name(words)
     if _ADDRESS.fullmatch(words[0]) or _is_scattered(counts):
         return True
     if len(counts) > 1:

@@ -83,6 +83,19 @@ class SelectionTests(PageTestCase):
         self.confirm(self.press(page, "Retry all"))
         self.assert_retried(self.down)
 
+    @mock.patch.object(causes, "SAMPLE", 4)
+    def test_old_match_of_another_group_does_not_extend_a_search(self):
+        oldest, newest = bury(wrapped, "late", hours_ago=900), bury(wrapped, "late")
+        Job.objects.filter(pk__in=[oldest.pk, newest.pk]).update(queue="other")
+        Job.objects.filter(pk=oldest.pk).update(last_error="down")
+        self.confirm(self.press(self.client.get(CAUSES, {"q": "down"}), "Retry all"))
+        self.assert_retried(self.down)
+
+    def test_time_fields_show_a_time_with_an_offset_as_local(self):
+        with self.settings(TIME_ZONE="Europe/Berlin"):
+            page = self.client.get(LETTERS, {"since": "2020-01-01T10:00:00+00:00"})
+        self.assertContains(page, 'type="datetime-local" name="since" value="2020-01-01T11:00"')
+
     def test_each_name_of_a_renamed_task_is_retried_alone(self):
         Job.objects.update(task=f"{__name__}.charge")
         Job.objects.filter(pk=self.old.pk).update(task=f"{__name__}.bill")

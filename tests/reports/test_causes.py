@@ -71,6 +71,9 @@ class PatternTests(SimpleTestCase):
         lines = [f"503 https://{host}/shops/{n % 3}" for host in "ab" for n in range(12)]
         self.assertEqual(texts(*lines), {"503 https://a…": 12, "503 https://b…": 12})
 
+    def test_hosts_of_a_few_jobs_stay_apart(self):
+        self.assertEqual(len(texts(*(f"503 https://{host}.example" for host in "aab"))), 2)
+
     def test_positions_amounts_and_row_values_are_blanked(self):
         for form in ("bad line {}", "wait {} seconds", "Key (name)=(Ann {} Lee) exists"):
             with self.subTest(form):

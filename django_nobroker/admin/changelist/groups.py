@@ -277,7 +277,9 @@ def _show(
 def _query(cl: Any, group: Group, more: dict[str, str]) -> str:
     """Return the query string that narrows the selection to a group."""
     own = {"queue": group.queue, "task": group.task, "error": group.error_class, **more}
-    added = ".".join(name for name in own if not cl.params.get(name))
+    # An empty task or error is a filter, but an empty time is a field that was left blank.
+    chosen = {name for name, value in cl.params.items() if value or name != "since"}
+    added = ".".join(name for name in own if name not in chosen)
     return str(cl.get_query_string({**own, ROW: added})).removeprefix("?")
 
 

@@ -188,7 +188,7 @@ class JobList(ChangeList):
     is_cut = False
     # The limit that a search of masked texts has reached, if any.
     most_masked = 0
-    # The same for a user whose search also covers the stored texts of older jobs.
+    # How many jobs had their tracebacks searched for a user who sees secrets, if not all.
     most_read = 0
     # Whether the chosen cause comes from the link of an earlier release.
     is_outdated = False
@@ -323,6 +323,9 @@ class JobList(ChangeList):
             self.most_read = len(read)
         elif len(read) < len(ids):
             self.is_cut, self.most_masked = True, len(read)
+        if len(read) < len(ids) and _is_grouped(request):
+            # An older match would extend the period of the rows to jobs that were not searched.
+            found = found.filter(Among(read))
         return found.filter(matches | Q(Among(filter(read.get, read))))
 
     def _most_searched(self, request: HttpRequest) -> int:
@@ -330,7 +333,7 @@ class JobList(ChangeList):
         if filters.is_full_scan(request):
             return filters.MOST_MASKED
         if self.params.get("state") in (Status.RETRYING, FAILING):
-            # All that are listed, or the search in one group would find more than its row counts.
+            # Search every listed retry, so that a row's action finds only the jobs it counts.
             return filters.LOOKED_THROUGH
         return causes.SAMPLE if self.model_admin.counts_all else filters.MASKED
 

@@ -10,7 +10,7 @@ from django.utils.translation import gettext as _
 
 from ...models import DeadLetter
 from ...reports.states import FAILING, STATUS_FILTERS, Status
-from .filters import ROW, ByQueue, ByState, ByTask
+from .filters import ROW, ByQueue, ByState, ByTask, Since
 
 
 class Toolbar(NamedTuple):
@@ -47,12 +47,22 @@ class Toolbar(NamedTuple):
             (_("Last 7 days"), 7 * 24),
         ):
             start = timezone.localtime(datetime.now(UTC) - timedelta(hours=hours))
-            found[label] = f"{start:%Y-%m-%dT%H:%M}"
+            found[label] = start.isoformat(timespec="minutes")
         found[_("Any time")] = None
         return [
             (label, self.cl.get_query_string({"since": since, "before": None, "day": None}))
             for label, since in found.items()
         ]
+
+    @property
+    def period(self) -> dict[str, str]:
+        """The values of `since` and `before` in local time, as their fields require."""
+        specs = (spec for spec in self.cl.filter_specs if isinstance(spec, Since))
+        return {
+            spec.parameter_name: spec.label(value).replace(" ", "T")
+            for spec in specs
+            if (value := spec.value())
+        }
 
     @property
     def chips(self) -> list[Any]:
