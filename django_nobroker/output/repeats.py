@@ -11,6 +11,8 @@ logger = logging.getLogger("django_nobroker")
 
 # Seconds between two records about the same error.
 INTERVAL = 60.0
+# An error that comes back after this many seconds is a new incident.
+FORGET_AFTER = 600.0
 # The number of different errors to remember.
 MAX_ERRORS = 100
 
@@ -37,6 +39,8 @@ class RepeatLog:
 
     def log(self, key: str, level: int, message: str, *args: object) -> bool:
         """Log or count an error; return whether it was logged. Equal keys mean the same error."""
+        if key in self._seen and monotonic() - self._seen[key].logged_at > FORGET_AFTER:
+            self.flush()
         if (seen := self._seen.get(key)) is None:
             if len(self._seen) >= MAX_ERRORS:
                 self.flush()

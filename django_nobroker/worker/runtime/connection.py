@@ -179,8 +179,7 @@ class WorkerConnection:
         # What the thread is doing, for the log.
         self.activity = activity
         self._errors = RepeatLog()
-        # The first error of the current outage, and whether its end is to be logged.
-        self._outage = ""
+        # Whether the end of the current outage is to be logged.
         self._logs_recovery = False
         self._share_wait = share_wait
         self._shared = shared or SharedConnection(alias)
@@ -257,7 +256,7 @@ class WorkerConnection:
         _last_break = monotonic()
         self._pause = min(LONGEST_PAUSE, max(FIRST_PAUSE, self._pause * 2))
         if self._down_since is None:
-            self._down_since, self._outage = monotonic(), one_line(error)
+            self._down_since = monotonic()
             self._logs_recovery = False
         self._log_outage(error)
         discard(self.alias)
@@ -267,7 +266,7 @@ class WorkerConnection:
         message = "The worker cannot use the database %r while %s: %s. "
         message += "Check its free disk space. Retrying." if is_full else "Retrying."
         args = self.alias, self.activity, one_line(error)
-        if not self._errors.log(self._outage, logging.WARNING, message, *args):
+        if not self._errors.log(one_line(error), logging.WARNING, message, *args):
             return
         # A full database still answers queries, which is no sign of recovery.
         self._logs_recovery = not is_full

@@ -118,6 +118,18 @@ class WorkerConnectionTests(Quiet, TransactionTestCase):
         self.assertIn("gone away", log.output[0])
         self.assertIn("reconnected", log.output[1])
 
+    def test_new_reason_and_later_outage_are_logged_at_once(self):
+        with self.assertLogs("django_nobroker", "WARNING") as log:
+            for now, text in [(0, "gone away"), (1, "bad password"), (86400, "gone away")]:
+                with (
+                    mock.patch.object(repeats, "monotonic", return_value=now),
+                    self.assertRaises(Unreachable),
+                ):
+                    self.db.run(Failing(OperationalError(text)))
+        first, second, later = log.output
+        self.assertIn("bad password", second)
+        self.assertEqual(later, first)
+
     def test_repeated_refusal_is_logged_once_and_then_as_a_count(self):
         db = WorkerConnection("default", activity="polling for jobs")
         with self.assertLogs("django_nobroker", "ERROR") as log:
