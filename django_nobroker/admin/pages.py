@@ -102,7 +102,10 @@ class BaseAdmin(_Base):
         Others could leak masked values, as `?payload_text__contains=` would.
         """
         filters: Any = self.get_list_filter(request)
-        return lookup in {each.parameter_name for each in filters}
+        # A project may also name a field, alone or with the class of its filter.
+        named = [each[0] if isinstance(each, tuple | list) else each for each in filters]
+        parameters = {getattr(each, "parameter_name", None) for each in named}
+        return lookup in parameters or lookup.partition("__")[0] in named
 
     def has_module_permission(self, request: HttpRequest) -> bool:
         return self.has_view_permission(request)

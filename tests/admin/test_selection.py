@@ -114,6 +114,13 @@ class SelectionTests(PageTestCase):
                 question = self.press(self.tonight(), "Retry all", "OSError: down")
                 self.assertContains(question, "Retry 2 jobs?")
 
+    def test_projects_filter_by_a_field_carries_over(self):
+        Job.objects.filter(pk=self.old.pk).update(priority=5)
+        with mock.patch.object(admin.site.get_model_admin(DeadLetter), "list_filter", ["priority"]):
+            page = self.click(self.client.get(LETTERS, {"priority": 5}), "By cause")
+            self.confirm(self.press(page, "Retry all"))
+        self.assert_retried([self.old])
+
     def test_link_of_an_earlier_release_selects_nothing(self):
         asked = {"action": "discard", "index": 0, "select_across": 1, "_selected_action": 1}
         for key in ("0-0123456789abcdef", "not.0-0123456789abcdef"):
