@@ -36,8 +36,6 @@ class Pictures:
         # "initial": Playwright would hide the caret by an inline style, which the page refuses.
         shot = page.screenshot(caret="initial", animations="allow")
         with Image.open(BytesIO(shot)) as picture:
-            small = picture.convert("RGB").quantize(
-                COLOURS, Image.Quantize.MAXCOVERAGE, dither=Image.Dither.NONE
-            )
+            small = picture.convert("RGB").quantize(COLOURS, dither=Image.Dither.NONE)
         FOLDER.mkdir(exist_ok=True)
         small.save(FOLDER / f"{name}.png", optimize=True)

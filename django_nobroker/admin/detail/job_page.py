@@ -196,7 +196,9 @@ class JobPage(BaseJobPage):
                 with suppress(NoReverseMatch):
                     model, page = name.split("_", 1)
                     url = self.address(page, *map(quote, args), model=model)
-            if isinstance(value, datetime):
+            if fact.name in {"task", "handler"}:
+                value = cells.breakable(value)
+            elif isinstance(value, datetime):
                 value = moment(value, job.now)
             if value:
                 yield fact.label, value, url
