@@ -31,6 +31,8 @@ NEEDS_TASKS = "tasks"
 COPIED = "testproject"
 # Mark of a file that `test_new_project` runs with pytest.
 PYTEST = "pytest"
+# Mark of settings that a reader uses instead of those of other pages.
+ALTERNATIVE = "alternative"
 
 
 def for_this_django(source):
@@ -47,6 +49,7 @@ class Play(contextlib.ExitStack):
         self.case = case
         self.main = {"__name__": "__main__"}
         self.modules = {}
+        self.nobroker = {}
         self.callback(self._forget_modules)
         self._hush(logging.getLogger("django_nobroker"))
         # What a page connects is for that page alone.
@@ -64,7 +67,7 @@ class Play(contextlib.ExitStack):
                 continue
             if block.language == "pycon":
                 self._compare(block)
-            elif block.file and block.file.split(".")[-1] == "settings":
+            elif block.file and block.file.split(".")[-1].startswith("settings"):
                 self._set(block)
             else:
                 self._execute(block, self._namespace(block))
@@ -86,8 +89,10 @@ class Play(contextlib.ExitStack):
         names = ("INSTALLED_APPS", "DATABASES")
         namespace = {name: copy.deepcopy(getattr(settings, name)) for name in names}
         namespace["BASE_DIR"] = self.page.path.parent
+        namespace["NOBROKER"] = copy.deepcopy(self.nobroker)
         self._execute(block, namespace)
-        chosen = {name: namespace[name] for name in ("NOBROKER", "TASKS") if name in namespace}
+        self.nobroker = namespace["NOBROKER"]
+        chosen = {name: namespace[name] for name in ("NOBROKER", "TASKS") if namespace.get(name)}
         if chosen:
             self.enter_context(override_settings(**chosen))
             # The handlers that settings name are often shown below them.
@@ -115,6 +120,8 @@ class Play(contextlib.ExitStack):
             self._add(package).__path__ = []
         module = self.modules.get(block.file) or self._add(block.file)
         module.__package__ = package
+        if block.file == "mysite.urls":
+            vars(module).setdefault("urlpatterns", [])
         return module.__dict__
 
     def _add(self, name):

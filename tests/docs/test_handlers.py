@@ -1,7 +1,10 @@
 """The handlers of the how-to guides do what the guides say of them."""
 
+import io
 import sys
 import unittest
+from unittest import mock
+from urllib.error import HTTPError
 
 from django.contrib.auth.models import AnonymousUser, User
 from django.db import connection
@@ -15,7 +18,7 @@ from django.test import (
 )
 from django.utils.module_loading import import_string
 
-from django_nobroker import Job, Queue, Worker
+from django_nobroker import Job, Queue, Snooze, Worker
 from django_nobroker.tasks import SUPPORTED
 from django_nobroker.testing import run_due
 from tests.support.work import eventually
@@ -49,9 +52,30 @@ class GuideTests(TransactionTestCase):
         run_due()
         view, request = import_string("shop.views.import_progress"), RequestFactory().get("/")
         request.user = self.ann
-        self.assertContains(view(request, result.id), '"progress": 1.0, "note": "row 2"')
+        self.assertContains(view(request, result.id), '"progress": 1.0, "note": "row 2", "result": 2')
         request.user = AnonymousUser()
         self.assertRaises(Http404, view, request, result.id)
+
+    def test_http_status_decides_about_the_retry(self):
+        self.play("retries")
+        for code, expected in {404: ("dead", 1), 429: ("ready", 0), 503: ("ready", 1)}.items():
+            with self.subTest(code), self.answer("shop.tasks", code, {}):
+                result = import_string("shop.tasks.fetch_tracking").enqueue(1)
+                run_due()
+                job = Queue().get(result)
+                self.assertEqual((job.state, job.attempts), expected)
+
+    def test_retry_after_may_be_a_date(self):
+        self.play("limits")
+        for header, seconds in {"7": 7, "Wed, 21 Oct 2026 07:28:00 GMT": 60}.items():
+            answer = self.answer("shop.payments", 429, {"Retry-After": header})
+            with answer, self.assertRaises(Snooze) as caught:
+                import_string("shop.payments.sync_payments").call(1)
+            self.assertEqual(caught.exception.seconds, seconds)
+
+    def answer(self, module, code, headers):
+        error = self.enterContext(HTTPError("", code, "", headers, io.BytesIO()))
+        return mock.patch(f"{module}.urlopen", side_effect=error)
 
     @skipUnlessDBFeature("test_db_allows_multiple_connections")
     def test_thread_pool_leaves_no_connection_open(self):

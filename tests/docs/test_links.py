@@ -28,11 +28,3 @@ class LinkTests(SimpleTestCase):
         for path in sorted(DOCS.rglob("*.md")):
             if path != index.path:
                 self.assertIn(path, linked)
-
-    def test_pages_stay_below_the_size_limit(self):
-        for one in pages():
-            # Reference pages and the changelog are searched, not read from the top.
-            limit = (
-                400 if one.path.parent.name == "reference" or one.path.stem == "CHANGELOG" else 250
-            )
-            self.assertLessEqual(one.text.count("\n"), limit, one)

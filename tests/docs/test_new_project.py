@@ -1,6 +1,11 @@
-"""The quickstart and the guide to testing, pasted into a project that `startproject` has made."""
+"""The quickstart, the guides and the tutorial, pasted into a project made by `startproject`."""
 
+import doctest
+import re
+import sqlite3
 import tempfile
+from collections import Counter
+from contextlib import closing
 from importlib.util import find_spec
 from pathlib import Path
 from unittest import skipUnless
@@ -10,7 +15,8 @@ from django.test import SimpleTestCase, tag
 
 from tests.support.processes import alone, environment, finish, spawn
 
-from .pages import page
+from .pages import TUTORIAL, page, pages
+from .play import ALTERNATIVE, COPIED, FLAGS, PYTEST, SHOWN_ONLY
 
 PRINT_MAIL = """
 if "MAILERS" not in globals():
@@ -25,20 +31,97 @@ sign_up(RequestFactory().post("/", {"name": "ann", "email": "ann@example.org"}))
 FAILING_SCHEDULE = """
 NOBROKER = {"PERIODIC": {"bad": {"task": "shop.tasks.send_invoice", "args": [-1], "every": 1}}}
 """
+TYPE_EXAMPLES = f"""
+import doctest, pathlib
+from django.conf import settings
+from django.test.utils import override_settings, setup_test_environment
+from django.core import mail
+from django_nobroker import Job
+
+setup_test_environment()
+override_settings(NOBROKER=settings.NOBROKER | dict(PERIODIC=dict())).enable()
+for path in sorted(pathlib.Path().glob("*.pycon")):
+    Job.objects.all().cancel()
+    mail.outbox.clear()
+    assert not doctest.testfile(str(path), module_relative=False, optionflags={FLAGS}).failed
+    print("Typed", path.stem)
+"""
+BACK_UP = """
+from shop.backups import back_up
+
+back_up.enqueue("backups")
+"""
+POST_FORM = """
+from django.test import Client
+
+client = Client(SERVER_NAME="localhost")
+assert b'name="first_name"' in client.get("/").content
+assert b"Thank you" in client.post("/", %r).content
+"""
 
 
-@alone
-@tag("any-database", "smoke")
-class NewProjectTests(SimpleTestCase):
+def guides():
+    """Return the guides that continue the quickstart, in the order of the home page's lists."""
+    lists = page("docs/README.md").text.partition("\n## ")[2]
+    names = dict.fromkeys(re.findall(r"\((how-to/[\w-]+\.md)\)", lists))
+    # The bridge is for a project that has a Celery application.
+    return [page(f"docs/{name}") for name in names if "celery-bridge" not in name]
+
+
+def additions():
+    """Return the blocks of the guides that a reader adds to the quickstart's files."""
+    return [
+        block
+        for guide in guides()
+        for block in guide.of("python")
+        if not {ALTERNATIVE, COPIED, PYTEST, SHOWN_ONLY} & {*block.marks}
+    ]
+
+
+def keys(setting):
+    """Return the path of every key in nested dictionaries."""
+    if not isinstance(setting, dict):
+        return set()
+    return {(key, *rest) for key, value in setting.items() for rest in {(), *keys(value)}}
+
+
+class PastingTests(SimpleTestCase):
+    def test_no_snippet_removes_an_earlier_setting(self):
+        settings = {"INSTALLED_APPS": [], "DATABASES": {"default": {}}, "NOBROKER": {}}
+        for block in [*page("README.md").of("python"), *additions()]:
+            if block.file == "mysite.settings":
+                before = keys(settings["NOBROKER"])
+                exec(block.text, settings)
+                self.assertLessEqual(before, keys(settings["NOBROKER"]), block.text)
+        self.assertIn("PERIODIC", settings["NOBROKER"])
+
+    def test_no_snippet_replaces_an_earlier_function_or_the_urls(self):
+        defined = Counter([("mysite.urls", "urlpatterns")])
+        for block in additions():
+            for function, name in re.findall(r"(?m)^def (\w+)|^(\w+) = ", block.text):
+                defined[block.file, function or name] += name != "logger"
+        self.assertEqual([name for name, times in defined.items() if times > 1], [])
+
+    def test_every_backend_allows_any_queue(self):
+        for one in pages():
+            for options in re.findall(r'"BACKEND": "django_nobroker[^}]+', one.text):
+                self.assertIn('"QUEUES": []', options, one)
+
+    def test_no_page_installs_the_package_by_name(self):
+        for one in pages():
+            self.assertNotRegex(one.text, r"pip install ['\"]?django-nobroker", one)
+
+
+class ProjectTestCase(SimpleTestCase):
     def setUp(self):
         self.root = Path(self.enterContext(tempfile.TemporaryDirectory()))
         call_command("startproject", "mysite", self.root)
-        for block in page("README.md").of("python"):
-            self.append(block.file, block.text)
 
     def append(self, module, text):
         path = self.root / f"{module.replace('.', '/')}.py"
         path.parent.mkdir(exist_ok=True)
+        if "." in module:
+            (path.parent / "__init__.py").touch()
         with path.open("a", encoding="utf-8") as file:
             file.write(text)
 
@@ -47,6 +130,94 @@ class NewProjectTests(SimpleTestCase):
         del env["DJANGO_SETTINGS_MODULE"], env["PYTHONWARNINGS"]
         return finish(spawn(*args, env=env, cwd=self.root), timeout=120)
 
+    def manage(self, *args):
+        return self.python("manage.py", *args)
+
+
+@alone
+@tag("any-database")
+class TutorialTests(ProjectTestCase):
+    def test_tutorial_from_start_to_finish(self):
+        tutorial = page(TUTORIAL)
+        settings, task, view, urls, fixed_task, test = tutorial.of("python")
+        self.manage("startapp", "accounts")
+        for block in (settings, task, view, urls, test):
+            self.append(block.file, block.text)
+        (self.root / "accounts/templates").mkdir()
+        (self.root / "accounts/templates/sign_up.html").write_text(tutorial.of("html")[0].text)
+        self.manage("migrate")
+
+        self.sign_up(username="ann", email="ann@example.org", first_name="Ann")
+        self.assert_shown("nobroker stats", self.manage("nobroker", "stats"))
+        self.assert_shown("nobroker_work", self.manage("nobroker_work", "--burst"))
+
+        self.sign_up(username="bob", email="bob@example.org")
+        self.assert_shown("attempt 1", self.manage("nobroker_work", "--max-jobs", 3))
+
+        (self.root / "accounts/tasks.py").write_text(fixed_task.text)
+        self.manage("nobroker", "dlq", "--requeue", "--yes")
+        self.assertIn("Hello bob!", self.manage("nobroker_work", "--burst"))
+        self.assert_shown("manage.py test", self.manage("test"))
+
+    def sign_up(self, **form):
+        self.manage("shell", "-c", POST_FORM % form)
+
+    def assert_shown(self, words, output):
+        """Assert that the output has the lines of the tutorial's block with these words."""
+        [block] = [one for one in page(TUTORIAL).of("console", "text") if words in one.text]
+        lines = [line for line in block.text.splitlines() if not line.startswith("$")]
+        expected = "...".join(["", *lines, ""])
+        self.assertTrue(doctest.OutputChecker().check_output(expected, output, FLAGS), output)
+
+
+@alone
+@tag("any-database")
+class NewProjectTests(ProjectTestCase):
+    def setUp(self):
+        super().setUp()
+        for block in page("README.md").of("python"):
+            self.append(block.file, block.text)
+
+    def paste(self, blocks):
+        self.append("mysite.settings", f"{PRINT_MAIL}INSTALLED_APPS += ['shop']\n")
+        for block in blocks:
+            self.append(block.file, block.text)
+        self.manage("migrate")
+
+    def query(self, path, sql):
+        with closing(sqlite3.connect(self.root / path)) as database:
+            return database.execute(sql).fetchall()
+
+    def test_all_guides_work_in_one_project(self):
+        self.paste(additions())
+        self.assertIn("no issues", self.manage("check", "--database", "default"))
+        imports = "".join(f"import {block.file}\n" for block in additions())
+        self.manage("shell", "-c", imports + SIGN_UP)
+        for guide in guides():
+            examples = "\n".join(block.text for block in guide.of("pycon"))
+            (self.root / f"{guide.path.stem}.pycon").write_text(examples)
+        self.assertIn("To: ann@example.org", self.manage("nobroker_work", "--burst"))
+        self.assertIn("nightly-report", self.manage("nobroker", "schedules"))
+        self.assertIn("Typed retries", self.manage("shell", "-c", TYPE_EXAMPLES))
+
+    def test_production_settings_run_their_schedule(self):
+        self.paste(page("docs/how-to/deploy.md").of("python"))
+        self.manage("nobroker_work", "--burst")
+        self.manage("nobroker", "schedules", "--run", "clear-sessions")
+        self.manage("nobroker_work", "--burst")
+        states = self.query("db.sqlite3", "SELECT DISTINCT state FROM nobroker_job")
+        self.assertEqual(states, [("done",)])
+
+    def test_backup_task_writes_a_complete_copy(self):
+        self.paste(page("docs/how-to/sqlite.md").of("python"))
+        self.manage("shell", "-c", SIGN_UP + BACK_UP)
+        self.assertNotIn("WARNING", self.manage("nobroker_work", "--burst"))
+        [backup] = (self.root / "backups").iterdir()
+        self.assertEqual(backup.suffix, ".sqlite3")
+        self.assertEqual(self.query(backup, "PRAGMA integrity_check"), [("ok",)])
+        self.assertEqual(self.query(backup, "SELECT username FROM auth_user"), [("ann",)])
+
+    @tag("smoke")
     def test_quickstart_sends_the_welcome_mail(self):
         self.append("mysite.settings", page("docs/how-to/sqlite.md").of("python")[0].text)
         self.append("mysite.settings", PRINT_MAIL)
@@ -56,14 +227,14 @@ class NewProjectTests(SimpleTestCase):
         self.assertIn("To: ann@example.org", output)
         self.assertNotIn("WARNING", output)
 
+    @tag("smoke")
     @skipUnless(find_spec("pytest_django"), "needs pytest-django")
     def test_guide_passes_under_pytest(self):
         guide = page("docs/how-to/test.md")
         self.append("mysite.settings", FAILING_SCHEDULE)
         self.append("shop.__init__", "")
         for block in guide.of("python"):
-            # That block is the alternative with ImmediateBackend.
-            if block.file != "mysite.settings":
+            if ALTERNATIVE not in block.marks:
                 self.append(block.file, block.text)
         (self.root / "pytest.ini").write_text(guide.of("ini")[0].text)
         self.assertIn("4 passed", self.python("-m", "pytest", "-p", "pytest_django.plugin"))

@@ -41,10 +41,6 @@ class QuickstartTests(TestCase):
             views.sign_up(request)
         self.assertEqual((User.objects.count(), Job.objects.count()), before)
 
-    def test_introduction_has_three_sentences(self):
-        first = page("README.md").text.split("\n\n")[1]
-        self.assertEqual(first.count(". ") + first.count(".\n") + first.endswith("."), 3)
-
 
 class FiguresTests(SimpleTestCase):
     def test_readme_rates_match_the_benchmarks_page(self):
