@@ -7,7 +7,7 @@ lookups <, <=, > and >= therefore format their bound to sort before, or after, a
 from __future__ import annotations
 
 from datetime import UTC, datetime
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Annotated, Any, TypeVar
 
 from django.conf import settings
 from django.db import models
@@ -31,7 +31,8 @@ if TYPE_CHECKING:
 else:
     from django.db.models import CharField, DateTimeField, TextField
 
-    Column = models.Field
+    # Field takes no type arguments at run time, where get_type_hints() evaluates annotations.
+    Column = Annotated[T, models.Field]
 
 # Collations that compare and sort by bytes: keys that differ in case, accents or trailing spaces
 # are different keys. They also allow four-byte UTF-8, whatever the character set of the database.

@@ -1,5 +1,6 @@
 """The models, as they are read."""
 
+from typing import get_type_hints
 from unittest import mock
 
 from asgiref.sync import async_to_sync
@@ -29,6 +30,10 @@ class SchemaTests(SimpleTestCase):
             if field.name not in {"id", "payload_text"}:
                 with self.subTest(field=field.name):
                     self.assertTrue(field.has_db_default() or field.null)
+
+    def test_annotations_can_be_evaluated(self):
+        for model in (Job, Attempt):
+            self.assertIs(get_type_hints(model)["error_class"], str)
 
     def test_attempts_have_no_foreign_key_constraint(self):
         self.assertFalse(Attempt._meta.get_field("job").db_constraint)
