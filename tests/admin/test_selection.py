@@ -3,6 +3,7 @@
 from unittest import mock
 
 from django.contrib import admin
+from django.urls import reverse
 
 from django_nobroker import task
 from django_nobroker.admin.changelist import filters, groups
@@ -120,6 +121,13 @@ class SelectionTests(PageTestCase):
             page = self.click(self.client.get(LETTERS, {"priority": 5}), "By cause")
             self.confirm(self.press(page, "Retry all"))
         self.assert_retried([self.old])
+
+    def test_projects_filter_for_the_state_field_keeps_the_retries(self):
+        Job.objects.filter(pk=self.old.pk).retry()
+        Job.objects.filter(pk=self.old.pk).update(attempts=1, error_class="OSError")
+        with mock.patch.object(admin.site.get_model_admin(Job), "list_filter", ["state"]):
+            page = self.client.get(reverse("admin:nobroker_job_failing"))
+        self.assertEqual(page.context["whole"], 1)
 
     def test_link_of_an_earlier_release_selects_nothing(self):
         asked = {"action": "discard", "index": 0, "select_across": 1, "_selected_action": 1}

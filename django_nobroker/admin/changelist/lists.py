@@ -211,7 +211,10 @@ class JobList(ChangeList):
         return self._found.all()
 
     def get_filters(self, request: HttpRequest) -> Any:
-        own = {getattr(each, "parameter_name", str(each)) for each in self.list_filter}
+        # Django's filter for the field `state` knows only the stored states, and not "retrying".
+        own = {
+            getattr(one, "parameter_name", str(one)) for one in self.list_filter if one != "state"
+        }
         missing = request.GET.keys() - own
         linked = [each for each in filters.LINKED if each.parameter_name in missing]
         self.list_filter = [*self.list_filter, *linked]
