@@ -196,9 +196,21 @@ def escape_traceback(record: logging.LogRecord) -> bool:
     if record.exc_info and not record.exc_text and (error := record.exc_info[1]) is not None:
         with suppress(Exception):
             # Frames are slow to format, and most errors need no change.
-            if not all(map(_is_one_line, linked_errors(error))):
+            if all(map(_is_one_line, linked_errors(error))):
+                return True
+            messages = "".join(format_exception(error, limit=0))
+            if printable(messages) != messages or not _project_formats_tracebacks(record):
                 record.exc_text = _escaped(error).removesuffix("\n")
     return True
+
+
+def _project_formats_tracebacks(record: logging.LogRecord) -> bool:
+    """Return whether `exc_text` would bypass a formatter, which may be there to remove secrets."""
+    standard = logging.Formatter.formatException
+    return any(
+        getattr(type(handler.formatter), "formatException", standard) is not standard
+        for handler in active_handlers(logging.getLogger(record.name), record.levelno)
+    )
 
 
 def _is_one_line(error: BaseException) -> bool:

@@ -31,6 +31,8 @@ UNIQUE = 16
 SHORTEST_PART = 3
 # With fewer words than this, it is faster to check first whether a text contains any.
 FEW = 100
+# The deepest margin in a stored traceback, whose groups are nested up to five deep.
+GROUP_DEPTH = 6
 
 # A string or a number in JSON.
 _SCALAR = re.compile(r'"(?:[^"\\]++|\\.)*+"|-?\d[\d.e+-]*')
@@ -159,6 +161,9 @@ def _forms(text: str) -> Iterator[str]:
         yield from (quote(raw), quote_plus(raw), unquote(text), repr(raw)[2:-1])
         quoted = (repr(text), json.dumps(text), json.dumps(text, ensure_ascii=False))
         yield from (each[1:-1] for each in quoted)
+        # A traceback puts a margin before every line of an exception group.
+        if len(lines := text.splitlines(keepends=True)) > 1:
+            yield from (f"{'  ' * depth}| ".join(lines) for depth in range(1, GROUP_DEPTH + 1))
 
 
 def _is_inside_word(text: str, start: int, word: str) -> bool:

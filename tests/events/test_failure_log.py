@@ -1,5 +1,6 @@
 """A failed attempt says why at once, without showing a secret or forging a line."""
 
+import logging
 from datetime import timedelta
 from unittest import mock
 
@@ -7,6 +8,7 @@ from django.test import TestCase, override_settings
 
 from django_nobroker import Job, Queue, Retry, policy
 from django_nobroker.events import log
+from django_nobroker.output.texts import JobTexts
 from django_nobroker.testing import run_due
 
 TAGS = ["runtime"]
@@ -60,6 +62,30 @@ class FailureLogTests(TestCase):
                 [text] = self.logs_of(error, payload).output
                 self.assertIn("ended with ValueError: refused", text)
                 self.assertNotIn(SECRET[:7], text)
+
+    def test_secret_of_several_lines_is_masked_in_an_exception_group(self):
+        key = f"{SECRET}\nsecond-line\n"
+        group = ExceptionGroup("inner", [ValueError(f"refused {key}")])
+        for error in (group, ExceptionGroup("outer", [group])):
+            [logged] = self.logs_of(error, {"token": key}).output
+            job = Job.objects.latest("pk")
+            for text in (logged, JobTexts(job).text(job.failed_attempts.get().traceback)):
+                self.assertIn("ValueError: refused", text)
+                self.assertNotRegex(text, f"{SECRET}|second-line")
+
+    def test_formatter_of_the_project_can_scrub_a_message_of_several_lines(self):
+        class Scrubbing(logging.Formatter):
+            def formatException(self, info):
+                return super().formatException(info).replace("ann@example.org", "[address]")
+
+        def handler(job):
+            raise ValueError(f"duplicate key\nDETAIL: {job.payload}")
+
+        Queue().enqueue("ann@example.org")
+        with self.assertLogs("django_nobroker", "WARNING") as logs:
+            log.logger.handlers[0].setFormatter(Scrubbing())
+            run_due(handler=handler)
+        self.assertIn("DETAIL: [address]", logs.output[0])
 
     def test_message_cannot_forge_a_line(self):
         for separator in ("\n", "\n\n", "\r", "\u2028", "\x1bE", "\n  File\n"):
