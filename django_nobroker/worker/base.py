@@ -116,7 +116,9 @@ class Worker:
         if not inline and runs_jobs_here(self.options):
             # A module may need the main thread, which the claimer can't wait for.
             self._handlers.import_modules(self.options)
-        import_urlconf()
+        if not inline:
+            # In a test, the views would keep for good any mock that is in place now.
+            import_urlconf()
         logs.enable()
         if self._run is not None:
             # A new identity for each run: the leases of an earlier one are not its own.

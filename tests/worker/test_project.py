@@ -2,13 +2,16 @@
 
 import json
 import os
+import sys
 import tempfile
+from importlib import import_module
 from pathlib import Path
-from unittest import skipUnless
+from unittest import mock, skipUnless
 
 from django.test import TransactionTestCase, tag
 
 from django_nobroker import Job, Queue
+from django_nobroker.testing import run_due
 from tests.ordinary.matrix import KINDS, PLAIN, PRELOAD, PROCESSES, SLOTS
 from tests.support.processes import alone, environment, finish, spawn
 from tests.support.work import eventually, states
@@ -85,6 +88,14 @@ class ProjectTests(TransactionTestCase):
         for kind in KINDS if CAN_FORK else [PLAIN]:
             with self.subTest(options=kind.options):
                 self.assert_project_is_seen(kind)
+
+    def test_run_due_does_not_leave_a_mock_in_the_views(self):
+        self.append("mocked_urls", "from textwrap import shorten\n")
+        self.enterContext(mock.patch("sys.path", [*sys.path, str(self.app)]))
+        self.addCleanup(sys.modules.pop, "mocked_urls", None)
+        with self.settings(ROOT_URLCONF="mocked_urls"), mock.patch("textwrap.shorten") as fake:
+            run_due()
+        self.assertIsNot(import_module("mocked_urls").shorten, fake)
 
     def test_broken_urlconf_warns_once_and_jobs_run(self):
         for source, reason, kind in [
