@@ -6,6 +6,7 @@ import sys
 from pathlib import Path
 
 from docutils import nodes
+from pygments.lexers.sql import PostgresLexer
 from sphinx import addnodes
 from sphinx.util.docutils import SphinxRole
 
@@ -92,4 +93,6 @@ def setup(app):
     app.connect("source-read", index_names)
     app.connect("doctree-read", link_to_django)
     app.add_role("defines", Defines())
+    # The generic SQL lexer fails on PostgreSQL's DO $$ blocks.
+    app.add_lexer("sql", PostgresLexer)
     app.connect("build-finished", add_index)
