@@ -52,7 +52,9 @@ class GuideTests(TransactionTestCase):
         run_due()
         view, request = import_string("shop.views.import_progress"), RequestFactory().get("/")
         request.user = self.ann
-        self.assertContains(view(request, result.id), '"progress": 1.0, "note": "row 2", "result": 2')
+        self.assertContains(
+            view(request, result.id), '"progress": 1.0, "note": "row 2", "result": 2'
+        )
         request.user = AnonymousUser()
         self.assertRaises(Http404, view, request, result.id)
 
