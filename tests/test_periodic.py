@@ -227,7 +227,7 @@ class CheckTests(SimpleTestCase):
     def test_missing_cronsim_error_says_what_to_install(self):
         with mock.patch.dict("sys.modules", {"cronsim": None}):
             [said] = self.refused(checked_cron, "0 7 * * *")
-        self.assertIn("pip install 'django-nobroker[cron]'", said)
+        self.assertIn("pip install 'cronsim>=2.6'", said)
 
     def test_intervals_are_validated(self):
         for value, seconds in ((1, 1), (60.0, 60), (timedelta(hours=1), 3600)):

@@ -50,5 +50,5 @@ def _refuse_celery_worker(instance: Any = None, **kwargs: Any) -> None:
 
 
 def _report_missing(**kwargs: Any) -> list[CheckMessage]:
-    hint = "Run: pip install 'django-nobroker[celery]'"
+    hint = "Run: pip install 'celery>=5.5,<5.8' 'cronsim>=2.6'"
     return [Error("The Celery bridge requires Celery.", hint=hint, id="nobroker.E080")]

@@ -158,7 +158,7 @@ MESSAGES = {
     WaitReason.MESSAGE: _("Waiting for the message “%(name)s”, with no timeout."),
     WaitReason.PAUSED: _("Queue %(queue)s was paused on %(when)s."),
     WaitReason.NO_WORKER: _("No running worker serves queue %(queue)s."),
-    WaitReason.NO_TASKS: _("Tasks require Django 6.0 or later, or django-nobroker[backport]."),
+    WaitReason.NO_TASKS: _("Tasks require Django 6.0 or later, or django-tasks 0.12 or later."),
     WaitReason.NO_HANDLER: _(
         "Queue %(queue)s has no HANDLER setting. Only a worker started with an explicit handler "
         "can run this job."

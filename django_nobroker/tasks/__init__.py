@@ -53,7 +53,7 @@ FRAMEWORK = "django.tasks" if django.VERSION >= (6, 0) else "django_tasks"
 # Whether that package is available.
 SUPPORTED = django.VERSION >= (6, 0) or _has_backport()
 INSTALL_BACKPORT = (
-    "On Django 5.2, tasks require django-tasks 0.12 or later. Install django-nobroker[backport]."
+    "On Django 5.2, tasks require django-tasks 0.12 or later. Run: pip install 'django-tasks>=0.12'"
 )
 # What functions name as their module that were defined in a program's own file, in a process
 # that `multiprocessing` started, by `runpy`, or in a shell.

@@ -182,7 +182,7 @@ def checked_cron(value: Any, name: str) -> str:
             return expression
     except ImportError:
         raise QueueError(
-            f"{name} requires cronsim. Run pip install 'django-nobroker[cron]', or use 'every' "
+            f"{name} requires cronsim. Run pip install 'cronsim>=2.6', or use 'every' "
             "with a number of seconds."
         ) from None
     except Exception as error:

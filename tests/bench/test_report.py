@@ -95,7 +95,7 @@ class TableTests(SimpleTestCase):
         found = Results(rounds={"enqueue": [{}]}, about=ABOUT)
         with mock.patch.object(report, "SUPPORTED", False):
             self.assertIn(
-                "Skipped @task, which requires django-nobroker[backport] on Django 5.2.",
+                "Skipped @task, which requires django-tasks 0.12 or later on Django 5.2.",
                 report.notes(found),
             )
 

@@ -48,7 +48,7 @@ from django.core.checks import run_checks
 from django.test import override_settings
 from django_nobroker import Worker, backend, testing
 with override_settings(NOBROKER=dict(PERIODIC=dict(a=dict(task="a.b", every=60)))):
-    print(*(f"{{one.id}} {{'[backport]' in str(one)}}" for one in run_checks()))
+    print(*(f"{{one.id}} {{'django-tasks>=0.12' in str(one)}}" for one in run_checks()))
 with override_settings(TASKS=dict(default=dict(BACKEND="other.Backend"))):
     assert run_checks() == []
 try:
@@ -115,7 +115,7 @@ class WithoutBackportTests(TransactionTestCase):
         output = finish(spawn("-c", WITHOUT_BACKPORT.format(backport)))
         self.assertIn("nobroker.E023 True", output)
         self.assertIn("nobroker.E031 True", output)
-        self.assertRegex(output, r"refused: .*django-nobroker\[backport\]")
+        self.assertRegex(output, r"refused: .*pip install 'django-tasks>=0\.12'")
         self.assertNotIn("Traceback", output)
         self.assertEqual(states(abandoned, waiting, job), ["dead", "ready", "done"])
 

@@ -205,7 +205,7 @@ def notes(results: Results) -> list[str]:
         for found in results.rounds.get("kill", [])
     ]
     if results.rounds.keys() & {"enqueue", "drain"} and not SUPPORTED:
-        output.append("Skipped @task, which requires django-nobroker[backport] on Django 5.2.")
+        output.append("Skipped @task, which requires django-tasks 0.12 or later on Django 5.2.")
     return output + [f"Note: {warning}" for warning in results.about["warnings"]]
 
 
