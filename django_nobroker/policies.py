@@ -97,7 +97,10 @@ def checked_backoff(value: Any, name: str) -> BackoffPolicy:
     if isinstance(value, BackoffPolicy):
         return value
     if not isinstance(value, Mapping):
-        raise QueueError(f"{name} must be a BackoffPolicy or a dictionary, not {value!r:.80}.")
+        raise QueueError(
+            f"{name} must be a BackoffPolicy or a dictionary, not {value!r:.80}. For a first delay "
+            'of up to a minute, pass {"base": 60}.'
+        )
     known = {item.name for item in fields(BackoffPolicy)}
     unknown = sorted(map(str, value.keys() - known))
     if unknown:

@@ -204,6 +204,8 @@ def check_arguments(task: Task[..., Any], args: Sequence[Any], kwargs: Mapping[s
             for name in JOB_OPTIONS
             if name in kwargs and name not in takes.parameters
         ]
+        if not task.takes_context and [*takes.parameters][:1] == ["context"]:
+            hints.append(" To have the worker pass the context, use @task(takes_context=True).")
         raise TypeError(f"{task.module_path}: {error}. It takes {takes!s:.500}.{''.join(hints)}")
 
 

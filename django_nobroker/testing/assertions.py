@@ -5,6 +5,8 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Any
 
+from django.db.models import Q
+
 from .. import sql
 from ..models import Job, State
 from ..queue import Queue
@@ -17,7 +19,7 @@ def enqueued(
 ) -> list[Job]:
     """Return the jobs of a task, of a queue or of all, in the order of their ids.
 
-    With `state=None`, in any state.
+    A string is a queue's name or a task's path. With `state=None`, jobs in any state count.
     """
     if using is None and hasattr(task_or_queue, "module_path"):
         using = database_of(task_or_queue.get_backend())
@@ -25,7 +27,7 @@ def enqueued(
     if isinstance(task_or_queue, Queue):
         jobs = Job.objects.using(task_or_queue.alias).in_queue(task_or_queue.name).order_by("id")
     elif isinstance(task_or_queue, str):
-        jobs = jobs.filter(queue=task_or_queue)
+        jobs = jobs.filter(Q(queue=task_or_queue) | Q(task=task_or_queue))
     elif task_or_queue is not None:
         jobs = jobs.filter(task=getattr(task_or_queue, "module_path", None) or task_or_queue.name)
     return list(jobs if state is None else jobs.filter(state=state))

@@ -96,8 +96,8 @@ class Delays:
         if self._latest > self._limit:
             raise QueueError(
                 f"run_due() stopped because {self._all.get(pk=pk)} was still delayed after "
-                f"{self._limit} skipped delays. Add a stop condition, or pass a higher "
-                "max_recursion if this is intended."
+                f"{self._limit} skipped delays. Does it always raise Snooze, or enqueue itself? "
+                "Add a stop condition, or pass a higher max_recursion if this is intended."
             )
 
     def _make_due(self, ids: list[int]) -> None:
