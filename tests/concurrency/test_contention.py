@@ -1,5 +1,6 @@
 """Producers, workers and people in each other's way: no conflict reaches any of them."""
 
+import re
 import threading
 
 from django.contrib.auth.models import Group
@@ -81,8 +82,10 @@ class MixedLoadTests(ProcessTestCase):
         transitions.prune(connection.alias, QueueOptions(keep_done=0.2), {})
 
     def assert_no_conflict(self, program):
+        intended = r"Traceback.*\n(  .*\n)+ValueError: the first attempt is meant to fail"
+        said = re.sub(intended, "", program.said)
         for word in ("eadlock", "Traceback", "ERROR", "serialize", "lease"):
-            self.assertNotIn(word, program.said.replace("lost leases", "").replace("leased", ""))
+            self.assertNotIn(word, said.replace("lost leases", "").replace("leased", ""))
 
 
 class CancelUnderLoadTests(ProcessTestCase):
