@@ -160,7 +160,7 @@ class ContestantsTests(SimpleTestCase):
 
     def test_every_version_is_pinned(self):
         for line in self.pins():
-            self.assertRegex(line, r"^[\w-]+(\[[\w,]+\])?==\d+(\.\d+)+$")
+            self.assertRegex(line, r"^[\w-]+(\[[\w,]+\])?==\d+(\.\d+)+((a|b|rc)\d+)?$")
 
     def test_every_other_contestant_is_pinned(self):
         pinned = {re.split(r"[\[=]", line)[0] for line in self.pins()}
