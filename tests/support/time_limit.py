@@ -4,6 +4,7 @@ import faulthandler
 import multiprocessing
 import os
 import signal
+import tempfile
 import threading
 
 
@@ -29,9 +30,13 @@ class TimeLimit:
         super().stopTest(test)
 
     def _expire(self, test):
-        # Not sys.stderr, which the test may have replaced.
-        os.write(2, f"\n{test.id()} is still running after {self.seconds} s:\n".encode())
-        faulthandler.dump_traceback(2)
+        title = f"\n{test.id()} is still running after {self.seconds} s:\n"
+        # faulthandler writes word by word, which would mix the stacks of two processes.
+        with tempfile.TemporaryFile() as stacks:
+            faulthandler.dump_traceback(stacks)
+            stacks.seek(0)
+            # Not sys.stderr, which the test may have replaced.
+            os.write(2, title.encode() + stacks.read())
         if self.ends_run:
             # The pool of a parallel run would wait for this process forever.
             if parent := multiprocessing.parent_process():
