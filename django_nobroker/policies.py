@@ -114,7 +114,7 @@ def checked_backoff(value: Any, name: str) -> BackoffPolicy:
         raise QueueError(f"{name}: {error}") from None
 
 
-class _Misused(QueueError, TypeError):
+class PolicyError(QueueError, TypeError):
     """A decorator is used wrongly. Also a QueueError, like every other invalid policy."""
 
 
@@ -240,7 +240,7 @@ def extend(function: Callable[..., Any], options: Mapping[str, Any]) -> None:
     below = policy_of(function).given
     for name, value in options.items():
         if name in below and _checked({name: value}) != _checked({name: below[name]}):
-            raise _Misused(
+            raise PolicyError(
                 f"{getattr(function, '__name__', function)} has {name}={value!r:.80} in @task, but "
                 f"{name}={below[name]!r:.80} in @policy. Remove one of them."
             )
@@ -263,7 +263,7 @@ def refuse_unknown(what: str, given: Iterable[str], known: Sequence[str]) -> Non
             advice = f"Set it for each call, with using({meant}=...)."
         else:
             advice = f"Valid options are {', '.join(known)}."
-        raise _Misused(f"{what} does not accept {name}. {advice}")
+        raise PolicyError(f"{what} does not accept {name}. {advice}")
 
 
 def _checked(options: Mapping[str, Any]) -> Policy:
@@ -286,7 +286,7 @@ def _checked(options: Mapping[str, Any]) -> Policy:
 
 def _attach(function: Handler, chosen: Policy) -> Handler:
     if not callable(function) or hasattr(function, "module_path"):
-        raise _Misused("@policy must be placed below @task, directly above the function.")
+        raise PolicyError("@policy must be placed below @task, directly above the function.")
     if chosen.gates is not None:
         chosen.gates.check_keys(function)
     setattr(function, ATTRIBUTE, chosen)

@@ -59,7 +59,7 @@ class StopConditions:
         if busy:
             return None
         if options.max_jobs is not None and leased >= options.max_jobs:
-            return f"{leased} jobs done"
+            return f"{leased} job(s) processed"
         if options.burst:
             return None if self.has_due() else "no jobs are due"
         return self._idle(now)

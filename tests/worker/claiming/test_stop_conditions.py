@@ -30,7 +30,7 @@ class LimitsTests(Quiet, TestCase):
 
     def test_max_jobs_is_reached_once_the_last_job_ends(self):
         self.assertIsNone(self.reached(max_jobs=3, leased=2))
-        self.assertIn("3 jobs", self.reached(max_jobs=3, leased=3))
+        self.assertIn("3 job(s) processed", self.reached(max_jobs=3, leased=3))
         # Those that run are to end first.
         self.assertIsNone(self.reached(max_jobs=3, leased=3, busy=True))
 
