@@ -44,16 +44,23 @@ def why_not_ready() -> str:
         # The server may be down, or a deploy may be writing the files.
         connection.close()
         return f"The project's migrations cannot be checked: {error}"
-    # `migrate` also records the apps that a router excludes, but nobody may ever run it here.
     recorded = {label for label, _ in executor.loader.applied_migrations}
     labels = {migration.app_label for migration, _ in plan} - {"nobroker"}
-    awaited = {label for label in labels if label in recorded or _is_routed_to_default(label)}
+    awaited = {label for label in labels if _is_awaited(label, recorded)}
     names = [str(migration) for migration, _ in plan if migration.app_label in awaited]
     listed = ", ".join(names[:MAX_NAMED]) + (" and others" if names[MAX_NAMED:] else "")
     return f"Migrations are not applied: {listed}. Run manage.py migrate." if names else ""
 
 
-def _is_routed_to_default(app_label: str) -> bool:
+def _is_awaited(app_label: str, recorded: set[str]) -> bool:
+    """`migrate` also records the apps that a router excludes, but nobody may ever run it here."""
+    if app_label in recorded or _is_routed_to(DEFAULT_DB_ALIAS, app_label):
+        return True
+    # Outside a tenant's schema, django-tenants routes the tenants' apps to no database.
+    return bool(recorded) and not any(_is_routed_to(alias, app_label) for alias in connections)
+
+
+def _is_routed_to(alias: str, app_label: str) -> bool:
     if models := list(apps.get_app_config(app_label).get_models()):
-        return any(router.allow_migrate_model(DEFAULT_DB_ALIAS, model) for model in models)
-    return router.allow_migrate(DEFAULT_DB_ALIAS, app_label)
+        return any(router.allow_migrate_model(alias, model) for model in models)
+    return router.allow_migrate(alias, app_label)
