@@ -71,7 +71,7 @@ def run(job: Job) -> None:
 def _is_expected(job: Job, request: Request, error: BaseException) -> bool:
     """Return whether the task lists an error in `throws`, and Celery has stored it as a result."""
     throws = request.task.throws or ()
-    classes = throws if isinstance(throws, type) else tuple(throws)
+    classes = tuple(throws) if isinstance(throws, list | set | frozenset) else throws
     return getattr(job, REPORTED, False) and isinstance(error, classes)
 
 

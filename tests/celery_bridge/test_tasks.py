@@ -258,6 +258,15 @@ class RunTests(BridgeMixin, TestCase):
         run_due()
         self.assertEqual((result.state, states()), ("SUCCESS", ["done"]))
 
+    def test_throws_may_be_a_union(self):
+        @self.app.task(name="reserve", throws=KeyError | OSError, shared=False)
+        def reserve():
+            raise KeyError("sold out")
+
+        result = reserve.delay()
+        run_due()
+        self.assertEqual((result.state, states()), ("FAILURE", ["done"]))
+
     def test_expected_error_fails_its_chord(self):
         @self.app.task(name="reserve", throws=(KeyError,), shared=False)
         def reserve():
