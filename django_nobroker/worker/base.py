@@ -91,9 +91,8 @@ class Worker:
         self.options = options
         self.alias = alias
         self.identity = new_identity()
-        self.host = host
-        # The current run, or the last one.
-        self._run: Run | None = None
+        self._hosted_by = host
+        self._latest_run: Run | None = None
         self._handlers = Handlers(handler)
         self._queue = queue
         self._is_running = False
@@ -120,14 +119,14 @@ class Worker:
             # In a test, the views would keep for good any mock that is in place now.
             import_urlconf()
         logs.enable()
-        if self._run is not None:
+        if self._latest_run is not None:
             # A new identity for each run: the leases of an earlier one are not its own.
             self.identity = new_identity()
         context = Context(
             self.alias, self.describe(), self.options, self._handlers, self._queue_options
         )
         with telemetry.silence():
-            self._run = run = Run(context, self.host)
+            self._latest_run = run = Run(context, self._hosted_by)
         self._is_running = True
         if self._stop_asked:
             context.stop()
@@ -142,8 +141,8 @@ class Worker:
     def stop(self, *, at_once: bool = False) -> None:
         """Stop the worker, after running jobs finish or immediately. Thread-safe."""
         self._stop_asked = True
-        if self._is_running and self._run is not None:
-            self._run.context.stop(at_once=at_once)
+        if self._is_running and self._latest_run is not None:
+            self._latest_run.context.stop(at_once=at_once)
 
     @property
     def is_running(self) -> bool:
@@ -153,22 +152,22 @@ class Worker:
     @property
     def gave_up(self) -> bool:
         """Whether handlers still ran when the run ended. Python may wait for them at exit."""
-        return self._run is not None and self._run.shutdown.gave_up
+        return self._latest_run is not None and self._latest_run.shutdown.gave_up
 
     @property
     def limit_was_ignored(self) -> bool:
         """Whether it stopped because code of a job may have run on after its time limit."""
-        return self._run is not None and self._run.shutdown.limit_was_ignored
+        return self._latest_run is not None and self._latest_run.shutdown.limit_was_ignored
 
     @property
     def is_retired(self) -> bool:
         """Whether a job was interrupted on the main thread, so this process must run no other."""
-        return self._run is not None and self._run.shutdown.is_retired
+        return self._latest_run is not None and self._latest_run.shutdown.is_retired
 
     @property
     def handover(self) -> Handover | None:
         """See `Run.handover`."""
-        return self._run.handover if self._run else None
+        return self._latest_run.handover if self._latest_run else None
 
     def _queue_options(self, name: str) -> conf.QueueOptions:
         if self._queue is not None and name == self._queue.name:
@@ -193,9 +192,9 @@ class Worker:
 
 def _host_alias(name: str) -> property:
     def assign(worker: Worker, value: object) -> None:
-        worker.host = replace(worker.host, **{name: value})  # type: ignore[arg-type]
+        worker._hosted_by = replace(worker._hosted_by, **{name: value})  # type: ignore[arg-type]
 
-    return property(lambda worker: getattr(worker.host, name), assign)
+    return property(lambda worker: getattr(worker._hosted_by, name), assign)
 
 
 # Programs may set these on the worker itself, as in `worker.on_start = ...`.

@@ -102,7 +102,7 @@ class ConformanceTests(TransactionTestCase):
     @skipIf(IS_PLAIN, WHY)
     def test_time_limit_ends_with_job_timeout(self):
         def overrun(working):
-            [claimed] = working._run.context.claimed_jobs.all()
+            [claimed] = working._latest_run.context.claimed_jobs.all()
             claimed.since -= HOUR
 
         with self.settings(NOBROKER={**SETTINGS, "TIMEOUT": HOUR}):

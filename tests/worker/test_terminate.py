@@ -80,7 +80,7 @@ class WorkerTests(LimitCase):
     @tag("any-database")
     def test_request_that_arrives_while_connections_are_checked_is_not_lost(self):
         def before_job(sessions):
-            for one in working._run.context.claimed_jobs.all():
+            for one in working._latest_run.context.claimed_jobs.all():
                 one.abort(Terminated())
 
         def handler(job):

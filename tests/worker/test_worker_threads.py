@@ -138,7 +138,7 @@ class DeathTests(WorkerCase):
         def start(part):
             if part.name == "nobroker-runner-1":
                 needed.set()
-                eventually(lambda: up.worker._run.context.claimed_jobs.unfinished < 2)
+                eventually(lambda: up.worker._latest_run.context.claimed_jobs.unfinished < 2)
                 raise error
             real(part)
 
@@ -240,7 +240,7 @@ class ShutdownTests(WorkerCase):
             is_away.set()
             up.worker.stop()
             free.set()
-            eventually(lambda: up.worker._run.context.claimed_jobs.unfinished == 0)
+            eventually(lambda: up.worker._latest_run.context.claimed_jobs.unfinished == 0)
             self.assertEqual(states(job), ["leased"])
             is_away.clear()
             up.wait()
@@ -255,7 +255,7 @@ class ShutdownTests(WorkerCase):
             Background(worker(lambda job: None, burst=False, shutdown_timeout=0)) as up,
         ):
             eventually(
-                lambda: up.worker.is_running and up.worker._run.context.counters.stats.leased
+                lambda: up.worker.is_running and up.worker._latest_run.context.counters.stats.leased
             )
         self.assertIn("in queue default", log.output[-1])
 
@@ -311,7 +311,7 @@ class ShutdownTests(WorkerCase):
             Background(worker(lambda job: None, burst=False)) as up,
         ):
             self.assertTrue(asked.wait(DEADLINE))
-            up.worker._run.context.stop(at_once=True)
+            up.worker._latest_run.context.stop(at_once=True)
             up.wait()
         self.assertIn("in queue default", log.output[-1])
 

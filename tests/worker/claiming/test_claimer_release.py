@@ -75,7 +75,8 @@ class BlockedTests(Quiet, TransactionTestCase):
         self.assertTrue(self.started.wait(DEADLINE))
         eventually(
             lambda: (
-                up.worker.is_running and up.worker._run.context.counters.stats.leased >= len(jobs)
+                up.worker.is_running
+                and up.worker._latest_run.context.counters.stats.leased >= len(jobs)
             )
         )
         eventually(lambda: states(*jobs).count("ready") == len(jobs) - 1)

@@ -121,7 +121,7 @@ class TimeoutTests(Quiet, TransactionTestCase):
         async def handler(job):
             if job.queue == "hangs":
                 await hang()
-            await asyncio.to_thread(eventually, lambda: up.worker._run.context.is_stopping)
+            await asyncio.to_thread(eventually, lambda: up.worker._latest_run.context.is_stopping)
             # Long enough to be cut off, if the worker did not wait.
             await asyncio.sleep(LIMIT)
             free.set()
@@ -214,7 +214,7 @@ class WriteLockTests(Quiet, TransactionTestCase):
         handler = policy(atomic=True)(lambda job: self.hang_first(job))
         with Background(worker(handler, burst=False, concurrency=3)) as up:
             self.assertTrue(self.hangs.wait(DEADLINE))
-            claimed_jobs = up.worker._run.context.claimed_jobs
+            claimed_jobs = up.worker._latest_run.context.claimed_jobs
             eventually(
                 lambda: (
                     sum(claimed.phase is Phase.AWAITING_LOCK for claimed in claimed_jobs.all()) == 2

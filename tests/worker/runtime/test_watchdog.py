@@ -48,8 +48,8 @@ class WatchdogTests(Quiet, TransactionTestCase):
         No part needs to stand still for long: its watch is told that it is late.
         """
         eventually(lambda: up.worker.is_running)
-        eventually(lambda: all(part.steps for part in up.worker._run.threads))
-        watches = [Watchdog([part]) for part in up.worker._run.threads]
+        eventually(lambda: all(part.steps for part in up.worker._latest_run.threads))
+        watches = [Watchdog([part]) for part in up.worker._latest_run.threads]
         for watch in watches:
             watch.check(0.0)
 
