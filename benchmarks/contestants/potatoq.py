@@ -16,8 +16,8 @@ class Contestant(tasks.TaskContestant):
 
     largest_call = None
     most_jobs = 4000
-    children = 2
-    tried = ({"children": 4}, {"threads": 4})
+    children = 4
+    tried = ({"children": 2}, {"children": 8}, {"children": 2, "threads": 4})
 
     @property
     def manner(self):
