@@ -43,6 +43,17 @@ class QuickstartTests(TestCase):
 
 
 class FiguresTests(SimpleTestCase):
+    def test_readme_rates_of_realistic_jobs_match_the_benchmarks_page(self):
+        table = page("docs/explanation/benchmarks.md").section("Realistic jobs")
+        ours, celery, procrastinate = (
+            table.partition(f"| {queue} | ")[2].split()[0]
+            for queue in ("django-nobroker", "Celery", "procrastinate")
+        )
+        self.assertIn(
+            f"{ours} tasks a second, compared with {celery} for Celery and {procrastinate} for",
+            " ".join(page("README.md").prose.split()),
+        )
+
     def test_readme_rates_match_the_benchmarks_page(self):
         peers = page("docs/explanation/benchmarks.md")
         readme = " ".join(page("README.md").prose.split())
