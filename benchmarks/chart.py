@@ -7,8 +7,8 @@ that the bars show.
 from dataclasses import dataclass
 from xml.sax.saxutils import escape
 
-WIDTH = 860
-LABELS = 300
+WIDTH = 890
+LABELS = 330
 VALUES = 90
 ROW, BAR, TITLE, MARGIN = 22, 14, 44, 12
 
