@@ -53,11 +53,14 @@ class WatchdogTests(Quiet, TransactionTestCase):
         for watch in watches:
             watch.check(0.0)
 
-        def left():
-            return [error for watch in watches if (error := watch.check(LIMIT + 1))]
+        def stalled():
+            # Below the limit, no stack is read. Python 3.11 can garble that of a running thread.
+            for watch in watches:
+                watch.check(STALLED_AFTER + 1)
+            return [watch for watch in watches if not watch.is_progressing]
 
-        eventually(lambda: len(left()) == but)
-        return [str(error) for error in left()]
+        eventually(lambda: len(stalled()) == but)
+        return [str(watch.check(LIMIT + 1)) for watch in stalled()]
 
     def test_watchdog_names_each_hung_component(self):
         listener = FileListener if connection.vendor == "sqlite" else Listener
