@@ -179,6 +179,9 @@ class WorkerConnection:
         # What the thread is doing, for the log.
         self.activity = activity
         self._errors = RepeatLog()
+        self._outages = RepeatLog()
+        # Whether the current outage has kept a connection from being opened.
+        self._could_not_connect = False
         # Whether the end of the current outage is to be logged.
         self._logs_recovery = False
         self._share_wait = share_wait
@@ -234,6 +237,8 @@ class WorkerConnection:
     def close(self) -> None:
         """Close this thread's connection, unless it is in a transaction of the caller's."""
         self._errors.flush()
+        if self._down_since is not None:
+            self._outages.flush()
         connection = connections[self.alias]
         if not connection.in_atomic_block:
             connection.close()
@@ -258,6 +263,7 @@ class WorkerConnection:
         if self._down_since is None:
             self._down_since = monotonic()
             self._logs_recovery = False
+        self._could_not_connect |= connections[self.alias].connection is None
         self._log_outage(error)
         discard(self.alias)
 
@@ -266,7 +272,7 @@ class WorkerConnection:
         message = "The worker cannot use the database %r while %s: %s. "
         message += "Check its free disk space. Retrying." if is_full else "Retrying."
         args = self.alias, self.activity, one_line(error)
-        if not self._errors.log(one_line(error), logging.WARNING, message, *args):
+        if not self._outages.log(one_line(error), logging.WARNING, message, *args):
             return
         # A full database still answers queries, which is no sign of recovery.
         self._logs_recovery = not is_full
@@ -285,6 +291,9 @@ class WorkerConnection:
                 self.alias,
                 monotonic() - self._down_since,
             )
+        if self._could_not_connect:
+            # This outage is over. Other errors are remembered, as reads may work while writes fail.
+            self._outages, self._could_not_connect = RepeatLog(), False
         self._pause = 0.0
         self._down_since = None
 

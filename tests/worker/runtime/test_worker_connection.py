@@ -159,6 +159,30 @@ class WorkerConnectionTests(Quiet, TransactionTestCase):
             self.assertIn("while saving outcomes: cannot write. ", log.output[0])
             self.assertIn(last, log.output[-1])
 
+    @mock.patch.object(repeats, "monotonic", lambda: 0.0)
+    def test_only_an_ongoing_outage_is_logged_at_close(self):
+        for has_ended, last in [(True, "reconnected"), (False, "2 more time")]:
+            db = WorkerConnection("default")
+            with self.assertLogs("django_nobroker", "WARNING") as log:
+                for _ in range(3):
+                    with self.assertRaises(Unreachable):
+                        db.run(Failing(OperationalError("gone away")))
+                if has_ended:
+                    db.run(Group.objects.count)
+                db.close()
+            self.assertIn(last, log.output[-1])
+
+    @mock.patch.object(repeats, "monotonic", lambda: 0.0)
+    def test_second_failure_to_connect_is_logged_like_the_first(self):
+        refusing = mock.patch.object(sql, "open_connection", side_effect=OperationalError("down"))
+        for _ in range(2):
+            connection.close()
+            with self.assertLogs("django_nobroker", "WARNING") as log:
+                with refusing, self.assertRaises(Unreachable):
+                    self.db.run(Group.objects.count)
+                self.db.run(Group.objects.count)
+            self.assertEqual(["cannot use" in line for line in log.output], [True, False])
+
     def test_each_failure_lengthens_the_pause_up_to_a_limit(self):
         pauses = []
         for _ in range(12):
