@@ -25,9 +25,10 @@ _PATH_TOKEN = re.compile(
     r"/(?:services/T\w{1,20}+/B\w{1,20}+/|api/webhooks/\d{1,25}+/|bot\d{1,20}+:)([\w-]{20,500}+)"
 )
 # The body of a PEM block with a private key. Its line breaks may be escaped, and its end cut off.
+# In the traceback of an exception group, each line starts with "|".
 _PRIVATE_KEY = re.compile(
     r"-----BEGIN [A-Z0-9 ]{0,30}PRIVATE KEY(?: BLOCK)?-----"
-    r"(?=(?s:.){0,200}?[A-Za-z0-9+/]{16})((?:[\w\s+/=:,.\\]++|-(?!-))++)"
+    r"(?=(?s:.){0,200}?[A-Za-z0-9+/]{16})((?:[\w\s+/=:,.|\\]++|-(?!-))++)"
 )
 _PARAMETER = re.compile(r"(?:^|[?&#]|&amp;)([\w.\[\]%-]{1,100}+)=")
 _PARAMETER_VALUE = re.compile(r"""([^\s&#"'<>\\]++)""")
