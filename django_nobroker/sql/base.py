@@ -408,9 +408,13 @@ class Dialect:
         """Return whether this session's transactions use REPEATABLE READ or stricter isolation."""
         return False
 
-    def transaction_has_one_snapshot(self, connection: BaseDatabaseWrapper) -> bool:
-        """Like `has_one_snapshot`, for the open transaction, which may have set its own level."""
+    def in_writable_snapshot(self, connection: BaseDatabaseWrapper) -> bool:
+        """Return whether the open transaction has one snapshot, and isn't known to be READ ONLY."""
         return self.has_one_snapshot(connection)
+
+    def in_statement(self, connection: BaseDatabaseWrapper) -> bool:
+        """Return whether a query would hang, because one such as COPY is still running."""
+        return False
 
     def session_is_idle(self, connection: BaseDatabaseWrapper) -> bool:
         """Return whether the session is outside any transaction, as far as the driver knows."""

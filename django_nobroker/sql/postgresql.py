@@ -352,8 +352,15 @@ SELECT job.queue, job.priority, job.lease_losses, {self.due_in}, {self.begins_at
         with nullcontext() if is_open else transaction.atomic(using=connection.alias):
             return bool(session_value(connection, ISOLATION) != READ_COMMITTED)
 
-    def transaction_has_one_snapshot(self, connection: BaseDatabaseWrapper) -> bool:
-        return bool(asked(connection, ISOLATION) != READ_COMMITTED)
+    def in_writable_snapshot(self, connection: BaseDatabaseWrapper) -> bool:
+        if asked(connection, ISOLATION) == READ_COMMITTED:
+            return False
+        return bool(asked(connection, "SHOW transaction_read_only") == "off")
+
+    def in_statement(self, connection: BaseDatabaseWrapper) -> bool:
+        # psycopg 3 holds this lock throughout cursor.copy() and cursor.stream().
+        lock = getattr(connection.connection, "lock", None)
+        return bool(lock and lock.locked())
 
     def session_is_idle(self, connection: BaseDatabaseWrapper) -> bool:
         # 0 is IDLE in libpq, for psycopg 3 and 2 alike.

@@ -4,7 +4,8 @@ A report is written at once, unless it can be left to the job's worker and one o
 
 - The handler is in a transaction. The report would be invisible there, and its lock on the job's
   row would block renewals and cancellations until the commit.
-- The write has failed because of a lock.
+- The write has failed because of a lock, a timeout or a READ ONLY transaction.
+- The handler's connection is busy with a statement such as COPY.
 """
 
 from __future__ import annotations
@@ -13,7 +14,7 @@ import os
 from collections.abc import Iterable, Sequence
 from contextlib import nullcontext
 
-from django.db import Error, connections, transaction
+from django.db import Error, OperationalError, connections, transaction
 from django.db.backends.base.base import BaseDatabaseWrapper
 
 from .. import compat, sql
@@ -31,8 +32,6 @@ class Deferred:
     # The handler's newest report, and the last one that the worker has written.
     newest: Report | None = None
     saved: Report | None = None
-    # Whether the attempt uses transactions that end with an ack or a checkpoint.
-    writes_job_row = False
 
     def __init__(self) -> None:
         # A process that the handler forks must write its reports itself.
@@ -42,30 +41,39 @@ class Deferred:
 def record(alias: str, job: Job, report: Report) -> bool:
     """Write a report, or leave it to the worker; return whether the job is still held."""
     connection, deferred = connections[alias], job.deferred_progress
+    if sql.dialect(connection).in_statement(connection):
+        # A transaction's isolation level can't be queried now, so its report is dropped.
+        if deferred is not None and not compat.in_transaction(connection):
+            deferred.newest = report
+        return True
     if deferred is None or deferred.pid != os.getpid():
         return despite_cursor(_write, connection, job, report)
-    if not _should_defer(connection, deferred):
+    if not _should_defer(connection):
         supersede(job, report)
         try:
             # In a savepoint, so that an error doesn't break the handler's transaction.
             with transaction.atomic(using=alias) if connection.in_atomic_block else nullcontext():
                 return despite_cursor(_write, connection, job, report)
         except Error as error:
-            if connection.needs_rollback or not sql.dialect(connection).is_conflict(error):
+            if connection.needs_rollback or not _may_work_later(connection, error):
                 raise
     deferred.newest = report
     return Job.objects.using(alias).filter(pk=job.id, fence=job.lease_fence).exists()
 
 
-def _should_defer(connection: BaseDatabaseWrapper, deferred: Deferred) -> bool:
+def _should_defer(connection: BaseDatabaseWrapper) -> bool:
     # The worker's write would wait for this transaction on SQLite, and under REPEATABLE READ it
     # would make a later ack or checkpoint fail.
     dialect = sql.dialect(connection)
     return compat.in_transaction(connection) and not (
-        dialect.has_single_writer
-        or dialect.has_one_snapshot(connection)
-        or (deferred.writes_job_row and dialect.transaction_has_one_snapshot(connection))
+        dialect.has_single_writer or dialect.in_writable_snapshot(connection)
     )
+
+
+def _may_work_later(connection: BaseDatabaseWrapper, error: Error) -> bool:
+    if sql.dialect(connection).is_conflict(error):
+        return True
+    return isinstance(error, OperationalError) and connection.is_usable()
 
 
 def _write(connection: BaseDatabaseWrapper, job: Job, report: Report) -> bool:

@@ -135,8 +135,6 @@ def lock_if_needed(connection: BaseDatabaseWrapper, claimed: ClaimedJob) -> None
     The renewer extends leases in transactions of its own. A transaction that sees one
     snapshot from start to end cannot write to a row that has changed meanwhile.
     """
-    if deferred := claimed.job.deferred_progress:
-        deferred.writes_job_row = True
     if not sql.dialect(connection).has_one_snapshot(connection):
         return
     if not settle.lock(connection.alias, claimed.job):

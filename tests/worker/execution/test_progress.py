@@ -166,18 +166,52 @@ class OwnIsolationTests(ProgressCase):
         for handler in (
             policy(atomic=True)(lambda job: self.report(job)),
             lambda job: job.step("report", self.report, job),
+            transaction.atomic(lambda job: self.report(job) or Queue().ack(job)),
         ):
             self.assertEqual(self.finish(handler).progress, 0.5)
 
     def test_report_in_a_read_only_snapshot_is_visible_before_the_commit(self):
         def handler(job):
-            self.assertFalse(sql.dialect(connection).has_one_snapshot(connection))
+            job.step("name", lambda: "users.csv")
             with transaction.atomic():
                 run_sql("SET TRANSACTION ISOLATION LEVEL REPEATABLE READ READ ONLY")
                 job.set_progress(0.5, "rows")
                 eventually(lambda: visible(job) == (0.5, "rows"))
 
         self.finish(handler)
+
+    def test_snapshot_does_not_hide_the_reports_of_later_transactions(self):
+        def handler(job):
+            transaction.atomic(self.report)(job)
+            with transaction.atomic():
+                job.set_progress(0.75, "rows")
+                eventually(lambda: visible(job) == (0.75, "rows"))
+
+        self.finish(handler)
+
+
+@skipUnless(connection.Database.__name__ == "psycopg", "needs cursor.copy()")
+@skipIf(type(sql.dialect(connection)) is sql.Dialect, "needs the database's own SQL")
+class CopyTests(ProgressCase):
+    def load(self, job):
+        with connection.cursor() as cursor, cursor.copy("COPY auth_group(name) FROM STDIN") as rows:
+            rows.write_row(["imported"])
+            job.set_progress(0.5)
+            if unsaved := reporting.unsaved([job]):
+                elsewhere(reporting.save, "default", unsaved)
+
+    def test_report_is_left_to_the_worker(self):
+        self.assertEqual(self.finish(self.load).progress, 0.5)
+        self.assertEqual(Group.objects.count(), 1)
+
+    def test_report_in_a_snapshot_does_not_conflict_with_the_ack(self):
+        @policy(atomic=True)
+        def handler(job):
+            run_sql("SET TRANSACTION ISOLATION LEVEL REPEATABLE READ")
+            self.load(job)
+
+        self.finish(handler)
+        self.assertEqual(Group.objects.count(), 1)
 
 
 class LockTests(ProgressCase):
@@ -203,6 +237,18 @@ class LockTests(ProgressCase):
         with project_default(REPEATABLE_READ[connection.vendor]):
             self.assertEqual(self.finish(handler).progress_note, "kept")
         self.assertEqual(Group.objects.count(), 2)
+
+    @on_servers
+    def test_read_only_snapshot_does_not_fail_the_job(self):
+        @transaction.atomic
+        def handler(job):
+            run_sql("SET TRANSACTION READ ONLY")
+            Group.objects.count()
+            job.set_progress(0.5, "kept")
+            Group.objects.count()
+
+        with project_default(REPEATABLE_READ[connection.vendor]):
+            self.assertEqual(self.finish(handler).progress_note, "kept")
 
     def test_loop_over_an_iterator_can_report_and_extend_while_others_write(self):
         def handler(job):
