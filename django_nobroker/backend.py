@@ -6,7 +6,7 @@ Imported by `@task`, before the apps are ready: models are imported inside funct
 from __future__ import annotations
 
 import logging
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from functools import partial
 from operator import is_not
 from typing import TYPE_CHECKING, Any, ParamSpec, TypeVar
@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Any, ParamSpec, TypeVar
 from asgiref.sync import sync_to_async
 from django.apps import apps
 from django.conf import settings
-from django.core.checks import CheckMessage, Error
+from django.core.checks import CheckMessage, Error, Warning
 from django.core.exceptions import ImproperlyConfigured
 from django.db.models import Exists, OuterRef
 
@@ -229,7 +229,25 @@ class NobrokerBackend(BaseTaskBackend):
             found.append(
                 Error(f"{where} needs django_nobroker in INSTALLED_APPS.", id="nobroker.E025")
             )
-        return [*found, *self._check_database(where), *forwarding.check(self)]
+        return [
+            *found,
+            *self._check_keys(where),
+            *self._check_database(where),
+            *forwarding.check(self),
+        ]
+
+    def _check_keys(self, where: str) -> Iterator[CheckMessage]:
+        # A project's subclass may read keys of its own.
+        if not type(self).__module__.startswith("django_nobroker."):
+            return
+        for key in sorted(self.params.keys() - {"BACKEND", "QUEUES", "OPTIONS"}, key=str):
+            if (name := str(key).upper()) in OPTIONS:
+                hint = f"Set {where}['OPTIONS'][{name!r}] instead."
+            elif name in conf.QUEUE_KEYS | conf.PROJECT_KEYS and name != "QUEUES":
+                hint = f"Set NOBROKER[{name!r}] instead."
+            else:
+                hint = "Valid keys are BACKEND, QUEUES and OPTIONS. Job options go in NOBROKER."
+            yield Warning(f"{where}[{key!r}] is ignored.", hint=hint, id="nobroker.W022")
 
     def _check_database(self, where: str) -> list[CheckMessage]:
         alias = self.options.get("DATABASE")

@@ -10,7 +10,7 @@ from django.core.checks import CheckMessage, Error, Warning
 from django.db import DEFAULT_DB_ALIAS, router
 
 from . import conf
-from .policies import policy_of
+from .policies import backoff_warning, policy_of
 from .values.arguments import can_call, find_function
 
 
@@ -24,6 +24,32 @@ def check_settings(**kwargs: Any) -> list[CheckMessage]:
         )
         for problem in conf.problems()
     ]
+
+
+def check_ignored(**kwargs: Any) -> list[CheckMessage]:
+    """Return a warning for each BACKOFF that is cut, and each option that a HANDLER ignores."""
+    if conf.problems():
+        return []
+    places = _options_by_place()
+    found: dict[str, str] = {}
+    for where, options in places.items():
+        is_own = where == "NOBROKER" or options.backoff is not places["NOBROKER"].backoff
+        if is_own and (text := backoff_warning(options.backoff, f"{where}['BACKOFF']")):
+            found[text] = "nobroker.W012"
+        policy, ignores = options.handler_policy(), f"The handler {options.handler} ignores"
+        if policy.max_attempts not in (None, options.max_attempts):
+            text = f"{ignores} max_attempts in its @policy. Set MAX_ATTEMPTS for its queue."
+            found[text] = "nobroker.W013"
+        if policy.forward_to:
+            text = f"{ignores} forward_to in its @policy. Only a task can be forwarded."
+            found[text] = "nobroker.W013"
+    return [Warning(text, id=check_id) for text, check_id in found.items()]
+
+
+def _options_by_place() -> dict[str, conf.QueueOptions]:
+    current = conf.current()
+    named = {f"NOBROKER['QUEUES'][{name!r}]": found for name, found in current.queues.items()}
+    return {"NOBROKER": current.defaults, **named}
 
 
 def check_router(**kwargs: Any) -> list[CheckMessage]:
@@ -62,10 +88,8 @@ def check_handlers(**kwargs: Any) -> list[CheckMessage]:
     """Return a warning for each HANDLER that cannot be imported here, or called."""
     if conf.problems():
         return []
-    current = conf.current()
-    named = {f"NOBROKER['QUEUES'][{name!r}]": found for name, found in current.queues.items()}
     places: dict[str, str] = {}
-    for where, options in {"NOBROKER": current.defaults, **named}.items():
+    for where, options in _options_by_place().items():
         if options.handler is not None:
             places.setdefault(options.handler, where)
     return [

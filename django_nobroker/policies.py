@@ -9,7 +9,7 @@ from __future__ import annotations
 import logging
 import math
 import random
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Container, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, fields
 from datetime import datetime, timedelta
 from typing import TYPE_CHECKING, Any, Literal, TypedDict, TypeVar, Unpack
@@ -17,6 +17,7 @@ from typing import TYPE_CHECKING, Any, Literal, TypedDict, TypeVar, Unpack
 from .exceptions import QueueError
 from .gates import Gates, Limits, Rates, Unique, combine, override
 from .values.arguments import QUEUE_NAME, Expires, checked_expires, seconds_of, whole_number
+from .values.ignored import warn
 
 logger = logging.getLogger("django_nobroker")
 
@@ -114,6 +115,17 @@ def checked_backoff(value: Any, name: str) -> BackoffPolicy:
         raise QueueError(f"{name}: {error}") from None
 
 
+def backoff_warning(backoff: BackoffPolicy | None, name: str) -> str | None:
+    """Return a warning if `max_delay` cuts even the first wait."""
+    # A subclass may ignore `max_delay`, and tests set a tiny one to turn the waits off.
+    if type(backoff) is not BackoffPolicy or not backoff.base > backoff.max_delay > 1:
+        return None
+    return (
+        f"{name} has a base of {backoff.base:.10g} seconds, but max_delay cuts every wait to "
+        f"{backoff.max_delay:.10g}. Set max_delay to {backoff.base:.10g} or more."
+    )
+
+
 class PolicyError(QueueError, TypeError):
     """A decorator is used wrongly. Also a QueueError, like every other invalid policy."""
 
@@ -142,14 +154,18 @@ OPTIONS = tuple(PolicyOptions.__annotations__)
 SYNONYMS = {
     "max_retries": "max_attempts",
     "retries": "max_attempts",
+    "retry": "max_attempts",
+    "retry_delay": "backoff",
     "retry_backoff": "backoff",
     "autoretry_for": "retry_on",
+    "job_timeout": "timeout",
     "time_limit": "timeout",
     "soft_time_limit": "timeout",
     "on_failure": "on_dead",
     "link_error": "on_dead",
     "rate_limit": "rate",
     "queue": "queue_name",
+    "context": "takes_context",
     "bind": "takes_context",
     "delay": "run_after",
     "countdown": "run_after",
@@ -232,6 +248,7 @@ def policy(**options: Unpack[PolicyOptions]) -> Callable[[Handler], Handler]:
     """
     refuse_unknown("@policy", options, OPTIONS)
     chosen = _checked(options)
+    _warn_of_ignored(chosen, options)
     return lambda function: _attach(function, chosen)
 
 
@@ -244,7 +261,24 @@ def extend(function: Callable[..., Any], options: Mapping[str, Any]) -> None:
                 f"{getattr(function, '__name__', function)} has {name}={value!r:.80} in @task, but "
                 f"{name}={below[name]!r:.80} in @policy. Remove one of them."
             )
-    _attach(function, _checked({**below, **options}))
+    chosen = _checked({**below, **options})
+    _warn_of_ignored(chosen, options.keys() - below.keys())
+    _attach(function, chosen)
+
+
+def _warn_of_ignored(chosen: Policy, added: Container[str]) -> None:
+    """Warn if another value overrules one of the options that a decorator has added."""
+    if "backoff" in added and (warning := backoff_warning(chosen.backoff, "backoff")):
+        warn(warning)
+    if "retry_on" in chosen.given and ("retry_on" in added or "dead_on" in added):
+        listed = chosen.retry_on if isinstance(chosen.retry_on, tuple) else (chosen.retry_on,)
+        # To name the same class in both is a way to exempt it from a shared list.
+        for kind in listed:
+            if any(issubclass(parent, chosen.dead_on) for parent in kind.__bases__):
+                warn(
+                    f"{kind.__name__} is in retry_on, but is never retried, because dead_on has "
+                    "its base class. Remove that: errors outside retry_on are not retried anyway."
+                )
 
 
 def refuse_unknown(what: str, given: Iterable[str], known: Sequence[str]) -> None:
@@ -263,6 +297,8 @@ def refuse_unknown(what: str, given: Iterable[str], known: Sequence[str]) -> Non
             advice = f"Set it for each call, with using({meant}=...)."
         else:
             advice = f"Valid options are {', '.join(known)}."
+        if meant == "max_attempts" != name:
+            advice += " The first run counts too, so pass the number of retries plus one."
         raise PolicyError(f"{what} does not accept {name}. {advice}")
 
 

@@ -29,6 +29,7 @@ from .output.texts import without_message_secrets
 from .policies import (
     TIMEOUT,
     BackoffPolicy,
+    backoff_warning,
     checked_attempts,
     checked_backoff,
     checked_limit,
@@ -45,6 +46,7 @@ from .transitions.conflicts import despite_cursor
 from .transitions.enqueue import EnqueueOptions, check_gates_on_commit, on_commit, options_of
 from .values.arguments import Expires, seconds_of, whole_number
 from .values.failures import Failure
+from .values.ignored import warn
 from .values.keys import checked_key, whole_number_in
 from .values.payloads import encode
 
@@ -86,6 +88,8 @@ class Queue:
             own["max_attempts"] = checked_attempts(max_attempts)
         if backoff is not None:
             own["backoff"] = checked_backoff(backoff, "backoff")
+            if warning := backoff_warning(own["backoff"], "backoff"):
+                warn(warning)
         self._own = own
         self._leaser = Leaser(self.name)
 

@@ -29,6 +29,7 @@ from ..reports.access import may
 from ..reports.figures import Moment
 from ..reports.schedules import is_late, with_status
 from ..reports.states import Status
+from ..tasks.calls import ignored_keys
 from ..tasks.periodic import DEFAULTS, Columns, inherits, terms_of
 from ..transitions import periodic
 from ..values import masks, payloads
@@ -198,8 +199,19 @@ class ScheduleForm(_Form):
                 self.warnings.append(text % {"error": error})
         except QueueError as error:
             self.add_error("task", str(error))
+        self._refuse_ignored(given)
         terms = {**DEFAULTS, **chosen, **self.terms}
         return {**given, "queue": terms["queue"], "priority": terms["priority"]}
+
+    def _refuse_ignored(self, given: dict[str, Any]) -> None:
+        # A task that has an error of its own is no longer in `given`.
+        if given.get("task") != "" and (warning := ignored_keys(given["payload_text"])):
+            self.add_error("payload_text", warning)
+        # The field is required, so accept whatever the form was filled with.
+        unchanged = ("UTC", settings.TIME_ZONE, self.instance.timezone)
+        if given.get("every") and given.get("timezone", "UTC") not in unchanged:
+            text = _("An interval is counted in UTC. For a local time, enter a cron expression.")
+            self.add_error("timezone", text)
 
     @property
     def columns(self) -> Columns:

@@ -60,6 +60,14 @@ def unrunnable(alias: str) -> Iterator[Unrunnable]:
         yield from _problems(alias, Unrunnable(queue, path, "", own[0][0], len(own)), own)
 
 
+def ignored_arguments(alias: str) -> Iterator[str]:
+    """Yield a warning for each schedule that runs its task without some of its stored arguments."""
+    for (queue, path), rows in sorted(_schedules(alias).items()):
+        for name, text in rows:
+            if warning := calls.ignored_keys(text):
+                yield f"Schedule {name} runs {path} in queue {queue}. {warning}"
+
+
 def _schedules(alias: str) -> dict[tuple[str, str], list[Row]]:
     """Return the schedules that this release would have, paused or not, by queue and task."""
     setting, columns = wanted(alias), ("queue", "task", "payload_text")

@@ -8,14 +8,26 @@ from __future__ import annotations
 
 import contextlib
 import inspect
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import (
+    AsyncIterator,
+    Awaitable,
+    Callable,
+    Iterable,
+    Iterator,
+    Mapping,
+    Sequence,
+)
 from dataclasses import dataclass, field
 from datetime import datetime
 from enum import Enum
 from functools import lru_cache
 from typing import TYPE_CHECKING, Any
 
+from django.db.models import Model
+
 from ..exceptions import SerializationError
+from ..outcomes import HandlerOutcome
+from ..policies import CALL_OPTIONS, SYNONYMS
 from ..values import payloads
 from ..values.arguments import plain_signature
 from . import typed
@@ -26,7 +38,7 @@ if TYPE_CHECKING:
     from .framework import Task
 
 # Options of using() that are often passed to enqueue() by mistake.
-JOB_OPTIONS = ("job_id", "subject", "priority", "queue_name", "run_after", "backend", "expires")
+JOB_OPTIONS = (*CALL_OPTIONS, "priority", "queue_name", "backend", "expires", "timeout")
 _CONTEXTLIB = vars(contextlib)
 
 
@@ -83,7 +95,13 @@ def for_task(task: Task[..., Any], arguments: Iterable[Any]) -> list[Call]:
     for pair in arguments:
         is_plain = type(pair) is tuple and len(pair) == 2 and type(pair[1]) is dict
         args, kwargs = pair if is_plain and type(pair[0]) in (tuple, list) else checked_pair(pair)
-        call = encoded(args, kwargs, task.run_after)
+        try:
+            call = encoded(args, kwargs, task.run_after)
+        except TypeError:
+            # Converting a value doesn't help if the task has no parameter for it.
+            if isinstance(args, Sequence):
+                check_arguments(task, args, kwargs)
+            raise
         if (shape := (len(call.args), *call.kwargs)) != checked:
             check_arguments(task, call.args, call.kwargs)
             checked = shape
@@ -122,6 +140,18 @@ def read(text: str, where: Callable[[], str]) -> Call:
     return Call(args, kwargs, _time(payload["run_after"]) if "run_after" in payload else None)
 
 
+def ignored_keys(text: str, known: Iterable[str] = ("args", "kwargs")) -> str | None:
+    """Return a warning if a task's payload has keys that the task will not receive."""
+    with contextlib.suppress(SerializationError):
+        payload = payloads.decode(text)
+        if isinstance(payload, dict) and (keys := sorted(payload.keys() - known)):
+            return (
+                f"The task does not receive {', '.join(map(repr, keys)):.200}. Write its arguments "
+                'as {"args": [...], "kwargs": {...}}.'
+            )
+    return None
+
+
 def stored(call: Call) -> str:
     """Return the payload of a call as JSON text, or raise SerializationError."""
     return payloads.encode(call.payload)
@@ -153,9 +183,22 @@ def _plain(value: Any, where: str) -> Any:
     except (TypeError, ValueError) as error:
         place, refused = _refused(value, where)
         advice = payloads.instead_of(refused)
-        if where != RETURN_VALUE and isinstance(refused, (*typed.SCALARS, Enum)):
+        if where == RETURN_VALUE:
+            advice = _instead_of_returning(refused)
+        elif isinstance(refused, (*typed.SCALARS, Enum)):
             advice += ", or annotate the parameter and use @task(typed=True)"
         raise type(error)(f"{error} in {place or 'the value'}; {advice}.") from None
+
+
+def _instead_of_returning(value: Any) -> str:
+    kind = value if isinstance(value, type) else type(value)
+    if issubclass(kind, HandlerOutcome):
+        return f"write `raise {kind.__name__}(...)` instead of returning it"
+    advice = "use its pk" if isinstance(value, Model) else payloads.instead_of(value)
+    if isinstance(value, Awaitable | Iterator | AsyncIterator):
+        # Its code may not have run yet.
+        return advice
+    return f"{advice}, or return nothing. The task has done its work; a retry would run it again"
 
 
 def _refused(value: Any, where: str) -> tuple[str, Any]:
@@ -200,13 +243,14 @@ def check_arguments(task: Task[..., Any], args: Sequence[Any], kwargs: Mapping[s
     if error := mismatch(task, args, kwargs):
         takes = signature_of(task)
         hints = [
-            f" To set the job's {name}, use {task.name}.using({name}=...).enqueue(...)."
-            for name in JOB_OPTIONS
-            if name in kwargs and name not in takes.parameters
+            f" To set the job's {option}, use {task.name}.using({option}=...).enqueue(...)."
+            for name in kwargs
+            if (option := SYNONYMS.get(name, name)) in JOB_OPTIONS and name not in takes.parameters
         ]
         if not task.takes_context and [*takes.parameters][:1] == ["context"]:
             hints.append(" To have the worker pass the context, use @task(takes_context=True).")
-        raise TypeError(f"{task.module_path}: {error}. It takes {takes!s:.500}.{''.join(hints)}")
+        message = f"{task.module_path}: {error}. It takes {takes!s:.500}.{''.join(hints)}"
+        raise TypeError(message) from None
 
 
 def mismatch(task: Task[..., Any], args: Sequence[Any], kwargs: Mapping[str, Any]) -> str | None:

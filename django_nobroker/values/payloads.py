@@ -9,6 +9,7 @@ from dataclasses import is_dataclass
 from datetime import date, time, timedelta
 from decimal import Decimal
 from enum import Enum
+from inspect import isroutine
 from pathlib import PurePath
 from types import CoroutineType
 from typing import Any, Never
@@ -170,6 +171,11 @@ def _first_complaint(value: Any, where: str) -> str | None:
         found = (_first_complaint(item, f"{where}[{index}]") for index, item in enumerate(value))
         return next((complaint for complaint in found if complaint), None)
     kind = type(value).__name__
+    if where == "payload" and (isroutine(value) or hasattr(type(value), "module_path")):
+        return (
+            f"payload is a {kind:.100}, but a Queue takes only JSON data. To run a function, "
+            "decorate it with @task and call its own enqueue()."
+        )
     return f"{where} is a {kind:.100}, which JSON cannot represent; {instead_of(value)}."
 
 

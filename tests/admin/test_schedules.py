@@ -101,6 +101,7 @@ class FormTests(TestCase):
             ("cron", {"every": "", "cron": "0 0 31 2 *"}, "not a valid cron expression"),
             ("cron", {"every": "", "cron": "0 7 * * * * *"}, "must have five fields"),
             ("timezone", {"timezone": "Berlin"}, "Use a name like"),
+            ("timezone", {"timezone": "Pacific/Fiji"}, "enter a cron expression"),
             ("queue", {"queue": "a b"}, "is not a valid queue name"),
             ("payload_text", {"payload_text": "{"}, "JSON"),
         ):
@@ -140,6 +141,18 @@ class FormTests(TestCase):
         shown = self.client.post(page("sync"), filled(**task, every="600"), follow=True)
         self.assertNotContains(shown, "cannot be imported")
         self.assertEqual(Schedule.objects.filter(every=600, **terms).count(), 1)
+
+    def test_arguments_that_the_task_would_not_receive_are_refused(self):
+        task = "tests.task_samples.add"
+        errors = self.errors(task=task, payload_text='{"args": [1], "dry_run": true}')
+        self.assertIn("does not receive 'dry_run'", errors["payload_text"][0])
+        self.assertEqual({*self.errors(task=task)}, {"task", "payload_text"})
+
+    def test_interval_accepts_the_prefilled_time_zone(self):
+        with self.settings(TIME_ZONE="Asia/Tokyo"):
+            self.assertRedirects(self.client.post(ADD, filled(timezone="Asia/Tokyo")), LIST)
+        Schedule.objects.update(timezone="Pacific/Fiji")
+        self.assertRedirects(self.client.post(page("sync"), filled(timezone="Pacific/Fiji")), LIST)
 
     def test_schedules_from_settings_are_read_only(self):
         add(from_settings=True)

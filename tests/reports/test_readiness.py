@@ -44,6 +44,15 @@ class CheckTests(TestCase):
         self.assertEqual(list(readiness.unrunnable("default")), [])
         self.assertEqual(said()[1], 0)
 
+    def test_schedule_with_ignored_arguments_is_named_and_passes(self):
+        schedule("sums", samples.add, args=[1], every=60)
+        schedule("plain", queue="sync", payload={"all": True}, every=60)
+        self.assertNotIn("Warning", said()[0])
+        Schedule.objects.filter(name="sums").update(payload_text='{"args": [1], "dry_run": true}')
+        text, code = said()
+        self.assertRegex(text, "Schedule sums .* does not receive 'dry_run'")
+        self.assertEqual(code, 0)
+
     def test_missing_tasks_fail_the_check(self):
         for _ in range(3):
             insert(CALL, task="tests.task_samples.nosuch")

@@ -77,6 +77,11 @@ class Command(BaseCommand):
             if command.requires_system_checks:
                 verb.add_argument("--skip-checks", action="store_true", help="Skip system checks.")
             command.add_arguments(verb)
+        late = [word for word in self.argv[3:] if word in self.verbs]
+        if late and self.argv[2].startswith("-"):
+            # Otherwise argparse only says that the value of the option is not a verb.
+            fail, advice = parser.error, f"Put the verb before its options: nobroker {late[0]} ..."
+            parser.error = lambda message: fail(f"{message}\n{advice}")  # type: ignore[method-assign]
 
     def handle(self, *args: Any, **options: Any) -> None:
         command = self.verbs[options.pop("verb")]

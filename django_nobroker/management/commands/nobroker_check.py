@@ -52,6 +52,8 @@ class Command(BaseCommand):
                     f"{prefix}{found.task} in queue {found.queue}: {found.count} {found.kind}(s), "
                     f"starting with {found.kind} {found.first}. {found.reason}"
                 )
+            for warning in readiness.ignored_arguments(alias):
+                self.stdout.write(f"{prefix}Warning: {warning}")
         if errors:
             raise CommandError("\n".join(map(str, errors)), returncode=errors[0].returncode)
         if advice := [ADVICE[kind].format(count) for kind, count in counts.items() if count]:

@@ -47,6 +47,8 @@ class Command(BaseCommand):
         add(
             "handler",
             nargs="?",
+            # Checked while parsing too, or `high default` would only be an unrecognized argument.
+            type=handler_path if getattr(parser, "called_from_command_line", False) else str,
             help="module:function that runs the payload jobs; tasks need none. Default: the "
             "HANDLER of each queue.",
         )
@@ -153,6 +155,10 @@ class Command(BaseCommand):
 
     def handle(self, *args: Any, **options: Any) -> None:
         show_log(int(options["verbosity"]))
+        try:
+            handler_path(options["handler"])
+        except ArgumentTypeError as error:
+            raise CommandError(str(error), returncode=BAD_USAGE) from None
         if options["reload"]:
             self._check_reload(options)
             autoreload.run_with_reloader(self._work_until_reload, **options)
@@ -227,6 +233,16 @@ class Command(BaseCommand):
         """
         is_main = threading.current_thread() is threading.main_thread()
         return is_main and compat.is_from_command_line(self)
+
+
+def handler_path(given: Any) -> Any:
+    """Return the handler argument, unless it looks like the name of a queue."""
+    if given and isinstance(given, str) and "." not in given and ":" not in given:
+        raise ArgumentTypeError(
+            f"{given!r:.200} is not the dotted path of a function. To serve a queue, pass "
+            f"-q {given:.200}. Separate several queues with commas."
+        )
+    return given
 
 
 def number_of_processes(text: str) -> int:
