@@ -1,0 +1,177 @@
+"""Runs our side of the guide for huey, django-q2 and django-rq, as its tables have it."""
+
+import logging
+import sys
+from datetime import UTC, timedelta
+from unittest import mock
+
+from django.test import TestCase, override_settings, tag
+from django.utils import timezone
+from django.utils.module_loading import import_string
+
+import django_nobroker
+from django_nobroker import Batch, Job, signals, task
+from django_nobroker.clock import Ahead
+from django_nobroker.management.commands.nobroker_work import Command
+from django_nobroker.management.working import worker_options
+from django_nobroker.models import Schedule
+from django_nobroker.policies import policy_of
+from django_nobroker.testing import run_due
+
+from .pages import page
+
+
+def ours(theirs):
+    """Return the code that the guide gives for an idiom."""
+    lines = page("docs/how-to/from-huey-q2-rq.md").prose.split("\n")
+    [row] = [line for line in lines if line.startswith(f"| `{theirs}")]
+    return row.split("|")[2].split("`")[1]
+
+
+@task(takes_context=True)
+def follow(context, *args):
+    return [*args, *(one.result for one in context.job.dependencies())]
+
+
+@tag("any-database")
+@override_settings(NOBROKER={"MAX_ATTEMPTS": 1})
+class GuideTests(TestCase):
+    def setUp(self):
+        logging.disable()
+        self.addCleanup(logging.disable, logging.NOTSET)
+        self.names = {name: getattr(django_nobroker, name) for name in django_nobroker.__all__}
+        self.names.update(__name__=__name__, g=follow, timezone=timezone, timedelta=timedelta)
+        self.f = self.define(ours("@task()"))
+
+    def define(self, options, body="return value", parameters="value"):
+        decorator = options if options.startswith("@") else f"@task({options})"
+        exec(f"{decorator}\ndef f({parameters}): {body}", self.names)
+        module = sys.modules[__name__]
+        return self.enterContext(mock.patch.object(module, "f", self.names["f"], create=True))
+
+    def do(self, theirs, **names):
+        return eval(ours(theirs), self.names | names)
+
+    def value(self, result):
+        run_due()
+        return self.do("result.get", result=result)
+
+    def job(self, result):
+        run_due()
+        return Job.objects.get(pk=result.id)
+
+    def assertWaits(self, result, seconds):
+        job = self.job(result)
+        self.assertEqual(job.state, "ready")
+        self.assertGreaterEqual(job.available_at, job.created_at + timedelta(seconds=seconds - 1))
+        self.assertFalse(Job.objects.filter(pk=job.pk, available_at__gt=Ahead(seconds + 1)))
+
+    def test_calls_run_the_function(self):
+        for theirs in ("f(1)", "async_task", "f.delay"):
+            self.assertEqual(self.value(self.do(theirs)), 1)
+        self.assertEqual(self.do("f.call_local"), 1)
+        self.assertEqual([*map(self.value, self.do("f.map"))], [1, 2])
+        self.assertEqual(self.value(import_string(f"{__name__}.f").enqueue(3)), 3)
+        self.assertEqual(self.do("queue.fetch_job", result=self.f.enqueue(4)).args, [4])
+
+    def test_arguments_are_json_unless_typed(self):
+        f = self.define("", "return repr(value)")
+        self.assertEqual(self.value(f.enqueue((1, b"a"))), "[1, 'a']")
+        self.names["datetime"] = type(now := timezone.now())
+        f = self.define("typed=True", "return value.year", "value: datetime")
+        self.assertEqual(self.value(f.enqueue(now)), now.year)
+
+    def test_delayed_calls_wait(self):
+        when = timezone.now() + timedelta(seconds=60)
+        for theirs in ("f.schedule", "Schedule.ONCE", "enqueue_at"):
+            job = self.job(self.do(theirs, when=when))
+            self.assertGreater(job.available_at, when - timedelta(seconds=1))
+
+    def test_options_reach_the_job(self):
+        self.assertEqual(self.job(self.do("task_name")).subject, "shop-1")
+        self.assertEqual(self.job(self.do("timeout=")).timeout, 60)
+        job = self.job(self.do("get_queue"))
+        self.assertEqual((job.queue, job.timeout), ("high", 60))
+        f = self.define(ours("@job"))
+        self.assertEqual((self.job(f.enqueue(1)).queue, policy_of(f.func).timeout), ("high", 60))
+        self.assertIsNotNone(self.job(self.define(ours("expires")).enqueue(1)).expires_at)
+
+    def test_two_retries_wait_equally_long(self):
+        for theirs in ("retries=", "retry="):
+            result = self.define(ours(theirs), "1 / 0").enqueue(1)
+            for _ in range(2):
+                self.assertWaits(result, 600)
+                Job.objects.all().run_now()
+            self.assertEqual(self.job(result).state, "dead")
+
+    def test_task_chooses_its_waits(self):
+        options = f"{ours('context=')}, max_attempts=3"
+        result = self.define(options, ours("interval="), "context").enqueue()
+        for seconds in (60, 600):
+            self.assertWaits(result, seconds)
+            Job.objects.all().run_now()
+
+    def test_snooze_works_with_one_attempt(self):
+        self.assertWaits(self.define("", ours("raise RetryTask")).enqueue(1), 60)
+
+    def test_lock_drops_the_second_call(self):
+        self.define(ours("@lock_task")).enqueue_many([([1], {}), ([2], {})])
+        self.assertEqual(run_due().succeeded, 1)
+
+    def test_reused_job_id_does_nothing(self):
+        for value in (1, 2):
+            self.assertEqual(self.value(self.f.using(job_id="sync").enqueue(value)), 1)
+
+    def test_revoked_job_does_not_run(self):
+        result = self.f.enqueue(1)
+        self.do("result.revoke", result=result)
+        self.assertEqual(self.job(result).state, "cancelled")
+
+    def test_later_jobs_read_results(self):
+        for theirs in ("f.s(", "depends_on"):
+            self.assertEqual(self.value(self.do(theirs, result=self.f.enqueue(7))), [7])
+        self.do("group=", batch=(batch := Batch()))
+        self.assertEqual(self.value(follow.using(after=batch).enqueue()), [1])
+
+    def test_only_after_ended_continues_after_a_failure(self):
+        f = self.define("", "1 / 0")
+        for theirs, state in (("hook=", "done"), ("async_chain", "done"), ("depends_on", "ready")):
+            self.assertEqual(self.job(self.do(theirs, result=f.enqueue(1))).state, state)
+
+    def test_failure_reaches_the_hook_and_the_signal(self):
+        signal, seen = getattr(signals, ours("@signal")), []
+
+        def receive(job, **kwargs):
+            seen.append(job.pk)
+
+        signal.connect(receive)
+        self.addCleanup(signal.disconnect, receive)
+        with self.captureOnCommitCallbacks(execute=True):
+            job = self.job(self.define(ours("on_failure"), "1 / 0").enqueue(1))
+        self.assertEqual(Job.objects.get(task=follow).payload["args"], [job.pk])
+        self.assertEqual(seen, [job.pk])
+
+    def test_progress_is_stored(self):
+        body = f"{ours('get_current_job')}; return Job.objects.get().progress_note"
+        f = self.define(ours("context="), body, "context")
+        self.assertEqual(self.value(f.enqueue()), "half way")
+
+    @override_settings(TIME_ZONE="Asia/Tokyo")
+    def test_schedules_use_their_time_zones(self):
+        self.do("Schedule.CRON")
+        work = {"task": self.f.module_path, "args": [1]}
+        entry = eval(f"{{{ours('@periodic_task')}}}")
+        periodic = {"huey": work | entry, "daily": work | {"every": 86400}}
+        with self.settings(NOBROKER={"PERIODIC": periodic}):
+            run_due()
+        hours = {one.name: one.next_at.astimezone(UTC).hour for one in Schedule.objects.all()}
+        self.assertEqual(hours, {"sync": 18, "huey": 3, "daily": 0})
+
+    def test_worker_accepts_the_options(self):
+        def parsed(theirs):
+            name, *words = ours(theirs).split()
+            return worker_options(vars(Command().create_parser("", name).parse_args(words)))
+
+        self.assertEqual(parsed("run_huey").concurrency, 2)
+        self.assertEqual(parsed("qcluster").max_jobs, 500)
+        self.assertEqual([*parsed("rqworker").queues], ["high", "default"])
