@@ -134,6 +134,8 @@ def _install(path, kind, django, extras):
             "\nIf it was mysqlclient that could not be built, it lacks a compiler or the client "
             "library.\nOn Debian and Ubuntu: apt install libmariadb-dev pkg-config gcc python3-dev"
         )
+    if kind in ("browser", "portable", "tests"):
+        advice += "\nTo use packages that are already installed, run runtests.py --no-bootstrap."
     _run(command, f"The packages for {path.name} could not be installed", advice)
 
 

@@ -49,8 +49,8 @@ jobs:
       # Windows itself is tested above, so Wine is left out.
       - id: list
         run: |
-          uvx --with tox-uv tox list --no-desc | grep -vxE 'format|coverage|wine' >jobs
-          echo "jobs=$(jq -Rnc '[inputs]' jobs)" >>"$GITHUB_OUTPUT"
+          uvx --with tox-uv tox list --no-desc | grep -vxE 'format|coverage|wine' >jobs.txt
+          echo "jobs=$(jq -Rnc '[inputs]' jobs.txt)" >>"$GITHUB_OUTPUT"
 
   tox:
     name: ${{ matrix.job }}
@@ -68,7 +68,7 @@ jobs:
           persist-credentials: false
       - uses: astral-sh/setup-uv@v6
       - uses: mamba-org/setup-micromamba@v2
-        if: matrix.job == 'mysql'
+        if: matrix.job == 'mysql' || matrix.job == 'lint'
       - name: Install the programs that tests use
         run: |
           sudo apt-get update -qq
@@ -78,4 +78,6 @@ jobs:
         run: sudo sysctl kernel.apparmor_restrict_unprivileged_userns=0
       - name: Start PostgreSQL and MariaDB
         run: docker compose up --wait
-      - run: uvx --with tox-uv tox -e ${{ matrix.job }} -- --all
+      - run: uvx --with tox-uv tox -e "$JOB" -- --all
+        env:
+          JOB: ${{ matrix.job }}
