@@ -1,0 +1,201 @@
+"""The queryset of jobs. Nothing here writes: every change of a job is in `transitions`.
+
+Methods import `transitions` and `Job` when they are called, because both import this module.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from datetime import datetime, timedelta
+from typing import TYPE_CHECKING, Any, TypeVar
+
+from asgiref.sync import sync_to_async
+from django.db import models, router
+from django.db.models import Exists, F, OuterRef, Q, Value
+
+from .. import conf
+from ..clock import Now
+from ..indexes import WrittenOut
+from ..values import names
+from ..values.keys import subject_of
+from .membership import ROW_BY_ROW, MemberOf
+from .states import BLOCKED, NOT_DUE, SETTLED, State
+from .tickets import Ticket
+
+if TYPE_CHECKING:
+    from .batches import Batch
+    from .job import Job  # noqa: F401 - named in a string below
+
+Method = TypeVar("Method", bound=Callable[..., Any])
+
+
+def has_subject(subject: str) -> Q:
+    """Return the condition for a subject under any of its names, in a form that uses its index."""
+    if len(names.of_subject(subject)) > 1:
+        return Q(subject=subject)
+    # With equality, PostgreSQL would drop the subject from the ordering.
+    return Q(subject__gte=subject, subject__lte=subject)
+
+
+def alters_data(method: Method) -> Method:
+    """Keep a method away from templates and, like `delete()`, off the manager."""
+    vars(method).update(alters_data=True, queryset_only=True)
+    return method
+
+
+class JobQuerySet(models.QuerySet["Job"]):
+    """Jobs. The methods that change them work in chunks, and return how many they changed."""
+
+    def for_write(self) -> JobQuerySet:
+        """Return these jobs in the database given to `using()`, or else where jobs are written."""
+        from .job import Job
+
+        # Not `db`, which may be a read replica.
+        alias = self._db or conf.current().database or router.db_for_write(Job)  # type: ignore[attr-defined]
+        return self.using(alias)
+
+    def in_queue(self, name: str) -> JobQuerySet:
+        """Return the jobs of one queue."""
+        return self.filter(queue=name)
+
+    def with_key(self, queue: str, job_id: str | None) -> JobQuerySet:
+        """Return the job of a queue that has this key, if there is one."""
+        return self.filter(queue=queue, job_id=job_id)
+
+    def about(self, subject: str | models.Model) -> JobQuerySet:
+        """Return the jobs that have this subject, the newest first."""
+        key = subject if isinstance(subject, str) else subject_of(subject) or ""
+        # These orderings keep PostgreSQL from scanning the whole table backwards.
+        order = ["-subject", "-pk"] if len(names.of_subject(key)) == 1 else [(F("pk") + 0).desc()]
+        return self.filter(has_subject(key)).order_by(*order)
+
+    def in_batch(self, batch: Batch) -> JobQuerySet:
+        """Return the members of a batch."""
+        return self.filter(MemberOf(batch.gate))
+
+    def row_by_row(self, ids: Sequence[int] = ()) -> JobQuerySet:
+        """Return the same jobs, for a query that is limited to a few ids. See `membership`."""
+        return self.alias(**{ROW_BY_ROW: Value(tuple(ids), output_field=models.Field())})
+
+    def skippable(self) -> JobQuerySet:
+        """Return the dead jobs, and the cancelled ones that may keep other jobs from running."""
+        members = Ticket.objects.filter(job=OuterRef("pk"), kind=Ticket.Kind.MEMBER)
+        is_awaited = Exists(members.exclude(state=Ticket.State.SKIPPED))
+        cancelled = Q(is_awaited, state=State.CANCELLED, merged_into=None)
+        return self.filter(Q(state=State.DEAD) | cancelled)
+
+    def due(self) -> JobQuerySet:
+        """Return the jobs that a worker may lease now."""
+        return self.filter(state=State.READY, available_at__lte=Now())
+
+    def delayed(self) -> JobQuerySet:
+        """Return the ready jobs that are not due yet, whether or not they have gates."""
+        return self.filter(NOT_DUE, state=State.READY)
+
+    def blocked(self) -> JobQuerySet:
+        """Return the jobs that wait for a limit, a rate, their turn or other jobs."""
+        return self.filter(BLOCKED, state=State.READY)
+
+    def expired(self) -> JobQuerySet:
+        """Return the leased jobs whose deadline has passed."""
+        return self.filter(state=State.LEASED, lease_expires_at__lte=Now())
+
+    def dead(self) -> JobQuerySet:
+        """Return the dead letters, the newest first."""
+        return self.settled(State.DEAD).order_by("-finished_at", "-id")
+
+    def settled(self, state: State) -> JobQuerySet:
+        """Return the jobs that ended in this state, by the index of settled jobs."""
+        return self.filter(WrittenOut("state", SETTLED), state=state)
+
+    @alters_data
+    def cancel(self, *, terminate: bool = False) -> int:
+        """Cancel the waiting and running jobs. No blocked job starts in the meantime.
+
+        With `terminate`, running handlers are stopped as at a time limit.
+        """
+        from .. import transitions
+
+        return transitions.cancel(self._changeable(), terminate=terminate)
+
+    @alters_data
+    def retry(self, *, delay: float | timedelta = 0, spread: float | timedelta = 0) -> int:
+        """Requeue the dead and cancelled jobs, due after `delay` and spread over `spread`."""
+        from .. import transitions
+
+        return transitions.requeue(self._changeable(), delay=delay, spread=spread)
+
+    @alters_data
+    def run_now(self) -> int:
+        """Make the scheduled, retrying and sleeping jobs due. They still wait at their gates."""
+        from .. import transitions
+
+        return transitions.run_now(self._changeable())
+
+    @alters_data
+    def reschedule(self, when: datetime) -> int:
+        """Make the waiting jobs due at another time. They still wait at their gates."""
+        from .. import transitions
+
+        return transitions.reschedule(self._changeable(), when=when)
+
+    @alters_data
+    def skip(self) -> int:
+        """Give up on the dead and cancelled jobs, and let the jobs that wait for them continue."""
+        from .. import transitions
+
+        return transitions.skip(self._changeable())
+
+    @alters_data
+    def rerun(self) -> int:
+        """Run the done jobs again, from the beginning."""
+        from .. import transitions
+
+        return transitions.rerun(self._changeable())
+
+    @alters_data
+    async def acancel(self, *, terminate: bool = False) -> int:
+        """Call `cancel()` from async code."""
+        return await sync_to_async(self.cancel)(terminate=terminate)
+
+    @alters_data
+    async def aretry(self, *, delay: float | timedelta = 0, spread: float | timedelta = 0) -> int:
+        """Call `retry()` from async code."""
+        return await sync_to_async(self.retry)(delay=delay, spread=spread)
+
+    @alters_data
+    async def arun_now(self) -> int:
+        """Call `run_now()` from async code."""
+        return await sync_to_async(self.run_now)()
+
+    @alters_data
+    async def areschedule(self, when: datetime) -> int:
+        """Call `reschedule()` from async code."""
+        return await sync_to_async(self.reschedule)(when)
+
+    @alters_data
+    async def askip(self) -> int:
+        """Call `skip()` from async code."""
+        return await sync_to_async(self.skip)()
+
+    @alters_data
+    async def arerun(self) -> int:
+        """Call `rerun()` from async code."""
+        return await sync_to_async(self.rerun)()
+
+    def _changeable(self) -> JobQuerySet:
+        """Return these jobs in a form that a transition can lock, and forget cached rows."""
+        from .job import Job
+
+        query = self.query
+        if query.is_sliced or query.combinator or query.distinct_fields:
+            raise TypeError(
+                "Cannot change jobs after a slice, union() or distinct(*fields). Select them with "
+                "filter(pk__in=...) instead."
+            )
+        jobs = self.for_write()
+        if query.distinct or query.group_by is not None or len(query.alias_map) > 1:
+            # Such a query may be unable to lock its rows.
+            jobs = Job.objects.using(jobs.db).filter(pk__in=jobs.values("pk"))
+        self._result_cache = None
+        return jobs
