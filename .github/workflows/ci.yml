@@ -73,7 +73,7 @@ jobs:
         run: |
           sudo apt-get update -qq
           sudo apt-get install -qq -y --no-install-recommends \
-            gettext libmysqlclient-dev pkg-config prometheus redis-server
+            gettext libmysqlclient-dev pgbouncer pkg-config prometheus redis-server
       - name: Allow Chromium's sandbox
         run: sudo sysctl kernel.apparmor_restrict_unprivileged_userns=0
       - name: Start PostgreSQL and MariaDB
