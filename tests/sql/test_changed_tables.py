@@ -80,7 +80,7 @@ class NewerTablesTests(Quiet, TransactionTestCase):
         try:
             yield
         finally:
-            Job.objects.filter(state="parked").delete()
+            Job.objects.filter(state__startswith="parked").delete()
             if connection.vendor == "sqlite":
                 execute("PRAGMA ignore_check_constraints = OFF")
             else:
