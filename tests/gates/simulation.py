@@ -21,11 +21,12 @@ class SimulatedWorker:
     """A worker with one slot. A job runs for the `seconds` in its payload."""
 
     def __init__(self, queues, handler=print, **options):
-        self.bench = Bench(handler, queues=queues, concurrency=1, **options)
+        identity = f"worker {WorkerProcess.objects.count()}"
+        self.bench = Bench(handler, identity=identity, queues=queues, concurrency=1, **options)
         self.options = self.bench.options
         self.running, self.ends_at = None, 0
         WorkerProcess.objects.create(
-            identity=f"worker {WorkerProcess.objects.count()}",
+            identity=identity,
             queues=str(self.options.served),
             quiet_until=timezone.now() + timedelta(days=1),
         )
@@ -63,8 +64,8 @@ class SimulationMixin(Quiet):
             self.started.append(job)
         return job
 
-    def tick(self):
-        self.now += TICK
-        elapse(TICK)
+    def tick(self, seconds=TICK):
+        self.now += seconds
+        elapse(seconds)
         for worker in self.workers:
             self.poll(worker)

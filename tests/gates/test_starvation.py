@@ -201,6 +201,7 @@ class PropertyTests(SimulationMixin, TestCase):
         # In the order in which workers claim those that are due.
         before = list(Job.objects.filter(state="ready").order_by("-priority", "available_at", "id"))
         entitled = [job for job in before if self.is_next(job, before) and is_first(job, before)]
+        is_in_job = worker.running is not None and self.now < worker.ends_at
         if job := super().poll(worker):
             self.note_start(worker, job)
         blocked = set(Job.objects.blocked().values_list("pk", flat=True))
@@ -210,7 +211,11 @@ class PropertyTests(SimulationMixin, TestCase):
                 self.assertTrue(job.is_blocked, f"{job} lost {job.payload} while it was next.")
                 rivals = [one for one in admitted if one.payload["keys"] == job.payload["keys"]]
                 self.assertFalse(has_one_slot(job) and rivals, f"{rivals} overtook {job}.")
-        self.check_idle_keys(worker, before)
+        if is_in_job:
+            # It isn't about to claim, so its waiters have no right to an idle key.
+            self.idle_polls.pop(worker, None)
+        else:
+            self.check_idle_keys(worker, before)
 
     def is_next(self, job, jobs):
         """Return whether a job is next in a served queue, or would be if it were admitted."""

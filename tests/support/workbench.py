@@ -21,9 +21,9 @@ from .rows import HOUR, seen_expired
 ALIAS = "default"
 
 
-def context(handler=print, **options):
+def context(handler=print, *, identity="bench", **options):
     """Return what the parts of one worker share."""
-    process = WorkerProcess(identity="bench", queues="*")
+    process = WorkerProcess(identity=identity, queues="*")
     options = WorkerOptions.checked(**options)
     return Context(ALIAS, process, options, Handlers(handler), queue_options)
 

@@ -4,8 +4,8 @@ An admitted job has its slots before it is claimed. If it goes unclaimed while a
 at one of its keys, its queue is *set aside* for a while, in one of two ways:
 
 - *Stopped*: no worker will claim from it. Its jobs give their slots to any other queue.
-- *Behind*: other jobs are ahead in the queue, while the waiter has a free worker or would be next
-  in its own queue. The job gives its slots to that waiter.
+- *Behind*: other jobs are ahead in the queue, while a worker is about to claim the waiter. The job
+  gives its slots to that waiter.
 
 The waiters of such a queue come last at every key, and so do those of a paused queue. A job that is
 next in a queue that is only behind is never set aside: otherwise a busy queue would starve it.
@@ -197,14 +197,22 @@ class IdleKeySearch:
     """One search. It reads about workers only if it finds an idle key or a stopped queue."""
 
     def __init__(
-        self, alias: str, workers: Mapping[QueueFilter, WillClaim], free: Iterable[QueueFilter]
+        self,
+        alias: str,
+        workers: Mapping[QueueFilter, WillClaim],
+        free: Iterable[QueueFilter],
+        has_settled: bool,
     ) -> None:
-        """`workers` are those of this process, by what they serve. Some of them are `free`."""
+        """`workers` are those of this process, by what they serve. Some of them are `free`.
+
+        `has_settled`: they have just finished a job, and so are about to claim another.
+        """
         self._alias = alias
         self._connection = connections[alias]
         self._dialect = sql.dialect(self._connection)
         self._workers = workers
         self._free = free
+        self._has_settled = has_settled
         self._standings = defaultdict(lambda: NORMAL, _read_markers(alias)[0])
         self._lanes = self._dialect.lanes(self._connection, None)
         self._found = Idleness()
@@ -237,8 +245,8 @@ class IdleKeySearch:
         """Decide whether the unclaimed jobs of a queue give a key to the waiters of `others`."""
         found, working = self._found, set(filter(self._is_working, others))
         free = {one for one in working if any(served.serves(one) for served in self._free)}
-        # In a queue without due jobs, the waiter is next, even if its worker is busy right now.
-        free |= working - self._due
+        # In a queue without due jobs, the waiter is next.
+        free |= {one for one in working - free - self._due if self._claims_soon(one, queue)}
         head = self._heads.get(queue)
         jobs = [pk for pk in jobs if head and pk != head.id]
         if self._standings[queue] >= STOPPED or not self._is_working(queue):
@@ -255,6 +263,18 @@ class IdleKeySearch:
         # If no waiter's queue is working, stop none of them: a program that leases with SQL is
         # invisible here, so each queue must get the key in turn.
         self._set_aside(others - working if working else set(), STOPPED)
+
+    def _claims_soon(self, queue: str, holder: str) -> bool:
+        """Return whether a busy worker is likely to claim from `queue` before `holder` moves on.
+
+        Any other may be in a job that takes hours, during which the key would be idle.
+        """
+        if self._has_settled and any(served.serves(queue) for served in self._workers):
+            return True
+        of_holder = [served for served in (*self._workers, *self._served) if served.serves(holder)]
+        if of_holder and all(served.serves(queue) for served in of_holder):
+            return True
+        return any(served.serves(queue) for served in self._claiming)
 
     def _set_aside(self, queues: set[str], standing: int) -> None:
         self._found.queues |= {one: standing for one in queues if self._standings[one] < standing}
@@ -312,6 +332,14 @@ class IdleKeySearch:
         leased = Job.objects.using(self._alias).filter(WrittenOut("state", (State.LEASED,)))
         rows = leased.filter(lease_expires_at__gt=Now()).values_list("queue", "task")
         return {(queue, bool(task)) for queue, task in rows.order_by().distinct()}
+
+    @cached_property
+    def _claiming(self) -> list[QueueFilter]:
+        """What the workers serve that have just leased a job."""
+        leased = Job.objects.using(self._alias).filter(WrittenOut("state", (State.LEASED,)))
+        recent = leased.filter(leased_at__gt=Ahead(-UNCLAIMED_FOR)).order_by()
+        names = list(recent.values_list("leased_by", flat=True).distinct())
+        return WorkerProcess.objects.using(self._alias).filter(identity__in=names).up().served()
 
     @cached_property
     def _served(self) -> list[QueueFilter]:

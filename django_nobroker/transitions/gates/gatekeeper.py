@@ -75,7 +75,7 @@ class Gatekeeper:
         self._workers: dict[QueueFilter, attendance.WillClaim] = {}
         self._free_workers: set[QueueFilter] = set()
         self._idleness = self._last_idleness = attendance.Idleness()
-        self._idleness_at = -math.inf
+        self._idleness_at = self._settled_at = -math.inf
         self._warned_of: set[str] = set()
 
     def note_worker(self, served: QueueFilter, will_claim: attendance.WillClaim) -> None:
@@ -92,6 +92,7 @@ class Gatekeeper:
 
     def note_settled(self, jobs: Iterable[Job]) -> None:
         """Remember jobs that have ended. One without gates may have become a parent meanwhile."""
+        self._settled_at = monotonic()
         for job in jobs:
             if job.gated:
                 self._has_events = self._polls
@@ -191,7 +192,8 @@ class Gatekeeper:
         began, workers, free = monotonic(), self._workers.copy(), self._free_workers.copy()
         self._workers.clear()
         self._free_workers.clear()
-        search = attendance.IdleKeySearch(self.alias, workers, free)
+        has_settled = began - self._settled_at < attendance.UNCLAIMED_FOR
+        search = attendance.IdleKeySearch(self.alias, workers, free, has_settled)
         self._idleness = search.run(ROUND_SIZE)
         rest = IDLENESS_REST * (monotonic() - began)
         self._idleness_at = monotonic() + max(IDLENESS_INTERVAL, rest)
