@@ -71,6 +71,7 @@ class Work:
         # Set if this process has restarted in place.
         self._restart = program.handover if program else None
         self._parent: Parent | None = None
+        self._unknown_queues: set[str] = set()
         # Whether this process has loaded migrations that the processes before it didn't have.
         self._has_new_migrations = False
         if program is not None:
@@ -122,13 +123,8 @@ class Work:
             if options["wait"] and parent is None:
                 self.wait()
             require_database(worker.alias)
-            warn_of_unknown_queues(worker)
-            warn_of_missing_backend()
-        if parent is not None:
-            check_memory(worker.options)
-        done = self._run(worker)
-        if parent is not None and not done.leased:
-            check_memory(worker.options)
+            self._unknown_queues = unknown_queues(worker)
+        self._run(worker)
 
     def _wait_again(self, handover: Handover | None) -> bool:
         """Wait for the database in a replacement process; return False if --max-time ran out."""
@@ -176,7 +172,7 @@ class Work:
         worker = Worker.serving(options, given["handler"], using=given["database"], host=host)
         return worker
 
-    def _run(self, worker: Worker) -> WorkerStats:
+    def _run(self, worker: Worker) -> None:
         if (program := self._program) is not None:
             keep_open(sys.stdout, sys.stderr)
         # A restart of --reload ends the process while the worker is on another thread.
@@ -193,14 +189,19 @@ class Work:
         if worker.limit_was_ignored and self._options["reload"]:
             Program(is_replaceable=True).leave(RELOAD, partial(self._report, worker, done))
         self._report(worker, done)
-        return done
 
     def _on_start(self, worker: Worker) -> None:
         """Announce the worker, or exit if a stop signal has come.
 
         Its signal handlers are installed, so no signal is missed, and a reader may send one.
+        It has imported the project, which the warnings and the check of memory rely on.
         """
         options = worker.options
+        if self._restart is None:
+            warn_of_unknown_queues(self._unknown_queues)
+            warn_of_missing_backend()
+        if self._parent is not None:
+            check_memory(options)
         if self._program is not None:
             self._program.exit_if_stopped()
             self._program.has_started = True
@@ -304,18 +305,21 @@ def bad_usage() -> Iterator[None]:
         raise CommandError(str(error), returncode=BAD_USAGE) from error
 
 
-def warn_of_unknown_queues(worker: Worker) -> None:
-    """Log which queues may be misspelled. A pattern may be meant for future queues."""
+def unknown_queues(worker: Worker) -> set[str]:
+    """Return the named queues without settings or jobs. A pattern may be meant for future ones."""
     try:
-        unknown = stats.unknown_queues(worker.alias, worker.options.served.named)
+        return set(stats.unknown_queues(worker.alias, worker.options.served.named)) - {"default"}
     except Error as error:
         raise unusable(worker.alias, error) from error
-    suspects = set(unknown) - {"default"}
-    if suspects:
-        suspects -= {task.queue_name for task in find_tasks()}
-    for name in sorted(suspects):
+
+
+def warn_of_unknown_queues(queues: set[str]) -> None:
+    """Log which of these queues may be misspelled, because no imported task names them."""
+    if not queues:
+        return
+    for name in sorted(queues - {task.queue_name for task in find_tasks()}):
         logger.warning(
-            "Queue %s is not in NOBROKER['QUEUES'] and has no jobs or tasks. Check its name.", name
+            "Queue %s is not in NOBROKER['QUEUES'] and has no jobs. Check its name.", name
         )
 
 
@@ -332,7 +336,7 @@ def warn_of_missing_backend() -> None:
 
 
 def check_memory(options: WorkerOptions) -> None:
-    """Refuse a --max-memory under which the supervisor would restart idle workers forever."""
+    """Refuse a --max-memory that a worker exceeds before its first job."""
     used = system.resident_bytes() / system.MEBIBYTE
     if options.max_memory is not None and used > options.max_memory:
         raise CommandError(

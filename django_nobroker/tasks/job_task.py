@@ -117,15 +117,6 @@ class JobTask(_Task[P, R]):
                 message += f". Use {self.name}.{INSTEAD_OF_CELERY[name]} instead."
             raise AttributeError(message)
 
-        def __call__(self, /, *args: Any, **kwargs: Any) -> NoReturn:
-            """Raise TypeError, with what to write instead."""
-            raise TypeError(
-                f"The task {self.module_path} is not callable. Use {self.name}.enqueue() to "
-                f"have a worker run it, or {self.name}.call() to run it now."
-            )
-
-        do_not_call_in_templates = True
-
     def using(
         self,
         *,

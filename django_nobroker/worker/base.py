@@ -14,7 +14,7 @@ from typing import Any
 import django
 from django.db import connections
 
-from .. import __version__, conf, sql
+from .. import __version__, compat, conf, sql
 from ..events.counters import WorkerStats
 from ..integrations import telemetry
 from ..middleware import chain
@@ -115,7 +115,7 @@ class Worker:
         if not inline and runs_jobs_here(self.options):
             # A module may need the main thread, which the claimer can't wait for.
             self._handlers.import_modules(self.options)
-        if not inline:
+        if not (inline or compat.is_test_run()):
             # In a test, the views would keep for good any mock that is in place now.
             import_urlconf()
         logs.enable()

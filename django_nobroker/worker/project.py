@@ -61,11 +61,9 @@ def import_task_modules() -> None:
 
 
 def find_tasks() -> list[Task[..., Any]]:
-    """Return the tasks in the apps' `tasks` modules, and in all that the URLconf imports."""
+    """Return the tasks of the modules that are imported already."""
     if not SUPPORTED:
         return []
-    import_urlconf()
-    import_task_modules()
     found = []
     for module in list(sys.modules.values()):
         # vars() and isinstance() would evaluate lazy modules and objects.

@@ -18,9 +18,8 @@ class MistakeTests(TestCase):
             with self.assertRaisesRegex(AttributeError, rf"'{name}'. Use add\..*enqueue\(\)"):
                 getattr(add, name)
 
-    def test_call_names_enqueue_and_call(self):
-        with self.assertRaisesRegex(TypeError, r"add\.enqueue\(\).*add\.call\(\)"):
-            add(1)
+    def test_task_is_not_callable(self):
+        self.assertFalse(callable(add))
 
     def test_template_reads_the_attributes_of_a_task(self):
         self.assertEqual(Template("{{ task.name }}").render(Context({"task": add})), "add")

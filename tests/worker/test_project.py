@@ -14,7 +14,7 @@ from django_nobroker import Job, Queue
 from django_nobroker.testing import run_due
 from tests.ordinary.matrix import KINDS, PLAIN, PRELOAD, PROCESSES, SLOTS
 from tests.support.processes import alone, environment, finish, spawn
-from tests.support.work import eventually, states
+from tests.support.work import eventually, states, work
 
 FILES = {
     "settings": """
@@ -89,12 +89,13 @@ class ProjectTests(TransactionTestCase):
             with self.subTest(options=kind.options):
                 self.assert_project_is_seen(kind)
 
-    def test_run_due_does_not_leave_a_mock_in_the_views(self):
+    def test_worker_in_a_test_does_not_leave_a_mock_in_the_views(self):
         self.append("mocked_urls", "from textwrap import shorten\n")
         self.enterContext(mock.patch("sys.path", [*sys.path, str(self.app)]))
         self.addCleanup(sys.modules.pop, "mocked_urls", None)
         with self.settings(ROOT_URLCONF="mocked_urls"), mock.patch("textwrap.shorten") as fake:
             run_due()
+            work(print)
         self.assertIsNot(import_module("mocked_urls").shorten, fake)
 
     def test_broken_urlconf_warns_once_and_jobs_run(self):
@@ -116,7 +117,7 @@ class ProjectTests(TransactionTestCase):
     def test_missing_tasks_setting_warns_only_in_a_project_with_tasks(self):
         self.append("settings", "del TASKS, ROOT_URLCONF\nINSTALLED_APPS = ['django_nobroker']\n")
         self.assertNotIn("WARNING", finish(self.start("--burst")))
-        self.append("settings", "INSTALLED_APPS += ['site_app']\n")
+        self.append("settings", "ROOT_URLCONF = 'site_app.urls'\n")
         self.assertRegex(finish(self.start("--burst")), "no TASKS setting.*site_app.tasks")
 
     def test_only_a_queue_that_nothing_names_is_suspected_of_a_typo(self):
@@ -124,6 +125,18 @@ class ProjectTests(TransactionTestCase):
         output = finish(self.start("--burst", "-q", "default,reports,reprots"))
         [warning] = [line for line in output.splitlines() if "WARNING" in line]
         self.assertIn("Queue reprots", warning)
+
+    def test_no_module_is_imported_for_a_warning(self):
+        self.append("settings", "del TASKS, ROOT_URLCONF\n")
+        self.append("tasks", "print('loading a model')\n")
+        self.assertNotIn("loading a model", finish(self.start("--burst", "-q", "emails")))
+
+    @skipUnless(CAN_FORK, "needs fork()")
+    def test_urlconf_over_max_memory_is_refused(self):
+        self.append("urls", "MODEL = b'x' * 200 * 2**20\n")
+        with self.start("--burst", "--max-memory", 200, *PROCESSES.options) as parent:
+            output = parent.stdout.read()
+        self.assertEqual((parent.returncode, output.count("Raise the limit")), (2, 1))
 
     @skipUnless(CAN_FORK, "needs fork()")
     def test_workers_are_replaced_when_nobody_reads_their_output(self):
