@@ -6,7 +6,10 @@ are, so a commit is either complete or not begun, and no exception outlives its 
 
 from __future__ import annotations
 
+import gc
+import sys
 from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from types import FrameType
 from typing import NamedTuple, TypeVar
 
@@ -81,6 +84,21 @@ def is_under_worker(frame: FrameType | None) -> bool:
 def may_raise_at_query(frame: FrameType | None) -> bool:
     """Return whether the query that this frame sends may fail with the time limit's exception."""
     return _is_interruptible(frame, _NO_QUERY)
+
+
+@contextmanager
+def current_frame(thread: int | None) -> Iterator[FrameType | None]:
+    """Give the innermost frame of another thread. Walk its stack only inside the block."""
+    # Python 3.11 may collect garbage while it creates a frame object. If a finalizer then lets the
+    # thread return from that frame, the process crashes.
+    must_pause = sys.version_info < (3, 12) and gc.isenabled()
+    if must_pause:
+        gc.disable()
+    try:
+        yield sys._current_frames().get(thread or 0)
+    finally:
+        if must_pause:
+            gc.enable()
 
 
 def is_in_database(frame: FrameType | None) -> bool:

@@ -41,6 +41,8 @@ SHUTDOWN_HOOKS_GRACE = 20.0
 # Seconds between two checks of the watcher: usually, and of a worker that holds no job.
 CHECK_INTERVAL = 0.1
 IDLE_CHECK_INTERVAL = 0.3
+# If a check is this many seconds late, a job is probably keeping the GIL.
+LATE_AFTER = 0.5
 
 
 def runs_jobs_here(options: WorkerOptions) -> bool:
@@ -54,7 +56,7 @@ class Run:
     def __init__(self, context: Context, host: Host) -> None:
         self._host = host
         self.context = context
-        self._began_at = monotonic()
+        self._began_at = self._watched_at = monotonic()
         if self._host.resumes_after is not None:
             context.lanes.end_turn(self._host.resumes_after)
         context.lanes.starts_at_random = self._host.is_recycled
@@ -177,6 +179,10 @@ class Run:
     def watch(self, seconds: float = CHECK_INTERVAL) -> None:
         """Wait a moment, and do what other threads cannot do while they are blocked."""
         self.context.stop_event.wait(seconds)
+        before, self._watched_at = self._watched_at, monotonic()
+        is_late = self._watched_at - before > seconds + LATE_AFTER
+        if is_late and isinstance(self.runner, MainThreadRunner):
+            self.runner.pause()
         self._signals.poll()
         standstill = self._watchdog.check(cut_overdue())
         if standstill is not None:

@@ -7,8 +7,10 @@ settling never wait for this thread.
 
 from __future__ import annotations
 
+import _thread
 import asyncio
 import logging
+import signal
 import threading
 import time
 from collections.abc import Callable, Iterator
@@ -37,6 +39,8 @@ logger = logging.getLogger("django_nobroker")
 # Seconds after an abort until a callback of on_commit() is interrupted. Django then drops the
 # callbacks after it, which may enqueue jobs, so a slow one gets time to finish.
 HOOK_GRACE = GRACE / 2
+# Seconds for which a job that has kept the GIL leaves it to the other threads.
+PAUSE = 0.05
 
 
 class MainThreadRunner(Runner):
@@ -65,6 +69,7 @@ class MainThreadRunner(Runner):
         self._has_ended = threading.Event()
         self._raiser = Raiser()
         self._handlers_run: set[str] = set()
+        self._must_pause = False
         signals.share_with_jobs(self._on_interrupt, context.fail)
 
     @staticmethod
@@ -97,6 +102,16 @@ class MainThreadRunner(Runner):
         """Raise another exception in a handler that keeps the worker's caller from going on."""
         if (scope := self._scope) is not None:
             scope.free_runner(Terminated("the worker stopped"))
+
+    def pause(self) -> None:
+        """Make the main thread sleep briefly before its next instruction. From any thread.
+
+        A renewal needs the GIL many times, and would wait for one of the job's C calls each time.
+        """
+        if not process.has_job_handler(signal.SIGURG):
+            self._must_pause = True
+            # Unlike a real signal, this can't make a system call fail with EINTR.
+            _thread.interrupt_main(signal.SIGURG)
 
     def _join(self, timeout: float) -> None:
         self._pool.inbox.put(None)
@@ -152,6 +167,9 @@ class MainThreadRunner(Runner):
         self.timeouts.retire()
 
     def _on_interrupt(self, number: int, frame: FrameType | None) -> None:
+        if self._must_pause:
+            self._must_pause = False
+            time.sleep(PAUSE)
         scope = self._scope
         if scope is None or not scope.by_signal or not scope.runner.wants_signal or frame is None:
             return

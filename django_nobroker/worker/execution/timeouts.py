@@ -10,7 +10,6 @@ from __future__ import annotations
 import asyncio
 import logging
 import math
-import sys
 from collections.abc import Callable, Iterable
 from contextlib import suppress
 from functools import partial
@@ -23,6 +22,7 @@ from django.db import connections
 from ... import sql
 from ...clock import monotonic
 from ...exceptions import JobTimeout, timed_out
+from ...interrupts import current_frame
 from ...output.logs import about
 from ..claimed import ClaimedJob, Phase
 from ..context import Context
@@ -148,11 +148,11 @@ def _is_blocked(loop: asyncio.AbstractEventLoop) -> bool:
 
 def stack_of(thread: int | None) -> TracebackType | None:
     """Return where a handler on another thread is, as the traceback of an error raised there."""
-    frame: FrameType | None = sys._current_frames().get(thread or 0)
     frames = []
-    while frame is not None and frame.f_code is not run_attempt.__code__:
-        frames.append(frame)
-        frame = frame.f_back
+    with current_frame(thread) as frame:
+        while frame is not None and frame.f_code is not run_attempt.__code__:
+            frames.append(frame)
+            frame = frame.f_back
     return _traceback(frames)
 
 

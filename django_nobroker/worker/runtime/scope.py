@@ -134,8 +134,9 @@ class ScopedThread:
 
     def cancel_query(self) -> None:
         """Cancel a long statement that keeps the exception from being raised. From any thread."""
-        frame = sys._current_frames().get(self.ident)
-        if self._is_query_overdue() and interrupts.is_in_database(frame):
+        with interrupts.current_frame(self.ident) as frame:
+            must_cancel = self._is_query_overdue() and interrupts.is_in_database(frame)
+        if must_cancel:
             sql.call_all([] if self._cancelling.locked() else [self._cancel], timeout=0)
 
     def cancel_leftovers(self) -> None:

@@ -6,13 +6,13 @@ waits. The watcher compares the counts.
 
 from __future__ import annotations
 
-import sys
 import threading
 import traceback
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 
 from ...exceptions import Standstill
+from ...interrupts import current_frame
 
 # Seconds without a step. No answer of a database and no pause takes as long.
 LIMIT = 300.0
@@ -104,5 +104,5 @@ class Watchdog:
 
 def stack_of(thread: threading.Thread) -> str:
     """Return where a thread is, as a traceback shows it."""
-    frame = sys._current_frames().get(thread.ident or 0)
-    return "".join(traceback.format_stack(frame)).rstrip()
+    with current_frame(thread.ident) as frame:
+        return "".join(traceback.format_stack(frame)).rstrip()

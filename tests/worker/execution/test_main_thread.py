@@ -2,6 +2,7 @@
 
 import asyncio
 import ctypes
+import gc
 import logging
 import multiprocessing
 import os
@@ -21,10 +22,10 @@ from unittest import mock, skipIf, skipUnless
 from asgiref.sync import async_to_sync
 from django.contrib.auth.models import Group
 from django.db import connection, connections, transaction
-from django.test import TransactionTestCase, override_settings, tag
+from django.test import SimpleTestCase, TransactionTestCase, override_settings, tag
 from django.utils import translation
 
-from django_nobroker import Queue, policy, task
+from django_nobroker import Queue, interrupts, policy, task
 from django_nobroker.exceptions import JobTimeout, NobrokerError, Terminated
 from django_nobroker.signals import job_failed
 from django_nobroker.worker.execution import main_thread, timeouts
@@ -630,3 +631,28 @@ class CommitHookTests(LimitCase):
             transaction.on_commit(lambda: (reach_limit(job), sleep()))
 
         self.assertEqual(self.attempt(handler).state, "done")
+
+
+@skipUnless(hasattr(signal, "pthread_kill"), "needs signals")
+class LongCallTests(Quiet, TransactionTestCase):
+    def test_job_that_keeps_the_gil_is_paused_for_the_other_threads(self):
+        clock = self.enterContext(mock.patch.object(main_thread, "time", wraps=time))
+
+        def handler(job):
+            until = time.monotonic() + DEADLINE
+            while not clock.sleep.called and time.monotonic() < until:
+                ctypes.PyDLL(None).usleep(900_000)
+
+        job = Queue().enqueue(1)
+        work(handler)
+        clock.sleep.assert_called_with(main_thread.PAUSE)
+        self.assertEqual(states(job), ["done"])
+
+
+@tag("runtime")
+@skipUnless(sys.version_info < (3, 12), "later versions don't collect during an allocation")
+class StackReadTests(SimpleTestCase):
+    def test_no_garbage_is_collected_while_a_stack_is_read(self):
+        with interrupts.current_frame(threading.get_ident()):
+            self.assertFalse(gc.isenabled())
+        self.assertTrue(gc.isenabled())
