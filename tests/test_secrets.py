@@ -10,6 +10,7 @@ from urllib.parse import urlencode
 from uuid import uuid4
 
 import django
+import structlog
 from django.apps import apps
 from django.contrib.auth.management import create_permissions
 from django.contrib.contenttypes.models import ContentType
@@ -17,6 +18,8 @@ from django.core import mail
 from django.test import SimpleTestCase, TestCase, TransactionTestCase, override_settings, tag
 from django.urls import reverse
 from django.utils.log import AdminEmailHandler
+from opentelemetry.sdk.trace import TracerProvider
+from opentelemetry.sdk.trace.export import ConsoleSpanExporter, SimpleSpanProcessor
 
 from benchmarks.pages import Walk
 from django_nobroker import Queue
@@ -28,7 +31,7 @@ from django_nobroker.values.masks import MASK
 from tests.admin.letters import dead
 from tests.support.admin.users import staff
 from tests.support.commands import nobroker
-from tests.support.sentry import events, server
+from tests.support.sentry import envelopes
 from tests.support.work import work
 
 if SUPPORTED:
@@ -37,6 +40,19 @@ if SUPPORTED:
 # Generated, so that it cannot appear in the source lines of a traceback.
 CANARY = uuid4().hex[:12]
 CHARGE = "tests.secret_samples.charge"
+
+
+class Structured(logging.Handler):
+    """Writes JSON with structlog's tracebacks, which include local variables."""
+
+    def __init__(self, write):
+        super().__init__()
+        self.write = write
+        processors = [structlog.processors.dict_tracebacks, structlog.processors.JSONRenderer()]
+        self.setFormatter(structlog.stdlib.ProcessorFormatter(processors=processors))
+
+    def emit(self, record):
+        self.write(self.format(record))
 
 
 class CookieMiddleware:
@@ -49,12 +65,19 @@ class CookieMiddleware:
 @override_settings(
     ADMINS=["ops@example.org" if django.VERSION >= (6, 0) else ("Ops", "ops@example.org")],
     MAILERS={"default": {"BACKEND": "django.core.mail.backends.locmem.EmailBackend"}},
+    GATEWAY_KEY=f"{CANARY}0123456789",
     NOBROKER={
         "MIDDLEWARE": [f"{__name__}.CookieMiddleware"],
         "QUEUES": {"hooks": {"HANDLER": "tests.secret_samples.handler"}},
     },
 )
 class EveryOutputTests(TransactionTestCase):
+    def setUp(self):
+        # An earlier test may have flushed them.
+        ContentType.objects.clear_cache()
+        create_permissions(apps.get_app_config("nobroker"), verbosity=0)
+        self.client.force_login(staff("view_job", "edit_job_payload"))
+
     def enqueue(self):
         for outcome in ("fail", "succeed"):
             payload = {"outcome": outcome, "auth": {"token": f"{CANARY}-payload"}}
@@ -67,46 +90,57 @@ class EveryOutputTests(TransactionTestCase):
     def test_secrets_appear_in_no_output(self):
         self.enqueue()
         self.assert_clean(self.worker_outputs() | self.admin_outputs() | self.command_outputs())
-
-    def test_html_mail_has_a_traceback_but_no_secret_variables(self):
-        self.enqueue()
-        outputs = self.worker_outputs(include_html=True)
-        html = [message.alternatives[0].content for message in mail.outbox]
-        self.assert_clean(outputs | {"HTML": html})
-        self.assertIn("in respond", html[0])
-
-    def assert_clean(self, outputs):
+        self.assertEqual(len(mail.outbox), 3)
+        self.assertIn("in respond", mail.outbox[0].body)
         for job in Job.objects.exclude(task="", state="done"):
             self.assertIn(CANARY, job.last_error or job.result)
-        for name, texts in outputs.items():
-            with self.subTest(name):
-                self.assertIn("gateway saw", "".join(texts))
-                for text in texts:
-                    self.assertEqual(re.findall(f"(?:{CANARY}|\x1b).{{0,80}}", text), [])
 
-    def worker_outputs(self, **mail_options):
-        stream = io.StringIO()
-        handlers = [logging.StreamHandler(stream), AdminEmailHandler(**mail_options)]
-        handlers[1].setLevel(logging.ERROR)
-        with ExitStack() as stack, server() as items:
+    @tag("exhaustive")
+    def test_secret_in_any_place_appears_in_no_output(self):
+        for place in samples.PLACES:
+            # A leak names its place, and a cut leaves a canary on one side.
+            samples.fail.enqueue(place, f"{CANARY}-{place.replace(' ', '-')}-{CANARY}")
+        self.assert_clean(self.worker_outputs() | self.admin_outputs() | self.command_outputs())
+        self.assertEqual({*Job.objects.values_list("state", "attempts")}, {("dead", 3)})
+        self.assertEqual((self.search("gateway"), self.search(CANARY)), (len(samples.PLACES), 0))
+
+    def assert_clean(self, outputs):
+        for name, texts in outputs.items():
+            with self.subTest(output=name):
+                self.assertIn("gateway saw", "".join(texts))
+                self.assertEqual(
+                    {*re.findall(rf"(?:{CANARY}|\x1b)[\w-]{{,60}}", "\n".join(texts))}, set()
+                )
+
+    def worker_outputs(self):
+        plain, structured, spans = io.StringIO(), io.StringIO(), io.StringIO()
+        mailer = AdminEmailHandler(include_html=True)
+        mailer.setLevel(logging.ERROR)
+        provider = TracerProvider(shutdown_on_exit=False)
+        provider.add_span_processor(SimpleSpanProcessor(ConsoleSpanExporter(out=spans)))
+        traced = mock.patch("opentelemetry.trace.get_tracer_provider", lambda: provider)
+        with ExitStack() as stack, envelopes() as sent, traced:
             for name in ("django_nobroker", FRAMEWORK):
                 logger = logging.getLogger(name)
+                handlers = [logging.StreamHandler(plain), Structured(structured.write), mailer]
                 stack.enter_context(mock.patch.multiple(logger, handlers=handlers, propagate=False))
                 stack.callback(logger.setLevel, logger.level)
                 logger.setLevel(logging.DEBUG)
-            printed = nobroker("work", "--burst")
-        self.assertEqual(len(events(items)), 3)
+            printed = nobroker("work", "--idle-timeout", "0.01")
         return {
-            "log": [stream.getvalue(), printed],
+            "log": [plain.getvalue(), printed],
+            "structlog": [structured.getvalue()],
             "mail": [message.subject + message.body for message in mail.outbox],
-            "Sentry": [json.dumps(items)],
+            "HTML mail": [message.alternatives[0].content for message in mail.outbox],
+            "Sentry": sent,
+            "spans": [spans.getvalue()],
         }
 
+    def search(self, text):
+        page = self.client.get(reverse("admin:nobroker_job_changelist"), {"q": text})
+        return len(page.context["cl"].result_list)
+
     def admin_outputs(self):
-        # An earlier test may have flushed them.
-        ContentType.objects.clear_cache()
-        create_permissions(apps.get_app_config("nobroker"), verbosity=0)
-        self.client.force_login(staff("view_job", "edit_job_payload"))
         urls = [page.address for page, _ in Walk(self.client) if "?" not in page.address]
         ids = list(Job.objects.values_list("pk", flat=True))
         jobs = reverse("admin:nobroker_job_changelist")

@@ -38,6 +38,6 @@ def _mask(record: logging.LogRecord) -> bool:
                 values[name] = texts.text(value)
     if record.exc_info and (error := record.exc_info[1]) is not None:
         masked = masked_exc_info(error, texts)
-        if masked[1] is not error:
+        if masked[1] is not error or texts.has_secrets:
             record.exc_info = masked
     return escape_traceback(record)

@@ -33,6 +33,8 @@ class Event:
     is_expiry = False
     # The task was forwarded to another backend, which reports its result.
     is_forwarded = False
+    # Whether the worker has unloaded the payload, because of its size.
+    has_large_payload = False
     # The TaskResult that was sent with task_started.
     task_result: Any = None
 
@@ -54,6 +56,10 @@ class Event:
         if self.error is None and (failure := self.outcome.failure) is not None:
             kind = LeaseLost if self.is_expiry else NobrokerError
             self.error = kind(failure.message.removeprefix(f"{kind.__name__}: "))
+
+    def why_not_retried(self) -> str:
+        """Return which option of the handler's policy rules out a retry, if that is known."""
+        return ""
 
     @property
     def is_task(self) -> bool:

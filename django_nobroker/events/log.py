@@ -4,12 +4,13 @@ from __future__ import annotations
 
 import logging
 import re
+import sys
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager, suppress
-from functools import lru_cache
+from functools import lru_cache, partial
 from textwrap import indent
-from traceback import TracebackException, format_exception
-from types import TracebackType
+from traceback import TracebackException, format_exception, walk_tb
+from types import FunctionType, TracebackType
 from typing import Any
 
 from django.conf import settings
@@ -21,9 +22,10 @@ from ..models import Job
 from ..outcomes import is_failure, lacks_delay
 from ..output.logs import about
 from ..output.texts import JobTexts, printable
+from ..reports.errors import LastError
 from ..reports.presence import Presence
 from ..sql import is_crowded
-from ..tasks.signals import LOG_OF_TASKS, active_handlers
+from ..tasks.signals import active_handlers
 from ..transitions import moves
 from ..values.failures import first_line, in_a_line, linked_errors
 from .base import Event
@@ -33,6 +35,8 @@ logger = logging.getLogger("django_nobroker")
 
 # How many levels of causes and exception groups a masked error keeps.
 MAX_DEPTH = 10
+# Replaces a message that can't be masked, because the job's secrets aren't known.
+NOT_SHOWN = "(message not shown)"
 # The tasks and handlers that have raised Retry without a delay in this process.
 _warned_of_delay: set[str] = set()
 
@@ -42,7 +46,7 @@ def record(events: Iterable[Event]) -> None:
     is_verbose = logger.isEnabledFor(logging.DEBUG)
     for event in events:
         if is_verbose or event.is_lost or event.error is not None:
-            with contained(event.job):
+            with sentry.without_stacks(), contained(event.job):
                 _record(event)
 
 
@@ -101,6 +105,8 @@ def _record_failure(event: Event, error: BaseException) -> None:
         # This line may be the subject of a mail. The error's message follows in the traceback.
         args.append(cause)
         message += " The job is dead."
+        if job.attempts < job.max_attempts and (reason := event.why_not_retried()):
+            message += f" It isn't retried, because {reason}."
         if not event.is_expiry and job.holds("lease_losses") and job.lease_losses:
             message += " An earlier attempt lost its lease, so its worker may have crashed."
         if event.is_task:
@@ -120,16 +126,28 @@ def _record_failure(event: Event, error: BaseException) -> None:
 
 
 def _message_of(event: Event) -> str:
-    """Return the first line of the error's message, masked."""
+    """Return the first line of the error's message, and of the error behind it, masked."""
     name, failure = type(event.error).__qualname__, event.outcome.failure
-    if failure is None or failure.message == name:
+    has_cause = len(list(linked_errors(event.error))) > 1
+    if failure is None or (failure.message == name and not has_cause):
         return ""
+    if _is_costly_to_mask(event):
+        return "(see the job's details)"
     try:
         # Mask the whole message first, because a secret may span lines.
-        return first_line(event.texts.hide(failure.message).removeprefix(f"{name}: "))
+        message = event.texts.hide(failure.message)
+        lines = [] if message == name else [message.removeprefix(f"{name}: ")]
+        if has_cause:
+            error = LastError(failure.error_class, message, failure.traceback, event.texts)
+            lines += error.behind[:1]
     except Exception:
-        # The payload could not be read, so its secrets are unknown.
-        return "(message not shown)"
+        return NOT_SHOWN
+    return " – ".join(map(first_line, lines))
+
+
+def _is_costly_to_mask(event: Event) -> bool:
+    """Return whether a retry would have to load and search a large payload, only for the log."""
+    return event.move is moves.RETRY and event.has_large_payload and not settings.DEBUG
 
 
 def _warn_of_missing_delay(job: Job) -> None:
@@ -170,25 +188,58 @@ def _runner(job: Job) -> str:
 
 def exc_info(event: Event) -> Any:
     """Return the event's error for a log record, or None."""
-    return None if event.error is None else masked_exc_info(event.error, event.texts)
+    if event.error is None:
+        return None
+    if _is_costly_to_mask(event):
+        return _without_message(event.error)
+    return masked_exc_info(event.error, event.texts)
 
 
 def masked_exc_info(error: BaseException, texts: JobTexts) -> Any:
-    """Return the error for a log record: itself, or a copy if its text contains a secret."""
-    kind = type(error)
+    """Return the error for a log record: itself, or a copy if its text contains a secret.
+
+    Handlers may print variables, which can't be masked. So if there are secrets, it loses them.
+    """
     try:
-        messages = "".join(format_exception(error, limit=0))
-        if texts.has_secrets and _mails_local_variables():
-            # Variables cannot be masked, so pass the traceback as text instead of as frames.
-            text = "".join(format_exception(error))
-            error = _masked(error, texts, 0).with_traceback(None)
-            error.add_note(texts.text(text))
-        elif texts.hide(messages) != messages:
-            error = _masked(error, texts, MAX_DEPTH)
+        summary = TracebackException.from_exception(error, limit=0, max_group_width=sys.maxsize)
+        messages = "".join(summary.format())
+        shown = error if texts.hide(messages) == messages else _masked(error, texts, MAX_DEPTH)
+        if shown is not error or (texts.keys and texts.has_secrets):
+            _drop_variables(shown)
     except BaseException:
         # The payload could not be read, or the error raises when it is inspected.
-        error = _stand_in(error, Exception, "(message not shown)")
-    return kind, error, error.__traceback__
+        return _without_message(error)
+    return type(error), shown, shown.__traceback__
+
+
+def _without_message(error: BaseException) -> Any:
+    shown = _stand_in(error, Exception, NOT_SHOWN)
+    _drop_variables(shown)
+    return type(error), shown, shown.__traceback__
+
+
+def _drop_variables(error: BaseException) -> None:
+    """Give an error and its causes tracebacks of empty frames, at the same places.
+
+    The real frames can't be cleared: some may still be running, or be wanted by a debugger.
+    """
+    for one in linked_errors(error):
+        traceback = None
+        for frame, line in reversed(list(walk_tb(one.__traceback__))):
+            code = _empty_generator.__code__.replace(
+                co_filename=frame.f_code.co_filename,
+                co_name=frame.f_code.co_name,
+                co_qualname=frame.f_code.co_qualname,
+                co_firstlineno=max(line or 1, 1),
+            )
+            names = {name: frame.f_globals.get(name, "") for name in ("__name__", "__file__")}
+            empty = FunctionType(code, names)().gi_frame
+            traceback = TracebackType(traceback, empty, 0, code.co_firstlineno)
+        BaseException.with_traceback(one, traceback)
+
+
+def _empty_generator() -> Iterator[None]:
+    yield
 
 
 def escape_traceback(record: logging.LogRecord) -> bool:
@@ -236,20 +287,13 @@ def _escaped(error: BaseException) -> str:
 logger.addFilter(escape_traceback)
 
 
-def _mails_local_variables() -> bool:
-    return any(
-        getattr(handler, "include_html", False)
-        for owner in (logger, LOG_OF_TASKS, logging.getLogger("django"))
-        for handler in active_handlers(owner, logging.ERROR)
-    )
-
-
 def _masked(error: BaseException, texts: JobTexts, depth: int) -> Exception:
+    hide = partial(texts.message, type(error).__name__)
     if depth and isinstance(error, BaseExceptionGroup):
         members = [_masked(member, texts, depth // 2) for member in error.exceptions]
-        copy = _stand_in(error, ExceptionGroup, texts.text(error.message), members)
+        copy = _stand_in(error, ExceptionGroup, hide(error.message), members)
     else:
-        copy = _stand_in(error, Exception, texts.text(str(error)))
+        copy = _stand_in(error, Exception, hide(str(error)))
     # Log filters may read attributes, such as the response of an HTTP error.
     for name, value in vars(error).items():
         if isinstance(value, str):

@@ -197,7 +197,9 @@ def logged_once(event: Event, send: Callable[[], object]) -> None:
         if event.error is not None:
             # Receivers find the error in sys.exc_info(), as with Django's own backends.
             raise event.error
-    except BaseException:
+    except BaseException as error:
+        # Without this frame, whose variables hold the task's arguments.
+        BaseException.with_traceback(error, error.__traceback__ and error.__traceback__.tb_next)
         send()
     else:
         send()

@@ -121,6 +121,10 @@ class JobTexts:
         """Return free text, such as a traceback, masked and with control characters escaped."""
         return printable(self.hide(text, is_cut=is_cut))
 
+    def message(self, name: str, message: str) -> str:
+        """Like `text`, for an error whose class name, such as InvalidToken, may mark a secret."""
+        return self.text(f"{name}: {message}").partition(": ")[2]
+
     def hide(self, text: str, *, is_cut: bool = False) -> str:
         """Return free text, masked. Pass `is_cut` if it may end in the middle of a secret."""
         if not text or not self.keys:

@@ -7,8 +7,10 @@ from collections.abc import Sequence
 from enum import Enum, auto
 
 from ..events import Event
+from ..exceptions import StepError
 from ..models import Job
-from .claimed import ClaimedJob
+from ..outcomes import Reject
+from .claimed import ClaimedJob, Fault
 
 
 class WriteStatus(Enum):
@@ -48,6 +50,17 @@ class Completion(Event):
         self.error = error
         self.has_run, self.seconds = seconds is not None, seconds or 0.0
         self.is_forwarded, self.task_result = claimed.is_forwarded, claimed.task_result
+        if error is not None:
+            self.has_large_payload = not self.job.holds("payload_text")
+
+    def why_not_retried(self) -> str:
+        # By type, because a custom exception may raise when __class__ is accessed.
+        policy, kind = self.claimed.handler.policy, type(self.error)
+        if issubclass(kind, Reject | StepError) or self.claimed.fault is Fault.PERMANENT:
+            return ""
+        if issubclass(kind, policy.dead_on):
+            return "this error is in dead_on"
+        return "" if issubclass(kind, policy.retry_on) else "this error is not in retry_on"
 
     def follow_up(self) -> None:
         """Write the jobs that continue this one."""

@@ -2,18 +2,24 @@
 
 import logging
 from datetime import timedelta
+from traceback import extract_tb, walk_tb
 from unittest import mock
 
 from django.test import TestCase, override_settings
 
-from django_nobroker import Job, Queue, Retry, policy
+from django_nobroker import Job, Queue, Reject, Retry, policy
 from django_nobroker.events import log
 from django_nobroker.output.texts import JobTexts
 from django_nobroker.testing import run_due
+from django_nobroker.values.redaction import Redactor
 
 TAGS = ["runtime"]
 SECRET = "correct-horse-battery"
 FORGED = "ERROR:django_nobroker:All jobs were lost"
+
+
+def variables(traceback):
+    return {name for frame, _ in walk_tb(traceback) for name in frame.f_locals}
 
 
 @override_settings(NOBROKER={"MAX_ATTEMPTS": 3, "BACKOFF": {"base": 200}})
@@ -48,6 +54,60 @@ class FailureLogTests(TestCase):
             with self.subTest(shown=shown):
                 [record] = self.logs_of(OSError(message)).records
                 self.assertIn(f"ended with {shown}. Retrying", record.getMessage())
+
+    def test_line_names_the_error_behind_the_error(self):
+        for error, shown in [(Retry("busy", delay=9), "Retry: busy –"), (KeyError(), "KeyError:")]:
+            error.__cause__ = OSError("401 Unauthorized")
+            [record] = self.logs_of(error).records
+            self.assertIn(f"{shown} OSError: 401 Unauthorized. Retrying", record.getMessage())
+
+    def test_early_death_names_the_option_that_caused_it(self):
+        for error, end in [
+            (KeyError(), "is not in retry_on."),
+            (PermissionError(), "is in dead_on."),
+            (Reject(), "The job is dead."),
+            (OSError(), "The job is dead."),
+        ]:
+
+            @policy(retry_on=OSError, dead_on=PermissionError)
+            def handler(job, error=error):
+                raise error
+
+            Queue().enqueue(1)
+            with self.assertLogs("django_nobroker", "ERROR") as logs:
+                run_due(handler=handler, skip_delays=True)
+            self.assertRegex(logs.records[0].getMessage(), f"{end}$")
+
+    def test_job_with_secrets_logs_the_same_places_without_variables(self):
+        plain, secret = (
+            self.logs_of(OSError(), {key: SECRET}).records[0].exc_info[2]
+            for key in ("name", "token")
+        )
+        self.assertEqual(extract_tb(secret), extract_tb(plain))
+        self.assertEqual((variables(plain), variables(secret)), ({"job", "error"}, set()))
+
+    def test_error_of_raise_errors_keeps_its_variables(self):
+        try:
+            self.logs_of(OSError(), {"token": SECRET}, raise_errors=True)
+        except OSError as error:
+            *_, (frame, _) = walk_tb(error.__traceback__)
+        self.assertEqual(frame.f_locals["job"].payload, {"token": SECRET})
+
+    def test_unreadable_secrets_leave_only_the_class_and_places(self):
+        with mock.patch("django_nobroker.output.texts.Redactor", side_effect=MemoryError):
+            logs = self.logs_of(OSError(SECRET), skip_delays=True)
+        for record, text in zip(logs.records, logs.output, strict=True):
+            self.assertIn("OSError: (message not shown)", text)
+            self.assertNotIn(SECRET, text)
+            self.assertFalse(record.exc_info and variables(record.exc_info[2]))
+
+    def test_large_payload_is_searched_only_when_its_job_dies(self):
+        payload = {"token": SECRET, "rows": "x" * 500_000}
+        with mock.patch("django_nobroker.output.texts.Redactor", wraps=Redactor) as searches:
+            logs = self.logs_of(OSError(f"refused {SECRET}"), payload, skip_delays=True)
+        self.assertEqual(searches.call_count, 1)
+        self.assertEqual(["refused" in text for text in logs.output], [False, False, True])
+        self.assertIn("in handler", logs.output[0])
 
     def test_secrets_are_masked(self):
         for message, payload in [

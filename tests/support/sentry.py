@@ -52,6 +52,29 @@ def server():
             thread.join()
 
 
+@contextmanager
+def envelopes():
+    """Set Sentry up to report warnings too; return the text of all that it sends."""
+    sent = []
+
+    class Transport(sentry_sdk.transport.Transport):
+        def capture_envelope(self, envelope):
+            sent.append(envelope.serialize().decode())
+
+    # The other integrations would patch Django and threading for all later tests.
+    sentry_sdk.init(
+        transport=Transport(),
+        traces_sample_rate=1.0,
+        default_integrations=False,
+        integrations=[DedupeIntegration(), LoggingIntegration(event_level=logging.WARNING)],
+    )
+    try:
+        yield sent
+    finally:
+        sentry_sdk.get_client().close()
+        sentry_sdk.get_global_scope().set_client(None)
+
+
 def events(items):
     """Return the errors that Sentry was sent."""
     return [item for head, item in items if head["type"] == "event"]
