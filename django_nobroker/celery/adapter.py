@@ -111,7 +111,7 @@ class CeleryAdapter:
             yield on_ready
 
     @contextmanager
-    def serving(self, run: adapters.Run) -> Iterator[Callable[[], None]]:
+    def serving(self, run: adapters.RunInfo) -> Iterator[Callable[[], None]]:
         with ExitStack() as stack:
             worker.is_serving = True
             stack.callback(setattr, worker, "is_serving", False)

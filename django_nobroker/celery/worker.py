@@ -30,7 +30,7 @@ from ..worker.preload import close_connections
 from .app import is_serial, source_of, without_fixup
 
 if TYPE_CHECKING:
-    from ..integrations.adapters import Run
+    from ..integrations.adapters import RunInfo
     from ..models import WorkerProcess
 
 logger = logging.getLogger("django_nobroker")
@@ -95,7 +95,7 @@ def supervising(app: Celery, process: WorkerProcess) -> Iterator[Callable[[], No
 
 
 @contextmanager
-def running(app: Celery, run: Run) -> Iterator[None]:
+def running(app: Celery, run: RunInfo) -> Iterator[None]:
     """Run the block between Celery's start-up and shutdown."""
     global consumer
     if (worker := _of_supervisor) is None:

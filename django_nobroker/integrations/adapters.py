@@ -21,7 +21,7 @@ if TYPE_CHECKING:
 PREFIX = "@"
 
 
-class Run(NamedTuple):
+class RunInfo(NamedTuple):
     """One run of a worker. A command has several if it has --processes, or replaces its process."""
 
     alias: str
@@ -62,7 +62,7 @@ class Adapter(Protocol):
     def periodic(self) -> Mapping[str, Any]:
         """Return entries to add to NOBROKER["PERIODIC"]."""
 
-    def serving(self, run: Run) -> AbstractContextManager[Callable[[], None]]:
+    def serving(self, run: RunInfo) -> AbstractContextManager[Callable[[], None]]:
         """Start and stop the framework around a worker's run; provide its maintenance task."""
 
     def supervising(

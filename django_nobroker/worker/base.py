@@ -7,7 +7,7 @@ import platform
 import socket
 import uuid
 from collections.abc import Callable
-from dataclasses import fields, replace
+from dataclasses import replace
 from datetime import timedelta
 from typing import Any
 
@@ -32,6 +32,13 @@ from .project import import_urlconf
 from .run import Run, runs_jobs_here
 
 
+def _host_alias(name: str) -> Any:
+    def assign(worker: Worker, value: Any) -> None:
+        worker._hosted_by = replace(worker._hosted_by, **{name: value})
+
+    return property(lambda worker: getattr(worker._hosted_by, name), assign)
+
+
 class Worker:
     """Runs the jobs of a queue, with `handler` or the HANDLER of the queue's settings.
 
@@ -43,6 +50,18 @@ class Worker:
 
     Raises QueueError for values out of range, HandlerNotFound for a path that leads nowhere.
     """
+
+    # Programs may set these fields of `Host` on the worker itself.
+    on_start = _host_alias("on_start")
+    on_beat = _host_alias("on_beat")
+    on_progress = _host_alias("on_progress")
+    on_standstill = _host_alias("on_standstill")
+    on_stuck = _host_alias("on_stuck")
+    is_replaceable = _host_alias("is_replaceable")
+    is_first = _host_alias("is_first")
+    is_last = _host_alias("is_last")
+    resumes_after = _host_alias("resumes_after")
+    is_recycled = _host_alias("is_recycled")
 
     def __init__(
         self,
@@ -188,18 +207,6 @@ class Worker:
                 f"Python {platform.python_version()}, {sql.driver(connections[self.alias])}"
             ),
         )
-
-
-def _host_alias(name: str) -> property:
-    def assign(worker: Worker, value: object) -> None:
-        worker._hosted_by = replace(worker._hosted_by, **{name: value})  # type: ignore[arg-type]
-
-    return property(lambda worker: getattr(worker._hosted_by, name), assign)
-
-
-# Programs may set these on the worker itself, as in `worker.on_start = ...`.
-for _field in fields(Host):
-    setattr(Worker, _field.name, _host_alias(_field.name))
 
 
 def new_identity() -> str:

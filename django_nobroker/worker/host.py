@@ -24,7 +24,7 @@ class Host:
     on_stuck: Callable[[WorkerStats, BaseException | None], None] = lambda *end: None
     # Whether the host can replace this process. Otherwise, an interruption doesn't end it.
     is_replaceable: bool = False
-    # See `adapters.Run`.
+    # See `adapters.RunInfo`.
     is_first: bool = True
     is_last: Callable[[], bool] = lambda: True
     # The queue whose turn it was when the previous process was replaced.

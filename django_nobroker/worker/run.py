@@ -117,7 +117,7 @@ class Run:
         """Work with threads. The calling thread either runs the jobs or watches."""
         context = self.context
         on_this_thread = runs_jobs_here(context.options)
-        run = adapters.Run(
+        run = adapters.RunInfo(
             context.alias,
             context.process,
             context.options.burst,
