@@ -16,15 +16,14 @@ from django_nobroker.clock import monotonic
 from django_nobroker.exceptions import DatabaseNotReady
 from django_nobroker.models import FORMAT_VERSION
 from django_nobroker.sql import formats
+from django_nobroker.values.exit_codes import BAD_USAGE as BAD_USAGE
+from django_nobroker.values.exit_codes import NO_DATABASE as NO_DATABASE
+from django_nobroker.values.exit_codes import NOT_MIGRATED, UNKNOWN_FORMAT
 
 from . import project_migrations
 
 logger = logging.getLogger("django_nobroker")
 
-BAD_USAGE = 2
-NO_DATABASE = 3
-NOT_MIGRATED = 4
-UNKNOWN_FORMAT = 5
 # Seconds between two tries while waiting for the database.
 WAIT_INTERVAL = 0.5
 

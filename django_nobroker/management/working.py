@@ -33,8 +33,8 @@ from django_nobroker.worker.host import Host
 from django_nobroker.worker.project import find_tasks
 from django_nobroker.worker.runtime import system
 from django_nobroker.worker.runtime.heartbeat_file import HeartbeatFile
+from django_nobroker.worker.runtime.parent import Parent
 from django_nobroker.worker.runtime.program import STOOD_STILL, STUCK, Program
-from django_nobroker.worker.runtime.supervisor import Parent
 
 from . import project_migrations
 from .database import BAD_USAGE, require_database, unusable, wait_for_database

@@ -12,7 +12,7 @@ from pathlib import Path
 from django.db import connection, transaction
 
 from django_nobroker import Job, Queue
-from django_nobroker.worker.runtime.supervisor import ORPHANED_FOR
+from django_nobroker.worker.runtime.parent import ORPHANED_FOR
 
 from .chaos_account import Kill
 from .proxy import Proxy

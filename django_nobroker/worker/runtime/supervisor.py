@@ -15,8 +15,6 @@ import signal
 import socket
 import subprocess
 import sys
-import threading
-import time
 import warnings
 from collections.abc import Callable
 from contextlib import suppress
@@ -24,39 +22,26 @@ from dataclasses import dataclass
 from typing import Any, NoReturn
 
 from ...clock import monotonic
+from ...values.exit_codes import BAD_USAGE, NO_DATABASE, NOT_MIGRATED, UNKNOWN_FORMAT
 from ..handover import Handover
 from . import system
+from .parent import RETIRING, SILENT_FOR, STOP, STOP_AT_ONCE, VARIABLE, WAITING, WORKING
+from .parent import Parent as Parent
 from .process import STOP_SIGNALS, StopSignals
-from .program import MIGRATIONS_VARIABLE
+from .program import MIGRATIONS_VARIABLE, STUCK
 from .threads import Waker
 
 logger = logging.getLogger("django_nobroker")
 
-# Gives a child its socket's descriptor, its index, the number of children and any handover.
-VARIABLE = "NOBROKER_WORKER_CHILD"
-# Start-up errors that a restart cannot fix: bad usage, missing tables, unknown format.
-FATAL = (2, 4, 5)
+# Start-up errors that a restart cannot fix.
+FATAL = (BAD_USAGE, NOT_MIGRATED, UNKNOWN_FORMAT)
 # Exit codes after a limit of the worker, and after a time limit of a job.
-PLANNED = (0, 6)
-# Exit codes that are ignored during shutdown. 3: no database yet.
-HARMLESS = (*PLANNED, 3)
-# A child is killed after this many seconds without a heartbeat, unless it has asked for more.
-SILENT_FOR = 60.0
+PLANNED = (0, STUCK)
+# Exit codes that are ignored during shutdown.
+HARMLESS = (*PLANNED, NO_DATABASE)
 # A child that fails sooner than this is restarted with exponential backoff.
 STABLE_AFTER = 10.0
 FIRST_PAUSE, LONGEST_PAUSE = 0.5, 30.0
-# Seconds that running jobs get after the supervisor has died.
-ORPHANED_FOR = 5.0
-# Messages to a child. Not signals: a service manager may also signal every process, and a second
-# signal interrupts running jobs.
-STOP, STOP_AT_ONCE = b".", b"!"
-# Message from a child that takes no more jobs and wants to be replaced while it drains. A
-# handover may follow it.
-RETIRING = b"R"
-# Message from a child that has run its start-up hooks, and takes jobs.
-WORKING = b"W"
-# Message from a child that has not started up yet, because it waits for migrations.
-WAITING = b"_"
 
 
 @dataclass
@@ -332,75 +317,3 @@ def _spawn(
         pass_fds=[descriptor],
         start_new_session=True,
     )
-
-
-class Parent:
-    """The supervisor, as a child sees it."""
-
-    def __init__(
-        self, descriptor: int, index: int, count: int, handover: Handover | None = None
-    ) -> None:
-        # From the process that this one replaces.
-        self.handover = handover
-        self._socket = socket.socket(fileno=descriptor)
-        self._socket.set_inheritable(False)
-        self._share = 1 - 0.2 * index / count
-
-    @classmethod
-    def of_this_process(cls) -> Parent | None:
-        # Removed, so that subprocesses of jobs don't inherit it.
-        if (given := os.environ.pop(VARIABLE, None)) is None:
-            return None
-        descriptor, index, count, *rest = given.split()
-        return cls(int(descriptor), int(index), int(count), *map(Handover.loads, rest))
-
-    def heartbeat(
-        self, patience: float = 0.0, retiring: bool = False, handover: Handover | None = None
-    ) -> None:
-        """Report that this process takes jobs, and may be silent for `patience` seconds."""
-        message = b"<%d>" % max(0, patience - SILENT_FOR) + WORKING
-        message += RETIRING if retiring else b""
-        if retiring and handover is not None:
-            message += handover.dumps().encode()
-        self._send(message)
-
-    def report_start(self, migrations: str = "") -> None:
-        """Report that start-up is over, except for the hooks of other frameworks.
-
-        `migrations` is the checksum of new ones that it has loaded, for which no sibling need wait.
-        """
-        self._send(b"<0>(%s)" % migrations.encode())
-
-    def report_wait(self) -> bool:
-        """Report that start-up is waiting; return False if the supervisor stops, or has died."""
-        self._send(WAITING)
-        try:
-            self._socket.recv(1, socket.MSG_PEEK | socket.MSG_DONTWAIT)
-        except OSError as error:
-            return isinstance(error, BlockingIOError)
-        return False
-
-    def _send(self, message: bytes) -> None:
-        with suppress(OSError):
-            self._socket.send(message, socket.MSG_DONTWAIT)
-
-    def watch(self, stop: Callable[..., None]) -> None:
-        """Call `Worker.stop` when the supervisor asks for it, or dies."""
-
-        def wait() -> None:
-            with suppress(OSError):
-                while message := self._socket.recv(1):
-                    stop(at_once=message == STOP_AT_ONCE)
-            logger.warning("The parent process has exited. Stopping the worker.")
-            stop()
-            time.sleep(ORPHANED_FOR)
-            stop(at_once=True)
-
-        threading.Thread(target=wait, name="nobroker-parent", daemon=True).start()
-
-    def stagger(self, limits: dict[str, Any]) -> None:
-        """Lower this child's limits by up to 20%, so that the children don't restart together."""
-        if limits["max_jobs"]:
-            limits["max_jobs"] = round(self._share * limits["max_jobs"])
-        if limits["max_time"]:
-            limits["max_time"] *= self._share
