@@ -11,7 +11,7 @@ In reading order:
 - `reservations`: the keys of jobs that were cancelled while they ran.
 - `gatekeeper`: when a round runs. `sweeps`: the changes that nobody reported.
 - `admission`: a round. Its rules are in `dependencies`, `merging`, `slots` and `slot_pass`.
-- `attendance`: jobs that no worker is about to claim give way to other queues.
+- `idle_keys`: jobs that no worker is about to claim give way to other queues.
 - `tracking`: keeps tickets in step with their jobs.
 - `members` and `withholding`: what operators change between rounds.
 - `capacities` and `controls`: the count of each key, and how it is paused or resized.

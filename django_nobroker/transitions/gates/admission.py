@@ -22,7 +22,9 @@ from ...sql import Line
 from ...values.arguments import EARLIEST
 from .. import messages
 from . import reservations
-from .attendance import (
+from .changes import Changes, Entry
+from .dependencies import open_dependencies
+from .idle_keys import (
     BEHIND,
     MARKERS,
     SET_ASIDE_FOR,
@@ -32,8 +34,6 @@ from .attendance import (
     marker,
     read_aside,
 )
-from .changes import Changes, Entry
-from .dependencies import open_dependencies
 from .merging import open_unique
 from .slot_pass import SlotPass
 from .slots import HOLDING, WAITING
@@ -110,10 +110,10 @@ class AdmissionRound:
         self._open(open_dependencies, Kind.MEMBER, *Ticket.DEPENDENT)
         self._open(open_unique, Kind.UNIQUE)
         self._open(_open_ordered, Kind.ORDERED)
-        clogged: set[str] = set()
+        stalled: set[str] = set()
         for _ in range(SLOT_PASSES):
             if gates := self._take_touched(*Ticket.PER_ATTEMPT):
-                SlotPass(self.tracker).run(gates, _share(gates), clogged)
+                SlotPass(self.tracker).run(gates, _share(gates), stalled)
             if len(self.tracker.entries) >= 2 * ROUND_SIZE:
                 break
         self.tracker.members.delete_outdated()
@@ -127,9 +127,9 @@ class AdmissionRound:
         """Keep queues aside for later rounds, but as BEHIND only if a job has given way."""
         has_given_way = any(self.tracker.entries[pk].is_blocked for pk in idleness.unclaimed)
         until = self.changes.now + SET_ASIDE_FOR
-        for queue, standing in sorted(idleness.queues.items()):
-            if standing != BEHIND or has_given_way:
-                self.changes.create(marker(MARKERS[standing] + queue, until))
+        for queue, tier in sorted(idleness.queues.items()):
+            if tier != BEHIND or has_given_way:
+                self.changes.create(marker(MARKERS[tier] + queue, until))
 
     def _load(self, ids: Collection[int], unclaimed: Collection[int]) -> None:
         changes, jobs = self.changes, [*ids, *unclaimed, *(pk for pk, _ in self.tracker.starts)]

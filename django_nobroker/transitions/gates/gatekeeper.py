@@ -21,7 +21,7 @@ from ...sql.refusals import reason
 from ...values.arguments import EARLIEST
 from ...values.queue_filter import QueueFilter
 from ..conflicts import retry_on_conflict
-from . import attendance
+from . import idle_keys
 from .admission import ROUND_SIZE, run_round
 from .changes import Entry
 from .sweeps import Sweeper
@@ -72,13 +72,13 @@ class Gatekeeper:
         self._starts: dict[tuple[int, int], float] = {}
         # The workers that have polled since the last search for idle keys, by what they serve,
         # and those of them that have found no job.
-        self._workers: dict[QueueFilter, attendance.WillClaim] = {}
+        self._workers: dict[QueueFilter, idle_keys.WillClaim] = {}
         self._free_workers: set[QueueFilter] = set()
-        self._idleness = self._last_idleness = attendance.Idleness()
+        self._idleness = self._last_idleness = idle_keys.Idleness()
         self._idleness_at = self._settled_at = -math.inf
         self._warned_of: set[str] = set()
 
-    def note_worker(self, served: QueueFilter, will_claim: attendance.WillClaim) -> None:
+    def note_worker(self, served: QueueFilter, will_claim: idle_keys.WillClaim) -> None:
         """Remember that this process has a worker for these queues."""
         self._workers[served] = will_claim
 
@@ -159,7 +159,7 @@ class Gatekeeper:
             self.alias, ids, starts, idleness, self._since, self.admitted, self._ignore_rates
         )
         if has_run and idleness:
-            self._idleness, self._last_idleness = attendance.Idleness(), idleness
+            self._idleness, self._last_idleness = idle_keys.Idleness(), idleness
         for key in starts if has_run else ():
             self._starts.pop(key, None)
         self._stale = set() if has_run else ids
@@ -192,14 +192,14 @@ class Gatekeeper:
         began, workers, free = monotonic(), self._workers.copy(), self._free_workers.copy()
         self._workers.clear()
         self._free_workers.clear()
-        has_settled = began - self._settled_at < attendance.UNCLAIMED_FOR
-        search = attendance.IdleKeySearch(self.alias, workers, free, has_settled)
+        has_settled = began - self._settled_at < idle_keys.UNCLAIMED_FOR
+        search = idle_keys.IdleKeySearch(self.alias, workers, free, has_settled)
         self._idleness = search.run(ROUND_SIZE)
         rest = IDLENESS_REST * (monotonic() - began)
         self._idleness_at = monotonic() + max(IDLENESS_INTERVAL, rest)
         for queue in sorted(search.unserved - self._warned_of):
             self._warned_of.add(queue)
-            attendance.warn_of_unserved(queue)
+            idle_keys.warn_of_unserved(queue)
         # If the last round has changed nothing, no waiter can use the keys.
         return bool(self._idleness) and self._idleness != self._last_idleness
 

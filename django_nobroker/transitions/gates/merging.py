@@ -14,8 +14,8 @@ from ... import sql
 from ...exceptions import JobMerged
 from ...models import State, Ticket
 from ...sql import Line
-from .attendance import NORMAL, Urgency
 from .changes import RETRY_AFTER, Entry, Waiter
+from .idle_keys import NORMAL, Urgency
 from .slots import DUE_SOON, HOLDING, START_DELAY, WAITING
 from .tracking import Tracker
 
@@ -50,11 +50,11 @@ def open_unique(tracker: Tracker, gates: list[Ticket], share: int) -> None:
 
 
 def _add_other_queues(tracker: Tracker, found: dict[Line, list[Waiter]]) -> None:
-    """Add to each full page the first waiter of the queue that has the best standing."""
-    changes, standings = tracker.changes, tracker.aside.queues
+    """Add to each full page the first waiter of the queue that has the best tier."""
+    changes, tiers = tracker.changes, tracker.aside.queues
     full = {line.gate: line for line, waiters in found.items() if len(waiters) == line.length}
     lines = [
-        Line(gate, "", WAITING, 1, min(queues, key=lambda queue: standings.get(queue, NORMAL)))
+        Line(gate, "", WAITING, 1, min(queues, key=lambda queue: tiers.get(queue, NORMAL)))
         for gate, queues in sql.waiting_queues(changes.dialect, changes.connection, full).items()
     ]
     first = sql.read_waiters(changes.dialect, changes.connection, lines)

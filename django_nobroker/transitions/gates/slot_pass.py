@@ -31,8 +31,8 @@ from ...models import Job, State, Ticket
 from ...models.tickets import SLOT_PREFIXES
 from ...sql import Line
 from . import reservations
-from .attendance import BEHIND, NORMAL, Urgency
 from .changes import Entry
+from .idle_keys import BEHIND, NORMAL, Urgency
 from .slots import HOLDING, IDLE, KEEP_FOR, OVERTAKEN, WAITING, path_of
 from .tracking import Tracker
 
@@ -69,23 +69,23 @@ class SlotPass:
         self.served: set[str] = set()
         self.heap: list[tuple[Place, int]] = []
 
-    def run(self, gates: list[Ticket], share: int, clogged: set[str]) -> None:
+    def run(self, gates: list[Ticket], share: int, stalled: set[str]) -> None:
         """Admit jobs at these gates, reading up to `share` waiters of each.
 
-        Only as many are read as can get a slot, unless the gate is `clogged`: its first waiters
+        Only as many are read as can get a slot, unless the gate is `stalled`: its first waiters
         were of no use in an earlier pass. This pass adds to that set.
         """
         self.capacities.load(gates)
         self.capacities.retime(self._count(gates))
         self._recall(gates)
-        heads = self._read_heads(gates, share, clogged)
+        heads = self._read_heads(gates, share, stalled)
         entered = self._load_waiters(gates, heads)
         self._load_yielding([entry for entries in entered.values() for entry in entries])
         heapq.heapify(self.heap)
         while self.heap:
             place, pk = heapq.heappop(self.heap)
             self._walk(self.tracker.entries[pk], place)
-        self._continue_later(gates, heads, entered, clogged)
+        self._continue_later(gates, heads, entered, stalled)
 
     def _count(self, tickets: Iterable[Ticket]) -> list[sql.Holders]:
         if not (gates := {ticket.gate for ticket in tickets} - self.ceiling.keys()):
@@ -159,12 +159,12 @@ class SlotPass:
         self.tracker.advance(entry)
 
     def _read_heads(
-        self, gates: list[Ticket], share: int, clogged: set[str]
+        self, gates: list[Ticket], share: int, stalled: set[str]
     ) -> dict[str, list[int]]:
         """Return the waiters that may get a slot: a free one, or that of a less urgent job."""
         lengths = {}
         for gate in gates:
-            free = share if gate.gate in clogged else self._free(gate)
+            free = share if gate.gate in stalled else self._free(gate)
             if length := min(max(free, 0) + len(self.admitted[gate.gate]), share):
                 lengths[gate.gate] = length
         lines, partial = self._lines(lengths)
@@ -178,7 +178,7 @@ class SlotPass:
             )
             free = self._free(gate)
             # At a gate that waits for claims, one waiter has to ask for the next round.
-            usable = share if free > 0 and gate.gate in clogged else max(free, self._is_ahead(gate))
+            usable = share if free > 0 and gate.gate in stalled else max(free, self._is_ahead(gate))
             last = max(self.admitted[gate.gate], default=None)
             usable = max(usable, sum(place[0] < last[0] for place, _ in line) if last else 0)
             if not (head := line[: min(usable, lengths.get(gate.gate, 0))]):
@@ -202,16 +202,16 @@ class SlotPass:
             waiting = sql.waiting_queues(changes.dialect, changes.connection, lengths)
         lines, partial = [], set()
         for gate, length in lengths.items():
-            standings = {one: self.aside.queues.get(one, NORMAL) for one in waiting.get(gate, ())}
+            tiers = {one: self.aside.queues.get(one, NORMAL) for one in waiting.get(gate, ())}
             # The first waiter of a queue that is behind may be next in it.
-            most = max(min(standings.values(), default=NORMAL), BEHIND)
-            first = [queue for queue, standing in standings.items() if standing <= most]
-            if len(standings) < 2 or {*standings.values()} == {NORMAL}:
+            most = max(min(tiers.values(), default=NORMAL), BEHIND)
+            first = [queue for queue, tier in tiers.items() if tier <= most]
+            if len(tiers) < 2 or {*tiers.values()} == {NORMAL}:
                 lines.append(Line(gate, "", WAITING, length))
                 continue
             each = min(length, max(tracker.size // len(first), 1))
             lines += [Line(gate, "", WAITING, each, queue) for queue in first]
-            if len(first) < len(standings):
+            if len(first) < len(tiers):
                 partial.add(gate)
         return lines, partial
 
@@ -358,18 +358,18 @@ class SlotPass:
         gates: list[Ticket],
         heads: dict[str, list[int]],
         entered: dict[str, list[Entry]],
-        clogged: set[str],
+        stalled: set[str],
     ) -> None:
         for gate in gates:
             if (name := gate.gate) not in self.unread:
                 continue
             # Jobs that are withheld or locked have timers of their own.
             is_held_up = not entered[name] and (
-                name in clogged or self.tracker.withheld.issuperset(heads[name])
+                name in stalled or self.tracker.withheld.issuperset(heads[name])
             )
             if self._free(gate) > 0 and not is_held_up:
                 self.changes.touch(gate)
-                clogged |= {name} - self.served
+                stalled |= {name} - self.served
             elif name in self.served and self._is_ahead(gate):
                 self.changes.touch(gate)
 

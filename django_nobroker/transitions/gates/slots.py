@@ -2,7 +2,7 @@
 
 Until then it waits in the line of one gate that is full, and holds nothing that another job could
 use. Lines are ordered by urgency, then by when each job reached the gate. Urgency is priority,
-except that the jobs which `attendance` has set aside come last. Until it is leased, an admitted
+except that the jobs which `idle_keys` has set aside come last. Until it is leased, an admitted
 job gives its slots to a more urgent one, and keeps its place both in the line and in its queue.
 
 A job with several keys first needs a *turn*, which it shares with the jobs that have the same keys.
@@ -23,9 +23,9 @@ from datetime import datetime, timedelta
 from ... import sql
 from ...models import State, Ticket
 from ...models.tickets import NOT_REACHED, TURN_PREFIX
-from .attendance import NORMAL, Aside
 from .capacities import Capacities
 from .changes import Changes, Entry
+from .idle_keys import NORMAL, Aside
 from .keys import turn_gates, turns_for
 
 IDLE, WAITING, HOLDING = Ticket.State.IDLE, Ticket.State.WAITING, Ticket.State.HOLDING
@@ -124,7 +124,7 @@ class Slots:
         if ticket.mode != OVERTAKEN or blocker is None or not blocker.is_slot:
             return False
         own, other = ((self._wait(one), -path.index(one)) for one in (ticket, blocker))
-        is_aside = self.aside.of_waiter(entry).standing != NORMAL
+        is_aside = self.aside.of_waiter(entry).tier != NORMAL
         return own > other and not is_aside and not self.is_paused(entry)
 
     def _wait(self, ticket: Ticket) -> timedelta:
@@ -137,7 +137,7 @@ class Slots:
         line = sql.Line(blocker.gate, "", WAITING)
         found = sql.read_waiters(self.changes.dialect, self.changes.connection, [line])
         return all(
-            one.id == entry.id or self.aside.of_waiter(one).standing != NORMAL
+            one.id == entry.id or self.aside.of_waiter(one).tier != NORMAL
             for one in found[line.gate]
         )
 

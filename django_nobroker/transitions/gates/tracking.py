@@ -14,10 +14,10 @@ from ... import conf
 from ...exceptions import JobExpired
 from ...models import UNFINISHED, State, Ticket
 from ...sql import Line
-from .attendance import Aside
 from .capacities import Capacities
 from .changes import RETRY_AFTER, Changes, Entry, Waiter
 from .dependencies import Members
+from .idle_keys import Aside
 from .slots import DUE_SOON, HOLDING, IDLE, WAITING, Slots
 from .withholding import withheld
 

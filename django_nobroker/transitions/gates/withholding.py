@@ -21,8 +21,8 @@ from ...clock import Ahead, monotonic
 from ...models import Batch, JobQuerySet, State, Ticket
 from ...values.chunks import chunked
 from ..conflicts import retry_on_conflict
-from .attendance import ASIDE_JOBS, marker
 from .changes import Entry
+from .idle_keys import ASIDE_JOBS, marker
 
 # Seconds for which jobs are withheld after the last sign of progress.
 WITHHOLD_FOR = 30.0

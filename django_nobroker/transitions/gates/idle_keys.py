@@ -37,7 +37,7 @@ logger = logging.getLogger("django_nobroker")
 # Seconds for which an admitted job may go unclaimed in any case.
 UNCLAIMED_FOR = 2.0
 SET_ASIDE_FOR = timedelta(seconds=30)
-# The standing of a queue. Lower ones come first at a key.
+# The tier of a queue. Lower ones come first at a key.
 NORMAL, BEHIND, STOPPED, PAUSED = range(4)
 # The gates of tickets that apply until their `check_at`, followed by a queue or a name for the jobs
 # of a `Withholding`.
@@ -52,7 +52,7 @@ WillClaim = Callable[[str, bool, Collection[str]], bool]
 class Urgency(NamedTuple):
     """Lower ones come first at a key."""
 
-    standing: int
+    tier: int
     # The job's priority, negated.
     rank: int
 
@@ -70,7 +70,7 @@ class Head(NamedTuple):
 class Aside:
     """What is set aside, as a round sees it."""
 
-    # The standing of each queue, unless it is NORMAL.
+    # The tier of each queue, unless it is NORMAL.
     queues: dict[str, int] = field(default_factory=dict)
     # The first job of each queue that is BEHIND.
     heads: dict[str, Head] = field(default_factory=dict)
@@ -81,17 +81,17 @@ class Aside:
 
     def of_waiter(self, job: Entry | sql.Waiting) -> Urgency:
         """Return the urgency of a job in line. The next job of a queue is never BEHIND."""
-        standing = self.queues.get(job.queue, NORMAL)
-        if standing == BEHIND:
+        tier = self.queues.get(job.queue, NORMAL)
+        if tier == BEHIND:
             own = Head(False, job.rank, job.place_in_queue or BLOCKED_TIME, job.id)
             if own <= self.heads.get(job.queue, own):
-                standing = NORMAL
-        return Urgency(standing, job.rank)
+                tier = NORMAL
+        return Urgency(tier, job.rank)
 
     def of_admitted(self, job: Entry | sql.Holders) -> Urgency:
         """Return the urgency of an admitted job. It keeps its slots if its queue is only BEHIND."""
-        standing = self.queues.get(job.queue, NORMAL)
-        return Urgency(NORMAL if standing == BEHIND else standing, job.rank)
+        tier = self.queues.get(job.queue, NORMAL)
+        return Urgency(NORMAL if tier == BEHIND else tier, job.rank)
 
     def of_holder(self, job: Entry) -> Urgency:
         """Like `of_admitted`, but a job that must give way counts as a waiter."""
@@ -103,7 +103,7 @@ class Idleness:
     """Keys that stand idle, for a round to act on."""
 
     gates: set[str] = field(default_factory=set)
-    # The queues to set aside, each with its new standing.
+    # The queues to set aside, each with its new tier.
     queues: dict[str, int] = field(default_factory=dict)
     # See `Aside.unclaimed`.
     unclaimed: set[int] = field(default_factory=set)
@@ -126,9 +126,9 @@ def anything_aside() -> Q:
 def read_aside(alias: str, idleness: Idleness) -> Aside:
     """Return what is set aside, together with what `idleness` proposes."""
     queues, jobs = _read_markers(alias)
-    for queue, standing in idleness.queues.items():
-        queues[queue] = max(standing, queues.get(queue, NORMAL))
-    behind = [queue for queue, standing in queues.items() if standing == BEHIND]
+    for queue, tier in idleness.queues.items():
+        queues[queue] = max(tier, queues.get(queue, NORMAL))
+    behind = [queue for queue, tier in queues.items() if tier == BEHIND]
     connection = connections[alias]
     lanes = sql.dialect(connection).lanes(connection, behind) if behind else []
     return Aside(queues, _first_jobs(alias, lanes), idleness.unclaimed, jobs)
@@ -138,9 +138,9 @@ def _read_markers(alias: str) -> tuple[dict[str, int], list[str]]:
     """Return `Aside.queues` and `Aside.jobs`."""
     names = _aside(alias).texts()
     queues: dict[str, int] = {}
-    # A higher standing replaces a lower one.
-    for standing, prefix in MARKERS.items():
-        queues |= {name.removeprefix(prefix): standing for name in names if name.startswith(prefix)}
+    # A higher tier replaces a lower one.
+    for tier, prefix in MARKERS.items():
+        queues |= {name.removeprefix(prefix): tier for name in names if name.startswith(prefix)}
     queues |= {name: PAUSED for name in names if ":" not in name}
     return queues, [name for name in names if name.startswith(ASIDE_JOBS)]
 
@@ -213,7 +213,7 @@ class IdleKeySearch:
         self._workers = workers
         self._free = free
         self._has_settled = has_settled
-        self._standings = defaultdict(lambda: NORMAL, _read_markers(alias)[0])
+        self._tiers = defaultdict(lambda: NORMAL, _read_markers(alias)[0])
         self._lanes = self._dialect.lanes(self._connection, None)
         self._found = Idleness()
         # The queues that hold an idle key, and that no worker serves.
@@ -234,7 +234,7 @@ class IdleKeySearch:
             some, left = left[:most], left[most:]
             waiting = sql.waiting_queues(self._dialect, self._connection, {one[0] for one in some})
             for gate, queue in some:
-                others = {one for one in waiting[gate] if one and self._standings[one] < STOPPED}
+                others = {one for one in waiting[gate] if one and self._tiers[one] < STOPPED}
                 if others := others - {queue}:
                     self._find_yielding(gate, queue, holders[gate, queue], others, most)
         return found
@@ -249,9 +249,9 @@ class IdleKeySearch:
         free |= {one for one in working - free - self._due if self._claims_soon(one, queue)}
         head = self._heads.get(queue)
         jobs = [pk for pk in jobs if head and pk != head.id]
-        if self._standings[queue] >= STOPPED or not self._is_working(queue):
+        if self._tiers[queue] >= STOPPED or not self._is_working(queue):
             self._set_aside({queue}, STOPPED)
-            if self._standings[queue] < STOPPED and not self._is_served(queue):
+            if self._tiers[queue] < STOPPED and not self._is_served(queue):
                 self.unserved.add(queue)
         elif free and jobs:
             found.unclaimed.update(sorted(jobs, reverse=True)[: most - len(found.unclaimed)])
@@ -276,18 +276,18 @@ class IdleKeySearch:
             return True
         return any(served.serves(queue) for served in self._claiming)
 
-    def _set_aside(self, queues: set[str], standing: int) -> None:
-        self._found.queues |= {one: standing for one in queues if self._standings[one] < standing}
+    def _set_aside(self, queues: set[str], tier: int) -> None:
+        self._found.queues |= {one: tier for one in queues if self._tiers[one] < tier}
 
     def _bring_back(self) -> None:
         """End the time aside of the stopped queues that are known to have a worker."""
-        stopped = [queue for queue, standing in self._standings.items() if standing == STOPPED]
+        stopped = [queue for queue, tier in self._tiers.items() if tier == STOPPED]
         if queues := [one for one in stopped if self._is_running(one) or self._will_claim(one)]:
             tickets = Ticket.objects.using(self._alias)
             markers = tickets.filter(gate__in=[MARKERS[STOPPED] + queue for queue in queues])
             # By id: on MySQL, the UPDATE would lock every row that it reads.
             tickets.filter(pk__in=list(markers.values_list("pk", flat=True))).update(check_at=Now())
-            self._standings.update(dict.fromkeys(queues, NORMAL))
+            self._tiers.update(dict.fromkeys(queues, NORMAL))
 
     def _is_working(self, queue: str) -> bool:
         """Return whether a worker will claim the first job of a queue, as far as this one knows."""
@@ -318,7 +318,7 @@ class IdleKeySearch:
     @cached_property
     def _due(self) -> set[str]:
         due = {queue for queue, head in self._heads.items() if not head.is_later}
-        return {queue for queue in due if self._standings[queue] != PAUSED}
+        return {queue for queue in due if self._tiers[queue] != PAUSED}
 
     @cached_property
     def _with_tasks(self) -> set[str]:
