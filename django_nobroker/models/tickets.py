@@ -87,6 +87,20 @@ def _in_deadline() -> Any:
     return property(attrgetter("deadline"), lambda ticket, time: setattr(ticket, "deadline", time))
 
 
+# The legal tickets, by kind: the states of one with a job, those of one without, and its modes.
+# Without a job, a ticket is a reserved slot if it is holding, and otherwise a timer or a marker.
+LEGAL_TICKETS = {
+    "after": ("idle waiting passed", "idle", ""),
+    "after_ended": ("idle waiting passed", "idle", ""),
+    "unique": ("idle waiting holding", "idle holding", "started finished debounce"),
+    "ordered": ("idle waiting holding dead", "idle holding", ""),
+    "limit": ("idle waiting holding", "idle holding", "overtaken"),
+    "rate": ("idle waiting holding", "idle holding", "overtaken"),
+    "member": ("pending done dead cancelled skipped", "idle", "assume_done"),
+    "event": ("pending done dead cancelled", "", ""),
+}
+
+
 class Ticket(PinnedModel):
     """The place of a job at a gate. A gate is only a name, shared by its tickets."""
 

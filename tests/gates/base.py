@@ -9,7 +9,7 @@ from django_nobroker.clock import Shifted
 from django_nobroker.consuming import leasing
 from django_nobroker.consuming.leasing import shared_gatekeeper
 from django_nobroker.models import KeyControl, Ticket
-from django_nobroker.models.tickets import NOT_REACHED
+from django_nobroker.models.tickets import LEGAL_TICKETS, NOT_REACHED
 from django_nobroker.transitions.gates.gatekeeper import Gatekeeper
 from django_nobroker.values.queue_filter import QueueFilter
 from tests.support.work import DEADLINE
@@ -23,6 +23,7 @@ def admit(*free):
     """Run rounds and sweeps until there is nothing left to do, with a free worker for `free`."""
     gatekeeper = Gatekeeper("default")
     for _ in range(200):
+        assert_legal_tickets()
         if free:
             gatekeeper.note_worker(QueueFilter(free), lambda queue, is_task, due: True)
             gatekeeper.note_free(QueueFilter(free))
@@ -30,6 +31,13 @@ def admit(*free):
             return
         gatekeeper.step()
     raise AssertionError(f"Rounds don't end: {list(Ticket.objects.all())}")
+
+
+def assert_legal_tickets():
+    for job, kind, state, mode in Ticket.objects.values_list("job", "kind", "state", "mode"):
+        with_job, without_job, modes = map(str.split, LEGAL_TICKETS[kind])
+        is_legal = state in (without_job if job is None else with_job) and mode in ("", *modes)
+        assert is_legal, f"LEGAL_TICKETS has no {kind=}, {state=}, {mode=}, as for job {job}."
 
 
 def free_worker(*queues, lease=True):
