@@ -84,11 +84,20 @@ class Workers:
 
     def proportional(self):
         """Return the mebibytes that the workers and their children use, shared pages split up."""
-        pids, total = [process.pid for process in self.processes], 0
+        lines = (
+            line for one in self._all() for line in (one / "smaps_rollup").read_text().splitlines()
+        )
+        return sum(int(line.split()[1]) for line in lines if line.startswith("Pss:")) / 1024
+
+    def cpu_seconds(self):
+        """Return the CPU time that the workers and their children have used."""
+        fields = ((one / "stat").read_text().rpartition(")")[2].split() for one in self._all())
+        return sum(int(ticks) for one in fields for ticks in one[11:15]) / os.sysconf("SC_CLK_TCK")
+
+    def _all(self):
+        pids = [process.pid for process in self.processes]
         while pids:
             process = Path(f"/proc/{pids.pop()}")
             for children in process.glob("task/*/children"):
                 pids += children.read_text().split()
-            lines = (process / "smaps_rollup").read_text().splitlines()
-            total += sum(int(line.split()[1]) for line in lines if line.startswith("Pss:"))
-        return total / 1024
+            yield process

@@ -4,6 +4,7 @@ BENCHMARK_DATABASE  postgresql, mysql or sqlite
 BENCHMARK_NAME      the name of the database, or the path of the file
 BENCHMARK_APP       the app that is measured
 BENCHMARK_BACKEND   the backend for Django's tasks, if it has one
+BENCHMARK_TASK_OPTIONS  JSON: the OPTIONS of that backend
 BENCHMARK_CELERY    the Celery application that django-nobroker runs, if any
 BENCHMARK_PREPARED  if not empty, statements are prepared on PostgreSQL
 BENCHMARK_NOBROKER  JSON: settings of django-nobroker, beside the handlers
@@ -29,7 +30,8 @@ if "potatoq.contrib.django" in INSTALLED_APPS:
     # Otherwise it closes Django's connection after each task.
     DATABASES["default"]["CONN_MAX_AGE"] = None
 if env("BENCHMARK_BACKEND"):
-    TASKS = {"default": {"BACKEND": env("BENCHMARK_BACKEND")}}
+    _options = json.loads(env("BENCHMARK_TASK_OPTIONS") or "{}")
+    TASKS = {"default": {"BACKEND": env("BENCHMARK_BACKEND"), "OPTIONS": _options}}
 NOBROKER = {
     "QUEUES": {
         "noop": {"HANDLER": "benchmarks.contestants.nobroker.noop"},

@@ -62,6 +62,10 @@ class Contestant:
         """Enqueue a job that stamps."""
         raise NotImplementedError
 
+    def enqueue_slow(self, numbers):
+        """Enqueue a job that calls `work.slow()` for each number, in one commit."""
+        raise NotImplementedError
+
     def worker_command(self):
         """Return the command that runs a worker."""
         raise NotImplementedError

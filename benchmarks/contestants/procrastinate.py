@@ -31,6 +31,12 @@ async def stamp(number):
     work.stamp(number)
 
 
+@app.task(name="slow")
+def slow(number):
+    """Wait for a moment."""
+    work.slow(number)
+
+
 class Contestant(contract.Contestant):
     """Twenty jobs at a time on one event loop; finished rows are kept, as by default."""
 
@@ -63,6 +69,9 @@ class Contestant(contract.Contestant):
 
     def send_stamp(self, number):
         self.runner.run(stamp.defer_async(number=number))
+
+    def enqueue_slow(self, numbers):
+        self.runner.run(slow.batch_defer_async(*({"number": number} for number in numbers)))
 
     def worker_command(self):
         command = [sys.executable, "-m", "procrastinate", "--log-level=error"]

@@ -22,6 +22,12 @@ def stamp(number):
     work.stamp(number)
 
 
+@task
+def slow(number):
+    """Wait for a moment."""
+    work.slow(number)
+
+
 def committed(enqueue, *args):
     """Enqueue in a transaction; return when its commit was done, before any other hook of it."""
     times = []
@@ -48,6 +54,11 @@ class TaskContestant(contract.Contestant):
 
     def enqueue_stamp(self, number):
         return committed(stamp.enqueue, number)
+
+    def enqueue_slow(self, numbers):
+        with transaction.atomic():
+            for number in numbers:
+                slow.enqueue(number)
 
     def close(self):
         connection.close()

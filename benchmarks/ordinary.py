@@ -1,0 +1,177 @@
+"""Measure the CPU time that ordinary traffic costs: four one-slot workers, and jobs of 150 ms.
+
+python3 -m benchmarks.ordinary
+python3 -m benchmarks.ordinary --database mysql --previous ../previous
+
+All queues run side by side, with their default settings. It needs Linux, and PostgreSQL or MariaDB
+on the same machine.
+"""
+
+import os
+import random
+import sys
+import tempfile
+import time
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack, suppress
+from dataclasses import replace
+from multiprocessing import get_context
+from pathlib import Path
+
+from . import contestants, environment, measuring, projects, rounds, servers
+from .marks import Marks
+from .processes import ROOT, Workers
+
+OURS, PREVIOUS = "django-nobroker", "django-nobroker, previous"
+COMMANDS = {
+    OURS: ["django nobroker_work --processes=4 --preload -v0"],
+    "potatoq": ["django potatoq worker --concurrency=4 --loglevel=ERROR"],
+    "procrastinate": 4
+    * ["procrastinate --log-level=error --app=benchmarks.contestants.procrastinate.app worker"],
+    "django-ox": ["django ox_worker --processes=4 --concurrency=1 -v0"],
+    "django-tasks-db": 4 * ["django db_worker --no-reload -v0"],
+}
+UNSUPPORTED = {
+    servers.POSTGRESQL: (),
+    servers.MYSQL: ("potatoq", "procrastinate"),
+    servers.SQLITE: ("procrastinate",),
+}
+# The IDs of the server's processes or threads that serve a database.
+SESSIONS = {
+    servers.POSTGRESQL: "SELECT string_agg(pid::text, ',') FROM pg_stat_activity"
+    " WHERE datname = '{}' AND backend_type = 'client backend'",
+    servers.MYSQL: "SELECT GROUP_CONCAT(tid) FROM information_schema.processlist WHERE db = '{}'",
+}
+SCENES = IDLE, TRICKLE, BACKLOG, ONCE = "Idle", "5 jobs/s", "Backlog", "Backlog, one attempt"
+# The other queues make one attempt by default.
+ONE_ATTEMPT = {OURS: "BENCHMARK_NOBROKER", "django-ox": "BENCHMARK_TASK_OPTIONS"}
+RATE = 5
+WARM_UP_JOBS, BACKLOG_JOBS = 100, 3000
+# Seconds until workers that were busy poll at their idle rate.
+SETTLING = 12
+
+
+def main():
+    """Print the milliseconds of CPU time of the server and of the workers, for each queue."""
+    options = parse()
+    environment.enter(options)
+    names = [name for name in COMMANDS if name not in UNSUPPORTED[options.database]]
+    if options.previous:
+        names.insert(1, PREVIOUS)
+    usual, once = (side_by_side(names, scenes, options) for scenes in (SCENES[:-1], [ONCE]))
+    columns = [*SCENES, "Median latency (ms)", "Memory (MiB)"]
+    print("CPU time of the server / the workers: ms per second when idle, otherwise ms per job.\n")
+    print("| Queue | " + " | ".join(columns) + " |\n|---|" + "---:|" * len(columns))
+    for name in names:
+        found = once[name] | usual[name]
+        cells = [" / ".join(f"{value:.1f}" for value in found[scene]) for scene in SCENES]
+        cells += [rounds.number(found["p50"]), f"{found['memory']:.0f}"]
+        print(f"| {name} | " + " | ".join(cells) + " |")
+
+
+def parse():
+    """Read the command line."""
+    parser = environment.parser(__doc__)
+    parser.add_argument("--database", choices=UNSUPPORTED, default=servers.POSTGRESQL)
+    parser.add_argument("--previous", type=Path, help="a checkout of a release to compare with")
+    parser.add_argument("--seconds", type=int, choices=(10, 20, 30, 60), default=30)
+    return parser.parse_args()
+
+
+def side_by_side(names, scenes, options):
+    """Return the results of each queue. All of them begin a scene at the same moment."""
+    barrier = get_context("spawn").Barrier(len(names))
+
+    def run(name):
+        try:
+            return name, projects.apart(measure, name, scenes, options, barrier)
+        except BaseException:
+            barrier.abort()
+            raise
+
+    with ThreadPoolExecutor(len(names)) as pool:
+        return dict(pool.map(run, names))
+
+
+def measure(name, scenes, options, barrier):
+    """Run the scenes on one queue, in a database of its own."""
+    queue = OURS if name == PREVIOUS else name
+    if ONCE in scenes and queue in ONE_ATTEMPT:
+        os.environ[ONE_ATTEMPT[queue]] = '{"MAX_ATTEMPTS": 1}'
+    with ExitStack() as stack:
+        folder = Path(stack.enter_context(tempfile.TemporaryDirectory()))
+        database = stack.enter_context(servers.fresh(options.database))
+        marks = Marks.create(folder / "marks", BACKLOG_JOBS)
+        entry = contestants.named(f"{queue}{'-tasks' if queue == OURS else ''}@postgresql")
+        contestant = replace(entry, database=options.database).load(database)
+        contestant.prepare()
+        stack.callback(contestant.close)
+        # potatoq creates its tables at its first call, which on SQLite can't be in a transaction.
+        contestant.enqueue(1)
+        contestant.enqueue_slow([0] * WARM_UP_JOBS)
+        if name == PREVIOUS:
+            (folder / "django_nobroker").symlink_to(options.previous.resolve() / "django_nobroker")
+        commands = [[sys.executable, "-P", "-m", *line.split()] for line in COMMANDS[queue]]
+        workers = Workers(commands, PYTHONPATH=f"{folder}:{ROOT}")
+        meter = Meter(options.database, database, workers)
+        stack.enter_context(workers)
+        workers.until(lambda: marks.total >= WARM_UP_JOBS, measuring.PATIENCE, every=0.1)
+        found = {}
+        for scene in scenes:
+            if scene == IDLE:
+                time.sleep(SETTLING)
+            elif scene != TRICKLE:
+                # In parts, because one long transaction would lock the workers out of SQLite.
+                for _ in range(BACKLOG_JOBS // 100):
+                    contestant.enqueue_slow([0] * 100)
+                    time.sleep(0.1)
+                servers.analyze(options.database, database)
+            barrier.wait()
+            before, done = meter.read(), marks.total
+            if scene == TRICKLE:
+                found |= trickle(contestant, marks, options.seconds, random.Random(name))
+            else:
+                time.sleep(options.seconds)
+            after, each = meter.read(), options.seconds if scene == IDLE else marks.total - done
+            found[scene] = [(end - start) / each for start, end in zip(before, after, strict=True)]
+            barrier.wait()
+        return found | {"memory": workers.proportional()}
+
+
+def trickle(contestant, marks, seconds, generator):
+    """Enqueue jobs at random moments; return the times from each call to the job's start."""
+    began, sent = time.monotonic(), {}
+    moments = sorted(generator.uniform(0, seconds) for _ in range(RATE * seconds))
+    for number, moment in enumerate(moments, 1):
+        time.sleep(max(0, began + moment - time.monotonic()))
+        sent[number] = time.monotonic()
+        contestant.enqueue_slow([number])
+    time.sleep(max(0, began + seconds - time.monotonic()))
+    return measuring.spread([marks.stamped(n) - at for n, at in sent.items() if marks.stamped(n)])
+
+
+class Meter:
+    """Reads CPU times. Create it before the workers start, so that enqueueing isn't counted."""
+
+    def __init__(self, kind, database, workers):
+        self._kind, self._database, self._workers = kind, database, workers
+        self._producers = self._sessions()
+        self._nanoseconds = {}
+
+    def read(self):
+        """Return the milliseconds used so far by the server, if there is one, and the workers."""
+        for pid in self._sessions() - self._producers:
+            # A session may just have ended.
+            with suppress(FileNotFoundError):
+                self._nanoseconds[pid] = int(Path(f"/proc/{pid}/schedstat").read_text().split()[0])
+        server = [sum(self._nanoseconds.values()) / 1e6] if self._kind in SESSIONS else []
+        return [*server, 1000 * self._workers.cpu_seconds()]
+
+    def _sessions(self):
+        if self._kind not in SESSIONS:
+            return set()
+        return set(servers.ask(self._kind, SESSIONS[self._kind].format(self._database)).split(","))
+
+
+if __name__ == "__main__":
+    main()
