@@ -14,6 +14,7 @@ from datetime import UTC, datetime
 from functools import lru_cache
 from typing import Any
 
+from django.conf import settings
 from django.db import IntegrityError, connections, transaction
 from django.db.models import F, Max, Q, Value
 from django.db.models.functions import Coalesce
@@ -54,9 +55,14 @@ SLOT_COLUMNS = (
 
 def seconds_to_next(alias: str, but: Collection[str] = ()) -> float | None:
     """Return the seconds until the next slot of any schedule but these, None without one."""
+    found = _next_slot(alias, frozenset(but), settings.USE_TZ).times()
+    return (found[0] - found[1]).total_seconds() if found else None
+
+
+@lru_cache
+def _next_slot(alias: str, but: frozenset[str], use_tz: bool) -> sql.Precompiled:
     planned = Schedule.objects.using(alias).filter(next_at__isnull=False).exclude(pk__in=but)
-    found = planned.order_by("next_at").values_list("next_at", Now()).first()
-    return None if found is None else (found[0] - found[1]).total_seconds()
+    return sql.Precompiled.of(planned.order_by("next_at").values_list("next_at", Now())[:1])
 
 
 def due_schedules(alias: str, but: Collection[str] = ()) -> list[Any]:
@@ -286,7 +292,12 @@ def change_schedule(schedule: Schedule, columns: Mapping[str, Any]) -> bool:
 
 def has_settings(alias: str) -> bool:
     """Return whether any release has ever had periodic jobs in its settings."""
-    return PeriodicSetting.objects.using(alias).exists()
+    return bool(_any_setting(alias).rows())
+
+
+@lru_cache
+def _any_setting(alias: str) -> sql.Precompiled:
+    return sql.Precompiled.of(PeriodicSetting.objects.using(alias).values_list("pk")[:1])
 
 
 def declare(alias: str, wanted: Wanted, *, every: float, refresh: bool = False) -> bool:

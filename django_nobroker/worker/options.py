@@ -51,6 +51,11 @@ class WorkerOptions:
         include = ALL if self.queues is None else tuple(self.queues)
         object.__setattr__(self, "served", QueueFilter(include, tuple(self.exclude)))
 
+    @property
+    def stops_when_idle(self) -> bool:
+        """Whether the worker stops once it finds no more jobs."""
+        return self.burst or self.idle_timeout is not None
+
     def serves(self, queue: str) -> bool:
         """Return whether a queue is among those to serve."""
         return self.served.serves(queue)

@@ -129,8 +129,9 @@ class Claimer:
             time.sleep(0)
 
     def _stop_if_due(self, db: WorkerConnection, *, has_work: bool) -> None:
-        if has_work or len(self._claimed_jobs):
-            self.stop_conditions.check(busy=True)
+        busy = has_work or len(self._claimed_jobs) > 0
+        if busy or not self._context.options.stops_when_idle:
+            self.stop_conditions.check(busy=busy)
         else:
             db.run(lambda: self.stop_conditions.check(busy=False))
 

@@ -70,12 +70,16 @@ class Leases:
 
         Raises NeedsFreeSlot if the first job may not be prefetched.
         """
+        if is_stuck := self._lanes.was_unclaimable(lane):
+            self._search.expect_payloads(lane)
         jobs = self._lease(lane, count)
         if not jobs and self._search.is_unfinished(lane):
             self.has_more_to_search = True
         elif not jobs:
             self._lanes.mark_unclaimable(lane)
-            self._log_missing_handler(lane)
+            # Usually another worker was faster. The next poll will tell, if there is one.
+            if is_stuck or self._context.options.stops_when_idle:
+                self._log_missing_handler(lane)
         return jobs
 
     def continue_backlog(self, room: int) -> bool:
@@ -116,6 +120,8 @@ class Leases:
             self._search.forget(lane)
         claim = replace(claim, since=since, until=until)
         if jobs := self._send(claim):
+            if is_search:
+                self._search.found(lane, until)
             return jobs
         if not claim.free and self._is_last_attempt(claim):
             self._claimed_jobs.prefetch.reset()

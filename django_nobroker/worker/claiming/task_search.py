@@ -1,8 +1,11 @@
 """The search for tasks in a queue whose payload jobs this worker has no handler for.
 
 No index tells the two apart. So a lane is scanned in windows of 1,000 jobs, one for each poll:
-however many payload jobs wait there, no other queue waits for the scan. The exception is the
-first claim after a notification has woken an idle worker, which has no window.
+however many payload jobs wait there, no other queue waits for the scan.
+
+Most lanes hold only tasks, so three kinds of claims have no window: the first after a notification
+has woken an idle worker, those that continue a backlog on PostgreSQL, and those in a lane whose
+first window recently had a task or reached the lane's end.
 """
 
 from __future__ import annotations
@@ -14,11 +17,13 @@ from django.db import connections
 from ... import sql
 from ...clock import monotonic
 from ...sql import WINDOW
-from .scans import FRESH, MAX_FRESH
+from .scans import FRESH, MAX_FRESH, MAX_LANES
 
 # After its end a lane is searched from the start again: a job that was released, or committed late,
 # is before the window. The result stays valid like that of a scan, but for up to this many seconds.
 LATEST = 10.0
+# Seconds for which a lane needs no window after its first one had a task or was its last.
+UNWINDOWED_FOR = 10.0
 
 
 @dataclass(slots=True)
@@ -37,6 +42,7 @@ class TaskSearch:
         self._alias = alias
         self._scans: dict[sql.Lane, Scan] = {}
         self._asked_at = 0.0
+        self._unwindowed_until: dict[sql.Lane, float] = {}
 
     def __contains__(self, lane: sql.Lane) -> bool:
         """Return whether a lane begins with a whole window of payload jobs."""
@@ -60,7 +66,26 @@ class TaskSearch:
             start = scan.since
         elif not dialect.index_keeps_leased:
             start = None
-        return start, dialect.mark_ahead(connection, lane, start, WINDOW)
+        if self._asked_at < self._unwindowed_until.get(lane, 0.0):
+            return start, None
+        if (until := dialect.mark_ahead(connection, lane, start, WINDOW)) is None:
+            self._expect_tasks(lane)
+        return start, until
+
+    def found(self, lane: sql.Lane, until: sql.Mark | None) -> None:
+        """Record that there was a task before `until`."""
+        if until is not None:
+            self._expect_tasks(lane)
+
+    def _expect_tasks(self, lane: sql.Lane) -> None:
+        if len(self._unwindowed_until) >= MAX_LANES:
+            self._unwindowed_until.clear()
+        if lane not in self._scans:
+            self._unwindowed_until[lane] = monotonic() + UNWINDOWED_FOR
+
+    def expect_payloads(self, lane: sql.Lane) -> None:
+        """Search a lane in windows again, because its first job could not be claimed."""
+        self._unwindowed_until.pop(lane, None)
 
     def found_none(self, lane: sql.Lane, until: sql.Mark | None) -> None:
         """Record that there is no task up to `until`; None is the end of the lane."""

@@ -187,6 +187,7 @@ class SelectionTests(Quiet, TestCase):
         self.assertFalse(bench.stop_conditions.has_due())
         self.assertEqual(fresh(job).attempts, 0)
 
+    @mock.patch("django_nobroker.worker.claiming.lanes.FIRST_SKIP", 0.0)
     def test_queue_without_a_handler_is_logged_once(self):
         Queue("orphans").enqueue(1)
         bench = Bench(handler=None)
@@ -194,7 +195,6 @@ class SelectionTests(Quiet, TestCase):
             for _ in range(3):
                 bench.claimer.claim()
                 bench.context.handlers.import_missing()
-                bench.claimer.lanes.retry_unclaimable()
         self.assertEqual(len(log.output), 1)
         self.assertEqual(log.records[0].queue, "orphans")
 

@@ -5,8 +5,9 @@ from unittest import mock, skipUnless
 
 from django.db import connection
 from django.test import TestCase, override_settings
+from django.test.utils import CaptureQueriesContext
 
-from django_nobroker import Queue, sql, transitions
+from django_nobroker import Job, Queue, sql, transitions
 from django_nobroker.tasks import SUPPORTED
 from django_nobroker.worker.claiming import lanes, task_search
 from tests.support.rows import insert
@@ -69,3 +70,50 @@ class WindowTests(Quiet, TestCase):
             self.assertEqual(search.window(LANE, None)[0], until)
             clock.return_value += 0.2
             self.assertIsNone(search.window(LANE, None)[0])
+
+
+@skipUnless(SUPPORTED, "django.tasks came with Django 6.0")
+@mock.patch.object(task_search, "WINDOW", 2)
+class UnwindowedTests(Quiet, TestCase):
+    def setUp(self):
+        super().setUp()
+        self.clock = self.enterContext(mock.patch.object(task_search, "monotonic"))
+        self.clock.return_value = 1.0
+        dialect = sql.dialect(connection)
+        spy = mock.patch.object(dialect, "mark_ahead", wraps=dialect.mark_ahead)
+        self.windows = self.enterContext(spy)
+        self.bench = Bench(None, concurrency=9)
+
+    def take(self):
+        [lane] = self.bench.lanes.due_within(math.inf)
+        jobs = self.bench.claimer.leases.take(lane, 1)
+        self.bench.claimer.import_handlers()
+        return [job.pk for job in jobs]
+
+    def test_lane_of_tasks_gets_a_window_only_now_and_then(self):
+        for _ in range(6):
+            insert(task="shop.tasks.send")
+        for windows, job in zip([1, 1, 2, 2], Job.objects.order_by("pk")[:4], strict=True):
+            self.assertEqual((self.take(), self.windows.call_count), ([job.pk], windows))
+            self.clock.return_value += 0.6 * task_search.UNWINDOWED_FOR
+
+    def test_payload_jobs_bring_back_the_windows_and_the_warning(self):
+        insert(task="shop.tasks.send")
+        self.take()
+        Queue().enqueue_many(range(5))
+        self.assertEqual((self.take(), self.windows.call_count), ([], 1))
+        self.assertEqual((self.take(), self.windows.call_count), ([], 2))
+        with self.assertLogs("django_nobroker", "WARNING") as log:
+            for _ in range(3):
+                self.take()
+        self.assertIn("no handler", log.output[0])
+
+    def test_lost_race_costs_only_the_claim(self):
+        for _ in range(2):
+            insert(task="shop.tasks.send")
+        self.take()
+        [lane] = self.bench.lanes.due_within(math.inf)
+        Queue().lease()
+        with CaptureQueriesContext(connection) as queries:
+            self.assertEqual(self.bench.claimer.leases.take(lane, 1), [])
+        self.assertEqual(sum("nobroker_job" in query["sql"] for query in queries), 1)
