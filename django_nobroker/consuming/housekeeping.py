@@ -37,10 +37,10 @@ def _forget_workers(alias: str) -> None:
     silent.exclude(quiet_until__gte=Now()).delete()
 
 
+DELIVERY = Cleanup(transitions.messages.deliver, "delivering messages", every=1.0)
 CLEANUPS = (
     Cleanup(_prune_jobs, "deleting old jobs", every=10.0),
     Cleanup(transitions.steps.delete_orphans, "deleting old checkpoints", every=60.0),
-    Cleanup(transitions.messages.deliver, "delivering messages", every=1.0),
     Cleanup(transitions.messages.prune, "deleting old messages", every=600.0),
     Cleanup(transitions.batches.prune, "deleting old batches", every=3600.0),
     Cleanup(_forget_workers, "deleting offline workers", every=60.0, any_environment=True),

@@ -77,7 +77,7 @@ def controls_query(alias: str) -> sql.Precompiled:
     paused = QueueControl.objects.using(alias).values_list("queue", flat=True)
     owners = formats.owner_rows(alias).values_list("key", flat=True)
     gates = Ticket.objects.using(alias).marker()
-    return sql.Precompiled.of(paused.union(owners, gates, all=True))
+    return sql.Precompiled.of(paused.union(owners, gates, all=True), prepare=True)
 
 
 def process_name() -> str:

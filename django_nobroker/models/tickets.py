@@ -8,7 +8,7 @@ from functools import cached_property
 from operator import attrgetter
 from typing import Any, NamedTuple
 
-from django.db import models
+from django.db import connections, models
 from django.db.models import Case, OuterRef, Q, Subquery, Value, When
 from django.db.models.functions import Coalesce
 from django.utils.translation import gettext_lazy as _
@@ -53,8 +53,11 @@ class TicketQuerySet(models.QuerySet["Ticket"]):
 
     def marker(self) -> models.QuerySet[Any, Any]:
         """Select one NULL if a ticket exists. As part of a UNION, this costs no round trip."""
-        newest = self.filter(pk=self.order_by("-pk").values("pk")[:1])
-        return newest.values_list(Value(None, output_field=KeyField()), flat=True)
+        newest, null = self.order_by("-pk"), Value(None, output_field=KeyField())
+        if connections[self.db].features.supports_slicing_ordering_in_compound:
+            # A lookup by ID that was planned for an empty table may read a whole other index.
+            return newest.values_list(null, flat=True)[:1]
+        return self.filter(pk=newest.values("pk")[:1]).values_list(null, flat=True)
 
     def dependencies(self, job: int) -> Iterator[Dependency]:
         """Yield the parents of a job and the members of the batches that it waits for."""

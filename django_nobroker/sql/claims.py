@@ -105,8 +105,8 @@ class Claim:
     traced: bool = False
     # The policy of the handler that runs the payload jobs.
     policy: Policy = field(default_factory=Policy)
-    # Leases nothing if another lane has become due since, or a control has changed. With it, a
-    # claim for tasks alone searches only the first WINDOW jobs. Needs `Dialect.checks_seen`.
+    # Leases nothing if another lane has become due since, or a control has changed. Needs
+    # `Dialect.checks_seen`.
     seen: Seen | None = None
 
     @property

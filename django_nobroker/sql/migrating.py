@@ -27,7 +27,8 @@ from django.db import (
 from django.db.backends.base.schema import BaseDatabaseSchemaEditor
 from django.db.migrations.state import ProjectState
 
-from .postgresql import LOCK_NOT_AVAILABLE, sqlstate
+from .postgresql import LOCK_NOT_AVAILABLE
+from .refusals import sqlstate
 from .session_values import asked
 
 logger = logging.getLogger("django_nobroker")

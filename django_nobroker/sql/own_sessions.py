@@ -11,6 +11,7 @@ from typing import Any
 from django.db import connections
 
 from .. import compat
+from . import preparing
 
 # The connect timeout in seconds, unless OPTIONS sets a shorter one.
 CONNECTING = {"postgresql": {"connect_timeout": 5}, "mysql": {"connect_timeout": 5}}
@@ -33,6 +34,7 @@ def own_connection(alias: str) -> Any:
     # Django's pool is for handlers.
     options.pop("pool", None)
     connection.settings_dict = {**settings, "OPTIONS": options}
+    preparing.allow(connection)
     connect = connection.connect
 
     def connect_and_set() -> None:

@@ -18,8 +18,10 @@ from .. import compat
 from ..models import Attempt, Job, JobQuerySet, Step
 from .assignments import GivenParameter, Transition, assignments, filled
 from .base import IDLE_TIMEOUT, Change, NewJobs, Problem
-from .claims import WINDOW, Claim, Mark, time_parameter
+from .claims import Claim, Mark, time_parameter
 from .listening import CHANNEL, ListeningSession
+from .preparing import fetch
+from .refusals import sqlstate
 from .reindexing import rebuild_indexes
 from .session_values import asked, session_value
 from .sessions import PostgreSQLSession
@@ -179,11 +181,6 @@ SELECT job.queue, job.priority, job.lease_losses, {self.due_in}, {self.begins_at
   AND array_replace(ARRAY({seen.controls.sql})::text[], NULL, '') = %s::text[]"""
         due = [f"{lane.queue}:{lane.priority}:{lane.lease_losses}" for lane in seen.due]
         params += [*queues, array("text", due), *seen.controls.params, array("text", seen.answer)]
-        if not claim.payloads:
-            first, given = self.due_in_lane(connection, claim.lane, "available_at, id", ("", []))
-            more += f"""
-  AND (available_at, id) <= (SELECT * FROM ({first}) AS first ORDER BY 1 DESC, 2 DESC LIMIT 1)"""
-            params += [*given, WINDOW]
         return more, params
 
     def behind(self, connection: BaseDatabaseWrapper, mark: Mark) -> Condition:
@@ -208,21 +205,15 @@ SELECT job.queue, job.priority, job.lease_losses, {self.due_in}, {self.begins_at
         table = self.table(connection)
         sets, params = assignments(connection.alias, move, GivenParameter)
         skip = " SKIP LOCKED" if move.skip_locked else ""
-        sql = f"""UPDATE {table} SET {sets} WHERE id = ANY (ARRAY(
-  SELECT id FROM {table} WHERE id = ANY (ARRAY(SELECT unnest(%s::bigint[]))) AND fence = %s
-  ORDER BY id FOR UPDATE{skip}
-)) RETURNING id"""
-        among = array("integer", ids)
-        if len(ids) == 1 and not skip:
-            # An atomic handler waits for its ack, and one row needs no lock order.
-            sql = f"UPDATE {table} SET {sets} WHERE id = %s AND fence = %s RETURNING id"
-            among = ids[0]
+        wanted, among = ("id = %s", ids) if len(ids) == 1 else self.one_of("id", ids)
+        held = f"{wanted} AND fence = %s"
+        # An atomic handler waits for its ack, and one row needs no lock order.
+        if len(ids) > 1 or skip:
+            locked = f"SELECT id FROM {table} WHERE {held} ORDER BY id FOR UPDATE{skip}"
+            held = f"id = ANY (ARRAY({locked}))"
+        sql = f"UPDATE {table} SET {sets} WHERE {held} RETURNING id"
         given = filled(params, dict(zip(move.columns, values, strict=True)))
-        with connection.cursor() as cursor:
-            cursor.execute(sql, [*given, among, fence])
-            if cursor.rowcount == len(ids):
-                return set(ids)
-            return {pk for (pk,) in cursor.fetchall()}
+        return {pk for (pk,) in fetch(connection, sql, [*given, *among, fence], prepare=True)}
 
     def move_batch(
         self,
@@ -532,9 +523,3 @@ def array(kind: str, values: Sequence[Any]) -> str:
 
 def _quoted(text: str) -> str:
     return '"' + text.replace("\\", "\\\\").replace('"', '\\"') + '"'
-
-
-def sqlstate(error: Error) -> str | None:
-    """Return the code of an error, from psycopg 3 or 2."""
-    cause = error.__cause__
-    return getattr(cause, "sqlstate", None) or getattr(cause, "pgcode", None)

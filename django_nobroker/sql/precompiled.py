@@ -9,6 +9,7 @@ from django.db.models import QuerySet
 
 from ..fields import BytewiseMixin, UTCDateTimeField
 from .assignments import filled
+from .preparing import fetch
 
 _TIME = UTCDateTimeField()
 
@@ -19,12 +20,14 @@ class Precompiled(NamedTuple):
     alias: str
     sql: str
     params: tuple[Any, ...]
+    # See `preparing.fetch`.
+    prepare: bool = False
 
     @classmethod
-    def of(cls, rows: QuerySet[Any, Any]) -> Precompiled:
+    def of(cls, rows: QuerySet[Any, Any], *, prepare: bool = False) -> Precompiled:
         """Compile a query. It must not contain changing values, such as Python's current time."""
         sql, params = rows.query.get_compiler(using=rows.db).as_sql()
-        return cls(rows.db, sql, tuple(params))
+        return cls(rows.db, sql, tuple(params), prepare)
 
     def texts(self) -> list[str]:
         """Run the query, and return its values as strings."""
@@ -42,6 +45,5 @@ class Precompiled(NamedTuple):
 
     def rows(self, **given: Any) -> Any:
         """Run the query with a value for each `GivenParameter`, and return its rows unconverted."""
-        with connections[self.alias].cursor() as cursor:
-            cursor.execute(self.sql, filled(self.params, given))
-            return cursor.fetchall()
+        params = filled(self.params, given)
+        return fetch(connections[self.alias], self.sql, params, prepare=self.prepare)

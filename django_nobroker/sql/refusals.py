@@ -49,6 +49,12 @@ def reason(error: BaseException) -> str:
     return f"{name}: {text}"
 
 
+def sqlstate(error: Error) -> str | None:
+    """Return the code of an error, from psycopg 3 or 2."""
+    cause = error.__cause__
+    return getattr(cause, "sqlstate", None) or getattr(cause, "pgcode", None)
+
+
 def foreign_keys_to_jobs() -> list[ForeignKey[Any, Any]]:
     """Return the project's foreign keys that keep the database from deleting a job."""
     return [

@@ -11,14 +11,17 @@ from collections import defaultdict
 from collections.abc import Callable, Iterator, Sequence
 from functools import lru_cache, reduce
 from operator import or_
+from typing import NamedTuple
 
 from django.db import DatabaseError, connections, transaction
-from django.db.models import F, Q
+from django.db.models import F, Q, Value
 
 from .. import sql
 from ..clock import Ahead, Now, monotonic
 from ..conf import QueueOptions, current
-from ..models import Job, JobQuerySet, State, Ticket
+from ..fields import KeyField
+from ..indexes import WrittenOut
+from ..models import Job, JobQuerySet, Message, State, Ticket
 from ..models.tickets import split_marker
 from ..output.logs import about
 from ..policies import wait_after
@@ -30,6 +33,8 @@ from .moves import BURY
 logger = logging.getLogger("django_nobroker")
 
 REAP_CHUNK = 200
+# Stands for undelivered messages among the names of queues. No queue can have this name.
+_MESSAGES = "?"
 # Whether an expiry was recorded since the last renewal. A time in the future is an error, and is
 # overwritten.
 _SEEN = Q(expired_seen_at__gt=F("lease_expires_at"), expired_seen_at__lte=Now())
@@ -128,22 +133,40 @@ def queues_with_expired(alias: str, queues: Sequence[str] | None) -> list[str]:
     return _with_expired(alias, None if queues is None else tuple(queues), False).texts()
 
 
+class Pending(NamedTuple):
+    """What a worker checks for every second."""
+
+    # The queues that have expired leases.
+    expired: list[str]
+    has_gates: bool
+    # Whether a sender has left a message undelivered.
+    has_messages: bool
+
+
+def pending(alias: str, queues: tuple[str, ...] | None) -> Pending:
+    """Return the pending maintenance for these queues or for all, with one query."""
+    names, has_gates = split_marker(_with_expired(alias, queues, True).texts())
+    return Pending([name for name in names if name != _MESSAGES], has_gates, _MESSAGES in names)
+
+
 def expired_and_gates(alias: str, queues: tuple[str, ...] | None) -> tuple[list[str], bool]:
     """Return `queues_with_expired`, and whether any job has gates, with one query."""
-    return split_marker(_with_expired(alias, queues, True).texts())
+    return pending(alias, queues)[:2]
 
 
 @lru_cache
-def _with_expired(
-    alias: str, queues: tuple[str, ...] | None, detect_gates: bool
-) -> sql.Precompiled:
-    expired = Job.objects.using(alias).expired()
+def _with_expired(alias: str, queues: tuple[str, ...] | None, markers: bool) -> sql.Precompiled:
+    # With the state as a parameter, a prepared statement couldn't use the partial index.
+    leased = Job.objects.using(alias).filter(WrittenOut("state", (State.LEASED.value,)))
+    expired = leased.filter(lease_expires_at__lte=Now())
     if queues is not None:
         expired = expired.filter(queue__in=queues)
     names = expired.order_by().values_list("queue", flat=True).distinct()
-    if detect_gates:
-        names = names.union(Ticket.objects.using(alias).marker(), all=True)
-    return sql.Precompiled.of(names)
+    if markers:
+        undelivered = Message.objects.using(alias).filter(delivered_at=None)
+        messages = undelivered.values_list(Value(_MESSAGES, output_field=KeyField())).distinct()
+        names = names.union(Ticket.objects.using(alias).marker(), messages, all=True)
+    return sql.Precompiled.of(names, prepare=True)
 
 
 def _reap(

@@ -5,6 +5,9 @@ import os
 from django.db import connection
 from django.test import TestCase
 
+from django_nobroker.sql.preparing import PLANNER
+from tests.support.preparing import needs_preparing, rows
+
 from .hot import SMALL, HotStatements
 from .tables import OnTables
 
@@ -30,6 +33,16 @@ class FreshTests(HotStatements, OnTables, TestCase):
 class FullTests(HotStatements, OnTables, TestCase):
     rows = ROWS
     analyzed = True
+
+
+@needs_preparing
+class PreparingSessionTests(FullTests):
+    """The planner's settings of a session that prepares also suit its other statements."""
+
+    def setUp(self):
+        super().setUp()
+        for name in PLANNER:
+            rows(f"SET LOCAL {name} = off")
 
 
 class NeverAnalyzedTests(HotStatements, OnTables, TestCase):

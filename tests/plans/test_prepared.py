@@ -1,23 +1,25 @@
 """Prepared statements on PostgreSQL, whose plan is made once for whatever they are run with.
 
-Django sends none unless its OPTIONS say so. The statements of the ORM have the state as a
-parameter, for which there is no partial index: PostgreSQL finds that out and plans them each time.
+A worker prepares its frequent statements. Other connections prepare only if OPTIONS say so.
 """
 
 import re
-from itertools import count
+from datetime import UTC, datetime
+from itertools import count, product
 from unittest import skipUnless
 
 from django.db import connection
-from django.test import TestCase
+from django.test import TestCase, TransactionTestCase
 
 from django_nobroker import Queue, sql
-from django_nobroker.transitions import settle
+from django_nobroker.consuming.leasing import controls_query, read_controls
+from django_nobroker.transitions import settle, sweep
+from tests.support.preparing import as_worker, needs_preparing, prepared, rows
 
-from .hot import SIZES, SMALL
-from .reading import PRIMARY, explained, from_postgresql
+from .hot import EXPIRY, SIZES, SMALL
+from .reading import PRIMARY, explained, from_postgresql, postgresql_nodes
 from .sent import ALIAS, ENDINGS, LANE, claim, held, lanes
-from .tables import OnTables
+from .tables import OnTables, fill, make_anew
 
 TYPES = {int: "bigint", float: "double precision", list: "text[]"}
 
@@ -86,3 +88,63 @@ class PreparedTests(OnTables, TestCase):
             Queue("mail").enqueue({"to": 1}, delay=5)
             Queue("mail").enqueue_many(range(100))
         self.assert_by(plans)
+
+
+def send_frequent_statements():
+    """Send each form of the statements that a worker prepares."""
+    lane, mark = sql.Lane("none", 0, 0), sql.Mark(datetime.now(UTC))
+    places = [{}, {"since": mark}, {"since": mark, "until": mark}, {"min_id": 1}]
+    for queues in (None, ("mail", "sync")):
+        sql.dialect(connection).lanes(connection, queues)
+        sweep.pending(ALIAS, queues)
+        places += [{"seen": sql.Seen(queues, [], controls_query(ALIAS), read_controls(ALIAS).rows)}]
+    for place, payloads, free in product(places, (True, False), (None, 1)):
+        claim(lane, 10, payloads=payloads, free=free, **place)
+    for size, skips in product((1, 10), (True, False)):
+        jobs = held(size)
+        settle.extend(ALIAS, [(job, 60.0) for job in jobs], wait=not skips)
+        settle.apply(ALIAS, map(ENDINGS["ack"], jobs), skip_locked=skips)
+
+
+@needs_preparing
+class GrowingTableTests(TransactionTestCase):
+    """The plans that a worker has made in a quiet time must suit a sudden backlog."""
+
+    indexes = {
+        "nobroker_job": {LANE, EXPIRY, "nobroker_job_pkey"},
+        "nobroker_ticket": {"nobroker_ticket_pkey"},
+        "nobroker_message": {"nobroker_message_delivered"},
+    }
+
+    def check(self, jobs):
+        make_anew()
+        self.addCleanup(make_anew)
+        Queue("mail").enqueue_many(range(jobs))
+        rows(f"VACUUM ANALYZE {', '.join(self.indexes)}")
+        with as_worker():
+            rows("SET plan_cache_mode = force_generic_plan")
+            send_frequent_statements()
+            fill(SMALL)
+            self.assertGreater(len(prepared()), 30)
+            for name, statement, size in prepared():
+                values = f"({', '.join(['NULL'] * size)})" if size else ""
+                [[[found]]] = rows(f"EXPLAIN (FORMAT JSON) EXECUTE {name}{values}")
+                with self.subTest(statement):
+                    for node in postgresql_nodes(found["Plan"]):
+                        self.assert_bounded(node)
+
+    def assert_bounded(self, node):
+        self.assertNotIn("available_at", str(node.get("Sort Key")))
+        if "Scan" in node["Node Type"] and node["Relation Name"] in self.indexes:
+            index = node.get("Index Name")
+            self.assertIn(index, self.indexes[node["Relation Name"]], node)
+            # Without a condition, only the first entry of an index may be wanted.
+            if "Index Cond" not in node:
+                self.assertIn(index, (LANE, "nobroker_ticket_pkey"), node)
+                self.assertNotIn("Filter", node)
+
+    def test_plans_for_an_empty_table(self):
+        self.check(0)
+
+    def test_plans_for_a_small_table(self):
+        self.check(50)

@@ -94,9 +94,7 @@ class ReapTests(Quiet, TestCase):
         [job] = self.expired(1)
         seen_expired(job, seconds=60)
         bench = Bench()
-        down = mock.patch.object(
-            transitions, "expired_and_gates", side_effect=OperationalError("gone")
-        )
+        down = mock.patch.object(transitions.sweep, "pending", side_effect=OperationalError("gone"))
         with down, mock.patch.object(bench.maintenance.db, "run", self.unreachable()):
             bench.maintenance.tick()
         for _ in range(2):

@@ -22,7 +22,7 @@ from ..renewal import tick_interval
 from ..runtime.connection import STATEMENT_ERRORS, Unreachable, WorkerConnection
 from ..runtime.watchdog import waiting
 from .base import MaintenanceTask
-from .cleanup import CancelExpired, CleanUp
+from .cleanup import CancelExpired, CleanUp, DeliverMessages
 from .reaping import Reap
 from .records import ChartMinutes, Heartbeat
 from .running import GiveWay, Terminate
@@ -56,6 +56,7 @@ class Maintenance:
             GiveWay(context, self.db),
             Heartbeat(context, self.db),
             *(CleanUp(context, self.db, cleanup) for cleanup in CLEANUPS),
+            DeliverMessages(context, self.db, self.reap),
             ChartMinutes(context, self.db),
             DeclareSchedules(context, self.db),
             self.schedules,

@@ -1,4 +1,4 @@
-"""Deletes old rows, and cancels expired jobs."""
+"""Deletes old rows, delivers messages, and cancels expired jobs."""
 
 from __future__ import annotations
 
@@ -6,11 +6,12 @@ from functools import partial
 
 from ... import sql
 from ...clock import monotonic
-from ...consuming.housekeeping import Cleanup
+from ...consuming.housekeeping import DELIVERY, Cleanup
 from ...transitions import expiry
 from ..context import Context
 from ..runtime.connection import WorkerConnection
 from .base import BUDGET, MaintenanceTask
+from .reaping import Reap
 
 
 class CleanUp(MaintenanceTask):
@@ -27,6 +28,18 @@ class CleanUp(MaintenanceTask):
                 # There may be more: go on at the next tick.
                 self.due_at = 0.0
                 return
+
+
+class DeliverMessages(CleanUp):
+    """Delivers the messages that `Reap` has noticed, which saves a query every second."""
+
+    def __init__(self, context: Context, db: WorkerConnection, reap: Reap) -> None:
+        super().__init__(context, db, DELIVERY)
+        self._reap = reap
+
+    def run_if_due(self) -> None:
+        if self._reap.has_messages:
+            super().run_if_due()
 
 
 class CancelExpired(MaintenanceTask):

@@ -10,7 +10,7 @@ from functools import partial
 from ... import transitions
 from ...clock import monotonic
 from ...events import Event
-from ...transitions import settle
+from ...transitions import settle, sweep
 from ..context import Context
 from ..dispatcher import SignalDispatcher
 from ..renewal import renew, visibility_timeouts
@@ -40,6 +40,8 @@ class Reap(MaintenanceTask):
     ) -> None:
         super().__init__(context, db)
         self._dispatcher = dispatcher
+        # Whether the last query for expired leases also found undelivered messages.
+        self.has_messages = False
         # When this worker got its first answer.
         self.first_answer_at: float | None = None
         # When the next query for expired leases should be answered. An answer that comes 40 seconds
@@ -51,7 +53,9 @@ class Reap(MaintenanceTask):
     def run(self) -> None:
         alias = self.context.alias
         served = self.context.options.served
-        found, has_gates = self.db.run(lambda: transitions.expired_and_gates(alias, served.scope))
+        found, has_gates, self.has_messages = self.db.run(
+            lambda: sweep.pending(alias, served.scope)
+        )
         expired = [queue for queue in found if served.serves(queue)]
         if has_gates:
             # The claimer doesn't find out while its slots are busy or its queues are empty.

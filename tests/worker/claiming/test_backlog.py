@@ -163,13 +163,8 @@ class StatementTests(Backlog):
         self.assertIsNot(reader.seen, seen)
 
     @skipUnless(SUPPORTED, "needs django.tasks")
-    def test_claim_searches_one_window_for_tasks(self):
+    def test_claim_finds_a_task_behind_payload_jobs(self):
         for task in (TASK, TASK, "", "", "", TASK):
             insert(task=task)
         self.start(None)
-        with (
-            mock.patch("django_nobroker.sql.postgresql.WINDOW", 2),
-            mock.patch("django_nobroker.worker.claiming.task_search.WINDOW", 2),
-        ):
-            self.assertIsNone(self.next())
-            self.assertEqual(self.next().task, TASK)
+        self.assertEqual(self.next().task, TASK)

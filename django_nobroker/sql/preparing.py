@@ -1,0 +1,107 @@
+"""Prepares a worker's frequent statements on PostgreSQL, where planning is half of their cost.
+
+A prepared statement keeps its plan while an empty table fills up. So a session prepares only after
+telling the planner to use indexes, and only the statements that ask for it.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Any
+
+from django.db import Error, OperationalError
+
+from .poolers import has_pooler
+from .refusals import sqlstate
+from .session_values import asked
+
+# Without the last, the planner would compile any plan that can't avoid a sequential scan. Sorts
+# stay enabled, or the session's other queries would read a whole index to avoid one.
+PLANNER = ("enable_seqscan", "enable_bitmapscan", "jit")
+# Citus plans on other nodes, which the session's settings don't reach.
+HAS_CITUS = "SELECT EXISTS (SELECT FROM pg_catalog.pg_extension WHERE extname = 'citus')"
+# SQLSTATE prefixes of the errors that preparing or server-side binding can cause: protocol
+# violation, unsupported feature, invalid data, unknown statement, and syntax or permission.
+REFUSALS = ("08P01", "0A", "22", "26", "42")
+# The server's function that reports "cached plan must not change result type", in any language.
+STALE_PLAN = "RevalidateCachedQuery"
+
+
+def allow(connection: Any) -> None:
+    """Let `fetch` prepare on one of the worker's own connections, unless OPTIONS forbid it."""
+    if connection.vendor != "postgresql" or connection.Database.__name__ != "psycopg":
+        return
+    options = connection.settings_dict["OPTIONS"]
+    # Removed, so that the driver prepares nothing by itself.
+    if options.pop("prepare_threshold", 0) is not None and "cursor_factory" not in options:
+        connection._nobroker_preparer = Preparer()
+
+
+def fetch(connection: Any, sql: str, params: Sequence[Any], *, prepare: bool = False) -> Any:
+    """Return the rows of a statement. With `prepare`, prepare it if the connection allows that.
+
+    Prepare a statement only if it can use just one index on each table that grows, whatever its
+    parameters are, and add it to `tests.plans.test_prepared`.
+    """
+    preparer: Preparer | None = getattr(connection, "_nobroker_preparer", None)
+    # In a transaction, a refused statement couldn't be repeated.
+    if prepare and preparer and connection.get_autocommit() and preparer.is_ready(connection):
+        try:
+            return _fetch_prepared(connection, sql, params)
+        except Error as error:
+            preparer.give_up(connection, error)
+    with connection.cursor() as cursor:
+        cursor.execute(sql, params)
+        return cursor.fetchall()
+
+
+class Preparer:
+    """Decides for each session of one connection whether it prepares statements."""
+
+    def __init__(self) -> None:
+        self._session: Any = None
+        self._is_ready = False
+
+    def is_ready(self, connection: Any) -> bool:
+        """Return whether the current session prepares. The first call configures its planner."""
+        if self._session is not connection.connection:
+            self._session, self._is_ready = connection.connection, False
+            try:
+                if not (has_pooler(connection) or asked(connection, HAS_CITUS)):
+                    _configure_planner(connection, "off")
+                    self._is_ready = True
+            except Error:
+                if self._session.closed:
+                    raise
+        return self._is_ready
+
+    def give_up(self, connection: Any, error: Error) -> None:
+        """Stop preparing in this session, or raise if the statement should not be repeated."""
+        cause: Any = error.__cause__
+        if self._session.closed or not (sqlstate(error) or "").startswith(REFUSALS):
+            raise error
+        if cause.diag.source_function == STALE_PLAN:
+            # The worker replaces the connection, and the next session prepares again.
+            raise OperationalError("a migration has changed a column's type") from error
+        self._is_ready = False
+        _configure_planner(connection, "DEFAULT")
+
+
+def _configure_planner(connection: Any, value: str) -> None:
+    # Sent together, so that all apply or none.
+    with connection.wrap_database_errors:
+        connection.connection.execute("; ".join(f"SET {name} = {value}" for name in PLANNER))
+
+
+def _fetch_prepared(connection: Any, sql: str, params: Sequence[Any]) -> Any:
+    # Use Django's cursor, so that execute wrappers and django-tenants apply. The driver is switched
+    # only for a moment, because log handlers and other project code share the connection.
+    driver = connection.connection
+    factory, driver.cursor_factory = driver.cursor_factory, connection.Database.Cursor
+    try:
+        with connection.cursor() as cursor:
+            driver.cursor_factory, driver.prepare_threshold = factory, 0
+            cursor.execute(sql, params)
+            return cursor.fetchall()
+    finally:
+        driver.cursor_factory, driver.prepare_threshold = factory, None

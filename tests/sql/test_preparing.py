@@ -1,0 +1,112 @@
+"""Which sessions prepare statements, and what happens when the server refuses one."""
+
+from unittest import mock
+
+from django.db import IntegrityError, connection, transaction
+from django.test import TransactionTestCase
+
+from django_nobroker import Job, Queue
+from django_nobroker.sql import preparing
+from django_nobroker.worker.runtime.connection import Unreachable, WorkerConnection
+from tests.support.preparing import as_worker, needs_preparing, prepared, rows
+from tests.support.work import Quiet
+
+TAGS = ["locks"]
+
+
+@needs_preparing
+class PreparingTests(Quiet, TransactionTestCase):
+    def run_job(self):
+        Queue().enqueue("100%")
+        [job] = Queue().lease()
+        Queue().ack(job)
+        job = Job.objects.get(pk=job.pk)
+        self.assertEqual((job.state, job.attempts, job.payload), ("done", 1, "100%"))
+
+    def assert_runs_unprepared(self):
+        for _ in range(2):
+            self.run_job()
+        self.assertEqual(prepared(), [])
+        self.assertEqual(rows("SHOW enable_seqscan"), [("on",)])
+
+    def test_each_session_of_a_worker_prepares(self):
+        with as_worker() as own:
+            for _ in range(2):
+                self.run_job()
+                # The controls, the expired leases, the scan, the claim and the outcome.
+                self.assertEqual(len(prepared()), 5)
+                self.assertEqual(rows("SHOW enable_seqscan"), [("off",)])
+                own.close()
+
+    def test_other_connections_do_not_prepare(self):
+        self.assert_runs_unprepared()
+
+    def test_options_turn_it_off(self):
+        for options in (
+            {"prepare_threshold": None},
+            {"cursor_factory": connection.Database.ClientCursor},
+        ):
+            with self.subTest(options), as_worker(**options):
+                self.assert_runs_unprepared()
+
+    def test_options_do_not_prepare_other_statements(self):
+        with as_worker(server_side_binding=True, prepare_threshold=0):
+            self.run_job()
+            self.assertEqual(len(prepared()), 5)
+
+    def test_project_code_still_binds_on_the_client(self):
+        with as_worker():
+            self.run_job()
+            self.assertEqual(rows("SELECT current_query(), %s", [7])[0][0][-3:], ", 7")
+
+    def test_nothing_is_prepared_in_a_transaction(self):
+        with as_worker() as own, transaction.atomic():
+            self.assertEqual(preparing.fetch(own, "SELECT %s", [7], prepare=True), [(7,)])
+            self.assertEqual(prepared(), [])
+
+    def test_refused_setting_turns_it_off_whatever_the_options_say(self):
+        with (
+            mock.patch.object(preparing, "PLANNER", (*preparing.PLANNER, "fsync")),
+            as_worker(server_side_binding=True, prepare_threshold=0),
+        ):
+            self.assert_runs_unprepared()
+
+    def test_citus_turns_it_off(self):
+        installed = preparing.HAS_CITUS.replace("citus", "plpgsql")
+        with mock.patch.object(preparing, "HAS_CITUS", installed), as_worker():
+            self.assert_runs_unprepared()
+
+    def test_statement_that_cannot_be_prepared_is_sent_unprepared(self):
+        def add_statement(execute, statement, *args):
+            return execute(f"{statement}; SELECT 1", *args)
+
+        with as_worker() as own, own.execute_wrapper(add_statement):
+            self.assert_runs_unprepared()
+
+    def test_statement_that_the_server_has_forgotten_is_sent_unprepared(self):
+        with as_worker():
+            self.run_job()
+            rows("DO $$ BEGIN EXECUTE 'DEALLOCATE ALL'; END $$")
+            self.assert_runs_unprepared()
+
+    def test_error_of_the_statement_leaves_it_on(self):
+        Queue().enqueue(1)
+        update = "UPDATE nobroker_job SET state = %s RETURNING id"
+        with as_worker() as own:
+            with self.assertRaises(IntegrityError):
+                preparing.fetch(own, update, ["unknown"], prepare=True)
+            self.assertEqual(rows("SHOW enable_seqscan"), [("off",)])
+
+    def test_changed_column_costs_a_reconnect_and_no_attempt(self):
+        change = "ALTER TABLE nobroker_job ALTER snoozes TYPE {}"
+        self.addCleanup(rows, change.format(Job._meta.get_field("snoozes").db_type(connection)))
+        with as_worker():
+            self.run_job()
+            with as_worker():
+                rows(change.format("bigint"))
+            Queue().enqueue(1)
+            db = WorkerConnection("default")
+            with self.assertRaisesMessage(Unreachable, "a column's type"):
+                db.run(Queue().lease)
+            self.assertEqual([job.attempts for job in db.run(Queue().lease)], [1])
+            db.close()

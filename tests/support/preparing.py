@@ -1,0 +1,38 @@
+"""A worker's own connection on the test's thread, and what the server has prepared for it."""
+
+from contextlib import closing, contextmanager
+from unittest import mock, skipUnless
+
+from django.db import connection, connections
+
+from django_nobroker import sql
+
+needs_preparing = skipUnless(
+    sql.dialect(connection).name == "PostgreSQL" and connection.Database.__name__ == "psycopg",
+    "only PostgreSQL with psycopg 3 prepares",
+)
+
+
+@contextmanager
+def as_worker(**options):
+    """Send the block's queries as a worker's thread does, with these additional OPTIONS."""
+    with mock.patch.dict(connections.settings["default"]["OPTIONS"], options):
+        own = sql.own_connection("default")
+    usual, connections["default"] = connections["default"], own
+    try:
+        with closing(own):
+            yield own
+    finally:
+        connections["default"] = usual
+
+
+def rows(statement, params=None):
+    """Run a statement, and return its rows if it has any."""
+    with connection.cursor() as cursor:
+        cursor.execute(statement, params)
+        return cursor.description and cursor.fetchall()
+
+
+def prepared():
+    """Return the name, text and number of parameters of the session's prepared statements."""
+    return rows("SELECT name, statement, cardinality(parameter_types) FROM pg_prepared_statements")
