@@ -13,7 +13,7 @@ class TestsConfig(AppConfig):
         if chosen == "base":
             from django_nobroker import sql
 
-            sql.force_base(True)
+            sql._DIALECTS.update(dict.fromkeys(sql._DIALECTS, sql.Dialect()))
         elif chosen == "no-returning":
             # What Django says of a MySQL server.
             from django.db.backends.mysql.features import DatabaseFeatures

@@ -11,7 +11,7 @@ from .. import conf
 from ..models import Job
 from .assignments import Given, GivenParameter, Row, Transition
 from .base import Dialect, NewJobs
-from .claims import WINDOW, Claim, Lane, Mark, Seen, Start
+from .claims import WINDOW, Claim, Lane, Seen, Start, Watermark
 from .counting import (
     Bytes,
     DeadGroup,
@@ -68,7 +68,6 @@ __all__ = [
     "Holders",
     "Lane",
     "Line",
-    "Mark",
     "NewJobs",
     "Precompiled",
     "RandomPerRow",
@@ -78,6 +77,7 @@ __all__ = [
     "Start",
     "Transition",
     "Waiting",
+    "Watermark",
     "adopt",
     "by_queue",
     "by_state",
@@ -90,7 +90,6 @@ __all__ = [
     "descriptor",
     "dialect",
     "driver",
-    "force_base",
     "gates_with",
     "has_pending_input",
     "has_pooler",
@@ -117,7 +116,6 @@ __all__ = [
 
 _PLAIN = Dialect()
 _DIALECTS: dict[str, Dialect] = {"postgresql": PostgreSQL(), "mysql": MySQL(), "sqlite": SQLite()}
-_forced = False
 
 
 def database(using: str | None = None) -> str:
@@ -127,7 +125,7 @@ def database(using: str | None = None) -> str:
 
 def dialect(connection: BaseDatabaseWrapper) -> Dialect:
     """Return the dialect for this connection's database."""
-    return _PLAIN if _forced else _DIALECTS.get(connection.vendor, _PLAIN)
+    return _DIALECTS.get(connection.vendor, _PLAIN)
 
 
 def session_of(connection: Any) -> Session:
@@ -158,17 +156,11 @@ def driver(connection: Any) -> str:
     return f"{module.__name__.split('.')[0]} {version}".strip()
 
 
-def force_base(on: bool) -> None:
-    """Switch the plain ORM path on or off for every database, for tests."""
-    global _forced
-    _forced = on
-
-
 def tune(alias: str, schema_editor: Any) -> None:
     """Set the storage of the job table; called by its migration."""
-    _DIALECTS.get(connections[alias].vendor, _PLAIN).tune(schema_editor)
+    dialect(connections[alias]).tune(schema_editor)
 
 
 def tune_vacuum(schema_editor: Any, table: str) -> None:
     """Have a table of short-lived rows vacuumed early; called by a migration."""
-    _DIALECTS.get(schema_editor.connection.vendor, _PLAIN).tune_vacuum(schema_editor, table)
+    dialect(schema_editor.connection).tune_vacuum(schema_editor, table)

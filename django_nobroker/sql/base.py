@@ -24,7 +24,7 @@ from ..clock import Ahead, Now
 from ..fields import UTCDateTimeField
 from ..models import Attempt, Job, JobQuerySet, State, Step
 from .assignments import Row, Transition
-from .claims import Claim, Lane, Mark, Start
+from .claims import Claim, Lane, Start, Watermark
 from .rows import LEASED
 from .selects import select
 from .sessions import Session
@@ -225,17 +225,17 @@ class Dialect:
         return sorted(jobs, key=lambda job: (job.available_at, job.id))
 
     def mark_ahead(
-        self, connection: BaseDatabaseWrapper, lane: Lane, since: Mark | None, count: int
-    ) -> Mark | None:
+        self, connection: BaseDatabaseWrapper, lane: Lane, since: Watermark | None, count: int
+    ) -> Watermark | None:
         """Return the position of the `count`th due job from `since` on; None if there are fewer."""
         due = self.due(connection, Claim(lane, count, worker="", seconds=0.0))
         if since is not None:
             due = self._behind(due, since)
         places = due.values_list("available_at", "id")[count - 1 : count]
-        return next((Mark(*place) for place in places), None)
+        return next((Watermark(*place) for place in places), None)
 
     @staticmethod
-    def _behind(due: JobQuerySet, mark: Mark) -> JobQuerySet:
+    def _behind(due: JobQuerySet, mark: Watermark) -> JobQuerySet:
         later = Q(available_at__gt=mark.instant)
         return due.filter(later | Q(available_at__gte=mark.instant, id__gt=mark.id))
 

@@ -50,7 +50,7 @@ class Lane:
         )
 
 
-class Mark(NamedTuple):
+class Watermark(NamedTuple):
     """A position in a lane, just after the job with this time and ID."""
 
     instant: datetime
@@ -58,7 +58,7 @@ class Mark(NamedTuple):
 
 
 # A lane, and the mark to scan it from, if there is one.
-Start = tuple[Lane, Mark | None]
+Start = tuple[Lane, Watermark | None]
 
 
 def time_parameter(connection: BaseDatabaseWrapper, instant: datetime) -> Any:
@@ -90,9 +90,9 @@ class Claim:
     payloads: bool = True
     tasks: bool = True
     # Leaves out the jobs before it: the database would scan all that were leased there.
-    since: Mark | None = None
+    since: Watermark | None = None
     # Leaves out the jobs behind it.
-    until: Mark | None = None
+    until: Watermark | None = None
     # Leaves out the jobs with a lower id. Unlike a mark, this is exact on SQLite too.
     min_id: int | None = None
     # The number of free slots, or None for no limit. Further jobs are prefetched, but only up to

@@ -21,7 +21,7 @@ from ..exceptions import SerializationError
 from ..models import Attempt, Job, JobQuerySet
 from .assignments import GivenParameter, Row, Transition, assignments, compile_assignments, filled
 from .base import IDLE_TIMEOUT, Change, NewJobs, Problem
-from .claims import Claim, Mark, time_parameter
+from .claims import Claim, Watermark, time_parameter
 from .rows import future_columns, layout, read
 from .session_values import asked, session_value
 from .sessions import MySQLSession
@@ -175,13 +175,13 @@ FROM {table} WHERE state IN ('ready', ''){named} GROUP BY state, queue, priority
                 cursor.execute(update, filled(set_params, claim.given))
             return jobs
 
-    def behind(self, connection: BaseDatabaseWrapper, mark: Mark) -> Condition:
+    def behind(self, connection: BaseDatabaseWrapper, mark: Watermark) -> Condition:
         # Use two index ranges: for a row comparison, the planner would read the whole index.
         instant = time_parameter(connection, mark.instant)
         behind = " AND (available_at = %s AND id > %s OR available_at > %s)"
         return behind, [instant, mark.id, instant]
 
-    def up_to(self, connection: BaseDatabaseWrapper, mark: Mark) -> Condition:
+    def up_to(self, connection: BaseDatabaseWrapper, mark: Watermark) -> Condition:
         instant = time_parameter(connection, mark.instant)
         up_to = " AND (available_at = %s AND id <= %s OR available_at < %s)"
         return up_to, [instant, mark.id, instant]

@@ -18,7 +18,7 @@ from .. import compat
 from ..models import Attempt, Job, JobQuerySet, Step
 from .assignments import GivenParameter, Transition, assignments, filled
 from .base import IDLE_TIMEOUT, Change, NewJobs, Problem
-from .claims import Claim, Mark, time_parameter
+from .claims import Claim, Watermark, time_parameter
 from .listening import CHANNEL, ListeningSession
 from .preparing import fetch
 from .refusals import sqlstate
@@ -183,11 +183,11 @@ SELECT job.queue, job.priority, job.lease_losses, {self.due_in}, {self.begins_at
         params += [*queues, array("text", due), *seen.controls.params, array("text", seen.answer)]
         return more, params
 
-    def behind(self, connection: BaseDatabaseWrapper, mark: Mark) -> Condition:
+    def behind(self, connection: BaseDatabaseWrapper, mark: Watermark) -> Condition:
         instant = time_parameter(connection, mark.instant)
         return " AND (available_at, id) > (%s, %s)", [instant, mark.id]
 
-    def up_to(self, connection: BaseDatabaseWrapper, mark: Mark) -> Condition:
+    def up_to(self, connection: BaseDatabaseWrapper, mark: Watermark) -> Condition:
         instant = time_parameter(connection, mark.instant)
         return " AND (available_at, id) <= (%s, %s)", [instant, mark.id]
 

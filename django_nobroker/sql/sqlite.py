@@ -14,7 +14,7 @@ from django.db.backends.base.base import BaseDatabaseWrapper
 from ..models import Job
 from .assignments import Transition
 from .base import NewJobs, Problem
-from .claims import Mark, time_parameter
+from .claims import Watermark, time_parameter
 from .sessions import SQLiteSession
 from .shared import Condition, NewRow, SharedDialect
 
@@ -108,14 +108,14 @@ SELECT job.queue, job.priority, job.lease_losses, {self.due_in}, {self.begins_at
 FROM head JOIN {table} AS job ON job.id = head.id
 """
 
-    def behind(self, connection: BaseDatabaseWrapper, mark: Mark) -> Condition:
+    def behind(self, connection: BaseDatabaseWrapper, mark: Watermark) -> Condition:
         # The time alone is enough, because SQLite keeps no leased jobs in the index.
         return " AND available_at >= %s", [time_parameter(connection, mark.instant - MARGIN)]
 
-    def up_to(self, connection: BaseDatabaseWrapper, mark: Mark) -> Condition:
+    def up_to(self, connection: BaseDatabaseWrapper, mark: Watermark) -> Condition:
         return " AND available_at <= %s", [time_parameter(connection, mark.instant + MARGIN)]
 
-    def past(self, connection: BaseDatabaseWrapper, mark: Mark) -> Condition:
+    def past(self, connection: BaseDatabaseWrapper, mark: Watermark) -> Condition:
         return " AND available_at > %s", [time_parameter(connection, mark.instant + MARGIN)]
 
     def move_batch(

@@ -75,7 +75,7 @@ def skip_expiring(alias: str, claim: sql.Claim) -> sql.Claim:
     timely = due.exclude(_expired(claim.policy.expires, MARGIN)).only("available_at").first()
     if timely is None:
         return claim
-    return replace(claim, since=sql.Mark(timely.available_at), min_id=timely.id)
+    return replace(claim, since=sql.Watermark(timely.available_at), min_id=timely.id)
 
 
 def sweep(alias: str, lane: sql.Lane, default: float | datetime | None = None) -> int:

@@ -131,7 +131,7 @@ class HotStatements(Quiet):
             state="ready", queue=lane.queue, priority=lane.priority, lease_losses=lane.lease_losses
         ).order_by("available_at", "id")
         last = list(ready[:20])[-1]
-        since = sql.Mark(last.available_at, last.id)
+        since = sql.Watermark(last.available_at, last.id)
         with explained() as plans:
             claim(lane, 10, since=since)
         self.assert_by(plans, LANE, PRIMARY, in_order=True)
@@ -140,7 +140,7 @@ class HotStatements(Quiet):
 
     def test_the_heads_of_lanes(self):
         found = lanes()
-        starts = [(lane, sql.Mark(lane.begins_at)) for lane in found] + [(found[0], None)]
+        starts = [(lane, sql.Watermark(lane.begins_at)) for lane in found] + [(found[0], None)]
         with explained() as plans:
             sql.dialect(connection).heads(connection, starts)
         self.assert_by(plans, LANE, in_order=True)

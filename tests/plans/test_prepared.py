@@ -92,7 +92,7 @@ class PreparedTests(OnTables, TestCase):
 
 def send_frequent_statements():
     """Send each form of the statements that a worker prepares."""
-    lane, mark = sql.Lane("none", 0, 0), sql.Mark(datetime.now(UTC))
+    lane, mark = sql.Lane("none", 0, 0), sql.Watermark(datetime.now(UTC))
     places = [{}, {"since": mark}, {"since": mark, "until": mark}, {"min_id": 1}]
     for queues in (None, ("mail", "sync")):
         sql.dialect(connection).lanes(connection, queues)

@@ -3,7 +3,7 @@
 import json
 from datetime import datetime
 from functools import partial
-from unittest import skipUnless
+from unittest import mock, skipUnless
 
 from django.db import OperationalError, connection
 from django.test import SimpleTestCase, TestCase, override_settings
@@ -78,12 +78,10 @@ class ReadsElsewhere:
 
 
 class DialectTests(TestCase):
-    def test_the_plain_path_can_be_forced(self):
-        self.addCleanup(sql.force_base, IS_PLAIN)
-        sql.force_base(True)
-        self.assertIs(type(sql.dialect(connection)), Dialect)
-        sql.force_base(False)
-        self.assertEqual(type(sql.dialect(connection)).__module__.split(".")[-1], connection.vendor)
+    def test_dialect_follows_the_vendor(self):
+        self.assertIs(type(sql.dialect(mock.Mock(vendor="oracle"))), Dialect)
+        module = type(sql.dialect(connection)).__module__.split(".")[-1]
+        self.assertEqual(module, "base" if IS_PLAIN else connection.vendor)
 
     @skipUnless(not IS_PLAIN, "the plain path repeats nothing by itself")
     def test_conflicts_are_distinguished_from_errors(self):

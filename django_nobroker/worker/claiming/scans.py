@@ -168,9 +168,9 @@ class Watermarks:
     """
 
     def __init__(self) -> None:
-        self._marks: dict[sql.Lane, sql.Mark] = {}
+        self._marks: dict[sql.Lane, sql.Watermark] = {}
 
-    def __getitem__(self, lane: sql.Lane) -> sql.Mark | None:
+    def __getitem__(self, lane: sql.Lane) -> sql.Watermark | None:
         """Return the mark after which a lane is searched; None: from its start."""
         return self._marks.get(lane)
 
@@ -182,16 +182,16 @@ class Watermarks:
         for lane in lanes:
             if lane.begins_at is not None:
                 ahead = timedelta(seconds=max(lane.due_in, 0.0))
-                self._set(lane, sql.Mark(lane.begins_at - ahead))
+                self._set(lane, sql.Watermark(lane.begins_at - ahead))
 
     def taken(self, lane: sql.Lane, last: Job) -> None:
         """Move the mark past the last job that was leased.
 
         Its id is part of the mark: 100,000 jobs that were enqueued together are due together.
         """
-        self._set(lane, sql.Mark(last.available_at, last.id))
+        self._set(lane, sql.Watermark(last.available_at, last.id))
 
-    def _set(self, lane: sql.Lane, mark: sql.Mark) -> None:
+    def _set(self, lane: sql.Lane, mark: sql.Watermark) -> None:
         self._marks.pop(lane, None)
         self._marks[lane] = mark
         if len(self._marks) > MAX_LANES:

@@ -31,7 +31,7 @@ class Scan:
     """How far one lane has been scanned."""
 
     began: float
-    since: sql.Mark | None = None
+    since: sql.Watermark | None = None
     again_at: float | None = None
 
 
@@ -49,8 +49,8 @@ class TaskSearch:
         return lane in self._scans
 
     def window(
-        self, lane: sql.Lane, start: sql.Mark | None
-    ) -> tuple[sql.Mark | None, sql.Mark | None]:
+        self, lane: sql.Lane, start: sql.Watermark | None
+    ) -> tuple[sql.Watermark | None, sql.Watermark | None]:
         """Return the marks between which to search next; None: the start, or the end, of the lane.
 
         `start` is where the first window begins.
@@ -72,7 +72,7 @@ class TaskSearch:
             self._expect_tasks(lane)
         return start, until
 
-    def found(self, lane: sql.Lane, until: sql.Mark | None) -> None:
+    def found(self, lane: sql.Lane, until: sql.Watermark | None) -> None:
         """Record that there was a task before `until`."""
         if until is not None:
             self._expect_tasks(lane)
@@ -87,7 +87,7 @@ class TaskSearch:
         """Search a lane in windows again, because its first job could not be claimed."""
         self._unwindowed_until.pop(lane, None)
 
-    def found_none(self, lane: sql.Lane, until: sql.Mark | None) -> None:
+    def found_none(self, lane: sql.Lane, until: sql.Watermark | None) -> None:
         """Record that there is no task up to `until`; None is the end of the lane."""
         now = monotonic()
         if until is not None:

@@ -11,7 +11,7 @@ from django.test import SimpleTestCase, TestCase
 
 from django_nobroker import Queue, sql, transitions
 from django_nobroker.models import Job
-from django_nobroker.sql import Lane, Mark
+from django_nobroker.sql import Lane, Watermark
 from django_nobroker.worker.claiming import lanes, scans
 from django_nobroker.worker.claiming.lanes import Lanes
 from django_nobroker.worker.claiming.peers import Peers
@@ -232,7 +232,7 @@ class ClaimTests(Quiet, TestCase):
         jobs = Queue().enqueue_many(range(6))
         for one in jobs:
             alter(one, available_at="2020-01-01 00:00:00+00:00")
-        mark = Mark(datetime(2020, 1, 1, tzinfo=UTC), jobs[2].id)
+        mark = Watermark(datetime(2020, 1, 1, tzinfo=UTC), jobs[2].id)
         claim = sql.Claim(Lane("default", 0, 0), 10, "tests", 60.0, since=mark)
         found = [one.payload for one in transitions.lease("default", claim)]
         self.assertEqual(found[-3:], [3, 4, 5])
@@ -255,7 +255,7 @@ class HeadsTests(Quiet, TestCase):
         self.assertEqual(set(found), {"a", "b"})
         self.assertEqual(found["a"].begins_at, datetime(2020, 1, 1, tzinfo=UTC))
         self.assertLess(found["a"].due_in, 0)
-        found = self.heads((a, Mark(datetime(2020, 6, 1, tzinfo=UTC))))
+        found = self.heads((a, Watermark(datetime(2020, 6, 1, tzinfo=UTC))))
         self.assertEqual(set(found), {"a"})
 
     def test_heads_match_a_full_scan(self):
@@ -263,7 +263,7 @@ class HeadsTests(Quiet, TestCase):
         Queue("b").enqueue(2, delay=3600)
         dialect = sql.dialect(connection)
         read = dialect.lanes(connection)
-        heads = dialect.heads(connection, [(lane, Mark(lane.begins_at)) for lane in read])
+        heads = dialect.heads(connection, [(lane, Watermark(lane.begins_at)) for lane in read])
         self.assertEqual(len(read), 2)
         self.assertEqual(set(heads), set(read))
         key = {lane: (lane.head, lane.begins_at) for lane in read}
