@@ -1,4 +1,4 @@
-"""What the rounds come to: a table for the terminal, and the page and the chart for the docs.
+"""What the rounds come to: a table for the terminal, and the page and the chart in results/.
 
     python3 -m benchmarks.summary benchmarks/results/published.json
     python3 -m benchmarks.summary benchmarks/results/published.json --write
@@ -13,8 +13,8 @@ from pathlib import Path
 
 from . import chart, contestants, rounds, servers
 
-DOCS = Path(__file__).resolve().parent.parent / "docs" / "explanation"
-PAGE, CHART = DOCS / "benchmarks.md", DOCS / "benchmarks.svg"
+RESULTS = Path(__file__).resolve().parent / "results"
+PAGE, CHART = RESULTS / "README.md", RESULTS / "benchmarks.svg"
 BEGIN = "<!-- Written by benchmarks/summary.py from here -->"
 END = "<!-- to here -->"
 
@@ -39,7 +39,7 @@ def main():
     if not options.write:
         print(text(report, options.against))
         return
-    source = options.file.resolve().relative_to(DOCS.parent.parent)
+    source = options.file.resolve().relative_to(RESULTS)
     PAGE.write_text(rewritten(PAGE.read_text(), markdown(report, source)))
     CHART.write_text(picture(report))
 
@@ -51,7 +51,7 @@ def parse():
     )
     parser.add_argument("file", type=Path, help="what benchmarks.run --json has written")
     parser.add_argument("--against", metavar="NAME", help="default: ours, by database")
-    parser.add_argument("--write", action="store_true", help="write docs/explanation/benchmarks.*")
+    parser.add_argument("--write", action="store_true", help="write the page and chart in results/")
     return parser.parse_args()
 
 
@@ -130,7 +130,7 @@ def conditions(report, source):
         f"{report['python']}, {beside}. Rounds: {len(report['rounds'])}; up to "
         f"{sizes['jobs']:,} jobs drained, {sizes['singles']:,} enqueued one by one, "
         f"{sizes['latencies']} timed on an idle worker. Raw results and server "
-        f"settings are in [{source.name}](../../{source.as_posix()})."
+        f"settings are in [{source.name}]({source.as_posix()})."
     )
     return f"{said} {report['note']}".strip()
 

@@ -94,7 +94,7 @@ class SummaryTests(SimpleTestCase):
     def test_summary_marks_non_durable_and_failed_contestants(self):
         said = summary.markdown(REPORT, Path("some.json"))
         self.assertIn("## Redis 7.0, not durable", said)
-        self.assertIn("(../../some.json). A note.\n", said)
+        self.assertIn("(some.json). A note.\n", said)
         self.assertIn(f"Failed in at least one round: `{OTHER}`", said)
         self.assertTrue(summary.text(REPORT).endswith(f"{OTHER} failed:\nNo\nRedis"))
 
@@ -112,9 +112,9 @@ class SummaryTests(SimpleTestCase):
 
     def test_published_page_and_chart_match_the_results(self):
         page = summary.PAGE.read_text()
-        [source] = re.findall(r"\((?:\.\./){2}(benchmarks/results/[^)]+)\)", page)
-        report = json.loads((ROOT / source).read_text())
-        block = summary.markdown(report, (ROOT / source).relative_to(ROOT))
+        source = summary.RESULTS / "published.json"
+        report = json.loads(source.read_text())
+        block = summary.markdown(report, source.relative_to(summary.RESULTS))
         self.assertEqual(summary.rewritten(page, block), page)
         self.assertEqual(summary.picture(report), summary.CHART.read_text())
 

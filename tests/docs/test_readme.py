@@ -55,7 +55,7 @@ class FiguresTests(SimpleTestCase):
         )
 
     def test_readme_rates_match_the_benchmarks_page(self):
-        peers = page("docs/explanation/benchmarks.md")
+        peers = page("benchmarks/results/README.md")
         readme = " ".join(page("README.md").prose.split())
         for database in ("PostgreSQL", "MariaDB", "SQLite"):
             [heading] = [text for text in peers.headings if text.startswith(f"{database} ")]
