@@ -97,10 +97,13 @@ class EveryOutputTests(TransactionTestCase):
 
     @tag("exhaustive")
     def test_secret_in_any_place_appears_in_no_output(self):
-        for place in samples.PLACES:
-            # A leak names its place, and a cut leaves a canary on one side.
-            samples.fail.enqueue(place, f"{CANARY}-{place.replace(' ', '-')}-{CANARY}")
-        self.assert_clean(self.worker_outputs() | self.admin_outputs() | self.command_outputs())
+        for include_html in (True, False):
+            Job.objects.all().delete()
+            for place in samples.PLACES:
+                # A leak names its place, and a cut leaves a canary on one side.
+                samples.fail.enqueue(place, f"{CANARY}-{place.replace(' ', '-')}-{CANARY}")
+            self.assert_clean(self.worker_outputs(include_html))
+        self.assert_clean(self.admin_outputs() | self.command_outputs())
         self.assertEqual({*Job.objects.values_list("state", "attempts")}, {("dead", 3)})
         self.assertEqual((self.search("gateway"), self.search(CANARY)), (len(samples.PLACES), 0))
 
@@ -112,9 +115,9 @@ class EveryOutputTests(TransactionTestCase):
                     {*re.findall(rf"(?:{CANARY}|\x1b)[\w-]{{,60}}", "\n".join(texts))}, set()
                 )
 
-    def worker_outputs(self):
+    def worker_outputs(self, include_html=False):
         plain, structured, spans = io.StringIO(), io.StringIO(), io.StringIO()
-        mailer = AdminEmailHandler(include_html=True)
+        mailer = AdminEmailHandler(include_html=include_html)
         mailer.setLevel(logging.ERROR)
         provider = TracerProvider(shutdown_on_exit=False)
         provider.add_span_processor(SimpleSpanProcessor(ConsoleSpanExporter(out=spans)))
@@ -130,8 +133,7 @@ class EveryOutputTests(TransactionTestCase):
         return {
             "log": [plain.getvalue(), printed],
             "structlog": [structured.getvalue()],
-            "mail": [message.subject + message.body for message in mail.outbox],
-            "HTML mail": [message.alternatives[0].content for message in mail.outbox],
+            "mail": [f"{one.subject} {one.body} {one.alternatives}" for one in mail.outbox],
             "Sentry": sent,
             "spans": [spans.getvalue()],
         }
