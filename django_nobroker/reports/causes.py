@@ -73,7 +73,7 @@ _ADDRESS = re.compile(r"0x[0-9a-fA-F]{9,}")
 # Mark a blanked value and a blanked name. Masked text has no control characters.
 _BLANK, _BLANK_NAME = "\0", "\1"
 # Change this with the rules, so that an old link cannot come to select other jobs.
-KEY_PREFIX = "v2-"
+KEY_PREFIX = "v3-"
 
 
 class Cause(NamedTuple):

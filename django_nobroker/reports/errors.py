@@ -17,12 +17,12 @@ from ..fields import RawTextField
 from ..models import Attempt
 from ..models.membership import Among
 from ..output.texts import JobTexts
-from ..values.failures import MAX_MESSAGE, MAX_TRACEBACK
+from ..values.failures import CUT, MAX_MESSAGE, MAX_TRACEBACK
 from . import tracebacks
 from .tracebacks import Frame, Raised
 
 # The most lines that are shown below the first line of a message.
-MOST_DETAILS = 6
+MOST_DETAILS = 10
 # A message that explains nothing by itself: that of a bare assert, or of a KeyError.
 _BARE = re.compile(r"|'[^']*'|\d+")
 # IDs, paths and addresses, but no status codes.
@@ -74,22 +74,29 @@ class LastError:
         """Yield what there is to add to these lines of an error."""
         said = " ".join(lines)
         while error.wrapped and not error.is_group:
+            if error.wrapped[0].is_context:
+                yield from self._code(error, lines)
             [error] = error.wrapped
-            lines = _two_lines(self.texts.text(error.message))
+            lines = self._lines_of(error)
             is_quoted = all((line or error.name) in said for line in lines)
             if not is_quoted and not error.is_group:
                 yield from _named(error, lines)
                 said = " ".join([said, *lines])
-        if error.is_group:
-            yield from self._members(error)
-        elif _BARE.fullmatch(lines[0]) and (frame := error.failing_frame()) and frame.code:
+        yield from self._members(error) if error.is_group else self._code(error, lines)
+
+    def _lines_of(self, error: Raised) -> list[str]:
+        return _two_lines(CUT.split(self.texts.message(error.name, error.message))[0])
+
+    def _code(self, error: Raised, lines: list[str]) -> Iterator[str]:
+        """Yield the line that failed, if the message explains nothing."""
+        if _BARE.fullmatch(lines[0]) and (frame := error.failing_frame()) and frame.code:
             yield self.texts.text(frame.code).strip()
 
     def _members(self, group: Raised) -> Iterator[str]:
         """Yield each kind of member once, whatever their number and order."""
         kinds: dict[str, list[str]] = {}
         for member in group.wrapped:
-            lines = _two_lines(self.texts.text(member.message))
+            lines = self._lines_of(member)
             own = [] if member.is_group else _named(member, lines)
             own += self._behind(member, lines)
             kinds.setdefault(_IDS.sub("", " ".join(own)), own)

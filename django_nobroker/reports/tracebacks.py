@@ -12,7 +12,7 @@ from dataclasses import dataclass, field
 from functools import cache
 from typing import NamedTuple
 
-from ..values.failures import CUT, MAX_TRACEBACK
+from ..values.failures import CUT, MAX_LINE, MAX_TRACEBACK
 
 # Workers store groups that are nested up to five deep.
 MAX_DEPTH = 6
@@ -23,6 +23,16 @@ _HEADER = "Traceback (most recent call last):"
 _UNINDENTED = re.compile(r"\n(?=\S)")
 _NAME = re.compile(r"([\w.<>]++)(?:: |\n|$)")
 _FRAME = re.compile(r'\n  File "([^"\n]*+)", line (\d++), in (.*+)(?:\n    (.*+))?')
+# The first frame, link or member after a cut.
+_RESUMED = re.compile(
+    rf'\n(?:((?: ++\| )?)  File "|(?: ++\| )?\n(?: ++\| )?(?:{_CAUSE}|{_CONTEXT})| ++\+--)|\Z'
+)
+# The lines that a process pool puts around the traceback of its child.
+_QUOTES = re.compile(
+    rf'^[ |]*+(?:[\w.]+RemoteTraceback: \n[ |]*+"""|"""(?=[ |\n]++{_CAUSE}))\n', re.MULTILINE
+)
+# What a cache miss raises.
+_MISSES = ("KeyError", "IndexError", "AttributeError", "DoesNotExist")
 # Installed packages, the standard library, generated code and this package.
 _LIBRARY = re.compile(r"[/\\](?:\w+-packages|python3\.\d+t?|Lib|django_nobroker)[/\\]|^<")
 
@@ -50,6 +60,8 @@ class Raised:
     stack: str
     wrapped: list[Raised] = field(default_factory=list)
     is_group: bool = False
+    # Whether the next error only happened while this one was being handled.
+    is_context: bool = False
 
     @property
     def frames(self) -> list[Frame]:
@@ -57,11 +69,11 @@ class Raised:
         return [Frame(*found) for found in _FRAME.findall(self.stack)]
 
     def chain(self) -> Iterator[Raised]:
-        """Yield this error and all that are behind it, the outermost first."""
+        """Yield this error and all that it wraps on purpose, the outermost first."""
         left = [self]
         while left:
             yield (error := left.pop())
-            left += reversed(error.wrapped)
+            left += [one for one in reversed(error.wrapped) if not one.is_context]
 
     def failing_frame(self) -> Frame | None:
         """Return the innermost frame of the project's own code, or else of any code."""
@@ -71,11 +83,33 @@ class Raised:
 
 
 def parse(text: str, error_class: str) -> Raised | None:
-    """Return the error of a traceback; None unless the text is whole and ends with that class."""
-    if not text or len(text) > MAX_TRACEBACK or CUT.search(text):
+    """Return the error of a traceback; None if a whole text doesn't end with that class."""
+    if not text or len(text) > MAX_TRACEBACK:
         return None
-    error = _chain(text, 0)
-    return error if error and error.name == error_class.rpartition(".")[2] else None
+    if "RemoteTraceback: " in text:
+        text = _QUOTES.sub("", text)
+    text, *cuts = CUT.split(text)
+    for mark, rest in zip(cuts[::2], cuts[1::2], strict=True):
+        text = _joined(text, mark, rest)
+    error, name = _chain(text, 0), error_class.rpartition(".")[2]
+    if error and error.name != name:
+        return Raised(name, "", "", [error]) if cuts else None
+    return error
+
+
+def _joined(start: str, mark: str, end: str) -> str:
+    """Join the parts of a cut traceback, without the word before the cut or a message after it.
+
+    Either may be part of a secret that can't be recognized. The mark stays, for the redactor.
+    """
+    if words := start[-MAX_LINE:].rsplit(maxsplit=1)[-1:]:
+        start = start.removesuffix(words[0]).rstrip(" |\n")
+    resumed = next(_RESUMED.finditer(end))
+    if (margin := resumed[1]) is not None:
+        # These frames have lost their header. The outermost group's link has no margin.
+        outer = "" if margin == _margin(1) else margin
+        mark += f"\n{outer}\n{outer}{_CAUSE}\n{outer}\n{margin}{_HEADER}"
+    return start + mark + end[resumed.start() :]
 
 
 def _chain(text: str, depth: int) -> Raised | None:
@@ -84,24 +118,33 @@ def _chain(text: str, depth: int) -> Raised | None:
     error = _error(first, depth)
     for link, block in zip(rest[::2], rest[1::2], strict=True):
         earlier, error = error, _error(block, depth)
-        # A cancellation is how asyncio enforces a timeout, and not the reason for it.
-        if not error or not earlier or error.is_group or earlier.name == "CancelledError":
+        if not error and CUT.search(block):
+            error = earlier
             continue
-        if link == _CAUSE or _replaces(error, earlier):
+        # A cancellation is how asyncio enforces a timeout, and not the reason for it.
+        if not error or not earlier or earlier.name == "CancelledError":
+            continue
+        earlier.is_context = link == _CONTEXT and not _replaces(error, earlier)
+        if error.is_group:
+            # A process pool raises a copy of a group, whose members have lost their causes.
+            error = earlier if link == _CAUSE and _is_copy(error, earlier) else error
+        elif not (earlier.is_context and earlier.name.endswith(_MISSES)):
             error.wrapped = [earlier]
     return error
 
 
-def _replaces(error: Raised, handled: Raised) -> bool:
-    """Return whether an `except` block raised the error on purpose, only without `from`.
+def _is_copy(group: Raised, original: Raised) -> bool:
+    is_alike = (group.name, group.message) == (original.name, original.message)
+    return is_alike and not any(member.stack for member in group.wrapped)
 
-    Otherwise the handled error is unrelated, like the KeyError of a cache miss.
-    """
-    catcher, last = _FRAME.search(handled.stack), error.frames[-1:]
+
+def _replaces(error: Raised, handled: Raised) -> bool:
+    """Return whether an `except` block raised the error on purpose, only without `from`."""
+    catcher = _FRAME.search(handled.stack)
+    last = _FRAME.search(error.stack, error.stack.rfind('\n  File "'))
     if not catcher or not last:
         return False
-    [(path, _, function, code)] = last
-    return (path, function) == catcher.group(1, 3) and "raise " in code
+    return last.group(1, 3) == catcher.group(1, 3) and "raise " in (last[4] or "")
 
 
 def _error(text: str, depth: int) -> Raised | None:

@@ -2,6 +2,8 @@
 
 import asyncio
 import json
+import pickle
+from concurrent.futures.process import _ExceptionWithTraceback
 from functools import partial
 from io import StringIO
 
@@ -9,8 +11,10 @@ from django.core.management import call_command
 from django.test import TestCase
 
 from django_nobroker.models import Attempt, Job
+from django_nobroker.output.texts import JobTexts
 from django_nobroker.reports import causes, summaries
-from django_nobroker.values.failures import MAX_TRACEBACK, clean
+from django_nobroker.reports.errors import LastError
+from django_nobroker.values.failures import MAX_TRACEBACK
 from tests.support.failures import bury, call_api, in_task_group, wrapped
 
 
@@ -49,12 +53,57 @@ def check(total):
     assert total < 9
 
 
+def while_handling(reason, total):
+    try:
+        call_api(reason)
+    except OSError:
+        check(total)
+
+
+def in_pool(reason, inner=wrapped):
+    """Send an error as a process pool does. A parallel test cannot start a real one."""
+    try:
+        inner(reason)
+    except Exception as error:
+        sent = pickle.dumps(_ExceptionWithTraceback(error, error.__traceback__))
+    raise pickle.loads(sent)
+
+
+class CutTests(TestCase):
+    def test_wrapped_error_is_read_from_either_part(self):
+        def long(reason):
+            try:
+                call_api(reason)
+            except OSError as error:
+                raise ValueError("page\n" * 9000) from error
+
+        for function in (long, partial(wrapped, inner=long), partial(in_task_group, inner=long)):
+            self.assertIn("OSError: down", read(bury(function, "down")).details)
+        group = bury(in_task_group, "first", "page\n" * 9000, "last")
+        self.assertLess({"OSError: first", "OSError: last"}, set(read(group).details))
+
+    def test_secret_is_masked_wherever_the_cut_is(self):
+        secret = "QQQ1 QQQ2\nQQQ3: QQQ4\nQQQ5"
+        for function in (wrapped, partial(in_task_group, inner=wrapped)):
+            for reason in (secret, "at https://ann:QQQQQQQQ@example.com/"):
+                job = bury(function, reason, payload={"password": secret})
+                whole, texts = Attempt.objects.get(job=job).traceback, JobTexts(job)
+                for at in range(whole.index("QQQ") - 150, whole.rindex("QQQ") + 9):
+                    for length in (1, 100):
+                        text = f"{whole[:at]}\n… 1 characters cut …\n{whole[at + length :]}"
+                        error = LastError(job.error_class, job.last_error, text, texts)
+                        self.assertNotIn("QQQ", f"{error.details} {error.frame}", text)
+
+
 class DetailTests(TestCase):
     def test_wrapped_error_and_its_line_are_found(self):
         for name, function in {
             "from": wrapped,
             "without from": without_from,
             "twice": partial(wrapped, inner=wrapped),
+            "pool": in_pool,
+            "pool in group": partial(in_task_group, inner=in_pool),
+            "group in pool": partial(in_pool, inner=partial(in_task_group, inner=wrapped)),
             "group": in_task_group,
             "group in group": partial(in_task_group, inner=self.grouped),
             "chain in group": partial(in_task_group, inner=wrapped),
@@ -76,6 +125,11 @@ class DetailTests(TestCase):
             with self.subTest(function.__name__):
                 self.assertEqual(read(bury(function, "down")).details, [])
 
+    def test_handled_error_counts_beside_the_line_that_failed(self):
+        error = read(bury(while_handling, "down", 0))
+        self.assertEqual(error.details, ["assert total > 0", "OSError: down"])
+        self.assertEqual(error.frame.function, "check")
+
     def test_failing_line_is_the_projects_own(self):
         frame = read(bury(lambda: json.loads("{"))).frame
         self.assertRegex(frame.place, r"^reports/test_errors.py:\d+$")
@@ -94,7 +148,6 @@ class DetailTests(TestCase):
         whole = Attempt.objects.get().traceback
         for name, text in {
             "missing": None,
-            "cut in the middle": clean(whole, len(whole) - 1),
             "cut at the end": whole.rpartition("RuntimeError:")[0],
             "huge": whole + "x" * MAX_TRACEBACK,
             "foreign": "java.io.IOException: no\n\tat A.b(A.java:1)\nCaused by: java.B: down",
