@@ -15,10 +15,10 @@ from django.http import HttpRequest, HttpResponse
 from django.utils.text import capfirst
 from django.utils.translation import gettext as _
 
-from ... import conf
 from ...clock import Now
 from ...models import DeadLetter, Job, State
 from ...values.keys import whole_number_in
+from ..display import cells
 from ..pages import BaseAdmin
 
 FILTERS = "_changelist_filters"
@@ -69,7 +69,7 @@ class BaseJobPage(BaseAdmin):
 
 def title(job: Job) -> str:
     """Return the title of a job's pages, which names its task or handler if it has one."""
-    if name := job.task or conf.current().options(job.queue).handler:
+    if name := cells.task_or_handler(job.task, job.queue):
         return _("%(name)s, job %(id)s") % {"name": name, "id": job.pk}
     return str(capfirst(str(job)))
 

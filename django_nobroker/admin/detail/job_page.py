@@ -17,7 +17,7 @@ from django.urls import NoReverseMatch, URLPattern, path
 from django.utils.text import Truncator
 from django.utils.translation import gettext as _
 
-from ... import conf, transitions
+from ... import transitions
 from ...exceptions import QueueError
 from ...models import UNFINISHED
 from ...output.texts import JobTexts
@@ -206,7 +206,7 @@ class JobPage(BaseJobPage):
 
 def _call(job: Any) -> str:
     """Return the job as a function call. As in lists, its arguments are masked for everyone."""
-    name = job.task or conf.current().options(job.queue).handler or ""
+    name = cells.task_or_handler(job.task, job.queue)
     arguments = JobTexts(job).arguments if len(job.payload_text) <= MAX_FETCHED else "…"
     arguments = Truncator(arguments).chars(MAX_CALL)
     return f"{name.rpartition('.')[2]}({arguments})" if name else arguments

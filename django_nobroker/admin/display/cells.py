@@ -24,9 +24,14 @@ def breakable(name: str) -> SafeString:
     return format_html_join(MAY_BREAK, "{}", ((part,) for part in _BETWEEN_WORDS.split(name)))
 
 
+def task_or_handler(task: str, queue: str) -> str:
+    """Return what runs a job: its task, the handler of its queue, or ""."""
+    return task or conf.current().options(queue).handler or ""
+
+
 def work(task: str, queue: str) -> SafeString:
-    """Return what runs a job: its task, or the handler of its queue."""
-    return breakable(task or conf.current().options(queue).handler or "–")
+    """Return the task or handler as a cell."""
+    return breakable(task_or_handler(task, queue) or "–")
 
 
 def two_lines(first: Any, second: Any) -> SafeString:

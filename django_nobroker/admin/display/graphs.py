@@ -17,7 +17,6 @@ from django.utils.html import format_html, format_html_join
 from django.utils.safestring import SafeString
 from django.utils.translation import gettext as _
 
-from ... import conf
 from ...models import Ticket
 from ...reports import batches, figures
 from ...reports.graph import UP, BatchNode, Graph, JobNode, Node, Rest
@@ -147,7 +146,7 @@ def _job_box(pages: BaseAdmin, node: JobNode) -> Box:
     box = Box(key, _("Deleted job"), detail=_("Job %s") % key)
     if node.job is not None and node.status is not None:
         job = node.job
-        work = job.task or conf.current().options(job.queue).handler
+        work = cells.task_or_handler(job.task, job.queue)
         box.title = work.rpartition(".")[2] if isinstance(work, str) and work else job.queue
         box.url = pages.address("change", key, model="job")
         box.state, box.look = cells.badge(node.status), f"is-{node.status.value}"
