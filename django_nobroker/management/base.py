@@ -10,9 +10,11 @@ import os
 import shutil
 import sys
 from argparse import ArgumentParser
+from array import array
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import AbstractContextManager, nullcontext
 from datetime import datetime
+from functools import partial
 from typing import Any
 
 from django.core.exceptions import ImproperlyConfigured
@@ -23,7 +25,10 @@ from django.utils import timezone
 from django_nobroker import compat, sql
 from django_nobroker.exceptions import BatchNotFound, JobNotFound, NobrokerError
 from django_nobroker.models import JobQuerySet
+from django_nobroker.models.membership import Among
 from django_nobroker.tasks.databases import job_databases
+from django_nobroker.transitions.gates.withholding import Withholding
+from django_nobroker.transitions.operate import chunks
 from django_nobroker.values.failures import in_a_line
 
 from .database import BAD_USAGE, NO_DATABASE, add_database, require_database
@@ -33,6 +38,8 @@ from .tables import layout
 # Exit code: not found, or the user declined.
 NOT_DONE = 1
 INTERRUPTED = 130
+# The most confirmed IDs that one query lists.
+MOST_IDS = 20_000
 # The style of a table row, by state.
 COLOURS = {
     "dead": "ERROR",
@@ -189,7 +196,7 @@ class Verb(BaseCommand):
         nothing: str = "",
     ) -> None:
         """Confirm, change the jobs in batches, and print the count; Ctrl-C stops after a batch."""
-        total = jobs.count()
+        total, change = self.count_for_question(jobs, change)
         if not total:
             text = f"{nothing} Nothing" if nothing else f"No {what}s matched, so nothing"
             self.say(f"{text} was {became}.", **{became: 0})
@@ -197,6 +204,19 @@ class Verb(BaseCommand):
         self.ask(question.format(counted(total, what)))
         changed = self.change(jobs, change, total, became, what)
         self.say(f"{counted(changed, what)} {became}.", **{became: changed})
+
+    def count_for_question(
+        self, jobs: JobQuerySet, change: Callable[..., int]
+    ) -> tuple[int, Callable[..., int]]:
+        """Count the jobs, and limit `change` to them: more may match by the time of the answer."""
+        if self.options["yes"] or not sys.stdin.isatty():
+            return jobs.count(), change
+        ids = array("q")
+        for chunk, is_last in chunks(jobs):
+            ids.extend(chunk)
+            if is_last:
+                break
+        return len(ids), partial(_change_among, ids, change)
 
     def change(
         self, jobs: JobQuerySet, change: Callable[..., int], total: int, became: str, what: str
@@ -221,6 +241,24 @@ class Verb(BaseCommand):
     def _write_stderr(self, text: str) -> None:
         self.stderr.write(text, lambda plain: plain, ending="")
         self.stderr.flush()
+
+
+def _change_among(
+    ids: Sequence[int],
+    change: Callable[..., int],
+    jobs: JobQuerySet,
+    on_progress: Callable[[int], None],
+) -> int:
+    """Change those of the jobs that have these sorted IDs; return how many."""
+    changed = 0
+    with Withholding(jobs.db, lambda more: on_progress(changed + more)) as withholding:
+        if len(ids) > MOST_IDS:
+            # Otherwise cancelling one part would start the jobs that wait behind it.
+            withholding.add(jobs.filter(pk__lte=ids[-1]))
+        for start in range(0, len(ids), MOST_IDS):
+            part = jobs.filter(Among(ids[start : start + MOST_IDS]))
+            changed += change(part, on_progress=withholding.on_progress)
+    return changed
 
 
 def name_other_databases(command: BaseCommand, options: dict[str, Any]) -> None:

@@ -7,6 +7,7 @@ from collections.abc import Callable
 from typing import Any
 
 from django.core.management.base import CommandError
+from django.db.models import Max, Q
 
 from django_nobroker.models import Batch, Job, JobQuerySet
 from django_nobroker.models.membership import Among
@@ -80,6 +81,14 @@ def change_batch(
     verb.done = f"Some jobs may have been {became}. Run the command again."
     count = change(batch)
     verb.say(f"{counted(count)} {became}.", **{became: count})
+
+
+def ended_by_now(jobs: JobQuerySet, options: dict[str, Any]) -> Q:
+    """Return a condition that leaves out the jobs that end while a question is open."""
+    if options["yes"]:
+        return Q()
+    last = jobs.aggregate(last=Max("finished_at"))["last"]
+    return Q(finished_at__lte=last) if last else Q(Among([]))
 
 
 def _given(options: dict[str, Any]) -> set[str]:

@@ -5,7 +5,7 @@ from __future__ import annotations
 from functools import partial
 
 from django.db import connections, transaction
-from django.db.models import Exists, OuterRef, Value
+from django.db.models import Exists, OuterRef, Q, Value
 from django.db.models.functions import Concat
 
 from ..clock import Ahead
@@ -61,14 +61,15 @@ def _size(batch: Batch) -> int:
     return batch.tickets.filter(state__in=Ticket.MEMBER_STATES).count()
 
 
-def retry(batch: Batch, *, cancelled: bool = False) -> int:
+def retry(batch: Batch, *, cancelled: bool = False, only: Q | None = None) -> int:
     """Requeue the dead members, or the cancelled ones too, then their dependants; return how many.
 
-    Skipped members stay as they are, and discarded ones are skipped.
+    Skipped members stay as they are, and discarded ones are skipped. `only` narrows the members.
     """
     _skip_discarded(batch)
     skipped = batch.tickets.filter(state=Ticket.State.SKIPPED, job=OuterRef("pk"))
     jobs = batch.jobs.filter(~Exists(skipped)) if cancelled else batch.jobs.filter(state=State.DEAD)
+    jobs = jobs.filter(only or Q())
     return operate.requeue(jobs) + dependants.revive(batch.alias, dependants.gates_of(batch))
 
 

@@ -40,7 +40,7 @@ class Command(Verb):
             self.say(text, **facts, cancelled=0)
             return
         jobs = Job.objects.using(alias).filter(state__in=UNFINISHED)
-        total = jobs.count()
+        total, cancel = self.count_for_question(jobs, transitions.cancel)
         if not options["json"]:
             queues: Any = jobs.order_by("queue").values("queue").annotate(jobs=Count("pk"))
             self.print_table(("queue", "jobs"), queues, "There are no unfinished jobs.")
@@ -51,7 +51,7 @@ class Command(Verb):
         transitions.periodic.adopt(alias, wanted(alias))
         cancelled, text = 0, f"The database {alias!r} belongs to {owner}."
         if not options["keep"]:
-            cancelled = self.change(jobs, transitions.cancel, total, "cancelled", "job")
+            cancelled = self.change(jobs, cancel, total, "cancelled", "job")
             self._stop_schedules(alias)
             text = f"{counted(cancelled)} cancelled. {text}"
         formats.adopt(alias)

@@ -39,7 +39,7 @@ class Command(Verb):
     def run(self, alias: str, options: dict[str, Any]) -> None:
         terminate = options["terminate"]
         if batch := whole_batch(alias, options):
-            question = "Cancel the batch {} and all jobs that wait for it?"
+            question = "Cancel the batch {} and all jobs that join it or wait for it?"
             change = partial(Batch.cancel, terminate=terminate)
             change_batch(self, batch, change, question, "cancelled")
             return

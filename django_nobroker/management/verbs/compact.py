@@ -7,7 +7,7 @@ from typing import Any
 
 from django_nobroker import transitions
 from django_nobroker.management.base import Verb
-from django_nobroker.management.selecting import add_yes, warn_of_unknown
+from django_nobroker.management.selecting import add_yes, ended_by_now, warn_of_unknown
 from django_nobroker.reports import selection
 
 
@@ -27,8 +27,9 @@ class Command(Verb):
     def run(self, alias: str, options: dict[str, Any]) -> None:
         warn_of_unknown(self, alias, options["queue"])
         jobs = selection.select(alias, queue=options["queue"])
+        ended = jobs.filter(ended_by_now(jobs, options))
         self.ask("Delete all done and cancelled jobs, with their results?")
-        result = transitions.compact(alias, jobs)
+        result = transitions.compact(alias, ended)
         kept = jobs.count()
         before, after = result.bytes_before, result.bytes_after
         size = "compacted"

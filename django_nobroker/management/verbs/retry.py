@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from argparse import ArgumentParser
 from collections.abc import Callable
+from functools import partial
 from typing import Any
 
 from django_nobroker import transitions
@@ -13,10 +14,12 @@ from django_nobroker.management.selecting import (
     add_yes,
     change_batch,
     chosen_jobs,
+    ended_by_now,
     whole_batch,
 )
-from django_nobroker.models import NOT_DUE, Batch, JobQuerySet, State
+from django_nobroker.models import NOT_DUE, JobQuerySet, State
 from django_nobroker.reports.states import Status
+from django_nobroker.transitions import batches
 
 STATES = (Status.RETRYING, Status.SCHEDULED, Status.DEAD, Status.CANCELLED)
 
@@ -56,7 +59,8 @@ class Command(Verb):
         is_special = options["restart"] or options["again"]
         if not is_special and (batch := whole_batch(alias, options)):
             question = "Retry the dead members of the batch {}, and its cancelled dependants?"
-            change_batch(self, batch, Batch.retry, question, "retried")
+            change = partial(batches.retry, only=ended_by_now(batch.jobs, options))
+            change_batch(self, batch, change, question, "retried")
             return
         state = options["state"] or (None if options["jobs"] else _default_state(options))
         jobs = chosen_jobs(self, alias, options, state=state)
