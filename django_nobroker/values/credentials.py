@@ -7,12 +7,14 @@ from __future__ import annotations
 
 import re
 from collections.abc import Container, Iterable, Iterator, Sequence
+from functools import lru_cache
 
 MASK = "●●●●●●"
 # The start and the end of a secret in a text.
 Span = tuple[int, int]
 
 _PUNCTUATION = re.compile(r"[^0-9a-z]+")
+_PUNCTUATION_BYTES = bytes(code for code in range(128) if not chr(code).isalnum())
 # scheme://user:password@host, but not scheme://host:8000/@ann.
 _PASSWORD = re.compile(
     r"""://[^\s/:\["']{0,200}+:(?!\d+[/?#])([^\s"'@]{1,500}+[^\s/?"']{0,200})@"""
@@ -51,7 +53,8 @@ _PLACEHOLDER = re.compile(rf"\$?\{{.*|%s|%\(.*|\*+|{MASK}.*|None|null|true|false
 _WORD = re.compile(r"[A-Za-z][a-z-]*")
 # Words that are too short for SECRET_KEYS, where they would match "author" or "bypass". They count
 # as the last word of a name: db_pass, basicAuth, login[pwd].
-_SHORT_NAME = re.compile(r"(?:(?<![A-Za-z])|(?<=[a-z])(?=[A-Z]))(?i:pwd|pass|jwt|auth)\]?\Z")
+_SHORT_WORDS = "pwd|pass|jwt|auth"
+_SHORT_NAME = re.compile(rf"(?:(?<![A-Za-z])|(?<=[a-z])(?=[A-Z]))(?i:{_SHORT_WORDS})\]?\Z")
 # Names of query parameters that are secret if their value is long.
 _AMBIGUOUS_NAMES = ("key", "sig", "auth", "jwt", "code")
 _SHORT, _LONG = 6, 16
@@ -70,7 +73,7 @@ def is_secret(key: str, keys: Sequence[str]) -> bool:
 def is_listed(key: str, keys: Sequence[str]) -> bool:
     """Return whether a key or parameter name contains one of `keys`."""
     plain = plain_key(key)
-    return key in keys or any(part in plain for part in keys)
+    return key in keys or any(map(plain.__contains__, keys))
 
 
 def _is_short_name(name: str, keys: Sequence[str]) -> bool:
@@ -127,11 +130,13 @@ def _unmistakable(text: str, keys: Sequence[str]) -> Iterator[Span]:
         for match in pattern.finditer(text):
             if not _PLACEHOLDER.fullmatch(match[1]):
                 yield match.span(1)
-    for match in _BEARER.finditer(text):
+    for match in _BEARER.finditer(text) if "bearer " in text.lower() else ():
         if len(match[1]) >= _LONG or not _WORD.fullmatch(match[1]):
             yield match.span(1)
-    yield from _parameters(text, keys, _PARAMETER, _PARAMETER_VALUE)
-    yield from _parameters(text, keys, _NESTED_PARAMETER, _NESTED_VALUE)
+    if "?" in text or "&" in text or "#" in text or _PARAMETER.match(text):
+        yield from _parameters(text, keys, _PARAMETER, _PARAMETER_VALUE)
+    if "%" in text:
+        yield from _parameters(text, keys, _NESTED_PARAMETER, _NESTED_VALUE)
 
 
 def _parameters(
@@ -154,6 +159,8 @@ def _parameters(
 
 def _named(text: str, keys: Sequence[str]) -> Iterator[tuple[str, Span, bool]]:
     """Yield each secret name, the span of its value, and whether that is just the next word."""
+    if not _may_have_name(text, keys):
+        return
     position = 0
     while found := _NAME.search(text, position):
         position, name = found.end(), found[1].lower()
@@ -172,6 +179,19 @@ def _named(text: str, keys: Sequence[str]) -> Iterator[tuple[str, Span, bool]]:
         if _is_value(name, value):
             is_bare = found[2] == ":" and start == found.end() and "-" not in name
             yield name, (start, position), is_bare and bool(_WORD.fullmatch(value.rstrip(".")))
+
+
+def _may_have_name(text: str, keys: Sequence[str]) -> bool:
+    """Return False if no name in the text can be secret. It is much faster than testing each."""
+    if not text.isascii():
+        return True
+    plain = text.lower().encode().translate(None, _PUNCTUATION_BYTES).decode()
+    return any(map(plain.__contains__, _name_parts(tuple(keys))))
+
+
+@lru_cache(maxsize=32)
+def _name_parts(keys: tuple[str, ...]) -> tuple[str, ...]:
+    return (*map(plain_key, keys), *_SHORT_WORDS.split("|"))
 
 
 def _is_value(name: str, value: str) -> bool:

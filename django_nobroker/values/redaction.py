@@ -53,6 +53,8 @@ class Redactor:
 
     def learn(self, text: str, keys: Sequence[str], positions: Container[int] = ()) -> Redactor:
         """Add the secrets of a JSON text. One that cannot be decoded is searched as a string."""
+        if text == "{}":
+            return self
         try:
             value = payloads.decode(text)
         except SerializationError:
@@ -87,7 +89,7 @@ class Redactor:
             spans.append((cut.end(), cut.end() + self._end_in(text[cut.end() :])))
         if is_cut:
             spans.append((len(text) - self._start_in(text), len(text)))
-        return _masked(text, spans)
+        return _masked(text, spans) if spans else text
 
     def hide_inside(self, value: Any) -> Any:
         """Return a JSON value with the job's secrets masked in its keys, strings and numbers."""
