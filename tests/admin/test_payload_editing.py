@@ -53,6 +53,12 @@ class PayloadEditingTests(TestCase):
         self.assertEqual((job.state, job.timeout, job.metadata), ("ready", 600, {"tenant": 7}))
         self.assertIn("Its time limit is 10", LogEntry.objects.get().change_message)
 
+    def test_key_that_a_task_would_not_receive_is_refused(self):
+        alter(self.job, task="shop.tasks.send", payload_text='{"args": [], "kwargs": {}}')
+        shown = self.post(self.form(), payload='{"dry_run": true}', retry="yes")
+        self.assertContains(shown, "does not receive")
+        self.assertEqual(fresh(self.job).state, "dead")
+
     def test_invalid_time_limit_saves_nothing(self):
         for limit in ("0", "-1", "soon", "nan", "inf"):
             with self.subTest(limit):

@@ -28,6 +28,7 @@ from ...policies import checked_limit
 from ...reports import steps
 from ...reports.access import may
 from ...reports.figures import duration
+from ...tasks.calls import ignored_keys
 from ...values import masks, metadata, payloads
 from .. import journal
 from ..pages import sees_secrets
@@ -140,6 +141,10 @@ def _check(edited: Edit, *, with_secrets: bool) -> None:
         original = _value_of(job)
         value = typed if with_secrets else masks.unmask(typed, original, keys, positions)
         edited.stored = payloads.encode(value, _("The payload"))
+        # Keys that the job already has, such as those of a Celery message, may stay.
+        known = ["args", "kwargs", *(original if isinstance(original, dict) else ())]
+        if job.task and (warning := ignored_keys(edited.stored, known)):
+            raise QueueError(warning)
         edited.timeout = _new_limit(edited)
     except (QueueError, SerializationError) as error:
         edited.error = str(error)
