@@ -21,7 +21,7 @@ from ..reports.states import status_of
 from . import journal
 
 # Seconds of work per request, well below the usual web server timeout of 30.
-STEP = 5.0
+STEP = 3.0
 YEAR = 366 * 24 * 60
 
 

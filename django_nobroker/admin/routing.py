@@ -17,7 +17,7 @@ from django.contrib.admin.utils import quote, unquote
 from django.db import Error
 from django.http import HttpRequest
 from django.shortcuts import redirect
-from django.template.backends.django import DjangoTemplates
+from django.template import Template
 from django.template.response import TemplateResponse
 from django.urls import (
     URLPattern,
@@ -128,7 +128,8 @@ def _frame(pages: Pages, request: HttpRequest, response: Any, name: str, **conte
     if not isinstance(response, TemplateResponse) or response.is_rendered:
         return False
     shown: Any = response.resolve_template(response.template_name)
-    if not isinstance(getattr(shown, "backend", None), DjangoTemplates):
+    # Neither a partial nor a template of another engine can be extended.
+    if not isinstance(getattr(shown, "template", None), Template):
         return False
     context |= {"nobroker_page": shown, "nobroker_bar": Bar(pages.admin_site, request)}
     response.context_data = {**(response.context_data or {}), **context}

@@ -9,6 +9,7 @@ A cause can be discarded as a whole, so a rule that is in doubt splits rather th
 
 from __future__ import annotations
 
+import math
 import re
 from collections import Counter, defaultdict
 from collections.abc import Iterable, Sequence
@@ -24,7 +25,7 @@ from .errors import LastError
 from .summaries import read_masked
 
 GROUP = ("queue", "task", "error_class")
-# Masking takes about 0.1 ms per job, so a web request reads up to N messages.
+# Masking takes about 0.3 ms per job, so a web request reads up to N messages.
 SAMPLE = 5000
 # A group shows its N largest causes, and the others as one.
 MOST_SHOWN = 8
@@ -111,19 +112,23 @@ class _Parts(NamedTuple):
     marks: str
 
 
-def by_group(jobs: JobQuerySet, most: int | None = None) -> dict[tuple[str, ...], list[Cause]]:
+def by_group(
+    jobs: JobQuerySet, most: int | None = None, until: float = math.inf
+) -> dict[tuple[str, ...], list[Cause]]:
     """Return the causes of each queue, task and error class, the largest first.
 
-    With `most`, only a sample of that size is read. Every group gets an equal part of it.
+    `most` and `until` limit the reading to a sample. Every group gets an equal part of it.
     """
     groups = defaultdict(list)
     for pk, *group in jobs.order_by().values_list("pk", *GROUP).iterator():
         groups[tuple(group)].append(pk)
     samples = [shuffled(ids)[:most] for ids in sorted(groups.values(), key=len, reverse=True)]
-    in_turn = filter(None, chain.from_iterable(zip_longest(*samples))) if most else chain(*samples)
-    lines = first_lines(jobs.db, in_turn, most)
+    in_turn = filter(None, chain.from_iterable(zip_longest(*samples)))
+    is_limited = most or until < math.inf
+    lines = first_lines(jobs.db, in_turn if is_limited else chain(*samples), most, until)
     return {
-        group: tally((pk, lines[pk]) for pk in ids if pk in lines) for group, ids in groups.items()
+        group: tally((pk, lines.pop(pk)) for pk in ids if pk in lines)
+        for group, ids in groups.items()
     }
 
 
@@ -152,33 +157,39 @@ def with_key(line: str, keys: Iterable[str]) -> Cause | None:
     return None
 
 
-def first_lines(alias: str, ids: Iterable[int], most: int | None) -> dict[int, str | None]:
+def first_lines(
+    alias: str, ids: Iterable[int], most: int | None, until: float = math.inf
+) -> dict[int, str | None]:
     """Return the first lines of the masked errors of up to `most` jobs; None for deleted jobs."""
 
     def line(job: Job, error: LastError) -> str:
         lines = [_MEMBERS.sub("", error.line), *error.details]
         return "\n".join(" ".join(one.split(maxsplit=MOST_WORDS)[:MOST_WORDS]) for one in lines)
 
-    return read_masked(alias, ids, line, most)
+    return read_masked(alias, ids, line, most, until=until)
 
 
 def tally(lines: Iterable[tuple[int, str | None]]) -> list[Cause]:
     """Return the causes of these (id, line) pairs of one group, the largest first."""
     similar = defaultdict(list)
+    # Most words repeat, so keep one copy of each.
+    seen: dict[str, str] = {}
     for pk, line in lines:
         if line is not None:
             parts = _split(line)
-            similar[parts.fixed, parts.marks].append((pk, parts))
+            similar[parts.fixed, parts.marks].append(
+                (pk, [*map(seen.setdefault, parts.words, parts.words)])
+            )
     causes: dict[str, Cause] = {}
     for (fixed, marks), members in similar.items():
         blanks = 0
-        for at, words in enumerate(zip(*(parts.words for _, parts in members), strict=True)):
+        for at, words in enumerate(zip(*(own for _, own in members), strict=True)):
             if marks[at] == _BLANK_NAME:
                 blanks |= _is_variable_name(words) << at
             else:
                 blanks |= _is_variable(words, fixed[at], fixed[at + 1]) << at
-        for pk, parts in members:
-            pattern = _blanked(parts, blanks)
+        for pk, own in members:
+            pattern = _blanked(_Parts(fixed, own, marks), blanks)
             causes.setdefault(pattern, Cause(blanks, pattern, [])).ids.append(pk)
     return sorted(causes.values(), key=lambda cause: (-len(cause.ids), cause.pattern))
 

@@ -17,7 +17,7 @@ from django.db.models.lookups import LessThanOrEqual
 from django.utils.translation import gettext as _
 
 from .. import sql
-from ..clock import Now
+from ..clock import Now, monotonic
 from ..fields import RawTextField
 from ..models import Job
 from ..models.membership import Among
@@ -32,7 +32,8 @@ MAX_FETCHED = 16 * 1024
 # The most bytes of larger payloads that one list fetches.
 BUDGET = payloads.MAX_BYTES
 MAX_LINE = 150
-CHUNK = 500
+# Jobs per query. Each may have a traceback of 32,000 characters.
+CHUNK = 200
 T = TypeVar("T")
 
 
@@ -68,16 +69,21 @@ def read_masked(
     most: int | None,
     *,
     with_secrets: bool = False,
+    with_tracebacks: bool = True,
+    until: float = math.inf,
 ) -> dict[int, T | None]:
     """Return `read(job, masked last error)` by id, in the order given; None for a deleted job.
 
-    With `most`, it stops after that many jobs, or once large payloads have used up BUDGET.
+    With `most`, it stops after that many jobs, or once large payloads have used up BUDGET. It also
+    stops after the first chunk that ends later than the monotonic time `until`.
     """
     found: dict[int, T | None] = {}
     budget, ids = math.inf if most is None else BUDGET, islice(ids, most)
     jobs = Job.objects.using(alias).only("task", "backend", "metadata_text", "error_class")
     while chunk := list(islice(ids, CHUNK)):
-        rows = {job.pk: job for job in _with_small_texts(jobs.filter(Among(chunk)))}
+        rows = {
+            job.pk: job for job in _with_small_texts(jobs.filter(Among(chunk)), with_tracebacks)
+        }
         for pk in chunk:
             job = rows.pop(pk, None)
             if job and job.small_payload is None and job.error_start and not with_secrets:
@@ -88,16 +94,19 @@ def read_masked(
             )
             if budget <= 0:
                 return found
+        if monotonic() > until:
+            break
     return found
 
 
 def with_shown_text(
-    alias: str, ids: Iterable[int], text: str, most: int | None, *, with_secrets: bool = False
+    alias: str, ids: Iterable[int], text: str, most: int | None, **options: Any
 ) -> dict[int, bool | None]:
     """Return whether each job's masked error or arguments contain `text`, ignoring case.
 
     The text never reaches the database, and the same jobs are read and masked for every text. So
     neither the result, nor the limit, nor the time that it takes depends on a masked value.
+    The options are those of `read_masked`.
     """
 
     def matches(job: Any, error: LastError) -> bool:
@@ -105,7 +114,7 @@ def with_shown_text(
         shown = (error.message, arguments, *error.details)
         return any(text.casefold() in one.casefold() for one in shown)
 
-    return read_masked(alias, ids, matches, most, with_secrets=with_secrets)
+    return read_masked(alias, ids, matches, most, **options)
 
 
 def crash_note(job: Job) -> str:
@@ -118,7 +127,7 @@ def crash_note(job: Job) -> str:
     return ""
 
 
-def _with_small_texts(jobs: Any) -> Iterator[Any]:
+def _with_small_texts(jobs: Any, with_tracebacks: bool = True) -> Iterator[Any]:
     """Yield the jobs with the start of their last error, its traceback, and any small payload."""
     is_small = LessThanOrEqual(sql.Bytes("payload_text"), MAX_FETCHED)
     rows = jobs.annotate(
@@ -128,7 +137,8 @@ def _with_small_texts(jobs: Any) -> Iterator[Any]:
     )
     left = rows.iterator()
     while chunk := list(islice(left, CHUNK)):
-        tracebacks = last_tracebacks(jobs.db, {job.pk: job.error_start for job in chunk})
+        messages = {job.pk: job.error_start for job in chunk}
+        tracebacks = last_tracebacks(jobs.db, messages) if with_tracebacks else {}
         for job in chunk:
             if job.small_payload is not None:
                 job.payload_text = job.small_payload

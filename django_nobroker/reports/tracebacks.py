@@ -31,6 +31,12 @@ _RESUMED = re.compile(
 _QUOTES = re.compile(
     rf'^[ |]*+(?:[\w.]+RemoteTraceback: \n[ |]*+"""|"""(?=[ |\n]++{_CAUSE}))\n', re.MULTILINE
 )
+# The frames through which a worker calls a job, if any others follow.
+_WORKER_FRAMES = re.compile(
+    rf'(?<={re.escape(_HEADER)})(?:\n((?:  \| )?)  File "[^"\n]*[/\\]'
+    r'(?:django_nobroker|django[/\\_]tasks)[/\\].*+(?:\n\1    .*+)*+)+(?=\n\1  File ")'
+    r'(?![^"]*+"[^"\n]*[/\\]django_nobroker[/\\])'
+)
 # What a cache miss raises.
 _MISSES = ("KeyError", "IndexError", "AttributeError", "DoesNotExist")
 # Installed packages, the standard library, generated code and this package.
@@ -95,6 +101,11 @@ def parse(text: str, error_class: str) -> Raised | None:
     if error and error.name != name:
         return Raised(name, "", "", [error]) if cuts else None
     return error
+
+
+def without_worker_frames(text: str) -> str:
+    """Return a traceback that starts at the job's own code."""
+    return _WORKER_FRAMES.sub("", text)
 
 
 def _joined(start: str, mark: str, end: str) -> str:

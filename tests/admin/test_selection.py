@@ -1,15 +1,20 @@
 """The list and the causes are two views of one selection, and a button acts on its row's jobs."""
 
-from unittest import mock
+from unittest import mock, skipIf
 
+import django
 from django.contrib import admin
+from django.template import engines
+from django.template.response import TemplateResponse
 from django.urls import reverse
 
 from django_nobroker import task
+from django_nobroker.admin import dead_letters
 from django_nobroker.admin.changelist import filters, groups
 from django_nobroker.clock import Ahead
 from django_nobroker.models import DeadLetter, Job
-from django_nobroker.reports import causes
+from django_nobroker.reports import causes, summaries
+from django_nobroker.testing import run_due
 from tests.support.admin_pages import CAUSES, JOBS, LETTERS, RETRIES, PageTestCase
 from tests.support.failures import bury, wrapped
 
@@ -20,6 +25,11 @@ def charge():
 
 
 bill = charge
+
+
+@task
+def sync():
+    raise OSError("down")
 
 
 class SelectionTests(PageTestCase):
@@ -91,6 +101,71 @@ class SelectionTests(PageTestCase):
         Job.objects.filter(pk=oldest.pk).update(last_error="down")
         self.confirm(self.press(self.client.get(CAUSES, {"q": "down"}), "Retry all"))
         self.assert_retried(self.down)
+
+    @mock.patch.object(causes, "SAMPLE", 2)
+    def test_action_on_a_limited_search_keeps_the_users_period(self):
+        # Jobs whose outcomes are saved together have the same time.
+        Job.objects.update(finished_at=self.unpaid.finished_at)
+        page = self.client.get(CAUSES, {"q": "down", "since": "2020-01-01T10:00"})
+        after = self.confirm(self.press(page, "Retry all"))
+        self.assertEqual(after.wsgi_request.GET, page.wsgi_request.GET)
+        self.assert_retried(self.down[1:])
+
+    @mock.patch.object(filters, "READ_SECONDS", -1)
+    @mock.patch.object(summaries, "CHUNK", 2)
+    def test_row_of_a_limited_search_of_retries_changes_what_it_counts(self):
+        Job.objects.update(state="ready", finished_at=None, available_at=Ahead(3600))
+        Job.objects.filter(pk=self.unpaid.pk).update(queue="other")
+        self.confirm(self.press(self.client.get(RETRIES, {"q": "down"}), "Run all now"))
+        self.assert_retried(self.down[1:])
+
+    @mock.patch.object(filters, "READ_SECONDS", -1)
+    @mock.patch.object(summaries, "CHUNK", 2)
+    def test_full_scan_says_that_its_time_is_up_and_an_action_goes_on(self):
+        for url, query in ((CAUSES, {}), (CAUSES, {"q": "down"}), (LETTERS, {"q": "down"})):
+            page = self.client.get(url, {"depth": "all", **query})
+            self.assertContains(page, "too many jobs to read in one request")
+            self.assertNotContains(page, "Search all jobs")
+        page = self.press(self.client.get(CAUSES), "Retry all", "OSError: down")
+        while b'name="plan"' in page.content:
+            page = self.press(page, 'name="plan"')
+        self.assert_retried([self.old, *self.down])
+
+    @mock.patch.object(causes, "SAMPLE", 2)
+    def test_id_finds_its_job_at_any_age_and_the_jobs_that_mention_it(self):
+        pk = self.unpaid.pk + 5000
+        jobs = [bury(wrapped, "down", hours_ago=900, pk=pk), bury(wrapped, "down", payload=pk)]
+        with mock.patch.object(summaries, "last_tracebacks", return_value={}) as read:
+            self.assertContains(self.client.get(CAUSES, {"q": pk}), "were not searched")
+        self.assertEqual(
+            {one for call in read.mock_calls for one in call.args[1]}, {pk, jobs[1].pk}
+        )
+        self.confirm(self.press(self.client.get(CAUSES, {"q": pk}), "Retry all"))
+        self.assert_retried(jobs)
+
+    def test_discard_of_a_cause_links_to_its_jobs(self):
+        question = self.press(self.tonight(), "Discard all", "OSError: down")
+        listing = self.click(question, "Read or export")
+        self.assertEqual(self.listed(listing), {job.pk for job in self.down})
+
+    def test_projects_filter_is_named_as_the_reason_for_no_causes(self):
+        with mock.patch.object(admin.site.get_model_admin(DeadLetter), "list_filter", ["priority"]):
+            self.assertContains(self.client.get(CAUSES, {"priority": 9}), "No jobs match")
+        self.assertContains(self.client.get(RETRIES), "Nothing here needs your attention")
+
+    @skipIf(django.VERSION < (6, 0), "Template partials need Django 6.0.")
+    def test_projects_view_may_answer_with_a_partial(self):
+        whole = engines["django"].from_string("{% partialdef note %}Call{% endpartialdef %}")
+        whole.template = whole.template.extra_data["partials"]["note"]
+        whole.template.engine = whole.backend.engine
+        with mock.patch.object(dead_letters, "dead_view", lambda _, r: TemplateResponse(r, whole)):
+            self.assertEqual(self.client.get(CAUSES).content, b"Call")
+
+    def test_jobs_page_starts_the_traceback_at_the_jobs_code(self):
+        result = sync.enqueue()
+        run_due()
+        page = self.client.get(reverse("admin:nobroker_job_change", args=[result.id]))
+        self.assertRegex(page.context["traceback"], r"^Traceback .*\n.* in sync\n")
 
     def test_time_fields_show_a_time_with_an_offset_as_local(self):
         with self.settings(TIME_ZONE="Europe/Berlin"):

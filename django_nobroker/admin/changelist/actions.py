@@ -39,7 +39,7 @@ from .filters import ROW
 FIELD = "plan"
 SALT = "django_nobroker.admin.plans"
 # Up to this many jobs are listed in a plan; a larger one repeats its search at each step.
-MOST_IDS = 5000
+MOST_IDS = 50_000
 
 # Only the N largest groups are listed.
 MAX_LISTED = 10
@@ -91,7 +91,7 @@ class Plan:
         """Restrict `jobs` to those that could have matched when the plan was made."""
         jobs = jobs.filter(pk__gte=self.first_id, pk__lte=self.last_id)
         if self.ids:
-            jobs = jobs.filter(pk__in=self.ids)
+            jobs = jobs.filter(Among(self.ids))
         if self.first_end is None or self.last_end is None:
             return jobs
         first, last = map(datetime.fromisoformat, (self.first_end, self.last_end))
@@ -112,7 +112,10 @@ def plan_for(operation: str, jobs: Any) -> Plan:
     for name in ("first_id", "last_id"):
         found[name] = found[name] or 0
     if found["count"] <= MOST_IDS:
+        jobs = Plan(operation, **found).narrowed(jobs)
         found["ids"] = list(jobs.order_by("pk").values_list("pk", flat=True)[:MOST_IDS])
+        # Jobs may have changed between the two queries.
+        found["count"] = len(found["ids"])
     return Plan(operation, **found)
 
 

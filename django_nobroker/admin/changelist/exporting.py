@@ -11,6 +11,7 @@ from django.http import HttpRequest, HttpResponse
 from django.utils.translation import gettext as _
 from django.utils.translation import gettext_lazy, ngettext_lazy
 
+from ...clock import monotonic
 from ...models import Job
 from ...output.texts import JobTexts
 from ...reports.figures import counted, number
@@ -20,6 +21,8 @@ from .actions import answer_fields, coverage, plan_for
 # Limits per file, which is built within one request.
 MOST_JOBS = 10_000
 MOST_BYTES = 64 * 1024 * 1024
+# How much longer than a search an export may go on.
+EXTRA_SECONDS = 4.0
 # A small batch size, because payloads can be large.
 CHUNK = 20
 
@@ -42,7 +45,7 @@ TIMES = ("created_at", "available_at", "started_at", "finished_at")
 def export(pages: Any, request: HttpRequest, jobs: Any) -> HttpResponse:
     """Ask for confirmation, then return the jobs as a download."""
     if "confirmed" in request.POST:
-        return _file(request, jobs)
+        return _file(request, jobs, pages.current_list(request))
     count = plan_for("export", jobs).count
     text = ngettext_lazy("Export the job?", "Export %(count)s jobs?", "number")
     explanation = _("The JSON file contains the job details that you have permission to view.")
@@ -64,15 +67,15 @@ def export(pages: Any, request: HttpRequest, jobs: Any) -> HttpResponse:
     return shown
 
 
-def _file(request: HttpRequest, jobs: Any) -> HttpResponse:
+def _file(request: HttpRequest, jobs: Any, cl: Any) -> HttpResponse:
     ids = list(jobs.values_list("pk", flat=True)[: MOST_JOBS + 1])
-    texts, size = [], 0
+    texts, size, until = [], 0, cl.until + EXTRA_SECONDS
     for text in _described(request, jobs.db, ids[:MOST_JOBS]):
         texts.append(text)
         size += len(text)
-        if size > MOST_BYTES:
+        if size > MOST_BYTES or (len(texts) > cl.list_per_page and monotonic() > until):
             break
-    head = json.dumps({"complete": len(texts) == len(ids)}).removesuffix("}")
+    head = json.dumps({"complete": len(texts) == len(ids) and not cl.sample}).removesuffix("}")
     body = head + ', "jobs": [\n' + ",\n".join(texts) + "\n]}\n"
     response = HttpResponse(body, content_type="application/json")
     response["Content-Disposition"] = 'attachment; filename="jobs.json"'

@@ -15,6 +15,7 @@ from typing import Any
 
 from django.contrib.admin import SimpleListFilter
 from django.contrib.admin.options import IncorrectLookupParameters
+from django.contrib.admin.views.main import SEARCH_VAR
 from django.db import connections
 from django.db.models import CharField, Q, Value
 from django.db.models.functions import Coalesce, Lower
@@ -62,6 +63,8 @@ MOST_BYTES = 64 * 1024
 # Arguments and errors are masked before they are searched: those of N jobs, and in a full scan.
 MASKED = 1000
 MOST_MASKED = 20_000
+# A request stops reading errors after N seconds, which leaves time for its page or its action.
+READ_SECONDS = 5.0
 
 
 class JobFilter(SimpleListFilter):
@@ -189,11 +192,11 @@ class ByCause(JobFilter):
             raise IncorrectLookupParameters
         return queryset
 
-    def select(self, alias: str, ids: list[int], most: int | None) -> dict[int, bool]:
+    def select(self, alias: str, ids: list[int], most: int | None, until: float) -> dict[int, bool]:
         """Return whether each of up to `most` jobs has the cause. A match becomes the label."""
         chosen, found = self.value() or "", {}
         keys, is_other = self.keys, chosen.startswith("not.")
-        for pk, line in causes.first_lines(alias, ids, most).items():
+        for pk, line in causes.first_lines(alias, ids, most, until).items():
             cause = None if line is None else causes.with_key(line, keys)
             found[pk] = line is not None and (cause is None) == is_other
             if cause and not is_other:
@@ -359,10 +362,7 @@ class Since(JobFilter):
     def queryset(self, request: HttpRequest, queryset: Any) -> Any:
         if (chosen := self.value()) is None:
             return queryset
-        try:
-            return queryset.filter(**{self.lookup: parse_time(chosen)})
-        except QueueError:
-            raise IncorrectLookupParameters from None
+        return queryset.filter(**{self.lookup: _time(chosen)})
 
 
 class Before(Since):
@@ -373,8 +373,48 @@ class Before(Since):
     lookup = "finished_at__lt"
 
 
+class SearchedFrom(Since):
+    """By the oldest job that a page of causes has searched: its ID, and "_" and any finish time."""
+
+    title = gettext_lazy("searched back to")
+    parameter_name = "searched_from"
+
+    def label(self, name: str) -> str:
+        pk, _separator, end = name.partition("_")
+        return super().label(end) or _("job %s") % pk
+
+    def queryset(self, request: HttpRequest, queryset: Any) -> Any:
+        pk, _separator, end = (self.value() or "").partition("_")
+        searched = Q(pk__gte=_job_id(pk))
+        if end:
+            time = _time(end)
+            searched = Q(finished_at__gte=time) & (Q(finished_at__gt=time) | searched)
+        if word := search_word(request.GET.get(SEARCH_VAR, "")):
+            searched |= named(queryset.db, word)
+        return queryset.filter(searched)
+
+
 # The admin's own links use these, so they apply even if a project's `list_filter` omits them.
-LINKED = (ByState, ByDay, Since, Before, ByQueue, ByTask, ByError, ByCause, ByWorker, *RELATED)
+LINKED = (
+    ByState,
+    ByDay,
+    Since,
+    Before,
+    SearchedFrom,
+    ByQueue,
+    ByTask,
+    ByError,
+    ByCause,
+    ByWorker,
+    *RELATED,
+)
+
+
+def _time(text: str) -> datetime:
+    try:
+        return parse_time(text)
+    except QueueError:
+        raise IncorrectLookupParameters from None
 
 
 def _day(text: str) -> date:
@@ -420,6 +460,11 @@ def newest(jobs: JobQuerySet, most: int) -> Q | None:
         return Q(pk__gt=pk)
     # The range uses the index; the rest breaks ties by id.
     return Q(finished_at__gte=value) & (Q(finished_at__gt=value) | Q(pk__gt=pk))
+
+
+def search_word(query: str) -> str:
+    """Return the text of the search box as it is searched for."""
+    return query.strip().replace("\0", "")
 
 
 def named(alias: str, word: str) -> Q:

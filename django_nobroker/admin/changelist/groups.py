@@ -194,8 +194,8 @@ def dead_view(pages: JobListAdmin, request: HttpRequest) -> HttpResponse:
         dead = dead.filter(condition)
     groups, bounds = grouped(dead), {}
     if groups and (is_cut or cl.is_cut or cl.most_read):
-        # Within one group, the same limit would reach older jobs than this page counts.
-        bounds["since"] = min(group.first for group in groups).isoformat()
+        first = min(group.first for group in groups)
+        bounds = _bounds(*(cl.oldest_read or (first, 0)))
     # Otherwise the list of a group, and its actions, would cover fewer jobs than this page.
     needs_full_scan = cl.root_queryset[filters.LOOKED_THROUGH :].exists()
     context = {
@@ -229,10 +229,16 @@ def failing_view(pages: JobListAdmin, request: HttpRequest) -> HttpResponse:
         "buttons": [(RUN_NOW, _("Run all now")), (CANCEL, _("Cancel all"))],
         "state": Status.RETRYING.value,
     }
-    _add_causes(cl, jobs, groups[:MOST_GROUPS], DUE, {})
+    bounds = _bounds(*cl.oldest_read) if cl.most_masked or cl.most_read else {}
+    _add_causes(cl, jobs, groups[:MOST_GROUPS], DUE, bounds)
     for group in groups[:MOST_GROUPS]:
-        group.query = _query(cl, group, {})
+        group.query = _query(cl, group, bounds)
     return _show(cl, request, "failing", groups, context)
+
+
+def _bounds(end: datetime | None, pk: int) -> dict[str, str]:
+    """Return the filter that keeps a row's list from reaching older jobs than this page counts."""
+    return {filters.SearchedFrom.parameter_name: f"{pk}_{end.isoformat()}" if end else str(pk)}
 
 
 def _selection(pages: JobListAdmin, request: HttpRequest, **fixed: str) -> Any:
@@ -268,7 +274,10 @@ def _show(
         "groups": shown,
         "left_out": len(groups) - len(shown),
         "has_estimates": any(group.is_estimate for group in shown),
-        "url_of_all": cl.get_query_string({DEPTH: "all"}),
+        "url_of_all": cl.url_of_all,
+        "is_filtered": bool(
+            cl.toolbar.chips or cl.get_filters_params().keys() - {"state", "since", "before"}
+        ),
         "buttons": [each for each in context["buttons"] if may(request, each[0].permission)],
     }
     return pages.render(request, template, {**context, **given})
@@ -277,9 +286,7 @@ def _show(
 def _query(cl: Any, group: Group, more: dict[str, str]) -> str:
     """Return the query string that narrows the selection to a group."""
     own = {"queue": group.queue, "task": group.task, "error": group.error_class, **more}
-    # An empty task or error is a filter, but an empty time is a field that was left blank.
-    chosen = {name for name, value in cl.params.items() if value or name != "since"}
-    added = ".".join(name for name in own if name not in chosen)
+    added = ".".join(name for name in own if name not in cl.params)
     return str(cl.get_query_string({**own, ROW: added})).removeprefix("?")
 
 
@@ -291,7 +298,9 @@ def _add_causes(
     bounds: dict[str, str],
 ) -> None:
     """Give each group its rows. `time` is the expression for a job's time."""
-    found = causes.by_group(jobs, None if cl.params.get(DEPTH) == "all" else causes.SAMPLE)
+    found = causes.by_group(
+        jobs, None if cl.params.get(DEPTH) == "all" else causes.SAMPLE, cl.until
+    )
     sampled = Among(pk for group in found.values() for cause in group for pk in cause.ids)
     times = dict(Job.objects.using(jobs.db).filter(sampled).values_list("pk", time))
     for group in groups:

@@ -23,6 +23,7 @@ from django.utils.text import capfirst
 from django.utils.translation import gettext
 from django.utils.translation import gettext_lazy as _
 
+from ...clock import monotonic
 from ...models import SETTLED, Job
 from ...models.membership import Among
 from ...reports import blocking, causes
@@ -190,6 +191,12 @@ class JobList(ChangeList):
     most_masked = 0
     # How many jobs had their tracebacks searched for a user who sees secrets, if not all.
     most_read = 0
+    # The finish time and the ID of the oldest job whose text was searched.
+    oldest_read: tuple[Any, int] | None = None
+    # Whether the search is for a job's ID, and so has read no tracebacks.
+    is_id_search = False
+    # The monotonic time at which this request stops reading errors.
+    until = 0.0
     # Whether the chosen cause comes from the link of an earlier release.
     is_outdated = False
     # Set if only some of the jobs that may have the chosen cause were read.
@@ -199,6 +206,7 @@ class JobList(ChangeList):
     def get_queryset(self, request: HttpRequest, exclude_parameters: Any = None) -> Any:
         # Django asks again for an action, which also needs to know how complete the answer is.
         if self._found is None:
+            self.until = monotonic() + filters.READ_SECONDS
             found = super().get_queryset(request, exclude_parameters)
             cause = next((one for one in self._filters() if isinstance(one, filters.ByCause)), None)
             if self._word:
@@ -297,7 +305,7 @@ class JobList(ChangeList):
 
     @property
     def _word(self) -> str:
-        return self.query.strip().replace("\0", "")
+        return filters.search_word(self.query)
 
     def _is_about_one_thing(self) -> bool:
         """Return whether a filter selects the jobs of one subject, batch or dependency."""
@@ -311,25 +319,47 @@ class JobList(ChangeList):
     def _search(self, request: HttpRequest, found: Any, word: str) -> Any:
         """Search all jobs by id, key and subject, and the newest ones by text."""
         if (plan := plan_in(request)) and plan.ids:
-            return found.filter(pk__in=plan.ids)
+            return found.filter(Among(plan.ids))
         # In the order of an index, which `get_ordering` avoids for the few matches.
         near = self._in_scan_window(
             request, found.order_by(*self.model_admin.get_ordering(request))
         )
+        read = self._read_texts(request, near, word)
+        if (self.most_read or self.most_masked) and _is_grouped(request):
+            # The rows of this page cover only the jobs that were searched in full.
+            near = near.filter(Among(read))
         matches = filters.named(found.db, word)
         matches |= filters.with_text(near, word, sees_secrets=sees_secrets(request))
-        # The database can neither read a traceback nor ignore the case of letters in escaped JSON.
-        most = self._most_searched(request)
-        ids = list(near.values_list("pk", flat=True)[: most + 1])
-        read = with_shown_text(found.db, ids, word, most, with_secrets=sees_secrets(request))
-        if len(read) < len(ids) and sees_secrets(request):
-            self.most_read = len(read)
-        elif len(read) < len(ids):
-            self.is_cut, self.most_masked = True, len(read)
-        if len(read) < len(ids) and _is_grouped(request):
-            # An older match would extend the period of the rows to jobs that were not searched.
-            found = found.filter(Among(read))
         return found.filter(matches | Q(Among(filter(read.get, read))))
+
+    def _read_texts(self, request: HttpRequest, jobs: Any, word: str) -> dict[int, bool | None]:
+        """Return whether each of the newest jobs shows the word, and note how far that went.
+
+        The database can neither read a traceback nor ignore the case of letters in escaped JSON.
+        """
+        # A shorter number is more likely to be a status or an errno.
+        if (pk := whole_number_in(word) or 0) >= 1000 and not filters.is_full_scan(request):
+            self.is_id_search = self.root_queryset.filter(pk=pk).exists()
+        most = self._most_searched(request)
+        ends = dict(jobs.values_list("pk", "finished_at")[: most + 1])
+        # Leave time for a sample of the causes.
+        spare = filters.READ_SECONDS / 4 if _is_grouped(request) or "cause" in self.params else 0
+        read = with_shown_text(
+            jobs.db,
+            ends,
+            word,
+            most,
+            with_secrets=sees_secrets(request),
+            with_tracebacks=not self.is_id_search,
+            until=self.until - spare,
+        )
+        if len(read) < len(ends) and sees_secrets(request):
+            self.most_read = len(read)
+        elif len(read) < len(ends):
+            self.is_cut, self.most_masked = True, len(read)
+        if _is_grouped(request):
+            self.oldest_read = min(((ends[pk], pk) for pk in read), default=None)
+        return read
 
     def _most_searched(self, request: HttpRequest) -> int:
         """Return how many jobs a search reads as they are shown."""
@@ -355,7 +385,7 @@ class JobList(ChangeList):
         else:
             ids = causes.shuffled(found.order_by().values_list("pk", flat=True))
             most = most if is_whole_list and not filters.is_full_scan(request) else None
-        read = cause.select(found.db, ids, most)
+        read = cause.select(found.db, ids, most, self.until)
         if len(read) < len(ids):
             self.sample = Sample(found, len(ids), len(read), max(read))
         return found.filter(Among(filter(read.get, read)))

@@ -30,6 +30,7 @@ from ...reports.graph import Graph
 from ...reports.reasons import reasons, runs_long
 from ...reports.states import Status, matching, status_of
 from ...reports.summaries import MAX_FETCHED, crash_note
+from ...reports.tracebacks import without_worker_frames
 from ...values.failures import MAX_TRACEBACK
 from ...values.keys import whole_number_in
 from ..changelist.filters import ROW, scan_limit
@@ -216,12 +217,12 @@ def _error_context(job: Any, texts: JobTexts, text_url: Callable[[str], str]) ->
     """Return the last error, the errors behind it, its line of code and its traceback."""
     traceback = last_tracebacks(job._state.db, {job.pk: job.last_error}).get(job.pk, "")
     error = LastError(job.error_class, texts.text(job.last_error or ""), traceback, texts)
-    frame = error.frame
+    frame, shown = error.frame, without_worker_frames(texts.text(traceback))
     return {
         "error": excerpt(error.message, text_url("error")),
         "error_note": crash_note(job),
         "behind": [line for line in error.behind if not frame or line != frame.code.strip()],
         "frame": frame,
         # The timeline offers a longer one as a download.
-        "traceback": texts.text(traceback) if len(traceback) <= MAX_TRACEBACK else "",
+        "traceback": shown if len(traceback) <= MAX_TRACEBACK else "",
     }
