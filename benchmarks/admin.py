@@ -6,8 +6,7 @@
 Fills a database of its own with 1,000,000 done, 100,000 dead, 100,000 ready and 100,000 gated jobs,
 follows the links of the admin to every page, filter and question, and prints how long each takes
 and how many queries it makes. Ends with exit code 1 if one takes longer, or makes more, than is
-allowed; but pages that look through all jobs, by a link that says so, may take their time, and so
-may searches for jobs, which read tracebacks, and the causes, which `benchmarks.causes` measures.
+allowed. The tables need about 4 GB.
 """
 
 import os
@@ -20,6 +19,8 @@ from . import environment, measuring, servers
 MOST_MILLISECONDS = 300.0
 # Besides those of the bar of counts, which is measured by itself.
 MOST_QUERIES = 15
+# For searches, causes and full scans. They read errors in chunks, so their queries have no bound.
+MOST_MILLISECONDS_READING = 10_000.0
 
 
 def main():
@@ -38,11 +39,12 @@ def main():
         print(f"{milliseconds:8.1f} ms {in_bar:4} queries   the bar of counts, on every page")
         for page, milliseconds, queries in measure(options.times):
             over = milliseconds > MOST_MILLISECONDS or queries - in_bar > MOST_QUERIES
-            over = over and not page.may_take_long
+            if page.may_take_long:
+                over = milliseconds > MOST_MILLISECONDS_READING
             slow += over
             print(f"{milliseconds:8.1f} ms {queries:4} queries {'!' if over else ' '} {page}")
         close()
-    print(f"{slow} over {MOST_MILLISECONDS:g} ms or {MOST_QUERIES} queries")
+    print(f"{slow} over their bounds")
     sys.exit(1 if slow else 0)
 
 
@@ -62,6 +64,7 @@ def set_up(database, name):
         "BENCHMARK_DATABASE": database,
         "BENCHMARK_NAME": name,
         "BENCHMARK_APP": "django_nobroker",
+        "BENCHMARK_BACKEND": "django_nobroker.backend.NobrokerBackend",
     }
     import django
 

@@ -1,38 +1,26 @@
 """How long it takes to see the causes of many dead letters, and to retry or discard one.
 
-    python3 -m benchmarks.causes --database mysql --letters 100000
+    python3 -m benchmarks.causes --database mysql --letters 50000
 
-Fills a database of its own with dead letters of three causes, two of them in one class. Prints the
-median time of each page, the memory that the page of groups needs, and the time of
-each action. Ends with exit code 1 if an action changes other jobs than those of its cause.
+Fills a database of its own with copies of real dead letters, which take about 50 KB each. They
+have three causes, two of them in one class. Prints the median time of each page, search and action,
+and the memory that the pages need. Ends with exit code 1 if a request takes over ten seconds, the
+pages add over 50 MB, or an action changes other jobs than those of its cause.
 """
 
-import json
 import resource
 import statistics
 import sys
 import time
-from datetime import timedelta
+from functools import partial
 from io import StringIO
 
 from . import admin, environment, servers
 
-# Seven in ten, two in ten, and the rest.
-ERRORS = (
-    *[("requests.exceptions.HTTPError", "API returned 503 for https://pay.example/{}")] * 7,
-    *[("requests.exceptions.HTTPError", "API returned 402 for https://pay.example/{}")] * 2,
-    ("builtins.TimeoutError", "The read operation timed out"),
-)
-STACK = "Traceback (most recent call last):\n" + 12 * (
-    '  File "/srv/venv/lib/python3.13/site-packages/requests/sessions.py", line 589, in request\n'
-    "    resp = self.send(prep, **send_kwargs)\n"
-)
-TRACEBACK = (
-    f"{STACK}pay.GatewayError: Request {{}} failed upstream\n\n"
-    f"The above exception was the direct cause of the following exception:\n\n{STACK}{{}}\n"
-)
+# The API's answers to ten jobs. With 0, it hangs up.
+STATUSES = [503] * 7 + [402] * 2 + [0]
 LETTERS = "/admin/nobroker/deadletter/"
-BATCH = 1000
+MOST_SECONDS, MOST_MEGABYTES = 10, 50
 
 
 def main():
@@ -55,7 +43,7 @@ def parse():
     parser = environment.parser(__doc__)
     kinds = (servers.POSTGRESQL, servers.MYSQL, servers.SQLITE)
     parser.add_argument("--database", choices=kinds, default=servers.POSTGRESQL)
-    parser.add_argument("--letters", type=environment.positive, default=100_000)
+    parser.add_argument("--letters", type=environment.positive, default=50_000)
     parser.add_argument("--times", type=environment.positive, default=5, help="requests per page")
     return parser.parse_args()
 
@@ -63,34 +51,25 @@ def parse():
 def fill(count):
     """Create the tables and the dead letters, each with a secret to mask and a traceback."""
     from django.core.management import call_command
-    from django.utils import timezone
+    from django.db import connection
 
-    from django_nobroker.models import Attempt, Job
+    from django_nobroker.models import Job
+
+    from . import outage
 
     call_command("migrate", verbosity=0)
-    first = timezone.now() - timedelta(seconds=count)
-
-    def letter(number):
-        name, message = ERRORS[number % len(ERRORS)]
-        return Job(
-            queue="payments",
-            payload_text=json.dumps({"order": number, "amount": "19.90", "token": f"tk_{number}x"}),
-            state="dead",
-            attempts=5,
-            error_class=name,
-            last_error=f"{name.rpartition('.')[2]}: {message.format(number)}",
-            finished_at=first + timedelta(seconds=number),
-        )
-
-    for start in range(0, count, BATCH):
-        Job.objects.bulk_create(map(letter, range(start, min(count, start + BATCH))))
-        jobs = Job.objects.filter(finished_at__gte=first + timedelta(seconds=start), state="dead")
-        Attempt.objects.bulk_create(
-            Attempt(
-                job_id=pk, fence=9, number=5, message=error, traceback=TRACEBACK.format(pk, error)
+    outage.run(STATUSES)
+    columns = [field.column for field in Job._meta.concrete_fields]
+    with connection.cursor() as cursor:
+        while (size := Job.objects.count()) < count:
+            values = (f"id + {size}" if column == "id" else column for column in columns)
+            cursor.execute(
+                f"INSERT INTO nobroker_job ({', '.join(columns)}) SELECT {', '.join(values)}"
+                f" FROM nobroker_job WHERE id <= {count - size}"
             )
-            for pk, error in jobs.values_list("pk", "last_error")
-        )
+        own = (f"{name} = {outage.with_order(name, 'id')}" for name in ("payload", "last_error"))
+        cursor.execute(f"UPDATE nobroker_job SET {', '.join(own)} WHERE id > {len(STATUSES)}")
+    outage.copy_attempts(len(STATUSES))
 
 
 def measure(times):
@@ -102,28 +81,37 @@ def measure(times):
 
     client = Client()
     client.force_login(User.objects.create_superuser("ann"))
-    before = peak_memory()
-    timed("page of groups", lambda: client.get(f"{LETTERS}groups/"), times)
-    print(f"{peak_memory() - before:8.0f} MB  added to the process's peak of {before:.0f} MB")
+    client.get(LETTERS)
+    before, seconds = peak_memory(), []
+    for page in ("groups/", ""):
+        for query in ("", "?depth=all", "?q=many+402", "?q=many&depth=all", "?q=1234"):
+            url = f"{LETTERS}{page}{query}"
+            seconds.append(timed(url, partial(client.get, url), times)[1])
+    added = peak_memory() - before
+    print(f"{added:8.0f} MB  added to the process's peak of {before:.0f} MB")
     timed(
         "dlq --by-error", lambda: call_command("nobroker", "dlq", "--by-error", stdout=StringIO())
     )
     # Gives responses their `context`.
     setup_test_environment()
     unavailable, unpaid = client.get(f"{LETTERS}groups/").context["groups"][0].causes
-    timed("list of a cause", lambda: client.get(f"{LETTERS}?{unavailable.query}"), times)
-    act(client, "discard", unpaid, "returned 402")
-    act(client, "retry", unavailable, "returned 503")
+    for more in ("", "&depth=all"):
+        get = partial(client.get, f"{LETTERS}?{unavailable.query}{more}")
+        seconds.append(timed(f"list of a cause{more}", get, times)[1])
+    seconds += act(client, "discard", unpaid, "many 402")
+    seconds += act(client, "retry", unavailable, "many 503")
+    if max(seconds) > MOST_SECONDS or added > MOST_MEGABYTES:
+        sys.exit(f"Over a bound: {max(seconds):.1f} s for a request, and {added:.0f} MB.")
 
 
 def act(client, action, cause, text):
-    """Confirm an action on a cause and take its steps; exit unless exactly that cause is gone."""
+    """Act on a cause and return each request's time; exit unless exactly that cause is gone."""
     from django_nobroker.models import Job
 
     url, letters = f"{LETTERS}?{cause.query}", Job.objects.dead()
     others = letters.exclude(last_error__contains=text).count()
     asked = {"action": action, "index": 0, "select_across": 1, "_selected_action": cause.newest}
-    page, steps = timed(f"confirmation of {action}", lambda: client.post(url, asked)), []
+    (page, asking), steps = timed(f"confirmation of {action}", lambda: client.post(url, asked)), []
     count = letters.count() - others
     while page.status_code == 200:
         began = time.perf_counter()
@@ -134,6 +122,7 @@ def act(client, action, cause, text):
     )
     if letters.count() != others or letters.filter(last_error__contains=text).exists():
         sys.exit(f"{action} did not change exactly the jobs of its cause.")
+    return [asking, *steps]
 
 
 def peak_memory():
@@ -144,14 +133,15 @@ def peak_memory():
 
 
 def timed(name, work, times=1):
-    """Print the median time of a function, and return its last result."""
-    seconds = []
+    """Print the median time of a function, and return its last result and its longest time."""
+    seconds, cpu = [], time.process_time()
     for _ in range(times):
         began = time.perf_counter()
         result = work()
         seconds.append(time.perf_counter() - began)
-    print(f"{statistics.median(seconds):8.2f} s   {name}")
-    return result
+    cpu = (time.process_time() - cpu) / times
+    print(f"{statistics.median(seconds):8.2f} s   {name} ({cpu:.2f} s of CPU time)")
+    return result, max(seconds)
 
 
 if __name__ == "__main__":

@@ -7,6 +7,7 @@ job, the lower its number, as in a table that has grown.
 import json
 import random
 from datetime import timedelta
+from itertools import chain, islice
 
 from django.core.management.color import no_style
 from django.db import connection
@@ -48,31 +49,36 @@ def write():
     """Fill the tables of an empty database."""
     from django_nobroker.models import Attempt, Job
 
+    from . import outage
+
+    outage.run([503])
+    real = Job.objects.get()
     chance = random.Random(1)
     first = timezone.now() - timedelta(seconds=MONTH)
+    Job.objects.update(created_at=first, finished_at=first)
     step = MONTH / PARTS / len(PART)
     states = chance.sample(PART, len(PART))
     jobs = Job.objects.bulk_create(
         [
-            job(number, state, first + timedelta(seconds=step * number), chance)
-            for number, state in enumerate(states, 1)
+            job(number, state, first + timedelta(seconds=step * number), chance, real)
+            for number, state in enumerate(states[1:], 2)
         ],
-        batch_size=2_000,
-    )
-    Attempt.objects.bulk_create(
-        [attempt for one in jobs if one.state == "dead" for attempt in attempts(one)],
         batch_size=2_000,
     )
     log(jobs)
     for part in range(1, PARTS):
         copy(Job, part)
-        copy(Attempt, part)
+    outage.copy_attempts(1)
+    others = Job.objects.dead().filter(attempts__lt=real.attempts).iterator()
+    rows = chain.from_iterable(map(attempts, others))
+    while some := list(islice(rows, 2_000)):
+        Attempt.objects.bulk_create(some)
     write_minutes()
     write_workers()
     write_gates()
 
 
-def job(number, state, created, chance):
+def job(number, state, created, chance, real):
     """Return one job, unsaved: some queues, tasks and errors are common, and some are rare."""
     from django_nobroker.models import Job
 
@@ -97,7 +103,10 @@ def job(number, state, created, chance):
     if state == "dead":
         name, message = ERRORS[min(int(chance.expovariate(0.4)), len(ERRORS) - 1)]
         columns |= {"error_class": name, "last_error": f"{name.rpartition('.')[2]}: {message}"}
-        columns["attempts"] = chance.choice((1, 1, 3, 5))
+        # Half of them ran out of attempts in an outage. The others were given only one.
+        if chance.random() < 0.5:
+            copied = ("error_class", "last_error", "attempts", "fence")
+            columns |= {name: getattr(real, name) for name in copied}
     return Job(**columns)
 
 
@@ -145,19 +154,14 @@ def copy(model, part):
         if column.endswith("_at"):
             later = LATER[connection.vendor]
             values[column] = later.format(column=column, seconds=MONTH // PARTS * part)
-    if model._meta.model_name == "attempt":
-        del values["id"]
-        number = "job_id"
-    else:
-        number = "id"
-        for key in ("job_id", "subject"):
-            values[key] = f"REPLACE({key}, '{MARK}', '{MARK.replace('0', str(part))}')"
-    values[number] = f"{number} + {part * len(PART)}"
+    for key in ("job_id", "subject"):
+        values[key] = f"REPLACE({key}, '{MARK}', '{MARK.replace('0', str(part))}')"
+    values["id"] = f"id + {part * len(PART)}"
     table = model._meta.db_table
     with connection.cursor() as cursor:
         cursor.execute(
             f"INSERT INTO {table} ({', '.join(values)}) SELECT {', '.join(values.values())}"
-            f" FROM {table} WHERE {number} <= {len(PART)}"
+            f" FROM {table} WHERE id <= {len(PART)}"
         )
 
 
