@@ -46,6 +46,14 @@ class GuideTests(TransactionTestCase):
         self.assertEqual((stats.succeeded, stats.lost_leases), (1, 0))
         self.assertEqual(Queue().stats().done, 1)
 
+    def test_command_that_exits_fails_only_with_an_error_code(self):
+        self.play("write-a-handler")
+        for code, state in {0: "done", 1: "ready"}.items():
+            command = mock.patch("shop.maintenance.call_command", side_effect=SystemExit(code))
+            with self.subTest(code), command:
+                self.work("shop.maintenance.rebuild_index")
+                self.assertEqual(Job.objects.latest("id").state, state)
+
     def test_progress_is_shown_only_to_the_subject(self):
         self.play("task-results")
         result = import_string("shop.imports.import_rows").using(subject=self.ann).enqueue([1, 2])
