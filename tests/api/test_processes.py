@@ -19,7 +19,7 @@ from django.test import tag
 from django_nobroker import Job, Queue
 from django_nobroker.models import WorkerProcess
 from tests.concurrency.stage import QUICK, ProcessTestCase
-from tests.docs.pages import page
+from tests.docs.pages import DOCS, page
 
 from .base import CLIENTS
 
@@ -45,16 +45,14 @@ class ServerTestCase(ProcessTestCase):
 
 @tag("any-database")
 class GuideTests(ServerTestCase):
-    def run_worker(self, mark, *command):
-        [block] = [one for one in page("docs/how-to/other-programs.md").blocks if mark in one.marks]
-        (self.scene / mark).write_text(block.text)
+    def run_worker(self, *command):
         (self.scene / "cat.jpg").write_text("meow")
         self.queue.enqueue_many([{"path": "missing.jpg"}, {"path": "cat.jpg"}], max_attempts=1)
         self.serve()
         env = os.environ | {"JOBS_URL": f"http://127.0.0.1:{self.port}/jobs", "JOBS_TOKEN": "all"}
         env["no_proxy"] = "127.0.0.1"
         options = {"cwd": self.scene, "env": env, "start_new_session": True}
-        with subprocess.Popen([*command, mark], **options) as worker:
+        with subprocess.Popen(command, **options) as worker:
             try:
                 self.wait_for_states(done=1, dead=1)
             finally:
@@ -64,15 +62,17 @@ class GuideTests(ServerTestCase):
 
     @skipUnless(shutil.which("curl") and shutil.which("jq"), "Requires curl and jq.")
     def test_shell_worker_from_the_guide_runs_jobs(self):
-        self.run_worker("worker.sh", "sh")
+        self.run_worker("sh", DOCS / "how-to/workers/worker.sh")
 
     @tag("smoke")
     def test_python_worker_from_the_guide_runs_jobs(self):
-        self.run_worker("worker.py", sys.executable)
+        blocks = page("docs/how-to/other-programs.md").blocks
+        [program] = [block.text for block in blocks if block.file == "worker"]
+        self.run_worker(sys.executable, "-c", program)
 
     @skipUnless(shutil.which("node"), "Requires Node.js.")
     def test_node_worker_from_the_guide_runs_jobs(self):
-        self.run_worker("worker.mjs", "node")
+        self.run_worker("node", DOCS / "how-to/workers/worker.mjs")
 
 
 class FaultTests(ServerTestCase):

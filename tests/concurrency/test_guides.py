@@ -109,7 +109,7 @@ class GuideTests(Shop, TransactionTestCase):
             if any(VIEW.search(block.text) for block in one.of("python"))
         }
         # The tutorial's view makes the same writes as the README's.
-        self.assertLessEqual(with_views, {*PAGES, TUTORIAL, "docs/how-to/import-workflow.md"})
+        self.assertLessEqual(with_views, {*PAGES, TUTORIAL})
 
     def test_no_deadlock_and_no_repeated_step(self):
         scenarios = [

@@ -27,8 +27,6 @@ FLAGS = doctest.ELLIPSIS | doctest.NORMALIZE_WHITESPACE
 SHOWN_ONLY = "not-run"
 # Mark of one that runs only where Django has `django.tasks`.
 NEEDS_TASKS = "tasks"
-# Mark of a copy of a file in the test project, whose own tests run it.
-COPIED = "testproject"
 # Mark of a file that `test_new_project` runs with pytest.
 PYTEST = "pytest"
 # Mark of settings that a reader uses instead of those of other pages.
@@ -61,7 +59,7 @@ class Play(contextlib.ExitStack):
     def run(self):
         """Run every block of the page."""
         for block in self.page.of("python", "pycon"):
-            if {SHOWN_ONLY, COPIED, PYTEST} & {*block.marks} or (
+            if {SHOWN_ONLY, PYTEST} & {*block.marks} or (
                 NEEDS_TASKS in block.marks and not SUPPORTED
             ):
                 continue

@@ -66,6 +66,13 @@ class GuideTests(TransactionTestCase):
         request.user = AnonymousUser()
         self.assertRaises(Http404, view, request, result.id)
 
+    def test_backfill_changes_the_rows(self):
+        self.play("resumable-jobs")
+        User.objects.update(email="ANN@example.org")
+        import_string("shop.tasks.lowercase_emails").enqueue()
+        run_due(raise_errors=True)
+        self.assertEqual(User.objects.get().email, "ann@example.org")
+
     def test_http_status_decides_about_the_retry(self):
         self.play("retries")
         for code, expected in {404: ("dead", 1), 429: ("ready", 0), 503: ("ready", 1)}.items():

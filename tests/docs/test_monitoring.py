@@ -124,7 +124,7 @@ class NightTests(Quiet, TestCase):
         shown = re.findall(
             r"^\$ python3 manage.py nobroker (.*)\n((?:[^$].*\n)*)", session, re.MULTILINE
         )
-        self.assertEqual(len(shown), 2)
+        self.assertEqual(len(shown), 1)
         for command, output in shown:
             with self.subTest(command):
                 printed = normal(self.run_verb(command))

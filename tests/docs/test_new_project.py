@@ -16,7 +16,7 @@ from django.test import SimpleTestCase, tag
 from tests.support.processes import alone, environment, finish, spawn
 
 from .pages import TUTORIAL, page, pages
-from .play import ALTERNATIVE, COPIED, FLAGS, PYTEST, SHOWN_ONLY
+from .play import ALTERNATIVE, FLAGS, PYTEST, SHOWN_ONLY
 
 PRINT_MAIL = """
 if "MAILERS" not in globals():
@@ -74,7 +74,7 @@ def additions():
         block
         for guide in guides()
         for block in guide.of("python")
-        if not {ALTERNATIVE, COPIED, PYTEST, SHOWN_ONLY} & {*block.marks}
+        if not {ALTERNATIVE, PYTEST, SHOWN_ONLY} & {*block.marks}
     ]
 
 
@@ -237,4 +237,4 @@ class NewProjectTests(ProjectTestCase):
             if ALTERNATIVE not in block.marks:
                 self.append(block.file, block.text)
         (self.root / "pytest.ini").write_text(guide.of("ini")[0].text)
-        self.assertIn("4 passed", self.python("-m", "pytest", "-p", "pytest_django.plugin"))
+        self.assertIn("3 passed", self.python("-m", "pytest", "-p", "pytest_django.plugin"))

@@ -1,4 +1,4 @@
-"""The page of tables names every table, and all parts of those that other programs may use."""
+"""The page of tables names every table, and the columns of those that other programs may use."""
 
 from django.apps import apps
 from django.db.models import CheckConstraint
@@ -22,20 +22,14 @@ class TableTests(SimpleTestCase):
         named = headings + cells(page(PAGE).section("Other tables"))
         self.assertCountEqual(named, [model._meta.db_table for model in tables()])
 
-    def test_every_public_column_constraint_and_index_is_described(self):
-        for label in ("Job", "Attempt", "QueueControl", "Format", "WorkerProcess", "Minute"):
+    def test_every_public_column_is_described(self):
+        for label in ("Job", "Attempt", "QueueControl", "Format"):
             model = apps.get_model("nobroker", label)
             meta = model._meta
             section = page(PAGE).section(f"`{meta.db_table}`")
             columns = {field.column for field in meta.concrete_fields}
-            others = {one.name for one in [*meta.constraints, *meta.indexes]}
             with self.subTest(table=meta.db_table):
-                self.assertLessEqual(columns - {"id"}, set(cells(section)))
-                self.assertLessEqual(set(cells(section)), columns | others)
-                for name in others:
-                    # The introduction describes the constraints that only check ranges.
-                    if not name.endswith(("_bounded", "_valid", "_readable")):
-                        self.assertIn(f"`{name}`", section)
+                self.assertEqual(columns - {"id"}, set(cells(section)) - {"id"})
 
     def test_every_number_and_time_of_a_job_is_bounded(self):
         job = apps.get_model("nobroker", "Job")

@@ -1,4 +1,4 @@
-"""The import of contacts, from the upload to the manager's decision, and its guide."""
+"""The import of contacts, from the upload to the manager's decision."""
 
 from unittest import mock, skipUnless
 
@@ -14,7 +14,6 @@ from django_nobroker.testing import run_due, run_interrupted
 from testproject import settings as project
 from testproject.shop.imports import directory
 from testproject.shop.models import Upload
-from tests.docs.pages import ROOT, page
 from tests.shop.scene import Shop
 
 EMAILS = ["ann@acme.example", "bob@initech.example", "eve@"]
@@ -122,10 +121,3 @@ class ImportTests(Shop, TestCase):
                 self.client.post(f"{self.url}decide/", {"approve": ""}),
             ]
         self.assertEqual([response.status_code for response in responses], [404, 404, 404, 403])
-
-    def test_guide_shows_the_code_that_is_tested(self):
-        blocks = page("docs/how-to/import-workflow.md").of("python")
-        self.assertEqual(len(blocks), 3)
-        for block in blocks:
-            name, _, code = block.text.partition("\n")
-            self.assertEqual(code, (ROOT / "testproject" / name.removeprefix("# ")).read_text())
