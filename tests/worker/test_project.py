@@ -132,6 +132,17 @@ class ProjectTests(TransactionTestCase):
         self.assertNotIn("loading a model", finish(self.start("--burst", "-q", "emails")))
 
     @skipUnless(CAN_FORK, "needs fork()")
+    def test_jobs_run_although_their_module_is_over_max_memory(self):
+        self.append("settings", "del ROOT_URLCONF\n")
+        self.append("tasks", "import time\nMODEL = b'x' * 200 * 2**20\ntime.sleep(1.1)\n")
+        for kind in (PLAIN, SLOTS, PROCESSES):
+            with self.subTest(options=kind.options):
+                Job.objects.all().delete()
+                jobs = self.enqueue()
+                finish(self.start("--burst", "--max-memory", 200, *kind.options))
+                self.assertIn("done", states(*jobs))
+
+    @skipUnless(CAN_FORK, "needs fork()")
     def test_urlconf_over_max_memory_is_refused(self):
         self.append("urls", "MODEL = b'x' * 200 * 2**20\n")
         with self.start("--burst", "--max-memory", 200, *PROCESSES.options) as parent:

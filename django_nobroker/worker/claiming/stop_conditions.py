@@ -34,6 +34,9 @@ class StopConditions:
         self._leases = leases
         self._began = self._busy_at = monotonic()
         self._measured_at = 0.0
+        # Whether the same command starts another process when this one ends.
+        self.is_restarted = False
+        self._wants_a_job = False
 
     def check(self, *, busy: bool) -> None:
         """Stop the worker if it has reached one of its limits."""
@@ -41,6 +44,7 @@ class StopConditions:
             # The maintenance thread may be about to enqueue periodic jobs. Until then only the
             # limits of time and memory count.
             busy = True
+        self._wants_a_job = busy or self.is_restarted
         reason = self.reached(busy=busy, leased=self._context.counters.taken)
         if reason is not None and not self._context.is_stopping:
             logger.info("Worker stopping: %s.", reason)
@@ -76,6 +80,10 @@ class StopConditions:
 
     def _exceeds_memory(self, now: float) -> bool:
         if self._options.max_memory is None or now - self._measured_at < MEMORY_EVERY:
+            return False
+        jobs = self._context.claimed_jobs
+        if self._wants_a_job and not (jobs.running or self._context.counters.taken > len(jobs)):
+            # None has started, so imports use the memory. The next process would do no better.
             return False
         self._measured_at = now
         return resident_bytes() > self._options.max_memory * MEBIBYTE

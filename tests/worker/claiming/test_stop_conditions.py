@@ -44,6 +44,15 @@ class LimitsTests(Quiet, TestCase):
         for busy in (False, True):
             self.assertIn("memory", self.reached(max_memory=1, busy=busy))
 
+    def test_idle_worker_is_not_restarted_for_memory_before_its_first_job(self):
+        bench = Bench(max_memory=1)
+        bench.stop_conditions.is_restarted = True
+        bench.stop_conditions.check(busy=False)
+        self.assertFalse(bench.context.is_stopping)
+        bench.counters.leased(1)
+        bench.stop_conditions.check(busy=False)
+        self.assertTrue(bench.context.is_stopping)
+
     def test_resident_memory_reflects_allocations(self):
         before = resident_bytes()
         # Mapped anew: what is allocated may take up memory that was freed and never given back.
