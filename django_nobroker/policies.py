@@ -297,7 +297,7 @@ def refuse_unknown(what: str, given: Iterable[str], known: Sequence[str]) -> Non
             advice = f"Set it for each call, with using({meant}=...)."
         else:
             advice = f"Valid options are {', '.join(known)}."
-        if meant == "max_attempts" != name:
+        if SYNONYMS.get(name) == "max_attempts":
             advice += " The first run counts too, so pass the number of retries plus one."
         raise PolicyError(f"{what} does not accept {name}. {advice}")
 

@@ -61,6 +61,7 @@ def seconds_to_next(alias: str, but: Collection[str] = ()) -> float | None:
 
 @lru_cache
 def _next_slot(alias: str, but: frozenset[str], use_tz: bool) -> sql.Precompiled:
+    # `use_tz` is only part of the cache key.
     planned = Schedule.objects.using(alias).filter(next_at__isnull=False).exclude(pk__in=but)
     return sql.Precompiled.of(planned.order_by("next_at").values_list("next_at", Now())[:1])
 

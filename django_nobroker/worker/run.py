@@ -66,7 +66,7 @@ class Run:
         self.runner = Runner(context, self.completer.put)
         self.listener = choose_listener(context)
         self.claimer = Claimer(context, self.dispatcher, self.listener)
-        self.claimer.stop_conditions.is_restarted = not host.is_first
+        self.claimer.stop_conditions.will_restart = not host.is_first
         self.maintenance = Maintenance(context, self.dispatcher)
         self.renewer = Renewer(context)
         own = (context.crash, context.alias)

@@ -145,9 +145,8 @@ class ProjectTests(TransactionTestCase):
     @skipUnless(CAN_FORK, "needs fork()")
     def test_urlconf_over_max_memory_is_refused(self):
         self.append("urls", "MODEL = b'x' * 200 * 2**20\n")
-        with self.start("--burst", "--max-memory", 200, *PROCESSES.options) as parent:
-            output = parent.stdout.read()
-        self.assertEqual((parent.returncode, output.count("Raise the limit")), (2, 1))
+        output = finish(self.start("--burst", "--max-memory", 200, *PROCESSES.options), code=2)
+        self.assertEqual(output.count("Raise the limit"), 1)
 
     @skipUnless(CAN_FORK, "needs fork()")
     def test_workers_are_replaced_when_nobody_reads_their_output(self):

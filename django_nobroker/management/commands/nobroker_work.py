@@ -25,8 +25,9 @@ from django_nobroker.management.working import Work, bad_usage, is_finite, worke
 from django_nobroker.output import logs
 from django_nobroker.worker.preload import close_connections, preload
 from django_nobroker.worker.runtime import system
+from django_nobroker.worker.runtime.parent import Parent
 from django_nobroker.worker.runtime.program import MIGRATIONS_VARIABLE, Program
-from django_nobroker.worker.runtime.supervisor import Parent, Supervisor
+from django_nobroker.worker.runtime.supervisor import Supervisor
 
 logger = logging.getLogger("django_nobroker")
 

@@ -35,8 +35,8 @@ class StopConditions:
         self._began = self._busy_at = monotonic()
         self._measured_at = 0.0
         # Whether the same command starts another process when this one ends.
-        self.is_restarted = False
-        self._wants_a_job = False
+        self.will_restart = False
+        self._must_run_a_job = False
 
     def check(self, *, busy: bool) -> None:
         """Stop the worker if it has reached one of its limits."""
@@ -44,7 +44,7 @@ class StopConditions:
             # The maintenance thread may be about to enqueue periodic jobs. Until then only the
             # limits of time and memory count.
             busy = True
-        self._wants_a_job = busy or self.is_restarted
+        self._must_run_a_job = busy or self.will_restart
         reason = self.reached(busy=busy, leased=self._context.counters.taken)
         if reason is not None and not self._context.is_stopping:
             logger.info("Worker stopping: %s.", reason)
@@ -82,7 +82,8 @@ class StopConditions:
         if self._options.max_memory is None or now - self._measured_at < MEMORY_EVERY:
             return False
         jobs = self._context.claimed_jobs
-        if self._wants_a_job and not (jobs.running or self._context.counters.taken > len(jobs)):
+        has_started = jobs.running or self._context.counters.taken > len(jobs)
+        if self._must_run_a_job and not has_started:
             # None has started, so imports use the memory. The next process would do no better.
             return False
         self._measured_at = now

@@ -25,8 +25,7 @@ from ...clock import monotonic
 from ...values.exit_codes import BAD_USAGE, NO_DATABASE, NOT_MIGRATED, UNKNOWN_FORMAT
 from ..handover import Handover
 from . import system
-from .parent import RETIRING, SILENT_FOR, STOP, STOP_AT_ONCE, VARIABLE, WAITING, WORKING
-from .parent import Parent as Parent
+from .parent import RETIRING, SILENT_FOR, STOP, STOP_AT_ONCE, VARIABLE, WAITING, WORKING, Parent
 from .process import STOP_SIGNALS, StopSignals
 from .program import MIGRATIONS_VARIABLE, STUCK
 from .threads import Waker

@@ -46,7 +46,7 @@ class LimitsTests(Quiet, TestCase):
 
     def test_idle_worker_is_not_restarted_for_memory_before_its_first_job(self):
         bench = Bench(max_memory=1)
-        bench.stop_conditions.is_restarted = True
+        bench.stop_conditions.will_restart = True
         bench.stop_conditions.check(busy=False)
         self.assertFalse(bench.context.is_stopping)
         bench.counters.leased(1)

@@ -7,7 +7,8 @@ from unittest import mock
 from django.test import SimpleTestCase, tag
 
 from django_nobroker.worker.runtime import supervisor
-from django_nobroker.worker.runtime.supervisor import SILENT_FOR, Parent, Supervisor
+from django_nobroker.worker.runtime.parent import Parent
+from django_nobroker.worker.runtime.supervisor import SILENT_FOR, Supervisor
 from tests.support.work import Quiet
 
 
