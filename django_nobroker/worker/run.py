@@ -181,9 +181,9 @@ class Run:
         """Wait a moment, and do what other threads cannot do while they are blocked."""
         self.context.stop_event.wait(seconds)
         before, self._watched_at = self._watched_at, monotonic()
-        is_late = self._watched_at - before > seconds + LATE_AFTER
-        if is_late and isinstance(self.runner, MainThreadRunner):
-            self.runner.pause()
+        delay = self._watched_at - before - seconds
+        if delay > LATE_AFTER and isinstance(self.runner, MainThreadRunner):
+            self.runner.pause(delay)
         self._signals.poll()
         standstill = self._watchdog.check(cut_overdue())
         if standstill is not None:

@@ -39,8 +39,8 @@ logger = logging.getLogger("django_nobroker")
 # Seconds after an abort until a callback of on_commit() is interrupted. Django then drops the
 # callbacks after it, which may enqueue jobs, so a slow one gets time to finish.
 HOOK_GRACE = GRACE / 2
-# Seconds for which a job that has kept the GIL leaves it to the other threads.
-PAUSE = 0.05
+# A job that has kept the GIL leaves it to the other threads for this share of that time.
+PAUSE_SHARE, LONGEST_PAUSE = 0.06, 0.5
 
 
 class MainThreadRunner(Runner):
@@ -69,7 +69,7 @@ class MainThreadRunner(Runner):
         self._has_ended = threading.Event()
         self._raiser = Raiser()
         self._handlers_run: set[str] = set()
-        self._must_pause = False
+        self._pause = 0.0
         signals.share_with_jobs(self._on_interrupt, context.fail)
 
     @staticmethod
@@ -103,13 +103,13 @@ class MainThreadRunner(Runner):
         if (scope := self._scope) is not None:
             scope.free_runner(Terminated("the worker stopped"))
 
-    def pause(self) -> None:
+    def pause(self, held_for: float) -> None:
         """Make the main thread sleep briefly before its next instruction. From any thread.
 
         A renewal needs the GIL many times, and would wait for one of the job's C calls each time.
         """
         if not process.has_job_handler(signal.SIGURG):
-            self._must_pause = True
+            self._pause = min(PAUSE_SHARE * held_for, LONGEST_PAUSE)
             # Unlike a real signal, this can't make a system call fail with EINTR.
             _thread.interrupt_main(signal.SIGURG)
 
@@ -167,9 +167,9 @@ class MainThreadRunner(Runner):
         self.timeouts.retire()
 
     def _on_interrupt(self, number: int, frame: FrameType | None) -> None:
-        if self._must_pause:
-            self._must_pause = False
-            time.sleep(PAUSE)
+        if seconds := self._pause:
+            self._pause = 0.0
+            time.sleep(seconds)
         scope = self._scope
         if scope is None or not scope.by_signal or not scope.runner.wants_signal or frame is None:
             return

@@ -645,7 +645,7 @@ class LongCallTests(Quiet, TransactionTestCase):
 
         job = Queue().enqueue(1)
         work(handler)
-        clock.sleep.assert_called_with(main_thread.PAUSE)
+        clock.sleep.assert_called()
         self.assertEqual(states(job), ["done"])
 
 
