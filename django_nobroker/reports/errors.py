@@ -77,7 +77,9 @@ class LastError:
             if error.wrapped[0].is_context:
                 yield from self._code(error, lines)
             [error] = error.wrapped
-            lines = self._lines_of(error)
+            # Most libraries quote the error that they wrap. What is already shown needs no masking.
+            message = error.message.strip()
+            lines = [message] if message in said else self._lines_of(error)
             is_quoted = all((line or error.name) in said for line in lines)
             if not is_quoted and not error.is_group:
                 yield from _named(error, lines)

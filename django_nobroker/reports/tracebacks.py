@@ -94,7 +94,7 @@ def parse(text: str, error_class: str) -> Raised | None:
         return None
     if "RemoteTraceback: " in text:
         text = _QUOTES.sub("", text)
-    text, *cuts = CUT.split(text)
+    text, *cuts = CUT.split(text) if "…" in text else [text]
     for mark, rest in zip(cuts[::2], cuts[1::2], strict=True):
         text = _joined(text, mark, rest)
     error, name = _chain(text, 0), error_class.rpartition(".")[2]

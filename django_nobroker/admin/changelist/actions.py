@@ -20,6 +20,7 @@ from typing import Any, NamedTuple
 from django import forms
 from django.contrib import admin, messages
 from django.contrib.admin.helpers import ACTION_CHECKBOX_NAME
+from django.contrib.admin.views.main import SEARCH_VAR
 from django.core import signing
 from django.db.models import Count, Max, Min
 from django.http import HttpRequest, HttpResponse
@@ -69,7 +70,7 @@ class Plan:
     # When the first and the last of them ended, in ISO format; None for jobs that have not.
     first_end: str | None = None
     last_end: str | None = None
-    # Empty if there are more than MOST_IDS jobs.
+    # May be empty for a large plan.
     ids: Sequence[int] = ()
     # The user's options, such as a delay; None until confirmed.
     chosen: Mapping[str, Any] | None = None
@@ -238,6 +239,9 @@ def _ask(pages: Any, request: HttpRequest, jobs: Any, operation: Operation) -> H
         count = sample.estimate(plan.count)
         plan = plan_for(operation.name, _eligible(sample.jobs, operation))
         plan = replace(plan, count=count, is_estimate=True)
+        if plan.last_end and len(plan.ids) > causes.SAMPLE and not request.GET.get(SEARCH_VAR):
+            # The finish times keep later jobs out, and a long list slows down every step.
+            plan = replace(plan, ids=())
     ticked = len(request.POST.getlist(ACTION_CHECKBOX_NAME))
     if request.POST.get("select_across") != "1" and ticked > plan.count:
         some = ngettext_lazy(
