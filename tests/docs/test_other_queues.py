@@ -67,7 +67,7 @@ class GuideTests(TestCase):
         self.assertFalse(Job.objects.filter(pk=job.pk, available_at__gt=Ahead(seconds + 1)))
 
     def test_calls_run_the_function(self):
-        for theirs in ("f(1)", "async_task", "f.delay"):
+        for theirs in ("f(1)", "async_task", "f.delay(1)"):
             self.assertEqual(self.value(self.do(theirs)), 1)
         self.assertEqual(self.do("f.call_local"), 1)
         self.assertEqual([*map(self.value, self.do("f.map"))], [1, 2])
@@ -95,6 +95,20 @@ class GuideTests(TestCase):
         f = self.define(ours("@job"))
         self.assertEqual((self.job(f.enqueue(1)).queue, policy_of(f.func).timeout), ("high", 60))
         self.assertIsNotNone(self.job(self.define(ours("expires")).enqueue(1)).expires_at)
+
+    def test_time_limit_is_in_seconds(self):
+        self.assertEqual(policy_of(self.define(ours("job_timeout")).func).timeout, 3600)
+
+    def test_priority_puts_a_job_in_front(self):
+        self.names["seen"] = seen = []
+        self.define("", "seen.append(value)").enqueue(2)
+        self.job(self.do("f.delay(1, at_front"))
+        self.assertEqual(seen, [1, 2])
+
+    def test_task_reads_its_id(self):
+        f = self.define(ours("context="), f"return {ours('get_current_job().id')}", "context")
+        result = f.enqueue()
+        self.assertEqual(self.value(result), result.id)
 
     def test_two_retries_wait_equally_long(self):
         for theirs in ("retries=", "retry="):
@@ -152,7 +166,7 @@ class GuideTests(TestCase):
         self.assertEqual(seen, [job.pk])
 
     def test_progress_is_stored(self):
-        body = f"{ours('get_current_job')}; return Job.objects.get().progress_note"
+        body = f"{ours('get_current_job().meta')}; return Job.objects.get().progress_note"
         f = self.define(ours("context="), body, "context")
         self.assertEqual(self.value(f.enqueue()), "half way")
 
