@@ -16,6 +16,7 @@ from . import RELEASES, WITH_ALL_METHODS, extract
 # Differences that break no program, each with its reason.
 ACCEPTED = {
     "django_nobroker.exceptions.Interrupted: default of reason changed": "a reworded message",
+    "django_nobroker.tasks.job_task.JobTask.__call__: removed": "a call still raises TypeError",
     **{
         f"django_nobroker.exceptions.JobTimeout is a {base}: removed": (
             "libraries took it for their own error; outside the job it still is one"
