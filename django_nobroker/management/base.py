@@ -39,7 +39,7 @@ from .tables import layout
 NOT_DONE = 1
 INTERRUPTED = 130
 # The most confirmed IDs that one query lists.
-MOST_IDS = 20_000
+IDS_PER_QUERY = 20_000
 # The style of a table row, by state.
 COLOURS = {
     "dead": "ERROR",
@@ -252,11 +252,11 @@ def _change_among(
     """Change those of the jobs that have these sorted IDs; return how many."""
     changed = 0
     with Withholding(jobs.db, lambda more: on_progress(changed + more)) as withholding:
-        if len(ids) > MOST_IDS:
+        if len(ids) > IDS_PER_QUERY:
             # Otherwise cancelling one part would start the jobs that wait behind it.
             withholding.add(jobs.filter(pk__lte=ids[-1]))
-        for start in range(0, len(ids), MOST_IDS):
-            part = jobs.filter(Among(ids[start : start + MOST_IDS]))
+        for start in range(0, len(ids), IDS_PER_QUERY):
+            part = jobs.filter(Among(ids[start : start + IDS_PER_QUERY]))
             changed += change(part, on_progress=withholding.on_progress)
     return changed
 

@@ -127,7 +127,7 @@ class SelectionTests(PageTestCase):
             self.assertContains(page, "too many jobs to read in one request")
             self.assertNotContains(page, "Search all jobs")
         page = self.press(self.client.get(CAUSES), "Retry all", "OSError: down")
-        while b'name="plan"' in page.content:
+        for _step in range(2):
             page = self.press(page, 'name="plan"')
         self.assert_retried([self.old, *self.down])
 
@@ -142,6 +142,22 @@ class SelectionTests(PageTestCase):
         )
         self.confirm(self.press(self.client.get(CAUSES, {"q": pk}), "Retry all"))
         self.assert_retried(jobs)
+
+    @mock.patch.object(filters, "LOOKED_THROUGH", 3)
+    def test_group_of_a_search_for_an_id_lists_what_it_counts(self):
+        job = bury(wrapped, "down", pk=self.unpaid.pk + 5000)
+        bury(wrapped, f"order {job.pk}")
+        [group] = self.client.get(CAUSES, {"q": job.pk}).context["groups"]
+        listed = self.listed(self.client.get(f"{LETTERS}?{group.query}"))
+        self.assertEqual((group.count, listed), (1, {job.pk}))
+
+    @mock.patch.object(causes, "SAMPLE", 2)
+    def test_export_counts_all_states_and_says_if_its_search_stopped(self):
+        Job.objects.filter(pk=self.old.pk).update(state="ready", finished_at=None)
+        asked = {"action": "export", "index": 0, "select_across": 1, "_selected_action": 1}
+        self.assertContains(self.client.post(JOBS, asked), "Export 4 jobs?")
+        file = self.client.post(f"{LETTERS}?q=down", {**asked, "confirmed": "yes"})
+        self.assertIs(file.json()["complete"], False)
 
     def test_discard_of_a_cause_links_to_its_jobs(self):
         question = self.press(self.tonight(), "Discard all", "OSError: down")

@@ -54,7 +54,7 @@ class QuestionTests(VerbCase):
                 self.check(command, state)
 
     def test_large_change_is_made_in_parts(self):
-        with mock.patch.object(base, "MOST_IDS", 1):
+        with mock.patch.object(base, "IDS_PER_QUERY", 1):
             self.assertIn("2 jobs cancelled", self.check("cancel -q mail", "ready"))
 
     def check(self, command, state):

@@ -16,7 +16,7 @@ from ...models import Job
 from ...output.texts import JobTexts
 from ...reports.figures import counted, number
 from ..pages import sees_secrets
-from .actions import answer_fields, coverage, plan_for
+from .actions import answer_fields, coverage
 
 # Limits per file, which is built within one request.
 MOST_JOBS = 10_000
@@ -46,7 +46,7 @@ def export(pages: Any, request: HttpRequest, jobs: Any) -> HttpResponse:
     """Ask for confirmation, then return the jobs as a download."""
     if "confirmed" in request.POST:
         return _file(request, jobs, pages.current_list(request))
-    count = plan_for("export", jobs).count
+    count = jobs.count()
     text = ngettext_lazy("Export the job?", "Export %(count)s jobs?", "number")
     explanation = _("The JSON file contains the job details that you have permission to view.")
     if count > MOST_JOBS:
@@ -75,7 +75,9 @@ def _file(request: HttpRequest, jobs: Any, cl: Any) -> HttpResponse:
         size += len(text)
         if size > MOST_BYTES or (len(texts) > cl.list_per_page and monotonic() > until):
             break
-    head = json.dumps({"complete": len(texts) == len(ids) and not cl.sample}).removesuffix("}")
+    is_across = request.POST.get("select_across") == "1"
+    is_partial = cl.sample or (is_across and (cl.most_masked or cl.most_read))
+    head = json.dumps({"complete": len(texts) == len(ids) and not is_partial}).removesuffix("}")
     body = head + ', "jobs": [\n' + ",\n".join(texts) + "\n]}\n"
     response = HttpResponse(body, content_type="application/json")
     response["Content-Disposition"] = 'attachment; filename="jobs.json"'

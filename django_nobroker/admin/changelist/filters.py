@@ -374,7 +374,7 @@ class Before(Since):
 
 
 class SearchedFrom(Since):
-    """By the oldest job that a page of causes has searched: its ID, and "_" and any finish time."""
+    """By the oldest job that a page of causes has searched, given as "ID" or "ID_finish time"."""
 
     title = gettext_lazy("searched back to")
     parameter_name = "searched_from"

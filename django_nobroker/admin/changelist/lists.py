@@ -337,8 +337,10 @@ class JobList(ChangeList):
 
         The database can neither read a traceback nor ignore the case of letters in escaped JSON.
         """
+        # A row must search as its page did, even if its link lifts the scan limit.
+        is_full = filters.is_full_scan(request) and DEPTH not in request.GET.get(ROW, "").split(".")
         # A shorter number is more likely to be a status or an errno.
-        if (pk := whole_number_in(word) or 0) >= 1000 and not filters.is_full_scan(request):
+        if (pk := whole_number_in(word) or 0) >= 1000 and not is_full:
             self.is_id_search = self.root_queryset.filter(pk=pk).exists()
         most = self._most_searched(request)
         ends = dict(jobs.values_list("pk", "finished_at")[: most + 1])
