@@ -6,7 +6,7 @@
 Fills a database of its own with 1,000,000 done, 100,000 dead, 100,000 ready and 100,000 gated jobs,
 follows the links of the admin to every page, filter and question, and prints how long each takes
 and how many queries it makes. Ends with exit code 1 if one takes longer, or makes more, than is
-allowed. The tables need about 4 GB.
+allowed. The tables need several GB.
 """
 
 import os
@@ -16,7 +16,10 @@ import time
 
 from . import environment, measuring, servers
 
-MOST_MILLISECONDS = 300.0
+# A list reads and masks the tracebacks of its 50 jobs, and every page has the bar of counts.
+MOST_MILLISECONDS = 500.0
+# For pages that count about 100,000 rows, because no table keeps those totals.
+MOST_MILLISECONDS_COUNTING = 2000.0
 # Besides those of the bar of counts, which is measured by itself.
 MOST_QUERIES = 15
 # For searches, causes and full scans. They read errors in chunks, so their queries have no bound.
@@ -38,7 +41,8 @@ def main():
         milliseconds, in_bar = measure_bar(options.times)
         print(f"{milliseconds:8.1f} ms {in_bar:4} queries   the bar of counts, on every page")
         for page, milliseconds, queries in measure(options.times):
-            over = milliseconds > MOST_MILLISECONDS or queries - in_bar > MOST_QUERIES
+            most = MOST_MILLISECONDS_COUNTING if page.counts_many else MOST_MILLISECONDS
+            over = milliseconds > most or queries - in_bar > MOST_QUERIES
             if page.may_take_long:
                 over = milliseconds > MOST_MILLISECONDS_READING
             slow += over

@@ -2,7 +2,7 @@
 
     python3 -m benchmarks.causes --database mysql --letters 50000
 
-Fills a database of its own with copies of real dead letters, which take about 50 KB each. They
+Fills a database of its own with copies of real dead letters and their 21 attempts. They
 have three causes, two of them in one class. Prints the median time of each page, search and action,
 and the memory that the pages need. Ends with exit code 1 if a request takes over ten seconds, the
 pages add over 50 MB, or an action changes other jobs than those of its cause.

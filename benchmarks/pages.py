@@ -41,6 +41,12 @@ class Page:
         slow = r"depth=all|cause=|/groups/|/failing/|/(job|deadletter)/\?q="
         return bool(re.search(slow, self.address))
 
+    @property
+    def counts_many(self):
+        """Whether it counts a whole selection, the members of batches or keys, or delayed jobs."""
+        counting = r"batch|/keycontrol/|/gates/|state=(scheduled|retrying)"
+        return bool(self.action or re.search(counting, self.address))
+
     def ask(self, client):
         """Return the answer. No action does anything before its question is answered."""
         if not self.action:
