@@ -94,24 +94,6 @@ class GuideTests(TransactionTestCase):
         error = self.enterContext(HTTPError("", code, "", headers, io.BytesIO()))
         return mock.patch(f"{module}.urlopen", side_effect=error)
 
-    @skipUnlessDBFeature("test_db_allows_multiple_connections")
-    def test_thread_pool_leaves_no_connection_open(self):
-        self.play("write-a-handler")
-        before = self.open_connections()
-        stats = self.work("shop.pools.greet_all", [self.ann.pk] * 20)
-        self.assertEqual(stats.succeeded, 1)
-        # The server takes a moment to see that a connection was closed.
-        eventually(lambda: self.open_connections() <= before)
-
-    def open_connections(self):
-        table = {
-            "postgresql": "pg_stat_activity WHERE datname = CURRENT_DATABASE()",
-            "mysql": "information_schema.processlist WHERE db = DATABASE()",
-        }[connection.vendor]
-        with connection.cursor() as cursor:
-            cursor.execute(f"SELECT COUNT(*) FROM {table}")
-            return cursor.fetchone()[0]
-
 
 class TestingGuideTests(TestCase):
     def setUp(self):

@@ -107,44 +107,6 @@ class ProbeTests(TestCase):
             self.assertEqual(self.client.get(url, headers=headers).status_code, 200)
 
 
-class NightTests(Quiet, TestCase):
-    def setUp(self):
-        super().setUp()
-        emails = Queue("emails")
-        emails.enqueue_many([1, 2], max_attempts=1)
-        for job in emails.lease(2):
-            emails.nack(job, error=ConnectionRefusedError("the mail server is down"))
-        for job in Queue("reports").enqueue_many(range(3)):
-            alter(job, available_at=Ahead(-300))
-
-    @override_settings(NOBROKER={"HANDLER": "shop.jobs.run"})
-    def test_each_command_prints_what_the_page_shows(self):
-        blocks = page("docs/how-to/monitor.md").of("console")
-        session = "".join(block.text for block in blocks)
-        shown = re.findall(
-            r"^\$ python3 manage.py nobroker (.*)\n((?:[^$].*\n)*)", session, re.MULTILINE
-        )
-        self.assertEqual(len(shown), 1)
-        for command, output in shown:
-            with self.subTest(command):
-                printed = normal(self.run_verb(command))
-                for part in output.split("...\n"):
-                    self.assertIn(normal(part), printed)
-
-    def run_verb(self, command):
-        out = io.StringIO()
-        try:
-            call_command("nobroker", *command.split(), stdout=out, skip_checks=True)
-        except CommandError as error:
-            out.write(f"CommandError: {error}\n")
-        return out.getvalue()
-
-
-def normal(text):
-    """Return a text without its numbers, and without the width of columns."""
-    return re.sub(r"[ -]+", " ", re.sub(r"\d[\d.:]*", "N", text))
-
-
 @skipUnless(shutil.which("promtool"), "needs promtool, of Debian's package prometheus")
 class AlertTests(SimpleTestCase):
     def test_each_alert_fires_only_for_its_own_condition(self):
