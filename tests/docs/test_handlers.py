@@ -7,21 +7,18 @@ from unittest import mock
 from urllib.error import HTTPError
 
 from django.contrib.auth.models import AnonymousUser, User
-from django.db import connection
 from django.http import Http404
 from django.test import (
     RequestFactory,
     TestCase,
     TransactionTestCase,
     override_settings,
-    skipUnlessDBFeature,
 )
 from django.utils.module_loading import import_string
 
 from django_nobroker import Job, Queue, Snooze, Worker
 from django_nobroker.tasks import SUPPORTED
 from django_nobroker.testing import run_due
-from tests.support.work import eventually
 
 from .pages import page
 from .play import Play

@@ -1,6 +1,5 @@
 """The alerts and the dashboard of the docs load, and ask for metrics that there are."""
 
-import io
 import json
 import re
 import shutil
@@ -9,17 +8,12 @@ import tempfile
 from pathlib import Path
 from unittest import skipUnless
 
-from django.core.management import CommandError, call_command
 from django.test import SimpleTestCase, TestCase, override_settings
 from django.urls import include, path
 
-from django_nobroker import Queue
-from django_nobroker.clock import Ahead
 from django_nobroker.reports import metrics
-from tests.support.rows import alter
-from tests.support.work import Quiet
 
-from .pages import DOCS, page
+from .pages import DOCS
 
 FOLDER = DOCS / "how-to" / "monitoring"
 ALERTS = FOLDER / "alerts.yml"
