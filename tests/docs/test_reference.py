@@ -136,7 +136,7 @@ class NameTests(SimpleTestCase):
     def test_every_system_check_is_documented(self):
         source = "".join(path.read_text() for path in PACKAGE.rglob("*.py"))
         existing = set(re.findall(r"nobroker\.[EIW]\d{3}", source))
-        self.assertEqual(set(page("docs/reference/checks.md").first_cells), existing)
+        self.assertEqual(set(cells(page("docs/reference/checks.md").text)), existing)
         for one in pages():
             self.assertLessEqual(set(re.findall(r"nobroker\.[EW]\d{3}", one.text)), existing, one)
 
