@@ -55,15 +55,21 @@ def fetch(connection: Any, sql: str, params: Sequence[Any], *, prepare: bool = F
         return cursor.fetchall()
 
 
+def reset_planner(connection: Any) -> None:
+    """Plan as usual until the next prepared statement. Call it before reading much of a table."""
+    if preparer := getattr(connection, "_nobroker_preparer", None):
+        preparer.reset_planner(connection)
+
+
 class Preparer:
     """Decides for each session of one connection whether it prepares statements."""
 
     def __init__(self) -> None:
         self._session: Any = None
-        self._is_ready = False
+        self._is_ready = self._is_reset = False
 
     def is_ready(self, connection: Any) -> bool:
-        """Return whether the current session prepares. The first call configures its planner."""
+        """Return whether the current session prepares, and if so, configure its planner."""
         if self._session is not connection.connection:
             self._session, self._is_ready = connection.connection, False
             try:
@@ -73,7 +79,16 @@ class Preparer:
             except Error:
                 if self._session.closed:
                     raise
+        elif self._is_reset:
+            _configure_planner(connection, "off")
+        self._is_reset = False
         return self._is_ready
+
+    def reset_planner(self, connection: Any) -> None:
+        """Undo the planner's settings until the next call of `is_ready`."""
+        if self._is_ready and not self._is_reset and self._session is connection.connection:
+            self._is_reset = True
+            _configure_planner(connection, "DEFAULT")
 
     def give_up(self, connection: Any, error: Error) -> None:
         """Stop preparing in this session, or raise if the statement should not be repeated."""

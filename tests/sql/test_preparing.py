@@ -6,7 +6,9 @@ from django.db import IntegrityError, connection, transaction
 from django.test import TransactionTestCase
 
 from django_nobroker import Job, Queue
+from django_nobroker.consuming.housekeeping import Cleanup
 from django_nobroker.sql import preparing
+from django_nobroker.worker.maintenance.cleanup import CleanUp
 from django_nobroker.worker.runtime.connection import Unreachable, WorkerConnection
 from tests.support.preparing import as_worker, needs_preparing, prepared, rows
 from tests.support.work import Quiet
@@ -37,6 +39,16 @@ class PreparingTests(Quiet, TransactionTestCase):
                 self.assertEqual(len(prepared()), 5)
                 self.assertEqual(rows("SHOW enable_seqscan"), [("off",)])
                 own.close()
+
+    def test_cleanups_may_scan_tables_but_prepared_statements_may_not(self):
+        seen, setting = [], "SELECT current_setting('enable_seqscan')"
+        cleanup = Cleanup(lambda alias: seen.extend(rows(setting)), "cleaning", every=1)
+        task = CleanUp(mock.Mock(alias="default"), WorkerConnection("default"), cleanup)
+        with as_worker() as own:
+            for _ in range(3):
+                task.run()
+                seen += preparing.fetch(own, setting, [], prepare=True)
+        self.assertEqual(seen, [("on",), ("off",)] * 3)
 
     def test_other_connections_do_not_prepare(self):
         self.assert_runs_unprepared()

@@ -4,9 +4,12 @@ from __future__ import annotations
 
 from functools import partial
 
+from django.db import connections
+
 from ... import sql
 from ...clock import monotonic
 from ...consuming.housekeeping import DELIVERY, Cleanup
+from ...sql.preparing import reset_planner
 from ...transitions import expiry
 from ..context import Context
 from ..runtime.connection import WorkerConnection
@@ -23,11 +26,16 @@ class CleanUp(MaintenanceTask):
 
     def run(self) -> None:
         until = monotonic() + BUDGET
-        while self.db.run(partial(self._delete, self.context.alias)):
+        while self.db.run(self._run_batch):
             if monotonic() > until:
                 # There may be more: go on at the next tick.
                 self.due_at = 0.0
                 return
+
+    def _run_batch(self) -> object:
+        # Some cleanups read whole tables, which is slower through an index.
+        reset_planner(connections[self.context.alias])
+        return self._delete(self.context.alias)
 
 
 class DeliverMessages(CleanUp):
