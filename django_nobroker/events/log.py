@@ -214,6 +214,9 @@ def masked_exc_info(error: BaseException, texts: JobTexts) -> Any:
 
 def _without_message(error: BaseException) -> Any:
     shown = _stand_in(error, Exception, NOT_SHOWN)
+    # Log filters may read attributes, whose values can't be masked either.
+    with suppress(BaseException):
+        vars(shown).update({name: None for name in vars(error) if not name.startswith("__")})
     _drop_variables(shown)
     return type(error), shown, shown.__traceback__
 

@@ -109,6 +109,12 @@ class FailureLogTests(TestCase):
         self.assertEqual(["refused" in text for text in logs.output], [False, False, True])
         self.assertIn("in handler", logs.output[0])
 
+    def test_hidden_error_keeps_its_attributes_without_their_values(self):
+        error = OSError()
+        error.body = SECRET
+        [record] = self.logs_of(error, {"token": SECRET, "rows": "x" * 500_000}).records
+        self.assertIsNone(record.exc_info[1].body)
+
     def test_secrets_are_masked(self):
         for message, payload in [
             (f"refused {SECRET}", {"password": SECRET}),
