@@ -123,7 +123,8 @@ class JobTexts:
 
     def message(self, name: str, message: str) -> str:
         """Like `text`, for an error whose class name, such as InvalidToken, may mark a secret."""
-        return self.text(f"{name}: {message}").partition(": ")[2]
+        # Mask it alone first: after the class name, a leading "password:" reads as a value.
+        return self.text(f"{name}: {self.hide(message)}").partition(": ")[2]
 
     def hide(self, text: str, *, is_cut: bool = False) -> str:
         """Return free text, masked. Pass `is_cut` if it may end in the middle of a secret."""

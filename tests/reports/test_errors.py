@@ -69,6 +69,22 @@ def in_pool(reason, inner=wrapped):
     raise pickle.loads(sent)
 
 
+class MaskingTests(TestCase):
+    def test_class_name_does_not_unmask_a_wrapped_message(self):
+        class AuthorizationError(Exception):
+            pass
+
+        def refuse(reason):
+            raise AuthorizationError(reason)
+
+        secret = "Zq8xK2mP9vL4nR7tW1yB5cD3"
+        for start in ("key=", "api_key=", "password: ", "Authorization: Basic "):
+            with self.subTest(start):
+                [line] = read(bury(partial(wrapped, inner=refuse), start + secret)).details
+                self.assertIn("AuthorizationError", line)
+                self.assertNotIn(secret, line)
+
+
 class CutTests(TestCase):
     def test_wrapped_error_is_read_from_either_part(self):
         def long(reason):
