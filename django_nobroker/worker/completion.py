@@ -58,6 +58,9 @@ class Completion(Event):
         policy, kind = self.claimed.handler.policy, type(self.error)
         if issubclass(kind, Reject | StepError) or self.claimed.fault is Fault.PERMANENT:
             return ""
+        if not policy.given:
+            # The policy is an adapter's. Celery tasks, for example, have neither option.
+            return ""
         if issubclass(kind, policy.dead_on):
             return "this error is in dead_on"
         return "" if issubclass(kind, policy.retry_on) else "this error is not in retry_on"

@@ -27,6 +27,12 @@ class LogTests(BridgeMixin, TestCase):
         self.assertIn("succeeded", text)
         self.assertNotIn(secret, text)
 
+    def test_dead_task_is_not_explained_by_an_option_that_celery_lacks(self):
+        self.task("shop.log-in").delay("ann", uuid4().hex)
+        with self.assertLogs("django_nobroker", "ERROR") as logs:
+            run_due()
+        self.assertRegex(logs.records[0].getMessage(), r"The job is dead\.$")
+
 
 @tag("any-database")
 class WorkerLogTests(WorkerTestCase):
