@@ -40,6 +40,7 @@ _NESTED_VALUE = re.compile(r"""(?!%2[36])([^\s&#"'<>\\]+?)(?=%2[36]|[\s&#"'<>\\]
 _BEARER = re.compile(r"""\b(?i:bearer) ([\w.~+/|-]{7,}[\w/+-]=*+)(?![\w"=])""")
 # name=value, Name: value, "name": "value" and ("Name", "value").
 _NAME = re.compile(r"""(?<![\w?&-])([\w-]{1,100}+)(?:["']? ?([:=]) ?(?!=)|["'], ?(?=b?["']))""")
+_CLASS_NAME = re.compile(r"^[ |]*+[\w.<>]++: ", re.MULTILINE)
 # A name whose value may be the next item of any list: a header, or an option of a command.
 _LEADING_NAME = re.compile(r"(?i:(?:--(?!no-)|x-)[\w-]{1,100}|(?:proxy-)?authorization)")
 _VALUE = re.compile(
@@ -103,7 +104,10 @@ def in_error(text: str, keys: Sequence[str], known: Container[str]) -> Iterator[
     ordinary word, or looks random.
     """
     yield from _unmistakable(text, keys)
-    for name, (start, end), _is_prose in _named(text, keys):
+    if named := list(_named(text, keys)):
+        # Search again without class names: in "TokenError: api_key=...", the name reads as a value.
+        named += _named(_CLASS_NAME.sub(lambda found: " " * len(found[0]), text), keys)
+    for name, (start, end), _is_prose in dict.fromkeys(named):
         value = text[start:end]
         # As in the repr() of a dictionary.
         is_quoted = text[start - 1] in "\"'" and " " not in value and not _WORD.fullmatch(value)

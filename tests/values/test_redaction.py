@@ -59,6 +59,15 @@ class SecretTests(SimpleTestCase):
         text = "ann, hunter2, abcdefgh and 123456789012 were refused"
         self.assertEqual(hidden(text, payload), "ann, *, * and * were refused")
 
+    def test_class_name_does_not_hide_the_name_of_a_secret(self):
+        for text in (
+            "AuthorizationError: api_key=*",
+            "Traceback:\n    | shop.TokenError: password: '*' was refused",
+            "InvalidToken: *",
+        ):
+            with self.subTest(text):
+                self.assertEqual(hidden(text.replace("*", "k3Jx9Qm2Lp7Zr4Tv8")), text)
+
     def test_password_of_six_letters_is_masked_as_a_whole_word(self):
         self.assertEqual(
             hidden("ann/monkey, monkeypatch", {"password": "monkey"}), "ann/*, monkeypatch"
