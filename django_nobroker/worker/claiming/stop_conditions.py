@@ -44,7 +44,9 @@ class StopConditions:
             # The maintenance thread may be about to enqueue periodic jobs. Until then only the
             # limits of time and memory count.
             busy = True
-        self._must_run_a_job = busy or self.will_restart
+        # A worker isn't busy just after releasing the jobs that waited for a slow import.
+        has_leased = self._context.counters.stats.leased > 0
+        self._must_run_a_job = busy or has_leased or self.will_restart
         reason = self.reached(busy=busy, leased=self._context.counters.taken)
         if reason is not None and not self._context.is_stopping:
             logger.info("Worker stopping: %s.", reason)
@@ -82,7 +84,7 @@ class StopConditions:
         if self._options.max_memory is None or now - self._measured_at < MEMORY_EVERY:
             return False
         jobs = self._context.claimed_jobs
-        has_started = jobs.running or self._context.counters.taken > len(jobs)
+        has_started = jobs.running or len(jobs) < self._context.counters.taken
         if self._must_run_a_job and not has_started:
             # None has started, so imports use the memory. The next process would do no better.
             return False

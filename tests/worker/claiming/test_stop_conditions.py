@@ -53,6 +53,15 @@ class LimitsTests(Quiet, TestCase):
         bench.stop_conditions.check(busy=False)
         self.assertTrue(bench.context.is_stopping)
 
+    def test_worker_that_has_only_released_jobs_is_not_stopped_for_memory(self):
+        Queue().enqueue(1)
+        bench = Bench(max_memory=1)
+        bench.claimer.claim()
+        [released] = bench.claimed_jobs.withdraw()
+        bench.settle([(released,)])
+        bench.stop_conditions.check(busy=False)
+        self.assertFalse(bench.context.is_stopping)
+
     def test_resident_memory_reflects_allocations(self):
         before = resident_bytes()
         # Mapped anew: what is allocated may take up memory that was freed and never given back.
