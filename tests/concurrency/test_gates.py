@@ -160,7 +160,7 @@ class ChaosTests(ProcessTestCase):
                 transitions.resize_key("default", gate, count)
             else:
                 transitions.pause_key("default", gate)
-            self.control = SimpleNamespace(gate=gate, count=count, start=math.inf)
+            self.control = SimpleNamespace(gate=gate, count=count, start=math.inf, exempt=set())
             self.control.until = time.time() + self.random.uniform(1, 4)
 
     def end_controls(self, force=False):
@@ -169,6 +169,7 @@ class ChaosTests(ProcessTestCase):
             # It applies once a round has consumed the ticket that asks for one.
             asked = Ticket.objects.filter(gate=control.gate, job=None, state="idle")
             if not asked.exists():
+                control.exempt = self.not_recalled(control)
                 control.start = time.time()
             elif not force:
                 return True
@@ -179,6 +180,15 @@ class ChaosTests(ProcessTestCase):
             self.controls.append(control)
             self.control = None
         return control is not None
+
+    def not_recalled(self, control):
+        """Return the jobs that may still start with the slots that they had before a control."""
+        held = Ticket.objects.filter(gate=control.gate, state="holding")
+        # Blocked jobs keep their slots at a smaller rate, and with 0.7 at a smaller limit too.
+        if not (control.count and (PREVIOUS or control.gate.startswith("rate:"))):
+            # Only those that a claim had locked, to which a later round returns.
+            held = held.filter(mode="", check_at__isnull=False)
+        return set(held.values_list("job", flat=True))
 
     def enqueue(self, number, names=(), payload=(), **options):
         """Enqueue jobs whose payloads record the gates that they should have."""
@@ -283,6 +293,7 @@ class History:
                 if str(self.jobs[run.job].payload.get(name)) == key
                 and control.start < self.jobs[run.job].started_at.timestamp()
                 and run.leased < control.end
+                and run.job not in control.exempt
             ]
             if len(most_at_once(runs)) > control.count:
                 yield "control", (control, runs)

@@ -8,10 +8,12 @@ from django_nobroker import Job, Limit, Queue, Rate, Unique, transitions
 from django_nobroker.clock import Ahead
 from django_nobroker.events.counters import waited
 from django_nobroker.models import QueueControl, Ticket, WorkerProcess
+from django_nobroker.transitions import settle
 from django_nobroker.transitions.gates import admission
 from django_nobroker.transitions.gates.admission import run_round
 from django_nobroker.transitions.gates.changes import Changes
 from django_nobroker.transitions.gates.gatekeeper import Gatekeeper
+from django_nobroker.transitions.moves import RELEASE, Outcome
 from tests.support.work import Quiet
 from tests.support.workflows import SHOP
 
@@ -249,6 +251,50 @@ class OvertakenTests(Quiet, GatesMixin, TestCase):
         admit()
         elapse(2)
         self.lease("rated")
+
+    def test_slot_is_not_kept_beyond_a_smaller_count(self):
+        limits = {"a": Limit(2, key="a"), "b": Limit(3, key="b")}
+        running = {}
+        for key, limit in limits.items():
+            self.queue.enqueue_many(key * limit.count, limit=limit)
+            running[key] = self.lease(*key * limit.count)
+        both = self.queue.enqueue("both", limit=list(limits.values()))
+        for key, limit in limits.items():
+            admit()
+            self.queue.enqueue(key, limit=limit)
+            self.queue.ack(running[key].pop())
+            running[key] += self.lease(key)
+        self.queue.ack(running["a"].pop())
+        admit()
+        self.assertEqual(Ticket.objects.get(job=both.id, gate="limit:a").state, "holding")
+        transitions.resize_key("default", "a", 1)
+        self.queue.ack(running["b"].pop())
+        self.lease()
+        self.queue.ack(running["a"].pop())
+        self.finish("both")
+
+    def test_slot_is_kept_while_a_suspended_loop_overbooks_the_rate(self):
+        rate = Rate(2, per=HOUR, key="hourly")
+        self.queue.enqueue_many("rr", rate=rate)
+        self.finish("r", "r")
+        self.queue.enqueue("a", limit=self.A)
+        [running] = self.lease("a")
+        self.queue.enqueue("both", limit=self.A, rate=rate)
+        for rated in ("rr", ""):
+            self.queue.enqueue("a", limit=self.A)
+            self.queue.ack(running)
+            [running] = self.lease("a")
+            elapse(2 * HOUR)
+            self.queue.enqueue_many(rated, rate=rate)
+            self.finish(*rated)
+        self.queue.enqueue("loop", rate=rate)
+        [loop] = self.lease("loop")
+        admit()
+        settle.apply("default", [Outcome(loop, RELEASE, values={"has_started": True})])
+        admit()
+        self.finish("loop")
+        self.queue.ack(running)
+        self.finish("both")
 
     def test_job_that_is_blocked_at_a_limit_or_rate_keeps_its_unique_key(self):
         for gates in ({"limit": self.A}, {"rate": self.DAILY}):

@@ -65,6 +65,19 @@ class LockTests(GatesMixin, TransactionTestCase):
         elapse(1)
         self.finish("a")
 
+    def test_a_smaller_count_applies_to_jobs_that_were_locked(self):
+        jobs = self.queue.enqueue_many("ab", limit=Limit(2, key="erp"))
+        admit()
+        transitions.resize_key("default", "erp", 1)
+        with transaction.atomic():
+            list(rows(*jobs).select_for_update())
+            with elsewhere():
+                run_round("default")
+        elapse(1)
+        admit()
+        self.finish("a")
+        self.finish("b")
+
     def test_a_requeued_workflow_survives_while_its_parent_is_being_claimed(self):
         parent = self.queue.enqueue("parent")
         child = self.queue.enqueue("child", after=parent)

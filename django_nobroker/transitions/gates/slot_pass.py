@@ -4,7 +4,8 @@ A pass applies these rules, in this order:
 
 1. A gate has room while fewer slots are in use than its count, and less than a page of its jobs is
    unclaimed (`_count`).
-2. A key that is paused or was made smaller takes back the slots of unclaimed jobs (`_recall`).
+2. A key that is paused or was made smaller takes back the slots of unclaimed jobs, and a
+   limit also those that blocked jobs keep (`_recall`).
 3. Only the waiters that can get a slot are read: a free one, or one that a less urgent job hasn't
    used (`_read_heads`, `_load_yielding`).
 4. The waiters try in order of urgency, then of arrival. Each takes its turns and slots one by one,
@@ -127,7 +128,7 @@ class SlotPass:
     def _recall(self, gates: list[Ticket]) -> None:
         """Take back a page of unused slots at keys that have been paused or made smaller."""
         overbooked = {one.gate: one for one in gates if one.is_slot and self._free(one) < 0}
-        if not (names := [name for name in overbooked if self.admitted[name]]):
+        if not (names := [name for name in overbooked if self.admitted[name] or self.kept[name]]):
             return
         is_ready = Exists(Job.objects.filter(pk=OuterRef("job"), state=State.READY))
         held = self.changes.tickets.filter(is_ready, gate__in=names, state=HOLDING)
@@ -136,7 +137,14 @@ class SlotPass:
         self.tracker.load(ids)
         self.ceiling.clear()
         self._count(gates)
-        entries = [one for one in map(self.tracker.entries.__getitem__, ids) if one.is_admitted]
+        holders = [one for one in map(self.tracker.entries.__getitem__, ids) if not one.is_busy]
+        # Blocked jobs give way first. Not at a rate, which a suspended loop may have overbooked.
+        for ticket in chain.from_iterable(one.of_kind(Ticket.Kind.LIMIT) for one in holders):
+            if _is_kept(ticket) and ticket.gate in overbooked and self._free(ticket) < 0:
+                self.used[ticket.gate] -= 1
+                self.kept[ticket.gate] -= 1
+                self.changes.update(ticket, state=IDLE)
+        entries = [entry for entry in holders if entry.is_admitted]
         fences = {entry.id: entry.fence for entry in entries if entry.started_at}
         # A suspended loop overbooks its rates, and continues all the same.
         loops = reservations.suspended(self.changes.alias, names, fences)

@@ -150,7 +150,9 @@ class Tracker:
                 self.changes.update(ticket, due_at=None)
             # The holder of a unique key may have to give way if it cannot run now.
             may_yield = has_events and ticket.kind == Kind.UNIQUE and entry.state == State.READY
-            if may_yield or (is_new and ticket.state == WAITING):
+            # The job may have been locked when its key was made smaller.
+            may_exceed = entry.is_admitted and ticket.is_slot and self.changes.is_due(ticket)
+            if may_yield or may_exceed or (is_new and ticket.state == WAITING):
                 self.changes.touch(ticket)
             if self.changes.is_due(ticket) or entry.state != State.READY:
                 self.changes.update(ticket, check_at=None)
