@@ -84,6 +84,7 @@ class StopConditions:
         if self._options.max_memory is None or now - self._measured_at < MEMORY_EVERY:
             return False
         jobs = self._context.claimed_jobs
+        # In this order: a released job is counted before it is removed.
         has_started = jobs.running or len(jobs) < self._context.counters.taken
         if self._must_run_a_job and not has_started:
             # None has started, so imports use the memory. The next process would do no better.
