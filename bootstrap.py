@@ -19,6 +19,7 @@ import tomllib
 from pathlib import Path
 
 ROOT = Path(__file__).resolve().parent
+CONSTRAINTS = ROOT / "constraints.txt"
 DJANGOS = ("5.2", "6.0", "6.1")
 
 # kind: the extras that it always has, and a requirements file of its own.
@@ -87,7 +88,7 @@ def default_django():
 def _key(kind):
     """A hash of everything that an environment is made from."""
     project = _project()
-    parts = [project["build-system"], project["project"], _group(kind)]
+    parts = [project["build-system"], project["project"], _group(kind), CONSTRAINTS.read_text()]
     requirements = KINDS[kind][1]
     if requirements:
         parts.append((ROOT / requirements).read_text())
@@ -128,6 +129,8 @@ def _install(path, kind, django, extras):
     requirements = KINDS[kind][1]
     if requirements:
         command += ["--requirement", ROOT / requirements]
+    if kind != "benchmarks":  # Their requirements name exact versions.
+        command += ["--constraint", CONSTRAINTS]
     advice = ""
     if "mysql" in extras:
         advice = (

@@ -94,6 +94,7 @@ def requirements():
         *project["project"]["optional-dependencies"]["backport"],
         *project["dependency-groups"]["portable"],
         f"--requirement={ROOT / 'testproject' / 'requirements.txt'}",
+        f"--constraint={ROOT / 'constraints.txt'}",
         # An editable install asks for this one when it runs.
         "editables",
         # pip evaluates markers for this machine, and would leave out what only Windows needs.

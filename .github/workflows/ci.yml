@@ -49,7 +49,8 @@ jobs:
       # Windows itself is tested above, so Wine is left out.
       - id: list
         run: |
-          uvx --with tox-uv tox list --no-desc | grep -vxE 'format|coverage|wine' >jobs.txt
+          uvx -c constraints.txt --with tox-uv tox list --no-desc |
+            grep -vxE 'format|coverage|constraints|newest|wine' >jobs.txt
           echo "jobs=$(jq -Rnc '[inputs]' jobs.txt)" >>"$GITHUB_OUTPUT"
 
   tox:
@@ -78,6 +79,6 @@ jobs:
         run: sudo sysctl kernel.apparmor_restrict_unprivileged_userns=0
       - name: Start PostgreSQL and MariaDB
         run: docker compose up --wait
-      - run: uvx --with tox-uv tox -e "$JOB" -- --all
+      - run: uvx -c constraints.txt --with tox-uv tox -e "$JOB" -- --all
         env:
           JOB: ${{ matrix.job }}
