@@ -3,6 +3,7 @@
 import asyncio
 import logging
 import sys
+from dataclasses import dataclass, field
 from types import SimpleNamespace
 from unittest import mock, skipUnless
 
@@ -151,6 +152,16 @@ class TaskTests(TestCase):
     def test_unvalidated_builds_a_task_without_checks(self):
         task = compat.unvalidated(type(add), func=add.func, priority=1000)
         self.assertEqual((task.name, task.priority, task.job_id), ("add", 1000, None))
+
+    def test_unvalidated_calls_the_default_factory_for_each_instance(self):
+        @dataclass(frozen=True, slots=True)
+        class Result:
+            notes: list = field(default_factory=list)
+
+        first, second = compat.unvalidated(Result), compat.unvalidated(Result)
+        self.assertEqual(first.notes, [])
+        self.assertIsNot(first.notes, second.notes)
+        self.assertIsNone(compat.unvalidated(Result, notes=None).notes)
 
 
 class CommandLineTests(SimpleTestCase):
