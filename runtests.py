@@ -106,7 +106,7 @@ def parse():
         "--quick", action="store_true", help="leave out the tests that start programs and kill them"
     )
     half.add_argument("--slow", action="store_true", help="run only what --quick leaves out")
-    half.add_argument("--exhaustive", action="store_true", help="run only what --all adds")
+    parser.add_argument("--exhaustive", action="store_true", help="run only what --all adds")
     parser.add_argument(
         "--durations",
         type=int,

@@ -24,8 +24,12 @@ from .tags import tags_of
 from .time_limit import TimeLimit
 
 # By default, Hypothesis fails an example that takes 200 ms, and a strategy that draws slowly.
+# Examples are seeded, so that a run doesn't fail by chance.
 hypothesis.settings.register_profile(
-    "any-speed", deadline=None, suppress_health_check=[hypothesis.HealthCheck.too_slow]
+    "any-speed",
+    deadline=None,
+    derandomize=True,
+    suppress_health_check=[hypothesis.HealthCheck.too_slow],
 )
 hypothesis.settings.load_profile("any-speed")
 
