@@ -29,6 +29,10 @@ _BARE = re.compile(r"|'[^']*'|\d+")
 _IDS = re.compile(r"(?<!\S)\S*?(?:[/@]|\d{4}|[a-z]\d)\S*")
 
 
+class _Handled(str):
+    """A line about an error that was only being handled when the job failed."""
+
+
 @dataclass
 class LastError:
     """The last error of a job. `message` is already masked, and `traceback` is not."""
@@ -56,6 +60,12 @@ class LastError:
         return list(self._behind(self._raised, self._lines))[:MOST_DETAILS]
 
     @property
+    def handled(self) -> set[int]:
+        """The positions of the lines about handled errors, in `line` (if any) and `details`."""
+        lines = filter(None, [self.line, *self.details])
+        return {at for at, line in enumerate(lines) if isinstance(line, _Handled)}
+
+    @property
     def frame(self) -> Frame | None:
         """The masked line of code that failed."""
         frame = self._raised.failing_frame() if self._raised else None
@@ -72,19 +82,22 @@ class LastError:
 
     def _behind(self, error: Raised, lines: list[str]) -> Iterator[str]:
         """Yield what there is to add to these lines of an error."""
-        said = " ".join(lines)
+        said, kind = " ".join(lines), str
         while error.wrapped and not error.is_group:
             if error.wrapped[0].is_context:
-                yield from self._code(error, lines)
+                yield from map(kind, self._code(error, lines))
+                kind = _Handled
             [error] = error.wrapped
             # Most libraries quote the error that they wrap. What is already shown needs no masking.
             message = error.message.strip()
             lines = [message] if message in said else self._lines_of(error)
             is_quoted = all((line or error.name) in said for line in lines)
             if not is_quoted and not error.is_group:
-                yield from _named(error, lines)
+                yield from map(kind, _named(error, lines))
                 said = " ".join([said, *lines])
-        yield from self._members(error) if error.is_group else self._code(error, lines)
+        last = self._members(error) if error.is_group else self._code(error, lines)
+        # The lines of a group's members may already be marked.
+        yield from last if kind is str else map(kind, last)
 
     def _lines_of(self, error: Raised) -> list[str]:
         return _two_lines(CUT.split(self.texts.message(error.name, error.message))[0])

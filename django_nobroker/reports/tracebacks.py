@@ -141,7 +141,17 @@ def _chain(text: str, depth: int) -> Raised | None:
             error = earlier if link == _CAUSE and _is_copy(error, earlier) else error
         elif not (earlier.is_context and earlier.name.endswith(_MISSES)):
             error.wrapped = [earlier]
+            if link == _CONTEXT and _is_template_lookup(earlier):
+                error.wrapped = [one for one in earlier.wrapped if one.is_context]
     return error
+
+
+def _is_template_lookup(handled: Raised) -> bool:
+    """Return whether Django caught the error while it tried a name as a key, attribute or index."""
+    catcher = _FRAME.search(handled.stack)
+    if not catcher or catcher[3] != "_resolve_lookup":
+        return False
+    return catcher[1].replace("\\", "/").endswith("django/template/base.py")
 
 
 def _is_copy(group: Raised, original: Raised) -> bool:

@@ -1,6 +1,8 @@
 """Causes in the admin: their rows and lists, and actions that apply to exactly one of them."""
 
+import re
 from datetime import UTC, datetime
+from functools import partial
 from unittest import mock
 
 from django.test import override_settings
@@ -16,6 +18,7 @@ from tests.support.admin.actions import JOBS, LETTERS, Asking
 from tests.support.admin.actions import URL as GROUPS
 from tests.support.admin.failures import FAILING, fail
 from tests.support.admin.users import staff
+from tests.support.failures import bury, call_api, in_task_group, wrapped
 from tests.support.rows import alter
 
 from .letters import EVIL, dead, died_of, outage
@@ -39,6 +42,41 @@ class CauseCase(Asking):
 
     def assert_dead(self, jobs):
         self.assertCountEqual(Job.objects.dead(), jobs)
+
+
+def download(reason, missing="no file"):
+    try:
+        raise FileNotFoundError(missing)
+    except FileNotFoundError:
+        call_api(reason)
+
+
+class EmphasisTests(CauseCase):
+    def bold(self):
+        page = self.client.get(GROUPS).text
+        return re.findall(r'"nobroker-(?:sample|behind)"><strong>(.*?)</strong>', page)
+
+    def test_handled_error_is_shown_but_not_in_bold(self):
+        for name, function, bold in (
+            ("alone", download, "down"),
+            ("wrapped", partial(wrapped, inner=download), "OSError: down"),
+            ("in a group", partial(in_task_group, inner=download), "OSError: down"),
+        ):
+            with self.subTest(name):
+                Job.objects.all().delete()
+                bury(function, "down")
+                self.assertIn("FileNotFoundError: no file", self.rows()[0].lines)
+                self.assertEqual(self.bold(), [bold])
+
+    def test_handled_error_is_in_bold_if_nothing_else_tells_rows_apart(self):
+        bury(download, "down", "no logo")
+        bury(download, "down", "no font")
+        bury(call_api, "down")
+        bury(download, "unpaid", "no map")
+        self.assertCountEqual(
+            self.bold(),
+            ["FileNotFoundError: no logo", "FileNotFoundError: no font", "down", "unpaid"],
+        )
 
 
 class RowTests(CauseCase):

@@ -8,6 +8,8 @@ from functools import partial
 from io import StringIO
 
 from django.core.management import call_command
+from django.forms import Form
+from django.template import Context, Engine
 from django.test import TestCase
 
 from django_nobroker.models import Attempt, Job
@@ -58,6 +60,11 @@ def while_handling(reason, total):
         call_api(reason)
     except OSError:
         check(total)
+
+
+def render(function, base=object, source="{{ order.total }}"):
+    order = type("Order", (base,), {"total": property(lambda self: function("down"))})()
+    Engine().from_string(source).render(Context({"order": order}))
 
 
 def in_pool(reason, inner=wrapped):
@@ -145,6 +152,23 @@ class DetailTests(TestCase):
         error = read(bury(while_handling, "down", 0))
         self.assertEqual(error.details, ["assert total > 0", "OSError: down"])
         self.assertEqual(error.frame.function, "check")
+
+    def test_errors_of_a_templates_lookup_are_ignored(self):
+        for base in (object, list, dict, Form):
+            with self.subTest(base.__name__):
+                self.assertEqual(read(bury(render, call_api, base)).details, [])
+                self.assertEqual(read(bury(render, wrapped, base)).details, ["OSError: down"])
+        missing = bury(render, call_api, object, "{{ 1|add:order.missing }}")
+        self.assertEqual(read(missing).details, [])
+
+    def test_error_that_is_handled_around_a_template_counts(self):
+        def apologize():
+            try:
+                call_api("unpaid")
+            except OSError:
+                render(call_api)
+
+        self.assertEqual(read(bury(apologize)).details, ["OSError: unpaid"])
 
     def test_failing_line_is_the_projects_own(self):
         frame = read(bury(lambda: json.loads("{"))).frame

@@ -96,6 +96,10 @@ class Row(Span):
     # The page of its newest job, and the line at which that job failed.
     job_url: str = ""
     frame: Frame | None = None
+    # The positions of the lines about errors that were only being handled.
+    handled: set[int] = field(default_factory=set)
+    # The line in bold.
+    main_line: str = ""
 
     @property
     def text(self) -> str:
@@ -103,9 +107,9 @@ class Row(Span):
         return " – ".join(self.lines)
 
     @property
-    def main_line(self) -> str:
-        """The line to emphasize: the innermost wrapped error, or else the message."""
-        return next(filter(_WRAPPED.match, reversed(self.lines)), self.lines[0])
+    def own_lines(self) -> list[str]:
+        """The lines without those about handled errors."""
+        return [line for at, line in enumerate(self.lines) if at not in self.handled]
 
     @property
     def spark(self) -> SafeString:
@@ -264,10 +268,16 @@ def _show(
     pages: JobListAdmin = cl.model_admin
     shown = groups[:MOST_GROUPS]
     rows = {row.newest: row for group in shown for row in group.causes}
-    frames = read_masked(cl.root_queryset.db, rows, lambda _job, error: error.frame, MOST_GROUPS)
+    errors = read_masked(
+        cl.root_queryset.db, rows, lambda _job, error: (error.frame, error.handled), len(rows)
+    )
     for pk, row in rows.items():
         way_back = base.to_list(row.query, str(pages.opts.model_name))
-        row.frame, row.job_url = frames.get(pk), pages.address("change", pk, model="job") + way_back
+        row.job_url = pages.address("change", pk, model="job") + way_back
+        row.frame, row.handled = errors.get(pk) or (None, set())
+    for group in shown:
+        for row in group.causes:
+            row.main_line = _main_line(row, group.causes)
     given = {
         "selection": cl,
         "list_url": pages.address("changelist"),
@@ -281,6 +291,17 @@ def _show(
         "buttons": [each for each in context["buttons"] if may(request, each[0].permission)],
     }
     return pages.render(request, template, {**context, **given})
+
+
+def _main_line(row: Row, rows: list[Row]) -> str:
+    """Return the line to emphasize: the innermost wrapped error, or else the message.
+
+    A handled error is chosen only if nothing else tells the row from another of its group.
+    """
+    alike = [one for one in rows if one.own_lines == row.own_lines]
+    distinct = [line for line in row.lines if any(line not in one.lines for one in alike)]
+    lines = distinct or row.own_lines or row.lines
+    return next(filter(_WRAPPED.match, reversed(lines)), lines[0])
 
 
 def _query(cl: Any, group: Group, more: dict[str, str]) -> str:
