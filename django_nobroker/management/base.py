@@ -123,6 +123,14 @@ class Verb(BaseCommand):
         """Print a sentence to standard error."""
         self.stderr.write(text, self.style.WARNING)
 
+    def warn_of_more(self, what: str) -> None:
+        """Say that --limit has cut the list that was just printed."""
+        self.stdout.flush()
+        self.warn(
+            f"There are more {what} than the {self.options['limit']:,} listed. "
+            "Raise --limit to see them."
+        )
+
     def print_table(
         self,
         header: Sequence[str],

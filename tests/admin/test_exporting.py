@@ -7,8 +7,10 @@ from django.contrib.auth.models import User
 from django.test import TestCase
 from django.urls import reverse
 
-from django_nobroker.admin.changelist import exporting
+from django_nobroker.admin.changelist import exporting, filters
+from django_nobroker.reports import summaries
 from tests.support.admin.users import staff
+from tests.support.failures import bury, wrapped
 
 from .letters import dead
 
@@ -21,15 +23,49 @@ class ExportTests(TestCase):
         return self.client.post(URL, {**data, "select_across": 0})
 
     def exported(self, jobs):
-        response = self.export(jobs, confirmed=1)
-        self.assertIn("attachment", response["Content-Disposition"])
-        return json.loads(response.content)
+        return self.read(self.export(jobs, confirmed=1))
+
+    def exported_list(self, query):
+        data = {"action": "export", "_selected_action": 1, "select_across": 1, "confirmed": 1}
+        found = self.read(self.client.post(f"{URL}?{query}", data))
+        return len(found["jobs"]), found["complete"]
+
+    def read(self, response):
+        found = json.loads(response.content)
+        name = "jobs.json" if found["complete"] else "jobs-incomplete.json"
+        self.assertEqual(response["Content-Disposition"], f'attachment; filename="{name}"')
+        return found
 
     def setUp(self):
         self.client.force_login(User.objects.create_superuser("root"))
 
     def test_export_asks_for_confirmation(self):
-        self.assertContains(self.export(dead(2)), "Export 2 jobs?")
+        question = self.export(dead(2))
+        self.assertContains(question, "Export 2 jobs?")
+        self.assertContains(question, "named jobs-incomplete.json")
+
+    @mock.patch.object(filters, "READ_SECONDS", -3600)
+    @mock.patch.object(summaries, "CHUNK", 50)
+    def test_export_has_no_time_limit(self):
+        dead(120)
+        [group] = self.client.get(reverse("admin:nobroker_deadletter_groups")).context["groups"]
+        for query in ("", "q=no", group.causes[0].query):
+            with self.subTest(query):
+                self.assertEqual(self.exported_list(query), (120, True))
+
+    @mock.patch.object(filters, "LOOKED_THROUGH", 2)
+    def test_export_is_incomplete_if_its_filter_covered_only_the_newest_jobs(self):
+        dead(3)
+        self.assertEqual(self.exported_list("queue=emails"), (2, False))
+        self.assertEqual(self.exported_list("queue=emails&depth=all"), (3, True))
+
+    def test_wrapped_errors_are_exported_and_masked(self):
+        jobs = [bury(wrapped, "402 for canary", payload={"password": "canary"})]
+        [job] = self.exported(jobs)["jobs"]
+        self.assertEqual(job["error_details"], ["OSError: 402 for canary"])
+        self.client.force_login(staff("view_job"))
+        [job] = self.exported(jobs)["jobs"]
+        self.assertRegex(job["error_details"][0], "^OSError: 402 for ●+$")
 
     def test_export_contains_each_jobs_fields(self):
         jobs = dead(2, payload_text='{"a": [1, "é", null]}', job_id=None, subject="shop.order:7")

@@ -10,7 +10,7 @@ from unittest import mock, skipUnless
 from django.core.management import CommandError
 from django.test import override_settings
 
-from django_nobroker import Queue, tasks, transitions
+from django_nobroker import Batch, Queue, tasks, transitions
 from django_nobroker.clock import Ahead
 from django_nobroker.management.verbs import inspect
 from django_nobroker.models import Format, Job, QueueControl, Schedule, WorkerProcess
@@ -190,6 +190,20 @@ class ListTests(VerbCase):
         self.assertEqual(lines[0].split()[:3], ["id", "state", "queue"])
         self.assertEqual(lines[3].split()[:3], [str(failed.id), "dead", "mail"])
         self.assertEqual(lines[3].split()[-1], "ValueError")
+
+    def test_cut_list_says_so_on_standard_error(self):
+        for _ in range(3):
+            dead(batch=Batch())
+        events = len(nobroker("inspect").splitlines())
+        for verb, total in {"list": 3, "dlq": 3, "batches": 3, "inspect": events}.items():
+            for form, header in (([], verb != "inspect"), (["--json"], False)):
+                with self.subTest(verb, form=form):
+                    said = io.StringIO()
+                    nobroker(verb, *form, f"--limit={total}", stderr=said)
+                    self.assertEqual(said.getvalue(), "")
+                    listed = nobroker(verb, *form, f"--limit={total - 1}", stderr=said)
+                    self.assertIn(f"than the {total - 1} listed. Raise --limit", said.getvalue())
+                    self.assertEqual(len(listed.splitlines()), header + total - 1)
 
     def test_empty_list_says_no_jobs_match(self):
         self.assertEqual(nobroker("list"), "No jobs match.\n")

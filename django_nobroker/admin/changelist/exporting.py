@@ -11,9 +11,9 @@ from django.http import HttpRequest, HttpResponse
 from django.utils.translation import gettext as _
 from django.utils.translation import gettext_lazy, ngettext_lazy
 
-from ...clock import monotonic
 from ...models import Job
-from ...output.texts import JobTexts
+from ...output.texts import JobTexts, printable
+from ...reports.errors import LastError, last_tracebacks
 from ...reports.figures import counted, number
 from ..pages import sees_secrets
 from .actions import answer_fields, coverage
@@ -21,8 +21,8 @@ from .actions import answer_fields, coverage
 # Limits per file, which is built within one request.
 MOST_JOBS = 10_000
 MOST_BYTES = 64 * 1024 * 1024
-# How much longer than a search an export may go on.
-EXTRA_SECONDS = 4.0
+# The name of a file that may lack some of the jobs.
+INCOMPLETE = "jobs-incomplete.json"
 # A small batch size, because payloads can be large.
 CHUNK = 20
 
@@ -53,12 +53,16 @@ def export(pages: Any, request: HttpRequest, jobs: Any) -> HttpResponse:
         explanation = _(
             "Only the first %(most)s jobs will be exported. Filter the list to export the rest."
         ) % {"most": number(MOST_JOBS)}
+    warning = _(
+        "A file holds up to about %(size)s MiB. If jobs may be missing from it, "
+        "it is named %(name)s."
+    ) % {"size": MOST_BYTES // 2**20, "name": INCOMPLETE}
     context = {
         **coverage(pages, request),
         "only_sample": True,
         "title": _("Export"),
         "question": counted(text, count),
-        "explanation": explanation,
+        "explanation": f"{explanation} {warning}",
         "button": _("Download"),
         "fields": answer_fields(request, "export", confirmed="yes"),
         "back": request.get_full_path(),
@@ -69,18 +73,20 @@ def export(pages: Any, request: HttpRequest, jobs: Any) -> HttpResponse:
 
 def _file(request: HttpRequest, jobs: Any, cl: Any) -> HttpResponse:
     ids = list(jobs.values_list("pk", flat=True)[: MOST_JOBS + 1])
-    texts, size, until = [], 0, cl.until + EXTRA_SECONDS
+    texts, size = [], 0
     for text in _described(request, jobs.db, ids[:MOST_JOBS]):
         texts.append(text)
         size += len(text)
-        if size > MOST_BYTES or (len(texts) > cl.list_per_page and monotonic() > until):
+        if size > MOST_BYTES:
             break
     is_across = request.POST.get("select_across") == "1"
-    is_partial = cl.sample or (is_across and (cl.most_masked or cl.most_read))
-    head = json.dumps({"complete": len(texts) == len(ids) and not is_partial}).removesuffix("}")
+    is_partial = cl.sample or (is_across and (cl.is_cut or cl.most_read))
+    is_complete = len(texts) == len(ids) and not is_partial
+    name = "jobs.json" if is_complete else INCOMPLETE
+    head = json.dumps({"complete": is_complete}).removesuffix("}")
     body = head + ', "jobs": [\n' + ",\n".join(texts) + "\n]}\n"
     response = HttpResponse(body, content_type="application/json")
-    response["Content-Disposition"] = 'attachment; filename="jobs.json"'
+    response["Content-Disposition"] = f'attachment; filename="{name}"'
     response["X-Content-Type-Options"] = "nosniff"
     return response
 
@@ -90,21 +96,25 @@ def _described(request: HttpRequest, alias: str, ids: list[int]) -> Iterator[str
     for start in range(0, len(ids), CHUNK):
         batch = ids[start : start + CHUNK]
         found = {job.pk: job for job in Job.objects.using(alias).filter(pk__in=batch).iterator()}
+        tracebacks = last_tracebacks(alias, {pk: job.last_error for pk, job in found.items()})
         for pk in batch:
             if pk in found:
-                yield json.dumps(described(request, found.pop(pk)))
+                yield json.dumps(described(request, found.pop(pk), tracebacks.get(pk, "")))
 
 
-def described(request: HttpRequest, job: Job) -> dict[str, Any]:
+def described(request: HttpRequest, job: Job, traceback: str) -> dict[str, Any]:
     """Return the exported fields of a job, masked for this user."""
     values = {name: getattr(job, name) for name in PLAIN}
     times = {name: getattr(job, name) for name in TIMES} | {"available_at": job.due_at}
     job_texts = JobTexts(job, with_secrets=sees_secrets(request)).with_steps()
+    message = job.last_error and job_texts.hide(job.last_error)
+    error = LastError(job.error_class, printable(message or ""), traceback, job_texts)
     return {
         **values,
         **{name: time and time.isoformat() for name, time in times.items()},
         "payload": job_texts.payload_value,
         "metadata": job_texts.metadata,
-        "error": job.last_error and job_texts.hide(job.last_error),
+        "error": message,
+        "error_details": error.details,
         "result": job_texts.value(job.result),
     }

@@ -5,6 +5,7 @@ A list sorts only by an index, and counts only the rows in its scan window.
 
 from __future__ import annotations
 
+import math
 from collections.abc import Sequence
 from typing import Any
 
@@ -206,7 +207,9 @@ class JobList(ChangeList):
     def get_queryset(self, request: HttpRequest, exclude_parameters: Any = None) -> Any:
         # Django asks again for an action, which also needs to know how complete the answer is.
         if self._found is None:
-            self.until = monotonic() + filters.READ_SECONDS
+            # An export must find the jobs that its question counted, however long that takes.
+            is_export = request.POST.get("action") == "export"
+            self.until = math.inf if is_export else monotonic() + filters.READ_SECONDS
             found = super().get_queryset(request, exclude_parameters)
             cause = next((one for one in self._filters() if isinstance(one, filters.ByCause)), None)
             if self._word:

@@ -23,7 +23,8 @@ class Command(Verb):
         add_limit(parser, "batches")
 
     def run(self, alias: str, options: dict[str, Any]) -> None:
-        records = batches.newest(alias, options["limit"], subject=subject_of(options["subject"]))
+        limit = options["limit"]
+        records = batches.newest(alias, limit + 1, subject=subject_of(options["subject"]))
         rows = (
             {
                 "id": one.id,
@@ -32,6 +33,8 @@ class Command(Verb):
                 **one.progress._asdict(),
                 "created_at": one.created_at,
             }
-            for one in batches.summarize(alias, records)
+            for one in batches.summarize(alias, records[:limit])
         )
         self.print_table(HEADER, rows, "No batches match.")
+        if len(records) > limit:
+            self.warn_of_more("batches")

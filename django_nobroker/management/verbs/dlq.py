@@ -81,6 +81,8 @@ class Command(Verb):
         else:
             rows = selection.listed(letters, options["limit"])
             self.print_table(HEADER, rows, nothing, display)
+            if letters[options["limit"] :].exists():
+                self.warn_of_more("dead letters")
 
 
 def display(row: dict[str, Any]) -> dict[str, Any]:

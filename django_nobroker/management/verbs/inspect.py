@@ -36,8 +36,10 @@ class Command(Verb):
 
     def run(self, alias: str, options: dict[str, Any]) -> None:
         warn_of_unknown(self, alias, options["queue"])
-        found = history.latest(alias, max(options["limit"], AGAIN), options["queue"])
+        found = history.latest(alias, max(options["limit"] + 1, AGAIN), options["queue"])
         self._print(found[-options["limit"] :])
+        if len(found) > options["limit"] and not options["follow"]:
+            self.warn_of_more("events")
         seen = set(found)
         while options["follow"]:
             time.sleep(EVERY)

@@ -35,6 +35,8 @@ class Command(Verb):
         warn_of_unknown(self, alias, options["queue"])
         jobs = select(self, alias, options, state=options["state"])
         self.print_table(HEADER, listed(jobs, options["limit"]), "No jobs match.", display)
+        if jobs[options["limit"] :].exists():
+            self.warn_of_more("jobs")
 
 
 def display(row: dict[str, Any]) -> dict[str, Any]:
