@@ -186,7 +186,11 @@ def _plain(value: Any, where: str) -> Any:
         if where == RETURN_VALUE:
             advice = _instead_of_returning(refused)
         elif isinstance(refused, (*typed.SCALARS, Enum)):
-            advice += ", or annotate the parameter and use @task(typed=True)"
+            name = type(refused).__name__
+            advice += (
+                ". With @task(typed=True), you can instead name the type in the parameter's "
+                f"annotation, as in {name} or dict[str, {name}]"
+            )
         raise type(error)(f"{error} in {place or 'the value'}; {advice}.") from None
 
 

@@ -1,5 +1,10 @@
-"""Runs our side of the guide for huey, django-q2 and django-rq, as its tables have it."""
+"""Runs our side of the guide for huey, django-q2 and django-rq, as its tables have it.
 
+For locks, duplicates, callbacks and retries, the expected calls are those that workers of huey
+3.5.6, django-q2 1.11.1 and RQ 3.1.0 made, unless the guide names a difference.
+"""
+
+import io
 import logging
 import sys
 from datetime import UTC, timedelta
@@ -17,6 +22,7 @@ from django_nobroker.management.working import worker_options
 from django_nobroker.models import Schedule
 from django_nobroker.policies import policy_of
 from django_nobroker.testing import run_due
+from tests.support.commands import as_json, nobroker
 
 from .pages import page
 
@@ -49,6 +55,11 @@ class GuideTests(TestCase):
         module = sys.modules[__name__]
         return self.enterContext(mock.patch.object(module, "f", self.names["f"], create=True))
 
+    def define_failing(self, options="", then="pass"):
+        """Define a task that fails for the value 2. Return it and the list of its calls."""
+        self.names["seen"] = seen = []
+        return self.define(options, f"seen.append(value); 1 / (value - 2); {then}"), seen
+
     def do(self, theirs, **names):
         return eval(ours(theirs), self.names | names)
 
@@ -80,6 +91,17 @@ class GuideTests(TestCase):
         self.names["datetime"] = type(now := timezone.now())
         f = self.define("typed=True", "return value.year", "value: datetime")
         self.assertEqual(self.value(f.enqueue(now)), now.year)
+
+    def test_binary_data_is_refused(self):
+        with self.assertRaises(ValueError):
+            self.f.enqueue(b"\xff")
+
+    def test_error_for_a_plain_dict_names_an_annotation_that_works(self):
+        self.names["datetime"] = type(now := timezone.now())
+        with self.assertRaisesMessage(TypeError, "dict[str, datetime]"):
+            self.define("typed=True", parameters="value: dict").enqueue({"at": now})
+        f = self.define("typed=True", "return value['at'].year", "value: dict[str, datetime]")
+        self.assertEqual(self.value(f.enqueue({"at": now})), now.year)
 
     def test_delayed_calls_wait(self):
         when = timezone.now() + timedelta(seconds=60)
@@ -128,9 +150,69 @@ class GuideTests(TestCase):
     def test_snooze_works_with_one_attempt(self):
         self.assertWaits(self.define("", ours("raise RetryTask")).enqueue(1), 60)
 
-    def test_lock_drops_the_second_call(self):
-        self.define(ours("@lock_task")).enqueue_many([([1], {}), ([2], {})])
-        self.assertEqual(run_due().succeeded, 1)
+    def test_only_the_failing_call_is_retried(self):
+        for theirs in ("retries=", "retry="):
+            f, seen = self.define_failing(ours(theirs))
+            f.enqueue_many([([value], {}) for value in (1, 2, 3)])
+            for _ in range(4):
+                run_due()
+                Job.objects.all().run_now()
+            self.assertEqual(seen, [1, 2, 3, 2, 2])
+
+    def test_lock_runs_every_call_and_only_one_at_a_time(self):
+        count_due = "return Queue().stats().ready"
+        f, seen = self.define_failing(ours("@lock_task"), count_due)
+        jobs = [*map(self.job, [f.enqueue(value) for value in range(5)])]
+        self.assertEqual(seen, [0, 1, 2, 3, 4])
+        self.assertEqual([job.state for job in jobs], ["done", "done", "dead", "done", "done"])
+        self.assertEqual(f.get_result(str(jobs[0].pk)).return_value, 0)
+
+    def test_callback_follows_each_success_and_leaves_nothing_blocked(self):
+        for theirs in ("f.s(", "on_success="):
+            with self.subTest(theirs):
+                Job.objects.all().delete()
+                f, _ = self.define_failing(then=f"value *= 10; {ours(theirs)}")
+                f.enqueue_many([([value], {}) for value in (1, 2, 3)])
+                run_due()
+                calls = [
+                    (job.payload["args"], job.state) for job in Job.objects.filter(task=follow)
+                ]
+                self.assertCountEqual(calls, [([10], "done"), ([30], "done")])
+
+    def test_chain_continues_after_a_failure(self):
+        f, seen = self.define_failing()
+        result = f.enqueue(1)
+        for value in (2, 3):
+            link = ours("async_chain").replace("enqueue()", f"enqueue({value})")
+            result = eval(link, {"g": f, "result": result})
+        run_due()
+        self.assertEqual(seen, [1, 2, 3])
+
+    def test_waiting_job_is_replaced_by_the_last_call(self):
+        f, seen = self.define_failing()
+        for value in (1, 2, 3):
+            self.do("enqueue_in(job_id")
+            when = timezone.now() + timedelta(hours=value)
+            result = f.using(subject="sync-1", run_after=when).enqueue(value)
+        self.assertEqual(self.job(result).available_at, when)
+        Job.objects.all().run_now()
+        run_due()
+        self.assertEqual(seen, [3])
+
+    def test_task_reads_its_chosen_id(self):
+        self.define(ours("context="), "return context.job.job_id", "context, value")
+        self.assertEqual(self.value(self.do("job_id=")), "sync-1")
+
+    def test_jobs_and_workers_are_counted(self):
+        self.do("get_queue")
+        self.assertEqual(self.do("queue.count").ready, 1)
+        self.assertEqual(as_json(*ours("Worker.count").split()[1:]), [])
+
+    def test_declared_queue_causes_no_warning(self):
+        with self.settings(NOBROKER=eval(f"{{{ours('RQ_QUEUES')}}}")):
+            for name, warns in (("low", False), ("other", True)):
+                nobroker("list", "-q", name, stderr=(said := io.StringIO()))
+                self.assertIs(bool(said.getvalue()), warns)
 
     def test_reused_job_id_does_nothing(self):
         for value in (1, 2):
@@ -142,7 +224,7 @@ class GuideTests(TestCase):
         self.assertEqual(self.job(result).state, "cancelled")
 
     def test_later_jobs_read_results(self):
-        for theirs in ("f.s(", "depends_on"):
+        for theirs in ("hook=", "depends_on"):
             self.assertEqual(self.value(self.do(theirs, result=self.f.enqueue(7))), [7])
         self.do("group=", batch=(batch := Batch()))
         self.assertEqual(self.value(follow.using(after=batch).enqueue()), [1])
