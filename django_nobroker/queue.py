@@ -14,11 +14,11 @@ from decimal import Decimal
 from functools import partial
 from typing import TYPE_CHECKING, Any, Self, TypeAlias, Unpack
 
-from asgiref.sync import sync_to_async
 from django.core.exceptions import SynchronousOnlyOperation
-from django.db import connections, models, transaction
+from django.db import Error, connections, models, transaction
 
 from . import compat, conf, sql, transitions
+from .calls.async_forms import async_form
 from .calls.messages import identify
 from .consuming.leasing import Leaser, process_name, shared_gatekeeper
 from .events import report_and_count
@@ -37,12 +37,13 @@ from .policies import (
 )
 from .reports import stats
 from .reports.stats import QueueStats
+from .sql import refusals
 from .steps import Checkpoints
 from .tasks import forwarding
 from .tasks.backends import backend_of, is_immediate
 from .tasks.databases import is_same_database
 from .transitions import CompactionResult, moves, settle
-from .transitions.conflicts import despite_cursor
+from .transitions.conflicts import despite_cursor, retry_on_conflict
 from .transitions.enqueue import EnqueueOptions, check_gates_on_commit, on_commit, options_of
 from .values.arguments import Expires, seconds_of, whole_number
 from .values.failures import Failure
@@ -101,6 +102,12 @@ class Queue:
 
     def __exit__(self, *exc_info: object) -> None:
         self.close()
+
+    async def __aenter__(self) -> Self:
+        return self
+
+    async def __aexit__(self, *exc_info: object) -> None:
+        await self.aclose()
 
     @property
     def alias(self) -> str:
@@ -219,11 +226,6 @@ class Queue:
             on_commit(partial(transitions.enqueue_text, self.alias, text), options)
         except SynchronousOnlyOperation as error:
             raise would_block("aenqueue_on_commit") from error
-
-    # Not `async def` as elsewhere, which would have to repeat three long signatures.
-    aenqueue = sync_to_async(enqueue)
-    aenqueue_many = sync_to_async(enqueue_many)
-    aenqueue_on_commit = sync_to_async(enqueue_on_commit)
 
     def _enqueue_options(
         self, *, max_attempts: int | None, timeout: Seconds | None, **given: Any
@@ -349,6 +351,25 @@ class Queue:
         jobs = self.lease(1, visibility_timeout=visibility_timeout)
         return jobs[0] if jobs else None
 
+    def _release(self, leased: list[Job] | Job | None) -> None:
+        """Put back the jobs of a cancelled call, without using an attempt."""
+        if not leased:
+            return
+        alias, jobs = self.alias, [leased] if isinstance(leased, Job) else leased
+        try:
+            retry_on_conflict(alias, lambda: settle.apply(alias, map(settle.released, jobs)))
+        except Error as error:
+            logger.warning(
+                "A cancelled call could not put jobs %s back in queue %s: %s. They will be "
+                "recovered when their leases expire.",
+                [job.pk for job in jobs],
+                self.name,
+                refusals.reason(error),
+                extra={"queue": self.name},
+            )
+        else:
+            shared_gatekeeper(alias).note_settled(jobs)
+
     def ack(self, job: Job) -> None:
         """Settle a leased job as done, in the caller's transaction if there is one.
 
@@ -463,6 +484,27 @@ class Queue:
         connection = connections[self.alias]
         if not connection.in_atomic_block:
             connection.close()
+
+    aenqueue = async_form(enqueue)
+    aenqueue_many = async_form(enqueue_many)
+    aenqueue_on_commit = async_form(enqueue_on_commit)
+    aget = async_form(get)
+    astats = async_form(stats)
+    alist_jobs = async_form(list_jobs)
+    adlq = async_form(dlq)
+    alease = async_form(lease, undo=_release)
+    alease_one = async_form(lease_one, undo=_release)
+    aack = async_form(ack)
+    anack = async_form(nack)
+    aextend = async_form(extend)
+    aprogress = async_form(progress)
+    arequeue_dead = async_form(requeue_dead)
+    acancel = async_form(cancel)
+    apause = async_form(pause)
+    aresume = async_form(resume)
+    apurge = async_form(purge)
+    acompact = async_form(compact)
+    aclose = async_form(close)
 
 
 def would_block(name: str) -> SynchronousOnlyOperation:

@@ -59,6 +59,9 @@ NAMES = {
         ("method", "Queue", "aenqueue aenqueue_many aenqueue_on_commit get stats list_jobs dlq"),
         ("method", "Queue", "lease lease_one ack nack extend progress requeue_dead cancel"),
         ("method", "Queue", "pause resume purge compact close"),
+        ("method", "Queue", "aget astats alist_jobs adlq alease alease_one aack anack aextend"),
+        ("method", "Queue", "aprogress arequeue_dead acancel apause aresume apurge acompact"),
+        ("method", "Queue", "aclose"),
     ],
     "signals": [("data", "signals", "job_enqueued job_done job_failed job_dead lease_lost")],
     "steps": [

@@ -63,7 +63,7 @@ class SignatureTests(SimpleTestCase):
                 self.assertEqual(written(found[key]), written(parameters_of(function)))
 
     def test_queue_signatures_match_the_code(self):
-        twins = {"aenqueue", "aenqueue_many", "aenqueue_on_commit"}
+        twins = {f"a{name}" for name in public(Queue)} & public(Queue)
         functions = {n: getattr(Queue, n) for n in public(Queue) - twins - PROPERTIES}
         self.compare("docs/reference/queue.md", {"Queue": Queue, **functions})
         text = page("docs/reference/queue.md").text

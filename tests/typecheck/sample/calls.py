@@ -108,6 +108,28 @@ def use_a_queue(user: User) -> None:
     Queue("emails", backoff={"base": 5})
 
 
+async def use_a_queue_from_async_code() -> None:
+    async with Queue("emails") as queue:
+        assert_type(await queue.aget(id=1), Job)
+        assert_type(await queue.astats(), QueueStats)
+        assert_type(await queue.alist_jobs("ready") + await queue.adlq(limit=5), list[Job])
+        assert_type(await queue.alease(count=2), list[Job])
+        if job := assert_type(await queue.alease_one(visibility_timeout=60), Job | None):
+            await queue.aprogress(job, 0.5, note="Halfway")
+            assert_type(await queue.anack(await queue.aextend(job, 60), error="No route"), Job)
+            await queue.aack(job)
+        assert_type(await queue.arequeue_dead() + await queue.apurge(), int)
+        assert_type(await queue.acancel("a", terminate=True), bool)
+        assert_type(await queue.apause(by="ann") and await queue.aresume(), bool)
+        assert_type((await queue.acompact()).removed, int)
+    await queue.aclose()
+
+
+class AuditedQueue(Queue):
+    async def aack(self, job: Job) -> None:
+        await super().aack(job)
+
+
 def select_jobs() -> None:
     assert_type(Job.objects.about("auth.user:1").first(), Job | None)
     assert_type(Job.objects.filter(queue="emails").delayed().count(), int)

@@ -38,6 +38,8 @@ send(1, 2)  # error
 async def mistakes(context: TaskContext) -> None:
     await send_welcome.aenqueue("1")  # error
     await Queue().aenqueue(1, priority="high")  # error
+    await Queue().alease("2")  # error
+    await Queue().aack(1)  # error
     context.job.sleep("pause", "a day")  # error
     context.job.step("double", double, "1")  # error
     context.job.receive("approval", timeout="a week")  # error
