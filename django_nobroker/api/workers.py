@@ -22,7 +22,7 @@ from django.dispatch import receiver
 from .. import conf, events, sql, transitions
 from ..clock import Ahead, Now, TimeOr, monotonic
 from ..conf import QueueOptions
-from ..consuming.housekeeping import CLEANUPS, DELIVERY
+from ..consuming.housekeeping import DELIVERY, cleanups
 from ..consuming.leasing import Leaser
 from ..events.counters import Counters
 from ..exceptions import LeaseLost, RemoteError
@@ -80,7 +80,7 @@ class RemoteWorker(Leaser):
         self.polls = Throttle(POLL_INTERVAL)
         self._scans = Throttle(POLL_INTERVAL)
         self._expiries = Throttle(EXPIRY_INTERVAL)
-        self._cleanups = [(cleanup, Throttle(cleanup.every)) for cleanup in (*CLEANUPS, DELIVERY)]
+        self._cleanups = [(cleanup, Throttle(cleanup.every)) for cleanup in (*cleanups(), DELIVERY)]
         self._heartbeats = Throttle(HEARTBEAT_EVERY)
         self._up_until = -math.inf
         self._counters = Counters()

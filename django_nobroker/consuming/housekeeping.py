@@ -2,16 +2,21 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable
+from functools import partial
 from typing import NamedTuple
 
 from .. import conf, transitions
-from ..clock import Ahead, Now
+from ..clock import Ahead, Now, monotonic
 from ..events.counters import forget_minutes
-from ..models import HEARTBEAT_EVERY, WorkerProcess
+from ..models import HEARTBEAT_EVERY, Step, WorkerProcess
+from ..transitions.sweep import FULL_SEARCH_EVERY, PruneWindow
 
 # Seconds without a heartbeat after which a worker is removed from the list.
 FORGOTTEN_AFTER = 60 * HEARTBEAT_EVERY
+# A table with more checkpoints than this is searched only once per FULL_SEARCH_EVERY.
+MANY_STEPS = 5000
 
 
 class Cleanup(NamedTuple):
@@ -27,9 +32,23 @@ class Cleanup(NamedTuple):
     any_environment: bool = False
 
 
-def _prune_jobs(alias: str) -> int:
+def _prune_jobs(window: PruneWindow, alias: str) -> int:
     settings = conf.current()
-    return transitions.prune(alias, settings.defaults, dict(settings.queues))
+    return transitions.prune(alias, settings.defaults, dict(settings.queues), window=window)
+
+
+class _PruneSteps:
+    """Deletes the checkpoints of deleted jobs. To find them, it must read those of all jobs."""
+
+    due_at = -math.inf
+
+    def __call__(self, alias: str) -> int:
+        if monotonic() < self.due_at:
+            return 0
+        deleted = transitions.steps.delete_orphans(alias)
+        if deleted < transitions.steps.CHUNK and Step.objects.using(alias)[MANY_STEPS:].exists():
+            self.due_at = monotonic() + FULL_SEARCH_EVERY
+        return deleted
 
 
 def _forget_workers(alias: str) -> None:
@@ -38,11 +57,15 @@ def _forget_workers(alias: str) -> None:
 
 
 DELIVERY = Cleanup(transitions.messages.deliver, "delivering messages", every=1.0)
-CLEANUPS = (
-    Cleanup(_prune_jobs, "deleting old jobs", every=10.0),
-    Cleanup(transitions.steps.delete_orphans, "deleting old checkpoints", every=60.0),
-    Cleanup(transitions.messages.prune, "deleting old messages", every=600.0),
-    Cleanup(transitions.batches.prune, "deleting old batches", every=3600.0),
-    Cleanup(_forget_workers, "deleting offline workers", every=60.0, any_environment=True),
-    Cleanup(forget_minutes, "deleting old counts", every=60.0),
-)
+
+
+def cleanups() -> tuple[Cleanup, ...]:
+    """Return the cleanups for one worker. They remember what that worker has searched."""
+    return (
+        Cleanup(partial(_prune_jobs, PruneWindow()), "deleting old jobs", every=10.0),
+        Cleanup(_PruneSteps(), "deleting old checkpoints", every=60.0),
+        Cleanup(transitions.messages.prune, "deleting old messages", every=600.0),
+        Cleanup(transitions.batches.prune, "deleting old batches", every=3600.0),
+        Cleanup(_forget_workers, "deleting offline workers", every=60.0, any_environment=True),
+        Cleanup(forget_minutes, "deleting old counts", every=60.0),
+    )

@@ -13,7 +13,7 @@ from collections.abc import Callable, Sequence
 
 from ... import transitions
 from ...clock import monotonic
-from ...consuming.housekeeping import CLEANUPS
+from ...consuming.housekeeping import cleanups
 from ...models import WorkerProcess
 from ...sql import formats
 from ..context import Context
@@ -55,7 +55,7 @@ class Maintenance:
             CancelExpired(context, self.db),
             GiveWay(context, self.db),
             Heartbeat(context, self.db),
-            *(CleanUp(context, self.db, cleanup) for cleanup in CLEANUPS),
+            *(CleanUp(context, self.db, cleanup) for cleanup in cleanups()),
             DeliverMessages(context, self.db, self.reap),
             ChartMinutes(context, self.db),
             DeclareSchedules(context, self.db),
