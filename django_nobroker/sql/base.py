@@ -484,7 +484,7 @@ class Dialect:
         """Make room for more text columns in the job table, if its row format limits them."""
 
     def table_bytes(self, connection: BaseDatabaseWrapper) -> int | None:
-        """Return the size of the job table with its indexes, if the database knows it."""
+        """Return the size of all our tables with their indexes, if the database knows it."""
         return None
 
     def reclaim(self, connection: BaseDatabaseWrapper) -> None:

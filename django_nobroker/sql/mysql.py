@@ -8,8 +8,9 @@ from __future__ import annotations
 
 import hashlib
 import json
+from collections import deque
 from collections.abc import Iterable, Iterator, Sequence
-from contextlib import contextmanager, suppress
+from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
 from operator import itemgetter
 from typing import Any
 
@@ -19,6 +20,7 @@ from django.db.models import Model
 
 from ..exceptions import SerializationError
 from ..models import Attempt, Job, JobQuerySet
+from . import reclaiming
 from .assignments import GivenParameter, Row, Transition, assignments, compile_assignments, filled
 from .base import IDLE_TIMEOUT, Change, NewJobs, Problem
 from .claims import Claim, Watermark, time_parameter
@@ -385,18 +387,29 @@ SET {sets}"""
             schema_editor.execute(f"ALTER TABLE {self.table(connection)} ROW_FORMAT=DYNAMIC")
 
     def table_bytes(self, connection: BaseDatabaseWrapper) -> int | None:
+        tables = reclaiming.tables()
+        sizes = _file_sizes(connection, tables)
+        if len(sizes) == len(tables):
+            return sum(sizes)
         with uncached_statistics(connection), connection.cursor() as cursor:
             cursor.execute(
-                "SELECT data_length + index_length FROM information_schema.tables"
-                " WHERE table_schema = DATABASE() AND table_name = %s",
-                [Job._meta.db_table],
+                "SELECT SUM(data_length + index_length) FROM information_schema.tables"
+                f" WHERE table_schema = DATABASE() AND table_name IN ({_marks(tables)})",
+                tables,
             )
             return int(cursor.fetchone()[0])
 
     def reclaim(self, connection: BaseDatabaseWrapper) -> None:
-        with connection.cursor() as cursor:
-            cursor.execute(f"OPTIMIZE TABLE {self.table(connection)}")
-            cursor.fetchall()
+        tables = deque(reclaiming.tables())
+        with _session_variable(connection, "lock_wait_timeout", reclaiming.LOCK_WAIT):
+            for _ in reclaiming.tries():
+                while _optimize(connection, tables[0]):
+                    tables.popleft()
+                    if not tables:
+                        return
+                # Try the other tables before this one again.
+                tables.rotate(-1)
+        reclaiming.warn_in_use(", ".join(sorted(tables)))
 
     def server_problems(self, connection: BaseDatabaseWrapper) -> list[Problem]:
         flush = asked(connection, "SELECT @@innodb_flush_log_at_trx_commit")
@@ -455,19 +468,53 @@ def is_read_committed(connection: BaseDatabaseWrapper) -> bool:
     return bool(session_value(connection, ISOLATION) == READ_COMMITTED)
 
 
-@contextmanager
-def uncached_statistics(connection: Any) -> Iterator[None]:
+def uncached_statistics(connection: Any) -> AbstractContextManager[None]:
     """Make information_schema report current sizes, which MySQL caches for a day."""
     if connection.mysql_is_mariadb:
-        yield
-        return
-    usual = asked(connection, "SELECT @@information_schema_stats_expiry")
+        return nullcontext()
+    return _session_variable(connection, "information_schema_stats_expiry", 0)
+
+
+@contextmanager
+def _session_variable(connection: BaseDatabaseWrapper, name: str, value: int) -> Iterator[None]:
+    usual = asked(connection, f"SELECT @@{name}")
     with connection.cursor() as cursor:
-        cursor.execute("SET information_schema_stats_expiry = 0")
+        cursor.execute(f"SET {name} = %s", [value])
         try:
             yield
         finally:
-            cursor.execute("SET information_schema_stats_expiry = %s", [usual])
+            cursor.execute(f"SET {name} = %s", [usual])
+
+
+def _file_sizes(connection: Any, tables: Sequence[str]) -> list[int]:
+    """Return the sizes of the tables that have their own files; none without PROCESS privilege."""
+    view, folder = "innodb_tablespaces", asked(connection, "SELECT DATABASE()")
+    if connection.mysql_is_mariadb:
+        view, folder = "innodb_sys_tablespaces", folder.replace("-", "@002d")
+    with suppress(Error), connection.cursor() as cursor:
+        cursor.execute(
+            f"SELECT file_size FROM information_schema.{view} WHERE name IN ({_marks(tables)})",
+            [f"{folder}/{table}" for table in tables],
+        )
+        return [int(size) for (size,) in cursor.fetchall() if size]
+    return []
+
+
+def _optimize(connection: BaseDatabaseWrapper, table: str) -> bool:
+    """Rebuild a table, or log why that failed. Return False if it is in use."""
+    with connection.cursor() as cursor:
+        cursor.execute(f"OPTIMIZE TABLE {connection.ops.quote_name(table)}")
+        # Errors are returned as rows, without their codes.
+        errors = [text for *_, kind, text in cursor.fetchall() if kind.lower() == "error"]
+    if any("try restarting transaction" in text for text in errors):
+        return False
+    if errors:
+        reclaiming.logger.warning("The space in %s was not reclaimed: %s", table, errors[0])
+    return True
+
+
+def _marks(values: Sequence[object]) -> str:
+    return ", ".join(["%s"] * len(values))
 
 
 def listed(ids: Iterable[int]) -> str:

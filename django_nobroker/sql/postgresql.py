@@ -16,6 +16,7 @@ from django.db.models import BooleanField, F, Func
 
 from .. import compat
 from ..models import Attempt, Job, JobQuerySet, Step
+from . import reclaiming
 from .assignments import GivenParameter, Transition, assignments, filled
 from .base import IDLE_TIMEOUT, Change, NewJobs, Problem
 from .claims import Claim, Watermark, time_parameter
@@ -434,7 +435,10 @@ SELECT job.queue, job.priority, job.lease_losses, {self.due_in}, {self.begins_at
 
     def table_bytes(self, connection: BaseDatabaseWrapper) -> int | None:
         with connection.cursor() as cursor:
-            cursor.execute("SELECT pg_total_relation_size(%s)", [self.table(connection)])
+            cursor.execute(
+                "SELECT sum(pg_total_relation_size(name::regclass)) FROM unnest(%s::text[]) name",
+                [reclaiming.tables()],
+            )
             return int(cursor.fetchone()[0])
 
     def reclaim(self, connection: BaseDatabaseWrapper) -> None:
@@ -442,6 +446,9 @@ SELECT job.queue, job.priority, job.lease_losses, {self.due_in}, {self.begins_at
         try:
             with connection.cursor() as cursor:
                 cursor.execute(f"VACUUM (ANALYZE) {self.table(connection)}")
+                for table in map(connection.ops.quote_name, reclaiming.tables()):
+                    if table != self.table(connection):
+                        cursor.execute(f"VACUUM {table}")
         except OperationalError as error:
             # After a deadlock, leave the work to the other process, which is rebuilding an index.
             if sqlstate(error) != DEADLOCK:

@@ -43,7 +43,10 @@ def rebuild_indexes(connection: BaseDatabaseWrapper, table: str) -> None:
         if not asked(connection, IS_OWNER, [table]):
             reason = "this role doesn't own the table"
         elif not _wait_for_transactions(connection, table):
-            reason = f"a transaction has been open for over {TRANSACTION_WAIT:g} s"
+            reason = (
+                f"a transaction has been open for over {TRANSACTION_WAIT:g} s, and may also keep "
+                "deleted rows on disk. Run compact again when it has ended"
+            )
         else:
             _rebuild(connection, table)
             return

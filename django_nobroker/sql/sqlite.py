@@ -6,12 +6,14 @@ import json
 import time
 from collections.abc import Sequence
 from datetime import timedelta
+from pathlib import Path
 from typing import Any
 
 from django.db import Error
 from django.db.backends.base.base import BaseDatabaseWrapper
 
 from ..models import Job
+from . import reclaiming
 from .assignments import Transition
 from .base import NewJobs, Problem
 from .claims import Watermark, time_parameter
@@ -22,6 +24,7 @@ from .shared import Condition, NewRow, SharedDialect
 MARGIN = timedelta(milliseconds=1)
 # A probe of the write lock waits this long, so that it outlasts ordinary transactions.
 PROBE_MILLISECONDS = 100
+EMPTY_WAL = "PRAGMA wal_checkpoint(TRUNCATE)"
 # A rollback also resets SQLite's ID sequence, so the next job would reuse the ID. A caller that
 # kept it would then see, or cancel, an unrelated job. IDs therefore come from the clock, in
 # microseconds: it is never rolled back, and no insert takes less than that.
@@ -192,12 +195,37 @@ RETURNING {table}.id"""
 
     def table_bytes(self, connection: BaseDatabaseWrapper) -> int | None:
         with connection.cursor() as cursor:
+            if name := cursor.execute("PRAGMA database_list").fetchall()[0][2]:
+                # Never open these files: closing one would drop SQLite's locks on it.
+                files = (Path(name), Path(f"{name}-wal"))
+                return sum(file.stat().st_size for file in files if file.exists())
             pages = cursor.execute("PRAGMA page_count").fetchone()[0]
             return int(pages * cursor.execute("PRAGMA page_size").fetchone()[0])
 
     def reclaim(self, connection: BaseDatabaseWrapper) -> None:
         with connection.cursor() as cursor:
-            cursor.execute("VACUUM")
+            usual = cursor.execute("PRAGMA busy_timeout").fetchone()[0]
+            cursor.execute(f"PRAGMA busy_timeout = {reclaiming.LOCK_WAIT * 1000}")
+            try:
+                # VACUUM copies the database into the WAL, so first see that it can be emptied.
+                if not (self._run_alone(cursor, EMPTY_WAL) and self._run_alone(cursor, "VACUUM")):
+                    reclaiming.warn_in_use("the database file")
+                elif not self._run_alone(cursor, EMPTY_WAL):
+                    reclaiming.warn_in_use("the WAL file")
+            finally:
+                cursor.execute(f"PRAGMA busy_timeout = {usual}")
+
+    def _run_alone(self, cursor: Any, statement: str) -> bool:
+        """Run a statement that waits for other transactions; return whether they ended in time."""
+        for _ in reclaiming.tries():
+            try:
+                # A checkpoint reports in its first column that it was blocked.
+                if not any(row[0] for row in cursor.execute(statement).fetchall()):
+                    return True
+            except Error as error:
+                if not self.is_conflict(error):
+                    raise
+        return False
 
     def server_problems(self, connection: Any) -> list[Problem]:
         if connection.is_in_memory_db():

@@ -62,7 +62,7 @@ _AFRESH = {
 
 
 class CompactionResult(NamedTuple):
-    """How many rows were deleted, and the size of the table in bytes, None if it is not known."""
+    """How many rows were deleted, and the size of the tables in bytes, or None if it is unknown."""
 
     removed: int
     bytes_before: int | None
@@ -73,7 +73,7 @@ class CompactionResult(NamedTuple):
         jobs = f"{self.removed:,} finished job{'' if self.removed == 1 else 's'} removed"
         if self.bytes_before is None or self.bytes_after is None:
             return f"{jobs}."
-        return f"{jobs}; the table went from {self.bytes_before:,} to {self.bytes_after:,} bytes."
+        return f"{jobs}; the tables went from {self.bytes_before:,} to {self.bytes_after:,} bytes."
 
 
 def cancel(
@@ -295,6 +295,8 @@ def compact(alias: str, jobs: JobQuerySet) -> CompactionResult:
         duplicates.keep_needed(alias, chunk)
     removed = delete(jobs.exclude(duplicates.NEEDED), states=[State.DONE, State.CANCELLED])
     if not connection.in_atomic_block:
+        while steps.delete_orphans(alias):
+            pass
         dialect.reclaim(connection)
     return CompactionResult(removed, before, dialect.table_bytes(connection))
 

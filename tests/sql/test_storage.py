@@ -1,6 +1,8 @@
 """What `compact()` gives back to the server, and the autovacuum settings of the tables."""
 
+import secrets
 import threading
+from pathlib import Path
 from unittest import mock, skipUnless
 
 from django.core.management import call_command
@@ -11,7 +13,8 @@ from django.test import TransactionTestCase
 
 from django_nobroker import Job, Queue, sql
 from django_nobroker.clock import Now
-from django_nobroker.sql import reindexing, shared
+from django_nobroker.models import Attempt, Step
+from django_nobroker.sql import mysql, reclaiming, reindexing, shared
 from django_nobroker.sql.migrating import RepeatableMigration
 from tests.support.elsewhere import PATIENCE, Elsewhere
 from tests.support.statements import execute
@@ -38,6 +41,57 @@ class SizeTests(TransactionTestCase):
         result = Queue().compact()
         self.assertLess(result.bytes_after, result.bytes_before / 2)
         self.assertEqual(execute(expiry), usual)
+
+    def test_sizes_are_estimated_without_access_to_the_files(self):
+        with mock.patch.object(mysql, "_file_sizes", return_value=[]):
+            self.test_compact_reports_current_sizes()
+
+
+@skipUnless(type(sql.dialect(connection)) is not sql.Dialect, "the plain ORM reclaims nothing")
+class ReclaimTests(TransactionTestCase):
+    def setUp(self):
+        """Store 3 MB in the attempts of a done job, and as much in its steps."""
+        add_done_jobs([1])
+        job = Job.objects.get()
+        with transaction.atomic():
+            for n in range(100):
+                text = secrets.token_hex(15_000)
+                Attempt.objects.create(job=job, fence=n, number=n + 1, message=text)
+                Step.objects.create(job=job, name=str(n), kind="step", value=text)
+
+    def test_sizes_include_attempts_and_steps(self):
+        result = Queue().compact()
+        self.assertGreater(result.bytes_before, 6_000_000)
+        self.assertFalse(Step.objects.exists())
+        # On PostgreSQL, the transactions of parallel tests can keep VACUUM from removing rows.
+        if connection.vendor != "postgresql":
+            self.assertGreater(result.bytes_before - result.bytes_after, 5_000_000)
+
+    @skipUnless(connection.vendor == "sqlite", "needs SQLite")
+    def test_sizes_are_those_of_the_file_and_its_wal(self):
+        files = [Path(f"{connection.settings_dict['NAME']}{end}") for end in ("", "-wal")]
+        before = sum(file.stat().st_size for file in files)
+        result = Queue().compact()
+        self.assertEqual(result.bytes_before, before)
+        self.assertEqual([file.stat().st_size for file in files], [result.bytes_after, 0])
+
+    @skipUnless(connection.vendor != "postgresql", "see ReindexTests")
+    @mock.patch.object(reclaiming, "TRIES", 1)
+    def test_long_reader_makes_compact_give_up(self):
+        timeout, left = {
+            "sqlite": ("PRAGMA busy_timeout", "the database file"),
+            "mysql": ("SELECT @@lock_wait_timeout", "nobroker_job"),
+        }[connection.vendor]
+        usual = execute(timeout)
+        reader = connection.copy()
+        self.addCleanup(reader.close)
+        with reader.cursor() as cursor:
+            cursor.execute("BEGIN")
+            cursor.execute("SELECT COUNT(*) FROM nobroker_job")
+        with self.assertLogs("django_nobroker") as logs:
+            self.assertEqual(Queue().compact().removed, 1)
+        self.assertRegex(logs.output[0], f"{left}.* not reclaimed, because another transaction")
+        self.assertEqual(execute(timeout), usual)
 
 
 @postgresql
