@@ -126,6 +126,12 @@ def listed(jobs: JobQuerySet, limit: int) -> Iterator[dict[str, Any]]:
         yield {**row, "error": job.error_class.rpartition(".")[2], **job.summary._asdict()}
 
 
+def has_more(jobs: JobQuerySet, limit: int) -> bool:
+    """Return whether there are more than `limit` jobs."""
+    # exists() would drop the ordering, and so might scan the table instead of the list's index.
+    return bool(jobs.values_list("pk")[limit : limit + 1])
+
+
 def named(alias: str, names: Iterable[str], queue: str | None = None) -> list[int]:
     """Resolve ids or keys to job ids; raise JobNotFound for the first missing one.
 

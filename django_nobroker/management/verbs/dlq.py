@@ -81,7 +81,7 @@ class Command(Verb):
         else:
             rows = selection.listed(letters, options["limit"])
             self.print_table(HEADER, rows, nothing, display)
-            if letters[options["limit"] :].exists():
+            if selection.has_more(letters, options["limit"]):
                 self.warn_of_more("dead letters")
 
 

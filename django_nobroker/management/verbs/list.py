@@ -13,7 +13,7 @@ from django_nobroker.management.selecting import (
     select,
     warn_of_unknown,
 )
-from django_nobroker.reports.selection import listed
+from django_nobroker.reports.selection import has_more, listed
 
 HEADER = ("id", "state", "queue", "task", "arguments", "attempts", "created at", "key", "error")
 
@@ -35,7 +35,7 @@ class Command(Verb):
         warn_of_unknown(self, alias, options["queue"])
         jobs = select(self, alias, options, state=options["state"])
         self.print_table(HEADER, listed(jobs, options["limit"]), "No jobs match.", display)
-        if jobs[options["limit"] :].exists():
+        if has_more(jobs, options["limit"]):
             self.warn_of_more("jobs")
 
 
