@@ -43,6 +43,8 @@ UNSERVED, CURRENT, BUSY = "unserved", "current", "busy"
 LONG_JOB = min(SECONDS / 3, 8)
 QUOTA = Rate(10 * ROUND_SIZE, per=0.5, key="quota")
 CONTESTED = Rate(1, per=0.1, key="contested")
+# Keys whose jobs nobody claims or locks, so that a resize must take back all spare slots at once.
+SPARE = {"limit": Limit(3, key="spare"), "rate": Rate(3, per=60, key="spare")}
 
 
 class UniqueTests(ProcessTestCase):
@@ -104,6 +106,8 @@ class ChaosTests(ProcessTestCase):
         queue.enqueue_many([{}] * (ROUND_SIZE + 100), rate=QUOTA, priority=9)
         queue.enqueue_many([{"limit": 0}] * 5, limit=LIMITS, priority=9)
         queue.enqueue({"unique": 0}, unique=GATES["unique"], priority=9)
+        for kind, option in SPARE.items():
+            queue.enqueue_many([{"spare": kind}] * option.count, **{kind: option})
 
     def enqueue_and_kill(self):
         size = 0 if WITHOUT == "admission" else 2
@@ -129,8 +133,24 @@ class ChaosTests(ProcessTestCase):
                 workers.pop(0).kill()
                 workers.append(self.start(*work))
                 kills += 1
+            if workers and step % 50 == 1:
+                began = time.monotonic()
+                for kind in SPARE:
+                    self.check_recall(kind)
+                until += time.monotonic() - began
         self.end_controls(force=True)
         return kills
+
+    def check_recall(self, kind):
+        """Make a spare key smaller while all its slots are held."""
+        gate = f"{kind}:spare"
+        tickets = Ticket.objects.filter(gate=gate)
+        admitted = Queue(UNSERVED).jobs.due().filter(pk__in=tickets.values("job"))
+        self.wait_for(lambda: admitted.count() == SPARE[kind].count, f"{gate} to be full")
+        transitions.resize_key("default", gate, 1)
+        self.wait_for(lambda: not tickets.exclude(check_at=None).exists(), "the next round")
+        self.assertEqual(admitted.count(), 1, f"{gate} didn't take back its slots.")
+        transitions.resize_key("default", gate, None)
 
     def keep_busy(self):
         """Keep an urgent job waiting in BUSY, at a key that other queues need, and watch it."""
@@ -184,11 +204,12 @@ class ChaosTests(ProcessTestCase):
     def not_recalled(self, control):
         """Return the jobs that may still start with the slots that they had before a control."""
         held = Ticket.objects.filter(gate=control.gate, state="holding")
-        # Blocked jobs keep their slots at a smaller rate, and with 0.7 at a smaller limit too.
-        if not (control.count and (PREVIOUS or control.gate.startswith("rate:"))):
-            # Only those that a claim had locked, to which a later round returns.
-            held = held.filter(mode="", check_at__isnull=False)
-        return set(held.values_list("job", flat=True))
+        # Those that a claim had locked, to which a later round returns.
+        exempt = held.filter(mode="", check_at__isnull=False)
+        if control.count and control.gate.startswith("rate:"):
+            # Blocked jobs keep their slots at a smaller rate, and may have been admitted since.
+            exempt = held
+        return set(exempt.values_list("job", flat=True))
 
     def enqueue(self, number, names=(), payload=(), **options):
         """Enqueue jobs whose payloads record the gates that they should have."""

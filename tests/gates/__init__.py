@@ -1,1 +1,1 @@
-TAGS = ["locks", "plans"]
+TAGS = ["locks"]

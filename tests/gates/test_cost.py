@@ -14,6 +14,8 @@ from django_nobroker.worker import admitter
 from tests.support.statements import Fast, counted
 from tests.support.work import Quiet, eventually, fresh, work
 
+TAGS = ["plans"]
+
 
 class RoundTests(Fast, TestCase):
     queue = Queue()

@@ -41,6 +41,7 @@ TABLE = [
 ]
 
 
+@tag("any-database")
 class SharedKeyTests(SimulationMixin, TestCase):
     def starts(self, workers, backlogs):
         """Yield the queues of the two jobs with the key, as they start."""

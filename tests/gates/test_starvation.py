@@ -10,7 +10,7 @@ from django.test import TestCase
 from django_nobroker import Job, Limit, Queue, Rate, Unique
 from django_nobroker.models import KeyControl, Ticket, WorkerProcess
 
-from .base import SEEDS, admit
+from .base import SEEDS, admit, rows
 from .simulation import TICK, SimulationMixin
 
 KEYS = {"one": Limit(1, "one"), "two": Limit(2, "two"), "rate": Rate(2, 2 * TICK, "rate")}
@@ -175,6 +175,19 @@ class PropertyTests(SimulationMixin, TestCase):
                 self.idle_polls = {}
                 self.history(has_backlog=seed % 2 == 0)
 
+    def test_no_starvation_beside_a_worker_on_long_jobs(self):
+        self.skipped_since, self.unserved_until, self.idle_polls = {}, {}, {}
+        self.add_worker("urgent", "reports")
+        self.add_worker("bulk")
+        enqueue("reports", count=4, seconds=2 * LONG)
+        enqueue("bulk", count=60, seconds=TICK)
+        enqueue("bulk", ["one"])
+        self.tick()
+        [urgent] = enqueue("urgent", ["one"])
+        for _ in range(10):
+            self.tick()
+        self.assertIn(urgent, self.started)
+
     def history(self, has_backlog):
         for _ in range(self.random.randint(2, 3)):
             queues = self.random.sample(self.QUEUES, self.random.choice([1, 1, 2]))
@@ -211,11 +224,7 @@ class PropertyTests(SimulationMixin, TestCase):
                 self.assertTrue(job.is_blocked, f"{job} lost {job.payload} while it was next.")
                 rivals = [one for one in admitted if one.payload["keys"] == job.payload["keys"]]
                 self.assertFalse(has_one_slot(job) and rivals, f"{rivals} overtook {job}.")
-        if is_in_job:
-            # It isn't about to claim, so its waiters have no right to an idle key.
-            self.idle_polls.pop(worker, None)
-        else:
-            self.check_idle_keys(worker, before)
+        self.check_idle_keys(worker, before, has_claimed=not is_in_job)
 
     def is_next(self, job, jobs):
         """Return whether a job is next in a served queue, or would be if it were admitted."""
@@ -234,8 +243,11 @@ class PropertyTests(SimulationMixin, TestCase):
                 if self.now - since >= self.PASSED_OVER_AFTER:
                     self.unserved_until[queue] = worker.ends_at + self.PASSED_OVER_FOR + 2 * TICK
 
-    def check_idle_keys(self, worker, jobs):
-        """A job that isn't next soon gives way to a waiter that is, or that has a free worker."""
+    def check_idle_keys(self, worker, jobs, *, has_claimed):
+        """A job that isn't next soon gives way to a waiter that is, or that has a free worker.
+
+        The polls during a long job count too, so the key is due at the claim that follows it.
+        """
         waiters = [one for one in jobs if one.is_blocked and worker.options.serves(one.queue)]
         if worker.running is not None:
             backlogs = {one.queue for one in jobs if not one.is_blocked}
@@ -246,7 +258,8 @@ class PropertyTests(SimulationMixin, TestCase):
         for job in jobs:
             if not job.is_blocked and job.payload["keys"] in wanted and not self.is_next(job, jobs):
                 polls = self.idle_polls[worker][job.id] = last.get(job.id, 0) + 1
-                if self.now > self.unserved_until.get(job.queue, -1):
+                is_kept = has_claimed and rows(job).due().exists()
+                if is_kept and self.now > self.unserved_until.get(job.queue, -1):
                     self.assertLess(polls, 5, f"{job} keeps {job.payload} from a waiter.")
 
 

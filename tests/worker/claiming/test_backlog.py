@@ -9,7 +9,7 @@ from django.test import TestCase
 from django_nobroker import Limit, Queue, sql, transitions
 from django_nobroker.clock import Ahead
 from django_nobroker.tasks import SUPPORTED
-from django_nobroker.worker.claiming import lanes, scans
+from django_nobroker.worker.claiming import lanes, scans, task_search
 from tests.support.rows import HOUR, alter, insert
 from tests.support.statements import counted
 from tests.support.work import Quiet
@@ -167,4 +167,18 @@ class StatementTests(Backlog):
         for task in (TASK, TASK, "", "", "", TASK):
             insert(task=task)
         self.start(None)
+        self.assertEqual(self.next().task, TASK)
+
+    @skipUnless(SUPPORTED, "needs django.tasks")
+    def test_claims_search_one_window_each_once_the_tasks_have_run_out(self):
+        for task in (TASK, TASK, *[""] * 20):
+            insert(task=task)
+        self.enterContext(mock.patch.object(task_search, "WINDOW", 2))
+        self.enterContext(mock.patch.object(task_search, "UNWINDOWED_FOR", HOUR))
+        self.enterContext(mock.patch.object(lanes, "FIRST_SKIP", 0.0))
+        self.start(None)
+        # This poll finds out that the backlog has ended.
+        self.assertIsNone(self.next())
+        insert(task=TASK)
+        self.assertEqual([self.next() for _ in range(10)], [None] * 10)
         self.assertEqual(self.next().task, TASK)
