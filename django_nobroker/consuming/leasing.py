@@ -149,7 +149,7 @@ class Leaser:
 
     def _admit(self, alias: str) -> None:
         gatekeeper, connection = shared_gatekeeper(alias), connections[alias]
-        gatekeeper.note_worker(
+        gatekeeper.idle_keys.note_worker(
             QueueFilter((self.queue,)), lambda queue, is_task, due: self.leases_tasks or not is_task
         )
         try:
@@ -162,7 +162,7 @@ class Leaser:
     def _tell_gatekeeper(self, alias: str, jobs: list[Job], count: int) -> None:
         gatekeeper = shared_gatekeeper(alias)
         if len(jobs) < count:
-            gatekeeper.note_free(QueueFilter((self.queue,)))
+            gatekeeper.idle_keys.note_free(QueueFilter((self.queue,)))
         for job in jobs:
             if job.gated:
                 gatekeeper.note_started(job)

@@ -112,9 +112,9 @@ class Admitter:
         if self.is_active:
             self._paused.renew()
         if not self.is_active:
-            self._gatekeeper.due_at = 0.0
+            self._gatekeeper.timer.due_at = 0.0
             return
-        self._gatekeeper.note_worker(self._lanes.options.served, self._will_claim)
+        self._gatekeeper.idle_keys.note_worker(self._lanes.options.served, self._will_claim)
         # After any other error, the poll is repeated on a new connection, without a round.
         with suppress(*STATEMENT_ERRORS):
             if self._gatekeeper.step(self._peers.count):
@@ -124,7 +124,7 @@ class Admitter:
 
     def note_free(self) -> None:
         """Record that a poll has left a slot of this worker free."""
-        self._gatekeeper.note_free(self._lanes.options.served)
+        self._gatekeeper.idle_keys.note_free(self._lanes.options.served)
         self._busy_since.clear()
 
     def _note_claim(self, queue: str) -> None:
@@ -192,5 +192,5 @@ class Admitter:
         if not self.is_active and self._lanes.next_due() is not None:
             # A new blocked job may be hidden behind a delayed one.
             self._paused.renew(max_age=0.0)
-        self._gatekeeper.note_worker(self._lanes.options.served, self._will_claim)
+        self._gatekeeper.idle_keys.note_worker(self._lanes.options.served, self._will_claim)
         return self.is_active and self._gatekeeper.has_work()

@@ -25,8 +25,8 @@ def admit(*free):
     for _ in range(200):
         assert_legal_tickets()
         if free:
-            gatekeeper.note_worker(QueueFilter(free), lambda queue, is_task, due: True)
-            gatekeeper.note_free(QueueFilter(free))
+            gatekeeper.idle_keys.note_worker(QueueFilter(free), lambda queue, is_task, due: True)
+            gatekeeper.idle_keys.note_free(QueueFilter(free))
         if not gatekeeper.has_work([None]):
             return
         gatekeeper.step()

@@ -9,7 +9,8 @@ In reading order:
 - `issuing` and `keys`: the tickets of new jobs.
 - `inbox`: how other transitions report that a job has changed.
 - `reservations`: the keys of jobs that were cancelled while they ran.
-- `gatekeeper`: when a round runs. `sweeps`: the changes that nobody reported.
+- `gatekeeper`, `timer` and `failures`: when a round runs.
+- `sweeps`: the changes that nobody reported.
 - `admission`: a round. Its rules are in `dependencies`, `merging`, `slots` and `slot_pass`.
 - `idle_keys`: jobs that no worker is about to claim give way to other queues.
 - `tracking`: keeps tickets in step with their jobs.

@@ -14,6 +14,7 @@ next in a queue that is only behind is never set aside: otherwise a busy queue w
 from __future__ import annotations
 
 import logging
+import math
 from collections import defaultdict
 from collections.abc import Callable, Collection, Iterable, Mapping
 from dataclasses import dataclass, field
@@ -25,7 +26,7 @@ from django.db import connections
 from django.db.models import Exists, F, OuterRef, Q, Subquery, Value
 
 from ... import sql
-from ...clock import Ahead, Now
+from ...clock import Ahead, Now, monotonic
 from ...fields import KeyField
 from ...indexes import WrittenOut
 from ...models import BLOCKED_TIME, Job, QueueControl, State, Ticket, WorkerProcess
@@ -37,6 +38,8 @@ logger = logging.getLogger("django_nobroker")
 # Seconds for which an admitted job may go unclaimed in any case.
 UNCLAIMED_FOR = 2.0
 SET_ASIDE_FOR = timedelta(seconds=30)
+# Seconds between two searches for idle keys, and at least this many times the last one's duration.
+SEARCH_INTERVAL, SEARCH_REST = 0.5, 20
 # The tier of a queue. Lower ones come first at a key.
 NORMAL, BEHIND, STOPPED, PAUSED = range(4)
 # The gates of tickets that apply until their `check_at`, followed by a queue or a name for the jobs
@@ -191,6 +194,55 @@ def _unclaimed_holders(alias: str) -> sql.Precompiled:
     may_yield = ~Q(kind=Ticket.Kind.UNIQUE, due_at=None) | Exists(jobs.filter(started_at=None))
     holders = contested().using(alias).filter(Exists(jobs), may_yield)
     return sql.Precompiled.of(holders.values_list("gate", "queue", "job"))
+
+
+class IdleKeys:
+    """Searches for idle keys at intervals, on behalf of the workers of one process."""
+
+    def __init__(self, alias: str, size: int) -> None:
+        self._alias = alias
+        self._size = size
+        # The workers that have polled since the last search, by what they serve, and those of them
+        # that have found no job.
+        self._workers: dict[QueueFilter, WillClaim] = {}
+        self._free: set[QueueFilter] = set()
+        # What the next round has to act on, and what the last one did.
+        self.found = self._applied = Idleness()
+        self._search_at = self.settled_at = -math.inf
+        self._warned_of: set[str] = set()
+
+    def note_worker(self, served: QueueFilter, will_claim: WillClaim) -> None:
+        """Remember that this process has a worker for these queues."""
+        self._workers[served] = will_claim
+
+    def note_free(self, served: QueueFilter) -> None:
+        """Remember that a worker for these queues has found fewer jobs than it could run."""
+        self._free.add(served)
+
+    def note_applied(self, idleness: Idleness) -> None:
+        """Record that a round has acted on what a search has found."""
+        if idleness:
+            self.found, self._applied = Idleness(), idleness
+
+    def step(self) -> None:
+        """Search, unless the last search is too recent."""
+        if monotonic() >= self._search_at:
+            self.search()
+
+    def search(self) -> bool:
+        """Search for keys whose holders go unclaimed; return whether there is news."""
+        began, workers, free = monotonic(), self._workers.copy(), self._free.copy()
+        self._workers.clear()
+        self._free.clear()
+        has_settled = began - self.settled_at < UNCLAIMED_FOR
+        search = IdleKeySearch(self._alias, workers, free, has_settled)
+        self.found = search.run(self._size)
+        self._search_at = monotonic() + max(SEARCH_INTERVAL, SEARCH_REST * (monotonic() - began))
+        for queue in sorted(search.unserved - self._warned_of):
+            self._warned_of.add(queue)
+            warn_of_unserved(queue)
+        # If the last round has changed nothing, no waiter can use the keys.
+        return bool(self.found) and self.found != self._applied
 
 
 class IdleKeySearch:

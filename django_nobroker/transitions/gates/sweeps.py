@@ -7,6 +7,7 @@ a time, and returns the jobs that a round has to look at.
 from __future__ import annotations
 
 import math
+from collections import deque
 from collections.abc import Iterable
 from functools import lru_cache
 
@@ -58,14 +59,30 @@ class Sweeper:
     def __init__(self, alias: str, size: int) -> None:
         self.alias = alias
         self._size = size
+        # The jobs that the next round has to look at. Immutable, because threads may share it.
+        self.stale: frozenset[int] = frozenset()
+        # Jobs that have ended without an event, because they had no gates when they were leased.
+        self.ended: deque[int] = deque(maxlen=size)
         self._sweep_at = dict.fromkeys(SWEEPS, -math.inf)
         self._cursors = dict.fromkeys(SWEEPS, 0)
         self._has_orphans = True
         self._line_cursor = 0
         self._forget_at = -math.inf
 
-    def step(self, peers: int) -> set[int]:
-        """Sweep the pages that are due; return their stale jobs. `peers` share the work."""
+    def step(self, peers: int) -> None:
+        """Add to `stale` from the ended jobs and the pages that are due. `peers` share the work."""
+        if not self.stale:
+            self.stale |= self._sweep_due_pages(peers)
+        self.stale |= self._ended_parents()
+
+    def _ended_parents(self) -> set[int]:
+        if not self.ended:
+            return set()
+        ended, self.ended = self.ended, deque(maxlen=self._size)
+        tickets = Ticket.objects.using(self.alias).filter(job__in=list(ended))
+        return set(tickets.values_list("job", flat=True))
+
+    def _sweep_due_pages(self, peers: int) -> set[int]:
         found: set[int] = set()
         for state, interval in SWEEPS.items():
             if (began := monotonic()) >= self._sweep_at[state]:
@@ -77,14 +94,15 @@ class Sweeper:
                 found |= stale | (self._tidy_up() if state is None else set())
         return found
 
-    def first_stale(self, states: Iterable[str | None]) -> set[int]:
-        """Sweep all tickets in these states, up to the first page that has stale jobs."""
+    def find_first(self, states: Iterable[str | None]) -> bool:
+        """Sweep the tickets in these states until a page has stale jobs; return whether one has."""
         stale = self._orphans()
         for state in states:
             cursor = None
             while cursor != 0 and not stale:
                 stale, cursor = self._sweep(state, cursor or 0)
-        return stale
+        self.stale |= stale
+        return bool(stale)
 
     def _reported(self, jobs: set[int]) -> set[int]:
         """Return those of these jobs that have an event, which a round will get to anyway."""
