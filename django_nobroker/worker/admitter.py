@@ -105,8 +105,8 @@ class Admitter:
         """Whether any job has gates, and this worker may run rounds."""
         return self.has_gates and self._paused.refusal is None
 
-    def admit(self) -> None:
-        """Run one round, if it is needed."""
+    def admit(self, *, has_room: bool) -> None:
+        """Run one round, if it is needed. `has_room`: this poll will claim a job."""
         self._note_starts()
         self._admitted, self._admitted_at = {}, monotonic()
         if self.is_active:
@@ -117,7 +117,7 @@ class Admitter:
         self._gatekeeper.idle_keys.note_worker(self._lanes.options.served, self._will_claim)
         # After any other error, the poll is repeated on a new connection, without a round.
         with suppress(*STATEMENT_ERRORS):
-            if self._gatekeeper.step(self._peers.count):
+            if self._gatekeeper.step(self._peers.count, has_room=has_room):
                 # Admitted jobs keep their due times, so only a scan moves the watermarks to them.
                 self._lanes.expire()
                 self._admitted = {entry.id: entry.slots for entry in self._gatekeeper.admitted}

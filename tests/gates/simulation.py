@@ -7,7 +7,8 @@ from unittest import mock
 from django.utils import timezone
 
 from django_nobroker import clock
-from django_nobroker.models import WorkerProcess
+from django_nobroker.models import Ticket, WorkerProcess
+from django_nobroker.worker.completion import Completion
 from tests.support.work import Quiet
 from tests.support.workbench import Bench
 
@@ -33,10 +34,20 @@ class SimulatedWorker:
 
     def poll(self, now):
         """Finish the running job if its time is up, and poll; return the job that starts."""
+        if Ticket.objects.exists():
+            # As the maintenance thread does every second.
+            self.bench.context.admitter.note_gates()
+        ended = []
         if self.running and now >= self.ends_at:
-            self.bench.finish(self.running, seconds=HOUR)
+            if self.running.job.gated:
+                self.bench.finish(self.running, seconds=HOUR)
+            else:
+                # The completer lets the next claim go first.
+                self.bench.claimed_jobs.finish(Completion(self.running, None, HOUR), ended.append)
             self.running = None
-        for claimed in self.bench.claimer.claim():
+        batch = self.bench.claimer.claim()
+        self.bench.completer.settle(ended, self.bench.db)
+        for claimed in batch:
             assert self.running is None and claimed.begin()
             self.running, self.ends_at = claimed, now + claimed.job.payload["seconds"]
             return claimed.job

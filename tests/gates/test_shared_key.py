@@ -12,7 +12,7 @@ from .base import admit
 from .simulation import SimulationMixin
 
 # The seconds of each job that a worker has in a queue of its own, which it serves last.
-IDLE, SHORT, LONG = (), (2,) * 30, (24,)
+IDLE, SHORT, LONG, SEVERAL = (), (2,) * 30, (24,), (10,) * 6
 BACKLOG = (2,) * 6
 H, W = "holder", "waiter"
 
@@ -29,7 +29,7 @@ TABLE = [
     ({H: IDLE, W: IDLE}, [H, W, H, H]),
     ({H: IDLE, W: SHORT}, [H, W, H, H]),
     ({H: IDLE, W: LONG}, [H, H, H, H]),
-    ({H: SHORT, W: IDLE}, [H, W, H, W]),
+    ({H: SHORT, W: IDLE}, [H, W, H, H]),
     ({H: SHORT, W: SHORT}, [H, W, H, H]),
     ({H: SHORT, W: LONG}, [H, H, H, H]),
     ({H: LONG, W: IDLE}, [H, W, H, W]),
@@ -38,6 +38,13 @@ TABLE = [
     ({H: IDLE, "waiter holder": IDLE}, [H, W, H, H]),
     ({H: IDLE, "waiter holder": SHORT}, [H, W, H, H]),
     ({H: IDLE, "waiter holder": LONG}, [H, H, H, H]),
+    ({"holder waiter": SEVERAL}, [H, W, H, H]),
+    ({"waiter holder": SEVERAL}, [H, W, H, W]),
+    ({H: IDLE, W: SEVERAL}, [H, W, H, H]),
+    ({H: SHORT, W: SEVERAL}, [H, W, H, H]),
+    ({H: SEVERAL, W: IDLE}, [H, W, H, W]),
+    ({H: SEVERAL, W: SEVERAL}, [H, W, H, H]),
+    ({H: IDLE, "waiter holder": SEVERAL}, [H, W, H, H]),
 ]
 
 

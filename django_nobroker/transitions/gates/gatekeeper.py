@@ -51,7 +51,6 @@ class Gatekeeper:
 
     def note_settled(self, jobs: Iterable[Job]) -> None:
         """Remember jobs that have ended. One without gates may have become a parent meanwhile."""
-        self.idle_keys.settled_at = monotonic()
         for job in jobs:
             if job.gated:
                 self._has_events = self._polls
@@ -64,16 +63,16 @@ class Gatekeeper:
         while retry_on_conflict(self.alias, self.step) and self.due_at <= monotonic() < until:
             pass
 
-    def step(self, peers: int = 1) -> bool:
+    def step(self, peers: int = 1, *, has_room: bool = True) -> bool:
         """Run a round if one is needed; return whether one was. `peers` share the sweeping.
 
-        After a failure it does nothing for a while. Errors of the database are also raised,
-        because the connection may be broken.
+        `has_room`: the caller claims a job next. After a failure it does nothing for a while.
+        Errors of the database are also raised, because the connection may be broken.
         """
         if (began := monotonic()) < self._failures.retry_at:
             return False
         try:
-            was_needed = self._step(peers)
+            was_needed = self._step(peers, has_room)
         except Exception as error:
             self._failures.add(error, monotonic() - began)
             if isinstance(error, Error):
@@ -82,9 +81,9 @@ class Gatekeeper:
         self._failures.count = 0
         return was_needed
 
-    def _step(self, peers: int) -> bool:
+    def _step(self, peers: int, has_room: bool) -> bool:
         self._sweeper.step(peers)
-        self.idle_keys.step()
+        self.idle_keys.step(has_room=has_room)
         if self._sweeper.stale or self._starts or self.idle_keys.found or self._has_events:
             self.timer.look_back()
         elif not self.timer.check():
@@ -114,4 +113,4 @@ class Gatekeeper:
             return False
         if self._sweeper.stale or self.timer.seconds_to_next() <= 0:
             return True
-        return self._sweeper.find_first(states) or self.idle_keys.search()
+        return self._sweeper.find_first(states) or self.idle_keys.search(has_room=True)

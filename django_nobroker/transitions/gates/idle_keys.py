@@ -208,7 +208,10 @@ class IdleKeys:
         self._free: set[QueueFilter] = set()
         # What the next round has to act on, and what the last one did.
         self.found = self._applied = Idleness()
-        self._search_at = self.settled_at = -math.inf
+        # When to search next in a poll without and with room for a job. The searches during a long
+        # job must not put off the one before the next claim.
+        self._search_at = {False: -math.inf, True: -math.inf}
+        self._had_room = False
         self._warned_of: set[str] = set()
 
     def note_worker(self, served: QueueFilter, will_claim: WillClaim) -> None:
@@ -224,20 +227,24 @@ class IdleKeys:
         if idleness:
             self.found, self._applied = Idleness(), idleness
 
-    def step(self) -> None:
-        """Search, unless the last search is too recent."""
-        if monotonic() >= self._search_at:
-            self.search()
+    def step(self, *, has_room: bool) -> None:
+        """Search, unless the last search is too recent. `has_room`: a claim follows at once."""
+        # A key that was meant for a claim would be idle if that claim is over.
+        is_outdated = self.found and self._had_room and not has_room
+        if is_outdated:
+            self._search_at[True] = -math.inf
+        if is_outdated or monotonic() >= self._search_at[has_room]:
+            self.search(has_room=has_room)
 
-    def search(self) -> bool:
+    def search(self, *, has_room: bool) -> bool:
         """Search for keys whose holders go unclaimed; return whether there is news."""
         began, workers, free = monotonic(), self._workers.copy(), self._free.copy()
         self._workers.clear()
         self._free.clear()
-        has_settled = began - self.settled_at < UNCLAIMED_FOR
-        search = IdleKeySearch(self._alias, workers, free, has_settled)
-        self.found = search.run(self._size)
-        self._search_at = monotonic() + max(SEARCH_INTERVAL, SEARCH_REST * (monotonic() - began))
+        search = IdleKeySearch(self._alias, workers, free, has_room)
+        self.found, self._had_room = search.run(self._size), has_room
+        rest = max(SEARCH_INTERVAL, SEARCH_REST * (monotonic() - began))
+        self._search_at[False] = self._search_at[has_room] = monotonic() + rest
         for queue in sorted(search.unserved - self._warned_of):
             self._warned_of.add(queue)
             warn_of_unserved(queue)
@@ -253,18 +260,18 @@ class IdleKeySearch:
         alias: str,
         workers: Mapping[QueueFilter, WillClaim],
         free: Iterable[QueueFilter],
-        has_settled: bool,
+        has_room: bool,
     ) -> None:
         """`workers` are those of this process, by what they serve. Some of them are `free`.
 
-        `has_settled`: they have just finished a job, and so are about to claim another.
+        `has_room`: they claim a job right after the round.
         """
         self._alias = alias
         self._connection = connections[alias]
         self._dialect = sql.dialect(self._connection)
         self._workers = workers
         self._free = free
-        self._has_settled = has_settled
+        self._has_room = has_room
         self._tiers = defaultdict(lambda: NORMAL, _read_markers(alias)[0])
         self._lanes = self._dialect.lanes(self._connection, None)
         self._found = Idleness()
@@ -317,16 +324,14 @@ class IdleKeySearch:
         self._set_aside(others - working if working else set(), STOPPED)
 
     def _claims_soon(self, queue: str, holder: str) -> bool:
-        """Return whether a busy worker is likely to claim from `queue` before `holder` moves on.
+        """Return whether a busy worker will claim from `queue` before `holder` moves on.
 
         Any other may be in a job that takes hours, during which the key would be idle.
         """
-        if self._has_settled and any(served.serves(queue) for served in self._workers):
+        if self._has_room and any(served.serves(queue) for served in self._workers):
             return True
         of_holder = [served for served in (*self._workers, *self._served) if served.serves(holder)]
-        if of_holder and all(served.serves(queue) for served in of_holder):
-            return True
-        return any(served.serves(queue) for served in self._claiming)
+        return bool(of_holder) and all(served.serves(queue) for served in of_holder)
 
     def _set_aside(self, queues: set[str], tier: int) -> None:
         self._found.queues |= {one: tier for one in queues if self._tiers[one] < tier}
@@ -384,14 +389,6 @@ class IdleKeySearch:
         leased = Job.objects.using(self._alias).filter(WrittenOut("state", (State.LEASED,)))
         rows = leased.filter(lease_expires_at__gt=Now()).values_list("queue", "task")
         return {(queue, bool(task)) for queue, task in rows.order_by().distinct()}
-
-    @cached_property
-    def _claiming(self) -> list[QueueFilter]:
-        """What the workers serve that have just leased a job."""
-        leased = Job.objects.using(self._alias).filter(WrittenOut("state", (State.LEASED,)))
-        recent = leased.filter(leased_at__gt=Ahead(-UNCLAIMED_FOR)).order_by()
-        names = list(recent.values_list("leased_by", flat=True).distinct())
-        return WorkerProcess.objects.using(self._alias).filter(identity__in=names).up().served()
 
     @cached_property
     def _served(self) -> list[QueueFilter]:

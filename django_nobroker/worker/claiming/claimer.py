@@ -71,8 +71,10 @@ class Claimer:
         claimed_jobs, admitter = self._claimed_jobs, self._context.admitter
         claimed_jobs.begin_poll()
         self.leases.begin_poll()
-        admitter.admit()
-        room, delayed = self.room(), self._context.peers.take_delayed()
+        delayed, has_room = self._context.peers.take_delayed(), self.room() > 0
+        admitter.admit(has_room=has_room)
+        # A slot that has come free during the round is left to the next poll, which it has woken.
+        room = self.room() if has_room else 0
         # Stop at a job that needs a free slot: one from a later lane would take that slot.
         with suppress(NeedsFreeSlot):
             if room and not self.leases.continue_backlog(room):
