@@ -35,8 +35,9 @@ from ..values import metadata, payloads
 from ..values.arguments import Expires, checked_expires, checked_time, seconds_of, whole_number
 from ..values.keys import checked_key, subject_of
 from .conflicts import despite_cursor, retry_on_conflict
+from .gates.inbox import are_blocked
 from .gates.issuing import Issuer, resolve
-from .notifications import announce, lane_name
+from .notifications import GATES, announce, lane_name
 
 if TYPE_CHECKING:
     from ..tasks.framework import Task
@@ -262,8 +263,13 @@ def _insert(
     connection: BaseDatabaseWrapper, options: EnqueueOptions, new: sql.NewJobs, texts: list[str]
 ) -> list[Job]:
     jobs = sql.dialect(connection).insert(connection, new, texts)
-    announce(connection, [options.notification])
+    _announce(connection, options, new)
     return jobs
+
+
+def _announce(connection: BaseDatabaseWrapper, options: EnqueueOptions, new: sql.NewJobs) -> None:
+    needs_round = "gated" in new.columns and are_blocked(new)
+    announce(connection, [options.queue + GATES if needs_round else options.notification])
 
 
 def _insert_and_load_times(
@@ -325,7 +331,7 @@ def _insert_keyed(
     alias = connection.alias
     for _ in range(MAX_TRIES):
         if created := _try_key(connection, new, texts[0]):
-            announce(connection, [options.notification])
+            _announce(connection, options, new)
             return [created]
         if found := _existing(alias, options):
             return [found]

@@ -7,6 +7,9 @@ time.
 A notification names a queue, `mail`, or a lane of it, `mail:0`, and has a random number, which
 decides which worker polls first: `mail:0 4711`. A worker that finds the lane empty repeats it as
 `mail:0 4711 empty`, so that the others needn't poll.
+
+Gates have two more names: `mail:gates` asks for a round, and `mail:admitted` follows a round that
+has made jobs due. Earlier releases read both as `mail`.
 """
 
 from __future__ import annotations
@@ -33,6 +36,7 @@ MAX_NAMES = 10_000
 # Stands for every queue; it is not a valid queue name.
 EVERY_QUEUE = "*"
 EMPTY = " empty"
+GATES, ADMITTED = ":gates", ":admitted"
 ATTRIBUTE = "_nobroker_notification"
 # Upper bound of the random numbers: far more than there are workers.
 NUMBERS = 100_000

@@ -94,7 +94,8 @@ class Admitter:
     @property
     def has_gates(self) -> bool:
         """Whether any job has gates, according to the queue controls or a job seen since."""
-        return self._paused.controls.has_gates or self._gates_seen_at > self._paused.read_at
+        seen_at = max(self._gates_seen_at, self._peers.gates_heard_at)
+        return self._paused.controls.has_gates or seen_at > self._paused.read_at
 
     def note_gates(self) -> None:
         """Record that some job has gates. From any thread."""

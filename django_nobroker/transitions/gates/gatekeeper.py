@@ -14,7 +14,7 @@ from .changes import Entry
 from .failures import Failures
 from .idle_keys import IdleKeys
 from .sweeps import Sweeper
-from .timer import RoundTimer
+from .timer import STANDBY, RoundTimer
 
 # Seconds until the next try while another process runs a round.
 LOCKED_INTERVAL = 0.01
@@ -84,13 +84,20 @@ class Gatekeeper:
     def _step(self, peers: int, has_room: bool) -> bool:
         self._sweeper.step(peers)
         self.idle_keys.step(has_room=has_room)
-        if self._sweeper.stale or self._starts or self.idle_keys.found or self._has_events:
+        if self._has_findings or self._has_events:
             self.timer.look_back()
         elif not self.timer.check():
             return False
         has_run = self._run_round()
-        self.timer.due_at = monotonic() + (0 if has_run else LOCKED_INTERVAL)
+        # The process that has the lock checks for more work after its round.
+        wait = LOCKED_INTERVAL if self._has_findings else STANDBY
+        self.timer.due_at = monotonic() + (0 if has_run else wait)
         return True
+
+    @property
+    def _has_findings(self) -> bool:
+        """Whether this process knows of work that no due ticket shows."""
+        return bool(self._sweeper.stale or self._starts or self.idle_keys.found)
 
     def _run_round(self) -> bool:
         """Run a round with what this process has found; return False if another one is running."""

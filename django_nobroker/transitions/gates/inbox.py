@@ -19,7 +19,7 @@ from ...clock import Now
 from ...models import BLOCKED_OFFSET, BLOCKED_TIME, FENCE_LIMIT, SETTLED, Job, State, Ticket
 from ...values.arguments import CENTURY, EARLIEST
 from ..moves import ENDINGS, RELEASE, RESCHEDULE, SNOOZE, Outcome
-from ..notifications import announce
+from ..notifications import GATES, announce
 from . import reservations
 
 # The `gated` column of some jobs, by id.
@@ -37,6 +37,13 @@ def blocked_delay(seconds: float) -> float:
 def blocked_time(due: datetime) -> datetime:
     """Return the `available_at` that blocks a job which is due at this time."""
     return EARLIEST + min(due - EARLIEST, timedelta(seconds=MAX_DELAY)) + BLOCKED_OFFSET
+
+
+def are_blocked(new: sql.NewJobs) -> bool:
+    """Return whether new jobs have a blocked time or delay."""
+    if new.run_after is not None:
+        return new.run_after >= BLOCKED_TIME
+    return new.delay >= BLOCKED_OFFSET.total_seconds()
 
 
 def load_slots(alias: str, jobs: Iterable[Job]) -> None:
@@ -98,7 +105,7 @@ def settled(alias: str, outcomes: Sequence[Outcome]) -> None:
     # These jobs are about to be deleted, before a round can copy their results.
     for pk in _with_tickets(alias, results, [Ticket.Kind.MEMBER]) if results else ():
         _event(pk, state, result=results[pk]).save(using=alias)
-    announce(connection, {each.job.queue for each in outcomes})
+    announce(connection, {each.job.queue + GATES for each in outcomes})
 
 
 def operate(alias: str, gated: Gated, change: Callable[[list[int]], int], locked: list[int]) -> int:

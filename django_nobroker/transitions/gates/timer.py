@@ -19,6 +19,8 @@ from ...values.arguments import EARLIEST
 # searches from a little before the last one it has found, and only now and then from the beginning.
 LOOK_BACK = timedelta(seconds=0.5)
 SEARCH_ALL_INTERVAL = 0.5
+# Seconds after which a worker checks on a round that it has left to another process.
+STANDBY = 0.025
 
 _TIME: Any = UTCDateTimeField()
 

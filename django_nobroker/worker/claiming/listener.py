@@ -209,7 +209,8 @@ def choose_listener(context: Context) -> BaseListener:
     connection = connections[context.alias]
     dialect = sql.dialect(connection)
     if dialect.can_listen(connection) and conf.current().notify:
-        pending = PendingNotifications(context.options.serves, context.peers)
+        options = context.options
+        pending = PendingNotifications(options.serves, context.peers, options.poll_interval)
         return Listener(context.alias, pending, context.poll_now, context.shared)
     if dialect.has_data_version:
         claimed_jobs, peers = context.claimed_jobs, context.peers

@@ -6,6 +6,9 @@ scans the lanes. The first of them to find the lane empty calls the notification
 
 So a job that is one of few costs one more poll, whatever the number of workers. If nobody calls a
 notification off, as in a burst or when workers are busy or dead, every worker polls.
+
+Only one round runs at a time, and a busy worker runs it too. So only the first worker follows a
+notification that asks for a round, and the second stands by. The others have their regular polls.
 """
 
 from __future__ import annotations
@@ -16,7 +19,11 @@ from collections.abc import Callable, Iterable
 from typing import NamedTuple
 
 from ...clock import monotonic
-from ...transitions.notifications import EMPTY, EVERY_QUEUE, MIN_INTERVAL, JobNotification
+from ...transitions.gates.timer import STANDBY
+from ...transitions.notifications import EMPTY, EVERY_QUEUE, GATES, MIN_INTERVAL, JobNotification
+
+# Every worker polls within this many seconds of a request for a round, whatever its poll interval.
+LONGEST_DELAY = 1.0
 
 
 class Peers:
@@ -26,6 +33,8 @@ class Peers:
         self.update(count, index)
         # The notifications that the next poll follows after a delay. A busy worker forgets them.
         self.delayed: deque[JobNotification] = deque(maxlen=100)
+        # When any of them was last asked for a round, which shows that some job has gates.
+        self.gates_heard_at = -math.inf
 
     def update(self, count: int, index: int) -> None:
         """Set how many workers there are, this one included, and how many come before it."""
@@ -43,13 +52,17 @@ class Peers:
         """Whether there are other workers."""
         return self._place[0] > 1
 
+    def position(self, number: int) -> int:
+        """Return how many workers come before this one for a notification."""
+        count, index = self._place
+        return (index - number) % count
+
     def delay(self, number: int) -> float:
         """Return the seconds that this worker waits before it follows a notification.
 
         The second worker waits for the jobs that the sender's rate limit has left unannounced.
         """
-        count, index = self._place
-        position = (index - number) % count
+        position = self.position(number)
         return MIN_INTERVAL * (1 + math.log(position)) if position else 0.0
 
     def take_delayed(self) -> list[JobNotification]:
@@ -65,8 +78,11 @@ class _Pending(NamedTuple):
 class PendingNotifications:
     """Received notifications, each held until this worker's delay is over, or it is called off."""
 
-    def __init__(self, serves: Callable[[str], bool], peers: Peers) -> None:
+    def __init__(
+        self, serves: Callable[[str], bool], peers: Peers, poll_interval: float | None = None
+    ) -> None:
         self._serves = serves
+        self._polls_rarely = (poll_interval or 0.0) > LONGEST_DELAY
         self._peers = peers
         self._clock = monotonic
         self._pending: dict[JobNotification, _Pending] = {}
@@ -79,7 +95,17 @@ class PendingNotifications:
             if text.endswith(EMPTY):
                 self._pending.pop(one, None)
             elif one.name == EVERY_QUEUE or self._serves(one.queue):
-                self._pending[one] = _Pending(self._clock(), self._peers.delay(one.number))
+                self._hold(one)
+
+    def _hold(self, one: JobNotification) -> None:
+        if not one.name.endswith(GATES):
+            self._pending[one] = _Pending(self._clock(), self._peers.delay(one.number))
+            return
+        self._peers.gates_heard_at = self._clock()
+        if (position := self._peers.position(one.number)) < 2:
+            self._pending[one] = _Pending(self._clock(), position * STANDBY)
+        elif self._polls_rarely:
+            self._pending[one] = _Pending(self._clock(), LONGEST_DELAY)
 
     def seconds_to_next(self, most: float) -> float:
         """Return the seconds until one is due, up to `most`."""
