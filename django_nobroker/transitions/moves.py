@@ -208,6 +208,8 @@ class Outcome:
     follow_up: Callable[[], object] | None = None
     # Whether it writes an Attempt for its failure.
     has_attempt: bool = False
+    # Whether to ask the workers for a round if the job has gates. If not, the caller runs it.
+    asks_for_round: bool = True
 
 
 @lru_cache

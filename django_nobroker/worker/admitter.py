@@ -9,17 +9,20 @@ import math
 from collections.abc import Callable, Collection, Sequence
 from contextlib import suppress
 
+from django.db import connections
+
 from .. import tasks
 from ..clock import monotonic
 from ..models import Job, Ticket
 from ..transitions.gates import controls, inbox
 from ..transitions.gates.gatekeeper import Gatekeeper
+from ..transitions.notifications import EVERY_QUEUE, announce
 from .claimed import ClaimedJob, Phase
 from .claiming.lanes import Lanes
 from .claiming.paused import PausedQueues
 from .claiming.peers import Peers
 from .execution.handlers import Handlers
-from .runtime.connection import STATEMENT_ERRORS
+from .runtime.connection import STATEMENT_ERRORS, Unreachable, WorkerConnection
 
 # Seconds between two checks for paused keys while claimed jobs wait for a runner.
 WATCH_EVERY = 0.02
@@ -122,6 +125,17 @@ class Admitter:
                 # Admitted jobs keep their due times, so only a scan moves the watermarks to them.
                 self._lanes.expire()
                 self._admitted = {entry.id: entry.slots for entry in self._gatekeeper.admitted}
+
+    def announce(self, claimed: Sequence[ClaimedJob]) -> None:
+        """Notify other workers of the jobs that this poll has admitted but not claimed."""
+        self._gatekeeper.announce(one.job for one in claimed)
+
+    def hand_over(self, db: WorkerConnection) -> None:
+        """Ask other workers for the round that this one won't run, because it is stopping."""
+        if self._gatekeeper.has_events:
+            self._gatekeeper.has_events = False
+            with suppress(Unreachable):
+                db.run(lambda: announce(connections[self._alias], [EVERY_QUEUE]))
 
     def note_free(self) -> None:
         """Record that a poll has left a slot of this worker free."""

@@ -162,6 +162,8 @@ class Completer:
             with contextlib.suppress(Unreachable):
                 before = db.run(lambda: settle.interruptions(self._alias, interrupted))
         decide(group, before)
+        for one in group:
+            one.outcome.asks_for_round = False
         self._write(group, db)
 
     def _write(self, group: Sequence[Completion], db: WorkerConnection) -> None:
@@ -190,6 +192,8 @@ class Completer:
         self._context.admitter.note_settled(
             [one.job for one in ended if not one.is_lost or one.job.gated]
         )
+        if self._context.is_stopping:
+            self._context.admitter.hand_over(db)
         self._claimed_jobs.remove([one.claimed for one in ended + refused])
         made = {one.move for one in settled}
         if successors or not made.isdisjoint(BACK_TO_READY):

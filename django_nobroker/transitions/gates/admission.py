@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Callable, Collection
 from datetime import datetime
 from functools import lru_cache
-from typing import Any
+from typing import Any, NamedTuple
 
 from django.conf import settings
 from django.db import connections
@@ -46,31 +46,35 @@ SLOT_PASSES = 3
 _DUE_COLUMNS = ("id", "job", "gate", "kind", "slots", "period", "state", "held_for")
 
 
+class Admissions(NamedTuple):
+    """The result of a round."""
+
+    # The jobs that it has left ready for a claim.
+    jobs: list[Entry]
+    # See `Changes.notifications`. The caller sends those of the jobs that it doesn't claim.
+    notifications: dict[int, str]
+
+
 def run_round(
     alias: str,
     ids: Collection[int] = (),
     starts: Starts | None = None,
     idleness: Idleness | None = None,
     since: datetime = EARLIEST,
-    admitted: list[Entry] | None = None,
     ignore_rates: bool = False,
-) -> bool:
-    """Run a round for the tickets due `since`, and these jobs; return False if one is running.
-
-    The jobs that it leaves ready for a claim are added to `admitted`.
-    """
+) -> Admissions | None:
+    """Run a round for the tickets due `since`, and these jobs; return None if one is running."""
     connection, idleness = connections[alias], idleness or Idleness()
     with sql.dialect(connection).short_transaction(connection):
         if (locked := _lock(alias)) is None:
-            return False
+            return None
         now, has_aside = locked
         changes = Changes(alias, now, ignore_rates=ignore_rates)
         aside = read_aside(alias, idleness) if has_aside or idleness else Aside()
         tracker = Tracker(changes, ROUND_SIZE, starts or {}, aside)
         AdmissionRound(tracker, since).run(ids, idleness)
-    if admitted is not None:
-        admitted += [entry for entry in tracker.entries.values() if entry.is_admitted]
-    return True
+    jobs = [entry for entry in tracker.entries.values() if entry.is_admitted]
+    return Admissions(jobs, changes.notifications)
 
 
 def _lock(alias: str) -> tuple[datetime, bool] | None:

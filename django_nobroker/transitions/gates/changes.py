@@ -17,7 +17,7 @@ from ...clock import monotonic
 from ...models import BLOCKED_OFFSET, BLOCKED_TIME, UNFINISHED, Job, State, Ticket
 from .. import endings
 from ..moves import AMEND, PLACE
-from ..notifications import announce
+from ..notifications import ADMITTED
 from .inbox import blocked_time
 
 COLUMNS = (
@@ -126,6 +126,8 @@ class Changes:
         self.is_partial = False
         # The jobs that this round has merged, each with the job that runs in its place.
         self.merged: dict[int, int] = {}
+        # The jobs that this round has admitted or moved, each with the name to notify of.
+        self.notifications: dict[int, str] = {}
         self._reset()
 
     def _reset(self) -> None:
@@ -308,8 +310,10 @@ class Changes:
             self.dialect.move(self.connection, AMEND, rows)
         if rows := [(one.id, one.fence, self._text(one.available_at)) for one in self._placed]:
             self.dialect.move(self.connection, PLACE, rows)
-        if queues := {one.queue for one in self._placed | self._amended if not one.is_blocked}:
-            announce(self.connection, queues)
+        for one in self._placed | self._amended:
+            if not one.is_blocked:
+                is_due = one.available_at <= self.now
+                self.notifications[one.id] = one.queue + ADMITTED if is_due else one.queue
         if self._dropped:
             endings.drop(self.alias, self._dropped)
 

@@ -4,11 +4,12 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
-from django.db import Error
+from django.db import Error, connections
 
 from ...clock import monotonic
 from ...models import Job, Ticket
 from ..conflicts import retry_on_conflict
+from ..notifications import announce
 from .admission import ROUND_SIZE, run_round
 from .changes import Entry
 from .failures import Failures
@@ -26,14 +27,15 @@ class Gatekeeper:
     """Runs the rounds of one worker, or of a process that leases by hand. Threads can share one."""
 
     def __init__(self, alias: str, *, polls: bool = False, ignore_rates: bool = False) -> None:
-        """`polls`: `step` is called again by `due_at`, so it may leave a search to a later call."""
+        """`polls`: for a worker, which calls `announce` after a step, and `step` by `due_at`."""
         self.alias = alias
         self._polls = polls
         self._ignore_rates = ignore_rates
         # Whether this process has reported an event since its last round.
-        self._has_events = False
+        self.has_events = False
         # The jobs that the last round has left ready for a claim.
         self.admitted: list[Entry] = []
+        self._unannounced: dict[int, str] = {}
         self._starts: dict[tuple[int, int], float] = {}
         self.timer = RoundTimer(alias, polls=polls)
         self.idle_keys = IdleKeys(alias, ROUND_SIZE)
@@ -53,7 +55,7 @@ class Gatekeeper:
         """Remember jobs that have ended. One without gates may have become a parent meanwhile."""
         for job in jobs:
             if job.gated:
-                self._has_events = self._polls
+                self.has_events = self._polls
             else:
                 self._sweeper.ended.append(job.id)
 
@@ -84,7 +86,7 @@ class Gatekeeper:
     def _step(self, peers: int, has_room: bool) -> bool:
         self._sweeper.step(peers)
         self.idle_keys.step(has_room=has_room)
-        if self._has_findings or self._has_events:
+        if self._has_findings or self.has_events:
             self.timer.look_back()
         elif not self.timer.check():
             return False
@@ -102,16 +104,28 @@ class Gatekeeper:
     def _run_round(self) -> bool:
         """Run a round with what this process has found; return False if another one is running."""
         stale, starts, idleness = self._sweeper.stale, self._starts.copy(), self.idle_keys.found
-        self._has_events, self.admitted = False, []
-        if not run_round(
-            self.alias, stale, starts, idleness, self.timer.since, self.admitted, self._ignore_rates
-        ):
+        self.has_events, self.admitted = False, []
+        done = run_round(self.alias, stale, starts, idleness, self.timer.since, self._ignore_rates)
+        if done is None:
             return False
+        self.admitted = done.jobs
+        if self._polls:
+            self._unannounced |= done.notifications
+        elif done.notifications:
+            announce(connections[self.alias], set(done.notifications.values()))
         self._sweeper.stale -= stale
         self.idle_keys.note_applied(idleness)
         for key in starts:
             self._starts.pop(key, None)
         return True
+
+    def announce(self, claimed: Iterable[Job]) -> None:
+        """Notify other workers of the admitted jobs that this one hasn't claimed."""
+        left, self._unannounced = self._unannounced, {}
+        for job in claimed if left else ():
+            left.pop(job.id, None)
+        if left:
+            announce(connections[self.alias], set(left.values()))
 
     def has_work(self, states: Iterable[str | None] = BLOCKING) -> bool:
         """Return whether a round is needed now, after sweeping all tickets in these states."""

@@ -105,7 +105,8 @@ def settled(alias: str, outcomes: Sequence[Outcome]) -> None:
     # These jobs are about to be deleted, before a round can copy their results.
     for pk in _with_tickets(alias, results, [Ticket.Kind.MEMBER]) if results else ():
         _event(pk, state, result=results[pk]).save(using=alias)
-    announce(connection, {each.job.queue + GATES for each in outcomes})
+    if names := {each.job.queue + GATES for each in outcomes if each.asks_for_round}:
+        announce(connection, names)
 
 
 def operate(alias: str, gated: Gated, change: Callable[[list[int]], int], locked: list[int]) -> int:

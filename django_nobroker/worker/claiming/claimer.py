@@ -10,7 +10,7 @@ from collections.abc import Callable, Sequence
 from contextlib import suppress
 
 from ...consuming.leasing import lease_lanes
-from ...transitions.notifications import JobNotification, call_off, lane_of
+from ...transitions.notifications import ADMITTED, JobNotification, call_off, lane_of
 from ..claimed import ClaimedJob
 from ..context import Context
 from ..dispatcher import SignalDispatcher
@@ -61,6 +61,7 @@ class Claimer:
                 self.pace.speed_up()
             if not (self._may_find_more or has_new_handler):
                 self.wait()
+        context.admitter.hand_over(db)
         db.close()
 
     def claim(self) -> list[ClaimedJob]:
@@ -82,6 +83,7 @@ class Claimer:
             claimed_jobs.end_poll()
         if room and claimed_jobs.unfinished < self._context.options.concurrency:
             admitter.note_free()
+        admitter.announce(claimed_jobs.new)
         admitter.watch(claimed_jobs.new)
         self._may_find_more = 0 < room <= len(claimed_jobs.new)
         return claimed_jobs.take_new()
@@ -95,11 +97,13 @@ class Claimer:
             self.lanes.expire()
 
     def _is_drained(self, notification: JobNotification) -> bool:
-        """Return whether other workers would find nothing in the lane that it names."""
-        lane = lane_of(notification.name)
-        if lane is None or lane.queue in self._context.paused:
+        """Return whether other workers would find nothing in the lane or queue that it names."""
+        if notification.queue in self._context.paused:
             return False
-        return self.lanes.is_drained(lane)
+        if notification.name.endswith(ADMITTED):
+            return self.lanes.is_drained(notification.queue)
+        lane = lane_of(notification.name)
+        return lane is not None and self.lanes.is_drained(lane)
 
     def room(self) -> int:
         """Return how many jobs to lease now: for the free slots, and some to prefetch."""

@@ -73,10 +73,10 @@ class Lanes:
             lane for lane in self._due() if lane in named or not self._is_skipped(lane)
         )
 
-    def is_drained(self, lane: Lane) -> bool:
-        """Return whether a lane has no due or blocked job, according to a full scan."""
+    def is_drained(self, where: Lane | str) -> bool:
+        """Return whether a lane or a whole queue has no due job, according to a full scan."""
         return self._cache.again_at is None and not any(
-            one == lane and (one.due_in <= MARGIN or one.is_blocked) for one in self._lanes
+            where in (one, one.queue) and one.due_in <= MARGIN for one in self._lanes
         )
 
     def first(self) -> Lane | None:

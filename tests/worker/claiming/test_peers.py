@@ -7,8 +7,9 @@ from django.test import SimpleTestCase, TestCase
 
 from django_nobroker import Queue, sql
 from django_nobroker.transitions import EVERY_QUEUE, JobNotification
+from django_nobroker.transitions.gates.timer import STANDBY
 from django_nobroker.transitions.notifications import MIN_INTERVAL
-from django_nobroker.worker.claiming.peers import Peers, PendingNotifications
+from django_nobroker.worker.claiming.peers import LONGEST_DELAY, Peers, PendingNotifications
 from tests.support.work import Quiet
 from tests.support.workbench import Bench
 
@@ -76,6 +77,16 @@ class PendingNotificationsTests(SimpleTestCase):
         self.clock.now += 1.0
         self.assertEqual(self.pending.pop_due(), ["mail:5", "mail:7"])
 
+    def test_one_worker_follows_a_request_for_a_round_and_one_stands_by(self):
+        for interval, others in ((None, 9.0), (60.0, LONGEST_DELAY)):
+            delays = []
+            for index in range(4):
+                pending = PendingNotifications(bool, Peers(4, index), interval)
+                pending._clock = self.clock
+                pending.add(["mail:gates 0"])
+                delays.append(round(pending.seconds_to_next(9.0), 6))
+            self.assertEqual(delays, [0.0, STANDBY, others, others])
+
     def test_malformed_notifications_are_ignored(self):
         self.pending.add(["", " ", "mail", "mail:0", "mail:0 soon", "?ab12", f"mail {'9' * 7000}"])
         self.assertEqual(self.pending.pop_due(), [])
@@ -106,9 +117,18 @@ class CallOffTests(Quiet, TestCase):
         Queue().enqueue(1)
         self.assertEqual(self.follow(Bench(None)), (0, []))
 
-    def test_blocked_job_is_not_called_off(self):
-        Queue().enqueue(1, after=Queue("other").enqueue(1))
-        self.assertEqual(self.follow(Bench(queues=["default"])), (0, []))
+    def test_worker_that_calls_off_a_blocked_job_runs_its_round_at_once(self):
+        # Release 0.8 names the lane of a gated job.
+        bench = Bench()
+        Queue().enqueue(1, ordered="key")
+        self.assertEqual(self.follow(bench), (0, ["default:0 7 empty"]))
+        self.assertEqual(bench.claimer.pace.next_wait(), 0)
+        self.assertEqual(len(bench.claimer.claim()), 1)
+
+    def test_admission_is_called_off_only_if_no_lane_of_its_queue_is_due(self):
+        Queue().enqueue(1, priority=5)
+        self.assertEqual(self.follow(name="default:admitted"), (1, []))
+        self.assertEqual(self.follow(name="default:admitted"), (0, ["default:admitted 7 empty"]))
 
     def test_paused_queue_is_not_called_off(self):
         Queue().enqueue(1)
