@@ -54,6 +54,7 @@ from .tickets import (
     read_waiters,
     update_tickets,
     waiting_queues,
+    with_tickets,
 )
 
 __all__ = [
@@ -112,6 +113,7 @@ __all__ = [
     "update_tickets",
     "waiting_queues",
     "with_key_anywhere",
+    "with_tickets",
 ]
 
 _PLAIN = Dialect()

@@ -85,6 +85,14 @@ def read_tickets(
     return select_instances(connection, Ticket, _TICKET_FIELDS, clauses, params)
 
 
+def with_tickets(
+    dialect: Dialect, connection: BaseDatabaseWrapper, jobs: Iterable[int]
+) -> set[int]:
+    """Return those of these jobs that have a ticket."""
+    condition, params = dialect.one_of("job", jobs)
+    return {job for (job,) in select(connection, Ticket, ("job",), f" WHERE {condition}", params)}
+
+
 def read_due(
     connection: BaseDatabaseWrapper,
     names: tuple[str, ...],

@@ -109,6 +109,15 @@ class Admitter:
         """Whether any job has gates, and this worker may run rounds."""
         return self.has_gates and self._paused.refusal is None
 
+    def request(self) -> None:
+        """Have the next poll check for a round, even if it has no room. From any thread."""
+        self._gatekeeper.timer.request()
+
+    @property
+    def has_admitted(self) -> bool:
+        """Whether this poll's round has left jobs ready for a claim."""
+        return bool(self._admitted)
+
     def admit(self, *, has_room: bool) -> None:
         """Run one round, if it is needed. `has_room`: this poll will claim a job."""
         self._note_starts()

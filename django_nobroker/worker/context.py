@@ -65,6 +65,7 @@ class Context:
         """Have the claimer poll at once: jobs are ready, in the given lanes or in any."""
         self.lanes.expire()
         self.lanes.notify(lanes)
+        self.admitter.request()
         self.work_event.wake()
 
     def stop(self, *, at_once: bool = False) -> None:

@@ -14,6 +14,7 @@ from django.test import TestCase, TransactionTestCase
 from django_nobroker import Queue, sql
 from django_nobroker.consuming.leasing import controls_query, read_controls
 from django_nobroker.transitions import settle, sweep
+from django_nobroker.transitions.gates.timer import RoundTimer
 from tests.support.preparing import as_worker, needs_preparing, prepared, rows
 
 from .hot import EXPIRY, SIZES, SMALL
@@ -22,6 +23,12 @@ from .sent import ALIAS, ENDINGS, LANE, claim, held, lanes
 from .tables import OnTables, fill, make_anew
 
 TYPES = {int: "bigint", float: "double precision", list: "text[]"}
+# The first column of each index that a prepared statement may search.
+TICKET_INDEXES = {
+    "nobroker_ticket_check": "check_at",
+    "nobroker_ticket_gate": "gate",
+    "nobroker_ticket_state": "state",
+}
 
 
 def explain_prepared(connection, statement, params):
@@ -100,6 +107,9 @@ def send_frequent_statements():
         places += [{"seen": sql.Seen(queues, [], controls_query(ALIAS), read_controls(ALIAS).rows)}]
     for place, payloads, free in product(places, (True, False), (None, 1)):
         claim(lane, 10, payloads=payloads, free=free, **place)
+    timer = RoundTimer(ALIAS, polls=True)
+    timer.check(1, must_ask=True)
+    timer.seconds_to_next()
     for size, skips in product((1, 10), (True, False)):
         jobs = held(size)
         settle.extend(ALIAS, [(job, 60.0) for job in jobs], wait=not skips)
@@ -112,14 +122,14 @@ class GrowingTableTests(TransactionTestCase):
 
     indexes = {
         "nobroker_job": {LANE, EXPIRY, "nobroker_job_pkey"},
-        "nobroker_ticket": {"nobroker_ticket_pkey"},
+        "nobroker_ticket": {"nobroker_ticket_pkey", *TICKET_INDEXES},
         "nobroker_message": {"nobroker_message_delivered"},
     }
 
-    def check(self, jobs):
+    def check(self, jobs, **gates):
         make_anew()
         self.addCleanup(make_anew)
-        Queue("mail").enqueue_many(range(jobs))
+        Queue("mail").enqueue_many(range(jobs), **gates)
         rows(f"VACUUM ANALYZE {', '.join(self.indexes)}")
         with as_worker():
             rows("SET plan_cache_mode = force_generic_plan")
@@ -134,10 +144,12 @@ class GrowingTableTests(TransactionTestCase):
                         self.assert_bounded(node)
 
     def assert_bounded(self, node):
-        self.assertNotIn("available_at", str(node.get("Sort Key")))
+        self.assertNotRegex(str(node.get("Sort Key")), r"available_at|check_at|\bstate\b")
         if "Scan" in node["Node Type"] and node["Relation Name"] in self.indexes:
             index = node.get("Index Name")
             self.assertIn(index, self.indexes[node["Relation Name"]], node)
+            if index in TICKET_INDEXES:
+                self.assertIn(TICKET_INDEXES[index], node.get("Index Cond", ""), node)
             # Without a condition, only the first entry of an index may be wanted.
             if "Index Cond" not in node:
                 self.assertIn(index, (LANE, "nobroker_ticket_pkey"), node)
@@ -148,3 +160,6 @@ class GrowingTableTests(TransactionTestCase):
 
     def test_plans_for_a_small_table(self):
         self.check(50)
+
+    def test_plans_for_one_ticket(self):
+        self.check(1, ordered="key")

@@ -1,4 +1,20 @@
-"""Decides when a round is needed: for events and timers, stale tickets or idle keys."""
+"""Decides when a round is needed, and runs it.
+
+| Cause of a round             | Who runs it                       | If that process is dead      |
+|------------------------------|-----------------------------------|------------------------------|
+| An enqueue, or a job settled | The first worker for the          | The second, after STANDBY;   |
+| by hand, atomically or over  | notification, or without one, the | otherwise any worker's poll  |
+| HTTP                         | next worker to poll               |                              |
+| A job that a worker settles  | That worker, unless it's stopping | Any worker's poll            |
+| An operator's change         | Any worker: all are notified      | The others                   |
+| A timer                      | The worker of the last round      | The others, after STANDBY    |
+| A ticket that comes due      | The process that runs that round  | Whoever has missed the lock, |
+| during a round               |                                   | after STANDBY                |
+| A stale ticket, an idle key  | The process that finds it         | Another one finds it again   |
+| A long job's start at a rate | Its worker                        | Its lease counts as start    |
+
+A process that leases by hand runs all due rounds before each lease.
+"""
 
 from __future__ import annotations
 
@@ -17,7 +33,7 @@ from .idle_keys import IdleKeys
 from .sweeps import Sweeper
 from .timer import STANDBY, RoundTimer
 
-# Seconds until the next try while another process runs a round.
+# Seconds until the next try while another process runs a round, if only this one knows of the work.
 LOCKED_INTERVAL = 0.01
 # The tickets that keep other jobs waiting if they are stale.
 BLOCKING = (Ticket.State.HOLDING, Ticket.State.PENDING, Ticket.State.DEAD)
@@ -84,16 +100,22 @@ class Gatekeeper:
         return was_needed
 
     def _step(self, peers: int, has_room: bool) -> bool:
-        self._sweeper.step(peers)
-        self.idle_keys.step(has_room=has_room)
-        if self._has_findings or self.has_events:
-            self.timer.look_back()
-        elif not self.timer.check():
+        # Always ask before a claim: a blocked job may be the most urgent one.
+        is_due = self.timer.check(peers, must_ask=has_room and not self.has_events)
+        self._sweeper.step(peers, has_waiters=self.timer.has_waiters)
+        if self.timer.has_waiters:
+            self.idle_keys.step(has_room=has_room)
+        else:
+            self.idle_keys.clear()
+        if not (is_due or self.has_events or self._has_findings):
             return False
-        has_run = self._run_round()
-        # The process that has the lock checks for more work after its round.
-        wait = LOCKED_INTERVAL if self._has_findings else STANDBY
-        self.timer.due_at = monotonic() + (0 if has_run else wait)
+        may_find_more = self._sweeper.stale or not self._polls
+        if not self._run_round():
+            self.timer.due_at = monotonic() + (LOCKED_INTERVAL if self._has_findings else STANDBY)
+        elif may_find_more:
+            self.timer.due_at = monotonic()
+        else:
+            self.timer.check_after_round()
         return True
 
     @property

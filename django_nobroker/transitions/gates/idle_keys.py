@@ -123,7 +123,7 @@ def marker(gate: str, until: Any, **values: Any) -> Ticket:
 
 def anything_aside() -> Q:
     """Return the condition that `read_aside` finds something."""
-    return Q(Exists(QueueControl.objects.all())) | Q(Exists(_markers()))
+    return Q(Exists(QueueControl.objects.all())) | Q(Exists(markers()))
 
 
 def read_aside(alias: str, idleness: Idleness) -> Aside:
@@ -148,17 +148,18 @@ def _read_markers(alias: str) -> tuple[dict[str, int], list[str]]:
     return queues, [name for name in names if name.startswith(ASIDE_JOBS)]
 
 
-def _markers() -> Any:
+def markers() -> Any:
+    """Return the tickets that currently set something aside."""
     # A range, which every database looks up in the index. ";" follows ":".
-    markers = Ticket.objects.filter(gate__gt="aside:", gate__lt="aside;")
+    found = Ticket.objects.filter(gate__gt="aside:", gate__lt="aside;")
     # As an expression, so that the planner doesn't scan the index of all timers.
-    return markers.alias(is_over=Q(check_at__lte=Now())).exclude(is_over=Value(True))
+    return found.alias(is_over=Q(check_at__lte=Now())).exclude(is_over=Value(True))
 
 
 @lru_cache
 def _aside(alias: str) -> sql.Precompiled:
     paused = QueueControl.objects.using(alias).values_list("queue")
-    return sql.Precompiled.of(_markers().using(alias).values_list("gate").union(paused, all=True))
+    return sql.Precompiled.of(markers().using(alias).values_list("gate").union(paused, all=True))
 
 
 def _first_jobs(alias: str, lanes: list[sql.Lane]) -> dict[str, Head]:
@@ -226,6 +227,11 @@ class IdleKeys:
         """Record that a round has acted on what a search has found."""
         if idleness:
             self.found, self._applied = Idleness(), idleness
+
+    def clear(self) -> None:
+        """Skip a search, because nobody waits for a key."""
+        self.found = Idleness()
+        self._free.clear()
 
     def step(self, *, has_room: bool) -> None:
         """Search, unless the last search is too recent. `has_room`: a claim follows at once."""
@@ -341,9 +347,9 @@ class IdleKeySearch:
         stopped = [queue for queue, tier in self._tiers.items() if tier == STOPPED]
         if queues := [one for one in stopped if self._is_running(one) or self._will_claim(one)]:
             tickets = Ticket.objects.using(self._alias)
-            markers = tickets.filter(gate__in=[MARKERS[STOPPED] + queue for queue in queues])
+            found = tickets.filter(gate__in=[MARKERS[STOPPED] + queue for queue in queues])
             # By id: on MySQL, the UPDATE would lock every row that it reads.
-            tickets.filter(pk__in=list(markers.values_list("pk", flat=True))).update(check_at=Now())
+            tickets.filter(pk__in=list(found.values_list("pk", flat=True))).update(check_at=Now())
             self._tiers.update(dict.fromkeys(queues, NORMAL))
 
     def _is_working(self, queue: str) -> bool:

@@ -27,6 +27,9 @@ from .slots import DUE_SOON
 SWEEPS = {Ticket.State.HOLDING: 0.25, Ticket.State.PENDING: 0.25, None: 1.0}
 # And at least this many times as long as the last page took, unless that had many stale jobs.
 SWEEP_REST = 40
+# While nobody waits at a gate, a stale ticket delays no job. Then only the sweep of all tickets
+# runs, with this many more seconds between its pages.
+QUIET_REST = 4.0
 # Seconds between two searches for keys to forget.
 FORGET_INTERVAL = 60.0
 
@@ -69,30 +72,40 @@ class Sweeper:
         self._line_cursor = 0
         self._forget_at = -math.inf
 
-    def step(self, peers: int) -> None:
+    def step(self, peers: int, *, has_waiters: bool) -> None:
         """Add to `stale` from the ended jobs and the pages that are due. `peers` share the work."""
         if not self.stale:
-            self.stale |= self._sweep_due_pages(peers)
+            self.stale |= self._sweep_due_pages(peers, has_waiters)
         self.stale |= self._ended_parents()
 
     def _ended_parents(self) -> set[int]:
         if not self.ended:
             return set()
         ended, self.ended = self.ended, deque(maxlen=self._size)
-        tickets = Ticket.objects.using(self.alias).filter(job__in=list(ended))
-        return set(tickets.values_list("job", flat=True))
+        connection = connections[self.alias]
+        return sql.with_tickets(sql.dialect(connection), connection, list(ended))
 
-    def _sweep_due_pages(self, peers: int) -> set[int]:
+    def _sweep_due_pages(self, peers: int, has_waiters: bool) -> set[int]:
+        if not has_waiters:
+            if monotonic() < self._sweep_at[None] + QUIET_REST * peers:
+                return set()
+            return self._sweep_page(None, peers) | self._tidy_up()
         found: set[int] = set()
-        for state, interval in SWEEPS.items():
-            if (began := monotonic()) >= self._sweep_at[state]:
-                stale, self._cursors[state] = self._sweep(state, self._cursors[state])
-                stale -= self._reported(stale)
-                has_backlog = len(stale) > self._size // 2
-                rest = max(interval * peers, SWEEP_REST * (monotonic() - began))
-                self._sweep_at[state] = monotonic() + (0 if has_backlog else rest)
-                found |= stale | (self._tidy_up() if state is None else set())
+        for state in SWEEPS:
+            if monotonic() >= self._sweep_at[state]:
+                found |= self._sweep_page(state, peers)
+                if state is None:
+                    found |= self._tidy_up() | self._overlooked()
         return found
+
+    def _sweep_page(self, state: Ticket.State | None, peers: int) -> set[int]:
+        began = monotonic()
+        stale, self._cursors[state] = self._sweep(state, self._cursors[state])
+        stale -= self._reported(stale)
+        has_backlog = len(stale) > self._size // 2
+        rest = max(SWEEPS[state] * peers, SWEEP_REST * (monotonic() - began))
+        self._sweep_at[state] = -math.inf if has_backlog else monotonic() + rest
+        return stale
 
     def find_first(self, states: Iterable[str | None]) -> bool:
         """Sweep the tickets in these states until a page has stale jobs; return whether one has."""
@@ -116,7 +129,7 @@ class Sweeper:
         """Do the rare chores, and return jobs that the sweeps would take too long to reach."""
         if monotonic() >= self._forget_at and forget_keys(self.alias, self._size) < self._size:
             self._forget_at = monotonic() + FORGET_INTERVAL
-        return self._orphans() | self._overlooked()
+        return self._orphans()
 
     def _orphans(self) -> set[int]:
         """Return pruned jobs that still have tickets, until none are left from before the start.

@@ -89,7 +89,8 @@ class Claimer:
         return claimed_jobs.take_new()
 
     def _lease_from_due_lanes(self, room: int, delayed: list[JobNotification]) -> None:
-        due = self._context.paused.leave_out(self.lanes.due(must_scan=bool(delayed)))
+        must_scan = bool(delayed) or self._context.admitter.has_admitted
+        due = self._context.paused.leave_out(self.lanes.due(must_scan=must_scan))
         if drained := [one for one in delayed if self._is_drained(one)]:
             call_off(self._context.alias, drained)
         leased = sum(map(len, lease_lanes(due, room, self.leases.take)))
