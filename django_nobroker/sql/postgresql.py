@@ -43,6 +43,7 @@ READ_COMMITTED = "read committed"
 # follow the indexes. It would compile (JIT) any plan that it considers expensive for that reason.
 # Citus can pass SET LOCAL on to the node that plans the queries, but not set_config().
 SHORT_TRANSACTION = (
+    "SET TRANSACTION ISOLATION LEVEL READ COMMITTED",
     f"SET LOCAL idle_in_transaction_session_timeout = '{IDLE_TIMEOUT}s'",
     "SET LOCAL enable_seqscan = off",
     "SET LOCAL enable_bitmapscan = off",
@@ -311,7 +312,6 @@ SELECT job.queue, job.priority, job.lease_losses, {self.due_in}, {self.begins_at
         is_outermost = not connection.in_atomic_block
         with transaction.atomic(using=connection.alias), connection.cursor() as cursor:
             if is_outermost:
-                cursor.execute("SET TRANSACTION ISOLATION LEVEL READ COMMITTED")
                 # Send them together, unless psycopg would try to prepare them as one statement.
                 prepares_all = getattr(connection.connection, "prepare_threshold", None) == 0
                 for sql in SHORT_TRANSACTION if prepares_all else ["; ".join(SHORT_TRANSACTION)]:

@@ -27,8 +27,8 @@ class RoundTests(Fast, TestCase):
             self.queue.ack(job)
         with counted() as counter:
             run_round("default")
-        # PostgreSQL and MySQL limit the round's time. SQLite takes its lock with an UPDATE.
-        self.assert_at_most(most + (2 if connection.vendor == "mysql" else 1), counter)
+        # MySQL limits the round's time. SQLite takes its lock with an UPDATE.
+        self.assert_at_most(most + {"mysql": 2, "sqlite": 1}.get(connection.vendor, 0), counter)
         self.assertEqual(len(self.queue.lease(2 * count)), count)
 
     def test_successor_with_an_ordered_key(self):
