@@ -10,7 +10,9 @@ from django_nobroker.clock import Ahead
 from django_nobroker.models import Ticket
 from django_nobroker.transitions.gates.admission import AdmissionRound, run_round
 from django_nobroker.transitions.gates.gatekeeper import Gatekeeper
+from django_nobroker.transitions.gates.timer import RoundTimer
 from django_nobroker.worker import admitter
+from tests.plans.reading import explained
 from tests.support.statements import Fast, counted
 from tests.support.work import Quiet, eventually, fresh, work
 
@@ -70,6 +72,16 @@ class SearchTests(TestCase):
         late = queue.enqueue("committed late", ordered="b")
         Ticket.objects.filter(job=late.id).update(check_at=Ahead(-60))
         eventually(lambda: gatekeeper.step() and not fresh(late).is_blocked)
+
+    @skipUnless(connection.vendor != "postgresql", "see tests.plans.test_prepared")
+    def test_search_for_waiters_does_not_sort_them(self):
+        Queue().enqueue_many(range(2000), limit=Limit(1))
+        run_round("default")
+        timer = RoundTimer("default", polls=True)
+        with explained() as plans:
+            timer.check(1, must_ask=True)
+        self.assertEqual([plan.sorts for plan in plans], [False])
+        self.assertTrue(timer.has_waiters)
 
 
 @skipUnless(connection.vendor == "postgresql", "only its rounds change the planner's settings")
