@@ -40,7 +40,7 @@ PROBE_TIMEOUT = 2.0
 PROBE_INTERVAL = 60.0
 # Seconds between two checks of whether the database file has changed: while there has been work in
 # the last 10 seconds, and after that, alone and beside other workers.
-CHECK_EVERY = 0.003
+CHECK_EVERY = 0.01
 CHECK_EVERY_IDLE = 0.05, 0.2
 
 
@@ -199,9 +199,8 @@ class FileListener(BaseListener):
         discard(self._alias)
 
     def _pause(self) -> float:
-        return (
-            CHECK_EVERY if self._is_recently_active() else CHECK_EVERY_IDLE[self._peers.has_others]
-        )
+        idle = CHECK_EVERY_IDLE[self._peers.has_others]
+        return min(CHECK_EVERY * self._peers.slowdown, idle) if self._is_recently_active() else idle
 
 
 def choose_listener(context: Context) -> BaseListener:

@@ -40,15 +40,21 @@ class Pace:
             # rate limit has left unannounced, even if the others are busy.
             left = self._follow_up_at - monotonic()
             interval = min(left, self._poll_interval) if left > 0 else self._poll_interval
+        elif self._active_interval is not None:
+            interval = min(interval * self._context.peers.slowdown, self._poll_interval)
         next_due = self._context.lanes.next_due()
         interval = min(interval, self._context.admitter.seconds_to_next())
         return interval if next_due is None else min(interval, next_due)
 
     def _longest_interval(self) -> float:
-        dialect = sql.dialect(connections[self._context.alias])
-        if dialect.active_interval is None or not self._context.claimed_jobs.is_recently_active:
+        active = self._active_interval
+        if active is None or not self._context.claimed_jobs.is_recently_active:
             return self._poll_interval
-        return min(dialect.active_interval, self._poll_interval)
+        return min(active, self._poll_interval)
+
+    @property
+    def _active_interval(self) -> float | None:
+        return sql.dialect(connections[self._context.alias]).active_interval
 
     @property
     def _poll_interval(self) -> float:

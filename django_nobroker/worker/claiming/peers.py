@@ -36,8 +36,14 @@ class Peers:
         # When any of them was last asked for a round, which shows that some job has gates.
         self.gates_heard_at = -math.inf
 
-    def update(self, count: int, index: int) -> None:
-        """Set how many workers there are, this one included, and how many come before it."""
+    def update(self, count: int, index: int, free: int = 0) -> None:
+        """Set how many workers there are, this one included, and how many come before it.
+
+        `free` of the others had a free slot at their last heartbeat.
+        """
+        # Without notifications, each worker polls this many times less often than it would alone.
+        # Together they then poll about half as often, because each also polls after its own jobs.
+        self.slowdown = 1 + 2 * free
         # One tuple, so that no other thread reads half of it. The row of a worker that was stopped
         # for long may be gone: it still counts itself.
         self._place = (max(1, count), index)

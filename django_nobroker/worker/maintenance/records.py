@@ -6,6 +6,7 @@ from functools import lru_cache
 
 from ... import sql
 from ...clock import Ahead, Now
+from ...fields import KeyField
 from ...models import GONE_AFTER, HEARTBEAT_EVERY, WorkerProcess
 from ..context import Context
 from ..runtime.connection import WorkerConnection
@@ -45,8 +46,12 @@ class Heartbeat(MaintenanceTask):
             for name, value in values.items():
                 setattr(process, name, value)
             process.save(using=context.alias, force_insert=True)
-        others = _up(context.alias, process.queues).texts()
-        context.peers.update(len(others), sum(one < process.pk for one in others))
+        is_free = {
+            KeyField.from_raw(identity) or "": running < slots
+            for identity, running, slots in _up(context.alias, process.queues).rows()
+        }
+        free = sum(is_free[one] for one in is_free if one != process.pk)
+        context.peers.update(len(is_free), sum(one < process.pk for one in is_free), free)
 
 
 @lru_cache
@@ -54,7 +59,7 @@ def _up(alias: str, queues: str) -> sql.Precompiled:
     """Return the query for the workers that are up for the same queues."""
     up = WorkerProcess.objects.using(alias).up().filter(queues=queues)
     up = up.exclude(identity__startswith=WorkerProcess.HTTP)
-    return sql.Precompiled.of(up.values_list("pk", flat=True))
+    return sql.Precompiled.of(up.values_list("pk", "running", "concurrency"))
 
 
 class ChartMinutes(MaintenanceTask):

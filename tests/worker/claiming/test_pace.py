@@ -1,0 +1,47 @@
+"""Without notifications, idle workers share one rate of polling."""
+
+from unittest import mock
+
+from django.db import connection
+from django.test import TestCase
+
+from django_nobroker import sql
+from django_nobroker.models import WorkerProcess
+from django_nobroker.worker import claimed_jobs
+from django_nobroker.worker.claiming.listener import FileListener
+from tests.support.rows import HOUR
+from tests.support.work import Quiet
+from tests.support.workbench import Bench
+
+
+@mock.patch.object(claimed_jobs, "RECENTLY_ACTIVE_FOR", HOUR)
+class SharedRateTests(Quiet, TestCase):
+    def intervals(self, others=0, *, running=0, queues="*", **options):
+        """Return the milliseconds between a worker's checks of MySQL and of SQLite, after a job."""
+        for number in range(others):
+            WorkerProcess.objects.create(identity=str(number), queues=queues, running=running)
+        bench = Bench(**options)
+        bench.maintenance.tick()
+        bench.claimer.pace.speed_up()
+        with mock.patch.object(type(sql.dialect(connection)), "active_interval", 0.02):
+            polls = max(bench.claimer.pace.next_wait() for _ in range(9))
+        listener = FileListener("default", bench.peers, lambda: True, print)
+        return round(1000 * polls), round(1000 * listener._pause())
+
+    def test_single_worker(self):
+        self.assertEqual(self.intervals(), (20, 10))
+
+    def test_each_of_four_workers_polls_less_often(self):
+        self.assertEqual(self.intervals(3), (140, 70))
+
+    def test_many_workers_poll_as_often_as_when_idle(self):
+        self.assertEqual(self.intervals(50), (400, 200))
+
+    def test_busy_workers_do_not_count(self):
+        self.assertEqual(self.intervals(3, running=1), (20, 10))
+
+    def test_workers_of_other_queues_do_not_count(self):
+        self.assertEqual(self.intervals(3, queues="other"), (20, 10))
+
+    def test_poll_interval_is_the_upper_bound(self):
+        self.assertEqual(self.intervals(3, poll_interval=0.02)[0], 20)
