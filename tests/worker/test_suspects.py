@@ -13,10 +13,10 @@ TAGS = ["writes"]
 class SuspectTests(Quiet, TestCase):
     """A job that lost a lease may be what takes workers down: it is leased alone."""
 
-    def suspects(self, count):
+    def suspects(self, count, losses=1):
         jobs = Queue().enqueue_many(["suspect"] * count)
         for job in jobs:
-            alter(job, lease_losses=1, available_at="2020-01-01 00:00:00+00:00")
+            alter(job, lease_losses=losses, available_at="2020-01-01 00:00:00+00:00")
         return jobs
 
     def quick(self, **options):
@@ -73,6 +73,32 @@ class SuspectTests(Quiet, TestCase):
         claimed += bench.claimer.claim()
         self.assertLessEqual(len(claimed), 3)
         self.assertLessEqual(len(bench.claimer.claim()), 3 - len(claimed))
+
+    def claim_all(self, bench):
+        return [claimed for _ in range(5) for claimed in bench.claimer.claim()]
+
+    def test_jobs_restart_in_parallel_after_one_crash(self):
+        self.suspects(3)
+        self.assertEqual(len(self.claim_all(self.quick(concurrency=4))), 3)
+
+    def test_jobs_take_turns_after_two_crashes(self):
+        self.suspects(2, losses=2)
+        self.suspects(1, losses=3)
+        bench = self.quick(concurrency=4)
+        for _ in range(3):
+            # A worker with --burst must not stop between them.
+            self.assertTrue(bench.claimer.stop_conditions.has_due())
+            [claimed] = self.claim_all(bench)
+            bench.finish(claimed)
+
+    def test_job_that_waits_for_its_turn_delays_no_other_job_or_worker(self):
+        self.suspects(1)
+        bench = self.quick(concurrency=4)
+        self.claim_all(bench)
+        [waiting], new = self.suspects(1, losses=2), Queue().enqueue("new")
+        bench.claimer.lanes.expire()
+        self.assertEqual([one.job.id for one in self.claim_all(bench)], [new.id])
+        self.assertEqual([one.job.id for one in self.claim_all(self.quick())], [waiting.id])
 
     def test_expired_lease_counts_as_a_lease_loss(self):
         [job] = Queue().enqueue_many([1])

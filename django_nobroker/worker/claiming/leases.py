@@ -70,6 +70,10 @@ class Leases:
 
         Raises NeedsFreeSlot if the first job may not be prefetched.
         """
+        if lane.lease_losses > 1 and self._claimed_jobs.has_isolated:
+            # Jobs that keep crashing together would use up each other's attempts. The claimer is
+            # woken when the other job is settled.
+            return []
         if is_stuck := self._lanes.was_unclaimable(lane):
             self._search.expect_payloads(lane)
         jobs = self._lease(lane, count)
