@@ -173,7 +173,7 @@ class ClaimedJob:
     def is_overdue(self) -> bool:
         """Whether the attempt has exceeded its time limit."""
         limit = self.time_limit
-        return self.phase is Phase.RUNNING and limit is not None and self.elapsed >= limit
+        return self.phase is Phase.RUNNING and limit is not None and self.own_time >= limit
 
     @property
     def was_interrupted(self) -> bool:
@@ -184,6 +184,12 @@ class ClaimedJob:
     def elapsed(self) -> float:
         """The seconds for which the job has been waiting or running."""
         return monotonic() - self.since
+
+    @property
+    def own_time(self) -> float:
+        """The seconds that count towards the time limit."""
+        scope = self.scope
+        return self.elapsed if scope is None else scope.runner.own_time(self.since)
 
     def begin(self) -> bool:
         """Start the attempt and its time limit, unless the job was released or it is too late."""
@@ -250,7 +256,7 @@ class ClaimedJob:
         """Raise the handler's exception for a soft limit once it is due. That is no failure."""
         limits, scope = self.handler.limits, self.scope
         with self._lock:
-            if scope is None or self.aborted_by or self.elapsed < (limits.soft or math.inf):
+            if scope is None or self.aborted_by or self.own_time < (limits.soft or math.inf):
                 return
             if not self._is_past_soft_limit:
                 self._is_past_soft_limit = True

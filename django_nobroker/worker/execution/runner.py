@@ -146,6 +146,8 @@ class Runner:
             self.timeouts.note_limit(limit)
         claimed.job.deferred_progress = reporting.Deferred()
         sessions.before_job()
+        # Restart the time limit, because the check of a dead connection takes seconds.
+        claimed.since = monotonic()
         result = self._attempt(claimed, sessions)
         # Thousands of jobs may wait to be settled. Their scopes would slow the garbage collector.
         claimed.scope = None

@@ -69,6 +69,9 @@ class ScopedThread:
     _statement_at = 0.0
     # Whether the latest statement was cancelled, and whether any was.
     _is_cancelled = _has_cancelled = False
+    # When the running ping of a pooled connection began, and the seconds that failed ones took.
+    _ping_at = math.inf
+    _ping_seconds = 0.0
 
     def __init__(self, sessions: Sessions) -> None:
         self.sessions = sessions
@@ -131,6 +134,20 @@ class ScopedThread:
         if self._is_cancelled:
             self._raise_at_query()
         return result
+
+    def time_ping(self, ping: Callable[[], bool]) -> bool:
+        """Call `ping`, and leave its duration out of `own_time` if the connection is dead."""
+        try:
+            self._ping_at = monotonic()
+            if not (is_alive := ping()):
+                self._ping_seconds += monotonic() - self._ping_at
+            return is_alive
+        finally:
+            self._ping_at = math.inf
+
+    def own_time(self, since: float) -> float:
+        """Return the seconds since a moment, without waits for dead connections. Thread-safe."""
+        return min(monotonic(), self._ping_at) - since - self._ping_seconds
 
     def cancel_query(self) -> None:
         """Cancel a long statement that keeps the exception from being raised. From any thread."""

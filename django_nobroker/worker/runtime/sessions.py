@@ -68,7 +68,7 @@ class Watch:
         # django-tenants keeps the current tenant here, and tells the server at the next query.
         self.schema_name = getattr(connection, "schema_name", None)
         self.is_dirty = self.has_other_path = self._is_ended = False
-        self._owner, self._timeout = owner, owner.timeout
+        self._owner = owner
         self._connect, connection.connect = connection.connect, self.connect
         self._close, connection.close = connection.close, self.close
         connection.execute_wrappers.insert(0, self)
@@ -98,7 +98,8 @@ class Watch:
         self._connect()
         # Every session in a pool may be dead.
         for _ in range(sql.pool_size(self.connection) or 0):
-            if self.ping():
+            scoped = self._owner.scoped
+            if self.ping() if scoped is None else scoped.time_ping(self.ping):
                 break
             self._close_driver()
             self._close()
@@ -131,14 +132,15 @@ class Watch:
         return self.session
 
     def ping(self) -> bool:
-        with suppress(Exception), self._timeout.on(self.connection):
+        # Always with the shortest timeout, because giving up only costs a new connection.
+        with suppress(Exception), QueryTimeout().on(self.connection):
             return bool(self.connection.is_usable())
         return False
 
     def reset(self) -> bool:
         """Restore the search path if it was changed; return whether it is the original now."""
         if self.has_other_path and self.search_path is not None and self.is_clean():
-            with suppress(Exception), self._timeout.on(self.connection):
+            with suppress(Exception), QueryTimeout().on(self.connection):
                 sql.dialect(self.connection).set_search_path(self.connection, self.search_path)
                 self.has_other_path = False
         return not self.has_other_path
@@ -167,7 +169,6 @@ class Sessions:
         _thread.sessions, _thread.has_connected = self, True
         self._watches: dict[str, Watch] = {}
         self._checked_at = monotonic()
-        self.timeout = QueryTimeout()
         self.native_id = threading.get_native_id()
         # The subprocesses that earlier jobs have left on this thread, if that is known.
         self.older_children: set[int] | None = None
