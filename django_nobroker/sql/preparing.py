@@ -7,6 +7,7 @@ telling the planner to use indexes, and only the statements that ask for it.
 from __future__ import annotations
 
 from collections.abc import Sequence
+from contextlib import suppress
 from typing import Any
 
 from django.db import Error, OperationalError
@@ -73,12 +74,15 @@ class Preparer:
         if self._session is not connection.connection:
             self._session, self._is_ready = connection.connection, False
             try:
-                if not (has_pooler(connection) or asked(connection, HAS_CITUS)):
+                if _owns_session(connection) and not asked(connection, HAS_CITUS):
                     _configure_planner(connection, "off")
                     self._is_ready = True
             except Error:
                 if self._session.closed:
                     raise
+                # The server may have accepted some of the settings.
+                with suppress(Error):
+                    _configure_planner(connection, "DEFAULT")
         elif self._is_reset:
             _configure_planner(connection, "off")
         self._is_reset = False
@@ -102,10 +106,18 @@ class Preparer:
         _configure_planner(connection, "DEFAULT")
 
 
+def _owns_session(connection: Any) -> bool:
+    """Return False if a pool or a pooler would pass the session's settings on to other code."""
+    # A backend with a pool of its own, such as django-db-connection-pool, wraps the driver.
+    is_borrowed = not isinstance(connection.connection, connection.Database.Connection)
+    return not (is_borrowed or has_pooler(connection))
+
+
 def _configure_planner(connection: Any, value: str) -> None:
-    # Sent together, so that all apply or none.
+    # One at a time, because Pgpool-II doesn't send a string of several statements to standbys.
     with connection.wrap_database_errors:
-        connection.connection.execute("; ".join(f"SET {name} = {value}" for name in PLANNER))
+        for name in PLANNER:
+            connection.connection.execute(f"SET {name} = {value}")
 
 
 def _fetch_prepared(connection: Any, sql: str, params: Sequence[Any]) -> Any:

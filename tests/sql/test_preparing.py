@@ -16,6 +16,16 @@ from tests.support.work import Quiet
 TAGS = ["locks"]
 
 
+class Borrowed:
+    """Wraps a driver's connection, as SQLAlchemy's pool does."""
+
+    def __init__(self, driver):
+        self.driver = driver
+
+    def __getattr__(self, name):
+        return getattr(self.driver, name)
+
+
 @needs_preparing
 class PreparingTests(Quiet, TransactionTestCase):
     def run_job(self):
@@ -82,6 +92,20 @@ class PreparingTests(Quiet, TransactionTestCase):
             as_worker(server_side_binding=True, prepare_threshold=0),
         ):
             self.assert_runs_unprepared()
+
+    def test_session_from_a_third_party_pool_keeps_its_settings(self):
+        with as_worker() as own:
+            own.ensure_connection()
+            own.connection = Borrowed(own.connection)
+            self.assert_runs_unprepared()
+
+    def test_settings_are_sent_singly_so_that_pgpool_passes_them_to_standbys(self):
+        with as_worker() as own:
+            own.ensure_connection()
+            with mock.patch.object(own.connection, "execute", wraps=own.connection.execute) as sent:
+                self.run_job()
+        for name in preparing.PLANNER:
+            sent.assert_any_call(f"SET {name} = off")
 
     def test_citus_turns_it_off(self):
         installed = preparing.HAS_CITUS.replace("citus", "plpgsql")
