@@ -350,9 +350,14 @@ SELECT job.queue, job.priority, job.lease_losses, {self.due_in}, {self.begins_at
         return bool(asked(connection, "SHOW transaction_read_only") == "off")
 
     def in_statement(self, connection: BaseDatabaseWrapper) -> bool:
-        # psycopg 3 holds this lock throughout cursor.copy() and cursor.stream().
-        lock = getattr(connection.connection, "lock", None)
-        return bool(lock and lock.locked())
+        if (driver := connection.connection) is None:
+            return False
+        # psycopg 3 holds this lock throughout cursor.stream(), and in newer versions cursor.copy().
+        if (lock := getattr(driver, "lock", None)) and lock.locked():
+            return True
+        # 1 is ACTIVE in libpq. A pipeline accepts more queries in that state.
+        info = driver.info
+        return info.transaction_status == 1 and not getattr(info, "pipeline_status", 0)
 
     def session_is_idle(self, connection: BaseDatabaseWrapper) -> bool:
         # 0 is IDLE in libpq, for psycopg 3 and 2 alike.

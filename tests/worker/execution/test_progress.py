@@ -1,6 +1,7 @@
 """Reports of progress inside a job's own transactions and loops, and beside locks."""
 
 import copy
+import io
 import os
 import warnings
 from unittest import skipIf, skipUnless
@@ -8,7 +9,7 @@ from unittest import skipIf, skipUnless
 from asgiref.sync import sync_to_async
 from django.contrib.auth.models import Group
 from django.db import connection, transaction
-from django.test import TransactionTestCase, override_settings
+from django.test import TransactionTestCase, override_settings, tag
 
 from django_nobroker import LeaseLost, Queue, policy, sql
 from django_nobroker.models import Job
@@ -190,15 +191,31 @@ class OwnIsolationTests(ProgressCase):
         self.finish(handler)
 
 
-@skipUnless(connection.Database.__name__ == "psycopg", "needs cursor.copy()")
+@tag("driver")
+@skipUnless(connection.vendor == "postgresql", "needs COPY")
 @skipIf(type(sql.dialect(connection)) is sql.Dialect, "needs the database's own SQL")
 class CopyTests(ProgressCase):
     def load(self, job):
-        with connection.cursor() as cursor, cursor.copy("COPY auth_group(name) FROM STDIN") as rows:
-            rows.write_row(["imported"])
-            job.set_progress(0.5)
-            if unsaved := reporting.unsaved([job]):
-                elsewhere(reporting.save, "default", unsaved)
+        class Source(io.StringIO):
+            def read(self, size=-1):
+                job.set_progress(0.5)
+                if unsaved := reporting.unsaved([job]):
+                    elsewhere(reporting.save, "default", unsaved)
+                return super().read(size)
+
+        statement, source = "COPY auth_group(name) FROM STDIN", Source("imported\n")
+        with connection.cursor() as cursor:
+            if connection.Database.__name__ == "psycopg2":
+                cursor.copy_expert(statement, source)
+            else:
+                with cursor.copy(statement) as rows:
+                    rows.write(source.read())
+
+    @skipUnless(connection.Database.__name__ == "psycopg", "needs a pipeline")
+    def test_pipeline_does_not_count_as_a_running_statement(self):
+        with connection.cursor() as cursor, connection.connection.pipeline():
+            cursor.execute("SELECT 1")
+            self.assertFalse(sql.dialect(connection).in_statement(connection))
 
     def test_report_is_left_to_the_worker(self):
         self.assertEqual(self.finish(self.load).progress, 0.5)
