@@ -10,6 +10,7 @@ import threading
 import time
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager, nullcontext, suppress
+from functools import cache
 from typing import TYPE_CHECKING, Any
 
 if TYPE_CHECKING:
@@ -17,6 +18,9 @@ if TYPE_CHECKING:
 
 # Seconds for which an exit waits until events and spans are sent.
 FLUSH_WITHIN = 2.0
+# The modules that write jobs, and those whose variables hold the parameters of such a statement.
+WRITERS = ("django_nobroker.sql", "django_nobroker.transitions")
+SQL_CALLERS = ("django_nobroker.", "django.db.", "sentry_sdk.", "psycopg", "MySQLdb", "pymysql")
 
 
 def is_on() -> bool:
@@ -30,9 +34,47 @@ def is_on() -> bool:
 
 
 def sentry() -> Any:
-    """Return sentry_sdk if the project has initialized version 2 or later, else None."""
+    """Return sentry_sdk if the project has initialized version 2 or later, else None.
+
+    From then on, its events omit the parameters of the queue's statements.
+    """
     sdk = sys.modules.get("sentry_sdk")
-    return sdk if sdk and hasattr(sdk, "is_initialized") and sdk.is_initialized() else None
+    if not (sdk and hasattr(sdk, "is_initialized") and sdk.is_initialized()):
+        return None
+    _add_processor(sdk)
+    return sdk
+
+
+@cache
+def _add_processor(sdk: Any) -> None:
+    sdk.scope.add_global_event_processor(_omit_parameters)
+
+
+def _omit_parameters(event: dict[str, Any], hint: Any) -> Any:
+    """Remove the parameters of our SQL: they are the payloads, errors and results of any job."""
+    crumbs = event.get("breadcrumbs")
+    for crumb in crumbs.get("values", ()) if isinstance(crumbs, dict) else ():
+        if crumb.get("category") == "query" and "nobroker_" in str(crumb.get("message")):
+            crumb["data"] = {}
+    errors = event.get("exception")
+    frames = [
+        frame
+        for error in (errors.get("values", ()) if isinstance(errors, dict) else ())
+        for frame in (error.get("stacktrace") or {}).get("frames", ())
+    ]
+    if any(str(frame.get("module")).startswith(WRITERS) for frame in frames):
+        for frame in frames:
+            if str(frame.get("module")).startswith(SQL_CALLERS):
+                frame.pop("vars", None)
+    return event
+
+
+def omit_stack(event: dict[str, Any], hint: Any) -> Any:
+    """Keep Sentry's attach_stacktrace from adding the caller's variables to an event."""
+    # The SDK adds a stack after the processors have run, unless the event seems to have one.
+    if "type" not in event and "exception" not in event:
+        event.setdefault("threads", {"values": []})
+    return event
 
 
 def streams_spans(sdk: Any) -> bool:
@@ -45,13 +87,16 @@ def streams_spans(sdk: Any) -> bool:
 
 @contextmanager
 def silence() -> Iterator[None]:
-    """Record no spans in the block. Each statement of a worker's polling would be a trace."""
+    """Record no spans or stacks in the block. Each of a worker's polls would be a trace."""
     with ExitStack() as stack:
         library = sys.modules.get("opentelemetry.instrumentation.utils")
         stack.enter_context(getattr(library, "suppress_instrumentation", nullcontext)())
-        if (sdk := sentry()) and streams_spans(sdk):
-            # The children of an unsampled span are dropped, whatever traces_sampler says.
+        if sdk := sentry():
             scope = stack.enter_context(sdk.new_scope())
+            # The worker's variables hold the outcomes that it is saving.
+            scope.add_event_processor(omit_stack)
+        if sdk and streams_spans(sdk):
+            # The children of an unsampled span are dropped, whatever traces_sampler says.
             with suppress(AttributeError, TypeError):
                 unsampled = getattr(sdk.traces, "NoOpSpan", None) or sdk.traces.NoOpStreamedSpan
                 stack.enter_context(unsampled(scope=scope))

@@ -1,23 +1,27 @@
 """What Sentry gets, with the real package and a local server in its place."""
 
 import io
+import os
 import pickle
 import sys
 from types import SimpleNamespace
 from unittest import mock, skipUnless
 
 import sentry_sdk
+from django.contrib.auth.models import Group
 from django.core.management import call_command
-from django.test import TransactionTestCase
+from django.db import OperationalError, connection
+from django.test import SimpleTestCase, TransactionTestCase, tag
 
 from django_nobroker import Queue, Snooze
 from django_nobroker.integrations import telemetry
 from django_nobroker.tasks import SUPPORTED
 from tests.support.alerts import SECRET, leaking_handler, leaking_task
+from tests.support.processes import alone, finish, spawn
 from tests.support.rows import HOUR, alter, expire
-from tests.support.sentry import events, server
+from tests.support.sentry import HAS_DEFAULTS, envelopes, events, server
 from tests.support.tasks import drain
-from tests.support.work import states, work
+from tests.support.work import DEADLINE, states, work
 
 if SUPPORTED:
     from tests import task_samples as samples
@@ -38,7 +42,7 @@ def attempts(items):
                 data = {name: one["value"] for name, one in span["attributes"].items()}
                 is_error = span["status"] != "ok"
                 found.append((span["trace_id"], span["name"], data["sentry.op"], is_error, data))
-    return found
+    return [one for one in found if one[2] == "queue.process"] if HAS_DEFAULTS else found
 
 
 def fail(job):
@@ -136,6 +140,45 @@ class SentryTests(TransactionTestCase):
             pass
         self.assertEqual(attempts(items), [])
 
+    def test_message_of_the_worker_has_none_of_its_variables(self):
+        def save(outcome):
+            sentry_sdk.capture_message("The row is locked.")
+
+        with envelopes(attach_stacktrace=True) as sent, telemetry.silence():
+            save(SECRET)
+        self.assertIn("The row is locked.", str(sent))
+        self.assertNotIn(SECRET, str(sent))
+
+    def test_error_of_our_statement_has_none_of_its_parameters(self):
+        def refuse(*args):
+            # This frame is the project's, so Sentry would show its variables.
+            del args
+            raise OperationalError
+
+        Queue().enqueue("connects")
+        with envelopes() as sent, connection.execute_wrapper(refuse):
+            try:
+                Queue().enqueue(SECRET)
+            except OperationalError:
+                sentry_sdk.capture_exception()
+        self.assertIn("OperationalError", str(sent))
+        self.assertNotIn(SECRET, str(sent))
+
+    @skipUnless(HAS_DEFAULTS, "needs Sentry's integration with Django")
+    def test_breadcrumbs_have_the_parameters_of_only_the_projects_queries(self):
+        def handler(job):
+            Group.objects.filter(name=f"group of {job.id}").exists()
+            Queue("other").enqueue(SECRET)
+            sentry_sdk.capture_message("Sent.")
+
+        job = Queue().enqueue(1)
+        with envelopes(data_collection={"database_query_data": True}) as sent:
+            work(handler)
+        [event] = [text for text in sent if '"message":"Sent."' in text]
+        self.assertIn(f"group of {job.id}", event)
+        self.assertIn("INSERT INTO", event)
+        self.assertNotIn(SECRET, event)
+
     def test_too_old_sdk_is_ignored(self):
         with mock.patch.dict(sys.modules, sentry_sdk=SimpleNamespace(init=None)):
             job = Queue("mail").enqueue("good")
@@ -151,3 +194,13 @@ class SentryTests(TransactionTestCase):
         self.assertEqual(event["tags"]["job.id"], result.id)
         self.assertEqual(event["tags"]["job.task"], "tests.task_samples.choose")
         self.assertEqual(event["contexts"]["trace"]["trace_id"], attempts(items)[0][0])
+
+
+@alone
+@tag("any-database")
+class DefaultIntegrationsTests(SimpleTestCase):
+    def test_events_and_secrets_with_the_default_integrations(self):
+        labels = f"{__name__}.SentryTests", "tests.test_secrets.EveryOutputTests"
+        env = os.environ | {"NOBROKER_TEST_SENTRY_DEFAULTS": "1"}
+        run = spawn("runtests.py", "--no-bootstrap", "--parallel", 1, *labels, env=env)
+        finish(run, timeout=8 * DEADLINE)

@@ -3,6 +3,7 @@
 import gzip
 import json
 import logging
+import os
 import threading
 from contextlib import contextmanager
 from http.server import BaseHTTPRequestHandler, HTTPServer
@@ -10,6 +11,10 @@ from http.server import BaseHTTPRequestHandler, HTTPServer
 import sentry_sdk
 from sentry_sdk.integrations.dedupe import DedupeIntegration
 from sentry_sdk.integrations.logging import LoggingIntegration
+
+# The default integrations patch Django and threading for all later tests. So they are on only in
+# the process that `DefaultIntegrationsTests` starts.
+HAS_DEFAULTS = "NOBROKER_TEST_SENTRY_DEFAULTS" in os.environ
 
 
 class Server(BaseHTTPRequestHandler):
@@ -38,8 +43,7 @@ def server():
         sentry_sdk.init(
             dsn=f"http://key@127.0.0.1:{http.server_port}/1",
             traces_sample_rate=1.0,
-            default_integrations=False,
-            auto_enabling_integrations=False,
+            default_integrations=HAS_DEFAULTS,
             integrations=[DedupeIntegration(), LoggingIntegration(event_level=logging.ERROR)],
         )
         try:
@@ -53,7 +57,7 @@ def server():
 
 
 @contextmanager
-def envelopes():
+def envelopes(**options):
     """Set Sentry up to report warnings too; return the text of all that it sends."""
     sent = []
 
@@ -61,12 +65,12 @@ def envelopes():
         def capture_envelope(self, envelope):
             sent.append(envelope.serialize().decode())
 
-    # The other integrations would patch Django and threading for all later tests.
     sentry_sdk.init(
         transport=Transport(),
         traces_sample_rate=1.0,
-        default_integrations=False,
+        default_integrations=HAS_DEFAULTS,
         integrations=[DedupeIntegration(), LoggingIntegration(event_level=logging.WARNING)],
+        **options,
     )
     try:
         yield sent
