@@ -33,7 +33,7 @@ class Event:
     is_expiry = False
     # The task was forwarded to another backend, which reports its result.
     is_forwarded = False
-    # Whether the worker has unloaded the payload, because of its size.
+    # Whether the payload is slow to search for secrets, or was never read.
     has_large_payload = False
     # The TaskResult that was sent with task_started.
     task_result: Any = None

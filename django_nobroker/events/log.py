@@ -117,9 +117,13 @@ def _record_failure(event: Event, error: BaseException) -> None:
             report_death(job, lambda: _log(logging.ERROR, event, message, *args))
     else:
         delay = event.outcome.values.get("delay", 0.0)
+        had_payload = job.holds("payload_text")
         if not event.is_expiry and (text := _message_of(event)):
             cause += f": {text}"
         _log(logging.WARNING, event, f"{message} Retrying in %.1f s.", *args, cause, delay)
+        if not had_payload:
+            # Masking has loaded it, and a thousand failures may be reported together.
+            job.unload_payload()
         if lacks_delay(error):
             _warn_of_missing_delay(job)
     opentelemetry.end_attempt(job, error, event.texts, is_dead=event.move is moves.BURY)
@@ -203,8 +207,12 @@ def masked_exc_info(error: BaseException, texts: JobTexts) -> Any:
     try:
         summary = TracebackException.from_exception(error, limit=0, max_group_width=sys.maxsize)
         messages = "".join(summary.format())
-        shown = error if texts.hide(messages) == messages else _masked(error, texts, MAX_DEPTH)
-        if shown is not error or (texts.keys and texts.has_secrets):
+        has_secrets = texts.keys and texts.has_secrets
+        # Django's HTML mail quotes the text that couldn't be encoded, which isn't in the message.
+        may_quote_secret = has_secrets and isinstance(error, UnicodeError)
+        is_safe = not may_quote_secret and texts.hide(messages) == messages
+        shown = error if is_safe else _masked(error, texts, MAX_DEPTH)
+        if has_secrets or not is_safe:
             _drop_variables(shown)
     except BaseException:
         # The payload could not be read, or the error raises when it is inspected.
@@ -322,6 +330,14 @@ def _stand_in(error: BaseException, base: type[Exception], *args: object) -> Exc
     # Formatters would look for the members of a group.
     if base is ExceptionGroup or not issubclass(kind, BaseExceptionGroup):
         names["__class__"] = property(lambda self: kind)
+        # Filters and formatters then expect its fields, such as OSError.errno, which vars() lacks.
+        for parent in kind.__mro__:
+            for name, value in vars(parent).items():
+                if not (name.startswith("_") or hasattr(base, name) or callable(value)):
+                    names[name] = None
+    if issubclass(kind, SyntaxError):
+        # Formatters print this field as the message, and rich requires a string.
+        names["msg"] = args[0]
     copy: Exception = type(kind.__name__, (base,), names)(*args)
     return copy.with_traceback(error.__traceback__)
 

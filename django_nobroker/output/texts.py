@@ -30,7 +30,7 @@ _UNPRINTABLE = re.compile(
     "[\0-\x08\x0b-\x1f\x7f-\x9f"
     "\u061c\u200b\u200e\u200f\u2028-\u202e\u2060-\u2069\ud800-\udfff\ufeff]"
 )
-# JSON longer than N characters is too slow to indent.
+# JSON longer than N characters is too slow to indent, or to search for secrets at each retry.
 LONG = 500_000
 
 

@@ -10,6 +10,7 @@ from ..events import Event
 from ..exceptions import StepError
 from ..models import Job
 from ..outcomes import Reject
+from ..output.texts import LONG
 from .claimed import ClaimedJob, Fault
 
 
@@ -51,7 +52,8 @@ class Completion(Event):
         self.has_run, self.seconds = seconds is not None, seconds or 0.0
         self.is_forwarded, self.task_result = claimed.is_forwarded, claimed.task_result
         if error is not None:
-            self.has_large_payload = not self.job.holds("payload_text")
+            job = self.job
+            self.has_large_payload = not job.holds("payload_text") or len(job.payload_text) > LONG
 
     def why_not_retried(self) -> str:
         # By type, because a custom exception may raise when __class__ is accessed.

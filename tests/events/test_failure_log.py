@@ -4,8 +4,12 @@ import logging
 from datetime import timedelta
 from traceback import extract_tb, walk_tb
 from unittest import mock
+from xml.etree.ElementTree import ParseError
 
+import structlog
+from django.db import OperationalError
 from django.test import TestCase, override_settings
+from django.views.debug import ExceptionReporter
 
 from django_nobroker import Job, Queue, Reject, Retry, policy
 from django_nobroker.events import log
@@ -114,6 +118,59 @@ class FailureLogTests(TestCase):
         error.body = SECRET
         [record] = self.logs_of(error, {"token": SECRET, "rows": "x" * 500_000}).records
         self.assertIsNone(record.exc_info[1].body)
+
+    def test_retry_with_a_payload_of_up_to_500_kb_logs_its_error(self):
+        jobs, error = [], OSError(28, "No space left")
+
+        def handler(job):
+            jobs.append(job)
+            raise error
+
+        Queue().enqueue("x" * 499_000)
+        with self.assertLogs("django_nobroker", "WARNING") as logs:
+            run_due(handler=handler)
+        self.assertIn("No space left. Retrying", logs.output[0])
+        self.assertIs(logs.records[0].exc_info[1], error)
+        self.assertFalse(jobs[0].holds("payload_text"))
+
+    def test_payload_that_cannot_be_read_again_hides_only_the_message(self):
+        def handler(job):
+            job.refresh_from_db = mock.Mock(side_effect=OperationalError)
+            raise OSError(SECRET)
+
+        Queue().enqueue({"token": SECRET, "rows": "x" * 40_000})
+        with self.assertLogs("django_nobroker", "WARNING") as logs:
+            run_due(handler=handler)
+        self.assertIn("OSError: (message not shown). Retrying", logs.output[0])
+        self.assertNotIn(SECRET, logs.output[0])
+
+    def test_stand_in_has_the_fields_that_filters_and_formatters_read(self):
+        class GatewayError(Exception):
+            body = property(lambda self: SECRET)
+
+        renderers = structlog.processors.dict_tracebacks, structlog.dev.ConsoleRenderer()
+        for size in (0, 500_000):
+            for error, field in [
+                (OSError(28, SECRET), "errno"),
+                (ParseError(SECRET), "lineno"),
+                (GatewayError(SECRET), "body"),
+            ]:
+                with self.subTest(size=size, field=field):
+                    [record] = self.logs_of(error, {"token": SECRET, "rows": "x" * size}).records
+                    self.assertIsNone(getattr(record.exc_info[1], field))
+                    for render in renderers:
+                        text = str(render(None, "", {"exc_info": record.exc_info}))
+                        self.assertIn(type(error).__name__, text)
+                        self.assertNotIn(SECRET, text)
+
+    def test_html_mail_quotes_unencodable_text_only_if_the_job_has_no_secrets(self):
+        text = "Gemüse42!"
+        for key, hint in (("name", text), ("password", "")):
+            error = UnicodeEncodeError("ascii", text, 3, 4, "not in range")
+            info = self.logs_of(error, {key: text}, skip_delays=True).records[-1].exc_info
+            report = ExceptionReporter(None, *info, is_email=True).get_traceback_data()
+            self.assertEqual(report["unicode_hint"], hint)
+            self.assertIn("can't encode", str(report["exception_value"]))
 
     def test_secrets_are_masked(self):
         for message, payload in [

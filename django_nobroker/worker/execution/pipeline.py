@@ -64,9 +64,10 @@ def run_attempt(
         if issubclass(type(error), Snooze):
             error = _pause_keys(claimed, cast(Snooze, error))
         error = claimed.final_error(error)
+    completion = Completion(claimed, error, monotonic() - claimed.since)
     if is_large:
         job.unload_payload()
-    return Completion(claimed, error, monotonic() - claimed.since)
+    return completion
 
 
 def neutral_context() -> Context:
