@@ -29,7 +29,7 @@ from . import process, sessions, system
 
 logger = logging.getLogger("django_nobroker")
 
-# Passes the handover, and the children to spare, to the restarted program.
+# Tells a restarted worker its `Handover`, and which child processes it must not kill.
 RESTART_VARIABLE = "NOBROKER_WORKER_RESTART"
 # Passes `Program.migrations` to the processes that replace this one, or that it supervises.
 MIGRATIONS_VARIABLE = "NOBROKER_WORKER_MIGRATIONS"
