@@ -54,6 +54,7 @@ class DeadConnectionTests(Quiet, TransactionTestCase):
             self.run_job()
         self.assertEqual(self.overdue, [False, True])
 
+    @skipIf(connection.vendor == "mysql", "Django has no pool for MySQL")
     def test_checks_of_pooled_connections_do_not_count(self):
         def ping(watch):
             self.wait_an_hour()
