@@ -1,7 +1,8 @@
-"""Measure the CPU time that ordinary traffic costs: four one-slot workers, and jobs of 150 ms.
+"""Measure the CPU time that ordinary traffic costs: one-slot workers, and jobs of 150 ms.
 
 python3 -m benchmarks.ordinary
 python3 -m benchmarks.ordinary --database mysql --previous ../previous
+python3 -m benchmarks.ordinary --limits --workers 10
 
 All queues run side by side, with their default settings. It needs Linux, and PostgreSQL or MariaDB
 on the same machine.
@@ -12,9 +13,11 @@ import random
 import sys
 import tempfile
 import time
+from collections import defaultdict
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, suppress
 from dataclasses import replace
+from itertools import product
 from multiprocessing import get_context
 from pathlib import Path
 
@@ -23,14 +26,16 @@ from .marks import Marks
 from .processes import ROOT, Workers
 
 OURS, PREVIOUS = "django-nobroker", "django-nobroker, previous"
+# A command without a number of processes is started once for each worker.
 COMMANDS = {
-    OURS: ["django nobroker_work --processes=4 --preload -v0"],
-    "potatoq": ["django potatoq worker --concurrency=4 --loglevel=ERROR"],
-    "procrastinate": 4
-    * ["procrastinate --log-level=error --app=benchmarks.contestants.procrastinate.app worker"],
-    "django-ox": ["django ox_worker --processes=4 --concurrency=1 -v0"],
-    "django-tasks-db": 4 * ["django db_worker --no-reload -v0"],
+    OURS: "django nobroker_work --processes={} --preload -v0",
+    "potatoq": "django potatoq worker --concurrency={} --loglevel=ERROR",
+    "procrastinate": "procrastinate --log-level=error"
+    " --app=benchmarks.contestants.procrastinate.app worker",
+    "django-ox": "django ox_worker --processes={} --concurrency=1 -v0",
+    "django-tasks-db": "django db_worker --no-reload -v0",
 }
+WITH_LIMITS = (OURS, "procrastinate")
 UNSUPPORTED = {
     servers.POSTGRESQL: (),
     servers.MYSQL: ("potatoq", "procrastinate"),
@@ -42,11 +47,13 @@ SESSIONS = {
     " WHERE datname = '{}' AND backend_type = 'client backend'",
     servers.MYSQL: "SELECT GROUP_CONCAT(tid) FROM information_schema.processlist WHERE db = '{}'",
 }
-SCENES = IDLE, TRICKLE, BACKLOG, ONCE = "Idle", "5 jobs/s", "Backlog", "Backlog, one attempt"
+SCENES = IDLE, TRICKLE, BACKLOG = "Idle (ms/s)", "5 jobs/s (ms/job)", "Backlog (ms/job)"
 # The other queues make one attempt by default.
 ONE_ATTEMPT = {OURS: "BENCHMARK_NOBROKER", "django-ox": "BENCHMARK_TASK_OPTIONS"}
 RATE = 5
-WARM_UP_JOBS, BACKLOG_JOBS = 100, 3000
+WARM_UP_JOBS = 100
+# The jobs in a backlog for each worker and second: more than it can run.
+BACKLOG_RATE = 25
 # Seconds until workers that were busy poll at their idle rate.
 SETTLING = 12
 
@@ -56,17 +63,20 @@ def main():
     options = parse()
     environment.enter(options)
     names = [name for name in COMMANDS if name not in UNSUPPORTED[options.database]]
+    if options.limits:
+        names = [name for name in names if name in WITH_LIMITS]
     if options.previous:
         names.insert(1, PREVIOUS)
-    usual, once = (side_by_side(names, scenes, options) for scenes in (SCENES[:-1], [ONCE]))
-    columns = [*SCENES, "Median latency (ms)", "Memory (MiB)"]
-    print("CPU time of the server / the workers: ms per second when idle, otherwise ms per job.\n")
-    print("| Queue | " + " | ".join(columns) + " |\n|---|" + "---:|" * len(columns))
-    for name in names:
-        found = once[name] | usual[name]
-        cells = [" / ".join(f"{value:.1f}" for value in found[scene]) for scene in SCENES]
-        cells += [rounds.number(found["p50"]), f"{found['memory']:.0f}"]
-        print(f"| {name} | " + " | ".join(cells) + " |")
+    scenes = [TRICKLE] if options.limits else SCENES
+    parts = ["Server", "Workers"] if options.database in SESSIONS else ["Workers"]
+    columns = [*scenes, "Latency (ms)", "Memory (MiB)"]
+    print(f"| Queue | CPU time of | {' | '.join(columns)} |\n|---|---|" + "---:|" * len(columns))
+    for name, found in side_by_side(names, scenes, options).items():
+        for index, part in enumerate(parts):
+            times = [rounds.Figure.of(one[index] for one in found[scene]) for scene in scenes]
+            rest = [rounds.Figure.of(found["p50"]), round(found["memory"])]
+            cells = ["", part, *times, "", ""] if index else [name, part, *times, *rest]
+            print(f"| {' | '.join(map(str, cells))} |")
 
 
 def parse():
@@ -74,7 +84,11 @@ def parse():
     parser = environment.parser(__doc__)
     parser.add_argument("--database", choices=UNSUPPORTED, default=servers.POSTGRESQL)
     parser.add_argument("--previous", type=Path, help="a checkout of a release to compare with")
-    parser.add_argument("--seconds", type=int, choices=(10, 20, 30, 60), default=30)
+    parser.add_argument("--seconds", type=int, choices=(10, 20, 30, 60), default=10)
+    parser.add_argument("--rounds", type=environment.positive, default=3, help="of each scene")
+    parser.add_argument("--workers", type=environment.positive, default=4)
+    parser.add_argument("--limits", action="store_true", help="give each job a key of its own")
+    parser.add_argument("--one-attempt", action="store_true", help="allow no retries")
     return parser.parse_args()
 
 
@@ -96,12 +110,12 @@ def side_by_side(names, scenes, options):
 def measure(name, scenes, options, barrier):
     """Run the scenes on one queue, in a database of its own."""
     queue = OURS if name == PREVIOUS else name
-    if ONCE in scenes and queue in ONE_ATTEMPT:
+    if options.one_attempt and queue in ONE_ATTEMPT:
         os.environ[ONE_ATTEMPT[queue]] = '{"MAX_ATTEMPTS": 1}'
     with ExitStack() as stack:
         folder = Path(stack.enter_context(tempfile.TemporaryDirectory()))
         database = stack.enter_context(servers.fresh(options.database))
-        marks = Marks.create(folder / "marks", BACKLOG_JOBS)
+        marks = Marks.create(folder / "marks", RATE * options.seconds * options.rounds + 1)
         entry = contestants.named(f"{queue}{'-tasks' if queue == OURS else ''}@postgresql")
         contestant = replace(entry, database=options.database).load(database)
         contestant.prepare()
@@ -111,41 +125,47 @@ def measure(name, scenes, options, barrier):
         contestant.enqueue_slow([0] * WARM_UP_JOBS)
         if name == PREVIOUS:
             (folder / "django_nobroker").symlink_to(options.previous.resolve() / "django_nobroker")
-        commands = [[sys.executable, "-P", "-m", *line.split()] for line in COMMANDS[queue]]
+        command = [sys.executable, "-P", "-m", *COMMANDS[queue].format(options.workers).split()]
+        commands = [command] * (1 if "{}" in COMMANDS[queue] else options.workers)
         workers = Workers(commands, PYTHONPATH=f"{folder}:{ROOT}")
         meter = Meter(options.database, database, workers)
         stack.enter_context(workers)
         workers.until(lambda: marks.total >= WARM_UP_JOBS, measuring.PATIENCE, every=0.1)
-        found = {}
-        for scene in scenes:
-            if scene == IDLE:
-                time.sleep(SETTLING)
-            elif scene != TRICKLE:
-                # In parts, because one long transaction would lock the workers out of SQLite.
-                for _ in range(BACKLOG_JOBS // 100):
-                    contestant.enqueue_slow([0] * 100)
-                    time.sleep(0.1)
-                servers.analyze(options.database, database)
+        found = defaultdict(list)
+        time.sleep(SETTLING)
+        for scene, number in product(scenes, range(options.rounds)):
+            if (scene, number) == (BACKLOG, 0):
+                fill_backlog(contestant, database, options)
             barrier.wait()
             before, done = meter.read(), marks.total
             if scene == TRICKLE:
-                found |= trickle(contestant, marks, options.seconds, random.Random(name))
+                enqueue = contestant.enqueue_limited if options.limits else contestant.enqueue_slow
+                found["p50"].append(trickle(enqueue, marks, options.seconds, name, number)["p50"])
             else:
                 time.sleep(options.seconds)
             after, each = meter.read(), options.seconds if scene == IDLE else marks.total - done
-            found[scene] = [(end - start) / each for start, end in zip(before, after, strict=True)]
+            found[scene].append([(b - a) / each for a, b in zip(before, after, strict=True)])
             barrier.wait()
         return found | {"memory": workers.proportional()}
 
 
-def trickle(contestant, marks, seconds, generator):
+def fill_backlog(contestant, database, options):
+    """Enqueue in parts, because one long transaction would lock the workers out of SQLite."""
+    for _ in range(BACKLOG_RATE * options.workers * options.seconds * options.rounds // 100):
+        contestant.enqueue_slow([0] * 100)
+        time.sleep(0.1)
+    servers.analyze(options.database, database)
+
+
+def trickle(enqueue, marks, seconds, name, round_number):
     """Enqueue jobs at random moments; return the times from each call to the job's start."""
+    generator = random.Random(f"{name} {round_number}")
     began, sent = time.monotonic(), {}
     moments = sorted(generator.uniform(0, seconds) for _ in range(RATE * seconds))
-    for number, moment in enumerate(moments, 1):
+    for number, moment in enumerate(moments, 1 + round_number * len(moments)):
         time.sleep(max(0, began + moment - time.monotonic()))
         sent[number] = time.monotonic()
-        contestant.enqueue_slow([number])
+        enqueue([number])
     time.sleep(max(0, began + seconds - time.monotonic()))
     return measuring.spread([marks.stamped(n) - at for n, at in sent.items() if marks.stamped(n)])
 

@@ -2,8 +2,16 @@
 
 from django.tasks import default_task_backend
 
-from . import tasks
+from django_nobroker import Limit, task
+
+from . import tasks, work
 from .nobroker import unfinished
+
+
+@task(limit=Limit(1, key="{number}"))
+def limited(number):
+    """Wait for a moment, with a key that no other job has."""
+    work.slow(number)
 
 
 class Contestant(tasks.TaskContestant):
@@ -14,6 +22,10 @@ class Contestant(tasks.TaskContestant):
     def enqueue_many(self, count):
         calls = [((number,), {}) for number in range(count)]
         default_task_backend.enqueue_many(tasks.noop, calls)
+
+    def enqueue_limited(self, numbers):
+        for number in numbers:
+            limited.enqueue(number)
 
     def worker_command(self):
         return tasks.manage("nobroker_work", "-v", "0", f"--concurrency={self.threads}")

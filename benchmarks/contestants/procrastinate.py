@@ -73,6 +73,10 @@ class Contestant(contract.Contestant):
     def enqueue_slow(self, numbers):
         self.runner.run(slow.batch_defer_async(*({"number": number} for number in numbers)))
 
+    def enqueue_limited(self, numbers):
+        for number in numbers:
+            self.runner.run(slow.configure(lock=str(number)).defer_async(number=number))
+
     def worker_command(self):
         command = [sys.executable, "-m", "procrastinate", "--log-level=error"]
         return [*command, f"--app={__name__}.app", "worker", f"--concurrency={self.jobs}"]
