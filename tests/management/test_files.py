@@ -68,6 +68,18 @@ class CsvTests(SimpleTestCase):
                 self.assertEqual(read(content), JOBS)
         self.assertEqual(read(CLEAN.encode("cp1252"), encoding="cp1252"), JOBS)
 
+    def test_separator_at_the_end_of_every_row_is_ignored(self):
+        rows = "1,Köln,12.5,\n2,Bonn,3,\n"
+        self.assertEqual(read("id,city,price\n" + rows), JOBS)
+        self.assertEqual(read(("id,city,price\n" + rows).replace(",", "\t"), header=1), JOBS)
+        self.assertEqual(read(rows, columns=["id", "city", "price"]), JOBS)
+        self.assertEqual(read("Sales, Europe, 2026\nid,city,price,\n" + rows), JOBS)
+
+    def test_extra_cell_is_refused_unless_it_is_empty_in_every_row(self):
+        for last in ("2,Bonn,3", "2,Bonn,3,5", "2,Bonn,3,,"):
+            with self.subTest(last), self.assertRaisesMessage(NobrokerError, "instead of 3"):
+                read("id,city,price\n" + "1,Köln,12.5,\n" * 200 + last)
+
     def test_only_columns_of_numbers_hold_numbers(self):
         rows = "zip,phone,note,parcel,n\n01067,+49 30,1,1234567890123456789,1\n50667,,x,1,\n"
         self.assertEqual(

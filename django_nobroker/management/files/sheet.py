@@ -9,7 +9,7 @@ import csv
 import io
 import re
 from collections import Counter
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from itertools import chain, dropwhile, islice, pairwise
@@ -91,6 +91,7 @@ class Sheet:
             if name not in names:
                 raise QueueError(f"--text-column: {name!r:.80} is not one of {Row(0, names)}.")
         self.columns = [Column(name) for name in names]
+        self._has_extra_cell = _end_in_separator(self._below_header(), len(names))
         self._totals = self._find_totals() if options.totals != "keep" else set()
         self._detect_types()
 
@@ -152,6 +153,8 @@ class Sheet:
         below = [row for row in full if row.line > header.line and row.cells != header.cells]
         kind = judge(header.cells, [row.cells for row in below], self._options.expected)
         if above and not _is_title(above, header, below, kind):
+            if kind is not HeaderKind.HEADER and self._is_short_header(rows[0], rows[1:]):
+                return rows[0].line
             raise QueueError(
                 f"Line {above[0].line} ({above[0]}) has fewer values than line {header.line} "
                 f"({header}), so either may be the header. Pass --header {header.line} to skip a "
@@ -170,6 +173,14 @@ class Sheet:
                 "pass --columns."
             )
         return header.line
+
+    def _is_short_header(self, first: Row, below: Sequence[Row]) -> bool:
+        """Return whether a row is clearly the header, and only those below end in a separator."""
+        # In a single column, that character may be part of each value.
+        if len(first.cells) == 1 or not _end_in_separator(below, len(first.cells)):
+            return False
+        values = [row.cells[:-1] for row in below]
+        return judge(first.cells, values, self._options.expected) is HeaderKind.HEADER
 
     def _find_totals(self) -> set[int]:
         """Return the lines that sum up other rows."""
@@ -213,11 +224,14 @@ class Sheet:
         choose_formats(self.columns, self._separator, self._options.decimal)
         self.notes += [note for column in self.columns if (note := column.note())]
 
+    def _below_header(self) -> Iterator[Row]:
+        return (row for row in _rows(self._text, self._separator) if row.line > self._header.line)
+
     def _body(self) -> Iterator[Row]:
         names = [column.name for column in self.columns]
-        for row in _rows(self._text, self._separator):
-            if row.line <= self._header.line:
-                continue
+        for row in self._below_header():
+            if self._has_extra_cell:
+                row.cells.pop()
             if len(row.cells) != len(names):
                 raise QueueError(
                     f"Line {row.line} has {len(row.cells)} values instead of {len(names)}. Correct "
@@ -257,6 +271,11 @@ def _is_title(above: Sequence[Row], header: Row, below: Sequence[Row], kind: Hea
     return is_set_apart or all(
         len(row.filled) == 1 or any(map(is_typed, row.cells)) for row in above
     )
+
+
+def _end_in_separator(rows: Iterable[Row], width: int) -> bool:
+    """Return whether every row has exactly one cell more than `width`, and that cell is empty."""
+    return all(row.cells[width:] == [""] for row in rows)
 
 
 def _usual_width(rows: Sequence[Row]) -> tuple[int, float]:
