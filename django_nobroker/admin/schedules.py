@@ -208,10 +208,13 @@ class ScheduleForm(_Form):
         if given.get("task") != "" and (warning := ignored_keys(given["payload_text"])):
             self.add_error("payload_text", warning)
         # The field is required, so accept whatever the form was filled with.
-        unchanged = ("UTC", settings.TIME_ZONE, self.instance.timezone)
-        if given.get("every") and given.get("timezone", "UTC") not in unchanged:
+        unchanged = (settings.TIME_ZONE, self.instance.timezone)
+        if given.get("every") and given.get("timezone", "UTC") != "UTC":
             text = _("An interval is counted in UTC. For a local time, enter a cron expression.")
-            self.add_error("timezone", text)
+            if given["timezone"] in unchanged:
+                self.warnings.append(text)
+            else:
+                self.add_error("timezone", text)
 
     @property
     def columns(self) -> Columns:

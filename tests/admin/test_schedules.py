@@ -154,6 +154,17 @@ class FormTests(TestCase):
         Schedule.objects.update(timezone="Pacific/Fiji")
         self.assertRedirects(self.client.post(page("sync"), filled(timezone="Pacific/Fiji")), LIST)
 
+    def test_saving_an_interval_with_a_local_time_zone_says_that_it_counts_in_utc(self):
+        for given, count in (
+            ({"name": "local", "timezone": "Asia/Tokyo"}, 1),
+            ({"name": "utc", "timezone": "UTC"}, 0),
+            ({"name": "cron", "timezone": "Asia/Tokyo", "every": "", "cron": "0 7 * * *"}, 0),
+        ):
+            with self.subTest(given["name"]), self.settings(TIME_ZONE="Asia/Tokyo"):
+                response = self.client.post(ADD, filled(**given), follow=True)
+                self.assertRedirects(response, LIST)
+                self.assertContains(response, "An interval is counted in UTC", count=count)
+
     def test_schedules_from_settings_are_read_only(self):
         add(from_settings=True)
         self.assertNotContains(self.client.get(page("sync")), "s3cret")
