@@ -105,6 +105,15 @@ class ScreenTests(BrowserTestCase):
                         pictures.take(self.page, name)
                     self.assertEqual(axe.faults(self.page), [])
 
+    def test_buttons_keep_their_size_under_a_theme_that_shrinks_them(self):
+        self.go("deadletter_groups")
+        button = self.page.locator(".nobroker-causes button").first
+        width = button.bounding_box()["width"]
+        # As django-grappelli does.
+        rule = "button { width: 25px; height: 25px; overflow: hidden }"
+        self.page.evaluate("rule => document.styleSheets[0].insertRule(rule)", rule)
+        self.assertEqual(button.bounding_box()["width"], width)
+
     def test_no_screen_is_wider_than_a_phone(self):
         self.page.set_viewport_size(PHONE)
         Job.objects.filter(pk=self.letter.pk).update(job_id="k" * 190)
