@@ -38,7 +38,8 @@ class BatchRecord(PinnedModel):
     name = KeyField(max_length=KEY_LENGTH, blank=True)
     subject = SubjectField(max_length=KEY_LENGTH, null=True, blank=True)
     created_at = UncheckedTimeField(db_default=Now())
-    # Incremented by each round that may let the batch's dependants pass.
+    # Incremented whenever a worker checks whether the batch has ended. A transaction that adds a
+    # member compares it with its snapshot, to notice that the dependants may have started.
     version = models.BigIntegerField(db_default=0)
 
     class Meta:

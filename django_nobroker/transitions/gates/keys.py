@@ -141,7 +141,9 @@ def turn_gates(queue: str, priority: int, gates: Sequence[str]) -> list[str]:
     """Return the gates of `turns_for` a job with these limits and rates."""
     names = []
     for before, slots in turns_for(len(gates)):
-        # With the distance, all jobs take the turns that they share in the same order.
+        # A job with the keys A and C takes its turn for them before A, but one with A, B and C
+        # takes it after A. If they shared that turn, each could hold what the other waits for.
+        # So the name includes how many slots lie between the turn's first key and the turn.
         distance = before - slots[0]
         names.append(_digest([queue, priority, distance, *(gates[index] for index in slots)]))
     return [TURN_PREFIX + name for name in names]
