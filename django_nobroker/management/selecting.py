@@ -99,7 +99,7 @@ def _given(options: dict[str, Any]) -> set[str]:
 def warn_of_unknown(verb: Verb, alias: str, *queues: str | None) -> None:
     """Warn of queues that no setting names and that have no jobs: they may be misspelt."""
     for name in stats.unknown_queues(alias, [name for name in queues if name is not None]):
-        verb.warn(f"Queue {name} is not in NOBROKER['QUEUES'] and has no jobs. Check its name.")
+        verb.warn(stats.UNKNOWN_QUEUE % name)
 
 
 def add_state(parser: ArgumentParser) -> None:

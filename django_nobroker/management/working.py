@@ -318,9 +318,7 @@ def warn_of_unknown_queues(queues: set[str]) -> None:
     if not queues:
         return
     for name in sorted(queues - {task.queue_name for task in find_tasks()}):
-        logger.warning(
-            "Queue %s is not in NOBROKER['QUEUES'] and has no jobs. Check its name.", name
-        )
+        logger.warning(stats.UNKNOWN_QUEUE, name)
 
 
 def warn_of_missing_backend() -> None:

@@ -44,6 +44,11 @@ WORKER = (
     "versions",
 )
 
+UNKNOWN_QUEUE = (
+    "Queue %s is not in NOBROKER['QUEUES'] and has no jobs. That is fine for a new or rarely used "
+    "queue. If the name is right, add it to that setting with the value {} to silence this warning."
+)
+
 
 class QueueStats(NamedTuple):
     """The number of jobs in each state; `delayed` jobs are not due yet, or blocked."""

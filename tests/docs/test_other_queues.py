@@ -77,6 +77,11 @@ class GuideTests(TestCase):
         self.assertGreaterEqual(job.available_at, job.created_at + timedelta(seconds=seconds - 1))
         self.assertFalse(Job.objects.filter(pk=job.pk, available_at__gt=Ahead(seconds + 1)))
 
+    def test_troubleshooting_lists_the_error_of_a_direct_call(self):
+        with self.assertRaises(TypeError) as raised:
+            self.f(1)
+        self.assertIn(str(raised.exception), page("docs/how-to/troubleshooting.md").prose)
+
     def test_calls_run_the_function(self):
         for theirs in ("f(1)", "async_task", "f.delay(1)"):
             self.assertEqual(self.value(self.do(theirs)), 1)

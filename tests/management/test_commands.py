@@ -146,6 +146,7 @@ class WorkTests(Quiet, TestCase):
             nobroker_work(f"{__name__}.nothing", queue="known,unknwon,reports,future-*")
         self.assertEqual(len(log.output), 1)
         self.assertIn("unknwon", log.output[0])
+        self.assertIn("fine for a new", log.output[0])
 
     def test_database_loss_at_startup_exits_with_3(self):
         with mock.patch.object(stats, "unknown_queues", side_effect=OperationalError("gone")):

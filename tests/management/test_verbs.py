@@ -69,6 +69,13 @@ class BaseTests(VerbCase):
         errors = io.StringIO()
         nobroker("list", "-q", "unknwon", stderr=errors)
         self.assertIn("Queue unknwon", errors.getvalue())
+        self.assertIn("add it to that setting with the value {}", errors.getvalue())
+
+    def test_queue_with_empty_settings_prints_no_warning(self):
+        errors = io.StringIO()
+        with self.settings(NOBROKER={"QUEUES": {"exports": {}}}):
+            nobroker("list", "-q", "exports", stderr=errors)
+        self.assertEqual(errors.getvalue(), "")
 
 
 class EnqueueTests(VerbCase):
