@@ -56,6 +56,10 @@ def _omit_parameters(event: dict[str, Any], hint: Any) -> Any:
     for crumb in crumbs.get("values", ()) if isinstance(crumbs, dict) else ():
         if crumb.get("category") == "query" and "nobroker_" in str(crumb.get("message")):
             crumb["data"] = {}
+    spans = event.get("spans")
+    for span in spans if isinstance(spans, list) else ():
+        if "nobroker_" in str(span.get("description")):
+            span.get("data", {}).pop("db.params", None)
     errors = event.get("exception")
     frames = [
         frame

@@ -177,7 +177,7 @@ class SentryTests(TransactionTestCase):
         [event] = [text for text in sent if '"message":"Sent."' in text]
         self.assertIn(f"group of {job.id}", event)
         self.assertIn("INSERT INTO", event)
-        self.assertNotIn(SECRET, event)
+        self.assertNotIn(SECRET, str(sent))
 
     def test_too_old_sdk_is_ignored(self):
         with mock.patch.dict(sys.modules, sentry_sdk=SimpleNamespace(init=None)):
