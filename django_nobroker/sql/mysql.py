@@ -25,6 +25,7 @@ from .assignments import GivenParameter, Row, Transition, assignments, compile_a
 from .base import IDLE_TIMEOUT, Change, NewJobs, Problem
 from .claims import Claim, Watermark, time_parameter
 from .rows import future_columns, layout, read
+from .selects import placeholders
 from .session_values import asked, session_value
 from .sessions import MySQLSession
 from .shared import Condition, NewRow, SharedDialect, parts
@@ -394,7 +395,7 @@ SET {sets}"""
         with uncached_statistics(connection), connection.cursor() as cursor:
             cursor.execute(
                 "SELECT SUM(data_length + index_length) FROM information_schema.tables"
-                f" WHERE table_schema = DATABASE() AND table_name IN ({_marks(tables)})",
+                f" WHERE table_schema = DATABASE() AND table_name IN ({placeholders(tables)})",
                 tables,
             )
             return int(cursor.fetchone()[0])
@@ -490,10 +491,12 @@ def _file_sizes(connection: Any, tables: Sequence[str]) -> list[int]:
     """Return the sizes of the tables that have their own files; none without PROCESS privilege."""
     view, folder = "innodb_tablespaces", asked(connection, "SELECT DATABASE()")
     if connection.mysql_is_mariadb:
+        # MariaDB lists the name of the directory, in which "-" is encoded.
         view, folder = "innodb_sys_tablespaces", folder.replace("-", "@002d")
     with suppress(Error), connection.cursor() as cursor:
         cursor.execute(
-            f"SELECT file_size FROM information_schema.{view} WHERE name IN ({_marks(tables)})",
+            f"SELECT file_size FROM information_schema.{view}"
+            f" WHERE name IN ({placeholders(tables)})",
             [f"{folder}/{table}" for table in tables],
         )
         return [int(size) for (size,) in cursor.fetchall() if size]
@@ -511,10 +514,6 @@ def _optimize(connection: BaseDatabaseWrapper, table: str) -> bool:
     if errors:
         reclaiming.logger.warning("The space in %s was not reclaimed: %s", table, errors[0])
     return True
-
-
-def _marks(values: Sequence[object]) -> str:
-    return ", ".join(["%s"] * len(values))
 
 
 def listed(ids: Iterable[int]) -> str:

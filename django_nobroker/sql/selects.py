@@ -6,7 +6,7 @@ selected and converted by their fields.
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Sequence, Sized
 from functools import lru_cache
 from typing import Any, TypeVar
 
@@ -56,6 +56,11 @@ def select_instances(
         instance.__dict__.update(zip(names, row, strict=True), _state=state)
         found.append(instance)
     return found
+
+
+def placeholders(values: Sized) -> str:
+    """Return the parameters for a list after IN."""
+    return ", ".join(["%s"] * len(values)) or "NULL"
 
 
 @lru_cache

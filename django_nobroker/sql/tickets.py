@@ -18,7 +18,7 @@ from ..clock import Now
 from ..models import Job, KeyControl, State, Ticket
 from .assignments import compile_expression, job_compiler
 from .base import Dialect
-from .selects import select, select_instances
+from .selects import placeholders, select, select_instances
 
 # SQLite allows 500 terms in a compound SELECT.
 LINES_PER_UNION = 100
@@ -79,7 +79,7 @@ def read_tickets(
     """Return the tickets of these jobs, without their results. By default, all kinds."""
     condition, params = dialect.one_of("job", jobs)
     if kinds:
-        condition += f" AND kind IN ({_placeholders(kinds)})"
+        condition += f" AND kind IN ({placeholders(kinds)})"
     clauses = f" WHERE {condition} {connection.ops.limit_offset_sql(0, most) if most else ''}"
     params += map(str, kinds)
     return select_instances(connection, Ticket, _TICKET_FIELDS, clauses, params)
@@ -143,7 +143,7 @@ def gates_with(
 ) -> set[str]:
     """Return those of these gates that have a ticket in one of these states."""
     condition, params = dialect.one_of_texts("gate", gates)
-    clauses = f" WHERE {condition} AND state IN ({_placeholders(states)})"
+    clauses = f" WHERE {condition} AND state IN ({placeholders(states)})"
     params += map(str, states)
     return {gate for (gate,) in select(connection, Ticket, ("gate",), clauses, params)}
 
@@ -180,7 +180,7 @@ def waiting_queues(
     if not gates:
         return found
     waiters = f"FROM {_table(dialect, connection, 'nobroker_ticket_queue')} WHERE {_IS_WAITING}"
-    query = f"SELECT gate, queue {waiters} AND gate IN ({_placeholders(gates)})"
+    query = f"SELECT gate, queue {waiters} AND gate IN ({placeholders(gates)})"
     query += " GROUP BY gate, state, queue"
     if dialect.skips_by_recursion:
         first = f"SELECT queue {waiters} AND gate = name {{}} ORDER BY queue LIMIT 1"
@@ -198,10 +198,6 @@ found(name, head) AS (
 
 def _table(dialect: Dialect, connection: BaseDatabaseWrapper, index: str) -> str:
     return connection.ops.quote_name(Ticket._meta.db_table) + dialect.index_hint.format(index)
-
-
-def _placeholders(values: Collection[str]) -> str:
-    return ", ".join(["%s"] * len(values)) or "NULL"
 
 
 def read_lines(

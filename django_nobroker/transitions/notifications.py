@@ -9,7 +9,7 @@ decides which worker polls first: `mail:0 4711`. A worker that finds the lane em
 `mail:0 4711 empty`, so that the others needn't poll.
 
 Gates have two more names: `mail:gates` asks for a round, and `mail:admitted` follows a round that
-has made jobs due. Earlier releases read both as `mail`.
+has made jobs due. A worker that doesn't know a suffix reads the name as `mail`.
 """
 
 from __future__ import annotations

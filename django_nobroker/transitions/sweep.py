@@ -353,6 +353,7 @@ def _past(
     named = [name for names in own.values() for name in names]
     groups = [(kept, ~Q(queue__in=named) if named else Q())]
     groups += [(keep, Q(queue__in=names)) for keep, names in own.items()]
+    # With one retention for all queues, a search reads only the jobs that it deletes.
     window = window if named else None
     return [
         (state, which & _older(state, seconds, window))

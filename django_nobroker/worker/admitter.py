@@ -137,7 +137,7 @@ class Admitter:
 
     def announce(self, claimed: Sequence[ClaimedJob]) -> None:
         """Notify other workers of the jobs that this poll has admitted but not claimed."""
-        self._gatekeeper.announce(one.job for one in claimed)
+        self._gatekeeper.announce_unclaimed(one.job for one in claimed)
 
     def hand_over(self, db: WorkerConnection) -> None:
         """Ask other workers for the round that this one won't run, because it is stopping."""

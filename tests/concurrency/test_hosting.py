@@ -42,7 +42,7 @@ def handle(job):
 
 
 def enqueue(request, name):
-    return HttpResponse(Queue().enqueue(name, timeout=1 if name == "stuck" else None).pk)
+    return HttpResponse(Queue().enqueue(name, timeout=5 if name == "stuck" else None).pk)
 
 
 urlpatterns = [path("<name>", enqueue)]

@@ -43,7 +43,7 @@ class Gatekeeper:
     """Runs the rounds of one worker, or of a process that leases by hand. Threads can share one."""
 
     def __init__(self, alias: str, *, polls: bool = False, ignore_rates: bool = False) -> None:
-        """`polls`: for a worker, which calls `announce` after a step, and `step` by `due_at`."""
+        """`polls`: for a worker, which calls `announce_unclaimed`, and `step` by `due_at`."""
         self.alias = alias
         self._polls = polls
         self._ignore_rates = ignore_rates
@@ -109,10 +109,10 @@ class Gatekeeper:
             self.idle_keys.clear()
         if not (is_due or self.has_events or self._has_findings):
             return False
-        may_find_more = self._sweeper.stale or not self._polls
+        must_repeat = bool(self._sweeper.stale) or not self._polls
         if not self._run_round():
             self.timer.due_at = monotonic() + (LOCKED_INTERVAL if self._has_findings else STANDBY)
-        elif may_find_more:
+        elif must_repeat:
             self.timer.due_at = monotonic()
         else:
             self.timer.check_after_round()
@@ -141,10 +141,12 @@ class Gatekeeper:
             self._starts.pop(key, None)
         return True
 
-    def announce(self, claimed: Iterable[Job]) -> None:
+    def announce_unclaimed(self, claimed: Iterable[Job]) -> None:
         """Notify other workers of the admitted jobs that this one hasn't claimed."""
+        if not self._unannounced:
+            return
         left, self._unannounced = self._unannounced, {}
-        for job in claimed if left else ():
+        for job in claimed:
             left.pop(job.id, None)
         if left:
             announce(connections[self.alias], set(left.values()))

@@ -211,7 +211,7 @@ class IdleKeys:
         self.found = self._applied = Idleness()
         # When to search next in a poll without and with room for a job. The searches during a long
         # job must not put off the one before the next claim.
-        self._search_at = {False: -math.inf, True: -math.inf}
+        self._while_busy_at = self._before_claim_at = -math.inf
         self._had_room = False
         self._warned_of: set[str] = set()
 
@@ -235,11 +235,12 @@ class IdleKeys:
 
     def step(self, *, has_room: bool) -> None:
         """Search, unless the last search is too recent. `has_room`: a claim follows at once."""
-        # A key that was meant for a claim would be idle if that claim is over.
+        # If the last result has missed the claim that it was meant for, its key would be idle.
         is_outdated = self.found and self._had_room and not has_room
         if is_outdated:
-            self._search_at[True] = -math.inf
-        if is_outdated or monotonic() >= self._search_at[has_room]:
+            self._before_claim_at = -math.inf
+        due_at = self._before_claim_at if has_room else self._while_busy_at
+        if is_outdated or monotonic() >= due_at:
             self.search(has_room=has_room)
 
     def search(self, *, has_room: bool) -> bool:
@@ -250,7 +251,9 @@ class IdleKeys:
         search = IdleKeySearch(self._alias, workers, free, has_room)
         self.found, self._had_room = search.run(self._size), has_room
         rest = max(SEARCH_INTERVAL, SEARCH_REST * (monotonic() - began))
-        self._search_at[False] = self._search_at[has_room] = monotonic() + rest
+        self._while_busy_at = monotonic() + rest
+        if has_room:
+            self._before_claim_at = self._while_busy_at
         for queue in sorted(search.unserved - self._warned_of):
             self._warned_of.add(queue)
             warn_of_unserved(queue)

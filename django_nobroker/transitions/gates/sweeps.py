@@ -1,7 +1,7 @@
 """Finds the changes to jobs that nobody has reported.
 
 Other programs change jobs without an event. A sweep compares tickets with their jobs, a page at
-a time, and returns the jobs that a round has to look at.
+a time, and collects the jobs that a round has to look at.
 """
 
 from __future__ import annotations

@@ -40,12 +40,12 @@ class RoundTimer:
         # The database's time, and when it was read.
         self._clock = EARLIEST, monotonic()
         # The next `check_at` after this worker's last round. Others may not know of it.
-        self._own: datetime | None = None
+        self._next_after_round: datetime | None = None
         self._is_requested = False
         # Whether a job waits at a gate or is waited for, or something is set aside.
         self.has_waiters = True
-        # Whether the only waiters may be new jobs, which the next round will admit.
-        self._is_unsure = False
+        # Whether to look for waiters again after the next round.
+        self._must_recheck = False
 
     def request(self) -> None:
         """Have the next check ask the database. From any thread."""
@@ -63,18 +63,19 @@ class RoundTimer:
         had_waiters = self.has_waiters
         first = self._ask()
         if self._seconds_to(first) > 0:
-            if peers > 1 and first != self._own:
+            if peers > 1 and first != self._next_after_round:
                 self.due_at += STANDBY
             return False
         if self.has_waiters and not had_waiters:
-            self.has_waiters, self._is_unsure = False, True
+            # They may only be new jobs that the round will admit, and so no reason to sweep.
+            self.has_waiters, self._must_recheck = False, True
         return True
 
     def check_after_round(self) -> None:
         """Find the tickets that have come due meanwhile: others leave them to this process."""
-        if self._is_unsure:
+        if self._must_recheck:
             self._search_all_at = 0.0
-        self._own = self._ask()
+        self._next_after_round = self._ask()
 
     def seconds_to_next(self) -> float:
         """Return the seconds until any ticket needs a round."""
@@ -86,7 +87,7 @@ class RoundTimer:
             first, latest = self._search(self.since), self._search_all_at
         else:
             self._search_all_at = monotonic() + SEARCH_ALL_INTERVAL
-            first, latest = self._survey(), math.inf
+            first, latest = self._search_all(), math.inf
         self.due_at = min(monotonic() + self._seconds_to(first), latest)
         return first
 
@@ -94,12 +95,12 @@ class RoundTimer:
         value = _TIME.get_db_prep_value(since, connections[self._alias])
         return self._read(_next_check(self._alias).rows(since=value))
 
-    def _survey(self) -> datetime | None:
+    def _search_all(self) -> datetime | None:
         """Search from the beginning, and look for waiters with the same query."""
-        if not (rows := _survey(self._alias).rows()):
+        if not (rows := _next_check_and_waiters(self._alias).rows()):
             # The first round creates the row that this query selects from.
             return self._search(EARLIEST)
-        self.has_waiters, self._is_unsure = any(rows[0][2:]), False
+        self.has_waiters, self._must_recheck = any(rows[0][2:]), False
         return self._read(rows)
 
     def _read(self, rows: Any) -> datetime | None:
@@ -125,10 +126,11 @@ def _next_check(alias: str) -> sql.Precompiled:
 
 
 @lru_cache
-def _survey(alias: str) -> sql.Precompiled:
+def _next_check_and_waiters(alias: str) -> sql.Precompiled:
     tickets = Ticket.objects.using(alias)
     checks = tickets.filter(check_at__gte=EARLIEST).order_by("check_at").values("check_at")
-    # The order leaves PostgreSQL one index. MariaDB would sort a range of only one value.
+    # A range with an order leaves PostgreSQL one index. It matches only one state, but without the
+    # "z", MariaDB would sort the rows.
     waiters = [
         tickets.filter(state__range=(state, f"{state}z")).order_by("state", "pk")
         for state in (Ticket.State.WAITING.value, Ticket.State.PENDING.value)

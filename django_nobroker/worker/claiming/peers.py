@@ -33,7 +33,7 @@ class Peers:
         self.update(count, index)
         # The notifications that the next poll follows after a delay. A busy worker forgets them.
         self.delayed: deque[JobNotification] = deque(maxlen=100)
-        # When any of them was last asked for a round, which shows that some job has gates.
+        # When this worker last heard a request for a round, which shows that some job has gates.
         self.gates_heard_at = -math.inf
 
     def update(self, count: int, index: int, free: int = 0) -> None:
@@ -42,7 +42,7 @@ class Peers:
         `free` of the others had a free slot at their last heartbeat.
         """
         # Without notifications, each worker polls this many times less often than it would alone.
-        # Together they then poll about half as often, because each also polls after its own jobs.
+        # The factor is 2 because each worker also polls after its own jobs.
         self.slowdown = 1 + 2 * free
         # One tuple, so that no other thread reads half of it. The row of a worker that was stopped
         # for long may be gone: it still counts itself.

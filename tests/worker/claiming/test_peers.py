@@ -118,7 +118,7 @@ class CallOffTests(Quiet, TestCase):
         self.assertEqual(self.follow(Bench(None)), (0, []))
 
     def test_worker_that_calls_off_a_blocked_job_runs_its_round_at_once(self):
-        # Release 0.8 names the lane of a gated job.
+        # During an upgrade, a sender may name the lane of a gated job.
         bench = Bench()
         Queue().enqueue(1, ordered="key")
         self.assertEqual(self.follow(bench), (0, ["default:0 7 empty"]))
