@@ -331,10 +331,11 @@ def _stand_in(error: BaseException, base: type[Exception], *args: object) -> Exc
     if base is ExceptionGroup or not issubclass(kind, BaseExceptionGroup):
         names["__class__"] = property(lambda self: kind)
         # Filters and formatters then expect its fields, such as OSError.errno, which vars() lacks.
-        for parent in kind.__mro__:
+        for parent in reversed(kind.__mro__):
             for name, value in vars(parent).items():
                 if not (name.startswith("_") or hasattr(base, name) or callable(value)):
-                    names[name] = None
+                    # A constant of the class, such as a status code, holds no data of the job.
+                    names[name] = value if isinstance(value, int | float | str) else None
     if issubclass(kind, SyntaxError):
         # Formatters print this field as the message, and rich requires a string.
         names["msg"] = args[0]

@@ -163,6 +163,20 @@ class FailureLogTests(TestCase):
                         self.assertIn(type(error).__name__, text)
                         self.assertNotIn(SECRET, text)
 
+    def test_stand_in_keeps_the_constants_of_its_class(self):
+        class APIError(Exception):
+            status_code, code, body = 500, "error", ""
+
+        class Unavailable(APIError):
+            status_code = 503
+            body = property(lambda self: SECRET)
+
+        for size in (0, 500_000):
+            with self.subTest(size=size):
+                payload = {"token": SECRET, "rows": "x" * size}
+                shown = self.logs_of(Unavailable(SECRET), payload).records[0].exc_info[1]
+                self.assertEqual((shown.status_code, shown.code, shown.body), (503, "error", None))
+
     def test_html_mail_quotes_unencodable_text_only_if_the_job_has_no_secrets(self):
         text = "Gemüse42!"
         for key, hint in (("name", text), ("password", "")):
