@@ -25,6 +25,7 @@ from ..transitions.gates import reservations
 from ..values.failures import drop_tracebacks
 from .claimed import ClaimedJob
 from .claimed_jobs import MAX_BATCH
+from .claiming.peers import LONGEST_DELAY
 from .completion import Completion, WriteStatus
 from .context import Context
 from .dispatcher import SignalDispatcher
@@ -162,8 +163,10 @@ class Completer:
             with contextlib.suppress(Unreachable):
                 before = db.run(lambda: settle.interruptions(self._alias, interrupted))
         decide(group, before)
+        # This worker runs the round. The others learn of its timers when they poll, if that's soon.
+        polls_rarely = (self._context.options.poll_interval or 0.0) > LONGEST_DELAY
         for one in group:
-            one.outcome.asks_for_round = False
+            one.outcome.asks_for_round = polls_rarely
         self._write(group, db)
 
     def _write(self, group: Sequence[Completion], db: WorkerConnection) -> None:

@@ -37,11 +37,11 @@ class WakeUpTests(Fast, SimulationMixin, TransactionTestCase):
         for pending in self.pending.values():
             pending.add(texts)
 
-    def start(self, count):
+    def start(self, count, **options):
         """Return idle workers that have polled."""
         self.pending, self.sent = {}, []
         for index in range(count):
-            bench = Bench(identity=str(index))
+            bench = Bench(identity=str(index), **options)
             bench.peers.update(count, index)
             self.pending[bench] = PendingNotifications(bench.options.serves, bench.peers)
             bench.claimer.claim()
@@ -127,6 +127,12 @@ class WakeUpTests(Fast, SimulationMixin, TransactionTestCase):
         [first] = self.follow(workers)
         workers[0].context.stop()
         workers[0].finish(first)
+        self.assertEqual([one.job.payload for one in self.follow(workers[1:])], ["b"])
+
+    def test_workers_that_poll_rarely_are_told_of_a_settled_job(self):
+        workers = self.start(2, poll_interval=60)
+        self.queue.enqueue_many("ab", limit=Limit(1))
+        workers[0].finish(*self.follow(workers))
         self.assertEqual([one.job.payload for one in self.follow(workers[1:])], ["b"])
 
     def test_job_that_is_settled_by_hand_asks_for_a_round(self):
