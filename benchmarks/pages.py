@@ -38,7 +38,7 @@ class Page:
     @property
     def may_take_long(self):
         """Whether it looks through all jobs, as its link says, or reads errors in Python."""
-        slow = r"depth=all|cause=|/groups/|/failing/|/(job|deadletter)/\?q="
+        slow = r"depth=all|cause=|/groups/|/failing/|/(job|deadletter)/\?(.*&)?q="
         return bool(re.search(slow, self.address))
 
     @property
