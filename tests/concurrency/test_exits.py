@@ -56,7 +56,11 @@ class RestartTests(ExitCase):
         for options in ((), ("--preload",)):
             for name in "ab":
                 Queue(name).enqueue_many([["queue", "overrun"]] * 2)
-            self.work("--burst", *options).wait()
+            worker = self.work("--burst", *options)
+            # Each start gets its own deadline, because all of them take long on a busy machine.
+            for starts in range(1, 5):
+                self.wait_until_said(worker, STARTED, starts)
+            worker.wait()
         self.assertEqual("".join(self.marks("queue")), "abab" * 2)
 
     def test_shutdown_timeout_does_not_apply_to_a_restart(self):
