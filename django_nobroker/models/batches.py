@@ -26,7 +26,7 @@ from ..fields import KeyField, UncheckedTimeField
 from ..indexes import PartialIndex
 from ..values.keys import checked_key, subject_of
 from .base import PinnedModel, SubjectField
-from .job import KEY_LENGTH, Job, JobQuerySet, State, alters_data
+from .job import KEY_LENGTH, Job, JobQuerySet, State, alters_data, job_subquery
 from .tickets import BATCH_PREFIX, Ticket, TicketQuerySet
 
 
@@ -93,7 +93,7 @@ def current_members(tickets: TicketQuerySet) -> Any:
 
     Tickets lag behind their jobs until a round has run, so this reads the jobs themselves.
     """
-    job_state = Subquery(Job.objects.filter(pk=OuterRef("job")).values("state"))
+    job_state = job_subquery("state")
     events = Ticket.objects.filter(job=OuterRef("job"), kind=Ticket.Kind.EVENT)
     # Newest first. With "-pk", the planner might walk the whole primary key for each member.
     ended = events.exclude(state=Ticket.State.PENDING).order_by(0 - F("pk")).values("state")[:1]

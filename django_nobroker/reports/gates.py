@@ -8,12 +8,13 @@ from dataclasses import dataclass, field
 from datetime import datetime
 from typing import Any
 
-from django.db.models import Count, Exists, Max, Min, OuterRef, Q, Subquery
+from django.db.models import Case, Count, Exists, Max, Min, OuterRef, Q, When
 from django.utils.translation import gettext as _
 from django.utils.translation import gettext_lazy
 
 from ..clock import Ahead, Now
 from ..models import (
+    BLOCKED_AND_DUE,
     BLOCKED_OFFSET,
     BLOCKED_TIME,
     GONE_AFTER,
@@ -24,7 +25,7 @@ from ..models import (
     Ticket,
     WorkerProcess,
 )
-from ..models.job import BLOCKED_NOW
+from ..models.job import job_subquery
 from ..models.tickets import QUEUE_PREFIX, SLOT_PREFIXES, TURN_PREFIX, shown
 from . import figures
 from .figures import Moment
@@ -42,6 +43,8 @@ LABELS = {
 }
 # The prefixes of gates that have a key.
 KEYED = ("limit", "rate", "ordered", "unique")
+# Only gates keep such a job from running.
+_IS_WAITER = Q(BLOCKED_AND_DUE, state=State.READY)
 # The tickets that keep a gate closed, the most serious first.
 CLOSING = (Ticket.State.DEAD, Ticket.State.HOLDING, Ticket.State.PENDING)
 # A sentence names up to this many jobs, and a query reads up to this many tickets.
@@ -129,7 +132,7 @@ def described(alias: str, names: Collection[str]) -> dict[str, Gate]:
     """Return the gates with these names, with their capacities, pauses and waiters."""
     gates = counted(alias, names)
     _add_capacities(alias, gates)
-    due_at = Subquery(_blocked_and_due().values("available_at"))
+    due_at = job_subquery(Case(When(_IS_WAITER, then="available_at")))
     by_gate = _waiters(alias, names).values_list("gate")
     rows = by_gate.annotate(count=Count(due_at), oldest=Min(due_at), now=Max(Now()))
     for name, count, oldest, now in rows:
@@ -161,11 +164,6 @@ def _add_capacities(alias: str, gates: dict[str, Gate]) -> None:
             gate.resumes = Moment(key.paused_until, key.now)
 
 
-def _blocked_and_due() -> Any:
-    """Return the job of a ticket if only gates keep it from running."""
-    return Job.objects.blocked().filter(pk=OuterRef("job"), available_at__lte=BLOCKED_NOW)
-
-
 def _waiters(alias: str, names: Collection[str]) -> Any:
     """Return the tickets of possible waiters. A job with several keys is in only one line."""
     elsewhere = Q(state=Ticket.State.IDLE, gate__in=[n for n in names if Gate(n).has_slots])
@@ -181,7 +179,7 @@ def first_waiters(alias: str, name: str, most: int) -> list[int]:
     tickets = Ticket.objects.using(alias).filter(gate=name).values_list("job", flat=True)
     line = tickets.filter(state=Ticket.State.WAITING).order_by("rank", "reached_at", "job")
     ids = list(line[:most])
-    others = tickets.filter(Exists(_blocked_and_due()), state=Ticket.State.IDLE).order_by("job")
+    others = tickets.filter(job_subquery(_IS_WAITER), state=Ticket.State.IDLE).order_by("job")
     return [*ids, *others[: most - len(ids)]]
 
 
@@ -319,7 +317,7 @@ def is_admission_overdue(alias: str, grace: float = 0.0) -> bool:
     if tickets.filter(check_at__lte=Ahead(-grace)).exists():
         return True
     # Workers that know nothing of gates finish jobs without leaving an event.
-    ended = Subquery(jobs.filter(pk=OuterRef("job")).values("finished_at"))
+    ended = job_subquery("finished_at")
     holders = tickets.filter(state__in=[Ticket.State.HOLDING, Ticket.State.PENDING])
     rows = holders.values_list(ended, Now())[:MOST_CHECKED]
     return any(time and (now - time).total_seconds() >= grace for time, now in rows)

@@ -30,6 +30,7 @@ from ...clock import Ahead, Now, monotonic
 from ...fields import KeyField
 from ...indexes import WrittenOut
 from ...models import BLOCKED_TIME, Job, QueueControl, State, Ticket, WorkerProcess
+from ...models.job import job_subquery
 from ...values.queue_filter import QueueFilter
 from .changes import Entry
 
@@ -189,11 +190,11 @@ def contested() -> Any:
 def _unclaimed_holders(alias: str) -> sql.Precompiled:
     since = Ahead(-UNCLAIMED_FOR)
     # An admitted job may keep an earlier `available_at`. See `moves.PLACE`.
-    jobs = Job.objects.filter(Q(progress_at=None) | Q(progress_at__lte=since), pk=OuterRef("job"))
-    jobs = jobs.filter(state=State.READY, available_at__lte=since)
+    is_unclaimed = Q(progress_at=None) | Q(progress_at__lte=since)
+    is_unclaimed &= Q(state=State.READY, available_at__lte=since)
     # A job that has started keeps its unique key.
-    may_yield = ~Q(kind=Ticket.Kind.UNIQUE, due_at=None) | Exists(jobs.filter(started_at=None))
-    holders = contested().using(alias).filter(Exists(jobs), may_yield)
+    may_yield = ~Q(kind=Ticket.Kind.UNIQUE, due_at=None) | job_subquery(Q(started_at=None))
+    holders = contested().using(alias).filter(job_subquery(is_unclaimed), may_yield)
     return sql.Precompiled.of(holders.values_list("gate", "queue", "job"))
 
 

@@ -25,10 +25,11 @@ from collections.abc import Iterable
 from datetime import datetime, timedelta
 from itertools import chain
 
-from django.db.models import Exists, OuterRef
+from django.db.models import Q
 
 from ... import sql
-from ...models import Job, State, Ticket
+from ...models import State, Ticket
+from ...models.job import job_subquery
 from ...models.tickets import SLOT_PREFIXES
 from ...sql import Line
 from . import reservations
@@ -130,7 +131,7 @@ class SlotPass:
         overbooked = {one.gate: one for one in gates if one.is_slot and self._free(one) < 0}
         if not (names := [name for name in overbooked if self.admitted[name] or self.kept[name]]):
             return
-        is_ready = Exists(Job.objects.filter(pk=OuterRef("job"), state=State.READY))
+        is_ready = job_subquery(Q(state=State.READY))
         held = self.changes.tickets.filter(is_ready, gate__in=names, state=HOLDING)
         newest = held.filter(job__isnull=False).order_by("-rank", "-job")
         ids = list(newest.values_list("job", flat=True)[: self.tracker.size])

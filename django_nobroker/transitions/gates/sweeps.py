@@ -12,12 +12,13 @@ from collections.abc import Iterable
 from functools import lru_cache
 
 from django.db import connections
-from django.db.models import BigIntegerField, Case, Exists, F, OuterRef, Subquery, Value, When
+from django.db.models import BigIntegerField, Case, Exists, F, OuterRef, Value, When
 
 from ... import sql
 from ...clock import Ahead, monotonic
 from ...fields import KeyField
 from ...models import BLOCKED_TIME, Job, State, Ticket
+from ...models.job import job_subquery
 from ...models.tickets import QUEUE_PREFIX, SLOT_PREFIXES, TURN_PREFIX
 from .controls import forget_keys, paused_gates
 from .slots import DUE_SOON
@@ -39,7 +40,7 @@ _STATUS = Case(
     default=F("state"),
     output_field=KeyField(),
 )
-_JOB_STATUS = Subquery(Job.objects.filter(pk=OuterRef("job")).values_list(_STATUS))
+_JOB_STATUS = job_subquery(_STATUS)
 _WITH_QUEUE = tuple(f"{kind}:" for kind in Ticket.YIELDING)
 _UNFINISHED = {"parked", "later", State.READY, State.LEASED}
 # The statuses of a job that agree with each state of its ticket.
