@@ -3,6 +3,7 @@
 from types import SimpleNamespace
 
 from django_nobroker import conf
+from django_nobroker.clock import monotonic
 from django_nobroker.events.log import record
 from django_nobroker.models import Job, WorkerProcess
 from django_nobroker.worker.claiming.claimer import Claimer
@@ -81,7 +82,7 @@ class Bench:
     def be_in_touch(self, seconds=HOUR):
         """Pretend that the worker has watched the database and its leases for this long."""
         self.maintenance.tick()
-        self.maintenance.reap.first_answer_at -= seconds
+        self.maintenance.reap.in_touch_since = monotonic() - seconds
         seen_expired(*Job.objects.exclude(expired_seen_at=None), seconds=seconds)
         self.make_due()
 

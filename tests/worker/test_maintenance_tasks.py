@@ -51,6 +51,20 @@ class ReapTests(Quiet, TestCase):
         bench.maintenance.tick()
         self.assertEqual(states(*jobs), ["leased"] * 3)
 
+    def test_worker_that_starts_during_a_lock_leaves_holders_a_whole_timeout(self):
+        [job] = self.expired(1)
+        reap, started = Bench().maintenance.reap, reaping.monotonic()
+
+        def state_at(seconds):
+            with mock.patch.object(reaping, "monotonic", return_value=started + seconds):
+                reap.run()
+            return fresh(job).state
+
+        state_at(0)
+        seen_expired(job, seconds=8)
+        # Its first heartbeat has waited for 25 seconds.
+        self.assertEqual([*map(state_at, (25, 33, 54, 56))], ["leased"] * 3 + ["ready"])
+
     def test_reaping_waits_because_a_lock_may_have_blocked_renewal(self):
         bench = Bench()
         bench.be_in_touch()

@@ -42,8 +42,9 @@ class Reap(MaintenanceTask):
         self._dispatcher = dispatcher
         # Whether the last query for expired leases also found undelivered messages.
         self.has_messages = False
-        # When this worker got its first answer.
-        self.first_answer_at: float | None = None
+        # When this worker got its second answer. The first proves nothing, because reads work while
+        # a lock blocks all renewals. Between the two, the worker has written its heartbeat.
+        self.in_touch_since: float | None = None
         # When the next query for expired leases should be answered. An answer that comes 40 seconds
         # late shows an outage of 40 seconds: this process or the database stood still.
         self.answer_due_at = math.inf
@@ -66,8 +67,8 @@ class Reap(MaintenanceTask):
             with suppress(*STATEMENT_ERRORS):
                 self.db.run(partial(renew, self.context))
         now = monotonic()
-        if self.first_answer_at is None:
-            self.first_answer_at = now
+        if self.in_touch_since is None and self.answer_due_at < math.inf:
+            self.in_touch_since = now
         self._note_outage(now - self.answer_due_at)
         self.answer_due_at = now + self.interval
         for queue in expired:
@@ -123,13 +124,13 @@ class Reap(MaintenanceTask):
         self._dispatcher.put([Event(outcome.job, outcome) for outcome in reaped])
 
     def _in_touch(self, timeout: float) -> float:
-        """Return the seconds since the first successful query.
+        """Return the seconds for which this worker has watched the database.
 
         0 if queries are too far apart to detect an outage of `timeout` seconds.
         """
-        if self.first_answer_at is None or self.interval > max(timeout, self.every):
+        if self.in_touch_since is None or self.interval > max(timeout, self.every):
             return 0.0
-        return monotonic() - self.first_answer_at
+        return monotonic() - self.in_touch_since
 
     def _note_lock_wait(self, asked: float) -> None:
         """Count a wait as an outage: renewals may have waited too, and SQLite's lock isn't fair.
