@@ -10,7 +10,17 @@ from tests.support.processes import ROOT
 TAGS = ["faults"]
 
 # Oldest first. Add the commit of each new release.
-RELEASES = ("9328490", "f8d66a1", "9ff74ac", "5c196af", "44af1c0", "9e6d5f7", "29fbc01", "810191f3")
+RELEASES = (
+    "9328490",
+    "f8d66a1",
+    "9ff74ac",
+    "5c196af",
+    "44af1c0",
+    "9e6d5f7",
+    "29fbc01",
+    "810191f3",
+    "c4a53eab",
+)
 # These promise every method without an underscore. Later ones promise what their manual names.
 WITH_ALL_METHODS = RELEASES[:4]
 
