@@ -17,7 +17,7 @@ from .claiming.peers import Peers
 from .claiming.scans import LaneReader
 from .execution.handlers import Handlers
 from .options import WorkerOptions
-from .runtime.connection import SharedConnection
+from .runtime.shared_connection import SharedConnection
 from .runtime.threads import Waker
 
 logger = logging.getLogger("django_nobroker")

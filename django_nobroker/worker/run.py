@@ -28,7 +28,7 @@ from .maintenance import Maintenance
 from .options import WorkerOptions
 from .renewal import Renewer, visibility_timeouts
 from .runtime import process
-from .runtime.connection import cut_overdue
+from .runtime.query_timeout import cut_overdue
 from .runtime.sessions import log_connection_needs
 from .runtime.threads import WorkerThread
 from .runtime.watchdog import Watchdog

@@ -8,7 +8,7 @@ from django.test import TransactionTestCase
 
 from django_nobroker import sql
 from django_nobroker.sql import sessions
-from django_nobroker.worker.runtime import connection as worker_connection
+from django_nobroker.worker.runtime import query_timeout
 from django_nobroker.worker.runtime.connection import Unreachable, WorkerConnection
 from tests.concurrency.proxy import Proxy
 from tests.support.elsewhere import Elsewhere
@@ -140,7 +140,7 @@ class InterruptTests(SessionTestCase):
         self.connect().cursor().execute("SELECT pg_advisory_lock(1)")
         other = Elsewhere(wait)
         eventually(lambda: execute(waiting))
-        pass_time(worker_connection.FIRST_TIMEOUT + 1)
+        pass_time(query_timeout.FIRST_TIMEOUT + 1)
         other.answer()
         eventually(lambda: not execute(waiting))
 

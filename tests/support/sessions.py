@@ -9,7 +9,7 @@ from django.db.backends.signals import connection_created
 from django.db.utils import IntegrityError
 
 from django_nobroker import sql
-from django_nobroker.worker.runtime import connection as worker_connection
+from django_nobroker.worker.runtime import shared_connection
 from tests.support.work import DEADLINE
 
 # The plain ORM path asks no driver what state its session is in.
@@ -86,7 +86,7 @@ def opened():
     connection_created.connect(keep)
     try:
         # A thread opens its own connection when the shared one stays busy.
-        with mock.patch.object(worker_connection, "SHARE_WAIT", DEADLINE):
+        with mock.patch.object(shared_connection, "SHARE_WAIT", DEADLINE):
             yield found
     finally:
         connection_created.disconnect(keep)

@@ -11,10 +11,8 @@ from django.db import (
 
 from django_nobroker import sql
 from django_nobroker.worker.execution import timeouts
-from django_nobroker.worker.runtime import connection as worker_connection
-from django_nobroker.worker.runtime.connection import (
-    cut_overdue,
-)
+from django_nobroker.worker.runtime import query_timeout
+from django_nobroker.worker.runtime.query_timeout import cut_overdue
 from tests.support.work import (
     DEADLINE,
 )
@@ -54,5 +52,5 @@ def wait_for_the_database(job):
 
 
 def pass_time(seconds):
-    worker_connection._watch.now += seconds
+    query_timeout._watch.now += seconds
     cut_overdue()

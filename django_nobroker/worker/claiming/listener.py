@@ -20,14 +20,10 @@ from ... import conf, sql
 from ...clock import monotonic
 from ...transitions import lane_of
 from ..context import Context
-from ..runtime.connection import (
-    FIRST_PAUSE,
-    LONGEST_PAUSE,
-    QueryTimeout,
-    SharedConnection,
-    discard,
-    one_line,
-)
+from ..runtime.connection import FIRST_PAUSE, LONGEST_PAUSE, one_line
+from ..runtime.query_timeout import QueryTimeout
+from ..runtime.shared_connection import SharedConnection
+from ..runtime.thread_connection import discard
 from ..runtime.watchdog import note_step
 from .peers import Peers, PendingNotifications
 

@@ -26,8 +26,8 @@ from ...interrupts import current_frame
 from ...output.logs import about
 from ..claimed import ClaimedJob, Phase
 from ..context import Context
-from ..runtime.connection import release_write_lock
 from ..runtime.scope import Scope
+from ..runtime.write_lock import release_write_lock
 from .pipeline import run_attempt
 
 logger = logging.getLogger("django_nobroker")

@@ -25,7 +25,9 @@ from ...clock import monotonic
 from ...exceptions import JobTimeout
 from ...sql.statements import LOCAL, SET_SEARCH_PATH, changes_session
 from .caches import ThreadCaches
-from .connection import QueryTimeout, discard, last_break
+from .connection import last_break
+from .query_timeout import QueryTimeout
+from .thread_connection import discard
 
 if TYPE_CHECKING:
     from .scope import ScopedThread

@@ -10,8 +10,7 @@ from django_nobroker import Queue, policy, sql
 from django_nobroker.clock import monotonic
 from django_nobroker.worker import claimed
 from django_nobroker.worker.execution import runner
-from django_nobroker.worker.runtime import connection as worker_connection
-from django_nobroker.worker.runtime import scope, sessions
+from django_nobroker.worker.runtime import query_timeout, scope, sessions
 from tests.support.rows import HOUR
 from tests.support.work import Quiet, run, states, work, worker
 
@@ -71,7 +70,7 @@ class DeadConnectionTests(Quiet, TransactionTestCase):
         timeouts = []
 
         def time_out():
-            waits = worker_connection._watch.waits.copy()
+            waits = query_timeout._watch.waits.copy()
             [wait] = [one for one in waits if one.connection is connections["default"]]
             timeouts.append(wait.seconds)
             wait.timeout.note_cut()
@@ -84,4 +83,4 @@ class DeadConnectionTests(Quiet, TransactionTestCase):
         Queue().enqueue_many(range(3))
         with mock.patch.object(sessions, "IDLE", -1):
             work(handler)
-        self.assertEqual(timeouts, [worker_connection.FIRST_TIMEOUT] * 2)
+        self.assertEqual(timeouts, [query_timeout.FIRST_TIMEOUT] * 2)

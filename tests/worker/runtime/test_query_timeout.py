@@ -15,14 +15,10 @@ from django.db import (
 )
 from django.test import SimpleTestCase, TransactionTestCase
 
-from django_nobroker.worker.runtime import connection as worker_connection
-from django_nobroker.worker.runtime.connection import (
-    QueryTimeout,
-    Unreachable,
-    WorkerConnection,
-    cut_overdue,
-    take_own,
-)
+from django_nobroker.worker.runtime import query_timeout
+from django_nobroker.worker.runtime.connection import Unreachable, WorkerConnection
+from django_nobroker.worker.runtime.query_timeout import QueryTimeout, cut_overdue
+from django_nobroker.worker.runtime.thread_connection import take_own
 from tests.concurrency.proxy import Proxy
 from tests.support.timeouts import pass_time
 from tests.support.work import DEADLINE, Quiet, eventually
@@ -50,37 +46,37 @@ class DeadlineTests(SimpleTestCase):
         thread = threading.Thread(target=self.ask)
         thread.start()
         self.addCleanup(thread.join, DEADLINE)
-        eventually(lambda: worker_connection._watch.waits)
+        eventually(lambda: query_timeout._watch.waits)
         return thread
 
     def test_unanswered_query_raises(self):
         thread = self.call()
-        pass_time(worker_connection.FIRST_TIMEOUT + 1)
+        pass_time(query_timeout.FIRST_TIMEOUT + 1)
         thread.join(DEADLINE)
         self.assertIsInstance(self.error, OperationalError)
         self.assertEqual(str(self.error), "no response for 8 s")
-        self.assertFalse(worker_connection._watch.waits)
+        self.assertFalse(query_timeout._watch.waits)
 
     def test_query_answered_in_time_keeps_its_connection(self):
         thread = self.call()
-        pass_time(worker_connection.FIRST_TIMEOUT / 2)
+        pass_time(query_timeout.FIRST_TIMEOUT / 2)
         self.server.send(b"1")
         thread.join(DEADLINE)
-        pass_time(worker_connection.FIRST_TIMEOUT)
+        pass_time(query_timeout.FIRST_TIMEOUT)
         self.server.send(b"2")
         self.assertEqual(self.session.recv(1), b"2")
 
     def test_timeout_grows_for_a_slow_server_up_to_a_limit(self):
         for _ in range(5):
             self.timeout.note_cut()
-        self.assertEqual(self.timeout._seconds, worker_connection.LONGEST_TIMEOUT)
-        pass_time(worker_connection.FORGET_AFTER + 1)
+        self.assertEqual(self.timeout._seconds, query_timeout.LONGEST_TIMEOUT)
+        pass_time(query_timeout.FORGET_AFTER + 1)
         with self.timeout.on(self.connection):
-            self.assertEqual(self.timeout._seconds, worker_connection.FIRST_TIMEOUT)
+            self.assertEqual(self.timeout._seconds, query_timeout.FIRST_TIMEOUT)
 
     def test_statement_error_keeps_its_type(self):
         with self.assertRaises(IntegrityError), self.timeout.on(self.connection):
-            pass_time(worker_connection.FIRST_TIMEOUT + 1)
+            pass_time(query_timeout.FIRST_TIMEOUT + 1)
             raise IntegrityError("twice")
 
     def test_connection_without_a_socket_never_times_out(self):
@@ -90,25 +86,25 @@ class DeadlineTests(SimpleTestCase):
             self.assertRaisesMessage(OperationalError, "database is locked"),
             self.timeout.on(self.connection),
         ):
-            pass_time(worker_connection.FIRST_TIMEOUT + 1)
+            pass_time(query_timeout.FIRST_TIMEOUT + 1)
             raise OperationalError("database is locked")
-        self.assertEqual(self.timeout._seconds, worker_connection.FIRST_TIMEOUT)
+        self.assertEqual(self.timeout._seconds, query_timeout.FIRST_TIMEOUT)
 
     def test_replaced_connection_is_not_closed(self):
         with self.timeout.on(self.connection):
             self.connection.connection = None
-            pass_time(worker_connection.FIRST_TIMEOUT + 1)
+            pass_time(query_timeout.FIRST_TIMEOUT + 1)
         self.server.send(b"1")
         self.assertEqual(self.session.recv(1), b"1")
 
     def test_time_while_the_process_is_suspended_does_not_count(self):
         with self.timeout.on(self.connection):
-            later = worker_connection._watch.looked_at + 1000
-            with mock.patch.object(worker_connection, "monotonic", return_value=later):
+            later = query_timeout._watch.looked_at + 1000
+            with mock.patch.object(query_timeout, "monotonic", return_value=later):
                 cut_overdue()
         self.server.send(b"1")
         self.assertEqual(self.session.recv(1), b"1")
-        worker_connection._watch.looked_at = worker_connection.monotonic()
+        query_timeout._watch.looked_at = query_timeout.monotonic()
 
 
 class AnswerTests(Quiet, TransactionTestCase):
@@ -119,7 +115,7 @@ class AnswerTests(Quiet, TransactionTestCase):
             for number in range(3):
                 cursor.execute(f"SELECT {number}")
                 self.assertEqual(cursor.fetchone(), (number,))
-                pass_time(worker_connection.FIRST_TIMEOUT - 1)
+                pass_time(query_timeout.FIRST_TIMEOUT - 1)
 
     def test_handler_connection_has_a_connect_timeout(self):
         if connection.vendor == "sqlite":
@@ -159,7 +155,7 @@ class AnswerTests(Quiet, TransactionTestCase):
             thread = threading.Thread(target=ask, daemon=True)
             thread.start()
             eventually(lambda: proxy.waiting)
-            eventually(lambda: worker_connection._watch.waits)
-            pass_time(worker_connection.FIRST_TIMEOUT + 1)
+            eventually(lambda: query_timeout._watch.waits)
+            pass_time(query_timeout.FIRST_TIMEOUT + 1)
             thread.join(DEADLINE)
         self.assertEqual(errors, ["no response for 8 s"])

@@ -7,13 +7,10 @@ from unittest import mock
 from django.db import OperationalError, connections
 from django.test import TransactionTestCase
 
-from django_nobroker.worker.runtime import connection as module
-from django_nobroker.worker.runtime.connection import (
-    SharedConnection,
-    Unreachable,
-    WorkerConnection,
-    take_own,
-)
+from django_nobroker.worker.runtime import shared_connection as module
+from django_nobroker.worker.runtime.connection import Unreachable, WorkerConnection
+from django_nobroker.worker.runtime.shared_connection import SharedConnection
+from django_nobroker.worker.runtime.thread_connection import take_own
 from tests.support.work import DEADLINE, Quiet
 
 

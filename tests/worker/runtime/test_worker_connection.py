@@ -17,12 +17,8 @@ from django.test import TestCase, TransactionTestCase, override_settings
 from django_nobroker import sql
 from django_nobroker.output import repeats
 from django_nobroker.worker.runtime import connection as worker_connection
-from django_nobroker.worker.runtime.connection import (
-    LONGEST_PAUSE,
-    Unreachable,
-    WorkerConnection,
-    discard,
-)
+from django_nobroker.worker.runtime.connection import LONGEST_PAUSE, Unreachable, WorkerConnection
+from django_nobroker.worker.runtime.thread_connection import discard
 from tests.support.work import Quiet
 
 TAGS = ["driver"]
