@@ -21,6 +21,7 @@ from django.db.models import Exists, OuterRef
 from . import conf
 from .exceptions import QueueError
 from .policies import policy_of
+from .reconnecting import closes_broken_connections
 from .tasks import INSTALL_BACKPORT, SUPPORTED, calls, forwarding, typed, why_unfindable
 from .tasks.signals import is_logged, is_received
 from .values.keys import whole_number_in
@@ -126,6 +127,7 @@ class NobrokerBackend(BaseTaskBackend):
         """
         return self._enqueue(task, *self._prepare(task, arguments))
 
+    @closes_broken_connections
     def enqueue_on_commit(
         self, task: Task[..., Any], args: Sequence[Any], kwargs: Mapping[str, Any]
     ) -> None:
@@ -164,6 +166,7 @@ class NobrokerBackend(BaseTaskBackend):
             raise InvalidTask(reason)
         return task_options(task)
 
+    @closes_broken_connections
     def _enqueue(
         self, task: Task[..., Any], made: list[calls.Call], options: EnqueueOptions
     ) -> list[TaskResult[Any, Any]]:
@@ -183,6 +186,7 @@ class NobrokerBackend(BaseTaskBackend):
         """Write jobs as enqueue_many() does, from async code."""
         return await sync_to_async(self.enqueue_many)(task, arguments)
 
+    @closes_broken_connections
     def get_result(self, result_id: str) -> TaskResult[..., Any]:
         """Return the result with this id as it is now; raises TaskResultDoesNotExist.
 

@@ -35,6 +35,7 @@ from .policies import (
     checked_limit,
     wait_after,
 )
+from .reconnecting import closes_broken_connections
 from .reports import stats
 from .reports.stats import QueueStats
 from .sql import refusals
@@ -125,6 +126,7 @@ class Queue:
         options = conf.current().options(self.name)
         return replace(options, **self._own) if self._own else options
 
+    @closes_broken_connections
     def enqueue(
         self,
         payload: Any,
@@ -162,6 +164,7 @@ class Queue:
         except SynchronousOnlyOperation as error:
             raise would_block("aenqueue") from error
 
+    @closes_broken_connections
     def enqueue_many(
         self,
         payloads: Iterable[Any],
@@ -191,6 +194,7 @@ class Queue:
         except SynchronousOnlyOperation as error:
             raise would_block("aenqueue_many") from error
 
+    @closes_broken_connections
     def enqueue_on_commit(
         self,
         payload: Any,
@@ -223,7 +227,8 @@ class Queue:
         text = encode(payload)
         try:
             check_gates_on_commit(self.alias, options, [text])
-            on_commit(partial(transitions.enqueue_text, self.alias, text), options)
+            write = partial(closes_broken_connections(transitions.enqueue_text), self.alias, text)
+            on_commit(write, options)
         except SynchronousOnlyOperation as error:
             raise would_block("aenqueue_on_commit") from error
 
@@ -235,6 +240,7 @@ class Queue:
         attempts = self.options.max_attempts if max_attempts is None else max_attempts
         return options_of(queue=self.name, max_attempts=attempts, **given)
 
+    @closes_broken_connections
     def get(self, job_id: Named | None = None, *, id: Named | int | None = None) -> Job:
         """Return the job with this key, or of this Job, result or ID; raises JobNotFound."""
         job = self._selected(job_id, id).first()
@@ -309,10 +315,12 @@ class Queue:
         if reason:
             logger.warning("Nothing was changed. %s", reason, extra={"queue": self.name})
 
+    @closes_broken_connections
     def stats(self) -> QueueStats:
         """Count the jobs in each state."""
         return stats.count(self.jobs)
 
+    @closes_broken_connections
     def list_jobs(self, state: str | None = None, *, limit: int | None = None) -> list[Job]:
         """Return up to `limit` jobs in the order of their ids, in one state or in any."""
         if state is not None and state not in State.values:
@@ -322,10 +330,12 @@ class Queue:
         jobs = self.jobs if state is None else self.jobs.filter(state=state)
         return list(jobs.order_by("pk")[: _checked_limit(limit)])
 
+    @closes_broken_connections
     def dlq(self, *, limit: int | None = None) -> list[Job]:
         """Return up to `limit` dead letters, the newest first."""
         return list(self.jobs.dead()[: _checked_limit(limit)])
 
+    @closes_broken_connections
     def lease(self, count: int = 1, *, visibility_timeout: Seconds | None = None) -> list[Job]:
         """Lease up to `count` due jobs, highest priority first, for `visibility_timeout` seconds.
 
@@ -370,6 +380,7 @@ class Queue:
         else:
             shared_gatekeeper(alias).note_settled(jobs)
 
+    @closes_broken_connections
     def ack(self, job: Job) -> None:
         """Settle a leased job as done, in the caller's transaction if there is one.
 
@@ -395,6 +406,7 @@ class Queue:
         # For the worker, if this is a handler that settles its own job.
         outcome.job.manual_outcome = outcome
 
+    @closes_broken_connections
     def nack(self, job: Job, *, error: object = None, delay: Seconds | None = None) -> Job:
         """Record a failed attempt; return the job, to be tried again or dead.
 
@@ -418,6 +430,7 @@ class Queue:
                 report_and_count([outcome], cause)
         return row
 
+    @closes_broken_connections
     def extend(self, job: Job, seconds: Seconds) -> Job:
         """Move the deadline of a leased job to `seconds` from now; return the job.
 
@@ -433,6 +446,7 @@ class Queue:
         extended.checkpoints = Checkpoints(extended, ahead)
         return extended
 
+    @closes_broken_connections
     def progress(self, job: Job, fraction: float | Decimal, note: str = "") -> None:
         """Record the progress of a leased job: a fraction from 0 to 1, and a text.
 
@@ -440,6 +454,7 @@ class Queue:
         """
         (job if job._state.db is None else self._held(job)).set_progress(fraction, note)
 
+    @closes_broken_connections
     def requeue_dead(self, job_id: Named | None = None, *, id: Named | int | None = None) -> int:
         """Make one or all dead jobs ready again, with all their attempts; return how many."""
         if job_id is None and id is None:
@@ -448,6 +463,7 @@ class Queue:
             self._warn_if_missed(job_id, id)
         return count
 
+    @closes_broken_connections
     def cancel(
         self, job_id: Named | None = None, *, id: Named | int | None = None, terminate: bool = False
     ) -> bool:
@@ -460,18 +476,22 @@ class Queue:
             self._warn_if_missed(job_id, id)
         return bool(count)
 
+    @closes_broken_connections
     def pause(self, *, by: str = "") -> bool:
         """Keep workers from starting this queue's jobs; return False if it was paused already."""
         return transitions.pause(self.alias, self.name, by=checked_key(by or None, "by") or "")
 
+    @closes_broken_connections
     def resume(self) -> bool:
         """Let workers start this queue's jobs again; return whether it was paused."""
         return transitions.resume(self.alias, self.name)
 
+    @closes_broken_connections
     def purge(self) -> int:
         """Delete all jobs of this queue, leased ones too; return how many."""
         return transitions.delete(self.jobs)
 
+    @closes_broken_connections
     def compact(self) -> CompactionResult:
         """Delete the done and cancelled jobs now, and return their space to the database.
 

@@ -12,6 +12,7 @@ from asgiref.sync import sync_to_async
 from django.db import router
 
 from ..exceptions import JobNotFound, QueueError
+from ..reconnecting import closes_broken_connections
 from ..tasks.backends import backend_of, is_immediate, is_ours
 from ..values import payloads
 from ..values.keys import checked_key
@@ -25,6 +26,7 @@ if TYPE_CHECKING:
 Recipient: TypeAlias = "Job | TaskResult[..., Any] | int | str | QuerySet[Job]"
 
 
+@closes_broken_connections
 def send(
     to: Recipient, name: str, value: Any = None, *, replace: bool = False, using: str | None = None
 ) -> int:

@@ -14,6 +14,7 @@ from zoneinfo import ZoneInfo
 from asgiref.sync import sync_to_async
 from django.db import DatabaseError
 
+from ..reconnecting import closes_broken_connections
 from ..values.arguments import Expires
 
 if TYPE_CHECKING:
@@ -35,6 +36,7 @@ class ScheduleOptions(TypedDict, total=False):
     expires: Expires | None
 
 
+@closes_broken_connections
 def schedule(
     name: str, task: Task[..., Any] | str | None = None, **options: Unpack[ScheduleOptions]
 ) -> None:
@@ -51,6 +53,7 @@ def schedule(
         put_schedule(alias, name, columns)
 
 
+@closes_broken_connections
 def unschedule(name: str) -> bool:
     """Delete a periodic job, but not the jobs that it has enqueued; return whether it existed.
 

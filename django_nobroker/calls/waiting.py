@@ -14,6 +14,7 @@ from django.db import connections
 from .. import compat
 from ..clock import monotonic
 from ..exceptions import JobNotFound, QueueError
+from ..reconnecting import closes_broken_connections
 from ..tasks.backends import backend_of, database_of, is_ours
 from ..values.arguments import seconds_of
 from .messages import identify, immediate_result
@@ -61,6 +62,7 @@ async def async_wait(job_or_result: Any, timeout: float | timedelta) -> Any:  # 
     return ended
 
 
+@closes_broken_connections
 def _found(awaited: Any) -> Any:
     """Return the job for an ID, and anything else unchanged."""
     from .. import sql
@@ -125,6 +127,7 @@ def deadlock_behind(error: TimeoutError, waiter: Job) -> QueueError | None:
     return deadlock
 
 
+@closes_broken_connections
 def _ended(awaited: Any) -> Any:
     """Refresh a job or a result, and return it if it has ended."""
     # Imported here, so that a module of tasks can import wait() before the apps are ready.

@@ -6,15 +6,16 @@ That worker opens a new connection for each task, and its messages and results d
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Mapping
-from contextlib import ExitStack, contextmanager, suppress
+from contextlib import ExitStack, contextmanager
 from functools import partial
 from typing import Any, TypeVar
 
-from django.db import Error, InterfaceError, OperationalError, connections
+from django.db import InterfaceError, OperationalError, connections
 from kombu.utils.functional import retry_over_time
 
 from .. import compat, sql
 from ..interrupts import interruptible
+from ..reconnecting import close_if_broken
 from ..transitions.conflicts import despite_cursor
 
 Result = TypeVar("Result")
@@ -57,16 +58,7 @@ def _pause(error: Exception, pauses: Iterator[float], retries: int) -> float:
 def close_broken() -> bool:
     """Close the connections that have broken outside atomic(); return whether any has."""
     # Autocommit tells nothing: it stays off if a connection breaks at the end of atomic().
-    broken = [
-        connection
-        for connection in connections.all(initialized_only=True)
-        if connection.errors_occurred
-        and not connection.in_atomic_block
-        and (connection.connection is None or not connection.is_usable())
-    ]
-    for connection in broken:
-        with suppress(Error):
-            connection.close()
+    broken = [one for one in connections.all(initialized_only=True) if close_if_broken(one)]
     return bool(broken)
 
 

@@ -24,6 +24,7 @@ from ..clock import Now
 from ..exceptions import BatchNotFound, QueueError
 from ..fields import KeyField, UncheckedTimeField
 from ..indexes import PartialIndex
+from ..reconnecting import closes_broken_connections
 from ..values.keys import checked_key, subject_of
 from .base import PinnedModel, SubjectField
 from .job import KEY_LENGTH, Job, JobQuerySet, State, alters_data, job_subquery
@@ -166,6 +167,7 @@ class Batch:
     def __hash__(self) -> int:
         return hash(self.id)
 
+    @closes_broken_connections
     def __enter__(self) -> Self:
         # Imported late, here and below, because transitions import the models.
         from ..transitions import batches
@@ -188,6 +190,7 @@ class Batch:
         block.__exit__(*exc_info)
 
     @classmethod
+    @closes_broken_connections
     def about(cls, subject: str | models.Model, *, using: str | None = None) -> list[Self]:
         """Return the batches that have this subject, the newest first."""
         alias = _alias(using)
@@ -255,6 +258,7 @@ class Batch:
         """Its members, except those that have been deleted."""
         return Job.objects.using(self.alias).in_batch(self)
 
+    @closes_broken_connections
     def exists(self) -> bool:
         """Return whether the database knows this batch."""
         records = BatchRecord.objects.using(self.alias).filter(pk=self.id)
@@ -268,6 +272,7 @@ class Batch:
                 "rolled back, or deleted a day after its last job."
             )
 
+    @closes_broken_connections
     def progress(self) -> BatchProgress:
         """Count the members by state. Raises BatchNotFound."""
         progress = BatchProgress.of(Ticket.objects.using(self.alias).filter(gate=self.gate))
@@ -276,6 +281,7 @@ class Batch:
         return progress
 
     @alters_data
+    @closes_broken_connections
     def cancel(self, *, terminate: bool = False) -> int:
         """Cancel the unfinished members and all jobs that wait for them; return how many.
 
@@ -287,6 +293,7 @@ class Batch:
         return batches.cancel(self, terminate=terminate)
 
     @alters_data
+    @closes_broken_connections
     def retry(self, *, cancelled: bool = False) -> int:
         """Requeue the dead members, and dependants that were cancelled because of members.
 
@@ -298,6 +305,7 @@ class Batch:
         return batches.retry(self, cancelled=cancelled)
 
     @alters_data
+    @closes_broken_connections
     def skip(self) -> int:
         """Let the dependants continue without the dead and discarded members; return how many."""
         from ..transitions import batches

@@ -16,6 +16,7 @@ from django.db.models import Exists, F, OuterRef, Q, Value
 from .. import conf
 from ..clock import Now
 from ..indexes import WrittenOut
+from ..reconnecting import closes_broken_connections
 from ..values import names
 from ..values.keys import subject_of
 from .membership import ROW_BY_ROW, MemberOf
@@ -109,6 +110,7 @@ class JobQuerySet(models.QuerySet["Job"]):
         return self.filter(WrittenOut("state", SETTLED), state=state)
 
     @alters_data
+    @closes_broken_connections
     def cancel(self, *, terminate: bool = False) -> int:
         """Cancel the waiting and running jobs. No blocked job starts in the meantime.
 
@@ -119,6 +121,7 @@ class JobQuerySet(models.QuerySet["Job"]):
         return transitions.cancel(self._changeable(), terminate=terminate)
 
     @alters_data
+    @closes_broken_connections
     def retry(self, *, delay: float | timedelta = 0, spread: float | timedelta = 0) -> int:
         """Requeue the dead and cancelled jobs, due after `delay` and spread over `spread`."""
         from .. import transitions
@@ -126,6 +129,7 @@ class JobQuerySet(models.QuerySet["Job"]):
         return transitions.requeue(self._changeable(), delay=delay, spread=spread)
 
     @alters_data
+    @closes_broken_connections
     def run_now(self) -> int:
         """Make the scheduled, retrying and sleeping jobs due. They still wait at their gates."""
         from .. import transitions
@@ -133,6 +137,7 @@ class JobQuerySet(models.QuerySet["Job"]):
         return transitions.run_now(self._changeable())
 
     @alters_data
+    @closes_broken_connections
     def reschedule(self, when: datetime) -> int:
         """Make the waiting jobs due at another time. They still wait at their gates."""
         from .. import transitions
@@ -140,6 +145,7 @@ class JobQuerySet(models.QuerySet["Job"]):
         return transitions.reschedule(self._changeable(), when=when)
 
     @alters_data
+    @closes_broken_connections
     def skip(self) -> int:
         """Give up on the dead and cancelled jobs, and let the jobs that wait for them continue."""
         from .. import transitions
@@ -147,6 +153,7 @@ class JobQuerySet(models.QuerySet["Job"]):
         return transitions.skip(self._changeable())
 
     @alters_data
+    @closes_broken_connections
     def rerun(self) -> int:
         """Run the done jobs again, from the beginning."""
         from .. import transitions
