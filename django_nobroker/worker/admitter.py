@@ -15,7 +15,7 @@ from .. import tasks
 from ..clock import monotonic
 from ..models import Job, Ticket
 from ..transitions.gates import controls, inbox
-from ..transitions.gates.gatekeeper import Gatekeeper
+from ..transitions.gates.gatekeeper import WorkerGatekeeper
 from ..transitions.notifications import EVERY_QUEUE, announce
 from .claimed import ClaimedJob, Phase
 from .claiming.lanes import Lanes
@@ -65,7 +65,7 @@ class PausedKeys:
 
 
 class Admitter:
-    """Runs a Gatekeeper on the claimer's thread, so that whatever wakes the worker wakes both."""
+    """Runs a gatekeeper on the claimer's thread, so that whatever wakes the worker wakes both."""
 
     def __init__(
         self,
@@ -81,7 +81,7 @@ class Admitter:
         self._peers = peers
         self._handlers = handlers
         self._wake = wake
-        self._gatekeeper = Gatekeeper(alias, polls=True, ignore_rates=lanes.options.ignore_rates)
+        self._gatekeeper = WorkerGatekeeper(alias, ignore_rates=lanes.options.ignore_rates)
         self._alias = alias
         self._keys = PausedKeys()
         # Claimed jobs with limits or rates that have yet to start, and when each was asked for.
@@ -111,7 +111,7 @@ class Admitter:
 
     def request(self) -> None:
         """Have the next poll check for a round, even if it has no room. From any thread."""
-        self._gatekeeper.timer.request()
+        self._gatekeeper.request()
 
     @property
     def has_admitted(self) -> bool:
@@ -125,7 +125,7 @@ class Admitter:
         if self.is_active:
             self._paused.renew()
         if not self.is_active:
-            self._gatekeeper.timer.due_at = 0.0
+            self._gatekeeper.note_inactive()
             return
         self._gatekeeper.idle_keys.note_worker(self._lanes.options.served, self._will_claim)
         # After any other error, the poll is repeated on a new connection, without a round.
@@ -141,8 +141,7 @@ class Admitter:
 
     def hand_over(self, db: WorkerConnection) -> None:
         """Ask other workers for the round that this one won't run, because it is stopping."""
-        if self._gatekeeper.has_events:
-            self._gatekeeper.has_events = False
+        if self._gatekeeper.give_up_round():
             with suppress(Unreachable):
                 db.run(lambda: announce(connections[self._alias], [EVERY_QUEUE]))
 

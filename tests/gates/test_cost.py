@@ -9,8 +9,8 @@ from django_nobroker import Limit, Queue, sql
 from django_nobroker.clock import Ahead
 from django_nobroker.models import Ticket
 from django_nobroker.transitions.gates.admission import AdmissionRound, run_round
-from django_nobroker.transitions.gates.gatekeeper import Gatekeeper
-from django_nobroker.transitions.gates.timer import RoundTimer
+from django_nobroker.transitions.gates.gatekeeper import WorkerGatekeeper
+from django_nobroker.transitions.gates.timer import WorkerTimer
 from django_nobroker.worker import admitter
 from tests.plans.reading import explained
 from tests.support.statements import Fast, counted
@@ -66,7 +66,7 @@ class WorkerTests(Quiet, TransactionTestCase):
 
 class SearchTests(TestCase):
     def test_worker_finds_a_ticket_from_before_its_last_search(self):
-        queue, gatekeeper = Queue(), Gatekeeper("default", polls=True)
+        queue, gatekeeper = Queue(), WorkerGatekeeper("default")
         queue.enqueue("first", ordered="a")
         gatekeeper.step()
         late = queue.enqueue("committed late", ordered="b")
@@ -77,11 +77,11 @@ class SearchTests(TestCase):
     def test_search_for_waiters_does_not_sort_them(self):
         Queue().enqueue_many(range(2000), limit=Limit(1))
         run_round("default")
-        timer = RoundTimer("default", polls=True)
+        timer = WorkerTimer("default")
         with explained() as plans:
             timer.check(1, must_ask=True)
         self.assertEqual([plan.sorts for plan in plans], [False])
-        self.assertTrue(timer.has_waiters)
+        self.assertTrue(timer.needs_sweeps)
 
 
 @skipUnless(connection.vendor == "postgresql", "only its rounds change the planner's settings")

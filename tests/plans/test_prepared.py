@@ -14,7 +14,7 @@ from django.test import TestCase, TransactionTestCase
 from django_nobroker import Queue, sql
 from django_nobroker.consuming.leasing import controls_query, read_controls
 from django_nobroker.transitions import settle, sweep
-from django_nobroker.transitions.gates.timer import RoundTimer
+from django_nobroker.transitions.gates.timer import WorkerTimer
 from tests.support.preparing import as_worker, needs_preparing, prepared, rows
 
 from .hot import EXPIRY, SIZES, SMALL
@@ -107,7 +107,7 @@ def send_frequent_statements():
         places += [{"seen": sql.Seen(queues, [], controls_query(ALIAS), read_controls(ALIAS).rows)}]
     for place, payloads, free in product(places, (True, False), (None, 1)):
         claim(lane, 10, payloads=payloads, free=free, **place)
-    timer = RoundTimer(ALIAS, polls=True)
+    timer = WorkerTimer(ALIAS)
     timer.check(1, must_ask=True)
     timer.seconds_to_next()
     for size, skips in product((1, 10), (True, False)):

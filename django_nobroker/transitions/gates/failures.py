@@ -46,3 +46,7 @@ class Failures:
             else:
                 logger.error(message, why, exc_info=error)
         self.retry_at = monotonic() + rest
+
+    def note_success(self) -> None:
+        """Record that a step has ended without an error."""
+        self.count = 0

@@ -18,7 +18,7 @@ A process that leases by hand runs all due rounds before each lease.
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Collection, Iterable
 
 from django.db import Error, connections
 
@@ -31,7 +31,7 @@ from .changes import Entry
 from .failures import Failures
 from .idle_keys import IdleKeys
 from .sweeps import Sweeper
-from .timer import STANDBY, RoundTimer
+from .timer import STANDBY, RoundTimer, WorkerTimer
 
 # Seconds until the next try while another process runs a round, if only this one knows of the work.
 LOCKED_INTERVAL = 0.01
@@ -40,20 +40,19 @@ BLOCKING = (Ticket.State.HOLDING, Ticket.State.PENDING, Ticket.State.DEAD)
 
 
 class Gatekeeper:
-    """Runs the rounds of one worker, or of a process that leases by hand. Threads can share one."""
+    """Runs the rounds of a process that leases by hand. Threads can share one."""
 
-    def __init__(self, alias: str, *, polls: bool = False, ignore_rates: bool = False) -> None:
-        """`polls`: for a worker, which calls `announce_unclaimed`, and `step` by `due_at`."""
+    timer_class = RoundTimer
+
+    def __init__(self, alias: str, *, ignore_rates: bool = False) -> None:
         self.alias = alias
-        self._polls = polls
         self._ignore_rates = ignore_rates
-        # Whether this process has reported an event since its last round.
-        self.has_events = False
+        # Whether this process has reported an event that it has to run the round for.
+        self._owes_round = False
         # The jobs that the last round has left ready for a claim.
         self.admitted: list[Entry] = []
-        self._unannounced: dict[int, str] = {}
         self._starts: dict[tuple[int, int], float] = {}
-        self.timer = RoundTimer(alias, polls=polls)
+        self._timer = self.timer_class(alias)
         self.idle_keys = IdleKeys(alias, ROUND_SIZE)
         self._sweeper = Sweeper(alias, ROUND_SIZE)
         self._failures = Failures(alias)
@@ -61,19 +60,17 @@ class Gatekeeper:
     @property
     def due_at(self) -> float:
         """When to call `step` again at the latest, by the monotonic clock."""
-        return self._failures.retry_at if self._failures.count else self.timer.due_at
+        return self._failures.retry_at if self._failures.count else self._timer.due_at
 
     def note_started(self, job: Job, seconds: float = 0.0) -> None:
         """Remember that a job has started within `seconds` of its lease, for its rates."""
         self._starts[job.id, job.lease_fence] = seconds
 
-    def note_settled(self, jobs: Iterable[Job]) -> None:
+    def note_settled(self, jobs: Collection[Job]) -> None:
         """Remember jobs that have ended. One without gates may have become a parent meanwhile."""
         for job in jobs:
-            if job.gated:
-                self.has_events = self._polls
-            else:
-                self._sweeper.ended.append(job.id)
+            if not job.gated:
+                self._sweeper.note_ended(job.id)
 
     def catch_up(self, seconds: float) -> None:
         """Run rounds until none is needed, another process runs one, or the time is up."""
@@ -96,50 +93,100 @@ class Gatekeeper:
             if isinstance(error, Error):
                 raise
             return False
-        self._failures.count = 0
+        self._failures.note_success()
         return was_needed
 
     def _step(self, peers: int, has_room: bool) -> bool:
         # Always ask before a claim: a blocked job may be the most urgent one.
-        is_due = self.timer.check(peers, must_ask=has_room and not self.has_events)
-        self._sweeper.step(peers, has_waiters=self.timer.has_waiters)
-        if self.timer.has_waiters:
+        is_due = self._timer.check(peers, must_ask=has_room and not self._owes_round)
+        self._sweeper.step(peers, is_quiet=not self._timer.needs_sweeps)
+        if self._timer.needs_sweeps:
             self.idle_keys.step(has_room=has_room)
         else:
             self.idle_keys.clear()
-        if not (is_due or self.has_events or self._has_findings):
+        if not (is_due or self._owes_round or self._has_findings):
             return False
-        must_repeat = bool(self._sweeper.stale) or not self._polls
+        had_stale_jobs = bool(self._sweeper.stale)
         if not self._run_round():
-            self.timer.due_at = monotonic() + (LOCKED_INTERVAL if self._has_findings else STANDBY)
-        elif must_repeat:
-            self.timer.due_at = monotonic()
+            self._timer.check_in(LOCKED_INTERVAL if self._has_findings else STANDBY)
+        elif had_stale_jobs:
+            # The sweep's next page may have more.
+            self._timer.check_in(0)
         else:
-            self.timer.check_after_round()
+            self._timer.note_round()
         return True
 
     @property
     def _has_findings(self) -> bool:
-        """Whether this process knows of work that no due ticket shows."""
+        """Whether this process has stale jobs, start times or idle keys to pass to a round.
+
+        They are only in its memory, so another process's round won't handle them.
+        """
         return bool(self._sweeper.stale or self._starts or self.idle_keys.found)
 
     def _run_round(self) -> bool:
         """Run a round with what this process has found; return False if another one is running."""
         stale, starts, idleness = self._sweeper.stale, self._starts.copy(), self.idle_keys.found
-        self.has_events, self.admitted = False, []
-        done = run_round(self.alias, stale, starts, idleness, self.timer.since, self._ignore_rates)
+        self._owes_round, self.admitted = False, []
+        done = run_round(self.alias, stale, starts, idleness, self._timer.since, self._ignore_rates)
         if done is None:
             return False
         self.admitted = done.jobs
-        if self._polls:
-            self._unannounced |= done.notifications
-        elif done.notifications:
-            announce(connections[self.alias], set(done.notifications.values()))
-        self._sweeper.stale -= stale
+        self._announce(done.notifications)
+        self._sweeper.note_corrected(stale)
         self.idle_keys.note_applied(idleness)
         for key in starts:
             self._starts.pop(key, None)
         return True
+
+    def _announce(self, notifications: dict[int, str]) -> None:
+        if notifications:
+            announce(connections[self.alias], set(notifications.values()))
+
+    def has_work(self, states: Iterable[str | None] = BLOCKING) -> bool:
+        """Return whether a round is needed now, after sweeping all tickets in these states."""
+        if self._failures.count > 1:
+            # Rounds keep failing.
+            return False
+        if self._sweeper.stale or self._timer.seconds_to_next() <= 0:
+            return True
+        return self._sweeper.find_first(states) or self.idle_keys.search(has_room=True)
+
+
+class WorkerGatekeeper(Gatekeeper):
+    """Runs the rounds of a worker, which calls `step` by `due_at`, then `announce_unclaimed`."""
+
+    timer_class = WorkerTimer
+    _timer: WorkerTimer
+
+    def __init__(self, alias: str, *, ignore_rates: bool = False) -> None:
+        super().__init__(alias, ignore_rates=ignore_rates)
+        self._unannounced: dict[int, str] = {}
+
+    def request(self) -> None:
+        """Have the next step ask the database whether a round is due. From any thread."""
+        self._timer.request()
+
+    def note_inactive(self) -> None:
+        """Record that a poll has skipped `step`, so the next one cannot rely on the timer."""
+        self._timer.check_in(0)
+
+    def note_settled(self, jobs: Collection[Job]) -> None:
+        """Also take on the round that frees the keys of these jobs."""
+        super().note_settled(jobs)
+        if any(job.gated for job in jobs):
+            self._owes_round = True
+
+    def give_up_round(self) -> bool:
+        """Leave the round for this worker's settled jobs to others; return whether it owed one."""
+        if not self._owes_round:
+            return False
+        self._owes_round = False
+        return True
+
+    def _announce(self, notifications: dict[int, str]) -> None:
+        # Wait for this worker's own claim, which may take all of these jobs.
+        self._unannounced |= notifications
 
     def announce_unclaimed(self, claimed: Iterable[Job]) -> None:
         """Notify other workers of the admitted jobs that this one hasn't claimed."""
@@ -148,14 +195,4 @@ class Gatekeeper:
         left, self._unannounced = self._unannounced, {}
         for job in claimed:
             left.pop(job.id, None)
-        if left:
-            announce(connections[self.alias], set(left.values()))
-
-    def has_work(self, states: Iterable[str | None] = BLOCKING) -> bool:
-        """Return whether a round is needed now, after sweeping all tickets in these states."""
-        if self._failures.count > 1:
-            # Rounds keep failing.
-            return False
-        if self._sweeper.stale or self.timer.seconds_to_next() <= 0:
-            return True
-        return self._sweeper.find_first(states) or self.idle_keys.search(has_room=True)
+        super()._announce(left)

@@ -66,28 +66,39 @@ class Sweeper:
         # The jobs that the next round has to look at. Immutable, because threads may share it.
         self.stale: frozenset[int] = frozenset()
         # Jobs that have ended without an event, because they had no gates when they were leased.
-        self.ended: deque[int] = deque(maxlen=size)
+        self._ended: deque[int] = deque(maxlen=size)
         self._sweep_at = dict.fromkeys(SWEEPS, -math.inf)
         self._cursors = dict.fromkeys(SWEEPS, 0)
         self._has_orphans = True
         self._line_cursor = 0
         self._forget_at = -math.inf
 
-    def step(self, peers: int, *, has_waiters: bool) -> None:
-        """Add to `stale` from the ended jobs and the pages that are due. `peers` share the work."""
+    def note_ended(self, job: int) -> None:
+        """Remember a job that has ended without an event."""
+        self._ended.append(job)
+
+    def note_corrected(self, jobs: frozenset[int]) -> None:
+        """Record that a round has corrected the tickets of these stale jobs."""
+        self.stale -= jobs
+
+    def step(self, peers: int, *, is_quiet: bool) -> None:
+        """Add to `stale` from the ended jobs and the pages that are due.
+
+        `peers` share the work. For `is_quiet`, see QUIET_REST.
+        """
         if not self.stale:
-            self.stale |= self._sweep_due_pages(peers, has_waiters)
+            self.stale |= self._sweep_due_pages(peers, is_quiet)
         self.stale |= self._ended_parents()
 
     def _ended_parents(self) -> set[int]:
-        if not self.ended:
+        if not self._ended:
             return set()
-        ended, self.ended = self.ended, deque(maxlen=self._size)
+        ended, self._ended = self._ended, deque(maxlen=self._size)
         connection = connections[self.alias]
         return sql.with_tickets(sql.dialect(connection), connection, list(ended))
 
-    def _sweep_due_pages(self, peers: int, has_waiters: bool) -> set[int]:
-        if not has_waiters:
+    def _sweep_due_pages(self, peers: int, is_quiet: bool) -> set[int]:
+        if is_quiet:
             if monotonic() < self._sweep_at[None] + QUIET_REST * peers:
                 return set()
             return self._sweep_page(None, peers) | self._tidy_up()

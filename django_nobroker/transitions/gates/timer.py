@@ -28,94 +28,144 @@ _TIME: Any = UTCDateTimeField()
 
 
 class RoundTimer:
-    """When the next round is due, as far as one process knows."""
+    """When the next round is due. Each check asks the database about all tickets."""
 
-    def __init__(self, alias: str, *, polls: bool) -> None:
+    def __init__(self, alias: str) -> None:
         self._alias = alias
-        self._polls = polls
-        # When to check again at the latest, by the monotonic clock.
-        self.due_at = 0.0
-        # From which `check_at` on to search, and when to search from the beginning again.
-        self.since, self._search_all_at = EARLIEST, 0.0
+        self._due_at = 0.0
         # The database's time, and when it was read.
         self._clock = EARLIEST, monotonic()
+
+    @property
+    def due_at(self) -> float:
+        """When to check again at the latest, by the monotonic clock."""
+        return self._due_at
+
+    @property
+    def since(self) -> datetime:
+        """The earliest `check_at` that a round has to read."""
+        return EARLIEST
+
+    @property
+    def needs_sweeps(self) -> bool:
+        """Whether a stale ticket or an idle key could be delaying a job."""
+        return True
+
+    def check(self, peers: int, *, must_ask: bool) -> bool:
+        """Return whether a ticket needs a round, and set `due_at`."""
+        seconds = self.seconds_to_next()
+        self.check_in(seconds)
+        return seconds <= 0
+
+    def check_in(self, seconds: float) -> None:
+        """Make the next check due after this time."""
+        self._due_at = monotonic() + seconds
+
+    def note_round(self) -> None:
+        """Record that this process has run a round. More tickets may have come due meanwhile."""
+        self.check_in(0)
+
+    def seconds_to_next(self) -> float:
+        """Return the seconds until any ticket needs a round."""
+        return self._seconds_to(self._search(EARLIEST))
+
+    def _search(self, since: datetime) -> datetime | None:
+        """Return the first `check_at` from this time on."""
+        value = _TIME.get_db_prep_value(since, connections[self._alias])
+        rows = _next_check(self._alias).rows(since=value)
+        return self._read(*rows[0]) if rows else None
+
+    def _read(self, check_at: Any, now: Any) -> datetime | None:
+        """Remember the database's time, and return `check_at` as a datetime."""
+        connection = connections[self._alias]
+        self._clock = _TIME.from_db_value(now, None, connection), monotonic()
+        first: datetime | None = _TIME.from_db_value(check_at, None, connection)
+        return first
+
+    def _seconds_to(self, first: datetime | None) -> float:
+        return (first - self._clock[0]).total_seconds() if first else math.inf
+
+
+class WorkerTimer(RoundTimer):
+    """A timer that is checked at every poll, so it skips queries and narrows its searches."""
+
+    def __init__(self, alias: str) -> None:
+        super().__init__(alias)
+        # From which `check_at` on to search, and when to search from the beginning again.
+        self._since, self._search_all_at = EARLIEST, 0.0
         # The next `check_at` after this worker's last round. Others may not know of it.
         self._next_after_round: datetime | None = None
         self._is_requested = False
         # Whether a job waits at a gate or is waited for, or something is set aside.
-        self.has_waiters = True
-        # Whether to look for waiters again after the next round.
-        self._must_recheck = False
+        self._has_waiters = True
+        # Whether those have only just appeared, so that the next round may admit them all.
+        self._are_waiters_new = False
+
+    @property
+    def since(self) -> datetime:
+        return self._since
+
+    @property
+    def needs_sweeps(self) -> bool:
+        return self._has_waiters and not self._are_waiters_new
 
     def request(self) -> None:
         """Have the next check ask the database. From any thread."""
         self._is_requested = True
 
     def check(self, peers: int, *, must_ask: bool) -> bool:
-        """Return whether a ticket needs a round, and set `due_at`."""
-        if not self._polls:
-            seconds = self.seconds_to_next()
-            self.due_at = monotonic() + seconds
-            return seconds <= 0
-        self.due_at = min(self.due_at, self._search_all_at)
-        if not (must_ask or self._is_requested or monotonic() >= self.due_at):
+        self._due_at = min(self._due_at, self._search_all_at)
+        if not (must_ask or self._is_requested or monotonic() >= self._due_at):
             return False
-        had_waiters = self.has_waiters
+        needed_sweeps = self.needs_sweeps
         first = self._ask()
         if self._seconds_to(first) > 0:
             if peers > 1 and first != self._next_after_round:
-                self.due_at += STANDBY
+                self._due_at += STANDBY
             return False
-        if self.has_waiters and not had_waiters:
-            # They may only be new jobs that the round will admit, and so no reason to sweep.
-            self.has_waiters, self._must_recheck = False, True
+        if self._has_waiters and not needed_sweeps:
+            self._are_waiters_new = True
         return True
 
-    def check_after_round(self) -> None:
+    def note_round(self) -> None:
         """Find the tickets that have come due meanwhile: others leave them to this process."""
-        if self._must_recheck:
+        if self._are_waiters_new:
+            # Find out whether the round has left any.
             self._search_all_at = 0.0
         self._next_after_round = self._ask()
-
-    def seconds_to_next(self) -> float:
-        """Return the seconds until any ticket needs a round."""
-        return self._seconds_to(self._search(EARLIEST))
 
     def _ask(self) -> datetime | None:
         self._is_requested = False
         if monotonic() < self._search_all_at:
-            first, latest = self._search(self.since), self._search_all_at
+            first, latest = self._search(self._since), self._search_all_at
         else:
             self._search_all_at = monotonic() + SEARCH_ALL_INTERVAL
             first, latest = self._search_all(), math.inf
-        self.due_at = min(monotonic() + self._seconds_to(first), latest)
+        self._due_at = min(monotonic() + self._seconds_to(first), latest)
         return first
 
     def _search(self, since: datetime) -> datetime | None:
-        value = _TIME.get_db_prep_value(since, connections[self._alias])
-        return self._read(_next_check(self._alias).rows(since=value))
+        first = super()._search(since)
+        self._advance(first)
+        return first
 
     def _search_all(self) -> datetime | None:
         """Search from the beginning, and look for waiters with the same query."""
         if not (rows := _next_check_and_waiters(self._alias).rows()):
             # The first round creates the row that this query selects from.
             return self._search(EARLIEST)
-        self.has_waiters, self._must_recheck = any(rows[0][2:]), False
-        return self._read(rows)
-
-    def _read(self, rows: Any) -> datetime | None:
-        first, connection = None, connections[self._alias]
-        if rows:
-            first, now = (_TIME.from_db_value(value, None, connection) for value in rows[0][:2])
-            self._clock = now, monotonic()
-        else:
-            now = self._clock[0] + timedelta(seconds=monotonic() - self._clock[1])
-        if self._polls:
-            self.since = max(min(first or now, now), EARLIEST + LOOK_BACK) - LOOK_BACK
+        check_at, now, waiter, pending_member, marker = rows[0]
+        self._has_waiters = bool(waiter or pending_member or marker)
+        self._are_waiters_new = False
+        first = self._read(check_at, now)
+        self._advance(first)
         return first
 
-    def _seconds_to(self, first: datetime | None) -> float:
-        return (first - self._clock[0]).total_seconds() if first else math.inf
+    def _advance(self, first: datetime | None) -> None:
+        """Start later searches shortly before this `check_at`, or before now if that is earlier."""
+        then, read_at = self._clock
+        now = then + timedelta(seconds=monotonic() - read_at)
+        self._since = max(min(first or now, now), EARLIEST + LOOK_BACK) - LOOK_BACK
 
 
 @lru_cache
