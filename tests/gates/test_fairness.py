@@ -152,7 +152,7 @@ class OrderTests(DrainMixin, TestCase):
         with (
             mock.patch.object(Changes, "read", autospec=True, side_effect=Changes.read) as read,
             # On a slow machine, sweeps would come due.
-            mock.patch("django_nobroker.transitions.gates.idle_keys.monotonic", return_value=1.0),
+            mock.patch("django_nobroker.transitions.gates.idle_watch.monotonic", return_value=1.0),
             mock.patch("django_nobroker.transitions.gates.sweeps.monotonic", return_value=1.0),
         ):
             self.drain(2)

@@ -11,8 +11,8 @@ from django_nobroker.clock import Ahead, Now
 from django_nobroker.models import Job, State, Ticket
 from django_nobroker.reports import gates
 from django_nobroker.transitions.gates.admission import run_round
+from django_nobroker.transitions.gates.contention import unclaimed_holders
 from django_nobroker.transitions.gates.controls import resize_key
-from django_nobroker.transitions.gates.idle_keys import IdleKeySearch
 from tests.support.preparing import as_worker
 from tests.support.statements import Fast
 
@@ -51,10 +51,8 @@ class SuddenBacklogTests(Fast, TransactionTestCase):
 
     def test_search_for_idle_keys_finds_jobs_by_id(self):
         Queue("unserved").jobs.update(available_at=Ahead(-60), progress_at=None)
-        with as_worker():
-            search = IdleKeySearch(ALIAS, {}, (), has_room=True)
-            with self.assert_jobs_are_found_by_id():
-                self.assertEqual(search.run(SLOTS).gates, {GATE})
+        with as_worker(), self.assert_jobs_are_found_by_id():
+            self.assertEqual([*unclaimed_holders(ALIAS)], [(GATE, "unserved")])
 
     def test_recall_of_slots_finds_jobs_by_id(self):
         with self.assert_jobs_are_found_by_id():

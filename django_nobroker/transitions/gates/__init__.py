@@ -12,7 +12,9 @@ In reading order:
 - `gatekeeper`, `timer` and `failures`: when a round runs.
 - `sweeps`: the changes that nobody reported.
 - `admission`: a round. Its rules are in `dependencies`, `merging`, `slots` and `slot_pass`.
-- `idle_keys`: jobs that no worker is about to claim give way to other queues.
+- `idle_keys`: jobs that no worker is about to claim give way to other queues. It decides from
+  `contention` and `forecast`, whenever `idle_watch` asks.
+- `urgency` and `markers`: the order at a key while queues are set aside, and how that is stored.
 - `tracking`: keeps tickets in step with their jobs.
 - `members` and `withholding`: what operators change between rounds.
 - `capacities` and `controls`: the count of each key, and how it is paused or resized.

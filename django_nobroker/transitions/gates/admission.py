@@ -7,7 +7,7 @@ the next one does the same work.
 from __future__ import annotations
 
 from collections.abc import Callable, Collection
-from datetime import datetime
+from datetime import datetime, timedelta
 from functools import lru_cache
 from typing import Any, NamedTuple
 
@@ -21,28 +21,22 @@ from ...models import GateLock, Ticket
 from ...sql import Line
 from ...values.arguments import EARLIEST
 from .. import messages
-from . import reservations
+from . import markers, reservations
 from .changes import Changes, Entry
 from .dependencies import open_dependencies
-from .idle_keys import (
-    BEHIND,
-    MARKERS,
-    SET_ASIDE_FOR,
-    Aside,
-    Idleness,
-    anything_aside,
-    marker,
-    read_aside,
-)
+from .idle_keys import Idleness
 from .merging import open_unique
 from .slot_pass import SlotPass
 from .slots import HOLDING, WAITING
 from .tracking import Kind, Starts, Tracker
+from .urgency import BEHIND, NORMAL, Aside, first_jobs
 
 # About how many jobs a round handles in each of its steps.
 ROUND_SIZE = 500
 # A pass over limits and rates can free turns for the next one. The rest is left to the next round.
 SLOT_PASSES = 3
+# How long a queue stays set aside.
+SET_ASIDE_FOR = timedelta(seconds=30)
 _DUE_COLUMNS = ("id", "job", "gate", "kind", "slots", "period", "state", "held_for")
 
 
@@ -70,7 +64,7 @@ def run_round(
             return None
         now, has_aside = locked
         changes = Changes(alias, now, ignore_rates=ignore_rates)
-        aside = read_aside(alias, idleness) if has_aside or idleness else Aside()
+        aside = _read_aside(alias, idleness) if has_aside or idleness else Aside()
         tracker = Tracker(changes, ROUND_SIZE, starts or {}, aside)
         AdmissionRound(tracker, since).run(ids, idleness)
     jobs = [entry for entry in tracker.entries.values() if entry.is_admitted]
@@ -93,8 +87,19 @@ def _lock_query(alias: str, use_tz: bool) -> sql.Precompiled:
     # `use_tz` is only part of the cache key: it decides how the time is selected.
     skip = connections[alias].features.has_select_for_update_skip_locked
     locked = GateLock.objects.using(alias).select_for_update(skip_locked=skip)
-    columns = locked.annotate(now=Now(), has_aside=anything_aside())
+    columns = locked.annotate(now=Now(), has_aside=markers.any_marked())
     return sql.Precompiled.of(columns.values_list("now", "has_aside"))
+
+
+def _read_aside(alias: str, idleness: Idleness) -> Aside:
+    """Return what is set aside, together with what `idleness` proposes."""
+    tiers, withholdings = markers.read(alias)
+    for queue, tier in idleness.queues.items():
+        tiers[queue] = max(tier, tiers.get(queue, NORMAL))
+    behind = [queue for queue, tier in tiers.items() if tier == BEHIND]
+    connection = connections[alias]
+    lanes = sql.dialect(connection).lanes(connection, behind) if behind else []
+    return Aside(tiers, first_jobs(alias, lanes), idleness.unclaimed, withholdings)
 
 
 class AdmissionRound:
@@ -133,7 +138,7 @@ class AdmissionRound:
         until = self.changes.now + SET_ASIDE_FOR
         for queue, tier in sorted(idleness.queues.items()):
             if tier != BEHIND or has_given_way:
-                self.changes.create(marker(MARKERS[tier] + queue, until))
+                self.changes.create(markers.for_queue(queue, tier, until))
 
     def _load(self, ids: Collection[int], unclaimed: Collection[int]) -> None:
         changes, jobs = self.changes, [*ids, *unclaimed, *(pk for pk, _ in self.tracker.starts)]

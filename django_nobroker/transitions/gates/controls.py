@@ -20,7 +20,7 @@ from ...values.arguments import seconds_of, whole_number
 from ...values.credentials import MASK
 from ..moves import Outcome
 from ..notifications import EVERY_QUEUE, announce
-from .idle_keys import contested
+from .contention import contested
 from .inbox import MAX_DELAY, load_slots
 from .keys import gate_name, slot_gates
 

@@ -29,7 +29,7 @@ from ..notifications import announce
 from .admission import ROUND_SIZE, run_round
 from .changes import Entry
 from .failures import Failures
-from .idle_keys import IdleKeys
+from .idle_watch import IdleKeyWatch
 from .sweeps import Sweeper
 from .timer import STANDBY, RoundTimer, WorkerTimer
 
@@ -53,7 +53,7 @@ class Gatekeeper:
         self.admitted: list[Entry] = []
         self._starts: dict[tuple[int, int], float] = {}
         self._timer = self.timer_class(alias)
-        self.idle_keys = IdleKeys(alias, ROUND_SIZE)
+        self.idle_keys = IdleKeyWatch(alias, ROUND_SIZE)
         self._sweeper = Sweeper(alias, ROUND_SIZE)
         self._failures = Failures(alias)
 

@@ -15,9 +15,9 @@ from ...exceptions import JobMerged
 from ...models import State, Ticket
 from ...sql import Line
 from .changes import RETRY_AFTER, Entry, Waiter
-from .idle_keys import NORMAL, Urgency
 from .slots import DUE_SOON, HOLDING, START_DELAY, WAITING
 from .tracking import Tracker
+from .urgency import NORMAL, Urgency
 
 Kind, Mode = Ticket.Kind, Ticket.Mode
 # Read at least this many waiters of a key: those of other tasks may be in front.

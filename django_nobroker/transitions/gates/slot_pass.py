@@ -34,9 +34,9 @@ from ...models.tickets import SLOT_PREFIXES
 from ...sql import Line
 from . import reservations
 from .changes import Entry
-from .idle_keys import BEHIND, NORMAL, Urgency
 from .slots import HOLDING, IDLE, KEEP_FOR, OVERTAKEN, WAITING, path_of
 from .tracking import Tracker
+from .urgency import BEHIND, NORMAL, Urgency
 
 # At most this many jobs with the same keys have a turn, and no more than can run at once.
 MAX_TURNS = 16

@@ -25,8 +25,8 @@ from ...models import State, Ticket
 from ...models.tickets import NOT_REACHED, TURN_PREFIX
 from .capacities import Capacities
 from .changes import Changes, Entry
-from .idle_keys import NORMAL, Aside
 from .keys import turn_gates, turns_for
+from .urgency import NORMAL, Aside
 
 IDLE, WAITING, HOLDING = Ticket.State.IDLE, Ticket.State.WAITING, Ticket.State.HOLDING
 OVERTAKEN = Ticket.Mode.OVERTAKEN

@@ -15,7 +15,7 @@ from ...clock import Now, monotonic
 from ...fields import UTCDateTimeField
 from ...models import GateLock, Ticket
 from ...values.arguments import EARLIEST
-from .idle_keys import markers
+from . import markers
 
 # An old snapshot, such as that of a backup, keeps the index entries of past events. So a worker
 # searches from a little before the last one it has found, and only now and then from the beginning.
@@ -185,6 +185,7 @@ def _next_check_and_waiters(alias: str) -> sql.Precompiled:
         tickets.filter(state__range=(state, f"{state}z")).order_by("state", "pk")
         for state in (Ticket.State.WAITING.value, Ticket.State.PENDING.value)
     ]
-    found = [Subquery(one.values("pk")[:1]) for one in (*waiters, markers().order_by("gate"))]
+    marked = markers.current().order_by("gate")
+    found = [Subquery(one.values("pk")[:1]) for one in (*waiters, marked)]
     row = GateLock.objects.using(alias).values_list(Subquery(checks[:1]), Now(), *found)
     return sql.Precompiled.of(row, prepare=True)

@@ -17,8 +17,8 @@ from ...sql import Line
 from .capacities import Capacities
 from .changes import RETRY_AFTER, Changes, Entry, Waiter
 from .dependencies import Members
-from .idle_keys import Aside
 from .slots import DUE_SOON, HOLDING, IDLE, WAITING, Slots
+from .urgency import Aside
 from .withholding import withheld
 
 Kind = Ticket.Kind
@@ -51,7 +51,7 @@ class Tracker:
         entries = self.changes.read(set(ids) - self.entries.keys() - {0})
         self.entries |= entries
         self.capacities.learn([ticket for entry in entries.values() for ticket in entry.slots])
-        self.withheld |= withheld(self.changes.alias, self.aside.jobs, entries.values())
+        self.withheld |= withheld(self.changes.alias, self.aside.withholdings, entries.values())
         for entry in entries.values():
             entry.is_busy |= entry.id in self.withheld
             if not entry.is_busy:

@@ -21,8 +21,8 @@ from ...clock import Ahead, monotonic
 from ...models import Batch, JobQuerySet, State, Ticket
 from ...values.chunks import chunked
 from ..conflicts import retry_on_conflict
+from . import markers
 from .changes import Entry
-from .idle_keys import ASIDE_JOBS, marker
 
 # Seconds for which jobs are withheld after the last sign of progress.
 WITHHOLD_FOR = 30.0
@@ -74,7 +74,7 @@ class Withholding:
             self._store(batch.gate, None)
 
     def _store(self, name: str, text: str | None) -> None:
-        ticket = marker(ASIDE_JOBS + name, Ahead(WITHHOLD_FOR), held_for=text)
+        ticket = markers.for_jobs(name, text, Ahead(WITHHOLD_FOR))
         retry_on_conflict(self.alias, partial(ticket.save, using=self.alias))
         self._ids.append(ticket.pk)
         self._renew()
@@ -97,15 +97,15 @@ class Withholding:
         retry_on_conflict(self.alias, partial(tickets.update, check_at=end))
 
 
-def withheld(alias: str, gates: Collection[str], entries: Iterable[Entry]) -> set[int]:
-    """Return the ids of those of these jobs that the tickets at these gates withhold."""
-    stored = [_read_bounds(alias, gate) for gate in gates]
+def withheld(alias: str, names: Collection[str], entries: Iterable[Entry]) -> set[int]:
+    """Return the ids of those of these jobs that the markers with these names withhold."""
+    stored = [_read_bounds(alias, name) for name in names]
     return {
         entry.id
         for entry in entries
-        if gates and entry.state == State.READY and entry.is_blocked
+        if names and entry.state == State.READY and entry.is_blocked
         if any(bisect_right(bounds, entry.id) % 2 for bounds in stored)
-        or any(ASIDE_JOBS + one.gate in gates for one in entry.of_kind(Ticket.Kind.MEMBER))
+        or any(one.gate in names for one in entry.of_kind(Ticket.Kind.MEMBER))
     }
 
 
@@ -121,6 +121,5 @@ def _bounds(ids: Iterable[int]) -> list[int]:
 
 
 @lru_cache(maxsize=256)
-def _read_bounds(alias: str, gate: str) -> list[int]:
-    text = Ticket.objects.using(alias).filter(gate=gate).values_list("held_for", flat=True).first()
-    return list(json.loads(text or "[]"))
+def _read_bounds(alias: str, name: str) -> list[int]:
+    return list(json.loads(markers.read_text(alias, name) or "[]"))
