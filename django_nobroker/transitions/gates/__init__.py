@@ -11,7 +11,8 @@ In reading order:
 - `reservations`: the keys of jobs that were cancelled while they ran.
 - `gatekeeper`, `timer` and `failures`: when a round runs.
 - `sweeps`: the changes that nobody reported.
-- `admission`: a round. Its rules are in `dependencies`, `merging`, `slots` and `slot_pass`.
+- `admission`: a round. Its rules are in `dependencies`, `merging`, `slots` and `slot_pass`, which
+  keeps a `tally` for each key.
 - `idle_keys`: jobs that no worker is about to claim give way to other queues. It decides from
   `contention` and `forecast`, whenever `idle_watch` asks.
 - `urgency` and `markers`: the order at a key while queues are set aside, and how that is stored.

@@ -122,7 +122,8 @@ class AdmissionRound:
         stalled: set[str] = set()
         for _ in range(SLOT_PASSES):
             if gates := self._take_touched(*Ticket.PER_ATTEMPT):
-                SlotPass(self.tracker).run(gates, _share(gates), stalled)
+                by_name = {ticket.gate: ticket for ticket in gates}
+                SlotPass(self.tracker).run(by_name, _share(gates), stalled)
             if len(self.tracker.entries) >= 2 * ROUND_SIZE:
                 break
         self.tracker.members.delete_outdated()

@@ -3,7 +3,7 @@
 A pass applies these rules, in this order:
 
 1. A gate has room while fewer slots are in use than its count, and less than a page of its jobs is
-   unclaimed (`_count`).
+   unclaimed (`Tally.free`).
 2. A key that is paused or was made smaller takes back the slots of unclaimed jobs, and a
    limit also those that blocked jobs keep (`_recall`).
 3. Only the waiters that can get a slot are read: a free one, or one that a less urgent job hasn't
@@ -20,9 +20,9 @@ A pass applies these rules, in this order:
 from __future__ import annotations
 
 import heapq
-from collections import Counter, defaultdict
+from collections import defaultdict
 from collections.abc import Iterable
-from datetime import datetime, timedelta
+from datetime import timedelta
 from itertools import chain
 
 from django.db.models import Q
@@ -30,20 +30,18 @@ from django.db.models import Q
 from ... import sql
 from ...models import State, Ticket
 from ...models.job import job_subquery
-from ...models.tickets import SLOT_PREFIXES
 from ...sql import Line
 from . import reservations
 from .changes import Entry
 from .slots import HOLDING, IDLE, KEEP_FOR, OVERTAKEN, WAITING, path_of
+from .tally import Place, Tally
 from .tracking import Tracker
 from .urgency import BEHIND, NORMAL, Urgency
 
-# At most this many jobs with the same keys have a turn, and no more than can run at once.
-MAX_TURNS = 16
 # Claims cause no round. A key that has stopped ahead of them looks again after this time.
 TOP_UP_AFTER = timedelta(seconds=0.5)
-# A place in a line.
-Place = tuple[Urgency, datetime]
+# The gates of a pass by name, each with any one of its tickets.
+Gates = dict[str, Ticket]
 
 
 class SlotPass:
@@ -54,31 +52,20 @@ class SlotPass:
         self.changes = tracker.changes
         self.capacities = tracker.capacities
         self.aside = tracker.aside
-        # By gate: the slots in use, and how many of them blocked jobs keep.
-        self.used: Counter[str] = Counter()
-        self.kept: Counter[str] = Counter()
-        # By gate that has been counted: how many slots may be in use before more jobs are claimed.
-        self.ceiling: dict[str, int] = {}
-        # By gate: the urgency and the id of one admitted job from each queue and priority.
-        self.admitted: dict[str, list[tuple[Urgency, int]]] = defaultdict(list)
-        # By gate: those of them that this round has locked, the least urgent last.
-        self.yielding: dict[str, list[Entry]] = defaultdict(list)
-        # The gates with more waiters than were read, and how far each line was read.
-        self.unread: dict[str, Place] = {}
-        # The gates at which this pass has left a job waiting.
-        self.refused: set[str] = set()
-        # The gates at which it has admitted a job or handed out a turn.
-        self.served: set[str] = set()
+        self.tallies: dict[str, Tally] = defaultdict(
+            lambda: Tally(tracker.capacities, tracker.aside)
+        )
+        # The ids of the waiters that have yet to try, by their places.
         self.heap: list[tuple[Place, int]] = []
 
-    def run(self, gates: list[Ticket], share: int, stalled: set[str]) -> None:
+    def run(self, gates: Gates, share: int, stalled: set[str]) -> None:
         """Admit jobs at these gates, reading up to `share` waiters of each.
 
         Only as many are read as can get a slot, unless the gate is `stalled`: its first waiters
         were of no use in an earlier pass. This pass adds to that set.
         """
-        self.capacities.load(gates)
-        self.capacities.retime(self._count(gates))
+        self.capacities.load(gates.values())
+        self.capacities.retime(self._count(gates.values()))
         self._recall(gates)
         heads = self._read_heads(gates, share, stalled)
         entered = self._load_waiters(gates, heads)
@@ -90,61 +77,49 @@ class SlotPass:
         self._continue_later(gates, heads, entered, stalled)
 
     def _count(self, tickets: Iterable[Ticket]) -> list[sql.Holders]:
-        if not (gates := {ticket.gate for ticket in tickets} - self.ceiling.keys()):
+        """Count the holders at the gates of these tickets, unless that is done; return them."""
+        if not (names := {one.gate for one in tickets if not self.tallies[one.gate].is_counted}):
             return []
         self.changes.flush()
-        for gate in gates:
-            self.used[gate] = self.kept[gate] = 0
-            self.admitted[gate] = []
-        unclaimed: Counter[str] = Counter()
-        holders = sql.count_holders(self.changes.dialect, self.changes.connection, gates)
+        holders = sql.count_holders(self.changes.dialect, self.changes.connection, names)
+        by_gate = defaultdict(list)
         for group in holders:
-            self.used[group.gate] += group.size
-            if group.mode == OVERTAKEN:
-                self.kept[group.gate] += group.size
-            elif group.is_ready and group.newest and group.gate.startswith(SLOT_PREFIXES):
-                unclaimed[group.gate] += group.size
-                urgency = self.aside.of_admitted(group)
-                self.admitted[group.gate].append((urgency, group.newest))
+            by_gate[group.gate].append(group)
+        for name in names:
+            self.tallies[name].count(by_gate[name])
         for entry in map(self.tracker.entries.__getitem__, self.aside.unclaimed):
             for ticket in entry.slots if entry.is_admitted else ():
-                if ticket.gate in gates:
-                    self.admitted[ticket.gate].append((self.aside.of_holder(entry), entry.id))
-        for gate in gates:
-            self.ceiling[gate] = self.used[gate] + max(self.capacities.ahead - unclaimed[gate], 0)
+                if ticket.gate in names:
+                    self.tallies[ticket.gate].note_unclaimed(entry)
         return holders
 
-    def _capacity(self, ticket: Ticket) -> int:
-        if not ticket.is_slot:
-            return min(int(ticket.slots), MAX_TURNS)
-        return 0 if self.capacities.is_paused(ticket) else self.capacities.count(ticket)
+    def _count_again(self, gates: Gates) -> None:
+        for tally in self.tallies.values():
+            tally.expire()
+        self._count(gates.values())
 
     def _free(self, ticket: Ticket) -> int:
-        return min(self._capacity(ticket), self.ceiling[ticket.gate]) - self.used[ticket.gate]
+        return self.tallies[ticket.gate].free(ticket)
 
-    def _is_ahead(self, ticket: Ticket) -> bool:
-        """Return whether a key has slots left, but enough jobs that nobody has claimed yet."""
-        return self.ceiling[ticket.gate] <= self.used[ticket.gate] < self._capacity(ticket)
-
-    def _recall(self, gates: list[Ticket]) -> None:
+    def _recall(self, gates: Gates) -> None:
         """Take back a page of unused slots at keys that have been paused or made smaller."""
-        overbooked = {one.gate: one for one in gates if one.is_slot and self._free(one) < 0}
-        if not (names := [name for name in overbooked if self.admitted[name] or self.kept[name]]):
+        overbooked = {
+            name: one for name, one in gates.items() if one.is_slot and self._free(one) < 0
+        }
+        names = [one for one in overbooked if self.tallies[one].admitted or self.tallies[one].kept]
+        if not names:
             return
         is_ready = job_subquery(Q(state=State.READY))
         held = self.changes.tickets.filter(is_ready, gate__in=names, state=HOLDING)
         newest = held.filter(job__isnull=False).order_by("-rank", "-job")
         ids = list(newest.values_list("job", flat=True)[: self.tracker.size])
         self.tracker.load(ids)
-        self.ceiling.clear()
-        self._count(gates)
+        self._count_again(gates)
         holders = [one for one in map(self.tracker.entries.__getitem__, ids) if not one.is_busy]
         # Blocked jobs give way first. Not at a rate, which a suspended loop may have overbooked.
         for ticket in chain.from_iterable(one.of_kind(Ticket.Kind.LIMIT) for one in holders):
             if _is_kept(ticket) and ticket.gate in overbooked and self._free(ticket) < 0:
-                self.used[ticket.gate] -= 1
-                self.kept[ticket.gate] -= 1
-                self.changes.update(ticket, state=IDLE)
+                self._give_back(ticket)
         entries = [entry for entry in holders if entry.is_admitted]
         fences = {entry.id: entry.fence for entry in entries if entry.started_at}
         # A suspended loop overbooks its rates, and continues all the same.
@@ -153,54 +128,60 @@ class SlotPass:
             slots = entry.of_kind(Ticket.Kind.LIMIT) if entry.id in loops else entry.slots
             if any(one.gate in overbooked and self._free(one) < 0 for one in slots):
                 self._take_back(entry)
-        self.ceiling.clear()
-        self._count(gates)
+        self._count_again(gates)
         if len(ids) == self.tracker.size:
-            for gate in overbooked.values():
-                self.changes.touch(gate)
+            for ticket in overbooked.values():
+                self.changes.touch(ticket)
 
     def _take_back(self, entry: Entry) -> None:
         for ticket in entry.slots:
-            self.used[ticket.gate] -= 1
-            if entry in self.yielding[ticket.gate]:
-                self.yielding[ticket.gate].remove(entry)
+            self.tallies[ticket.gate].take_back(entry)
         self.tracker.slots.recall(entry)
         self.tracker.advance(entry)
 
-    def _read_heads(
-        self, gates: list[Ticket], share: int, stalled: set[str]
-    ) -> dict[str, list[int]]:
+    def _read_heads(self, gates: Gates, share: int, stalled: set[str]) -> dict[str, list[int]]:
         """Return the waiters that may get a slot: a free one, or that of a less urgent job."""
         lengths = {}
-        for gate in gates:
-            free = share if gate.gate in stalled else self._free(gate)
-            if length := min(max(free, 0) + len(self.admitted[gate.gate]), share):
-                lengths[gate.gate] = length
+        for name, ticket in gates.items():
+            free = share if name in stalled else self._free(ticket)
+            if length := min(max(free, 0) + len(self.tallies[name].admitted), share):
+                lengths[name] = length
         lines, partial = self._lines(lengths)
         self.changes.flush()
         found = sql.read_waiters(self.changes.dialect, self.changes.connection, lines)
         partial |= {line.gate for line in lines if len(found[line.gate]) >= line.length}
         heads, left = {}, self.tracker.size
-        for gate in (one for one in gates if found[one.gate]):
+        for name, ticket in gates.items():
+            if not found[name]:
+                continue
             line = sorted(
-                ((self.aside.of_waiter(one), one.reached_at), one.id) for one in found[gate.gate]
+                ((self.aside.of_waiter(one), one.reached_at), one.id) for one in found[name]
             )
-            free = self._free(gate)
-            # At a gate that waits for claims, one waiter has to ask for the next round.
-            usable = share if free > 0 and gate.gate in stalled else max(free, self._is_ahead(gate))
-            last = max(self.admitted[gate.gate], default=None)
-            usable = max(usable, sum(place[0] < last[0] for place, _ in line) if last else 0)
-            if not (head := line[: min(usable, lengths.get(gate.gate, 0))]):
+            usable = self._usable(ticket, [urgency for (urgency, _), _ in line])
+            if name in stalled and self._free(ticket) > 0:
+                usable = share
+            if not (head := line[: min(usable, lengths[name])]):
                 continue
             # Jobs that are loaded already don't add to the size of the round.
-            unloaded = sum(pk not in self.tracker.entries for _, pk in head)
+            unloaded = [pk for _, pk in head if pk not in self.tracker.entries]
             if unloaded and left <= 0:
-                self.changes.touch(gate)
+                self.changes.touch(ticket)
                 continue
-            heads[gate.gate], left = [pk for _, pk in head], left - unloaded
-            if len(head) < len(line) or gate.gate in partial:
-                self.unread[gate.gate] = head[-1][0]
+            heads[name], left = [pk for _, pk in head], left - len(unloaded)
+            if len(head) < len(line) or name in partial:
+                last_place, _ = head[-1]
+                self.tallies[name].note_unread(after=last_place)
         return heads
+
+    def _usable(self, ticket: Ticket, waiters: list[Urgency]) -> int:
+        """Return how many of these waiters should try at the gate of a ticket."""
+        tally = self.tallies[ticket.gate]
+        # At a gate that waits for claims, one waiter has to ask for the next round.
+        usable = 1 if tally.waits_for_claims(ticket) else max(tally.free(ticket), 0)
+        if not tally.admitted:
+            return usable
+        least_urgent, _ = max(tally.admitted)
+        return max(usable, len([one for one in waiters if one < least_urgent]))
 
     def _lines(self, lengths: dict[str, int]) -> tuple[list[Line], set[str]]:
         """Return the lines to read, and the gates at which they leave out some queues."""
@@ -224,17 +205,15 @@ class SlotPass:
                 partial.add(gate)
         return lines, partial
 
-    def _load_waiters(
-        self, gates: list[Ticket], heads: dict[str, list[int]]
-    ) -> dict[str, list[Entry]]:
+    def _load_waiters(self, gates: Gates, heads: dict[str, list[int]]) -> dict[str, list[Entry]]:
         """Lock these waiters and count their other gates; return those that still wait."""
         self.tracker.load(pk for ids in heads.values() for pk in ids)
         for name in self.changes.vacated & self.changes.touched.keys():
             # Loading the jobs may have freed slots, so count them again.
-            self.ceiling.pop(name, None)
+            self.tallies[name].expire()
         entered = {gate: self._enter(gate, ids) for gate, ids in heads.items()}
         paths = [path_of(entry) for entries in entered.values() for entry in entries]
-        self._count(chain(gates, *paths))
+        self._count(chain(gates.values(), *paths))
         return entered
 
     def _enter(self, gate: str, ids: list[int]) -> list[Entry]:
@@ -253,13 +232,13 @@ class SlotPass:
         """Lock the admitted jobs whose slots these waiters may need."""
         asking = defaultdict(list)
         for entry in waiters:
-            for ticket in (one for one in entry.slots if self.admitted[one.gate]):
+            for ticket in (one for one in entry.slots if self.tallies[one.gate].admitted):
                 asking[ticket.gate].append((self.aside.of_waiter(entry), ticket))
         needed: dict[int, Ticket] = {}
         for gate, asked in asking.items():
             first, ticket = min(asked, key=lambda one: one[0])
             if len(asked) > self._free(ticket):
-                last = sorted(self.admitted[gate], reverse=True)[: len(asked)]
+                last = sorted(self.tallies[gate].admitted, reverse=True)[: len(asked)]
                 needed |= {pk: ticket for urgency, pk in last if first < urgency}
         self.tracker.load(needed)
         for entry in sorted(
@@ -267,7 +246,7 @@ class SlotPass:
         ):
             if entry.is_admitted:
                 for ticket in entry.slots:
-                    self.yielding[ticket.gate].append(entry)
+                    self.tallies[ticket.gate].note_yielding(entry)
             else:
                 # It is being claimed, and there may be others.
                 self.changes.touch_at(needed[entry.id], self.changes.now + TOP_UP_AFTER)
@@ -276,7 +255,7 @@ class SlotPass:
         """Take a job as far as it gets while all jobs before this place have had their try."""
         path = path_of(entry)
         current = next(ticket for ticket in path if ticket.state == WAITING)
-        if not self._has_room(entry, current):
+        if not self.tallies[current.gate].has_room(entry, current):
             self._stop(entry, path, current, current)
             return
         arrival = self.changes.now if current.gate in self.changes.vacated else current.reached_at
@@ -293,8 +272,9 @@ class SlotPass:
             if ticket is not current and not ticket.has_reached:
                 self.changes.update(ticket, reached_at=arrival)
             own = (self.aside.of_waiter(entry), ticket.reached_at)
-            is_behind = ticket is not current and own > self.unread.get(ticket.gate, own)
-            if is_behind or not self._has_room(entry, ticket):
+            tally = self.tallies[ticket.gate]
+            is_behind = ticket is not current and tally.has_unread_before(own)
+            if is_behind or not tally.has_room(entry, ticket):
                 self._stop(entry, path, current, ticket)
                 return
             if own > place:
@@ -306,24 +286,19 @@ class SlotPass:
             self._take(ticket)
         self._admit(entry, path)
 
-    def _has_room(self, entry: Entry, ticket: Ticket) -> bool:
-        """Return whether a job can have a slot, if need be that of a less urgent job."""
-        own = self.aside.of_waiter(entry)
-        spare = sum(own < self.aside.of_holder(other) for other in self.yielding[ticket.gate])
-        return self._free(ticket) + spare > 0
-
     def _take(self, ticket: Ticket) -> None:
-        self.used[ticket.gate] += 1
-        if not ticket.is_slot:
-            self.served.add(ticket.gate)
-        self.kept[ticket.gate] += ticket.mode == OVERTAKEN
+        self.tallies[ticket.gate].take(ticket)
         self.changes.update(ticket, state=HOLDING)
+
+    def _give_back(self, ticket: Ticket) -> None:
+        self.tallies[ticket.gate].give_back(ticket)
+        self.changes.update(ticket, state=IDLE)
 
     def _move(self, entry: Entry, current: Ticket, ticket: Ticket) -> None:
         if current.state == WAITING:
             self.changes.update(current, state=IDLE)
         self.changes.update(ticket, state=WAITING, rank=-entry.priority)
-        if ticket is not current and self.yielding[current.gate]:
+        if ticket is not current and self.tallies[current.gate].yielding:
             # The next waiter there may be able to use the slot of a less urgent job.
             self.changes.touch(current)
 
@@ -334,11 +309,11 @@ class SlotPass:
         if blocker.is_slot and (index < path.index(current) or is_overtaken):
             self.changes.update(blocker, mode=OVERTAKEN)
         self._move(entry, current, blocker)
-        self.refused.add(blocker.gate)
-        if self._is_ahead(blocker):
+        self.tallies[blocker.gate].note_refused()
+        if self.tallies[blocker.gate].waits_for_claims(blocker):
             self.changes.remind(blocker, self.changes.now + TOP_UP_AFTER)
         # Never wait for a slot that a blocked job keeps while keeping one: that may be a cycle.
-        may_keep = not any(self.kept[one.gate] for one in path if one.state != HOLDING)
+        may_keep = not any(self.tallies[one.gate].kept for one in path if one.state != HOLDING)
         for position, ticket in enumerate(path):
             if ticket.state != HOLDING or (position < index and not ticket.is_slot):
                 continue
@@ -346,41 +321,41 @@ class SlotPass:
             if may_keep and is_own and self.tracker.slots.may_keep(entry, ticket):
                 self.changes.remind(ticket, self.changes.now + KEEP_FOR)
                 continue
-            self.used[ticket.gate] -= 1
-            self.kept[ticket.gate] -= ticket.mode == OVERTAKEN
-            self.changes.update(ticket, state=IDLE)
-            if ticket.gate in self.refused or ticket.mode == OVERTAKEN or not ticket.is_slot:
+            self._give_back(ticket)
+            is_wanted = self.tallies[ticket.gate].has_refused
+            if is_wanted or ticket.mode == OVERTAKEN or not ticket.is_slot:
                 self.changes.touch(ticket)
 
     def _admit(self, entry: Entry, path: list[Ticket]) -> None:
         for ticket in path:
-            while self._free(ticket) < 0 and self.yielding[ticket.gate]:
-                self._take_back(self.yielding[ticket.gate][-1])
-            self.kept[ticket.gate] -= ticket.mode == OVERTAKEN
-            self.used[ticket.gate] -= not ticket.is_slot
-            self.served.add(ticket.gate)
+            tally = self.tallies[ticket.gate]
+            while tally.free(ticket) < 0 and tally.yielding:
+                self._take_back(tally.yielding[-1])
+            tally.admit(ticket)
             self.changes.update(ticket, mode="", check_at=None, rank=-entry.priority)
         self.tracker.slots.admit(entry)
 
     def _continue_later(
         self,
-        gates: list[Ticket],
+        gates: Gates,
         heads: dict[str, list[int]],
         entered: dict[str, list[Entry]],
         stalled: set[str],
     ) -> None:
-        for gate in gates:
-            if (name := gate.gate) not in self.unread:
+        for name, ticket in gates.items():
+            tally = self.tallies[name]
+            if tally.read_up_to is None:
                 continue
             # Jobs that are withheld or locked have timers of their own.
             is_held_up = not entered[name] and (
                 name in stalled or self.tracker.withheld.issuperset(heads[name])
             )
-            if self._free(gate) > 0 and not is_held_up:
-                self.changes.touch(gate)
-                stalled |= {name} - self.served
-            elif name in self.served and self._is_ahead(gate):
-                self.changes.touch(gate)
+            if tally.free(ticket) > 0 and not is_held_up:
+                self.changes.touch(ticket)
+                if not tally.has_served:
+                    stalled.add(name)
+            elif tally.has_served and tally.waits_for_claims(ticket):
+                self.changes.touch(ticket)
 
 
 def _is_kept(ticket: Ticket) -> bool:
