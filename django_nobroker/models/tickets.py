@@ -169,8 +169,8 @@ class Ticket(PinnedModel):
     slots = models.IntegerField(default=1)
     # The window of a rate, in seconds.
     period = models.FloatField(default=0)
-    # For a reservation: when a round found it overdue. No other ticket needs that, so the column
-    # also stores the four times below, which are read and written by their own names.
+    # Stores one of five times, which no ticket needs at once. Use their own names: the four below,
+    # and `_overdue_since` in `transitions.gates.reservations`.
     deadline = UTCDateTimeField(null=True, blank=True)
     # For a unique key: the end of its `at_most`.
     debounce_ends_at = _in_deadline()

@@ -226,10 +226,10 @@ def read_waiters(
         select += f" WHERE gate = {{0}} AND {_IS_WAITING} {rest} {place}"
         some = [line for line in lines if (line.queue is not None) == is_by_queue]
         for line, rows in _read_each(dialect, connection, some, select).items():
-            for kept, queue, rank, time, job in rows:
-                kept = kept and field.from_db_value(kept, None, connection)
+            for deadline, queue, rank, time, job in rows:
+                place_in_queue = deadline and field.from_db_value(deadline, None, connection)
                 reached_at = field.from_db_value(time, None, connection)
-                found[line.gate].append(Waiting(queue, rank, kept, job, reached_at))
+                found[line.gate].append(Waiting(queue, rank, place_in_queue, job, reached_at))
     return found
 
 

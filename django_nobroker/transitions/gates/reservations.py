@@ -83,7 +83,7 @@ def renew(alias: str, jobs: Iterable[Job], seconds: float) -> None:
         # SQLite may refuse a transaction that reads before it writes.
         with nullcontext() if dialect.has_single_writer else dialect.short_transaction(connection):
             dialect.limit_lock_wait(connection)
-            _update(alias, jobs, check_at=Ahead(seconds), deadline=None)
+            _update(alias, jobs, check_at=Ahead(seconds), **_overdue_since(None))
     except Error as error:
         if not dialect.is_conflict(error):
             raise
@@ -100,7 +100,7 @@ def expire(alias: str, due: Iterable[Ticket], now: datetime) -> set[int]:
         # They were read without a lock, so their workers may have renewed them since.
         tickets = Ticket.objects.using(alias)
         overdue = tickets.filter(pk__in=ids, state=Ticket.State.HOLDING, check_at__lte=now)
-        overdue.filter(deadline=None).update(check_at=now + GRACE, deadline=now)
+        overdue.filter(**_overdue_since(None)).update(check_at=now + GRACE, **_overdue_since(now))
         overdue.update(state=Ticket.State.IDLE, check_at=now)
     return ids
 
@@ -118,6 +118,11 @@ def _update(alias: str, jobs: Iterable[Job], **values: Any) -> int:
     # By id: on MySQL, the UPDATE would lock every row that it reads.
     ids = list(held.filter(job=None, held_for__in=names).values_list("pk", flat=True))
     return held.filter(pk__in=ids).update(**values) if ids else 0
+
+
+def _overdue_since(time: datetime | None) -> dict[str, Any]:
+    """Return the column and value that say when a round found a reservation overdue."""
+    return {"deadline": time}
 
 
 def _name(job: int, fence: int) -> str:
