@@ -10,12 +10,14 @@ from datetime import datetime, timedelta
 from enum import Enum, auto
 
 from django.db import connections
+from django.db.models import F
 from django.utils.translation import gettext, ngettext
 from django.utils.translation import gettext_lazy as _
 
 from .. import conf, sql, tasks
 from ..models import Job, QueueControl, State, WorkerProcess
 from ..output.texts import JobTexts
+from ..values.crashes import REPEATED_LOSSES, needs_own_turn
 from . import figures, gates, steps
 from .figures import Moment
 from .presence import Presence
@@ -40,6 +42,7 @@ class WaitReason(Enum):
     NO_WORKER = auto()
     NO_TASKS = auto()
     NO_HANDLER = auto()
+    TAKES_TURNS = auto()
     BEHIND = auto()
     NEXT = auto()
 
@@ -70,7 +73,7 @@ def obstacles(job: Job, now: datetime) -> list[Wait]:
     found += [*_pause(job), *_lacking(job)]
     # Without a HANDLER setting, a worker started with an explicit handler may still run the job.
     if all(obstacle.why == WaitReason.NO_HANDLER for obstacle in found):
-        found.append(_turn(job))
+        found.append(Wait(WaitReason.TAKES_TURNS) if _takes_turns(job) else _turn(job))
     return found
 
 
@@ -86,6 +89,18 @@ def runs_long(job: Job, now: datetime) -> bool:
         return False
     limit = LONG_RUN * conf.current().options(job.queue).visibility_timeout
     return bool(now - job.leased_at > timedelta(seconds=limit))
+
+
+def _takes_turns(job: Job) -> bool:
+    """Return whether a worker of the job's queue runs a job that this one must not start beside."""
+    if job.lease_losses < REPEATED_LOSSES:
+        return False
+    others = Job.objects.using(job._state.db).filter(state=State.LEASED, lease_losses__gt=0)
+    if not needs_own_turn(job.lease_losses, job.attempts, job.max_attempts):
+        others = others.filter(attempts__gte=F("max_attempts"))
+    holders = others.order_by("lease_expires_at").values_list("leased_by", flat=True)[:MOST_AHEAD]
+    workers = WorkerProcess.objects.using(job._state.db).filter(identity__in=set(holders))
+    return any(one.serves(job.queue) for one in workers.up().served())
 
 
 def _turn(job: Job) -> Wait:
@@ -162,6 +177,11 @@ MESSAGES = {
     WaitReason.NO_HANDLER: _(
         "Queue %(queue)s has no HANDLER setting. Only a worker started with an explicit handler "
         "can run this job."
+    ),
+    WaitReason.TAKES_TURNS: _(
+        "This job has lost several leases, so it may be crashing its workers. It is waiting for "
+        "another job that has lost a lease to finish. To run it sooner, start another worker "
+        "process."
     ),
     WaitReason.NEXT: _("This job is next in its queue and will start as soon as a worker is free."),
 }

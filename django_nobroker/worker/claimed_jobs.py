@@ -270,6 +270,12 @@ class ClaimedJobs:
         return bool(self._isolated)
 
     @property
+    def has_isolated_on_last_attempt(self) -> bool:
+        """Whether a crash would make an isolated job a dead letter."""
+        with self._lock:
+            return any(one.job.attempts >= one.job.max_attempts for one in self._isolated)
+
+    @property
     def needs_settling(self) -> bool:
         """Whether the next job can be leased only when a finished one is settled."""
         return self.has_isolated or self._isolated_waits

@@ -53,6 +53,25 @@ class WaitingTests(TestCase):
             alter(job, available_at=Ahead(number - 10), lease_losses=2 * (job == lost))
         self.assertEqual([found(job)[0].ahead for job in (first, lost, last)], [0, 1, 2])
 
+    def test_job_that_takes_turns_after_crashes_says_so(self):
+        running, waiting = self.queue.enqueue_many(range(2), max_attempts=4)
+        self.queue.lease_one()
+        ours, other = serve("emails").identity, serve("other").identity
+        for holder, its_losses, losses, why in (
+            (ours, 2, 2, WaitReason.NEXT),
+            (ours, 0, 3, WaitReason.NEXT),
+            (ours, 3, 1, WaitReason.NEXT),
+            (other, 3, 3, WaitReason.NEXT),
+            (ours, 3, 2, WaitReason.TAKES_TURNS),
+            (ours, 1, 3, WaitReason.TAKES_TURNS),
+        ):
+            with self.subTest(holder=holder, its_losses=its_losses, losses=losses):
+                alter(running, leased_by=holder, lease_losses=its_losses, attempts=its_losses + 1)
+                alter(waiting, lease_losses=losses, attempts=losses)
+                self.assertEqual(whys(waiting), [why])
+        row = Job.objects.annotate(now=Now()).get(pk=waiting.pk)
+        self.assertIn("start another worker process", reasons.reasons(row, row.now)[0])
+
     def test_count_of_jobs_ahead_is_capped(self):
         self.queue.enqueue_many(range(reasons.MOST_AHEAD + 20))
         self.queue.enqueue_many(range(20), priority=3)

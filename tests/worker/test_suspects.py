@@ -13,10 +13,11 @@ TAGS = ["writes"]
 class SuspectTests(Quiet, TestCase):
     """A job that lost a lease may be what takes workers down: it is leased alone."""
 
-    def suspects(self, count, losses=1):
-        jobs = Queue().enqueue_many(["suspect"] * count)
+    def suspects(self, count, losses=1, attempts=None, max_attempts=21):
+        jobs = Queue().enqueue_many(["suspect"] * count, max_attempts=max_attempts)
         for job in jobs:
             alter(job, lease_losses=losses, available_at="2020-01-01 00:00:00+00:00")
+            alter(job, attempts=losses if attempts is None else attempts)
         return jobs
 
     def quick(self, **options):
@@ -81,9 +82,33 @@ class SuspectTests(Quiet, TestCase):
         self.suspects(3)
         self.assertEqual(len(self.claim_all(self.quick(concurrency=4))), 3)
 
-    def test_jobs_take_turns_after_two_crashes(self):
-        self.suspects(2, losses=2)
-        self.suspects(1, losses=3)
+    def test_jobs_with_attempts_to_spare_restart_in_parallel(self):
+        self.suspects(2, losses=2, max_attempts=4)
+        self.suspects(2, losses=4)
+        self.assertEqual(len(self.claim_all(self.quick(concurrency=4))), 4)
+
+    def test_retried_dead_letters_run_in_parallel(self):
+        self.suspects(3, losses=21, attempts=0)
+        self.assertEqual(len(self.claim_all(self.quick(concurrency=4))), 3)
+
+    def test_job_waits_for_another_that_is_on_its_last_attempt(self):
+        self.suspects(1, losses=2, max_attempts=3)
+        self.suspects(1, losses=2)
+        bench = self.quick(concurrency=4)
+        [last] = self.claim_all(bench)
+        bench.finish(last)
+        self.assertEqual(len(self.claim_all(bench)), 1)
+
+    def test_jobs_take_turns_on_their_last_attempt(self):
+        self.suspects(2, losses=2, max_attempts=3)
+        self.suspects(1, losses=3, max_attempts=4)
+        self.assert_three_turns()
+
+    def test_jobs_take_turns_after_five_crashes(self):
+        self.suspects(3, losses=5)
+        self.assert_three_turns()
+
+    def assert_three_turns(self):
         bench = self.quick(concurrency=4)
         for _ in range(3):
             # A worker with --burst must not stop between them.
@@ -95,7 +120,7 @@ class SuspectTests(Quiet, TestCase):
         self.suspects(1)
         bench = self.quick(concurrency=4)
         self.claim_all(bench)
-        [waiting], new = self.suspects(1, losses=2), Queue().enqueue("new")
+        [waiting], new = self.suspects(1, losses=2, max_attempts=3), Queue().enqueue("new")
         bench.claimer.lanes.expire()
         self.assertEqual([one.job.id for one in self.claim_all(bench)], [new.id])
         self.assertEqual([one.job.id for one in self.claim_all(self.quick())], [waiting.id])

@@ -18,6 +18,7 @@ from ...integrations import telemetry
 from ...models import Job
 from ...policies import Policy
 from ...sql import Lane
+from ...values.crashes import REPEATED_LOSSES, needs_own_turn
 from ..claimed import ClaimedJob
 from ..context import Context
 from .paused import PAUSED_MAX_AGE
@@ -70,9 +71,8 @@ class Leases:
 
         Raises NeedsFreeSlot if the first job may not be prefetched.
         """
-        if lane.lease_losses > 1 and self._claimed_jobs.has_isolated:
-            # Jobs that keep crashing together would use up each other's attempts. The claimer is
-            # woken when the other job is settled.
+        if self._waits_for_turn(lane):
+            # The claimer is woken when the other job is settled.
             return []
         if is_stuck := self._lanes.was_unclaimable(lane):
             self._search.expect_payloads(lane)
@@ -85,6 +85,19 @@ class Leases:
             if is_stuck or self._context.options.stops_when_idle:
                 self._log_missing_handler(lane)
         return jobs
+
+    def _waits_for_turn(self, lane: Lane) -> bool:
+        """Return whether a lane's first job must not start beside the isolated jobs held here."""
+        if lane.lease_losses < REPEATED_LOSSES or not self._claimed_jobs.has_isolated:
+            return False
+        if self._claimed_jobs.has_isolated_on_last_attempt:
+            return True
+        if (claim := self._claim_for(lane, 1)) is None:
+            return False
+        connection = connections[self._alias]
+        due = sql.dialect(connection).due(connection, claim)
+        first = due.values_list("attempts", "max_attempts")[:1]
+        return any(needs_own_turn(lane.lease_losses, *attempts) for attempts in first)
 
     def continue_backlog(self, room: int) -> bool:
         """Lease from the lane that the last scan put first; return whether any job was leased.
