@@ -13,6 +13,7 @@ from django_nobroker.models import Job
 from tests.support.processes import alone, environment, spawn
 from tests.support.work import eventually, states
 
+SETTINGS = "from tests.concurrency.settings import *\n"
 WORKS = """
 import time
 
@@ -35,16 +36,19 @@ class ReloadTests(TransactionTestCase):
         env = environment() | {"PYTHONDONTWRITEBYTECODE": "1", "PYTHONWARNINGS": "ignore"}
         env["PYTHONPATH"] += os.pathsep + directory.name
         self.change(WORKS)
-        env["DJANGO_SETTINGS_MODULE"] = "tests.concurrency.settings"
+        self.code.with_name("own_settings.py").write_text(SETTINGS)
+        env["DJANGO_SETTINGS_MODULE"] = "own_settings"
         env["NOBROKER_TEST_CHANGES"] = '{"DEBUG": true}'
         command = ("-m", "django", "nobroker_work", "code_that_changes:handle", "--reload")
         with self.log.open("w") as stdout:
-            self.process = spawn(*command, env=env, stdout=stdout)
+            self.process = spawn(*command, cwd=directory.name, env=env, stdout=stdout)
         self.addCleanup(self.process.wait)
         self.addCleanup(self.process.terminate)
 
     def change(self, text):
-        self.code.write_text(text)
+        # Replaced in one step, so that a starting worker never reads an empty file.
+        (draft := self.code.with_suffix(".new")).write_text(text)
+        draft.replace(self.code)
         self.mtime += 10
         os.utime(self.code, (self.mtime, self.mtime))
 
@@ -64,6 +68,20 @@ class ReloadTests(TransactionTestCase):
         long = Queue(max_attempts=1).enqueue("long", timeout=1)
         short = Queue().enqueue("short")
         eventually(lambda: states(long, short) == ["dead", "done"])
+
+    def test_worker_outlives_a_typo_in_a_new_module_that_django_loads(self):
+        eventually(lambda: self.starts() == 1)
+        app = self.code.with_name("new_app")
+        app.mkdir()
+        (app / "__init__.py").touch()
+        (app / "models.py").write_text("def broken(:")
+        self.code = self.code.with_name("own_settings.py")
+        settings = f"{SETTINGS}INSTALLED_APPS += ['new_app']"
+        self.change_until(settings, lambda: "will restart" in self.log.read_text())
+        self.assertIn("SyntaxError", self.log.read_text())
+        (app / "models.py").write_text("")
+        job = Queue().enqueue("short")
+        eventually(lambda: states(job) == ["done"])
 
     @tag("smoke")
     def test_worker_restarts_after_every_code_change(self):

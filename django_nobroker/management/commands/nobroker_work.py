@@ -15,12 +15,12 @@ from typing import Any, NoReturn
 
 from django.conf import settings
 from django.core.management.base import BaseCommand, CommandError
-from django.utils import autoreload
 
 from django_nobroker import compat
 from django_nobroker.exceptions import QueueError
 from django_nobroker.integrations import telemetry
 from django_nobroker.management.database import BAD_USAGE, add_database
+from django_nobroker.management.reloading import run_with_reloader
 from django_nobroker.management.working import Work, bad_usage, is_finite, worker_options
 from django_nobroker.output import logs
 from django_nobroker.worker.preload import close_connections, preload
@@ -162,7 +162,7 @@ class Command(BaseCommand):
             raise CommandError(str(error), returncode=BAD_USAGE) from None
         if options["reload"]:
             self._check_reload(options)
-            autoreload.run_with_reloader(self._work_until_reload, **options)
+            run_with_reloader(partial(self._work_until_reload, **options), self._promise_restart)
             return
         parent, program = Parent.of_this_process(), None
         if self._owns_process:
@@ -185,7 +185,11 @@ class Command(BaseCommand):
             if isinstance(cause, ImportError) and not isinstance(cause, QueueError):
                 # The reloader watches the file in which an error was raised.
                 raise cause from None
-            self.stderr.write(f"{error}\nThe worker will restart when the code changes.")
+            self.stderr.write(str(error))
+            self._promise_restart()
+
+    def _promise_restart(self) -> None:
+        self.stderr.write("The worker will restart when the code changes.")
 
     def _check_reload(self, options: dict[str, Any]) -> None:
         if options["processes"] is not None:
