@@ -1,7 +1,8 @@
-"""Signals for the outcomes of jobs. Each is sent after the commit.
+"""Signals for the outcomes of jobs, and for the start and stop of workers.
 
-The sender is the class `Job`. All carry `job`: in a worker as it was leased, so that
-`refresh_from_db()` shows its end. What a receiver raises is logged, and changes nothing.
+Those of jobs are sent after the commit, by the class `Job`. They carry `job`: in a worker as it was
+leased, so that `refresh_from_db()` shows its end. What a receiver raises is logged, and changes
+nothing.
 """
 
 from __future__ import annotations
@@ -17,3 +18,8 @@ job_failed = Signal()
 job_dead = Signal()
 # The handler finished after the job was reassigned or cancelled, so its outcome was ignored.
 lease_lost = Signal()
+
+# Before a worker's first claim, and after its last outcome is saved. Both carry `worker`, whose
+# class is the sender.
+worker_started = Signal()
+worker_stopped = Signal()

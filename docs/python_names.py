@@ -63,7 +63,10 @@ NAMES = {
         ("method", "Queue", "aprogress arequeue_dead acancel apause aresume apurge acompact"),
         ("method", "Queue", "aclose"),
     ],
-    "signals": [("data", "signals", "job_enqueued job_done job_failed job_dead lease_lost")],
+    "signals": [
+        ("data", "signals", "job_enqueued job_done job_failed job_dead lease_lost"),
+        ("data", "signals", "worker_started worker_stopped"),
+    ],
     "steps": [
         ("method", "Job", "step each sleep receive astep asleep areceive"),
         ("function", "", "send asend"),

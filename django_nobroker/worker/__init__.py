@@ -8,7 +8,7 @@ A job is handed over twice, and needs four objects:
 Read it in this order:
 
 - `base` has the public class. `run` starts the threads and watches them, and `shutdown` ends them.
-  They share a `context`.
+  They share a `context`. `lifecycle` sends the signals before and after.
 - `claimed` is one leased job, a state machine. `claimed_jobs` holds them, and counts the slots.
 - Claim: `claiming.claimer` is the polling loop. It leases jobs lane by lane.
 - Run: `execution.pipeline` is the one path of every attempt. `execution.runner` drives it, and

@@ -145,7 +145,7 @@ class Worker:
             self.alias, self.describe(), self.options, self._handlers, self._queue_options
         )
         with telemetry.silence():
-            self._latest_run = run = Run(context, self._hosted_by)
+            self._latest_run = run = Run(context, self._hosted_by, self)
         self._is_running = True
         if self._stop_asked:
             context.stop()

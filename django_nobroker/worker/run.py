@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import logging
 import threading
+from collections.abc import Iterator
+from contextlib import contextmanager
 from functools import partial
 
 from django.db import connections
@@ -24,6 +26,7 @@ from .execution.pipeline import neutral_context
 from .execution.runner import Runner
 from .handover import Handover
 from .host import Host
+from .lifecycle import Lifecycle
 from .maintenance import Maintenance
 from .options import WorkerOptions
 from .renewal import Renewer, visibility_timeouts
@@ -53,7 +56,7 @@ def runs_jobs_here(options: WorkerOptions) -> bool:
 class Run:
     """The parts of a worker and their threads, which last for one call of `Worker.run()`."""
 
-    def __init__(self, context: Context, host: Host) -> None:
+    def __init__(self, context: Context, host: Host, worker: object) -> None:
         self._host = host
         self.context = context
         self._began_at = self._watched_at = monotonic()
@@ -86,6 +89,7 @@ class Run:
         )
         self._watchdog = Watchdog(self.threads)
         self.shutdown = Shutdown(self)
+        self._lifecycle = Lifecycle(worker, context, host, self.shutdown.is_forced)
 
     @property
     def handover(self) -> Handover | None:
@@ -108,11 +112,24 @@ class Run:
                 self._host.on_start()
             if inline:
                 parts = self.claimer, self.completer, self.dispatcher, self.maintenance
-                Inline(context, *parts).run()
+                with self._announced(inline=True):
+                    Inline(context, *parts).run()
             else:
                 with telemetry.silence():
                     log_connection_needs(connections[context.alias], context.options.concurrency)
                 neutral_context().run(self._serve)
+
+    @contextmanager
+    def _announced(self, *, inline: bool) -> Iterator[None]:
+        """Work in this block, between `worker_started` and `worker_stopped`."""
+        with self._lifecycle.announced(inline=inline):
+            if self.context.options.handle_signals and process.is_main_thread():
+                # A receiver may have loaded a library that installs its own handlers.
+                self._signals.handle_stop_signals()
+            # Otherwise, a slow receiver could use up --max-time in one process after another.
+            self._began_at = self._watched_at = monotonic()
+            self.claimer.stop_conditions.start_clock()
+            yield
 
     def _serve(self) -> None:
         """Work with threads. The calling thread either runs the jobs or watches."""
@@ -130,21 +147,27 @@ class Run:
             self.maintenance.adapters.calls = calls
             logs.enable()
             connections[context.alias].close()
-            if not on_this_thread:
-                self._work()
-                return
-            self.runner = runner = MainThreadRunner(
-                context, self.completer.put, self._signals, is_replaceable=self._host.is_replaceable
-            )
-            self._watchdog.add(threading.current_thread(), runner.imports)
-            watch = partial(self._work_beside, runner)
-            watcher = WorkerThread("nobroker-watcher", watch, context.crash)
-            watcher.start()
-            try:
-                runner.serve()
-            except BaseException as error:
-                context.crash(error)
-            watcher.join()
+            with self._announced(inline=False):
+                if on_this_thread:
+                    self._run_jobs_here()
+                else:
+                    self._work()
+
+    def _run_jobs_here(self) -> None:
+        """Run jobs on the main thread, and watch from another."""
+        context = self.context
+        self.runner = runner = MainThreadRunner(
+            context, self.completer.put, self._signals, is_replaceable=self._host.is_replaceable
+        )
+        self._watchdog.add(threading.current_thread(), runner.imports)
+        watch = partial(self._work_beside, runner)
+        watcher = WorkerThread("nobroker-watcher", watch, context.crash)
+        watcher.start()
+        try:
+            runner.serve()
+        except BaseException as error:
+            context.crash(error)
+        watcher.join()
 
     def _work_beside(self, runner: MainThreadRunner) -> None:
         """Call `_work`, and then make sure that the main thread ends too."""
@@ -154,9 +177,10 @@ class Run:
             self.context.crash(error)
         stuck = partial(self._host.on_stuck, self.context.counters.stats, self.context.crashed_by)
         if not runner.has_ended(CHECK_INTERVAL):
+            self._lifecycle.announce_stuck()
             stuck()
         elif self.shutdown.is_retired:
-            # The shutdown hooks of another framework may wait for a lock that the job has left.
+            # A receiver, or a hook of another framework, may wait for a lock that the job has left.
             timer = threading.Timer(SHUTDOWN_HOOKS_GRACE, stuck)
             timer.daemon = True
             timer.start()

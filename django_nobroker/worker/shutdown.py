@@ -49,6 +49,10 @@ class Shutdown:
         # Wait for the completer. Jobs with locked rows count only if a timeout bounds the wait.
         self._wait_while(lambda: len(jobs.all() if self._deadline else jobs) > jobs.unfinished)
 
+    def is_forced(self) -> bool:
+        """Return whether the worker no longer waits for the project's code."""
+        return self.gave_up or self._context.is_aborting or self._is_late()
+
     def _wait_while(self, condition: Callable[[], bool]) -> None:
         while condition() and not self._context.is_aborting and not self._is_late():
             self._run.watch()

@@ -38,6 +38,10 @@ class StopConditions:
         self.will_restart = False
         self._must_run_a_job = False
 
+    def start_clock(self) -> None:
+        """Count --max-time and --idle-timeout from now."""
+        self._began = self._busy_at = monotonic()
+
     def check(self, *, busy: bool) -> None:
         """Stop the worker if it has reached one of its limits."""
         if self._context.options.burst and not self._context.has_ticked:

@@ -1,0 +1,83 @@
+"""`worker_started` and `worker_stopped` for a worker inside another program."""
+
+import sys
+from unittest import mock
+
+from django.db import connections, transaction
+from django.test import TransactionTestCase
+
+from django_nobroker import Queue, Worker
+from django_nobroker.clock import monotonic
+from django_nobroker.signals import job_done, worker_started, worker_stopped
+from django_nobroker.worker.claiming import stop_conditions
+from tests.support.work import eventually, run, states, work, worker
+
+
+def do_nothing(job):
+    pass
+
+
+class LifecycleTests(TransactionTestCase):
+    def connect(self, signal, receiver):
+        signal.connect(receiver, weak=False)
+        self.addCleanup(signal.disconnect, receiver)
+
+    def test_signals_surround_each_run(self):
+        def receive(signal, sender, worker, **kwargs):
+            seen.append((signal, sender, worker, *states(job)))
+
+        self.connect(worker_started, receive)
+        self.connect(job_done, lambda **kwargs: seen.append("job_done"))
+        self.connect(worker_stopped, receive)
+        for concurrency in (1, 2):
+            one = Worker("default", do_nothing, concurrency=concurrency, max_jobs=1)
+            for inline in (False, True):
+                with self.subTest(concurrency=concurrency, inline=inline):
+                    seen, job = [], Queue().enqueue(1)
+                    one.run(inline=inline)
+                    first = (worker_started, Worker, one, "ready")
+                    last = (worker_stopped, Worker, one, "done")
+                    self.assertEqual(seen, [first, "job_done", last])
+
+    def test_errors_of_receivers_are_logged(self):
+        self.connect(worker_started, lambda **kwargs: 1 / 0)
+        self.connect(worker_stopped, lambda **kwargs: sys.exit(1))
+        Queue().enqueue(1)
+        with self.assertLogs("django.dispatch"), self.assertLogs("django_nobroker") as logs:
+            self.assertEqual(work(do_nothing, handle_signals=True).succeeded, 1)
+        errors = [one.exc_info[0] for one in logs.records if one.exc_info]
+        self.assertEqual(errors, [ZeroDivisionError, SystemExit])
+
+    def test_exit_reaches_a_program_that_handles_signals_itself(self):
+        self.connect(worker_started, lambda **kwargs: sys.exit(1))
+        with self.assertRaises(SystemExit):
+            work(do_nothing)
+
+    def test_transaction_that_a_receiver_leaves_open_affects_nothing(self):
+        def receive(**kwargs):
+            transaction.atomic().__enter__()
+            Queue().enqueue("uncommitted")
+
+        self.connect(worker_started, receive)
+        Queue().enqueue(1)
+        work(do_nothing)
+        self.assertFalse(connections["default"].in_atomic_block)
+        self.assertEqual([job.state for job in Queue().list_jobs()], ["done"])
+
+    def test_supervisor_gets_heartbeats_during_a_receiver(self):
+        one, seen = worker(do_nothing), []
+        one.on_beat = beat = mock.Mock()
+        self.connect(
+            worker_started, lambda **kwargs: seen.append(eventually(lambda: beat.call_count > 2))
+        )
+        run(one)
+        self.assertEqual(seen, [True])
+
+    def test_slow_receiver_does_not_use_up_max_time(self):
+        def take_an_hour(**kwargs):
+            clock = mock.patch.object(stop_conditions, "monotonic", lambda: monotonic() + 3600)
+            self.enterContext(clock)
+
+        self.connect(worker_started, take_an_hour)
+        Queue().enqueue_many(range(5))
+        self.assertEqual(work(do_nothing, max_time=600).succeeded, 5)
