@@ -108,12 +108,24 @@ class CallTests(TestCase):
     async def test_consumer_of_the_manual_settles_jobs(self):
         [block] = page("docs/reference/queue.md").of("python")
         exec(block.text, names := {})
-        names["asyncio"] = mock.Mock(**{"sleep.side_effect": EOFError})
+        names["asyncio"] = mock.Mock(
+            Event=asyncio.Event, wait_for=asyncio.wait_for, **{"sleep.side_effect": EOFError}
+        )
+        names["TIME_LIMIT"] = 0.01
+
+        def send(payload):
+            sent = asyncio.Future()
+            if payload == "succeeds":
+                sent.set_result(None)
+            elif payload == "fails":
+                sent.set_exception(ValueError())
+            return sent
+
         queue = Queue("webhooks", max_attempts=1)
-        await queue.aenqueue_many([1, 2])
+        await queue.aenqueue_many(["hangs", "fails", "succeeds"])
         with self.assertRaises(EOFError), self.assertLogs("django_nobroker"):
-            await names["consume"](mock.AsyncMock(side_effect=[None, ValueError]))
-        self.assertEqual([job.state for job in await queue.alist_jobs()], ["done", "dead"])
+            await names["consume"](send)
+        self.assertEqual([job.state for job in await queue.alist_jobs()], ["dead", "dead", "done"])
 
 
 class Held(Queue):

@@ -1,8 +1,9 @@
-"""The hosting guide's recipe for one container, in a new project under gunicorn."""
+"""The hosting guide's recipe for one container, in a new project with SQLite on an empty volume."""
 
 import os
 import signal
 import socket
+import subprocess
 from contextlib import closing, suppress
 from http.client import HTTPConnection
 from unittest import skipUnless
@@ -15,6 +16,7 @@ from tests.docs.pages import page
 from tests.support.processes import environment, finish, spawn
 from tests.support.work import DEADLINE
 
+from .recipes import container_variables
 from .stage import ProcessTestCase
 
 SETTINGS = """
@@ -60,24 +62,22 @@ class OneContainerTests(ProcessTestCase):
         with (self.scene / "mysite/settings.py").open("a") as file:
             file.write(page("docs/how-to/sqlite.md").of("python")[0].text + SETTINGS)
         (self.scene / "mysite/urls.py").write_text(URLS)
-        (self.scene / "gunicorn.conf.py").write_text(guide.of("python")[0].text)
-        finish(self.python("manage.py", "migrate"))
+        script, migrate = (block.text for block in guide.of("bash"))
+        script = script.replace("python manage.py", f"{migrate}python manage.py")
+        # With a second process, the next job wouldn't need the first to be replaced.
+        (self.scene / "start.sh").write_text(script.replace("--processes 2", "--processes 1"))
         listener = self.enterContext(socket.create_server(("127.0.0.1", 0)))
         self.address, fd = listener.getsockname(), listener.fileno()
-        command = guide.of("console")[0].text.removeprefix("$ ").split()
-        self.log = self.scene / "gunicorn.log"
+        env = environment() | container_variables(self.scene, f"fd://{fd}")
+        del env["DJANGO_SETTINGS_MODULE"], env["PYTHONWARNINGS"]
+        self.options = {"cwd": self.scene, "env": env}
+        self.log = self.scene / "container.log"
         with self.log.open("w") as log:
-            self.server = self.python(
-                "-m", *command, f"--bind=fd://{fd}", pass_fds=[fd], stdout=log
+            self.server = subprocess.Popen(
+                ["bash", "start.sh"], pass_fds=[fd], stdout=log, stderr=log, **self.options
             )
         self.processes = []
         self.addCleanup(self.kill_all)
-
-    def python(self, *args, **options):
-        # gunicorn keeps its control socket in one of these directories.
-        env = environment() | dict.fromkeys(("HOME", "XDG_RUNTIME_DIR"), str(self.scene))
-        del env["DJANGO_SETTINGS_MODULE"], env["PYTHONWARNINGS"]
-        return spawn(*args, cwd=self.scene, env=env, **options)
 
     def kill_all(self):
         for pid in {*self.processes, *system.trees([self.server.pid])}:
@@ -105,5 +105,5 @@ class OneContainerTests(ProcessTestCase):
         self.mark("go")
         self.assertEqual(self.server.wait(DEADLINE), 0)
         self.assertEqual([pid for pid in self.processes if os.path.exists(f"/proc/{pid}")], [])
-        states = finish(self.python("manage.py", "shell", "-c", PRINT_STATES))
+        states = finish(spawn("manage.py", "shell", "-c", PRINT_STATES, **self.options))
         self.assertIn("['dead', 'done']", states)

@@ -55,6 +55,7 @@ class FenceTests(SimpleTestCase):
         "pycon",
         "console",
         "sh",
+        "bash",
         "js",
         "html",
         "sql",

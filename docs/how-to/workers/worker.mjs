@@ -10,8 +10,11 @@ async function post(route, body) {
   return response.status === 204 ? null : response.json();
 }
 
-while (true) {
-  const job = await post("claim", { queue: "images", wait: 20 });
+let stopping = false;
+process.on("SIGTERM", () => (stopping = true));
+
+while (!stopping) {
+  const job = await post("claim", { queue: "images", lease: 300, wait: 20 });
   if (!job) continue;
   try {
     const { path } = JSON.parse(job.payload);
