@@ -35,9 +35,10 @@ from django_nobroker.worker.runtime import system
 from django_nobroker.worker.runtime.heartbeat_file import HeartbeatFile
 from django_nobroker.worker.runtime.parent import Parent
 from django_nobroker.worker.runtime.program import STOOD_STILL, STUCK, Program
+from django_nobroker.worker.runtime.shortage import LONGEST_WAIT, shortage_of
 
 from . import project_migrations
-from .database import BAD_USAGE, require_database, unusable, wait_for_database
+from .database import BAD_USAGE, WAIT_INTERVAL, require_database, unusable, wait_for_database
 
 logger = logging.getLogger("django_nobroker")
 
@@ -122,9 +123,25 @@ class Work:
             # A parent has waited already.
             if options["wait"] and parent is None:
                 self.wait()
-            require_database(worker.alias)
+            self._require_database(worker.alias)
             self._unknown_queues = unknown_queues(worker)
         self._run(worker)
+
+    def _require_database(self, alias: str) -> None:
+        """Exit unless the database is ready, but wait if it only has no free connection."""
+        # Workers that cron starts would pile up.
+        has_end = is_finite(self._options) or (self._options["max_time"] and not self._parent)
+        until = monotonic() + (LONGEST_WAIT if has_end else math.inf)
+        while True:
+            try:
+                return require_database(alias)
+            except CommandError as error:
+                cause = error.__cause__ or error
+                if not sql.is_refusal(cause) or monotonic() >= until:
+                    raise
+                shortage_of(alias).note_refusal(cause)
+            time.sleep(WAIT_INTERVAL)
+            self._beat_or_exit()
 
     def _wait_again(self, handover: Handover | None) -> bool:
         """Wait for the database in a replacement process; return False if --max-time ran out."""

@@ -32,7 +32,7 @@ from .own_sessions import (
     open_connection,
     own_connection,
 )
-from .poolers import OWN, has_pooler, is_crowded, needed_sessions, pool_size
+from .poolers import OWN, has_pooler, is_crowded, is_refusal, needed_sessions, pool_size
 from .postgresql import PostgreSQL
 from .precompiled import Precompiled
 from .randomness import RandomPerRow
@@ -99,6 +99,7 @@ __all__ = [
     "insert_keys",
     "insert_tickets",
     "is_crowded",
+    "is_refusal",
     "needed_sessions",
     "on_new_session",
     "open_connection",

@@ -11,11 +11,10 @@ from .session_values import asked
 OWN = 5
 # psycopg_pool's own default.
 POOL_SIZE = 4
-# Errors from pools, poolers and servers that are out of sessions. Handlers may see them too.
-CROWDED = (
-    "couldn't get a connection after",
-    "requests waiting",
-    "query_wait_timeout",
+# Errors from pools and poolers that keep clients waiting for a session.
+EXHAUSTED = ("couldn't get a connection after", "requests waiting", "query_wait_timeout")
+# Errors from servers and poolers that refuse a connection at once.
+REFUSED = (
     "no more connections allowed",
     "too many clients",
     "too many connections",
@@ -56,4 +55,14 @@ def has_pooler(connection: BaseDatabaseWrapper) -> bool:
 
 def is_crowded(error: BaseException | None) -> bool:
     """Return whether an error says that too many sessions are in use."""
-    return isinstance(error, Error) and any(text in str(error).lower() for text in CROWDED)
+    return _says(error, EXHAUSTED + REFUSED)
+
+
+def is_refusal(error: BaseException | None) -> bool:
+    """Return whether a connection was refused because a limit on connections is reached."""
+    return _says(error, REFUSED)
+
+
+def _says(error: BaseException | None, texts: tuple[str, ...]) -> bool:
+    # Check the type, because a custom exception may raise when __class__ is accessed.
+    return issubclass(type(error), Error) and any(text in str(error).lower() for text in texts)

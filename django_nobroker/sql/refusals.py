@@ -49,6 +49,13 @@ def reason(error: BaseException) -> str:
     return f"{name}: {text}"
 
 
+def one_line(error: BaseException) -> str:
+    """Return the text of a driver's error in one line, without a full stop."""
+    # PostgreSQL quotes rows and the statement in these lines.
+    text = re.split(r"\n(?:DETAIL|CONTEXT|LINE \d+):", str(error))[0]
+    return " ".join(text.split()).rstrip(".?! ") or type(error).__name__
+
+
 def sqlstate(error: Error) -> str | None:
     """Return the code of an error, from psycopg 3 or 2."""
     cause = error.__cause__

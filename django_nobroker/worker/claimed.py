@@ -189,7 +189,7 @@ class ClaimedJob:
     def own_time(self) -> float:
         """The seconds that count towards the time limit."""
         scope = self.scope
-        return self.elapsed if scope is None else scope.runner.own_time(self.since)
+        return self.elapsed if scope is None else scope.own_time(self.since)
 
     def begin(self) -> bool:
         """Start the attempt and its time limit, unless the job was released or it is too late."""
@@ -211,7 +211,7 @@ class ClaimedJob:
                 self.phase, self.since = phase, monotonic()
                 self.aborted_by = self._interruption = None
                 if self.scope is not None:
-                    self.scope.runner.disarm()
+                    self.scope.restart()
 
     def abort(self, error: JobTimeout | Interrupted | Terminated) -> bool:
         """Interrupt a running attempt; return False if the reason does not apply. Thread-safe."""

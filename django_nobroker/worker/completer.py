@@ -47,6 +47,8 @@ PAUSE = 0.03
 STEP = 0.003
 # Seconds until jobs whose rows were locked are tried again.
 LOCKED_PAUSE = 0.2
+# Seconds until an idle completer checks whether to give up its connection.
+IDLE_WAIT = 1.0
 # Seconds for which a worker waits for a locked row: longer than most transactions of
 # a web request or a script.
 STUCK_AFTER = 30.0
@@ -94,7 +96,7 @@ class Completer:
         dialect = sql.dialect(connections[self._alias])
         has_listener = dialect.has_notifications or dialect.has_data_version
         shares = has_listener and self._context.options.concurrency == 1
-        db = WorkerConnection(self._alias, self._context.shared if shares else None)
+        db = WorkerConnection(self._alias, self._context.shared, prefers_own=not shares)
         self._writer.skips_locked = True
         while not self._abandoned.is_set() and (self._locked or not self._stopping):
             if group := self._group():
@@ -104,6 +106,8 @@ class Completer:
                 group.clear()
                 ended = monotonic()
                 self._next_commit_at = ended + min(REST * (ended - began), PAUSE)
+            else:
+                db.close_spare()
             if self._locked and monotonic() >= self._retry_at:
                 locked, self._locked = self._locked, []
                 self._write(locked, db)
@@ -112,9 +116,9 @@ class Completer:
     def _group(self) -> list[Completion]:
         """Wait for a job that has ended; return it with those that end soon after.
 
-        Empty when it is time to try locked rows again, or to stop.
+        Empty if none has ended for a while, or it is time to try locked rows again or to stop.
         """
-        timeout = max(0.0, self._retry_at - monotonic()) if self._locked else None
+        timeout = max(0.0, self._retry_at - monotonic()) if self._locked else IDLE_WAIT
         group: list[Completion] = []
         with waiting():
             self._take_more(group, timeout)
@@ -139,7 +143,7 @@ class Completer:
             and not self._claimed_jobs.needs_settling
         )
 
-    def _take_more(self, group: list[Completion], timeout: float | None = 0.0) -> None:
+    def _take_more(self, group: list[Completion], timeout: float = 0.0) -> None:
         """Add the jobs in the outbox. Wait up to `timeout` seconds if the group is empty."""
         with contextlib.suppress(queue.Empty):
             while len(group) < MAX_BATCH:

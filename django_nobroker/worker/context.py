@@ -57,6 +57,7 @@ class Context:
         self.is_stopping = False
         # Whether it was told to stop or has reached a limit, as opposed to retiring.
         self.stops_for_good = False
+        self.was_told_to_stop = False
         # Whether to exit immediately, even if jobs are running.
         self.is_aborting = False
         self.crashed_by: BaseException | None = None
@@ -71,6 +72,11 @@ class Context:
     def stop(self, *, at_once: bool = False) -> None:
         """Stop leasing and let running jobs finish, or exit now. Safe in a signal handler."""
         self.is_aborting = self.is_aborting or at_once
+        self.was_told_to_stop = True
+        self.stop_at_limit()
+
+    def stop_at_limit(self) -> None:
+        """Stop like `stop`, but without hurrying jobs that wait for a connection."""
         self.stops_for_good = True
         self.stop_leasing()
 

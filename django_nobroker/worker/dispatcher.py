@@ -52,7 +52,7 @@ class SignalDispatcher:
     """Takes events from the completer and the maintenance thread."""
 
     def __init__(self, context: Context) -> None:
-        self._counters = context.counters
+        self._context = context
         self._db = WorkerConnection(context.alias, context.shared, activity="reading a result")
         # In batches: a thread that wakes up for each job takes time from those that run them.
         self._inbox: queue.SimpleQueue[Batch | None] = queue.SimpleQueue()
@@ -68,7 +68,7 @@ class SignalDispatcher:
 
     def put(self, events: Sequence[Event]) -> None:
         """Report committed outcomes."""
-        self._counters.count(events)
+        self._context.counters.count(events)
         record([event for event in events if event.error is None])
         for event in events:
             if event.error is not None:
@@ -160,7 +160,7 @@ class SignalDispatcher:
                 self._announce(job, pending)
 
     def _run(self) -> None:
-        sessions = Sessions()
+        sessions = Sessions(lambda: self._context.was_told_to_stop)
         try:
             while (batch := self._next_batch(sessions)) is not None:
                 for job, pending in batch:

@@ -62,7 +62,7 @@ class Renewer:
         due = due_for_renewal(context)
         unsaved = reporting.unsaved(claimed.job for claimed in context.claimed_jobs.all())
         if not (due or unsaved):
-            context.shared.close_spare()
+            self._db.close_spare()
             return pause
         try:
             self._db.run(lambda: renew(context))

@@ -19,6 +19,7 @@ from ..values.arguments import seconds_of
 from ..values.failures import Failure
 from .claimed import ClaimedJob, Fault, Lease
 from .completion import Completion, WriteStatus
+from .runtime.shortage import note_job_error
 
 # After a conflict a job is snoozed for a random CONFLICT_PAUSE seconds, which costs no attempt,
 # until it has CONFLICTS snoozes. Snoozes that its handler asked for count too.
@@ -90,6 +91,7 @@ def outcome_of(
 
 def _failed(claimed: ClaimedJob, error: BaseException) -> settle.Outcome:
     job, policy = claimed.job, claimed.handler.policy
+    note_job_error(job._state.db or "", error)
     failure = without_message_secrets(job, Failure.of(error))
     if claimed.fault is Fault.UNKNOWN_TASK:
         return _unknown(claimed, failure)

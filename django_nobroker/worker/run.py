@@ -32,7 +32,8 @@ from .options import WorkerOptions
 from .renewal import Renewer, visibility_timeouts
 from .runtime import process
 from .runtime.query_timeout import cut_overdue
-from .runtime.sessions import log_connection_needs
+from .runtime.sessions import close_idle, log_connection_needs
+from .runtime.shortage import shortage_of
 from .runtime.threads import WorkerThread
 from .runtime.watchdog import Watchdog
 from .shutdown import Shutdown
@@ -60,6 +61,7 @@ class Run:
         self._host = host
         self.context = context
         self._began_at = self._watched_at = monotonic()
+        self._is_short = False
         if self._host.resumes_after is not None:
             context.lanes.end_turn(self._host.resumes_after)
         context.lanes.starts_at_random = self._host.is_recycled
@@ -216,6 +218,7 @@ class Run:
             self.context.crash(standstill)
         elif self._watchdog.is_progressing:
             self._host.on_progress()
+        self._free_connections()
         self.dispatcher.warn_if_stuck()
         self.release_waiting()
         self.runner.timeouts.check(max(visibility_timeouts(self.context)))
@@ -226,6 +229,13 @@ class Run:
                 claimed.job,
                 extra=about(claimed.job),
             )
+
+    def _free_connections(self) -> None:
+        close_idle()
+        was_short, self._is_short = self._is_short, shortage_of(self.context.alias).is_active
+        if self._is_short and not was_short:
+            # The claimer gives up its connection when it polls.
+            self.context.work_event.wake()
 
     def release_waiting(self) -> None:
         """Release all unstarted jobs, if the worker stops or one of them has waited for long."""

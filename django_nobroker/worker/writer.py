@@ -168,8 +168,9 @@ class CompletionWriter:
         return next(found, None)
 
     def _is_full(self, error: Unreachable) -> bool:
-        cause = error.__cause__
-        return isinstance(cause, Error) and sql.dialect(connections[self._alias]).is_full(cause)
+        """Return whether the database has run out of connections or of disk space."""
+        cause, dialect = error.__cause__, sql.dialect(connections[self._alias])
+        return isinstance(cause, Error) and (sql.is_crowded(cause) or dialect.is_full(cause))
 
     def _is_writable(self, db: WorkerConnection) -> bool:
         """Return whether the database accepts writes, by attempting a no-op write.

@@ -1,4 +1,4 @@
-"""The faults of the chaos test: sessions cut, workers killed, frozen and stopped, rows locked."""
+"""The faults of the chaos test: sessions cut or refused, workers killed or frozen, rows locked."""
 
 import collections
 import os
@@ -13,6 +13,7 @@ from django.db import connection, transaction
 
 from django_nobroker import Job, Queue
 from django_nobroker.worker.runtime.parent import ORPHANED_FOR
+from tests.support.roles import PLENTY, Role
 
 from .chaos_account import Kill
 from .proxy import Proxy
@@ -45,15 +46,26 @@ class SessionFaults:
         self.proxy = Proxy(settings["HOST"], settings["PORT"])
         test.addCleanup(self.proxy.close)
         test.database = {"HOST": "127.0.0.1", "PORT": str(self.proxy.port)}
+        self.role = Role(test)
+        test.database |= self.role.settings
 
     def cause_one(self):
         time.sleep(self.rng.uniform(0.5, 3.0))
-        self.rng.choice((self.cut, self.cut, self.refuse))()
+        self.rng.choice((self.cut, self.cut, self.refuse, self.run_short))()
 
     def cut(self):
         """Hang up some of the sessions."""
         self.test.note("some sessions are cut")
         self.proxy.cut_some(self.rng)
+
+    def run_short(self):
+        """Allow fewer connections than are open, as if the site had taken the rest."""
+        # A worker that is cut off for a whole lease loses it, so let all reconnect first.
+        time.sleep(REFUSED_FOR)
+        self.test.note("connections run out")
+        self.role.allow(max(1, self.role.connections - self.rng.randrange(8)))
+        time.sleep(self.rng.uniform(0.5, REFUSED_FOR))
+        self.role.allow(PLENTY)
 
     def refuse(self):
         """Hang up all sessions and refuse new ones, as a server does that restarts."""

@@ -46,8 +46,12 @@ class Claimer:
     def run(self, submit: Submit) -> None:
         """Poll until the worker stops, and pass each leased job to `submit`."""
         context = self._context
-        shared = context.shared if context.options.concurrency == 1 else None
-        db = WorkerConnection(context.alias, shared, activity="polling for jobs")
+        db = WorkerConnection(
+            context.alias,
+            context.shared,
+            activity="polling for jobs",
+            prefers_own=context.options.concurrency > 1,
+        )
         while not context.is_stopping:
             try:
                 batch = db.run(self.claim)

@@ -18,11 +18,13 @@ from django.db import Error, connections
 
 from ... import conf, sql
 from ...clock import monotonic
+from ...sql.refusals import one_line
 from ...transitions import lane_of
 from ..context import Context
-from ..runtime.connection import FIRST_PAUSE, LONGEST_PAUSE, one_line
+from ..runtime.connection import FIRST_PAUSE, LONGEST_PAUSE
 from ..runtime.query_timeout import QueryTimeout
 from ..runtime.shared_connection import SharedConnection
+from ..runtime.shortage import shortage_of
 from ..runtime.thread_connection import discard
 from ..runtime.watchdog import note_step
 from .peers import Peers, PendingNotifications
@@ -78,6 +80,10 @@ class Listener(BaseListener):
     def run(self) -> None:
         """The loop: listen until the session breaks; replace it, later after each failure."""
         while not self._stopped.is_set():
+            if shortage_of(self._alias).is_active:
+                note_step()
+                self._stopped.wait(CHECK_INTERVAL)
+                continue
             try:
                 self._listen()
             except Error as error:
@@ -107,10 +113,10 @@ class Listener(BaseListener):
             self._stopped.wait(PROBE_INTERVAL)
 
     def _receive(self, session: Any) -> None:
-        """Wake the worker for each notification, until stopped."""
+        """Wake the worker for each notification, until stopped or short of connections."""
         self.is_listening = True
         self._found()
-        while not self._stopped.is_set():
+        while not (self._stopped.is_set() or shortage_of(self._alias).is_active):
             with self._query_timeout.on(session):
                 heard = session.wait(self._pending.seconds_to_next(CHECK_INTERVAL))
             self._pending.add(heard)
@@ -141,7 +147,9 @@ class Listener(BaseListener):
     def _lose(self, error: Error) -> None:
         discard(self._alias)
         self._pause = min(LONGEST_PAUSE, max(FIRST_PAUSE, self._pause * 2))
-        if not self._is_lost:
+        if sql.is_crowded(error):
+            shortage_of(self._alias).note_refusal(error)
+        elif not self._is_lost:
             self._is_lost = True
             logger.warning(
                 "The listener lost its connection to the database %r: %s. The worker will poll "

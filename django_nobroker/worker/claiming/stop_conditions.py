@@ -54,7 +54,7 @@ class StopConditions:
         reason = self.reached(busy=busy, leased=self._context.counters.taken)
         if reason is not None and not self._context.is_stopping:
             logger.info("Worker stopping: %s.", reason)
-            self._context.stop()
+            self._context.stop_at_limit()
 
     def reached(self, *, busy: bool, leased: int) -> str | None:
         """Return which limit has been reached, or None. `busy`: a job was leased, waits or runs."""

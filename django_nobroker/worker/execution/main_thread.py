@@ -126,6 +126,8 @@ class MainThreadRunner(Runner):
 
     @contextmanager
     def _importing(self) -> Iterator[None]:
+        # A module may send queries.
+        Sessions.of_this_thread().mark_busy()
         self.imports.count += 1
         self.imports.is_waiting = False
         try:

@@ -28,7 +28,7 @@ from ...outcomes import Snooze
 from ...transitions.gates.controls import gates_to_pause
 from ..claimed import ClaimedJob
 from ..completion import Completion
-from ..runtime import process
+from ..runtime import process, unmanaged
 from .atomic import run_atomic
 from .checkpoints import WorkerCheckpoints
 from .loop import EventLoop, run_coroutine, run_function
@@ -82,6 +82,7 @@ def neutral_context() -> Context:
 def _attempt(claimed: ClaimedJob, loop: EventLoop | None, is_large: bool) -> BaseException | None:
     """Call the handler; return the error that middleware gets to see, if any."""
     handler, job = claimed.handler, claimed.job
+    unmanaged.running_job.set(job)
     try:
         if loop and claimed.on_loop:
             call = partial(loop.run, claimed, _bind_and_disconnect(claimed))

@@ -19,6 +19,7 @@ from ...transitions import reporting
 from ..claimed import ClaimedJob, Phase
 from ..completion import Completion
 from ..context import Context
+from ..runtime import unmanaged
 from ..runtime.scope import Scope
 from ..runtime.sessions import Sessions
 from ..runtime.threads import WorkerThread
@@ -119,7 +120,10 @@ class Runner:
                 thread.join(max(0.0, until - monotonic()))
 
     def _run(self, pool: _Pool) -> None:
-        sessions = Sessions()
+        context = self._context
+        sessions = Sessions(
+            lambda: context.was_told_to_stop, keeps_open=context.options.concurrency == 1
+        )
         try:
             while (item := pool.inbox.get()) is not None:
                 self._run_one(item, sessions)
@@ -146,6 +150,7 @@ class Runner:
             self.timeouts.note_limit(limit)
         claimed.job.deferred_progress = reporting.Deferred()
         sessions.before_job()
+        unmanaged.check_at_next_use()
         # Restart the time limit, because the check of a dead connection takes seconds.
         claimed.since = monotonic()
         result = self._attempt(claimed, sessions)

@@ -3,6 +3,9 @@
 from __future__ import annotations
 
 from functools import lru_cache
+from typing import Any
+
+from django.db.models import Q
 
 from ... import sql
 from ...clock import Ahead, Now
@@ -10,11 +13,15 @@ from ...fields import KeyField
 from ...models import GONE_AFTER, HEARTBEAT_EVERY, WorkerProcess
 from ..context import Context
 from ..runtime.connection import WorkerConnection
+from ..runtime.shortage import shortage_of
 from .base import MaintenanceTask
+
+# Appended to `versions` in the row of a starved worker, where other workers and people see it.
+STARVED = " (short of connections)"
 
 
 class Heartbeat(MaintenanceTask):
-    """Updates this worker's row in the worker list, and counts the other workers."""
+    """Updates this worker's row in the worker list, and reads those of the other workers."""
 
     activity = "recording the heartbeat"
     every = HEARTBEAT_EVERY
@@ -23,8 +30,16 @@ class Heartbeat(MaintenanceTask):
     def __init__(self, context: Context, db: WorkerConnection) -> None:
         super().__init__(context, db)
         self._queues = context.process.queues
+        self._versions = context.process.versions
+        self._is_starved = False
+
+    def run_if_due(self) -> None:
+        if not self._is_starved and shortage_of(self.context.alias).is_starved:
+            self.due_at = 0.0
+        super().run_if_due()
 
     def run(self) -> None:
+        self._is_starved = shortage_of(self.context.alias).is_starved
         self.db.run(self._beat)
 
     def _beat(self) -> None:
@@ -39,6 +54,7 @@ class Heartbeat(MaintenanceTask):
             else None,
             "running": context.claimed_jobs.running,
             "queues": process.queues,
+            "versions": self._versions + (STARVED if self._is_starved else ""),
         }
         if not workers.filter(pk=process.pk).update(**values):
             # Another worker has removed the row, or this is the first tick. The new row needs new
@@ -46,20 +62,31 @@ class Heartbeat(MaintenanceTask):
             for name, value in values.items():
                 setattr(process, name, value)
             process.save(using=context.alias, force_insert=True)
-        is_free = {
-            KeyField.from_raw(identity) or "": running < slots
-            for identity, running, slots in _up(context.alias, process.queues).rows()
-        }
+        self._read_others()
+
+    def _read_others(self) -> None:
+        context, process = self.context, self.context.process
+        is_free = {}
+        for raw, running, slots, is_peer, is_starved in _up(context.alias, process.queues).rows():
+            identity = KeyField.from_raw(raw) or ""
+            if is_peer:
+                is_free[identity] = running < slots
+            if is_starved:
+                shortage_of(context.alias).note_starved_worker(identity)
         free = sum(is_free[one] for one in is_free if one != process.pk)
         context.peers.update(len(is_free), sum(one < process.pk for one in is_free), free)
 
 
 @lru_cache
 def _up(alias: str, queues: str) -> sql.Precompiled:
-    """Return the query for the workers that are up for the same queues."""
-    up = WorkerProcess.objects.using(alias).up().filter(queues=queues)
+    """Return the query for the workers that are up, and serve the same queues or are starved."""
+    is_peer, is_starved = Q(queues=queues), Q(versions__endswith=STARVED)
+    up = WorkerProcess.objects.using(alias).up().filter(is_peer | is_starved)
     up = up.exclude(identity__startswith=WorkerProcess.HTTP)
-    return sql.Precompiled.of(up.values_list("pk", "running", "concurrency"))
+    rows: Any = up.annotate(is_peer=is_peer, is_starved=is_starved)
+    return sql.Precompiled.of(
+        rows.values_list("pk", "running", "concurrency", "is_peer", "is_starved")
+    )
 
 
 class ChartMinutes(MaintenanceTask):

@@ -5,8 +5,8 @@ from __future__ import annotations
 import logging
 import math
 import random
-import re
 from collections.abc import Callable
+from contextlib import AbstractContextManager, nullcontext
 from typing import TypeVar
 
 from django.db import (
@@ -21,9 +21,11 @@ from ... import sql
 from ...clock import monotonic
 from ...output.repeats import RepeatLog
 from ...sql import refusals
+from ...sql.refusals import one_line
 from ...transitions.conflicts import retry_on_conflict
 from .query_timeout import QueryTimeout
 from .shared_connection import SharedConnection
+from .shortage import LONGEST_RETRY, shortage_of
 from .thread_connection import discard
 from .write_lock import write_lock
 
@@ -56,6 +58,7 @@ class WorkerConnection:
         share_wait: float | None = None,
         *,
         activity: str = "saving outcomes",
+        prefers_own: bool = False,
     ) -> None:
         self.alias = alias
         # What the thread is doing, for the log.
@@ -68,6 +71,8 @@ class WorkerConnection:
         self._logs_recovery = False
         self._share_wait = share_wait
         self._shared = shared or SharedConnection(alias)
+        # Whether it uses the shared connection only during a shortage.
+        self._prefers_own = prefers_own
         self._query_timeout = QueryTimeout()
         self._pause = 0.0
         self._down_since: float | None = None
@@ -78,8 +83,19 @@ class WorkerConnection:
         If the database is unusable, or conflicts for 10 seconds, drop the connection and raise
         Unreachable. Errors of the statement itself pass through.
         """
-        with self._shared.borrow(self._share_wait):
+        with self._borrow():
             return self._run(work)
+
+    def close_spare(self) -> None:
+        """Close this thread's own connection, if it is to use the shared one."""
+        if connections[self.alias].connection is not None:
+            with self._borrow():
+                pass
+
+    def _borrow(self) -> AbstractContextManager[None]:
+        if self._prefers_own and not shortage_of(self.alias).is_active:
+            return nullcontext()
+        return self._shared.borrow(self._share_wait)
 
     def _run(self, work: Callable[[], Result]) -> Result:
         try:
@@ -97,7 +113,7 @@ class WorkerConnection:
 
     def accepts_writes(self, work: Callable[[], Result]) -> bool:
         """Return whether the database accepts a write; log nothing if it does not."""
-        with self._shared.borrow(self._share_wait):
+        with self._borrow():
             try:
                 self._once(work)
             except Error:
@@ -139,15 +155,24 @@ class WorkerConnection:
             return work()
 
     def _drop(self, error: Error) -> None:
+        self._pause = min(LONGEST_PAUSE, max(FIRST_PAUSE, self._pause * 2))
+        shortage = shortage_of(self.alias)
+        if sql.is_crowded(error):
+            shortage.note_refusal(error)
+            self._pause = min(self._pause, LONGEST_RETRY)
+        else:
+            self._note_outage(error)
+        shortage.note_worker_disconnected()
+        discard(self.alias)
+
+    def _note_outage(self, error: Error) -> None:
         global _last_break
         _last_break = monotonic()
-        self._pause = min(LONGEST_PAUSE, max(FIRST_PAUSE, self._pause * 2))
         if self._down_since is None:
             self._down_since = monotonic()
             self._logs_recovery = False
         self._could_not_connect |= connections[self.alias].connection is None
         self._log_outage(error)
-        discard(self.alias)
 
     def _log_outage(self, error: Error) -> None:
         is_full = sql.dialect(connections[self.alias]).is_full(error)
@@ -158,15 +183,9 @@ class WorkerConnection:
             return
         # A full database still answers queries, which is no sign of recovery.
         self._logs_recovery = not is_full
-        if sql.is_crowded(error):
-            logger.warning(
-                "A worker process uses up to 2 connections per concurrent job, plus %s. "
-                "Allow that many in the database %r, or lower --concurrency or --processes.",
-                sql.OWN + 1,
-                self.alias,
-            )
 
     def _up(self) -> None:
+        shortage_of(self.alias).note_worker_connected()
         if self._down_since is not None and self._logs_recovery:
             logger.warning(
                 "The worker reconnected to the database %r after %.1f s.",
@@ -178,10 +197,3 @@ class WorkerConnection:
             self._outages, self._could_not_connect = RepeatLog(), False
         self._pause = 0.0
         self._down_since = None
-
-
-def one_line(error: Exception) -> str:
-    """Return the text of a driver's error in one line, without a full stop."""
-    # PostgreSQL quotes rows and the statement in these lines.
-    text = re.split(r"\n(?:DETAIL|CONTEXT|LINE \d+):", str(error))[0]
-    return " ".join(text.split()).rstrip(".?! ") or type(error).__name__

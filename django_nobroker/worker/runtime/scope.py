@@ -69,9 +69,12 @@ class ScopedThread:
     _statement_at = 0.0
     # Whether the latest statement was cancelled, and whether any was.
     _is_cancelled = _has_cancelled = False
-    # When the running ping of a pooled connection began, and the seconds that failed ones took.
-    _ping_at = math.inf
-    _ping_seconds = 0.0
+    # Waits for a dead or a free connection don't count towards the time limit. These are the start
+    # of the current one, and the seconds that earlier ones took.
+    _waiting_since = math.inf
+    waited = 0.0
+    # Whether it waits if a connection is refused: not once it is aborted, or has waited in vain.
+    may_wait = True
 
     def __init__(self, sessions: Sessions) -> None:
         self.sessions = sessions
@@ -138,16 +141,29 @@ class ScopedThread:
     def time_ping(self, ping: Callable[[], bool]) -> bool:
         """Call `ping`, and leave its duration out of `own_time` if the connection is dead."""
         try:
-            self._ping_at = monotonic()
+            self._waiting_since = monotonic()
             if not (is_alive := ping()):
-                self._ping_seconds += monotonic() - self._ping_at
+                self.resume_clock()
             return is_alive
         finally:
-            self._ping_at = math.inf
+            self._waiting_since = math.inf
+
+    def wait_for_connection(self, seconds: float) -> bool:
+        """Stop `own_time` and sleep; return whether the attempt may go on waiting."""
+        if self.may_wait:
+            self._waiting_since = min(self._waiting_since, monotonic())
+            time.sleep(seconds)
+        self.raise_pending()
+        return self.may_wait
+
+    def resume_clock(self) -> None:
+        """Let `own_time` run again after a wait."""
+        self.waited += max(0.0, monotonic() - self._waiting_since)
+        self._waiting_since = math.inf
 
     def own_time(self, since: float) -> float:
-        """Return the seconds since a moment, without waits for dead connections. Thread-safe."""
-        return min(monotonic(), self._ping_at) - since - self._ping_seconds
+        """Return the seconds since a moment, without waits for connections. Thread-safe."""
+        return min(monotonic(), self._waiting_since) - since - self.waited
 
     def cancel_query(self) -> None:
         """Cancel a long statement that keeps the exception from being raised. From any thread."""
@@ -242,9 +258,20 @@ class Scope:
         """Whether an interruption has reached the handler, even if only that of a soft limit."""
         return any(one.has_struck for one in self.interruptions)
 
+    def own_time(self, since: float) -> float:
+        """Return the `own_time` of the thread that has waited longest. From any thread."""
+        return min(thread.own_time(since) for thread in [*self._threads, self.runner])
+
+    def restart(self) -> None:
+        """Forget an interruption and any waits, because the time limit will begin again."""
+        self.runner.disarm()
+        self.runner.waited = 0.0
+
     def enter(self, sessions: Sessions) -> ScopedThread:
         """Count the calling thread as part of the attempt, until it calls `leave`."""
         thread = ScopedThread(sessions)
+        thread.waited, thread.may_wait = self.runner.waited, self.runner.may_wait
+        sessions.is_stopping = self.runner.sessions.is_stopping
         with self._lock:
             if not self._is_closed:
                 self._threads.append(thread)
@@ -254,6 +281,8 @@ class Scope:
         """Undo `enter`."""
         self.adopt(thread.subprocesses())
         with self._lock:
+            self.runner.waited = max(self.runner.waited, thread.waited)
+            self.runner.may_wait &= thread.may_wait
             if thread in self._threads:
                 self._threads.remove(thread)
         thread.leave()
@@ -284,6 +313,7 @@ class Scope:
                 self._kill_at = monotonic() + (KILL_AFTER if self.by_signal else 0.0)
             for thread in self._threads:
                 thread.pending = interruption
+                thread.may_wait &= not kill
             self._signal()
         self._kill_if_due()
 

@@ -10,7 +10,9 @@ its connection is replaced too: the error reaches neither the job nor the worker
 from __future__ import annotations
 
 import logging
+import math
 import threading
+import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from typing import TYPE_CHECKING, Any
@@ -24,10 +26,12 @@ from ... import compat, sql
 from ...clock import monotonic
 from ...exceptions import JobTimeout
 from ...sql.statements import LOCAL, SET_SEARCH_PATH, changes_session
+from . import unmanaged
 from .caches import ThreadCaches
 from .connection import last_break
 from .query_timeout import QueryTimeout
-from .thread_connection import discard
+from .shortage import shortage_of
+from .thread_connection import discard, is_own_thread
 
 if TYPE_CHECKING:
     from .scope import ScopedThread
@@ -36,9 +40,13 @@ logger = logging.getLogger("django_nobroker")
 
 # Connections are pinged before a job if the previous one started this many seconds ago.
 IDLE = 1.0
+# Seconds after which an idle thread gives its connections back.
+CLOSE_AFTER = 60.0
 
 # The latest session of every Django connection in this process.
 _sessions: WeakKeyDictionary[Any, sql.Session] = WeakKeyDictionary()
+# The threads that the worker manages. Unlike a WeakSet, this can be listed while it changes.
+_managed: WeakKeyDictionary[Sessions, None] = WeakKeyDictionary()
 _thread = threading.local()
 
 
@@ -50,6 +58,14 @@ def track_connections() -> None:
 def _track(connection: BaseDatabaseWrapper, **kwargs: Any) -> None:
     _sessions[connection] = sql.session_of(connection)
     _thread.has_connected = True
+    if not hasattr(_thread, "sessions") and not is_own_thread():
+        unmanaged.track(connection)
+
+
+def close_idle() -> None:
+    """Close the connections that idle threads should give back, without waiting for that."""
+    found = [reference() for reference in _managed.keyrefs()]
+    sql.call_all([one.close_surplus for one in found if one and one.surplus()], timeout=0)
 
 
 def all_open() -> dict[Any, sql.Session]:
@@ -97,7 +113,10 @@ class Watch:
             raise JobTimeout(
                 "This attempt has exceeded its time limit and cannot use the database."
             )
-        self._connect()
+        if sql.pool_size(self.connection) is None:
+            self._owner.connect_in_turn(self.connection.alias, self._connect_once)
+        else:
+            self._connect()
         # Every session in a pool may be dead.
         for _ in range(sql.pool_size(self.connection) or 0):
             scoped = self._owner.scoped
@@ -114,6 +133,10 @@ class Watch:
         # A backend with its own connect() may not send connection_created.
         _track(self.connection)
         self.session = _sessions[self.connection]
+
+    def _connect_once(self) -> None:
+        with self.connection.wrap_database_errors:
+            self._connect()
 
     def close(self) -> None:
         # The reverse order of interrupt(), so that one of the two always sees the other.
@@ -163,10 +186,21 @@ class Watch:
 
 
 class Sessions:
-    """The connections that jobs use on one thread."""
+    """The connections that jobs use on one thread.
 
-    def __init__(self) -> None:
+    `is_stopping` tells whether the worker has been told to stop. With `keeps_open`, the thread
+    keeps its connections while it is idle, unless there is a shortage.
+    """
+
+    def __init__(
+        self, is_stopping: Callable[[], bool] = lambda: False, *, keeps_open: bool = False
+    ) -> None:
         track_connections()
+        self.is_stopping = is_stopping
+        self._keeps_open = keeps_open
+        # While the thread is idle, another may close its connections, under this lock.
+        self._idle_since = math.inf
+        self._closing = threading.Lock()
         self._caches = ThreadCaches()
         _thread.sessions, _thread.has_connected = self, True
         self._watches: dict[str, Watch] = {}
@@ -180,6 +214,7 @@ class Sessions:
             # The driver of an alias may not be installed on this host, or may fail to load.
             with suppress(Exception):
                 self._watches[alias] = Watch(connections[alias], self, None)
+        _managed[self] = None
 
     @classmethod
     def of_this_thread(cls) -> Sessions:
@@ -192,6 +227,50 @@ class Sessions:
         """Return the sessions to cancel or end. With `for_good`, no others can be opened."""
         return [session for one in self.all() if (session := one.interrupt(for_good=for_good))]
 
+    def connect_in_turn(self, alias: str, connect: Callable[[], None]) -> None:
+        """Open a connection, and wait for one if the database has none free."""
+        try:
+            shortage_of(alias).connect(connect, self)
+        except Error as error:
+            if self.scoped is not None and sql.is_refusal(error):
+                # A job that catches the error in a loop would never reach its time limit.
+                self.scoped.may_wait = False
+            raise
+        finally:
+            if self.scoped is not None:
+                self.scoped.resume_clock()
+
+    def pause(self, seconds: float) -> bool:
+        """Sleep during the wait for a connection; return whether to go on waiting."""
+        if self.scoped is not None:
+            return self.scoped.wait_for_connection(seconds)
+        time.sleep(seconds)
+        return True
+
+    def surplus(self) -> list[Any]:
+        """Return the open connections that an idle thread should give back. From any thread."""
+        if (idle := monotonic() - self._idle_since) < 0 or self._closing.locked():
+            return []
+        is_expired = idle >= CLOSE_AFTER and not self._keeps_open
+        opened = [watch.connection for watch in self.all() if watch.session is not None]
+        return [one for one in opened if is_expired or shortage_of(one.alias).is_active]
+
+    def close_surplus(self) -> None:
+        """Close the connections of `surplus`, unless a job has begun since. From any thread."""
+        surplus = self.surplus()
+        with self._closing:
+            for connection in surplus if self._idle_since < math.inf else ():
+                connection.inc_thread_sharing()
+                with suppress(Exception):
+                    connection.close()
+                connection.dec_thread_sharing()
+
+    def mark_busy(self) -> None:
+        """Keep other threads from closing the connections, until `after_job`."""
+        if self._idle_since < math.inf:
+            with self._closing:
+                self._idle_since = math.inf
+
     def __enter__(self) -> None:
         self.before_job()
 
@@ -200,6 +279,7 @@ class Sessions:
 
     def before_job(self) -> None:
         """Replace connections that have died since the start of the previous job."""
+        self.mark_busy()
         if not _thread.has_connected:
             return
         before, self._checked_at = self._checked_at, monotonic()
@@ -221,6 +301,8 @@ class Sessions:
         for alias, watch in self._watches.items():
             if watch.schema_name and watch.schema_name != watch.connection.schema_name:
                 self._replace(alias)
+        if _thread.has_connected:
+            self._idle_since = monotonic()
 
     def _clean_connections(self) -> None:
         _thread.has_connected = False
@@ -233,9 +315,12 @@ class Sessions:
                 self._replace(connection.alias)
                 continue
             connection.queries_log.clear()
-            if watch.has_other_path:
+            is_pooled = sql.pool_size(connection) is not None
+            if not is_pooled and shortage_of(connection.alias).is_active:
+                self._replace(connection.alias)
+            elif watch.has_other_path:
                 self._reset(watch)
-            elif sql.pool_size(connection) is not None:
+            elif is_pooled:
                 try:
                     connection.close()
                 except Exception:
@@ -243,6 +328,7 @@ class Sessions:
 
     def close(self) -> None:
         """Close all connections, whatever state they are in. The next use opens new ones."""
+        self.mark_busy()
         dirty = {watch.connection for watch in self.all() if watch.is_dirty}
         for connection in connections.all(initialized_only=True):
             is_open = connection.connection is not None

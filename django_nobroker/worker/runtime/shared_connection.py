@@ -13,7 +13,8 @@ from django.db import (
 )
 
 from ... import sql
-from .thread_connection import discard, is_own_thread
+from .shortage import shortage_of
+from .thread_connection import discard, is_own_thread, take_own
 
 # Seconds that a thread waits for a shared connection before it uses one of its own.
 SHARE_WAIT = 0.5
@@ -22,9 +23,8 @@ SHARE_WAIT = 0.5
 class SharedConnection:
     """One connection for threads of a worker that are rarely busy at once.
 
-    With one slot that is all of them; with more, the claimer and the completer have their own. A
-    thread that would have to wait for long opens a spare one, so that a statement that hangs cannot
-    keep leases from being renewed.
+    `shortage` lists those threads. One that would have to wait for long opens a spare connection,
+    so that a statement that hangs cannot keep leases from being renewed.
     """
 
     def __init__(self, alias: str) -> None:
@@ -43,11 +43,9 @@ class SharedConnection:
         if self._connection is None or not self._acquire(SHARE_WAIT if wait is None else wait):
             yield
             return
+        self._give_up_own()
         own, shared = connections[self._alias], self._connection or connections[self._alias]
         try:
-            if own is not shared and own.connection is not None and is_own_thread():
-                discard(self._alias)
-                own = connections[self._alias]
             connections[self._alias] = shared
             yield
         finally:
@@ -57,17 +55,25 @@ class SharedConnection:
             connections[self._alias] = own
             self._lock.release()
 
-    def close_spare(self) -> None:
-        """Close the calling thread's spare connection, if the shared one is free again."""
-        with self.borrow(0.0):
-            pass
+    def _give_up_own(self) -> None:
+        """Close the calling thread's own connection, or share it if a new one may be refused."""
+        own, shared = connections[self._alias], self._connection
+        if shared in (None, own) or own.connection is None or not is_own_thread():
+            return
+        if shared.connection is None and shortage_of(self._alias).is_active:
+            own.inc_thread_sharing()
+            self._connection = own
+            take_own(self._alias)
+        else:
+            discard(self._alias)
 
     def _acquire(self, wait: float) -> bool:
         if self._lock.acquire(blocking=False):
             return True
         # A thread that has had to open its own would otherwise wait before each statement.
         has_own = connections[self._alias].connection is not None
-        return not has_own and self._lock.acquire(timeout=wait)
+        keeps_own = has_own and not shortage_of(self._alias).is_active
+        return not keeps_own and self._lock.acquire(timeout=wait)
 
     def close(self) -> None:
         """Stop sharing, and close the connection unless a thread hangs on it."""

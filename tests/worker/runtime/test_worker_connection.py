@@ -19,6 +19,7 @@ from django_nobroker.output import repeats
 from django_nobroker.worker.runtime import connection as worker_connection
 from django_nobroker.worker.runtime.connection import LONGEST_PAUSE, Unreachable, WorkerConnection
 from django_nobroker.worker.runtime.thread_connection import discard
+from tests.support.roles import forget_shortages
 from tests.support.work import Quiet
 
 TAGS = ["driver"]
@@ -86,14 +87,15 @@ class WorkerConnectionTests(Quiet, TransactionTestCase):
                 self.assertEqual(self.db.run(Group.objects.count), 0)
                 self.assertEqual(self.db.retry_delay, 0.0)
 
-    def test_full_server_logs_the_required_connections_once(self):
+    @forget_shortages()
+    def test_full_server_is_logged_once(self):
         error = OperationalError('FATAL: too many connections for role "shop"')
         with self.assertLogs("django_nobroker", "WARNING") as logs:
             for _ in range(2):
                 with self.assertRaises(Unreachable):
                     self.db.run(Failing(error))
-        [_, hint] = logs.output
-        self.assertIn("2 connections per concurrent job, plus 6", hint)
+        [hint] = logs.output
+        self.assertIn("Allow more connections, or lower --concurrency", hint)
 
     def test_closed_connection_raises_unreachable_and_reconnects(self):
         connection.ensure_connection()

@@ -1,0 +1,184 @@
+"""Keeps a worker going while a database refuses connections. Two for each process are enough.
+
+A shortage lasts until a minute after the last refusal. Who holds a connection:
+
+    holder            usually                    in a shortage        if it is refused one
+    ----------------  -------------------------  -------------------  ---------------------------
+    renewer,          the shared one, always; a  the same             retries, ahead of the jobs
+    maintenance       spare while that is busy
+    claimer           its own; with one slot,    the shared one       the same
+                      the shared one
+    completer         its own; with one slot     the shared one       the same
+                      and a listener, the shared
+    listener          its own, always            none                 leaves the worker to poll
+    a sync job's      until idle for a minute;   until the job ends   waits in line, then raises
+    thread            with one slot, always
+    an async job      until the job ends         the same             the same
+    signal receivers  until idle for a second    for one job's        the same
+                                                 signals
+    a thread that a   until it closes it         the same             raises
+    job has started
+
+A process that was never refused may hold what another lacks. It learns of that from the other's
+heartbeat; see `maintenance.records`.
+"""
+
+from __future__ import annotations
+
+import logging
+import math
+import os
+import random
+from collections.abc import Callable
+from typing import Protocol
+
+from django.db import Error
+
+from ... import sql
+from ...clock import monotonic
+from ...sql.refusals import one_line
+
+logger = logging.getLogger("django_nobroker")
+
+# Seconds for which a shortage lasts after a refusal.
+DURATION = 60.0
+# A refusal is logged if there was none for this many seconds.
+LOG_AFTER = 600.0
+# A job gives up after this many seconds in which no job of the process got a connection.
+LONGEST_WAIT = 30.0
+# After this many such seconds the process is starved. It asks the other workers for connections,
+# and if it is stopping, its jobs give up.
+STARVED_AFTER = 3.0
+# Seconds between two tries of the first job in line.
+FIRST_RETRY = 0.02
+LONGEST_RETRY = 0.5
+# Seconds for which no job connects after the worker has lost its own connection or was refused one.
+WORKER_FIRST_FOR = 2.0
+
+
+class Waiter(Protocol):
+    """A thread that may wait for a connection."""
+
+    def is_stopping(self) -> bool:
+        """Return whether its worker has been told to stop."""
+
+    def pause(self, seconds: float) -> bool:
+        """Sleep, and return whether it may go on waiting."""
+
+
+class Shortage:
+    """Whether one database is short of connections, and the threads that wait for one."""
+
+    def __init__(self, alias: str) -> None:
+        self._alias = alias
+        self._refused_at = self._ends_at = self._worker_first_until = -math.inf
+        # Only the first in line tries to connect, because each refusal costs the server a login.
+        self._line: list[Waiter] = []
+        # When the line formed or last moved. Giving up doesn't move it, or a stopping worker would
+        # wait anew for each of its pending signals.
+        self._stalled_since = -math.inf
+        self._has_given_up = False
+
+    @property
+    def is_active(self) -> bool:
+        """Whether the worker should hold as few connections as it can."""
+        return monotonic() < self._ends_at
+
+    @property
+    def is_starved(self) -> bool:
+        """Whether jobs are waiting, and none has got a connection for some seconds."""
+        return bool(self._line) and monotonic() - self._stalled_since >= STARVED_AFTER
+
+    def note_refusal(self, error: BaseException) -> None:
+        """Begin or prolong the shortage."""
+        before, self._refused_at = self._refused_at, monotonic()
+        self._prolong()
+        if self._refused_at - before > LOG_AFTER:
+            logger.warning(
+                "The database %r has no free connection: %s. The worker will use fewer, and jobs "
+                "will wait for one. Allow more connections, or lower --concurrency or --processes.",
+                self._alias,
+                one_line(error),
+            )
+
+    def note_starved_worker(self, identity: str) -> None:
+        """Begin or prolong the shortage because another process is starved."""
+        if not self.is_active:
+            message = "Worker %s is short of connections to the database %r. Using fewer."
+            logger.info(message, identity, self._alias)
+        self._prolong()
+
+    def note_worker_disconnected(self) -> None:
+        """Leave the next free connection to the worker, which needs it to renew leases."""
+        if self.is_active:
+            self._worker_first_until = monotonic() + WORKER_FIRST_FOR
+
+    def note_worker_connected(self) -> None:
+        """Let jobs connect again."""
+        self._worker_first_until = -math.inf
+
+    def connect(self, connect: Callable[[], None], waiter: Waiter) -> None:
+        """Call `connect`, in turn with other threads. Raise its refusal if the wait is too long."""
+        if not (self._line and self.is_active) and self._try(connect):
+            return
+        arrived = retry_at = monotonic()
+        if not (self._line or self._has_given_up):
+            self._stalled_since = arrived
+        delay = FIRST_RETRY
+        self._line.append(waiter)
+        try:
+            while self._may_wait(waiter, arrived) and waiter.pause(self._pause_of(waiter)):
+                if self._line[0] is waiter and monotonic() >= retry_at:
+                    if self._try(connect):
+                        return
+                    delay = min(2 * delay, LONGEST_RETRY)
+                    retry_at = monotonic() + random.uniform(delay / 2, delay)
+        finally:
+            self._line.remove(waiter)
+        self._has_given_up = True
+        # A last try, so that the job gets the database's own error.
+        connect()
+
+    def _try(self, connect: Callable[[], None]) -> bool:
+        if monotonic() < self._worker_first_until:
+            return False
+        try:
+            connect()
+        except Error as error:
+            if not sql.is_refusal(error):
+                raise
+            self.note_refusal(error)
+            return False
+        self._stalled_since, self._has_given_up = monotonic(), False
+        return True
+
+    def _may_wait(self, waiter: Waiter, arrived: float) -> bool:
+        if waiter.is_stopping():
+            return not self.is_starved
+        return monotonic() < max(arrived, self._stalled_since) + LONGEST_WAIT
+
+    def _pause_of(self, waiter: Waiter) -> float:
+        # There may be thousands of async jobs in line.
+        return min(FIRST_RETRY / 2 * (1 + self._line.index(waiter)), LONGEST_RETRY)
+
+    def _prolong(self) -> None:
+        self._ends_at = monotonic() + DURATION
+
+
+_shortages: dict[str, Shortage] = {}
+if hasattr(os, "register_at_fork"):
+    # The threads in line don't exist in the child.
+    os.register_at_fork(after_in_child=_shortages.clear)
+
+
+def shortage_of(alias: str) -> Shortage:
+    """Return this process's state for a database."""
+    return _shortages.get(alias) or _shortages.setdefault(alias, Shortage(alias))
+
+
+def note_job_error(alias: str, error: BaseException) -> None:
+    """Begin a shortage if a thread that the worker doesn't manage was refused a connection."""
+    # The error doesn't name its database. One that is known to be full explains it.
+    is_explained = any(one.is_active for one in list(_shortages.values()))
+    if sql.is_refusal(error) and not is_explained:
+        shortage_of(alias).note_refusal(error)

@@ -1,0 +1,309 @@
+"""With too few connections a worker gets slower, but runs each job once and saves its outcome."""
+
+import asyncio
+import threading
+import time
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing, contextmanager, suppress
+from functools import partial
+from unittest import mock, skipIf, skipUnless
+
+from django.contrib.auth.models import Group
+from django.db import OperationalError, connection, connections
+from django.test import SimpleTestCase, TransactionTestCase, override_settings
+
+from django_nobroker import Limit, Queue, policy, sql
+from django_nobroker.clock import monotonic
+from django_nobroker.worker.runtime import scope, sessions, shortage
+from django_nobroker.worker.runtime.shortage import Shortage, shortage_of
+from django_nobroker.worker.writer import REFUSALS, CompletionWriter
+from tests.support.roles import PLENTY, Role, forget_shortages
+from tests.support.work import DEADLINE, Background, Quiet, eventually, fresh, states, worker
+
+TAGS = ["locks", "driver"]
+HOUR = 3600.0
+REFUSAL = "sorry, too many clients already"
+
+
+@skipIf(connection.vendor == "sqlite", "has no limit on connections")
+class ShortageTests(Quiet, TransactionTestCase):
+    def setUp(self):
+        super().setUp()
+        self.enterContext(forget_shortages())
+        self.enterContext(mock.patch.object(shortage, "LONGEST_WAIT", HOUR))
+        self.role = Role(self)
+        # The test's own connection keeps its settings.
+        limited = connection.settings_dict | self.role.settings
+        self.enterContext(mock.patch.dict(connections.settings, default=limited))
+        self.queue, self.runs = Queue(), []
+
+    def query(self, job):
+        self.runs.append(job.pk)
+        Group.objects.count()
+
+    async def aquery(self, job):
+        self.runs.append(job.pk)
+        await Group.objects.acount()
+
+    async def query_on_thread(self, job):
+        await asyncio.to_thread(self.query, job)
+
+    @contextmanager
+    def working(self, limit, handler, **options):
+        self.role.allow(limit)
+        with Background(worker(handler, burst=False, poll_interval=0.1, **options)) as up:
+            yield up
+        self.assertIsNone(up.error)
+
+    @contextmanager
+    def waiting(self, handler, **options):
+        """Provide a job that waits for a connection, and its worker."""
+        job = self.queue.enqueue(0, timeout=HOUR)
+        with self.working(1, handler, **options) as up:
+            eventually(lambda: shortage_of("default")._line)
+            yield job, up
+
+    def assert_run_once(self, *jobs):
+        eventually(lambda: set(states(*jobs)) <= {"done", "dead"})
+        self.assertEqual(set(states(*jobs)), {"done"})
+        self.assertEqual([self.runs.count(job.pk) for job in jobs], [1] * len(jobs))
+
+    def test_two_connections_are_enough(self):
+        for handler in (self.query, self.aquery, self.query_on_thread):
+            for slots in (1, 8):
+                with (
+                    self.subTest(handler.__name__, slots=slots),
+                    forget_shortages(),
+                    self.working(2, handler, concurrency=slots),
+                ):
+                    self.assert_run_once(*self.queue.enqueue_many(range(12), max_attempts=1))
+
+    def test_one_warning_names_cause_and_remedy(self):
+        with (
+            self.assertLogs("django_nobroker", "WARNING") as logs,
+            self.working(2, self.query, concurrency=8),
+        ):
+            self.assert_run_once(*self.queue.enqueue_many(range(12)))
+        [warning] = logs.output
+        self.assertRegex(
+            warning, f"'default' has no free connection.*{self.role.name}.*--concurrency"
+        )
+
+    def test_atomic_jobs_write_once_and_keep_their_limit(self):
+        slots = threading.Semaphore(2)
+
+        @policy(atomic=True)
+        def write(job):
+            self.runs.append(job.pk)
+            assert slots.acquire(blocking=False)
+            Group.objects.create(name=job.pk)
+            time.sleep(0.1)
+            slots.release()
+
+        with self.working(4, write, concurrency=8):
+            shortage_of("default").note_refusal(OperationalError(REFUSAL))
+            self.assert_run_once(*self.queue.enqueue_many(range(10), limit=Limit(2, key="api")))
+        self.assertEqual(Group.objects.count(), 10)
+
+    @override_settings(NOBROKER={"VISIBILITY_TIMEOUT": 5})
+    def test_lease_is_renewed_while_a_job_waits(self):
+        with self.waiting(self.query, concurrency=4) as (job, _):
+            before = fresh(job).lease_expires_at
+            eventually(lambda: fresh(job).lease_expires_at > before)
+            self.role.allow(2)
+            self.assert_run_once(job)
+
+    def test_wait_does_not_count_towards_the_time_limit(self):
+        def note_time(job):
+            self.query(job)
+            times.append(claimed.own_time)
+
+        async def on_thread(job):
+            await asyncio.to_thread(self.query, job)
+            times.append(claimed.own_time)
+
+        for handler in (note_time, on_thread):
+            times = []
+            with self.subTest(handler.__name__), self.waiting(handler) as (job, up):
+                [claimed] = up.worker._latest_run.context.claimed_jobs.all()
+                eventually(lambda one=claimed: one.own_time == one.own_time)
+                with mock.patch.object(scope, "monotonic", lambda: monotonic() + 2 * HOUR):
+                    self.role.allow(2)
+                    self.assert_run_once(job)
+                self.assertLess(times[0], HOUR)
+
+    @mock.patch.object(shortage, "STARVED_AFTER", 0.1)
+    def test_stop_ends_the_wait_without_using_an_attempt(self):
+        for handler in (self.query, self.aquery, self.query_on_thread):
+            with self.subTest(handler.__name__):
+                with self.waiting(handler) as (job, up):
+                    up.worker.stop()
+                self.assertEqual((fresh(job).state, fresh(job).attempts), ("ready", 0))
+                self.queue.purge()
+
+    @mock.patch.object(shortage, "STARVED_AFTER", 0.0)
+    def test_last_job_before_a_limit_goes_on_waiting(self):
+        with self.waiting(self.query) as (job, up):
+            run = up.worker._latest_run
+            run.claimer.stop_conditions.reached = lambda **counts: "--max-time is over"
+            eventually(lambda: run.context.is_stopping)
+            refused_at = monotonic()
+            eventually(lambda: shortage_of("default")._refused_at > refused_at)
+            self.role.allow(2)
+            self.assert_run_once(job)
+
+    def test_termination_ends_the_wait(self):
+        for handler in (self.query, self.aquery):
+            with self.subTest(handler.__name__), self.waiting(handler) as (job, up):
+                self.queue.cancel(job, terminate=True)
+                eventually(lambda: not shortage_of("default")._line)
+            self.assertFalse(up.worker.gave_up)
+
+    def test_attempt_waits_in_vain_only_once(self):
+        def catch(job):
+            with mock.patch.object(shortage, "LONGEST_WAIT", 0.1), suppress(OperationalError):
+                Group.objects.count()
+            Group.objects.count()
+
+        job = self.queue.enqueue(0)
+        with self.working(1, catch, max_jobs=1) as up:
+            up.wait()
+        self.assertEqual((fresh(job).attempts, fresh(job).snoozes), (0, 1))
+
+    def test_other_errors_are_raised_at_once(self):
+        def connect(job):
+            with mock.patch.dict(
+                vars(connections["default"]),
+                settings_dict=connection.settings_dict | {"NAME": "missing"},
+            ):
+                connection.ensure_connection()
+
+        job = self.queue.enqueue(0, max_attempts=1)
+        with self.working(PLENTY, connect):
+            eventually(lambda: states(job) == ["dead"])
+        self.assertIn("missing", fresh(job).last_error)
+        self.assertFalse(shortage_of("default").is_active)
+
+    def test_full_second_database_holds_up_only_its_jobs(self):
+        def query(job):
+            self.query(job)
+            connections[job.payload].ensure_connection()
+
+        other = connection.settings_dict | Role(self, 1).settings
+        self.enterContext(mock.patch.dict(connections.settings, other=other))
+        self.enterContext(mock.patch.object(type(self), "databases", {"default", "other"}))
+        with (
+            closing(connections.create_connection("other")) as site,
+            self.working(PLENTY, query, concurrency=2),
+        ):
+            site.ensure_connection()
+            held_up = self.queue.enqueue("other")
+            eventually(lambda: shortage_of("other")._line)
+            self.assert_run_once(*self.queue.enqueue_many(["default"] * 3))
+            self.assertFalse(shortage_of("default").is_active)
+            site.close()
+            self.assert_run_once(held_up)
+
+    def test_refusal_on_an_unmanaged_thread_begins_a_shortage(self):
+        self.queue.enqueue(0)
+        with self.working(PLENTY, mock.Mock(side_effect=OperationalError(REFUSAL)).__call__):
+            eventually(lambda: shortage_of("default").is_active)
+
+    def test_outcome_is_not_blamed_for_refused_connections(self):
+        write, errors = CompletionWriter._write_once, [OperationalError(REFUSAL)] * REFUSALS
+
+        def refuse(*args):
+            if errors:
+                raise errors.pop()
+            write(*args)
+
+        with (
+            mock.patch.object(CompletionWriter, "_write_once", refuse),
+            self.working(PLENTY, self.query),
+        ):
+            self.assert_run_once(self.queue.enqueue(0))
+
+    @contextmanager
+    def after_burst(self):
+        together = threading.Barrier(8, timeout=DEADLINE)
+        with self.working(PLENTY, lambda job: (self.query(job), together.wait()), concurrency=8):
+            self.assert_run_once(*self.queue.enqueue_many(range(8)))
+            self.assertGreater(self.role.connections, 8)
+            yield
+
+    def test_idle_threads_give_their_connections_back(self):
+        with self.after_burst():
+            with mock.patch.object(sessions, "CLOSE_AFTER", 0.0):
+                eventually(lambda: self.role.connections <= 4)
+            self.assert_run_once(*self.queue.enqueue_many(range(8)))
+
+    def test_idle_worker_keeps_one_connection_in_a_shortage(self):
+        with self.after_burst():
+            shortage_of("default").note_refusal(OperationalError(REFUSAL))
+            eventually(lambda: self.role.connections == 1)
+
+    @mock.patch.object(sessions, "CLOSE_AFTER", 0.0)
+    def test_only_slot_keeps_its_connection(self):
+        found = []
+        with self.working(
+            PLENTY, lambda job: (self.query(job), found.append(sessions.Sessions.of_this_thread()))
+        ):
+            self.assert_run_once(self.queue.enqueue(0))
+            found[0].close_surplus()
+            self.assertIsNotNone(found[0].all()[0].connection.connection)
+
+    @skipUnless(sql.dialect(connection).can_listen(connection), "needs notifications")
+    @mock.patch.object(shortage, "DURATION", 2.0)
+    def test_notifications_return_after_the_shortage(self):
+        with self.waiting(self.query) as (job, up):
+            listener = up.worker._latest_run.listener
+            self.assertFalse(listener.is_listening)
+            self.role.allow(PLENTY)
+            self.assert_run_once(job)
+            eventually(lambda: listener.is_listening)
+
+
+class LineTests(Quiet, SimpleTestCase):
+    def setUp(self):
+        super().setUp()
+        self.now, self.connected = 0.0, []
+        self.enterContext(mock.patch.object(shortage, "monotonic", lambda: self.now))
+        self.enterContext(mock.patch.object(shortage, "LONGEST_RETRY", 0.0))
+        self.shortage, self.free = Shortage("default"), threading.Semaphore(0)
+        self.pool = self.enterContext(ThreadPoolExecutor(4))
+        self.ended = threading.Event()
+        self.addCleanup(self.ended.set)
+
+    def connect(self, name):
+        if not self.free.acquire(blocking=False):
+            raise OperationalError(REFUSAL)
+        self.connected.append(name)
+
+    def arrive(self, name):
+        waiter = mock.Mock(is_stopping=bool)
+        waiter.pause.side_effect = lambda seconds: not self.ended.wait(0.002)
+        call = self.pool.submit(self.shortage.connect, partial(self.connect, name), waiter)
+        eventually(lambda: waiter.pause.called or call.done())
+        return call
+
+    def test_threads_connect_in_order_for_as_long_as_the_line_moves(self):
+        for call in [self.arrive(name) for name in "abc"]:
+            self.now += 0.9 * shortage.LONGEST_WAIT
+            self.free.release()
+            call.result(DEADLINE)
+        self.assertEqual(self.connected, [*"abc"])
+
+    def test_stalled_line_raises_the_refusal(self):
+        calls = [self.arrive(name) for name in "ab"]
+        self.now += shortage.LONGEST_WAIT
+        for call in calls:
+            self.assertEqual(str(call.exception(DEADLINE)), REFUSAL)
+
+    def test_worker_connects_before_its_jobs(self):
+        self.shortage.note_refusal(OperationalError(REFUSAL))
+        self.shortage.note_worker_disconnected()
+        self.free.release()
+        call = self.arrive("a")
+        self.assertEqual(self.connected, [])
+        self.shortage.note_worker_connected()
+        call.result(DEADLINE)
