@@ -21,12 +21,15 @@ from .changelist import actions
 from .changelist.exporting import export
 from .changelist.filters import (
     RELATED,
+    Before,
     ByAnyQueue,
     ByCause,
     ByError,
     ByState,
     ByTask,
     ByWorker,
+    Since,
+    is_by_time_alone,
 )
 from .changelist.groups import failing_view
 from .changelist.lists import JobListAdmin
@@ -38,11 +41,11 @@ from .tasks import tasks_view
 
 @admin.register(Job)
 class JobAdmin(JobListAdmin, JobPage):
-    """All jobs, newest first; ordered by finish time when filtered by a final state."""
+    """All jobs, newest first; ordered by finish time when filtered by it or by a final state."""
 
     styles = ("lists", "job", "batches")
     list_display = ("job", "work", "shown_state", "priority", "tries", "when")
-    list_filter = (ByState, ByAnyQueue, ByTask, ByError, ByCause, ByWorker, *RELATED)
+    list_filter = (ByState, Since, Before, ByAnyQueue, ByTask, ByError, ByCause, ByWorker, *RELATED)
     ordering = ("-id",)
     actions = (
         actions.retry,
@@ -70,7 +73,7 @@ class JobAdmin(JobListAdmin, JobPage):
 
     def get_ordering(self, request: HttpRequest) -> Any:
         """Return the ordering that matches the index for the selected state."""
-        is_settled = request.GET.get("state") in SETTLED
+        is_settled = request.GET.get("state") in SETTLED or is_by_time_alone(request)
         return ("-finished_at", "-id") if is_settled else self.ordering
 
     def changelist_view(

@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
+import shlex
 from argparse import ArgumentParser, ArgumentTypeError
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from typing import Any
 
 from django.core.management.base import CommandError
@@ -11,18 +12,20 @@ from django.db.models import Max, Q
 
 from django_nobroker.models import Batch, Job, JobQuerySet
 from django_nobroker.models.membership import Among
-from django_nobroker.reports import batches, causes, selection, states, stats
+from django_nobroker.reports import batches, causes, search, selection, states, stats
 
 from .base import Verb, cell, counted
 from .database import BAD_USAGE
 
 FILTERS = ("queue", "task", "error", "like", "batch", "subject")
+# A hint names up to N tasks or subjects.
+MOST_SUGGESTED = 5
 
 
 def add_filters(parser: ArgumentParser) -> None:
     """Add the options in FILTERS."""
     parser.add_argument("-q", "--queue", help="Only jobs in this queue.")
-    parser.add_argument("--task", metavar="PATH", help="Only jobs for this task.")
+    parser.add_argument("--task", metavar="PATH", help="Only jobs for this task, by its full path.")
     parser.add_argument(
         "--error",
         metavar="CLASS",
@@ -45,6 +48,11 @@ def select(
     chosen = {name: options[name] for name in FILTERS}
     like = chosen.pop("like")
     jobs = selection.select(alias, state=state, **chosen, **more)
+    if selection.is_empty_range(more.get("since"), more.get("before")):
+        verb.warn("The time range is empty: --since must be earlier than --before.")
+    elif (chosen["task"] or chosen["subject"] or more.get("search")) and not jobs.exists():
+        for hint in _hints(alias, options, more.get("search")):
+            verb.warn(cell(hint))
     if like is None:
         return jobs
     [pk] = selection.named(alias, [str(like)], options["queue"])
@@ -52,6 +60,28 @@ def select(
     cause = causes.like(example, jobs)
     verb.warn(cell(f"Cause: {': '.join(filter(None, [example.error_class, cause.text]))}"))
     return jobs.filter(Among(cause.ids))
+
+
+def _hints(alias: str, options: dict[str, Any], text: str | None) -> Iterator[str]:
+    """Yield the spellings or the command that may find what the exact filters have not."""
+    for column in ("task", "subject"):
+        given = options[column]
+        if not given or Job.objects.using(alias).filter(**{column: given}).exists():
+            continue
+        names = search.full_names(alias, column, given, MOST_SUGGESTED)
+        spellings = " or ".join(f"--{column} {shlex.quote(name)}" for name in names)
+        advice = spellings or _search_command(options, given)
+        yield f"No job has exactly the {column} {given!r}. Try {advice}."
+    if text:
+        yield (
+            "Here --search covers only the arguments and the last error. For IDs, keys, subjects, "
+            f"tasks and earlier errors, use {_search_command(options, text, '--state', 'dead')}."
+        )
+
+
+def _search_command(options: dict[str, Any], text: str, *more: str) -> str:
+    database = ["--database", options["database"]] if options["database"] else []
+    return f"`{shlex.join(['nobroker', 'list', *database, *more, '--search', text])}`"
 
 
 def chosen_jobs(

@@ -17,7 +17,7 @@ from ..fields import RawTextField
 from ..models import Attempt
 from ..models.membership import Among
 from ..output.texts import JobTexts
-from ..values.failures import CUT, MAX_MESSAGE, MAX_TRACEBACK
+from ..values.failures import CUT, MAX_MESSAGE, MAX_TRACEBACK, Failure
 from . import tracebacks
 from .tracebacks import Frame, Raised
 
@@ -135,6 +135,30 @@ def last_tracebacks(alias: str, messages: Mapping[int, str | None]) -> dict[int,
         Left("traceback", MAX_TRACEBACK + 1, output_field=RawTextField()),
     )
     return {pk: text for pk, message, text in rows if text and message == wanted[pk]}
+
+
+def attempt_failures(
+    alias: str, ids: list[int], length: int, *, with_tracebacks: bool
+) -> dict[int, list[Failure]]:
+    """Return the distinct errors of each job's attempts, with `length` characters of the message.
+
+    Tracebacks are large and mostly alike, so only a job's newest error of each class has one.
+    """
+    attempts, text = Attempt.objects.using(alias), RawTextField()
+    rows = attempts.filter(job__in=ids).values_list(
+        "pk", "job", "error_class", Left("message", length, output_field=text)
+    )
+    rows_in_order = sorted(rows)
+    distinct = {(job, name, message or ""): pk for pk, job, name, message in rows_in_order}
+    newest = {(job, name): pk for pk, job, name, _ in rows_in_order}
+    fetched = {}
+    if newest and with_tracebacks:
+        start = Left("traceback", MAX_TRACEBACK + 1, output_field=text)
+        fetched = dict(attempts.filter(Among(newest.values())).values_list("pk", start))
+    found: dict[int, list[Failure]] = {}
+    for (job, name, message), pk in distinct.items():
+        found.setdefault(job, []).append(Failure(name, message, fetched.get(pk) or ""))
+    return found
 
 
 def _named(error: Raised, lines: list[str]) -> list[str]:

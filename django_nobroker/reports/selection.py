@@ -19,8 +19,9 @@ from ..models import SETTLED, Batch, BatchRecord, Job, JobQuerySet
 from ..models.batches import is_batch_id
 from ..models.membership import Among
 from ..values.keys import checked_key, whole_number_in
-from .states import matching
-from .summaries import crash_note, summarized, with_shown_text
+from .search import with_shown_text
+from .states import matching, stored_as
+from .summaries import crash_note, summarized
 
 # The columns in a list's JSON output.
 LISTED = (
@@ -56,7 +57,8 @@ def select(
     """Return the jobs that match, the newest first; settled ones by when they ended.
 
     `error` is the class of the last error, or a part of it. `since` and `before` limit the finish
-    time. `search` is text in the masked error or arguments.
+    time. `search` is text in the masked last error or arguments. Commands change the jobs that this
+    selects, so it must not match more loosely.
     """
     jobs = _in_state(alias, state)
     if queue is not None:
@@ -74,16 +76,28 @@ def select(
         # Not icontains: MySQL compares these columns byte for byte.
         part = (checked_key(error, "error") or "").lower()
         jobs = jobs.alias(error=Lower("error_class")).filter(error__contains=part)
+    if state is None and (since or before):
+        jobs = jobs.filter(stored_as(SETTLED)).order_by("-finished_at", "-pk")
     if since is not None:
         jobs = jobs.filter(finished_at__gte=parse_time(since))
     if before is not None:
         jobs = jobs.filter(finished_at__lt=parse_time(before))
     if search is not None:
-        if not search.strip():
-            raise QueueError("The search text is empty, so it would match every job.")
+        check_search(search)
         found = with_shown_text(alias, list(jobs.values_list("pk", flat=True)), search, None)
         jobs = jobs.filter(Among(filter(found.get, found)))
     return jobs
+
+
+def check_search(text: str) -> None:
+    """Raise QueueError for an empty search text."""
+    if not text.strip():
+        raise QueueError("The search text is empty, so it would match every job.")
+
+
+def is_empty_range(since: str | None, before: str | None) -> bool:
+    """Return whether no time can lie between these two; raise QueueError for an invalid one."""
+    return bool(since and before and parse_time(since) >= parse_time(before))
 
 
 def parse_time(text: str) -> datetime:

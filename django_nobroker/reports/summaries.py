@@ -23,7 +23,7 @@ from ..models import Job
 from ..models.membership import Among
 from ..output.texts import JobTexts
 from ..values import payloads
-from .errors import LastError, last_tracebacks
+from .errors import LastError, attempt_failures, last_tracebacks
 from .states import Status, status_of
 from .steps import AWAITED
 
@@ -70,23 +70,29 @@ def read_masked(
     *,
     with_secrets: bool = False,
     with_tracebacks: bool = True,
+    with_attempts: bool = False,
     until: float = math.inf,
 ) -> dict[int, T | None]:
     """Return `read(job, masked last error)` by id, in the order given; None for a deleted job.
 
     With `most`, it stops after that many jobs, or once large payloads have used up BUDGET. It also
     stops after the first chunk that ends later than the monotonic time `until`.
+    `with_attempts` lets `read` call `attempt_errors`.
     """
     found: dict[int, T | None] = {}
     budget, ids = math.inf if most is None else BUDGET, islice(ids, most)
     jobs = Job.objects.using(alias).only("task", "backend", "metadata_text", "error_class")
+    # The attempts include the last traceback.
+    with_last = with_tracebacks and not with_attempts
     while chunk := list(islice(ids, CHUNK)):
-        rows = {
-            job.pk: job for job in _with_small_texts(jobs.filter(Among(chunk)), with_tracebacks)
-        }
+        rows = {job.pk: job for job in _with_small_texts(jobs.filter(Among(chunk)), with_last)}
+        failed = chunk if with_attempts else []
+        failures = attempt_failures(alias, failed, MAX_FETCHED, with_tracebacks=with_tracebacks)
         for pk in chunk:
-            job = rows.pop(pk, None)
-            if job and job.small_payload is None and job.error_start and not with_secrets:
+            if job := rows.pop(pk, None):
+                job.attempt_failures = failures.get(pk, ())
+            has_error = job and (job.error_start or job.attempt_failures)
+            if job and job.small_payload is None and has_error and not with_secrets:
                 budget -= _fetch_payload(job)
                 job = job if job.holds("payload_text") else None
             found[pk] = job and read(
@@ -99,22 +105,11 @@ def read_masked(
     return found
 
 
-def with_shown_text(
-    alias: str, ids: Iterable[int], text: str, most: int | None, **options: Any
-) -> dict[int, bool | None]:
-    """Return whether each job's masked error or arguments contain `text`, ignoring case.
-
-    The text never reaches the database, and the same jobs are read and masked for every text. So
-    neither the result, nor the limit, nor the time that it takes depends on a masked value.
-    The options are those of `read_masked`.
-    """
-
-    def matches(job: Any, error: LastError) -> bool:
-        arguments = "" if job.small_payload is None else error.texts.arguments
-        shown = (error.message, arguments, *error.details)
-        return any(text.casefold() in one.casefold() for one in shown)
-
-    return read_masked(alias, ids, matches, most, **options)
+def attempt_errors(job: Any, texts: JobTexts) -> Iterator[LastError]:
+    """Yield the masked errors of a job's attempts, if `read_masked` has fetched them."""
+    for failure in job.attempt_failures:
+        message = texts.text(failure.message, is_cut=len(failure.message) >= MAX_FETCHED)
+        yield LastError(failure.error_class, message, failure.traceback, texts)
 
 
 def crash_note(job: Job) -> str:

@@ -9,7 +9,7 @@ from django.urls import reverse
 
 from django_nobroker import Queue, transitions
 from django_nobroker.admin import operations
-from django_nobroker.admin.changelist import filters
+from django_nobroker.admin.changelist import scanning
 from django_nobroker.models import Job
 from django_nobroker.transitions import operate, timeboxed
 from tests.support.admin.actions import JOBS, LETTERS, Asking, AskingMixin
@@ -118,7 +118,7 @@ class RetryTests(Asking):
         dead(4, last_error="Timeout")
         url = f"{LETTERS}?q=Timeout&depth=all"
         with (
-            mock.patch.object(filters, "LOOKED_THROUGH", 3),
+            mock.patch.object(scanning, "LOOKED_THROUGH", 3),
             mock.patch.object(operations, "STEP", 0),
             mock.patch.object(operate, "CHUNK", 2),
         ):

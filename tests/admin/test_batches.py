@@ -252,7 +252,7 @@ class JobListTests(BatchTestCase):
     def count(self, page="job_changelist", **query):
         return self.client.get(url(page), query).context["cl"].result_count
 
-    @mock.patch("django_nobroker.admin.changelist.filters.LOOKED_THROUGH", 2)
+    @mock.patch("django_nobroker.admin.changelist.scanning.LOOKED_THROUGH", 2)
     def test_filters_by_batch_and_subject_cover_all_jobs(self):
         batch = self.workflow(range(5))
         self.queue.enqueue_many(range(4), subject="upload:1")
@@ -268,7 +268,7 @@ class JobListTests(BatchTestCase):
                     page = self.client.get(url("job_changelist"), {name: value})
                     self.assertEqual(page.status_code, 302)
 
-    @mock.patch("django_nobroker.admin.changelist.filters.MOST_FOUND", 3)
+    @mock.patch("django_nobroker.reports.search.MOST_FOUND", 3)
     @mock.patch("django_nobroker.admin.changelist.actions.MOST_IDS", 3)
     def test_actions_reach_every_match_of_a_search(self):
         self.queue.enqueue_many(range(7), subject="upload:1")

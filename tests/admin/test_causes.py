@@ -10,7 +10,7 @@ from django.urls import reverse
 
 from django_nobroker import Queue, transitions
 from django_nobroker.admin import operations
-from django_nobroker.admin.changelist import filters
+from django_nobroker.admin.changelist import scanning
 from django_nobroker.models import Job
 from django_nobroker.reports import causes
 from django_nobroker.transitions import operate
@@ -233,7 +233,7 @@ class SampleTests(CauseCase):
                 self.subTest(action=action, seconds=seconds, more=more),
                 mock.patch.object(operations, "STEP", seconds),
                 mock.patch.object(operate, "CHUNK", 4),
-                mock.patch.object(filters, "LOOKED_THROUGH", 5),
+                mock.patch.object(scanning, "LOOKED_THROUGH", 5),
             ):
                 transitions.delete(Job.objects.all())
                 unpaid = outage()[1] + outage(3, 3)[1]
@@ -282,7 +282,7 @@ class SearchTests(CauseCase):
         self.assertEqual(self.listed(f"{LETTERS}?q=was+refused"), {job.pk})
 
     @mock.patch.object(causes, "SAMPLE", 4)
-    @mock.patch.object(filters, "LOOKED_THROUGH", 6)
+    @mock.patch.object(scanning, "LOOKED_THROUGH", 6)
     def test_confirmation_says_that_a_search_was_limited(self):
         jobs = died_of(*["down"] * 9)
         for query, most in (("q=down", 4), ("queue=emails", 6)):
@@ -292,7 +292,7 @@ class SearchTests(CauseCase):
                 question = self.ask("retry", jobs[-1:], url, across=True)
                 self.assertContains(question, f"Retry {most} jobs?")
                 for page in (question, self.ask("export", jobs[-1:], url, across=True)):
-                    self.assertContains(page, f"Only the newest {most} jobs were searched.")
+                    self.assertContains(page, f"Only the newest {most} jobs were searched")
                 whole = self.ask("retry", jobs[-1:], f"{url}&depth=all", across=True)
                 self.assertContains(whole, "Retry 9 jobs?")
                 self.assertNotContains(whole, "were searched")
@@ -321,4 +321,4 @@ class SearchTests(CauseCase):
         self.assertEqual(self.listed(url), {jobs[1].pk, jobs[2].pk})
         self.assertEqual(self.listed(f"{url}2026-01-31T03:16"), {jobs[1].pk})
         for value in ("soon", "0001-01-01T00:00", "9999-12-31T23:59-12:00"):
-            self.assertRedirects(self.client.get(LETTERS, {"since": value}), f"{LETTERS}?e=1")
+            self.assertContains(self.client.get(LETTERS, {"since": value}), "is not a time")

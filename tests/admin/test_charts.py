@@ -54,6 +54,11 @@ class ChartTests(SimpleTestCase):
         self.assertEqual(chart.top, "2 s")
         self.assertEqual(self.paths(drawing), ["M0 75.0h10 M20 50.0h10 V0.0h10"])
 
+    def test_outlier_is_cut_off_and_named(self):
+        chart, drawing = self.drawn(charts.steps, [1, 7200, 3])
+        self.assertEqual(chart.top, "5 s (a peak of 2 h 0 min is cut off)")
+        self.assertEqual(self.paths(drawing), ["M0 80.0h10 V0.0h10 V40.0h10"])
+
     def test_each_step_has_a_tooltip_with_its_values(self):
         _, drawing = self.drawn(charts.bars, [1000, 2])
         told = [title.text for title in drawing.findall("rect/title")]

@@ -7,7 +7,7 @@ from django.contrib.auth.models import User
 from django.test import TestCase
 from django.urls import reverse
 
-from django_nobroker.admin.changelist import exporting, filters
+from django_nobroker.admin.changelist import exporting, scanning
 from django_nobroker.reports import summaries
 from tests.support.admin.users import staff
 from tests.support.failures import bury, wrapped
@@ -44,7 +44,7 @@ class ExportTests(TestCase):
         self.assertContains(question, "Export 2 jobs?")
         self.assertContains(question, "named jobs-incomplete.json")
 
-    @mock.patch.object(filters, "READ_SECONDS", -3600)
+    @mock.patch.object(scanning, "READ_SECONDS", -3600)
     @mock.patch.object(summaries, "CHUNK", 50)
     def test_export_has_no_time_limit(self):
         dead(120)
@@ -53,7 +53,7 @@ class ExportTests(TestCase):
             with self.subTest(query):
                 self.assertEqual(self.exported_list(query), (120, True))
 
-    @mock.patch.object(filters, "LOOKED_THROUGH", 2)
+    @mock.patch.object(scanning, "LOOKED_THROUGH", 2)
     def test_export_is_incomplete_if_its_filter_covered_only_the_newest_jobs(self):
         dead(3)
         self.assertEqual(self.exported_list("queue=emails"), (2, False))

@@ -7,7 +7,7 @@ from django.test import TestCase
 from django.urls import reverse
 
 from django_nobroker import Queue, transitions
-from django_nobroker.admin.changelist import filters
+from django_nobroker.admin.changelist import scanning
 from django_nobroker.models import Job
 from tests.support.admin.failures import FAILING, fail
 from tests.support.admin.users import staff
@@ -60,13 +60,13 @@ class FailingTests(TestCase):
         jobs = fail(2)
         bring_forward(jobs[0])
         Queue("emails").enqueue_many(range(9))
-        with mock.patch.object(filters, "LOOKED_THROUGH", 3):
+        with mock.patch.object(scanning, "LOOKED_THROUGH", 3):
             self.assertEqual(self.listed(), {job.pk for job in jobs})
             self.assertNotContains(self.client.get(FAILING), "were searched")
 
     def test_page_says_when_the_search_was_limited(self):
         fail(5)
-        with mock.patch.object(filters, "LOOKED_THROUGH", 3):
+        with mock.patch.object(scanning, "LOOKED_THROUGH", 3):
             page = self.client.get(FAILING)
             self.assertContains(page, "Only the newest 3 scheduled jobs and failed attempts")
             self.assertEqual(page.context["groups"][0].count, 3)

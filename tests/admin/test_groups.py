@@ -7,7 +7,7 @@ from django.contrib.auth.models import User
 from django.test import TestCase
 from django.urls import reverse
 
-from django_nobroker.admin.changelist import filters, groups
+from django_nobroker.admin.changelist import groups, scanning
 from tests.support.admin.actions import URL
 from tests.support.admin.users import staff
 from tests.support.admin_pages import BAR_QUERIES
@@ -91,7 +91,7 @@ class GroupTests(TestCase):
             self.assertEqual(self.groups()[0].count, 3)
             self.assertEqual(self.groups(depth="all")[0].count, 5)
 
-    @mock.patch.object(filters, "LOOKED_THROUGH", 3)
+    @mock.patch.object(scanning, "LOOKED_THROUGH", 3)
     def test_list_of_a_group_covers_as_many_jobs_as_the_page(self):
         dead(5)
         [group] = self.groups()

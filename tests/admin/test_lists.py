@@ -1,5 +1,6 @@
 """The lists of jobs: what they show, find and leave out, and how little they read for it."""
 
+import re
 from unittest import mock
 
 from django.contrib.auth.models import User
@@ -9,7 +10,7 @@ from django.test.utils import CaptureQueriesContext
 from django.urls import reverse
 
 from django_nobroker import Queue
-from django_nobroker.admin.changelist import filters
+from django_nobroker.admin.changelist import scanning
 from django_nobroker.models import Job
 from tests.support.admin.users import staff
 from tests.support.admin_pages import BAR_QUERIES
@@ -97,7 +98,7 @@ class DeadLetterTests(ListCase):
 class SearchTests(ListCase):
     def test_search_finds_ids_keys_and_subjects(self):
         [job] = dead(job_id="order-7", subject="shop.order:7")
-        dead(job_id="order-70", subject="shop.order:70")
+        dead(job_id="order-70", subject="shop.order:7b")
         for url in (LETTERS, JOBS):
             for word in (job.pk, "order-7", "shop.order:7", " order-7 "):
                 with self.subTest(url=url, word=word):
@@ -146,17 +147,20 @@ class MaskedSearchTests(ListCase):
         for word in ("hunter", "hunted"):
             with CaptureQueriesContext(connection) as queries:
                 self.assertEqual(self.listed(JOBS, q=word), [])
-            ours = [one["sql"] for one in queries if "payload_text" in one["sql"]]
-            sent.append(ours)
+            columns = [connection.ops.quote_name(name) for name in ("payload", "last_error")]
+            ours = [one["sql"] for one in queries if any(name in one["sql"] for name in columns)]
+            self.assertTrue(ours)
+            # Without the name of a server-side cursor.
+            sent.append([one.partition("SELECT")[2] for one in ours])
         self.assertEqual(*sent)
 
-    @mock.patch.multiple(filters, MASKED=2, MOST_MASKED=3)
+    @mock.patch.multiple(scanning, MASKED=2, MOST_MASKED=3)
     def test_search_is_bounded_and_says_so(self):
         ids = [job.pk for job in Queue().enqueue_many(["pear"] * 4)][::-1]
         for query, most in (({}, 2), ({"depth": "all"}, 3)):
             self.assertEqual(self.listed(JOBS, q="pear", **query), ids[:most])
             page = self.client.get(JOBS, {"q": "pear", **query})
-            self.assertContains(page, f"Only the newest {most} jobs were searched.")
+            self.assertContains(page, f"Only the newest {most} jobs were searched in full.")
             self.assertContains(page, "Search all jobs", count=0 if query else 1)
         self.assertEqual(self.listed(JOBS, q=ids[-1]), [ids[-1]])
 
@@ -204,7 +208,7 @@ class SecretTests(ListCase):
 class DepthTests(ListCase):
     def test_filter_scans_only_the_newest_jobs_and_says_so(self):
         old, *_, new = dead(5)
-        with mock.patch.object(filters, "LOOKED_THROUGH", 3):
+        with mock.patch.object(scanning, "LOOKED_THROUGH", 3):
             response = self.client.get(LETTERS, {"queue": "emails"})
             self.assertContains(response, "Only the newest 3 jobs were searched.")
             self.assertEqual(response.context["cl"].result_count, 3)
@@ -222,17 +226,17 @@ class DepthTests(ListCase):
                     "UPDATE nobroker_job SET finished_at = %s WHERE id = %s",
                     [f"2030-06-01 12:30:0{second}.000", job.pk],
                 )
-        with mock.patch.object(filters, "LOOKED_THROUGH", 3):
+        with mock.patch.object(scanning, "LOOKED_THROUGH", 3):
             self.assertEqual(len(self.listed(LETTERS, queue="emails")), 3)
 
     def test_no_note_is_shown_when_nothing_is_omitted(self):
         dead(3)
-        with mock.patch.object(filters, "LOOKED_THROUGH", 3):
+        with mock.patch.object(scanning, "LOOKED_THROUGH", 3):
             self.assertNotContains(self.client.get(LETTERS, {"queue": "emails"}), "were searched")
 
     def test_list_never_counts_all_jobs(self):
         Queue().enqueue_many(range(9))
-        with mock.patch.object(filters, "LOOKED_THROUGH", 4):
+        with mock.patch.object(scanning, "LOOKED_THROUGH", 4):
             for query in ({}, {"state": "ready"}, {"queue": "default"}):
                 with self.subTest(query=query):
                     self.assertEqual(len(self.listed(JOBS, **query)), 4)
@@ -282,10 +286,8 @@ class CostTests(ListCase):
         dead(3, payload_text='"' + "x" * 100_000 + '"', last_error="y" * 100_000)
         with CaptureQueriesContext(connection) as queries:
             self.assertLess(len(self.client.get(LETTERS).content), 50_000)
-        columns = [q["sql"].partition(" FROM ")[0] for q in queries]
-        for name in ("payload", "last_error", "result"):
-            plain = connection.ops.quote_name(name)
-            found = [
-                each for each in columns if f"{plain}," in each and "SUBSTR" not in each.upper()
-            ]
-            self.assertEqual(found, [])
+        # The columns that are selected as they are, rather than inside an expression.
+        plain = r"(?:SELECT|,) .nobroker_job.\..(\w+).(?=,| AS | FROM )"
+        columns = {name for one in queries for name in re.findall(plain, one["sql"])}
+        self.assertIn("max_attempts", columns)
+        self.assertEqual(columns & {"payload", "last_error", "result"}, set())

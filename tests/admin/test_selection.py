@@ -10,7 +10,7 @@ from django.urls import reverse
 
 from django_nobroker import task
 from django_nobroker.admin import dead_letters
-from django_nobroker.admin.changelist import filters, groups
+from django_nobroker.admin.changelist import filters, groups, scanning
 from django_nobroker.clock import Ahead
 from django_nobroker.models import DeadLetter, Job
 from django_nobroker.reports import causes, summaries
@@ -111,7 +111,7 @@ class SelectionTests(PageTestCase):
         self.assertEqual(after.wsgi_request.GET, page.wsgi_request.GET)
         self.assert_retried(self.down[1:])
 
-    @mock.patch.object(filters, "READ_SECONDS", -1)
+    @mock.patch.object(scanning, "READ_SECONDS", -1)
     @mock.patch.object(summaries, "CHUNK", 2)
     def test_row_of_a_limited_search_of_retries_changes_what_it_counts(self):
         Job.objects.update(state="ready", finished_at=None, available_at=Ahead(3600))
@@ -119,7 +119,7 @@ class SelectionTests(PageTestCase):
         self.confirm(self.press(self.client.get(RETRIES, {"q": "down"}), "Run all now"))
         self.assert_retried(self.down[1:])
 
-    @mock.patch.object(filters, "READ_SECONDS", -1)
+    @mock.patch.object(scanning, "READ_SECONDS", -1)
     @mock.patch.object(summaries, "CHUNK", 2)
     def test_full_scan_says_that_its_time_is_up_and_an_action_goes_on(self):
         for url, query in ((CAUSES, {}), (CAUSES, {"q": "down"}), (LETTERS, {"q": "down"})):
@@ -143,7 +143,7 @@ class SelectionTests(PageTestCase):
         self.confirm(self.press(self.client.get(CAUSES, {"q": pk}), "Retry all"))
         self.assert_retried(jobs)
 
-    @mock.patch.object(filters, "LOOKED_THROUGH", 3)
+    @mock.patch.object(scanning, "LOOKED_THROUGH", 3)
     def test_group_of_a_search_for_an_id_lists_what_it_counts(self):
         job = bury(wrapped, "down", pk=self.unpaid.pk + 5000)
         bury(wrapped, f"order {job.pk}")
@@ -229,7 +229,7 @@ class SelectionTests(PageTestCase):
                 self.assertEqual(self.listed(page), set())
 
     def test_invalid_filter_is_removed_with_a_message(self):
-        page = self.client.get(CAUSES, {"since": "soon"}, follow=True)
+        page = self.client.get(CAUSES, {"day": "soon"}, follow=True)
         self.assertContains(page, "one of them is invalid")
         self.assertEqual(self.client.get(CAUSES, {"payload_text__contains": "a"}).status_code, 400)
 

@@ -3,7 +3,7 @@
 from django.apps import apps
 from django.test import SimpleTestCase
 
-from django_nobroker.admin.changelist import filters
+from django_nobroker.admin.changelist import scanning
 
 from .pages import DOCS, page, pages
 
@@ -20,7 +20,7 @@ class AdminPageTests(SimpleTestCase):
         self.assertEqual(set(page(PAGE).first_cells), {*own, "nobroker.view_job"})
 
     def test_page_states_the_scan_limit(self):
-        self.assertIn(f"the newest {filters.LOOKED_THROUGH:,} jobs", page(PAGE).text)
+        self.assertIn(f"the newest {scanning.LOOKED_THROUGH:,} jobs", page(PAGE).text)
 
     def test_every_screenshot_is_shown(self):
         shown = {(one.path.parent / link).resolve() for one in pages() for link in one.links}

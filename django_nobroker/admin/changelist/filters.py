@@ -1,12 +1,7 @@
-"""Changelist filters and search. No page reads a million rows to find a few.
-
-Indexed lookups cover the whole table. All others scan only the newest rows, the scan window, and
-the page says so.
-"""
+"""The filters of the job lists."""
 
 from __future__ import annotations
 
-import json
 import re
 from collections import Counter
 from collections.abc import Iterable
@@ -18,8 +13,7 @@ from django.contrib.admin.options import IncorrectLookupParameters
 from django.contrib.admin.views.main import SEARCH_VAR
 from django.db import connections
 from django.db.models import CharField, Q, Value
-from django.db.models.functions import Coalesce, Lower
-from django.db.models.lookups import Contains
+from django.db.models.functions import Coalesce
 from django.http import HttpRequest
 from django.utils import timezone
 from django.utils.formats import date_format
@@ -28,16 +22,18 @@ from django.utils.translation import gettext_lazy
 
 from ... import conf, sql
 from ...exceptions import QueueError
-from ...models import Batch, BatchRecord, Job, JobQuerySet, Ticket
+from ...models import SETTLED, Batch, BatchRecord, DeadLetter, JobQuerySet, Ticket
 from ...models.batches import is_batch_id
 from ...models.job import has_subject
+from ...models.membership import Among
 from ...models.tickets import BATCH_PREFIX
-from ...reports import batches, causes, states
+from ...reports import batches, causes, search, states
 from ...reports.selection import parse_time
 from ...reports.states import Match
 from ...values.keys import whole_number_in
 from .. import databases
 from ..display.cells import breakable
+from .scanning import scan_limit
 
 # Choices come from the newest N jobs; the grouped view finds the others.
 SAMPLE_SIZE = 2000
@@ -48,23 +44,9 @@ BATCHES = 5
 # The queue, task and error class of some jobs.
 Names = set[tuple[str, str, str]]
 
-# Fetching this many scattered rows takes 0.1 s on MariaDB, and a third of that on PostgreSQL.
-LOOKED_THROUGH = 10_000
-# The query parameter that lifts the limit.
-DEPTH = "depth"
 # Marks the list of a row on the page of causes. It names the filters that the row added to those of
 # that page, separated by dots.
 ROW = "row"
-
-# A search by subject that has fewer matches than this goes on with their ids.
-MOST_FOUND = 1000
-# Longer payloads and errors are skipped: a few of them would dominate the search time.
-MOST_BYTES = 64 * 1024
-# Arguments and errors are masked before they are searched: those of N jobs, and in a full scan.
-MASKED = 1000
-MOST_MASKED = 20_000
-# A request stops reading errors after N seconds, which leaves time for its page or its action.
-READ_SECONDS = 5.0
 
 
 class JobFilter(SimpleListFilter):
@@ -344,31 +326,43 @@ class ByDay(JobFilter):
 class Since(JobFilter):
     """By the earliest time at which a job ended, in the time zone of the admin."""
 
-    title = gettext_lazy("failed since")
+    title = gettext_lazy("finished since")
+    title_if_dead = gettext_lazy("failed since")
     parameter_name = "since"
     by_index = True
     lookup = "finished_at__gte"
+
+    def __init__(self, request: HttpRequest, params: Any, model: Any, model_admin: Any) -> None:
+        if issubclass(model, DeadLetter):
+            self.title = self.title_if_dead
+        super().__init__(request, params, model, model_admin)
 
     def value(self) -> str | None:
         # The form also submits the field that is left empty.
         return super().value() or None
 
     def label(self, name: str) -> str:
-        try:
-            return f"{timezone.localtime(parse_time(name)):%Y-%m-%d %H:%M:%S}".removesuffix(":00")
-        except QueueError:
+        if (time := local_time(name)) is None:
             return name
+        text = f"{time:%Y-%m-%d %H:%M:%S}".removesuffix(":00")
+        # At the end of daylight saving time, an hour occurs twice.
+        is_ambiguous = time.replace(fold=0).utcoffset() != time.replace(fold=1).utcoffset()
+        return f"{text} {time.tzname()}" if is_ambiguous else text
 
     def queryset(self, request: HttpRequest, queryset: Any) -> Any:
         if (chosen := self.value()) is None:
             return queryset
-        return queryset.filter(**{self.lookup: _time(chosen)})
+        if (time := local_time(chosen)) is None:
+            # The toolbar explains it. Ignoring the filter would let an action reach all jobs.
+            return queryset.filter(Among([]))
+        return queryset.filter(states.stored_as(SETTLED), **{self.lookup: time})
 
 
 class Before(Since):
     """By a time before which a job ended."""
 
-    title = gettext_lazy("failed before")
+    title = gettext_lazy("finished before")
+    title_if_dead = gettext_lazy("failed before")
     parameter_name = "before"
     lookup = "finished_at__lt"
 
@@ -376,7 +370,7 @@ class Before(Since):
 class SearchedFrom(Since):
     """By the oldest job that a page of causes has searched, given as "ID" or "ID_finish time"."""
 
-    title = gettext_lazy("searched back to")
+    title = title_if_dead = gettext_lazy("searched back to")
     parameter_name = "searched_from"
 
     def label(self, name: str) -> str:
@@ -387,10 +381,11 @@ class SearchedFrom(Since):
         pk, _separator, end = (self.value() or "").partition("_")
         searched = Q(pk__gte=_job_id(pk))
         if end:
-            time = _time(end)
+            if (time := local_time(end)) is None:
+                raise IncorrectLookupParameters
             searched = Q(finished_at__gte=time) & (Q(finished_at__gt=time) | searched)
-        if word := search_word(request.GET.get(SEARCH_VAR, "")):
-            searched |= named(queryset.db, word)
+        if word := search.cleaned(request.GET.get(SEARCH_VAR, "")):
+            searched |= search.named(queryset.db, word)
         return queryset.filter(searched)
 
 
@@ -410,11 +405,17 @@ LINKED = (
 )
 
 
-def _time(text: str) -> datetime:
+def local_time(text: str) -> datetime | None:
+    """Return the value of a time filter in the current time zone, or None if it is invalid."""
     try:
-        return parse_time(text)
+        return timezone.localtime(parse_time(text))
     except QueueError:
-        raise IncorrectLookupParameters from None
+        return None
+
+
+def is_by_time_alone(request: HttpRequest) -> bool:
+    """Return whether a request selects by finish time, across all final states."""
+    return "state" not in request.GET and any(map(request.GET.get, ("since", "before")))
 
 
 def _day(text: str) -> date:
@@ -436,68 +437,3 @@ def _newest_names(request: HttpRequest, pages: Any) -> Names:
             jobs.values_list("queue", "task", "error_class")[:SAMPLE_SIZE]
         )
     return kept[pages.opts.model_name]
-
-
-def is_full_scan(request: HttpRequest) -> bool:
-    """Return whether the request asks for a full scan."""
-    return request.GET.get(DEPTH) == "all"
-
-
-def scan_limit(request: HttpRequest) -> int | None:
-    """Return the scan limit in rows, or None for no limit."""
-    return None if is_full_scan(request) else LOOKED_THROUGH
-
-
-def newest(jobs: JobQuerySet, most: int) -> Q | None:
-    """Return the condition for the newest `most` of ordered jobs; None if there are no more."""
-    ordering = [str(name) for name in jobs.query.order_by]
-    name = ordering[0].removeprefix("-")
-    after: list[Any] = list(jobs.values_list(name, "pk")[most : most + 1])
-    if not after:
-        return None
-    [(value, pk)] = after
-    if name != "finished_at":
-        return Q(pk__gt=pk)
-    # The range uses the index; the rest breaks ties by id.
-    return Q(finished_at__gte=value) & (Q(finished_at__gt=value) | Q(pk__gt=pk))
-
-
-def search_word(query: str) -> str:
-    """Return the text of the search box as it is searched for."""
-    return query.strip().replace("\0", "")
-
-
-def named(alias: str, word: str) -> Q:
-    """Return the condition for jobs with this number, key or subject, each found by an index."""
-    about = list(Job.objects.using(alias).about(word).values_list("pk", flat=True)[:MOST_FOUND])
-    ids = list(sql.with_key_anywhere(connections[alias], word).values_list("pk", flat=True))
-    if (pk := whole_number_in(word)) is not None:
-        ids.append(pk)
-    return Q(pk__in=ids + about) if len(about) < MOST_FOUND else Q(pk__in=ids) | has_subject(word)
-
-
-def with_text(jobs: JobQuerySet, word: str, *, sees_secrets: bool) -> Q:
-    """Return the condition for those jobs whose error class, error or payload contains `word`.
-
-    Errors and payloads require `sees_secrets`: other users could guess secrets letter by letter.
-    """
-    found = _contains("error_class", word)
-    if sees_secrets:
-        found |= _short("last_error") & _contains("last_error", word)
-        # Also try the JSON form, in which non-ASCII characters are escaped.
-        for form in {word, json.dumps(word)[1:-1]}:
-            found |= _short("payload_text") & _contains("payload_text", form)
-    sizes = {f"{name}_bytes": sql.Bytes(name) for name in ("last_error", "payload_text")}
-    matches = jobs.alias(**sizes).filter(found).values_list("pk", flat=True)
-    # A subquery only for a full scan: combined with `named`, it makes MariaDB read every job.
-    ids = list(matches[: LOOKED_THROUGH + 1])
-    return Q(pk__in=ids if len(ids) <= LOOKED_THROUGH else matches.order_by())
-
-
-def _contains(name: str, word: str) -> Q:
-    # Not icontains: MySQL compares these columns byte for byte.
-    return Q(Contains(Lower(name), Lower(Value(word))))
-
-
-def _short(name: str) -> Q:
-    return Q(**{f"{name}_bytes__lte": MOST_BYTES})

@@ -40,8 +40,9 @@ from ..detail import base
 from ..display import cells
 from ..display.charts import sparkline
 from ..operations import CANCEL, DISCARD, RETRY, RUN_NOW
-from . import filters
-from .filters import DEPTH, ROW
+from . import filters, scanning
+from .filters import ROW
+from .scanning import DEPTH
 
 if TYPE_CHECKING:
     from .lists import JobListAdmin
@@ -193,15 +194,15 @@ def dead_view(pages: JobListAdmin, request: HttpRequest) -> HttpResponse:
         return redirect(request.path)
     dead = cl.get_queryset(request)
     whole = dead.order_by().aggregate(count=Count("pk"))["count"]
-    is_cut = whole > MOST_LETTERS and not filters.is_full_scan(request)
-    if is_cut and (condition := filters.newest(dead, MOST_LETTERS)):
+    is_cut = whole > MOST_LETTERS and not scanning.is_full_scan(request)
+    if is_cut and (condition := scanning.newest(dead, MOST_LETTERS)):
         dead = dead.filter(condition)
     groups, bounds = grouped(dead), {}
     if groups and (is_cut or cl.is_cut or cl.most_read):
         first = min(group.first for group in groups)
         bounds = _bounds(*(cl.oldest_read or (first, 0)))
     # Otherwise the list of a group, and its actions, would cover fewer jobs than this page.
-    needs_full_scan = cl.root_queryset[filters.LOOKED_THROUGH :].exists()
+    needs_full_scan = cl.root_queryset[scanning.LOOKED_THROUGH :].exists()
     context = {
         "title": _("Dead letters by cause"),
         "is_dead_letters": True,
@@ -229,7 +230,7 @@ def failing_view(pages: JobListAdmin, request: HttpRequest) -> HttpResponse:
         "whole": whole,
         "whole_in_digits": number(whole),
         "is_cut": cl.is_cut,
-        "looked_through": number(filters.LOOKED_THROUGH),
+        "looked_through": number(scanning.LOOKED_THROUGH),
         "buttons": [(RUN_NOW, _("Run all now")), (CANCEL, _("Cancel all"))],
         "state": Status.RETRYING.value,
     }

@@ -27,20 +27,21 @@ from django.utils.translation import gettext_lazy as _
 from ...clock import monotonic
 from ...models import SETTLED, Job
 from ...models.membership import Among
-from ...reports import blocking, causes
+from ...reports import blocking, causes, search
 from ...reports.access import may
 from ...reports.figures import Moment, number
 from ...reports.states import FAILING, Status
-from ...reports.summaries import summarized, with_shown_text
+from ...reports.summaries import summarized
 from ...values.keys import whole_number_in
 from ..detail import base
 from ..display import cells
 from ..operations import CANCEL, DISCARD, RETRY
 from ..pages import BaseAdmin, sees_secrets
 from ..subjects import subject_url
-from . import filters
+from . import filters, scanning
 from .actions import Sample, plan_in
-from .filters import DEPTH, ROW, JobFilter
+from .filters import ROW, JobFilter
+from .scanning import DEPTH
 from .toolbar import Toolbar
 
 
@@ -88,10 +89,10 @@ class JobListAdmin(BaseAdmin):
         """Return the help text of the search box."""
         if sees_secrets(request):
             return gettext(
-                "Search by exact ID, job key or subject, or by text in the payload or error."
+                "Search by ID, job key, subject or task, or by text in the payload or error."
             )
         return gettext(
-            "Search by exact ID, job key or subject, or by text in the arguments or error."
+            "Search by ID, job key, subject or task, or by text in the arguments or error."
         )
 
     def get_search_results(
@@ -188,9 +189,10 @@ class JobList(ChangeList):
 
     # Whether the scan limit was reached.
     is_cut = False
-    # The limit that a search of masked texts has reached, if any.
+    # If a search stopped early, one of these is the number of newest jobs that it read; else 0.
+    # For a user without `unmask_job`, older jobs' arguments and errors may not have been searched.
     most_masked = 0
-    # How many jobs had their tracebacks searched for a user who sees secrets, if not all.
+    # For other users, the database has searched those, and only wrapped errors may be missed.
     most_read = 0
     # The finish time and the ID of the oldest job whose text was searched.
     oldest_read: tuple[Any, int] | None = None
@@ -209,7 +211,7 @@ class JobList(ChangeList):
         if self._found is None:
             # An export must find the jobs that its question counted, however long that takes.
             is_export = request.POST.get("action") == "export"
-            self.until = math.inf if is_export else monotonic() + filters.READ_SECONDS
+            self.until = math.inf if is_export else monotonic() + scanning.READ_SECONDS
             found = super().get_queryset(request, exclude_parameters)
             cause = next((one for one in self._filters() if isinstance(one, filters.ByCause)), None)
             if self._word:
@@ -288,7 +290,7 @@ class JobList(ChangeList):
         """The result count and the scan limit, formatted for display."""
         counts = {
             "count": self.result_count,
-            "looked_through": self.most_masked or filters.LOOKED_THROUGH,
+            "looked_through": self.most_masked or scanning.LOOKED_THROUGH,
         }
         if self.sample:
             counts |= {"read": self.sample.read, "about": self.sample.estimate(self.result_count)}
@@ -307,8 +309,16 @@ class JobList(ChangeList):
         return [(title, text, self.get_query_string({name: None})) for title, text, name in found]
 
     @property
+    def searches_attempts(self) -> bool:
+        """Whether a search covers earlier attempts.
+
+        It doesn't in lists that have causes, whose buttons act on jobs by their last error.
+        """
+        return not self.toolbar.causes_url
+
+    @property
     def _word(self) -> str:
-        return filters.search_word(self.query)
+        return search.cleaned(self.query)
 
     def _is_about_one_thing(self) -> bool:
         """Return whether a filter selects the jobs of one subject, batch or dependency."""
@@ -331,8 +341,10 @@ class JobList(ChangeList):
         if (self.most_read or self.most_masked) and _is_grouped(request):
             # The rows of this page cover only the jobs that were searched in full.
             near = near.filter(Among(read))
-        matches = filters.named(found.db, word)
-        matches |= filters.with_text(near, word, sees_secrets=sees_secrets(request))
+        matches = search.named(found.db, word)
+        matches |= search.with_stored_text(
+            near, word, with_secrets=sees_secrets(request), with_attempts=self.searches_attempts
+        )
         return found.filter(matches | Q(Among(filter(read.get, read))))
 
     def _read_texts(self, request: HttpRequest, jobs: Any, word: str) -> dict[int, bool | None]:
@@ -341,39 +353,48 @@ class JobList(ChangeList):
         The database can neither read a traceback nor ignore the case of letters in escaped JSON.
         """
         # A row must search as its page did, even if its link lifts the scan limit.
-        is_full = filters.is_full_scan(request) and DEPTH not in request.GET.get(ROW, "").split(".")
+        is_full = scanning.is_full_scan(request) and DEPTH not in request.GET.get(ROW, "").split(
+            "."
+        )
         # A shorter number is more likely to be a status or an errno.
         if (pk := whole_number_in(word) or 0) >= 1000 and not is_full:
             self.is_id_search = self.root_queryset.filter(pk=pk).exists()
         most = self._most_searched(request)
         ends = dict(jobs.values_list("pk", "finished_at")[: most + 1])
         # Leave time for a sample of the causes.
-        spare = filters.READ_SECONDS / 4 if _is_grouped(request) or "cause" in self.params else 0
-        read = with_shown_text(
+        spare = scanning.READ_SECONDS / 4 if _is_grouped(request) or "cause" in self.params else 0
+        ids = list(ends)[:most]
+        if self.searches_attempts and len(ends) > most:
+            # Few jobs have failed, so their errors can be searched further back.
+            failed = jobs.filter(search.has_attempt()).values_list("pk", flat=True)[:most]
+            ids = list(dict.fromkeys([*ids, *failed]))
+        read = search.with_shown_text(
             jobs.db,
-            ends,
+            ids,
             word,
-            most,
+            len(ids),
+            with_attempts=self.searches_attempts,
             with_secrets=sees_secrets(request),
             with_tracebacks=not self.is_id_search,
             until=self.until - spare,
         )
-        if len(read) < len(ends) and sees_secrets(request):
-            self.most_read = len(read)
-        elif len(read) < len(ends):
-            self.is_cut, self.most_masked = True, len(read)
+        covered = min(len(read), most)
+        if covered < len(ends) and sees_secrets(request):
+            self.most_read = covered
+        elif covered < len(ends):
+            self.is_cut, self.most_masked = True, covered
         if _is_grouped(request):
             self.oldest_read = min(((ends[pk], pk) for pk in read), default=None)
         return read
 
     def _most_searched(self, request: HttpRequest) -> int:
         """Return how many jobs a search reads as they are shown."""
-        if filters.is_full_scan(request):
-            return filters.MOST_MASKED
+        if scanning.is_full_scan(request):
+            return scanning.MOST_MASKED
         if self.params.get("state") in (Status.RETRYING, FAILING):
             # Search every listed retry, so that a row's action finds only the jobs it counts.
-            return filters.LOOKED_THROUGH
-        return causes.SAMPLE if self.model_admin.counts_all else filters.MASKED
+            return scanning.LOOKED_THROUGH
+        return causes.SAMPLE if self.model_admin.counts_all else scanning.MASKED
 
     def _with_cause(self, request: HttpRequest, found: Any, cause: filters.ByCause) -> Any:
         """Keep the jobs that have the cause, of a sample or of those in an action's next step."""
@@ -389,7 +410,7 @@ class JobList(ChangeList):
             ids = list(left.values_list("pk", flat=True)[: causes.SAMPLE + 1])
         else:
             ids = causes.shuffled(found.order_by().values_list("pk", flat=True))
-            most = most if is_whole_list and not filters.is_full_scan(request) else None
+            most = most if is_whole_list and not scanning.is_full_scan(request) else None
         read = cause.select(found.db, ids, most, self.until)
         if len(read) < len(ids):
             self.sample = Sample(found, len(ids), len(read), max(read))
@@ -400,12 +421,14 @@ class JobList(ChangeList):
         if plan := plan_in(request):
             # The window may have moved since the user saw the list.
             return plan.narrowed(found)
-        if filters.is_full_scan(request) or self._is_about_one_thing():
+        if scanning.is_full_scan(request) or self._is_about_one_thing():
             return found
         scope: Any = self.root_queryset
         for spec in self._filters():
             scope = spec.queryset(request, scope) if spec.by_index else scope
-        condition = filters.newest(scope.order_by(*found.query.order_by), filters.LOOKED_THROUGH)
+        is_mixed = filters.is_by_time_alone(request) and not self.model_admin.counts_all
+        newest = scanning.newest_finished if is_mixed else scanning.newest
+        condition = newest(scope.order_by(*found.query.order_by), scanning.LOOKED_THROUGH)
         self.is_cut = condition is not None or any(spec.is_cut for spec in self._filters())
         return found.filter(condition) if condition is not None else found
 

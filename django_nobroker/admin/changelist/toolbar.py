@@ -8,9 +8,10 @@ from typing import Any, NamedTuple
 from django.utils import timezone
 from django.utils.translation import gettext as _
 
-from ...models import DeadLetter
+from ...models import SETTLED, DeadLetter
+from ...reports.selection import is_empty_range
 from ...reports.states import FAILING, STATUS_FILTERS, Status
-from .filters import ROW, ByQueue, ByState, ByTask, Since
+from .filters import ROW, ByQueue, ByState, ByTask, local_time
 
 
 class Toolbar(NamedTuple):
@@ -57,12 +58,33 @@ class Toolbar(NamedTuple):
     @property
     def period(self) -> dict[str, str]:
         """The values of `since` and `before` in local time, as their fields require."""
-        specs = (spec for spec in self.cl.filter_specs if isinstance(spec, Since))
         return {
-            spec.parameter_name: spec.label(value).replace(" ", "T")
-            for spec in specs
-            if (value := spec.value())
+            name: f"{time:%Y-%m-%dT%H:%M:%S}".removesuffix(":00")
+            for name, text in self._times.items()
+            if (time := local_time(text))
         }
+
+    @property
+    def has_finish_times(self) -> bool:
+        """Whether the selected state has jobs that the time filter can match."""
+        return self.cl.params.get("state") in (None, *SETTLED)
+
+    @property
+    def time_problem(self) -> str:
+        """Why the time filter cannot match any job, or ""."""
+        times = self._times
+        for text in times.values():
+            if local_time(text) is None:
+                return _("“%s” is not a time such as 2026-01-31 03:15.") % text[:80]
+        if is_empty_range(times.get("since"), times.get("before")):
+            return _("The time range is empty: its start must be earlier than its end.")
+        if times and not self.has_finish_times:
+            return _("Jobs in this state have no finish time. Remove the time filter to see them.")
+        return ""
+
+    @property
+    def _times(self) -> dict[str, str]:
+        return {name: text for name in ("since", "before") if (text := self.cl.params.get(name))}
 
     @property
     def chips(self) -> list[Any]:

@@ -33,7 +33,8 @@ from ...reports.summaries import MAX_FETCHED, crash_note
 from ...reports.tracebacks import without_worker_frames
 from ...values.failures import MAX_TRACEBACK
 from ...values.keys import whole_number_in
-from ..changelist.filters import ROW, scan_limit
+from ..changelist.filters import ROW
+from ..changelist.scanning import scan_limit
 from ..display import cells, graphs
 from ..operations import RETRY, RUN_NOW
 from ..pages import sees_secrets

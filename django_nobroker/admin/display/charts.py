@@ -9,10 +9,11 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Iterator, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 from django.utils.html import format_html, format_html_join
 from django.utils.safestring import SafeString
+from django.utils.translation import gettext as _
 
 from ...reports import figures
 
@@ -23,6 +24,8 @@ HEIGHT = 100
 STEP = 10
 # Number of labels on the time axis.
 TICKS = 4
+# A value is an outlier if it is over N times as large as the 90th percentile of its series.
+OUTLIER = 10
 
 
 @dataclass(frozen=True, slots=True)
@@ -62,8 +65,10 @@ def sparkline(values: Sequence[float], label: str) -> SafeString:
     )
 
 
-def bars(title: str, labels: Sequence[str], series: Sequence[Series]) -> Chart:
-    """Return a stacked bar chart of counts, one bar per label."""
+def bars(
+    title: str, labels: Sequence[str], series: Sequence[Series], urls: Sequence[str] = ()
+) -> Chart:
+    """Return a stacked bar chart of counts, one bar per label. `urls` make the bars links."""
     below = [0.0] * len(labels)
     stacked = []
     for one in series:
@@ -72,15 +77,30 @@ def bars(title: str, labels: Sequence[str], series: Sequence[Series]) -> Chart:
         below = [base + value for base, value in zip(below, values, strict=True)]
     top = _round_up(max(below, default=0.0))
     paths = [_bars(base, values, HEIGHT / top, HEIGHT, STEP) for base, values in stacked]
-    return _chart(title, labels, series, paths, top, figures.number)
+    return _chart(title, labels, series, paths, top, figures.number, urls)
 
 
-def steps(title: str, labels: Sequence[str], series: Sequence[Series]) -> Chart:
-    """Return a step chart of durations in seconds, one line per series."""
-    known = [value for one in series for value in one.values if value is not None]
-    top = _round_up(max(known, default=0.0))
+def steps(
+    title: str, labels: Sequence[str], series: Sequence[Series], urls: Sequence[str] = ()
+) -> Chart:
+    """Return a step chart of durations in seconds, one line per series.
+
+    Outliers are cut off at the top, or they would flatten the rest of the chart.
+    """
+    known = [sorted(filter(None, one.values)) or [0.0] for one in series]
+    top = _round_up(max(map(_highest_drawn, known)))
     paths = [" ".join(_line(one.values, HEIGHT / top)) for one in series]
-    return _chart(title, labels, series, paths, top, figures.duration)
+    chart = _chart(title, labels, series, paths, top, figures.duration, urls)
+    if _round_up(peak := max(values[-1] for values in known) or top) <= top:
+        return chart
+    params = {"top": chart.top, "peak": figures.duration(peak)}
+    return replace(chart, top=_("%(top)s (a peak of %(peak)s is cut off)") % params)
+
+
+def _highest_drawn(values: Sequence[float]) -> float:
+    """Return the largest of sorted values, or a lower limit at which outliers still stand out."""
+    limit = OUTLIER * values[(len(values) - 1) * 9 // 10]
+    return min(values[-1], 1.5 * max(value for value in values if value <= limit))
 
 
 def _chart(
@@ -90,16 +110,19 @@ def _chart(
     paths: Sequence[str],
     top: float,
     format_value: Callable[[float], str],
+    urls: Sequence[str],
 ) -> Chart:
     """Return a chart of these paths, with a tooltip of values for each label."""
     tooltips = []
     for place, label in enumerate(labels):
         values = [(one.name, one.values[place]) for one in series]
         words = [f"{name} {format_value(value)}" for name, value in values if value is not None]
-        tooltips.append((place * STEP, STEP, HEIGHT, f"{label}: {', '.join(words) or '–'}"))
+        text = f"{label}: {', '.join(words) or '–'}"
+        tooltips.append(_column(place, text, urls[place] if urls else ""))
     drawing = format_html(
-        '<svg class="nobroker-chart" role="img" viewBox="0 0 {} {}" preserveAspectRatio="none">'
+        '<svg class="nobroker-chart" role="{}" viewBox="0 0 {} {}" preserveAspectRatio="none">'
         "<title>{}</title>{}{}</svg>",
+        "group" if urls else "img",
         max(1, len(labels)) * STEP,
         HEIGHT,
         title,
@@ -108,12 +131,20 @@ def _chart(
             '<path class="nobroker-{}" d="{}"/>',
             ((one.style, path) for one, path in zip(series, paths, strict=True)),
         ),
-        format_html_join(
-            "", '<rect x="{}" width="{}" height="{}"><title>{}</title></rect>', tooltips
-        ),
+        format_html_join("", "{}", zip(tooltips)),
     )
-    ticks = labels[:: max(1, len(labels) // TICKS)][:TICKS]
+    count = min(TICKS, len(labels))
+    ticks = [labels[len(labels) * tick // count] for tick in range(count)]
     return Chart(title, drawing, format_value(top), series, ticks)
+
+
+def _column(place: int, text: str, url: str) -> SafeString:
+    """Return the area that shows a tooltip, as a link if there is a URL."""
+    rect = '<rect x="{}" width="{}" height="{}"><title>{}</title></rect>'
+    area = format_html(rect, place * STEP, STEP, HEIGHT, text)
+    # No tab stops: the table below the charts has the same links.
+    link = '<a href="{}" aria-label="{}" tabindex="-1">{}</a>'
+    return format_html(link, url, text, area) if url else area
 
 
 def _bars(
@@ -133,7 +164,7 @@ def _line(values: Sequence[float | None], scale: float) -> Iterator[str]:
     before: float | None = None
     for place, value in enumerate(values):
         if value is not None:
-            y = f"{HEIGHT - value * scale:.1f}"
+            y = f"{max(0.0, HEIGHT - value * scale):.1f}"
             yield f"M{place * STEP} {y}h{STEP}" if before is None else f"V{y}h{STEP}"
         before = value
 

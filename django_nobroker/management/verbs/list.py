@@ -13,7 +13,9 @@ from django_nobroker.management.selecting import (
     select,
     warn_of_unknown,
 )
-from django_nobroker.reports.selection import has_more, listed
+from django_nobroker.models import SETTLED
+from django_nobroker.reports import search
+from django_nobroker.reports.selection import check_search, has_more, listed
 
 HEADER = ("id", "state", "queue", "task", "arguments", "attempts", "created at", "key", "error")
 
@@ -22,18 +24,34 @@ class Command(Verb):
     """Select, print."""
 
     help = (
-        "Lists jobs, newest first. With --state done, dead or cancelled, they are ordered by "
-        "finish time."
+        "Lists jobs, newest first. With --state done, dead or cancelled, or with --since or "
+        "--before, they are ordered by finish time."
     )
 
     def add_options(self, parser: ArgumentParser) -> None:
         add_state(parser)
         add_filters(parser)
+        add = parser.add_argument
+        add(
+            "--search",
+            metavar="TEXT",
+            help="Only jobs with this ID, key, subject or task name, or with this text in the "
+            "arguments or in the error of any attempt.",
+        )
+        add("--since", metavar="TIME", help="Only jobs that finished since, say, 2026-01-31T03:15.")
+        add("--before", metavar="TIME", help="Only jobs that finished before this time.")
         add_limit(parser, "jobs")
 
     def run(self, alias: str, options: dict[str, Any]) -> None:
         warn_of_unknown(self, alias, options["queue"])
-        jobs = select(self, alias, options, state=options["state"])
+        state, since, before = options["state"], options["since"], options["before"]
+        jobs = select(self, alias, options, state=state, since=since, before=before)
+        if (since or before) and state not in (None, *SETTLED):
+            self.warn(f"--since and --before compare the finish time, which no {state} job has.")
+        if options["search"] is not None:
+            check_search(word := search.cleaned(options["search"]))
+            with self.progress(jobs.count()) as show:
+                jobs = search.first_matches(jobs, word, options["limit"] + 1, show)
         self.print_table(HEADER, listed(jobs, options["limit"]), "No jobs match.", display)
         if has_more(jobs, options["limit"]):
             self.warn_of_more("jobs")

@@ -1,0 +1,166 @@
+"""The search of the admin and the commands, in three parts of increasing cost.
+
+`named` uses indexes, `with_stored_text` lets the database scan some jobs, and `with_shown_text`
+reads and masks them. Unless the user may see secrets, only the last one compares the search text
+with a payload or an error message. Otherwise a secret could be guessed letter by letter.
+"""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Callable, Iterable
+from typing import Any
+
+from django.apps import apps
+from django.db import connections
+from django.db.models import Count, OuterRef, Q, Subquery, Value
+from django.db.models.functions import Lower
+from django.db.models.lookups import Contains, EndsWith, Exact, IsNull
+
+from .. import conf, sql
+from ..models import Attempt, Job, JobQuerySet
+from ..models.membership import Among
+from ..values.keys import KEY_LENGTH, UNSTORABLE, whole_number_in
+from .errors import LastError
+from .summaries import attempt_errors, read_masked
+
+# Up to N matches by subject, or by stored text, are selected by their IDs.
+MOST_FOUND = 1000
+MOST_MATCHES = 10_000
+# Longer payloads and errors are skipped: a few of them would dominate the search time.
+MOST_BYTES = 64 * 1024
+# `first_matches` searches N jobs at a time.
+STEP = 1000
+
+
+def cleaned(text: str) -> str:
+    """Return a search text without outer spaces, or characters that a database would refuse."""
+    return UNSTORABLE.sub("", text).strip()
+
+
+def named(alias: str, word: str) -> Q:
+    """Return the condition for jobs with this ID, key or subject, each found by an index."""
+    has_subject = Q(subject__in=_subjects(word))
+    # The ordering keeps PostgreSQL on the index.
+    jobs = Job.objects.using(alias).filter(has_subject).order_by("subject")
+    about = list(jobs.values_list("pk", flat=True)[:MOST_FOUND])
+    ids = list(sql.with_key_anywhere(connections[alias], word).values_list("pk", flat=True))
+    if (pk := whole_number_in(word)) is not None:
+        ids.append(pk)
+    return Q(pk__in=ids + about) if len(about) < MOST_FOUND else Q(pk__in=ids) | has_subject
+
+
+def _subjects(word: str) -> list[str]:
+    """Return the subjects that "4711", "order:4711" or "shop.Order:4711" may stand for."""
+    if len(word) > KEY_LENGTH:
+        return []
+    name, _, pk = word.partition(":")
+    labels = [model._meta.label_lower for model in apps.get_models()]
+    of_named_models = [f"{label}:{pk}" for label in labels if _is_named(label, name)]
+    return [word, *of_named_models, *(f"{label}:{word}" for label in labels)]
+
+
+def with_stored_text(
+    jobs: JobQuerySet, word: str, *, with_secrets: bool = False, with_attempts: bool = False
+) -> Q:
+    """Return the condition for those jobs whose task, handler, subject or error class matches.
+
+    `with_secrets` adds the payload and the last error, and then `with_attempts` the earlier errors.
+    """
+    found = _contains("error_class", word) | _has_handler(word)
+    found |= _has_name("task", word) | _has_name("subject", word)
+    if with_secrets:
+        found |= _short("last_error") & _contains("last_error", word)
+        # Also try the JSON form, in which non-ASCII characters are escaped.
+        for form in {word, json.dumps(word)[1:-1]}:
+            found |= _short("payload_text") & _contains("payload_text", form)
+        if with_attempts:
+            found |= has_attempt(_contains("error_class", word) | _contains("message", word))
+    sizes = {f"{name}_bytes": sql.Bytes(name) for name in ("last_error", "payload_text")}
+    matches = jobs.alias(**sizes).filter(found).values_list("pk", flat=True)
+    # A subquery only for a full scan: combined with `named`, it makes MariaDB read every job.
+    ids = list(matches[: MOST_MATCHES + 1])
+    return Q(Among(ids)) if len(ids) <= MOST_MATCHES else Q(pk__in=matches.order_by())
+
+
+def with_shown_text(
+    alias: str, ids: Iterable[int], text: str, most: int | None, **options: Any
+) -> dict[int, bool | None]:
+    """Return whether each job's masked errors or arguments contain `text`, ignoring case.
+
+    The text never reaches the database, and the same jobs are read and masked for every text. So
+    neither the result, nor the limit, nor the time that it takes depends on a masked value.
+    The options are those of `read_masked`.
+    """
+
+    def matches(job: Any, error: LastError) -> bool:
+        arguments = "" if job.small_payload is None else error.texts.arguments
+        shown = [error.message, arguments, *error.details]
+        for earlier in attempt_errors(job, error.texts):
+            shown += [earlier.error_class, earlier.message, *earlier.details]
+        return any(text.casefold() in one.casefold() for one in shown)
+
+    return read_masked(alias, ids, matches, most, **options)
+
+
+def first_matches(
+    jobs: JobQuerySet, word: str, most: int, on_progress: Callable[[int], None]
+) -> JobQuerySet:
+    """Apply the whole masked search to these jobs, in their order, until `most` have matched."""
+    ids, is_named = list(jobs.values_list("pk", flat=True)), named(jobs.db, word)
+    found: set[int] = set()
+    for start in range(0, len(ids), STEP):
+        on_progress(start)
+        chunk = ids[start : start + STEP]
+        rows = Job.objects.using(jobs.db).filter(Among(chunk))
+        matches = rows.filter(is_named | with_stored_text(rows, word))
+        read = with_shown_text(jobs.db, chunk, word, None, with_attempts=True)
+        found.update(matches.values_list("pk", flat=True), filter(read.get, read))
+        if len(found) >= most:
+            break
+    return jobs.filter(Among(found))
+
+
+def full_names(alias: str, column: str, word: str, most: int) -> list[str]:
+    """Return up to `most` stored tasks or subjects that a search for `word` would match."""
+    jobs = Job.objects.using(alias).filter(_has_name(column, word))
+    return list(jobs.order_by(column).values_list(column, flat=True).distinct()[:most])
+
+
+def has_attempt(*conditions: Q) -> Q:
+    """Return the condition that a job has a failed attempt which meets the conditions."""
+    own = Attempt.objects.filter(*conditions, job=OuterRef("pk")).values("job")
+    # With EXISTS, a planner may read the attempts of all jobs.
+    return Q(IsNull(Subquery(own.annotate(count=Count("job")).values("count")), False))
+
+
+def _has_name(column: str, word: str) -> Q:
+    """Match the last whole parts of a name: "mail" is not `send_mail`, nor 711 the order 4711."""
+    # The plain lookup also matches the other names of a renamed task.
+    found = Q(**{column: word}) | Q(Exact(Lower(column), Lower(Value(word))))
+    for separator in ".:":
+        found |= Q(EndsWith(Lower(column), Lower(Value(separator + word))))
+    return found
+
+
+def _has_handler(word: str) -> Q:
+    """Match the handler that a list shows for a job without a task."""
+    settings = conf.current()
+    queues = [name for name, one in settings.queues.items() if _is_named(one.handler, word)]
+    found = Q(queue__in=queues)
+    if _is_named(settings.defaults.handler, word):
+        found |= ~Q(queue__in=list(settings.queues))
+    return found & Q(task="")
+
+
+def _is_named(path: str | None, word: str) -> bool:
+    return bool(path) and f".{path}".lower().endswith(f".{word}".lower())
+
+
+def _contains(name: str, word: str) -> Q:
+    # Not icontains: MySQL compares these columns byte for byte.
+    return Q(Contains(Lower(name), Lower(Value(word))))
+
+
+def _short(name: str) -> Q:
+    return Q(**{f"{name}_bytes__lte": MOST_BYTES})

@@ -1,0 +1,55 @@
+"""`list --search` matches loosely. The filters of commands that change jobs are exact."""
+
+from io import StringIO
+from unittest import mock
+
+from django_nobroker import Queue
+from django_nobroker.models import Job
+from django_nobroker.reports import search
+from tests.support.commands import VerbCase, as_json, dead, nobroker
+
+
+def warnings_of(*args):
+    nobroker(*args, stderr=(errors := StringIO()))
+    return errors.getvalue()
+
+
+class SearchTests(VerbCase):
+    def test_part_of_a_name_changes_no_job_and_gets_a_hint(self):
+        dead(subject="auth.user:4711")
+        Queue().enqueue({}, subject="auth.user:4711")
+        Job.objects.update(task="shop.pay")
+        before = list(Job.objects.values())
+        for verb in (["dlq", "--discard"], ["retry", "--state", "dead"], ["cancel"], ["skip"]):
+            for option, part, hint in (
+                ("--task", "pay", "Try --task shop.pay."),
+                ("--subject", "4711", "Try --subject auth.user:4711."),
+                ("--task", "a b", "`nobroker list --search 'a b'`"),
+            ):
+                with self.subTest(verb=verb, part=part):
+                    self.assertIn(hint, warnings_of(*verb, option, part, "--yes"))
+        for word in ("pay", "4711"):
+            said = warnings_of("dlq", "--requeue", "--search", word, "--yes")
+            self.assertIn(f"nobroker list --state dead --search {word}", said)
+        self.assertCountEqual(Job.objects.values(), before)
+
+    def test_correct_name_gets_no_hint(self):
+        Queue().enqueue({}, subject="order:7")
+        self.assertEqual(warnings_of("dlq", "--subject", "order:7"), "")
+
+    @mock.patch.object(search, "STEP", 2)
+    def test_search_reads_on_until_the_limit_is_exceeded(self):
+        jobs = Queue().enqueue_many(["pear"] * 6 + ["plum"] * 2)
+        args = ("list", "--search", "pear", "--limit", "2")
+        with mock.patch.object(search, "read_masked", wraps=search.read_masked) as read:
+            self.assertEqual([row["id"] for row in as_json(*args)], [jobs[5].pk, jobs[4].pk])
+        self.assertEqual(read.call_count, 3)
+        self.assertIn("There are more jobs", warnings_of(*args))
+
+    def test_bad_input_is_explained(self):
+        self.assertIn("is not a time", self.refused("list", "--since", "soon"))
+        self.assertIn("is empty", self.refused("list", "--search", " "))
+        since = ("--since", "2026-02-01")
+        self.assertIn("finish time", warnings_of("list", *since, "--state", "running"))
+        for verb in ("list", "dlq"):
+            self.assertIn("range is empty", warnings_of(verb, *since, "--before", "2026-01-01"))
