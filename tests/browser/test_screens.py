@@ -21,7 +21,6 @@ ADDRESSES = {
     "dead-letters": ("deadletter_changelist",),
     "jobs": ("job_changelist",),
     "tasks": ("job_tasks",),
-    "task": ("job_task", night.TASK),
     "queues": ("queuecontrol_changelist",),
     "queue": ("queuecontrol_change", "emails"),
     "schedules": ("schedule_changelist",),
@@ -64,6 +63,7 @@ class ScreenTests(BrowserTestCase):
             "blocked": lambda: self.page.goto(
                 f"{self.address('nobroker_job_changelist')}?state=blocked"
             ),
+            "task": lambda: self.go("job_task", self.slow_task),
         }
 
     @cached_property
@@ -71,6 +71,13 @@ class ScreenTests(BrowserTestCase):
         workflow = night.import_customers()
         night.sync_shops()
         return workflow
+
+    @cached_property
+    def slow_task(self):
+        # Not at the top: test discovery must work without a task framework.
+        from testproject.demo import history
+
+        return Job.objects.bulk_create(history.sample_jobs(timezone.now()))[0].task
 
     def go(self, name, *args):
         # However slow this machine is, the workers of this night are up.

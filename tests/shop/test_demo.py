@@ -134,4 +134,5 @@ class DemoTests(SimpleTestCase):
             }
             said = finish(spawn(ROOT / "testproject" / "manage.py", "demo", env=env), timeout=120)
         self.assertIn("All as promised", said)
+        self.assertIn("added 500 made-up jobs", said)
         self.assertNotIn("Traceback", said)

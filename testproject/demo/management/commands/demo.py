@@ -15,10 +15,11 @@ from django.conf import settings
 from django.contrib.auth import get_user_model
 from django.core.management.base import BaseCommand, CommandError
 from django.db import connection
+from django.utils import timezone
 
 from django_nobroker import Queue, wait
 from django_nobroker.models import Job
-from testproject.demo import promises, stage, tally, visitors
+from testproject.demo import history, promises, stage, tally, visitors
 from testproject.demo.progress import Progress
 from testproject.demo.warehouse import Warehouse
 from testproject.demo.worker import STOPS_GRACEFULLY, WorkerProcess
@@ -75,6 +76,7 @@ class Command(BaseCommand):
             broken.append("the worker left with exit code 0")
         if broken:
             raise CommandError(f"Not as promised: {'; '.join(broken)}.")
+        self._add_history()
         self._farewell(time.monotonic() - started)
 
     def _open_shop(self) -> None:
@@ -156,6 +158,14 @@ class Command(BaseCommand):
             f"{sum(requeued.values())} dead letters are requeued.",
         )
         return requeued
+
+    def _add_history(self) -> None:
+        jobs = Job.objects.bulk_create(history.sample_jobs(timezone.now()))
+        self._say(
+            "Sample data",
+            f"added {len(jobs)} made-up jobs of email_users. In the admin, that task's charts "
+            f"show it slowing down {history.SLOW_HOURS} hours ago.",
+        )
 
     def _wait(self, worker: WorkerProcess) -> None:
         """Wait until every job is done or dead."""
