@@ -1,6 +1,5 @@
 """The lists of jobs: what they show, find and leave out, and how little they read for it."""
 
-import re
 from unittest import mock
 
 from django.contrib.auth.models import User
@@ -284,10 +283,8 @@ class CostTests(ListCase):
 
     def test_no_large_column_is_read_for_a_row(self):
         dead(3, payload_text='"' + "x" * 100_000 + '"', last_error="y" * 100_000)
-        with CaptureQueriesContext(connection) as queries:
-            self.assertLess(len(self.client.get(LETTERS).content), 50_000)
-        # The columns that are selected as they are, rather than inside an expression.
-        plain = r"(?:SELECT|,) .nobroker_job.\..(\w+).(?=,| AS | FROM )"
-        columns = {name for one in queries for name in re.findall(plain, one["sql"])}
-        self.assertIn("max_attempts", columns)
-        self.assertEqual(columns & {"payload", "last_error", "result"}, set())
+        page = self.client.get(LETTERS)
+        self.assertLess(len(page.content), 50_000)
+        job = page.context["cl"].result_list[0]
+        self.assertEqual(job.get_deferred_fields(), {"payload_text", "last_error", "result"})
+        self.assertLess(max(len(str(value)) for value in vars(job).values()), 50_000)
