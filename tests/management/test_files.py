@@ -75,6 +75,23 @@ class CsvTests(SimpleTestCase):
         self.assertEqual(read(rows, columns=["id", "city", "price"]), JOBS)
         self.assertEqual(read("Sales, Europe, 2026\nid,city,price,\n" + rows), JOBS)
 
+    def test_ignored_separator_is_reported_with_the_first_row(self):
+        [note] = notes("sku,price,note\nA-1,12,50,\nA-2,7,99,\n")
+        self.assertRegex(note, "Ignored the separator.*Line 2 .*'price': 12, 'note': 50")
+        self.assertEqual(notes("id,city,price\n"), [])
+
+    def test_padded_title_lines_get_advice_that_works(self):
+        content = '"Source","Sales",\n\n"Updated","2026-01-02",\n\n' + CLEAN
+        with self.assertRaisesMessage(NobrokerError, "Pass --header 5 to skip a title"):
+            read(content)
+        self.assertEqual(read(content, header=5), JOBS)
+
+    def test_long_floats_are_numbers_unless_they_would_lose_digits(self):
+        self.assertEqual(
+            read("id,weight,price\n1,0.30000000000000004,0.30000000000000000004\n"),
+            [{"id": 1, "weight": 0.1 + 0.2, "price": "0.30000000000000000004"}],
+        )
+
     def test_extra_cell_is_refused_unless_it_is_empty_in_every_row(self):
         for last in ("2,Bonn,3", "2,Bonn,3,5", "2,Bonn,3,,"):
             with self.subTest(last), self.assertRaisesMessage(NobrokerError, "instead of 3"):

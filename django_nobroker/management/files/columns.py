@@ -17,8 +17,10 @@ from django_nobroker.exceptions import QueueError
 
 from . import vocabulary
 
-# Longer values are identifiers, such as account or tracking numbers, and stay strings.
+# Longer integers are identifiers, such as account or tracking numbers, and stay strings.
 MAX_LENGTH = 17
+# The length of the longest repr() of a float.
+MAX_FLOAT_LENGTH = 24
 # Integers with a leading zero also stay strings.
 WHOLE = r"-?(?:0|[1-9]\d*)"
 GROUPED = r"-?[1-9]\d{{0,2}}(?:{0}\d{{3}})+"
@@ -180,7 +182,8 @@ def choose_formats(columns: Sequence[Column], separator: str, decimal: str | Non
 
 def parse_number(text: str, decimal: str) -> int | float | None:
     """Return the number, or None if the text is not one or a float would lose digits."""
-    if len(text) > MAX_LENGTH or not NUMBERS[decimal].match(text):
+    longest = MAX_FLOAT_LENGTH if decimal in text else MAX_LENGTH
+    if len(text) > longest or not NUMBERS[decimal].match(text):
         return None
     plain = text.replace("," if decimal == "." else ".", "").replace(decimal, ".")
     if plain.removeprefix("-").isdecimal():

@@ -94,6 +94,12 @@ class Sheet:
         self._has_extra_cell = _end_in_separator(self._below_header(), len(names))
         self._totals = self._find_totals() if options.totals != "keep" else set()
         self._detect_types()
+        if self._has_extra_cell and (first := next(self.payloads(), None)):
+            # An unquoted decimal comma before an empty last column looks the same.
+            self.notes.append(
+                "Ignored the separator at the end of each row. Check that the values are in the "
+                f"right columns. Line {first[0]} is read as {first[1]!r:.200}."
+            )
 
     def payloads(self) -> Iterator[tuple[int, dict[str, Any]]]:
         """Yield the line and the payload of each row below the header."""
@@ -155,12 +161,9 @@ class Sheet:
         if above and not _is_title(above, header, below, kind):
             if kind is not HeaderKind.HEADER and self._is_short_header(rows[0], rows[1:]):
                 return rows[0].line
-            raise QueueError(
-                f"Line {above[0].line} ({above[0]}) has fewer values than line {header.line} "
-                f"({header}), so either may be the header. Pass --header {header.line} to skip a "
-                f"title, --header {above[0].line} with --columns to name all {width} columns, or "
-                "--separator none if there is only one column."
-            )
+            raise _either_is_header(above[0], header)
+        if wider := _wider_header(header, below):
+            raise _either_is_header(header, wider)
         if kind is HeaderKind.DATA:
             raise QueueError(
                 f"Line {header.line} ({header}) may be data rather than a header. Pass --header "
@@ -251,6 +254,23 @@ class Sheet:
         return QueueError(
             f"Line {line}: {problem}. Rename the columns with --header {line} and --columns."
         )
+
+
+def _either_is_header(narrow: Row, wide: Row) -> QueueError:
+    return QueueError(
+        f"Line {narrow.line} ({narrow}) has fewer values than line {wide.line} ({wide}), so either "
+        f"may be the header. Pass --header {wide.line} to skip a title, --header {narrow.line} "
+        f"with --columns to name all {len(wide.cells)} columns, or --separator none if there is "
+        "only one column."
+    )
+
+
+def _wider_header(first: Row, below: Sequence[Row]) -> Row | None:
+    """Return the first row that is wider than a presumed header, if an empty line sets it apart."""
+    for before, row, after in zip([first, *below], below, below[1:], strict=False):
+        if len(row.filled) > len(first.filled):
+            return row if row.line - before.line > after.line - row.line else None
+    return None
 
 
 def _is_title(above: Sequence[Row], header: Row, below: Sequence[Row], kind: HeaderKind) -> bool:
