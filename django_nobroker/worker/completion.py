@@ -13,6 +13,10 @@ from ..outcomes import Reject
 from ..output.texts import LONG
 from .claimed import ClaimedJob, Fault
 
+# Masking an error delays other outcomes. With a longer payload, only the first failure is masked
+# and logged with its message.
+LONG_FOR_RETRIES = 32 * 1024
+
 
 class WriteStatus(Enum):
     """The status of a completion's write."""
@@ -53,7 +57,8 @@ class Completion(Event):
         self.is_forwarded, self.task_result = claimed.is_forwarded, claimed.task_result
         if error is not None:
             job = self.job
-            self.has_large_payload = not job.holds("payload_text") or len(job.payload_text) > LONG
+            limit = LONG if job.attempts == 1 else LONG_FOR_RETRIES
+            self.has_large_payload = not job.holds("payload_text") or len(job.payload_text) > limit
 
     def why_not_retried(self) -> str:
         # By type, because a custom exception may raise when __class__ is accessed.

@@ -113,6 +113,12 @@ class FailureLogTests(TestCase):
         self.assertEqual(["refused" in text for text in logs.output], [False, False, True])
         self.assertIn("in handler", logs.output[0])
 
+    def test_payload_over_32_kb_is_searched_at_the_first_and_last_failure(self):
+        payload = {"token": SECRET, "rows": "x" * 40_000}
+        logs = self.logs_of(OSError(f"refused {SECRET}"), payload, skip_delays=True)
+        self.assertEqual(["refused" in text for text in logs.output], [True, False, True])
+        self.assertNotIn(SECRET, str(logs.output))
+
     def test_hidden_error_keeps_its_attributes_without_their_values(self):
         error = OSError()
         error.body = SECRET
